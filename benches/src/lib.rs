@@ -90,7 +90,7 @@ pub fn compare(
         }
     }
     let (b, o) = (Spread::of(&mut bases), Spread::of(&mut owns));
-    say(&format!(
+    print_line(&format!(
         "{title}\n  {base_name:<28} {b} {unit}\n  {name:<28} {o} {unit}\n  ratio {:.2}",
         o.median / b.median
     ));
@@ -133,7 +133,7 @@ impl std::fmt::Display for Spread {
     clippy::print_stdout,
     reason = "printing figures is what these programs are for"
 )]
-pub fn say(line: &str) {
+pub fn print_line(line: &str) {
     println!("{line}");
 }
 

@@ -51,7 +51,7 @@ fn spare(bench: &Bench) -> u64 {
 }
 
 #[test]
-fn a_full_disk_is_started_on_and_emptied() {
+fn store_starts_on_a_full_disk_and_frees_space() {
     let mut bench = bench(21);
     bench.append(1, 5);
     let other = bench.create(2);
@@ -106,7 +106,7 @@ fn a_full_disk_is_started_on_and_emptied() {
 }
 
 #[test]
-fn recovery_takes_what_was_kept_back() {
+fn recovery_uses_the_reserved_space() {
     let mut bench = bench(22);
     bench.disk.set_capacity(Some(DISK));
     bench.store().refill_spare();

@@ -60,7 +60,7 @@ impl Sim {
         ));
         let install = match self.log(id).begin_install(snapshot.manifest().clone()) {
             Ok(install) => install,
-            Err(error) => return self.judge("beginning an install", error),
+            Err(error) => return self.check_error("beginning an install", error),
         };
         let incoming = Incoming {
             snapshot,
@@ -170,7 +170,7 @@ impl Sim {
         if self.rng.chance(5) {
             let again = incoming.snapshot.manifest().clone();
             if let Err(error) = incoming.install.resume(again) {
-                return self.judge("resuming an install", error);
+                return self.check_error("resuming an install", error);
             }
             return Ok(());
         }
@@ -186,7 +186,7 @@ impl Sim {
             return match incoming.install.finish() {
                 Ok(()) => Ok(()),
                 Err(Error::Refused(_)) if missing.len() > 1 => Ok(()),
-                Err(error) => self.judge("finishing an install", error),
+                Err(error) => self.check_error("finishing an install", error),
             };
         };
         let middle = range.start + self.rng.below(range.end - range.start);
@@ -205,7 +205,7 @@ impl Sim {
             .map_err(|e| format!("reading a snapshot: {e}"))?;
         match incoming.install.write(segment, from, &bytes) {
             Ok(()) => Ok(()),
-            Err(error) => self.judge("staging", error),
+            Err(error) => self.check_error("staging", error),
         }
     }
 
@@ -215,7 +215,7 @@ impl Sim {
             return Ok(());
         };
         if let Err(error) = incoming.install.finish() {
-            return self.judge("finishing an install", error);
+            return self.check_error("finishing an install", error);
         }
         if self.rng.chance(50) {
             return Ok(());
@@ -226,7 +226,7 @@ impl Sim {
         let (fork, nodes) = (incoming.fork, incoming.nodes);
         let log = self.log(id);
         if let Err(error) = log.install(incoming.install) {
-            return self.judge("installing", error);
+            return self.check_error("installing", error);
         }
         self.replica(id).adopt(fork, nodes);
         self.note(format!("r{id} installed up to {}", log.last_index()));

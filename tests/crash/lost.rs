@@ -85,7 +85,7 @@ fn a_directory_opens_without_some_of_its_files() {
 }
 
 #[test]
-fn a_start_that_is_cut_short_forgets_no_loss() {
+fn interrupted_recovery_still_reports_the_loss() {
     for names in [&["journal"][..], &["table.0", "table.1"]] {
         for ops in 0..40 {
             let (mut bench, end) = bench(false, false);

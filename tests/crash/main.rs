@@ -11,10 +11,10 @@
 mod compaction;
 mod damage;
 mod full;
+mod injected;
 mod installs;
 mod lost;
 mod oracle;
-mod planted;
 #[cfg(test)]
 mod pool;
 mod regressions;
@@ -78,7 +78,7 @@ fn seeds() {
 }
 
 #[test]
-fn a_seed_is_a_history() {
+fn same_seed_gives_same_history() {
     let settings = Settings::default();
     for seed in 0..10 {
         let (once, again) = (sim::run(seed, &settings), sim::run(seed, &settings));

@@ -38,7 +38,7 @@ pub(crate) enum Promise {
     /// All acknowledged entries.
     All,
     /// Entries acknowledged before the last group commit, whose corruption looks like a torn write.
-    BeforeLastCycle,
+    BeforeLastGroupCommit,
     /// No guarantee: the store reports damage and rejects writes.
     Nothing,
 }
@@ -91,7 +91,7 @@ pub(crate) struct Replica {
     /// Entries up to this index were reported durable.
     pub(crate) acked: u64,
     /// The acknowledged index before the last group commit.
-    pub(crate) before_last_cycle: u64,
+    pub(crate) before_last_commit: u64,
     pub(crate) committed: u64,
     /// Terms and votes by version: what recovery found, and all that were set since.
     hard_versions: Vec<(u64, u64)>,
@@ -137,7 +137,7 @@ impl Replica {
             nodes: vec![root],
             path: vec![0],
             acked: 0,
-            before_last_cycle: 0,
+            before_last_commit: 0,
             committed: 0,
             hard_versions: vec![(0, 0)],
             hard_acked: 0,
@@ -292,7 +292,7 @@ impl Replica {
     pub(crate) fn truncate(&mut self, index: u64) {
         self.path.truncate(index as usize + 1);
         self.acked = self.acked.min(index);
-        self.before_last_cycle = self.before_last_cycle.min(index);
+        self.before_last_commit = self.before_last_commit.min(index);
         self.recount();
     }
 
@@ -347,8 +347,8 @@ impl Replica {
 
     /// Records the log's reported durability. Returns the number of newly durable entries.
     pub(crate) fn is_acked_by(&mut self, log: &Log) -> Check<u64> {
-        let told = log.durability();
-        let durable = told.index;
+        let reported = log.durability();
+        let durable = reported.index;
         ensure!(
             durable >= self.acked,
             "{}: durable went back from {} to {durable}",
@@ -359,7 +359,7 @@ impl Replica {
         if durable > 0 {
             self.is_acked(durable)?;
         }
-        let version = told.hard_version as usize;
+        let version = reported.hard_version as usize;
         ensure!(
             (self.hard_acked..self.hard_versions.len()).contains(&version),
             "{}: hard state {version} is durable, {} was, {} were set",
@@ -369,13 +369,13 @@ impl Replica {
         );
         self.hard_acked = version;
         ensure!(
-            told.commit <= self.committed && told.commit <= durable,
+            reported.commit <= self.committed && reported.commit <= durable,
             "{}: commit {} is durable, {} is committed, entries are to {durable}",
             self.spec.replica,
-            told.commit,
+            reported.commit,
             self.committed
         );
-        self.commit_acked = self.commit_acked.max(told.commit);
+        self.commit_acked = self.commit_acked.max(reported.commit);
         self.born |= version > 0;
         Ok(more)
     }
@@ -411,7 +411,7 @@ impl Replica {
         self.broken = log.broken().is_some();
         let acked = match promise {
             Promise::All if log.broken().is_none() => self.acked,
-            Promise::BeforeLastCycle if log.broken().is_none() => self.before_last_cycle,
+            Promise::BeforeLastGroupCommit if log.broken().is_none() => self.before_last_commit,
             _ => 0,
         };
         let acked = self.path[acked as usize];
@@ -504,7 +504,7 @@ impl Replica {
     /// Checks the log's reported indexes and offsets.
     pub(crate) fn check_figures(&self, log: &Log) -> Check {
         let id = self.spec.replica;
-        let told = (
+        let reported = (
             log.last_index(),
             log.last_chain(),
             log.end_offset(),
@@ -527,8 +527,8 @@ impl Replica {
             },
         );
         ensure!(
-            told == want,
-            "{id}: (last, chain, end, commit, high watermark, log start) are {told:?}, must be {want:?}"
+            reported == want,
+            "{id}: (last, chain, end, commit, high watermark, log start) are {reported:?}, must be {want:?}"
         );
         Ok(())
     }
@@ -542,18 +542,18 @@ impl Replica {
             log.last_index(),
         );
         // Damage may destroy terms, which the log must report.
-        let unproven = self.damaged && log.unverified().is_some();
+        let unverified = self.damaged && log.unverified().is_some();
         ensure!(
-            first == stored || unproven && first > stored,
+            first == stored || unverified && first > stored,
             "{id}: terms are known from {first} on, entries are there from {stored} on"
         );
         for index in 0..=last + 1 {
             let known = (first - 1..=last).contains(&index);
             let want = known.then(|| self.at(index).term);
-            let told = log.term_at(index);
+            let reported = log.term_at(index);
             ensure!(
-                told == want,
-                "{id}: term of entry {index} is {told:?}, must be {want:?}; first {first}, last {last}"
+                reported == want,
+                "{id}: term of entry {index} is {reported:?}, must be {want:?}; first {first}, last {last}"
             );
         }
         Ok(())
@@ -564,7 +564,7 @@ impl Replica {
         if self.damaged && log.unverified().is_some() {
             return Ok(());
         }
-        for (what, told, upto) in [
+        for (what, reported, upto) in [
             ("committed", log.membership(), self.committed),
             ("last", log.last_membership(), self.last()),
         ] {
@@ -573,10 +573,10 @@ impl Replica {
             let config = nodes.find(|n| n.kind == EntryKind::Config);
             let want = config.map_or((0, Bytes::new()), |n| (n.index, n.stored.clone()));
             ensure!(
-                told == want,
+                reported == want,
                 "{}: {what} membership is of entry {}, must be of {}, {upto} entries",
                 self.spec.replica,
-                told.0,
+                reported.0,
                 want.0
             );
         }
@@ -617,11 +617,11 @@ impl Replica {
             for (header, payload) in frames {
                 ensure!(next <= to, "{id}: frame {next} was not asked for");
                 let node = self.at(next);
-                let told = (header.index, header.term, header.kind, header.chain);
+                let reported = (header.index, header.term, header.kind, header.chain);
                 let want = (node.index, node.term, node.kind, node.chain);
                 ensure!(
-                    told == want && payload == node.stored,
-                    "{id}: frame {next} is {told:?}, must be {want:?}, or its payload differs (INV-4)"
+                    reported == want && payload == node.stored,
+                    "{id}: frame {next} is {reported:?}, must be {want:?}, or its payload differs (INV-4)"
                 );
                 next += 1;
             }

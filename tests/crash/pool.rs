@@ -192,7 +192,7 @@ fn the_pool_is_bounded_in_size_and_time_and_keeps_nothing_of_a_deleted_topic() {
 }
 
 #[test]
-fn a_full_disk_takes_the_pool_back_before_a_record_is_refused() {
+fn full_disk_frees_the_pool_before_rejecting_a_record() {
     let disk = FaultDisk::new(4);
     let pooled = Pooled::on(&disk, None);
     let (gives, needs) = (pooled.create(1, 0), pooled.create(2, 0));
@@ -209,7 +209,7 @@ fn a_full_disk_takes_the_pool_back_before_a_record_is_refused() {
 }
 
 #[test]
-fn a_start_removes_what_the_pool_had() {
+fn startup_removes_leftover_pool_files() {
     let disk = FaultDisk::new(5);
     let pooled = Pooled::on(&disk, None);
     let log = pooled.create(1, 0);
@@ -279,7 +279,7 @@ fn old_frames_never_come_back_as_records() {
 }
 
 #[test]
-fn a_stop_at_any_point_of_a_files_way_through_the_pool_loses_nothing() {
+fn crash_at_any_pool_step_loses_nothing() {
     for (ops, has_power) in (0..400).flat_map(|ops| [(ops, false), (ops, true)]) {
         let disk = FaultDisk::new(ops);
         let pooled = Pooled::on(&disk, None);

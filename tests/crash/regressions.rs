@@ -147,7 +147,7 @@ impl Bench {
 }
 
 #[test]
-fn entries_behind_the_tables_end_of_the_active_file_are_found() {
+fn entries_after_the_checkpoint_are_recovered() {
     let mut bench = Bench::new(1);
     bench.append(1, 3);
     bench.settle();
@@ -189,7 +189,7 @@ fn a_checkpoint_does_not_count_a_file_whose_sync_failed_elsewhere() {
 }
 
 #[test]
-fn a_vote_becomes_durable_although_the_commit_moved_during_its_cycle() {
+fn vote_becomes_durable_despite_a_concurrent_commit() {
     let bench = Bench::new(2);
     bench.append(1, 3);
     bench.settle();
@@ -227,7 +227,7 @@ fn what_only_the_cache_showed_is_durable_after_recovery() {
 }
 
 #[test]
-fn a_directory_whose_making_was_cut_anywhere_is_whole_afterwards() {
+fn interrupted_initialization_is_recoverable() {
     for (ops, seed) in (0..60).flat_map(|ops| (0..12).map(move |seed| (ops, seed))) {
         let disk = FaultDisk::new(1 + ops * 12 + seed);
         disk.crash_after(ops);
@@ -324,7 +324,7 @@ fn a_started_file_without_entries_does_not_end_retention_for_ever() {
 }
 
 #[test]
-fn a_lost_newer_table_takes_no_file_with_it() {
+fn losing_the_newer_table_loses_no_segment() {
     for slot in 0..2 {
         let mut bench = Bench::new(6);
         bench.append_data(1, 40);
@@ -351,7 +351,7 @@ fn a_lost_newer_table_takes_no_file_with_it() {
 }
 
 #[test]
-fn a_file_that_is_gone_on_in_after_a_crash_keeps_its_entries_without_the_newer_table() {
+fn reopened_segment_survives_loss_of_the_newer_table() {
     for starts in 1..4 {
         for slot in 0..2 {
             let mut bench = Bench::new(7);
@@ -395,7 +395,7 @@ fn journaled_frames_of_a_missing_file_break_the_log_rather_than_vanish() {
 }
 
 #[test]
-fn an_unreadable_sector_of_the_journal_hides_no_later_cycle() {
+fn unreadable_journal_sector_hides_no_later_group_commit() {
     let mut bench = Bench::new(8);
     bench.checkpoint();
     let journal = PathBuf::from(format!("{DIR}/journal"));
@@ -508,7 +508,7 @@ fn a_broken_log_stays_broken_over_restarts() {
 }
 
 #[test]
-fn a_missing_active_file_is_not_gone_on_in() {
+fn missing_active_segment_is_not_reopened() {
     let mut bench = Bench::new(13);
     bench.append(1, 3);
     bench.settle();
@@ -529,7 +529,7 @@ fn a_missing_active_file_is_not_gone_on_in() {
 }
 
 #[test]
-fn a_lost_membership_is_told_of_until_somebody_repairs_it() {
+fn lost_membership_is_reported_until_repaired() {
     let mut bench = Bench::new(14);
     let config = |payload: &'static str| {
         let appended = bench.log().append(1, EntryKind::Config, payload.into(), 1);
@@ -560,7 +560,7 @@ fn a_lost_membership_is_told_of_until_somebody_repairs_it() {
 }
 
 #[test]
-fn a_hole_behind_the_table_takes_the_terms_before_it() {
+fn gap_after_the_checkpoint_discards_earlier_terms() {
     let mut bench = Bench::new(15);
     bench.log().set_config(LogConfig::default());
     bench.append(1, 3);

@@ -104,7 +104,7 @@ pub(crate) struct Profile {
     /// The weight of checkpoint steps. A low value makes checkpoints span journal laps.
     linger: u64,
     /// The weight of group commit steps. A high value makes the journal wrap quickly.
-    cycles: u64,
+    group_commits: u64,
     /// Weights of small, medium, large and huge batches.
     pub(crate) sizes: [u64; 4],
 }
@@ -116,7 +116,7 @@ impl Profile {
             crash: rng.pick(&[0, 1, 4]),
             checkpoint: rng.pick(&[24, 24, 6, 1]),
             linger: rng.pick(&[80, 80, 20, 5]),
-            cycles: rng.pick(&[110, 110, 300]),
+            group_commits: rng.pick(&[110, 110, 300]),
             sizes: rng.pick(&[[60, 28, 10, 2], [30, 60, 10, 0], [90, 10, 0, 0]]),
         }
     }
@@ -132,7 +132,7 @@ pub(crate) struct Sim {
     pub(crate) logs: BTreeMap<u64, Arc<Log>>,
     pub(crate) replicas: BTreeMap<u64, Replica>,
     /// The group commit in flight, and whether it has run.
-    cycle: Option<(GroupCommit, bool)>,
+    group_commit: Option<(GroupCommit, bool)>,
     directs: Vec<(DirectSync, bool)>,
     /// Write-backs ahead of a checkpoint, which may run at any time or never.
     write_backs: Vec<WriteBack>,
@@ -235,7 +235,7 @@ impl Sim {
             store: None,
             logs: BTreeMap::new(),
             replicas: BTreeMap::new(),
-            cycle: None,
+            group_commit: None,
             directs: Vec::new(),
             write_backs: Vec::new(),
             prewrite: false,
@@ -290,7 +290,7 @@ impl Sim {
         for _ in 0..settings.steps {
             self.stats.steps += 1;
             self.step()?;
-            self.look_around()?;
+            self.check_after_step()?;
         }
         self.damage_episode(settings.damage)
     }
@@ -309,7 +309,7 @@ impl Sim {
             crash,
             checkpoint,
             linger,
-            cycles,
+            group_commits: cycles,
             ..
         } = self.profile;
         let weights = [
@@ -318,9 +318,9 @@ impl Sim {
         ];
         match self.rng.weighted(&weights) {
             0 => self.environment(),
-            1 => self.begin_cycle(),
-            2 => self.run_cycle(),
-            3 => self.finish_cycle(),
+            1 => self.begin_group_commit(),
+            2 => self.run_group_commit(),
+            3 => self.finish_group_commit(),
             4 => self.step_direct(),
             5 => self.begin_checkpoint(),
             6 => self.step_checkpoint(),
@@ -346,7 +346,7 @@ impl Sim {
     }
 
     /// Checks after each step for a disk crash, a poisoned store and newly durable entries.
-    fn look_around(&mut self) -> Check {
+    fn check_after_step(&mut self) -> Check {
         if self.disk.crashed() {
             return self.crash();
         }
@@ -371,7 +371,7 @@ impl Sim {
     }
 
     /// Checks that the injected faults explain the error.
-    pub(crate) fn judge(&mut self, what: &str, error: Error) -> Check {
+    pub(crate) fn check_error(&mut self, what: &str, error: Error) -> Check {
         let allowed = self.disk.crashed()
             || match &error {
                 Error::StorageFull { .. } => self.full || self.write_failed(),
@@ -392,7 +392,7 @@ impl Sim {
         Ok(())
     }
 
-    fn begin_cycle(&mut self) -> Check {
+    fn begin_group_commit(&mut self) -> Check {
         let closing = self.rng.chance(20);
         let work = self.store().begin_group_commit(closing);
         self.stats.ring_full += u64::from(work.ring_full);
@@ -411,15 +411,15 @@ impl Sim {
             self.directs.push((direct, false));
         }
         if let Some(cycle) = work.group_commit {
-            ensure!(self.cycle.is_none(), "two cycles in flight");
-            self.cycle = Some((cycle, false));
+            ensure!(self.group_commit.is_none(), "two cycles in flight");
+            self.group_commit = Some((cycle, false));
         }
         Ok(())
     }
 
-    fn run_cycle(&mut self) -> Check {
+    fn run_group_commit(&mut self) -> Check {
         let store = self.store();
-        let Some((cycle, ran)) = &mut self.cycle else {
+        let Some((cycle, ran)) = &mut self.group_commit else {
             return Ok(());
         };
         if *ran {
@@ -432,14 +432,14 @@ impl Sim {
                 Ok(())
             }
             Err(error) => {
-                self.cycle = None;
-                self.judge("running a cycle", error)
+                self.group_commit = None;
+                self.check_error("running a cycle", error)
             }
         }
     }
 
-    fn finish_cycle(&mut self) -> Check {
-        let Some((cycle, true)) = self.cycle.take_if(|(_, ran)| *ran) else {
+    fn finish_group_commit(&mut self) -> Check {
+        let Some((cycle, true)) = self.group_commit.take_if(|(_, ran)| *ran) else {
             return Ok(());
         };
         let durable = |logs: &BTreeMap<u64, Arc<Log>>| -> Vec<_> {
@@ -456,7 +456,7 @@ impl Sim {
             );
         }
         for replica in self.replicas.values_mut() {
-            replica.before_last_cycle = replica.acked;
+            replica.before_last_commit = replica.acked;
         }
         self.note_durable()?;
         for (replica, index) in updates {
@@ -478,7 +478,7 @@ impl Sim {
                     self.stats.prewrites += 1;
                     Ok(())
                 }
-                Err(error) => self.judge("zeros ahead of the journal", error),
+                Err(error) => self.check_error("zeros ahead of the journal", error),
             };
         }
         if !self.write_backs.is_empty() {
@@ -505,7 +505,7 @@ impl Sim {
                 }
                 Err(error) => {
                     self.directs.swap_remove(at);
-                    self.judge("a direct sync", error)
+                    self.check_error("a direct sync", error)
                 }
             };
         }
@@ -538,7 +538,7 @@ impl Sim {
                 Ok(()) => Ok(()),
                 Err(error) => {
                     self.checkpoint = None;
-                    self.judge("a checkpoint's sync", error)
+                    self.check_error("a checkpoint's sync", error)
                 }
             };
         }
@@ -555,7 +555,7 @@ impl Sim {
                 }
                 Ok(())
             }
-            Err(error) => self.judge("finishing a checkpoint", error),
+            Err(error) => self.check_error("finishing a checkpoint", error),
         }
     }
 
@@ -580,7 +580,7 @@ impl Sim {
                 Ok(())
             }
             Err(Error::Damaged { .. }) if self.damaged => Ok(()),
-            Err(error) => self.judge("sealing", error),
+            Err(error) => self.check_error("sealing", error),
         }
     }
 
@@ -630,9 +630,9 @@ impl Sim {
             if self.disk.crashed() || self.store().poisoned().is_some() {
                 return Ok(());
             }
-            if self.cycle.is_some() {
-                self.run_cycle()?;
-                self.finish_cycle()?;
+            if self.group_commit.is_some() {
+                self.run_group_commit()?;
+                self.finish_group_commit()?;
                 continue;
             }
             if !self.directs.is_empty() {
@@ -655,7 +655,7 @@ impl Sim {
             }
             self.directs
                 .extend(work.direct.into_iter().map(|d| (d, false)));
-            self.cycle = work.group_commit.map(|c| (c, false));
+            self.group_commit = work.group_commit.map(|c| (c, false));
         }
         Err("what waits never becomes durable".into())
     }
@@ -688,7 +688,7 @@ impl Sim {
             self.store().retry_seals();
             while let Some(seal) = self.seals.pop().or_else(|| self.store().begin_seal()) {
                 if let Err(error) = self.store().run_seal(seal) {
-                    self.judge("sealing", error)?;
+                    self.check_error("sealing", error)?;
                     break;
                 }
             }
@@ -715,7 +715,7 @@ impl Sim {
                 }
                 Ok(true)
             }
-            Err(error) => self.judge("closing", error).map(|()| false),
+            Err(error) => self.check_error("closing", error).map(|()| false),
         }
     }
 
@@ -758,7 +758,7 @@ impl Sim {
                 .laps
                 .max(stats.journal_position / JOURNAL_BYTES_MIN);
         }
-        self.cycle = None;
+        self.group_commit = None;
         self.directs.clear();
         self.write_backs.clear();
         self.prewrite = false;
@@ -892,7 +892,7 @@ impl Sim {
         let promise = if self.ends_lost {
             Promise::Nothing
         } else if self.journal_damaged {
-            Promise::BeforeLastCycle
+            Promise::BeforeLastGroupCommit
         } else {
             Promise::All
         };
@@ -904,7 +904,7 @@ impl Sim {
             let Some(log) = log else {
                 let promised = match promise {
                     Promise::All => replica.born,
-                    Promise::BeforeLastCycle => replica.before_last_cycle > 0,
+                    Promise::BeforeLastGroupCommit => replica.before_last_commit > 0,
                     Promise::Nothing => false,
                 };
                 let lost = promised && !replica.removed;

@@ -145,7 +145,7 @@ impl Sim {
                 self.replicas.insert(spec.replica.0, Replica::new(spec));
                 Ok(())
             }
-            Err(error) => self.judge("creating a replica", error),
+            Err(error) => self.check_error("creating a replica", error),
         }
     }
 
@@ -168,7 +168,7 @@ impl Sim {
                 self.stats.removed += 1;
                 Ok(())
             }
-            Err(error) => self.judge("removing a replica", error),
+            Err(error) => self.check_error("removing a replica", error),
         }
     }
 
@@ -349,7 +349,7 @@ impl Sim {
                         self.replicas[&id].check_producers(&log, &template)?;
                     }
                 }
-                self.judge("appending", error)
+                self.check_error("appending", error)
             }
         }
     }
@@ -430,7 +430,7 @@ impl Sim {
             "r{id} truncate after {to} of {last}, committed {committed}"
         ));
         if let Err(error) = log.truncate_after(to) {
-            return self.judge("truncating", error);
+            return self.check_error("truncating", error);
         }
         self.replica(id).truncate(to);
         self.stats.truncations += 1;
@@ -459,7 +459,7 @@ impl Sim {
         self.note(format!("r{id} roll at {}", self.now_ms));
         match log.maybe_roll(&Ages::at(self.now_ms)) {
             Ok(()) => self.replicas[&id].check_figures(&log),
-            Err(error) => self.judge("rolling", error),
+            Err(error) => self.check_error("rolling", error),
         }
     }
 
@@ -467,7 +467,7 @@ impl Sim {
         let bytes = self.rng.within(1, 40_000);
         match self.log(id).reserve(bytes) {
             Ok(()) => Ok(()),
-            Err(error) => self.judge("reserving", error),
+            Err(error) => self.check_error("reserving", error),
         }
     }
 

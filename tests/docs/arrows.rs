@@ -47,7 +47,7 @@ const CRATES: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that are checked for module cycles.
-const WITHOUT_CIRCLES: &[&str] = &["replica", "state", "node", "broker"];
+const ACYCLIC_CRATES: &[&str] = &["replica", "state", "node", "broker"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -79,14 +79,14 @@ fn crates_name_only_those_below_them() {
 }
 
 /// A module path relative to the crate root.
-type Place = Vec<String>;
+type ModulePath = Vec<String>;
 
 /// The paths that a file references through `crate`, `self` and `super`.
 #[derive(Default)]
 struct Names {
     paths: Vec<Vec<String>>,
     /// Re-exports, by final path segment.
-    passed_on: BTreeMap<String, Vec<String>>,
+    reexports: BTreeMap<String, Vec<String>>,
 }
 
 fn is_local(first: &str) -> bool {
@@ -132,7 +132,7 @@ impl<'a> Visit<'a> for Names {
         leaves(&item.tree, &[], &mut found);
         for (path, name) in found {
             if !matches!(item.vis, syn::Visibility::Inherited) {
-                self.passed_on.insert(name, path.clone());
+                self.reexports.insert(name, path.clone());
             }
             if is_local(&path[0]) {
                 self.paths.push(path);
@@ -150,7 +150,7 @@ impl<'a> Visit<'a> for Names {
 }
 
 /// Collects a crate's non-test modules, keyed by module path.
-fn modules(dir: &Path, place: &[String], all: &mut BTreeMap<Place, Names>) {
+fn modules(dir: &Path, place: &[String], all: &mut BTreeMap<ModulePath, Names>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();
@@ -174,7 +174,12 @@ fn modules(dir: &Path, place: &[String], all: &mut BTreeMap<Place, Names>) {
 }
 
 /// Resolves a path to a module, following re-exports.
-fn resolve(all: &BTreeMap<Place, Names>, from: &[String], path: &[String], depth: usize) -> Place {
+fn resolve(
+    all: &BTreeMap<ModulePath, Names>,
+    from: &[String],
+    path: &[String],
+    depth: usize,
+) -> ModulePath {
     let mut rest = path;
     let mut at = match rest[0].as_str() {
         "crate" => Vec::new(),
@@ -194,7 +199,7 @@ fn resolve(all: &BTreeMap<Place, Names>, from: &[String], path: &[String], depth
     {
         (at, rest) = (below, &rest[1..]);
     }
-    let passed_on = rest.first().and_then(|name| all[&at].passed_on.get(name));
+    let passed_on = rest.first().and_then(|name| all[&at].reexports.get(name));
     match passed_on {
         Some(path) if depth > 0 && is_local(&path[0]) => resolve(all, &at, path, depth - 1),
         Some(path) if depth > 0 => {
@@ -214,9 +219,12 @@ fn resolve(all: &BTreeMap<Place, Names>, from: &[String], path: &[String], depth
 }
 
 /// Returns a module's transitive dependencies.
-fn reached<'a>(arrows: &'a BTreeMap<Place, BTreeSet<Place>>, from: &Place) -> BTreeSet<&'a Place> {
+fn reached<'a>(
+    arrows: &'a BTreeMap<ModulePath, BTreeSet<ModulePath>>,
+    from: &ModulePath,
+) -> BTreeSet<&'a ModulePath> {
     let mut seen = BTreeSet::new();
-    let mut next: Vec<&Place> = arrows[from].iter().collect();
+    let mut next: Vec<&ModulePath> = arrows[from].iter().collect();
     while let Some(place) = next.pop() {
         if seen.insert(place) {
             next.extend(&arrows[place]);
@@ -227,22 +235,22 @@ fn reached<'a>(arrows: &'a BTreeMap<Place, BTreeSet<Place>>, from: &Place) -> BT
 
 #[test]
 fn modules_use_each_other_in_one_direction() {
-    for name in WITHOUT_CIRCLES {
+    for name in ACYCLIC_CRATES {
         let mut all = BTreeMap::new();
         modules(&root().join("crates").join(name).join("src"), &[], &mut all);
         assert!(all.len() > 5, "{name}: only {} modules", all.len());
-        let to = |from: &Place, names: &Names| -> BTreeSet<Place> {
+        let to = |from: &ModulePath, names: &Names| -> BTreeSet<ModulePath> {
             let paths = names.paths.iter().map(|path| resolve(&all, from, path, 5));
             paths.filter(|to| !to.is_empty() && to != from).collect()
         };
-        let arrows: BTreeMap<Place, BTreeSet<Place>> = all
+        let arrows: BTreeMap<ModulePath, BTreeSet<ModulePath>> = all
             .iter()
             .map(|(at, names)| (at.clone(), to(at, names)))
             .collect();
-        let reached: BTreeMap<&Place, BTreeSet<&Place>> =
+        let reached: BTreeMap<&ModulePath, BTreeSet<&ModulePath>> =
             arrows.keys().map(|at| (at, reached(&arrows, at))).collect();
         for (at, there) in &reached {
-            let circle: BTreeSet<&Place> = there
+            let circle: BTreeSet<&ModulePath> = there
                 .iter()
                 .copied()
                 .filter(|other| reached[other].contains(at))

@@ -10,7 +10,7 @@ use timberline_storage::{
     StoreOptions,
 };
 
-use crate::outside::Surroundings;
+use crate::host::SimHost;
 use crate::transfer::Transfers;
 
 /// The data directory.
@@ -29,7 +29,7 @@ pub(crate) struct Watched {
 }
 
 /// The replicas of one shard.
-pub(crate) type Shard = Replicas<Surroundings>;
+pub(crate) type Shard = Replicas<SimHost>;
 
 /// Shards of a broker. One thread drives them here, but each ticks in its own phase.
 pub(crate) const SHARDS: usize = 2;
@@ -39,11 +39,11 @@ pub(crate) struct Running {
     pub(crate) store: Store,
     pub(crate) watched: BTreeMap<NodeId, Watched>,
     pub(crate) shards: Vec<Shard>,
-    pub(crate) outside: Surroundings,
+    pub(crate) outside: SimHost,
     /// The broker receives no metadata until this time.
     pub(crate) deaf_until: u64,
     /// The group commit in flight, and whether it has run.
-    pub(crate) cycle: Option<(GroupCommit, bool)>,
+    pub(crate) group_commit: Option<(GroupCommit, bool)>,
     pub(crate) directs: BTreeMap<u64, (DirectSync, bool)>,
     /// The checkpoint in progress, with the syncs that it needs to complete.
     pub(crate) checkpoint: Option<(Checkpoint, Vec<CheckpointSync>)>,
@@ -52,7 +52,7 @@ pub(crate) struct Running {
     pub(crate) passes: BTreeMap<NodeId, Pass>,
     pub(crate) turn_due: bool,
     /// The shards that have a send capacity check scheduled.
-    pub(crate) room_due: [bool; SHARDS],
+    pub(crate) capacity_check_due: [bool; SHARDS],
     pub(crate) flush_due: bool,
     /// A write or sync failed. Replication has stopped, but reads continue.
     pub(crate) poisoned: bool,
@@ -65,15 +65,15 @@ impl Running {
             store,
             watched: BTreeMap::new(),
             shards: shards.collect(),
-            outside: Surroundings::default(),
+            outside: SimHost::default(),
             deaf_until: 0,
-            cycle: None,
+            group_commit: None,
             directs: BTreeMap::new(),
             checkpoint: None,
             transfers: Transfers::default(),
             passes: BTreeMap::new(),
             turn_due: false,
-            room_due: [false; SHARDS],
+            capacity_check_due: [false; SHARDS],
             flush_due: false,
             poisoned: false,
         }

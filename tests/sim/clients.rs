@@ -9,17 +9,17 @@ use timberline_replica::WriteRules;
 use timberline_storage::{ReadOutcome, ReplicaId};
 
 use crate::checker::{Check, ensure};
-use crate::outside::{Waiter, Waiting};
+use crate::host::{Waiter, Waiting};
 use crate::world::{Event, World};
 
 /// Maximum in-flight batches per producer, which is the number that a broker tracks.
 const OUTSTANDING_MAX: usize = 5;
 /// A producer's request timeout in ms.
-const PATIENCE_MS: u64 = 400;
+const REQUEST_TIMEOUT_MS: u64 = 400;
 
 /// A waiter that ignores the response.
 const NOBODY: Waiting = Waiting {
-    waiter: Waiter::Nobody,
+    waiter: Waiter::NoClient,
     stamp: None,
     crc: None,
 };
@@ -95,9 +95,9 @@ impl World {
         if let Waiter::Ahead { at, number } = waiter {
             self.refused_ahead(place.group, at, number);
         } else if let Waiter::Transactional { client, value } = waiter {
-            self.transactional_batch_answered(client, value, false);
+            self.handle_transactional_batch_response(client, value, false);
         } else if let Waiter::Marker(key) = waiter {
-            self.marker_answered(key, false);
+            self.handle_marker_response(key, false);
         } else if let Waiter::Producer {
             at,
             epoch,
@@ -207,7 +207,7 @@ impl World {
         let now = self.now;
         let producer = &mut self.groups[group].producers[at];
         for one in &mut producer.outstanding {
-            one.sent.take_if(|sent| *sent + PATIENCE_MS < now);
+            one.sent.take_if(|sent| *sent + REQUEST_TIMEOUT_MS < now);
         }
         let waits = |o: &&Outstanding| o.sent.is_none();
         let mut due: Vec<(i32, Batch)> = producer
@@ -279,7 +279,7 @@ impl World {
             Ok(())
         })?
         .unwrap_or(Ok(()))?;
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// Sends a batch without a producer ID. The batch is never retried.
@@ -288,7 +288,7 @@ impl World {
         let batch = self.build(None, now_ms);
         match self.leader(group) {
             Some((broker, node)) => {
-                self.write(broker, node, batch, WriteRules::default(), Waiter::Nobody)
+                self.write(broker, node, batch, WriteRules::default(), Waiter::NoClient)
             }
             None => Ok(()),
         }
@@ -306,7 +306,7 @@ impl World {
         self.drive(broker, node, |shard, outside| {
             shard.command(ReplicaId(node), term, payload, NOBODY, outside);
         })?;
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// Reads from a random replica. A follower serves up to its high watermark, and a poisoned
@@ -358,7 +358,7 @@ impl World {
             }
             Err(error) => ensure!(at.may_fail(&error), "n{node}: reading at {from}: {error}"),
         }
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     fn trim(&mut self, group: usize) -> Check {
@@ -380,7 +380,7 @@ impl World {
         self.drive(broker, node, |shard, outside| {
             shard.trim(ReplicaId(node), Some(to), NOBODY, outside);
         })?;
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// Switches the topic between unlimited and short retention.

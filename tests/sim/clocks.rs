@@ -13,7 +13,7 @@
 //! **Checked.** No record is deleted early in true time. Timestamps are correct when a majority
 //! agrees. All expired records are eventually deleted.
 
-mod remembered;
+mod expiry;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,14 +30,14 @@ use uuid::Uuid;
 
 use crate::broker::DIR;
 use crate::checker::{Check, ensure};
-use crate::life::settle;
-use remembered::Remembered;
+use crate::lifecycle::settle;
+use expiry::Remembered;
 
 /// The default numbers of seeds, for runs that simulate days and weeks.
 const SEEDS: u64 = 60;
 const SEEDS_OF_WEEKS: u64 = 8;
 /// Seeds within which an injected bug must be detected.
-const SEEDS_PLANTED: u64 = 60;
+const INJECTED_BUG_SEEDS: u64 = 60;
 
 const SECOND: i64 = 1_000;
 const MINUTE: i64 = 60 * SECOND;
@@ -59,7 +59,7 @@ struct Calendar {
     fault_every: i64,
     log: fn() -> LogConfig,
     /// Record retention time.
-    kept: i64,
+    retention: i64,
     /// The fault-free period, long enough for all earlier data to expire and for ages after a
     /// restart to be trusted.
     calm: i64,
@@ -76,7 +76,7 @@ const DAYS: Calendar = Calendar {
         retention_ms: Some(4 * HOUR as u64),
         ..LogConfig::default()
     },
-    kept: 4 * HOUR,
+    retention: 4 * HOUR,
     calm: 8 * HOUR,
     remembers: false,
 };
@@ -86,7 +86,7 @@ const WEEKS: Calendar = Calendar {
     faults: 10 * DAY,
     fault_every: 12 * HOUR,
     log: LogConfig::default,
-    kept: 7 * DAY,
+    retention: 7 * DAY,
     calm: 15 * DAY,
     remembers: true,
 };
@@ -135,7 +135,7 @@ struct History {
     rng: Rng,
     now: i64,
     brokers: Vec<Broker>,
-    planted: Option<Bug>,
+    injected_bug: Option<Bug>,
     stats: Stats,
     speaks: bool,
 }
@@ -175,7 +175,7 @@ impl Broker {
 }
 
 impl History {
-    fn new(calendar: &'static Calendar, seed: u64, planted: Option<Bug>, speaks: bool) -> History {
+    fn new(calendar: &'static Calendar, seed: u64, planted: Option<Bug>, verbose: bool) -> History {
         let mut rng = Rng::new(seed);
         let count = rng.pick(&[1, 3, 3, 5]);
         let brokers = (0..count).map(|at| Broker {
@@ -193,9 +193,9 @@ impl History {
             brokers: brokers.collect(),
             rng,
             now: 0,
-            planted,
+            injected_bug: planted,
             stats: Stats::default(),
-            speaks,
+            speaks: verbose,
         }
     }
 
@@ -341,7 +341,7 @@ impl History {
     }
 
     fn start(&mut self, at: usize) -> Check {
-        let (now, planted, log_config) = (self.now, self.planted, self.calendar.log);
+        let (now, planted, log_config) = (self.now, self.injected_bug, self.calendar.log);
         let broker = &mut self.brokers[at];
         let disk = Arc::new(broker.disk.clone()) as Arc<dyn Disk>;
         let options = StoreOptions {
@@ -474,13 +474,13 @@ impl History {
     }
 
     fn retain(&mut self, at: usize) -> Check {
-        let (now, kept) = (self.now, self.calendar.kept);
+        let (now, kept) = (self.now, self.calendar.retention);
         let steady = self.brokers[at].steady(now);
         let broker = &mut self.brokers[at];
         let time = broker.time(now);
         let looks = self.calendar.remembers && self.rng.chance(10);
         if let (true, Some(running)) = (looks, &broker.running) {
-            let known = broker.remembered.look(now, &running.log, time);
+            let known = broker.remembered.check_expiry(now, &running.log, time);
             known.map_err(|why| format!("b{at}: {why}"))?;
         }
         let Some(running) = &broker.running else {
@@ -530,9 +530,9 @@ fn run(
     calendar: &'static Calendar,
     seed: u64,
     planted: Option<Bug>,
-    speaks: bool,
+    verbose: bool,
 ) -> (Stats, Option<String>) {
-    let mut history = History::new(calendar, seed, planted, speaks);
+    let mut history = History::new(calendar, seed, planted, verbose);
     let failure = history.run().err();
     (history.stats, failure)
 }
@@ -580,11 +580,11 @@ fn weeks() {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_detected() {
     for bug in [Bug::AgeByOwnClock, Bug::ForgetAges] {
         for (calendar, name) in [(&DAYS, "days"), (&WEEKS, "weeks")] {
             let failed = |seed| Some((seed, run(calendar, seed, Some(bug), false).1?));
-            let found = (0..SEEDS_PLANTED).find_map(failed);
+            let found = (0..INJECTED_BUG_SEEDS).find_map(failed);
             let (seed, how) = found.unwrap_or_else(|| panic!("{bug:?} is missed in {name}"));
             eprintln!("  {bug:?} in {name}: seed {seed}: {how:.160}");
         }

@@ -13,7 +13,7 @@ use timberline_storage::bugs::Bug;
 use timberline_storage::{Ages, CompactionPolicy, Error, Log, OtherReplica, ReplicaId};
 
 use crate::checker::{Check, ensure};
-use crate::world::{self, Planted, Settings, World};
+use crate::world::{self, InjectedBug, Settings, World};
 
 /// The number of keys per partition.
 pub(crate) const KEYS: u64 = 24;
@@ -159,7 +159,7 @@ impl World {
                 "n{node}: reading: {error}"
             ),
         }
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// Checks that all members converged to exactly the retained records and to matching digests.
@@ -228,7 +228,7 @@ fn histories() {
 }
 
 #[test]
-fn a_full_disk_is_told_as_such_when_a_file_of_the_pool_gets_its_header() {
+fn a_full_disk_is_reported_when_writing_a_pooled_file_header() {
     let settings = Settings {
         compaction: true,
         ..Settings::default()
@@ -246,11 +246,11 @@ fn a_follower_may_die_right_after_a_snapshot_has_replaced_entries() {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_detected() {
     for bug in [Bug::DropNewest, Bug::MapTellsResult, Bug::ExchangeUnsynced] {
         let settings = Settings {
             compaction: true,
-            planted: Some(Planted::Storage(bug)),
+            injected_bug: Some(InjectedBug::Storage(bug)),
             ..Settings::default()
         };
         assert!(

@@ -7,7 +7,7 @@ use timberline_storage::disk::{Disk, fault::Fault};
 
 use crate::broker::DIR;
 use crate::checker::Check;
-use crate::life::End;
+use crate::lifecycle::End;
 use crate::world::{Event, OPERATIONS, World};
 
 impl World {
@@ -35,7 +35,7 @@ impl World {
             2 => self.all_lose_power(),
             3 => self.cut_off(broker),
             4 => self.cut_links(),
-            5 => self.light_fuse(broker),
+            5 => self.schedule_disk_crash(broker),
             6 => self.slow_disk(broker),
             7 => self.failing_disk(broker),
             8 => self.full_disk(broker),
@@ -101,7 +101,7 @@ impl World {
     }
 
     /// Schedules a disk crash after a random number of operations.
-    fn light_fuse(&mut self, broker: usize) -> Check {
+    fn schedule_disk_crash(&mut self, broker: usize) -> Check {
         if self.brokers[broker].running.is_some() && self.profile.fuse > 0 {
             let ops = self.rng.below(60);
             self.stats.fuses += 1;

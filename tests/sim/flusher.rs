@@ -8,7 +8,7 @@ use crate::checker::{Check, ensure};
 use crate::world::{Event, World};
 
 /// Maintenance interval in ms.
-const UPKEEP_MS: u64 = 60;
+const MAINTENANCE_MS: u64 = 60;
 /// Segments sealed per maintenance pass during faults. Hundreds may queue up.
 const SEALS: usize = 2;
 /// How long a broker may keep leading without metadata updates, in ms.
@@ -23,7 +23,7 @@ impl World {
         let Some(running) = &mut at.running else {
             return;
         };
-        if !running.flush_due && running.cycle.is_none() {
+        if !running.flush_due && running.group_commit.is_none() {
             running.flush_due = true;
             let life = at.life;
             self.after(delay, Event::Flush(broker, life));
@@ -45,7 +45,7 @@ impl World {
             return Ok(());
         };
         running.flush_due = false;
-        if running.poisoned || running.cycle.is_some() {
+        if running.poisoned || running.group_commit.is_some() {
             return Ok(());
         }
         let work = running.store.begin_group_commit(closing);
@@ -60,7 +60,7 @@ impl World {
                 .zip(work.direct.into_iter().map(|d| (d, false))),
         );
         let has_cycle = work.group_commit.is_some();
-        running.cycle = work.group_commit.map(|cycle| (cycle, false));
+        running.group_commit = work.group_commit.map(|cycle| (cycle, false));
         for piece in write_back {
             if self.rng.chance(50)
                 && let Some(running) = &self.brokers[broker].running
@@ -74,7 +74,7 @@ impl World {
                 && let Err(error) = running.store.prewrite()
             {
                 ensure!(at.may_fail(&error), "b{broker}: writing ahead: {error}");
-                return self.look(broker);
+                return self.check_storage(broker);
             }
         }
         for id in ids {
@@ -83,7 +83,7 @@ impl World {
         }
         if has_cycle {
             let delay = self.sync_ms(broker);
-            self.after(delay, Event::Cycle(broker, life));
+            self.after(delay, Event::GroupCommit(broker, life));
         }
         if ring_full {
             self.begin_checkpoint(broker);
@@ -91,17 +91,17 @@ impl World {
             if let Some(running) = at
                 .running
                 .as_mut()
-                .filter(|r| !r.flush_due && r.cycle.is_none())
+                .filter(|r| !r.flush_due && r.group_commit.is_none())
             {
                 running.flush_due = true;
                 self.after(10, Event::Flush(broker, life));
             }
         }
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// Runs or completes the group commit in flight.
-    pub(crate) fn step_cycle(&mut self, broker: usize) -> Check {
+    pub(crate) fn step_group_commit(&mut self, broker: usize) -> Check {
         let at = &mut self.brokers[broker];
         let life = at.life;
         let Some(running) = &mut at.running else {
@@ -111,23 +111,23 @@ impl World {
             return Ok(());
         }
         let store = running.store.clone();
-        let Some((cycle, ran)) = &mut running.cycle else {
+        let Some((cycle, ran)) = &mut running.group_commit else {
             return Ok(());
         };
         if !*ran {
             match store.run_group_commit(cycle) {
                 Ok(()) => *ran = true,
                 Err(error) => {
-                    running.cycle = None;
+                    running.group_commit = None;
                     ensure!(at.may_fail(&error), "b{broker}: running a cycle: {error}");
-                    return self.look(broker);
+                    return self.check_storage(broker);
                 }
             }
             let delay = self.sync_ms(broker) / 2;
-            self.after(delay, Event::Cycle(broker, life));
-            return self.look(broker);
+            self.after(delay, Event::GroupCommit(broker, life));
+            return self.check_storage(broker);
         }
-        let Some((cycle, _)) = running.cycle.take() else {
+        let Some((cycle, _)) = running.group_commit.take() else {
             return Ok(());
         };
         store.finish_group_commit(cycle);
@@ -139,7 +139,7 @@ impl World {
         }
         self.turn_soon(broker);
         self.flush_soon(broker);
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     pub(crate) fn step_direct(&mut self, broker: usize, id: u64) -> Check {
@@ -166,7 +166,7 @@ impl World {
             }
             Err(error) => ensure!(at.may_fail(&error), "b{broker}: a direct sync: {error}"),
         }
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     pub(crate) fn begin_checkpoint(&mut self, broker: usize) {
@@ -213,14 +213,14 @@ impl World {
             let at = &self.brokers[broker];
             ensure!(at.may_fail(&error), "b{broker}: a checkpoint: {error}");
         }
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// Runs maintenance: checkpoints, sealing, the file pool, rolling, writeback and deletions
     /// required by the metadata.
-    pub(crate) fn upkeep(&mut self, broker: usize) -> Check {
+    pub(crate) fn maintenance(&mut self, broker: usize) -> Check {
         let life = self.brokers[broker].life;
-        self.after(UPKEEP_MS, Event::Upkeep(broker, life));
+        self.after(MAINTENANCE_MS, Event::Maintenance(broker, life));
         if !self.brokers[broker].works() {
             return Ok(());
         }
@@ -267,7 +267,7 @@ impl World {
             }
         }
         self.flush_soon(broker);
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// Retries opening logs that could not be read because of a disk fault.

@@ -34,14 +34,14 @@ use uuid::Uuid;
 
 use crate::broker::DIR;
 use crate::checker::{Check, ensure};
-use crate::life::settle;
-use crate::network::Way;
-use crate::outside::{Surroundings, Waiter, Waiting};
+use crate::host::{SimHost, Waiter, Waiting};
+use crate::lifecycle::settle;
+use crate::network::BulkLink;
 
 /// The default number of seeds.
 const SEEDS: u64 = 12;
 /// Seeds within which an injected bug must be detected.
-const SEEDS_PLANTED: u64 = 60;
+const INJECTED_BUG_SEEDS: u64 = 60;
 const BROKERS: usize = 3;
 /// The broker that leads all partitions.
 const LEADER: usize = 0;
@@ -52,7 +52,7 @@ const MEASURED: u64 = 4_000;
 /// Interval between the small writer's records, in ms.
 const SMALL_EVERY: u64 = 50;
 /// Maximum in-flight batches per partition, as in real clients.
-const UNDER_WAY: usize = 5;
+const IN_FLIGHT_MAX: usize = 5;
 /// Message size on a slow link.
 const MESSAGE_BYTES: usize = 16 << 10;
 /// The allowance for a sync and the shard's other work, in ms.
@@ -70,7 +70,7 @@ struct Plan {
     /// Whether the last broker's link has a tenth of the bandwidth.
     has_slow_follower: bool,
     /// Whether the priority connection has room.
-    has_way_beside: bool,
+    has_priority_room: bool,
 }
 
 impl Plan {
@@ -80,14 +80,14 @@ impl Plan {
         let large = rng.pick(&[1, 3, 6]);
         // Keep enough data in flight to saturate the link, and at least as much as clients send.
         let filled = bytes_per_ms * (4 * latency + 2 * SLACK + 40);
-        let each = filled as usize / (large * UNDER_WAY);
+        let each = filled as usize / (large * IN_FLIGHT_MAX);
         Plan {
             bytes_per_ms,
             latency,
             large,
             batch_bytes: each.max(8 << 10),
             has_slow_follower: rng.chance(30),
-            has_way_beside: rng.chance(50),
+            has_priority_room: rng.chance(50),
         }
     }
 
@@ -101,8 +101,8 @@ impl Plan {
 
 struct Broker {
     store: Store,
-    replicas: Replicas<Surroundings>,
-    outside: Surroundings,
+    replicas: Replicas<SimHost>,
+    outside: SimHost,
     /// The time at which the current sync completes, in ms.
     synced_at: u64,
 }
@@ -112,7 +112,7 @@ struct History {
     now: u64,
     epoch: Instant,
     brokers: Vec<Broker>,
-    ways: BTreeMap<(usize, usize), Way>,
+    ways: BTreeMap<(usize, usize), BulkLink>,
     /// Messages in transit, by arrival time and sequence number.
     wire: BTreeMap<(u64, u64), (usize, usize, Envelope)>,
     sent: u64,
@@ -150,7 +150,7 @@ fn batch_of(bytes: usize) -> Batch {
 }
 
 impl History {
-    fn new(seed: u64, planted: Planted) -> Result<History, String> {
+    fn new(seed: u64, planted: InjectedBug) -> Result<History, String> {
         let mut rng = Rng::new(seed);
         let plan = Plan::of(&mut rng);
         let epoch = Instant::now();
@@ -178,13 +178,13 @@ impl History {
             };
             let opened = Store::open(disk, Path::new(DIR), options).map_err(|e| e.to_string())?;
             let mut settings = Settings::new(broker as i32, Timing::default());
-            if let Planted::Replica(bug) = planted {
+            if let InjectedBug::Replica(bug) = planted {
                 settings.bug = Some(bug);
             }
             history.brokers.push(Broker {
                 store: opened.store,
                 replicas: Replicas::new(settings, history.time()),
-                outside: Surroundings::default(),
+                outside: SimHost::default(),
                 synced_at: 0,
             });
         }
@@ -203,7 +203,7 @@ impl History {
         }
     }
 
-    fn found(&mut self, group: usize, planted: Planted) -> Check {
+    fn found(&mut self, group: usize, planted: InjectedBug) -> Check {
         let topic = Uuid::from_u128(7 + group as u128);
         let members = (0..BROKERS).map(|broker| Member {
             node: node(group, broker),
@@ -234,7 +234,7 @@ impl History {
                 timing: Timing::default(),
             };
             let opened = match planted {
-                Planted::Consensus(bug) => Group::open_with_injected_bug(options, log, bug),
+                InjectedBug::Consensus(bug) => Group::open_with_injected_bug(options, log, bug),
                 _ => Group::open(options, log),
             };
             let mut opened = opened.map_err(|error| error.to_string())?;
@@ -310,7 +310,7 @@ impl History {
                 broker.replicas.run_iteration(replica, &mut broker.outside);
             }
             self.send(at);
-            self.hear(at)?;
+            self.handle_responses(at)?;
         }
         Ok(())
     }
@@ -326,7 +326,7 @@ impl History {
             let carries = self.plan.carries(to);
             let way = self.ways.entry((from, to)).or_default();
             let mut room = way.room(self.now, carries);
-            if !self.plan.has_way_beside {
+            if !self.plan.has_priority_room {
                 room.priority = 0;
             }
             let broker = &mut self.brokers[from];
@@ -379,7 +379,7 @@ impl History {
             let is_small = group == self.plan.large;
             let (batch, most) = match is_small {
                 true => (&self.small, 1_000),
-                false => (&self.batch, UNDER_WAY),
+                false => (&self.batch, IN_FLIGHT_MAX),
             };
             if is_small && !self.now.is_multiple_of(SMALL_EVERY) {
                 continue;
@@ -394,7 +394,7 @@ impl History {
             while self.waiting[group].len() < most {
                 self.waiting[group].push(self.now);
                 let waiting = Waiting {
-                    waiter: Waiter::Nobody,
+                    waiter: Waiter::NoClient,
                     stamp: None,
                     crc: None,
                 };
@@ -416,9 +416,9 @@ impl History {
     }
 
     /// Processes the output of a broker's replicas.
-    fn hear(&mut self, at: usize) -> Check {
+    fn handle_responses(&mut self, at: usize) -> Check {
         let told = self.brokers[at].outside.take();
-        for (node, _, outcome) in told.answers {
+        for (node, _, outcome) in told.responses {
             let group = (node as usize - 1) / 10;
             outcome.map_err(|why| format!("g{group} refuses a batch: {why:?}"))?;
             let written = self.waiting[group].remove(0);
@@ -471,13 +471,13 @@ impl History {
 
 /// An injected bug.
 #[derive(Clone, Copy, Debug)]
-enum Planted {
+enum InjectedBug {
     Nothing,
     Consensus(ConsensusBug),
     Replica(ReplicaBug),
 }
 
-fn run(seed: u64, planted: Planted) -> Result<(Plan, Figures), String> {
+fn run(seed: u64, planted: InjectedBug) -> Result<(Plan, Figures), String> {
     let mut history = History::new(seed, planted)?;
     let figures = history.run()?;
     Ok((history.plan, figures))
@@ -490,7 +490,7 @@ fn seeds() {
     let count = only.map_or(crate::env("SIM_SEEDS").unwrap_or(SEEDS), |_| 1);
     let mut failures = Vec::new();
     for seed in from..from + count {
-        match run(seed, Planted::Nothing) {
+        match run(seed, InjectedBug::Nothing) {
             Ok((plan, figures)) => eprintln!("seed {seed}: {plan:?} {figures:?}"),
             Err(why) => failures.push(format!("seed {seed}: {why}")),
         }
@@ -500,11 +500,15 @@ fn seeds() {
 
 /// Uses seeds that pass without the bugs.
 #[test]
-fn planted_mistakes_are_found() {
-    let consensus = ConsensusBug::SLOW.iter().copied().map(Planted::Consensus);
-    let replica = ReplicaBug::SLOW.iter().copied().map(Planted::Replica);
+fn injected_bugs_are_detected() {
+    let consensus = ConsensusBug::SLOW
+        .iter()
+        .copied()
+        .map(InjectedBug::Consensus);
+    let replica = ReplicaBug::SLOW.iter().copied().map(InjectedBug::Replica);
     for planted in consensus.chain(replica) {
-        let found = (0..SEEDS_PLANTED).find_map(|seed| Some((seed, run(seed, planted).err()?)));
+        let found =
+            (0..INJECTED_BUG_SEEDS).find_map(|seed| Some((seed, run(seed, planted).err()?)));
         let Some((seed, how)) = found else {
             panic!("{planted:?}: missed");
         };

@@ -17,10 +17,10 @@ const SILENCE_MS: u64 = 5_000;
 /// Allowed heartbeat delay in ms.
 const SLACK_MS: u64 = 15;
 /// Polling interval in ms.
-const LOOK_MS: u64 = 100;
+const POLL_MS: u64 = 100;
 
 impl World {
-    pub(crate) fn come_to_rest(&mut self) -> Check {
+    pub(crate) fn converge(&mut self) -> Check {
         self.calm = true;
         self.network.calm = true;
         self.network.heal();
@@ -112,13 +112,13 @@ impl World {
     /// Lets time pass until there is nothing left to wait for; `without` is a broker that is not
     /// waited for.
     fn live_until(&mut self, deadline: u64, without: Option<usize>) -> Check {
-        let mut look = self.now + LOOK_MS;
+        let mut look = self.now + POLL_MS;
         loop {
             self.step()?;
             if self.now < look {
                 continue;
             }
-            look = self.now + LOOK_MS;
+            look = self.now + POLL_MS;
             for group in 0..self.groups.len() {
                 for at in 0..self.groups[group].producers.len() {
                     self.send_outstanding(group, at)?;
@@ -234,7 +234,7 @@ impl World {
 
     fn describe(&self, group: usize) -> String {
         let nodes = self.replicas.iter().filter(|(_, p)| p.group == group);
-        let of = |(node, place): (&NodeId, &crate::world::Place)| {
+        let of = |(node, place): (&NodeId, &crate::world::ReplicaLocation)| {
             let running = self.brokers[place.broker].running.as_ref();
             let part = running.and_then(|r| r.group(*node));
             let view = part.map(|part| (part.view(), part.stopped().map(str::to_owned)));

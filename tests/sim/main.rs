@@ -19,7 +19,6 @@
 //! Separate scenarios cover `metadata` and corruption at rest, lost and restored `disks`, jumping
 //! `clocks`, slow `links`, `transactions`, `compaction` and segment `reuse`.
 
-mod ahead;
 mod broker;
 mod checker;
 mod clients;
@@ -28,14 +27,15 @@ mod compaction;
 mod disks;
 mod faults;
 mod flusher;
-mod life;
+mod host;
+mod injected;
+mod lifecycle;
 mod links;
 mod liveness;
 mod members;
 mod metadata;
 mod network;
-mod outside;
-mod planted;
+mod pipelined;
 mod profile;
 mod pull;
 mod regressions;
@@ -79,7 +79,7 @@ fn run_all(from: u64, count: u64) -> (Stats, Vec<(u64, String)>) {
                         return;
                     }
                     let outcome = world::run(seed, &Settings::default());
-                    let hollow = outcome.stats.hollow();
+                    let hollow = outcome.stats.missing_coverage();
                     let mut sums = sums
                         .lock()
                         .expect("no thread panics while it holds the sums");
@@ -165,7 +165,7 @@ fn seeds() {
 }
 
 #[test]
-fn a_seed_is_a_history() {
+fn same_seed_gives_same_history() {
     for seed in 0..5 {
         let (once, again) = (
             world::run(seed, &Settings::default()),

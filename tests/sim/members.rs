@@ -55,9 +55,9 @@ impl World {
             });
         match outcome {
             Ok(_) => self.groups[group].revision = revision,
-            Err(why) => self.judge_refusal(broker, node, why)?,
+            Err(why) => self.check_rejection(broker, node, why)?,
         }
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     fn next_changes(
@@ -124,7 +124,7 @@ impl World {
             return Ok(None);
         }
         let broker = self.rng.pick(&free);
-        let node = self.place(group, broker);
+        let node = self.assign_replica(group, broker);
         if let Err(why) = self.make(broker, node) {
             let at = &self.brokers[broker];
             ensure!(at.disk.crashed() || at.write_failed(), "{why}");

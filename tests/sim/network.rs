@@ -17,16 +17,16 @@ const STRAGGLE_MS: u64 = 1_500;
 const QUEUE_MS: u64 = 20;
 
 /// Capacity of the priority connection.
-const BESIDE_BYTES: usize = 64 << 10;
+const PRIORITY_BYTES: usize = 64 << 10;
 
 /// An ordered link for entries between two brokers.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Way {
+pub(crate) struct BulkLink {
     /// The time at which the last queued byte is sent, in µs.
     free_at: u64,
 }
 
-impl Way {
+impl BulkLink {
     /// The available capacity at `now` for the given bandwidth.
     pub(crate) fn room(&self, now: u64, bytes_per_ms: u64) -> SendCapacity {
         let waits = self.free_at.saturating_sub(now * 1_000);
@@ -34,7 +34,7 @@ impl Way {
         SendCapacity {
             bytes: (left * bytes_per_ms / 1_000) as usize,
             // The priority connection is sometimes full.
-            priority: if waits > 1_000 { BESIDE_BYTES } else { 0 },
+            priority: if waits > 1_000 { PRIORITY_BYTES } else { 0 },
         }
     }
 
@@ -51,7 +51,7 @@ pub(crate) struct Network {
     /// Blocked links, as (sender, receiver).
     blocked: BTreeSet<(usize, usize)>,
     /// The bulk links.
-    ways: BTreeMap<(usize, usize), Way>,
+    ways: BTreeMap<(usize, usize), BulkLink>,
     /// Faults are over.
     pub(crate) calm: bool,
 }
@@ -93,7 +93,7 @@ impl Network {
     }
 
     /// The bulk link between two brokers.
-    pub(crate) fn way(&mut self, from: usize, to: usize) -> &mut Way {
+    pub(crate) fn bulk_link(&mut self, from: usize, to: usize) -> &mut BulkLink {
         self.ways.entry((from, to)).or_default()
     }
 

@@ -37,7 +37,7 @@ pub(crate) struct Profile {
     pub(crate) checkpoints: u64,
     /// Weights of small, medium and large batches.
     pub(crate) sizes: [u64; 3],
-    pub(crate) answers_lost: u64,
+    pub(crate) responses_lost: u64,
     /// The weight of leadership transfers among client operations.
     pub(crate) hand_overs: u64,
     pub(crate) segment_bytes: u64,
@@ -92,7 +92,7 @@ impl Profile {
             fuse: rng.pick(&[0, 10, 40]),
             checkpoints: rng.pick(&[5, 20, 50]),
             sizes: rng.pick(&[[80, 18, 2], [95, 5, 0], [40, 50, 10]]),
-            answers_lost: rng.pick(&[0, 5, 20]),
+            responses_lost: rng.pick(&[0, 5, 20]),
             hand_overs: rng.pick(&[20, 20, 200]),
             segment_bytes: rng.pick(&[4 << 10, 16 << 10, 48 << 10]),
             store: StoreOptions {

@@ -12,9 +12,9 @@ use crate::transfer::{Body, Parcel};
 use crate::world::{Event, World};
 
 /// Request timeout in ms.
-const PATIENCE_MS: u64 = 150;
+const REQUEST_TIMEOUT_MS: u64 = 150;
 /// Maximum consecutive timeouts.
-const VAIN_MAX: u32 = 6;
+const TIMEOUTS_MAX: u32 = 6;
 /// A snapshot that a local replica is pulling.
 #[derive(Debug)]
 pub(crate) struct Pull {
@@ -28,9 +28,9 @@ pub(crate) struct Pull {
     /// Identifies the response or disk operation that the pull waits for. 0 means that the pull was
     /// abandoned, and the next offer may resume it.
     step: u64,
-    answered: bool,
+    responded: bool,
     /// Consecutive timeouts.
-    vain: u32,
+    timeouts: u32,
     /// Files, row and directory are durable.
     finished: bool,
     /// Whether the pull requests a newer snapshot before installing.
@@ -61,8 +61,8 @@ impl World {
             install,
             of: 0,
             step: 0,
-            answered: false,
-            vain: 0,
+            responded: false,
+            timeouts: 0,
             finished: false,
             asks_further,
             went_further: false,
@@ -82,12 +82,12 @@ impl World {
         let Some(pull) = self.pull(broker, node).filter(|pull| pull.step == step) else {
             return Ok(());
         };
-        if !pull.answered {
-            pull.vain += 1;
+        if !pull.responded {
+            pull.timeouts += 1;
             if pull.asks_further && pull.is_whole() {
                 // Continue without a newer snapshot.
                 pull.asks_further = false;
-            } else if pull.vain > VAIN_MAX {
+            } else if pull.timeouts > TIMEOUTS_MAX {
                 return self.give_up(broker, node, "nobody answers");
             }
         }
@@ -131,13 +131,13 @@ impl World {
     }
 
     fn ask(&mut self, broker: usize, node: NodeId, body: Body) -> Check {
-        let question = self.wait_for(broker, node, false, PATIENCE_MS);
+        let request = self.wait_for(broker, node, false, REQUEST_TIMEOUT_MS);
         if let Some(pull) = self.pull(broker, node) {
             let to = pull.from;
             self.ship(Parcel {
                 from: node,
                 to,
-                question,
+                question: request,
                 body,
             });
         }
@@ -149,7 +149,7 @@ impl World {
         self.steps += 1;
         let step = self.steps;
         if let Some(pull) = self.pull(broker, node) {
-            (pull.step, pull.answered) = (step, answered);
+            (pull.step, pull.responded) = (step, answered);
         }
         let life = self.brokers[broker].life;
         self.after(ms, Event::Pull(broker, life, node, step));
@@ -184,7 +184,7 @@ impl World {
             "b{broker} n{node}: {what} a snapshot: {error}"
         );
         self.give_up(broker, node, &error.to_string())?;
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// Finalizes a fully staged snapshot and installs it as the log. The disk may fail at any step.
@@ -210,7 +210,7 @@ impl World {
             }
             pull.finished = true;
             self.wait_for(broker, node, true, delay);
-            return self.look(broker);
+            return self.check_storage(broker);
         }
         self.install(broker, node)
     }
@@ -251,12 +251,12 @@ impl World {
             question: 0,
             body: Body::Installed,
         });
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// Handles a response. Late ones are usable if they match the manifest.
     pub(crate) fn take(&mut self, broker: usize, parcel: Parcel) -> Check {
-        let (node, question, delay) = (parcel.to, parcel.question, self.sync_ms(broker));
+        let (node, request, delay) = (parcel.to, parcel.question, self.sync_ms(broker));
         let Some(running) = &mut self.brokers[broker].running else {
             return Ok(());
         };
@@ -266,12 +266,12 @@ impl World {
         let Some(pull) = running.transfers.pulls.get_mut(&node) else {
             return Ok(());
         };
-        let is_awaited = pull.step == question && !pull.answered;
+        let is_awaited = pull.step == request && !pull.responded;
         if is_awaited {
-            pull.vain = 0;
+            pull.timeouts = 0;
         }
         let taken = match parcel.body {
-            Body::Manifest(manifest) if is_awaited => pull.adopt(&log, question, manifest),
+            Body::Manifest(manifest) if is_awaited => pull.adopt(&log, request, manifest),
             Body::Bytes {
                 of,
                 segment,
@@ -296,12 +296,12 @@ impl World {
         if is_awaited {
             self.wait_for(broker, node, true, delay);
         }
-        self.look(broker)
+        self.check_storage(broker)
     }
 }
 
 impl Pull {
-    pub(crate) fn is_under_way(&self) -> bool {
+    pub(crate) fn is_in_progress(&self) -> bool {
         self.step > 0
     }
 
@@ -314,7 +314,7 @@ impl Pull {
     fn adopt(
         &mut self,
         log: &Arc<Log>,
-        question: u64,
+        request: u64,
         manifest: SnapshotManifest,
     ) -> Result<(), Error> {
         let end = manifest.last().index;
@@ -327,7 +327,7 @@ impl Pull {
             None => log.begin_install(manifest),
         };
         self.install = Some(install?);
-        (self.index, self.of, self.finished) = (end, question, false);
+        (self.index, self.of, self.finished) = (end, request, false);
         Ok(())
     }
 }

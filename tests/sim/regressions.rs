@@ -14,12 +14,12 @@ fn an_entry_proposed_before_the_new_leaders_first_one() {
 }
 
 #[test]
-fn a_learner_that_is_told_to_stand() {
+fn a_learner_is_requested_to_campaign() {
     holds(3);
 }
 
 #[test]
-fn files_without_records_that_nobody_trimmed() {
+fn untrimmed_segments_without_records() {
     holds(13);
 }
 
@@ -64,12 +64,12 @@ fn a_replica_stands_before_its_trimmed_entries_are_applied() {
 }
 
 #[test]
-fn a_follower_begins_more_files_than_a_cycle_holds() {
+fn a_follower_starts_more_segments_than_a_group_commit_holds() {
     holds(2901);
 }
 
 #[test]
-fn a_learner_is_told_of_a_sole_voters_first_entry_before_that_is_synced() {
+fn a_learner_learns_of_a_sole_voters_first_entry_before_it_is_synced() {
     holds(5129);
 }
 

@@ -12,9 +12,9 @@ use timberline_replica::{Acked, Fault, Now, Rejection, TICK};
 use timberline_storage::{EntryKind, Error, FrameHeader, FramesOutcome, Log, ReplicaId};
 
 use crate::broker::{SHARDS, Shard};
-use crate::checker::{Check, Seen, Terms, Told, ensure};
+use crate::checker::{Acknowledgment, Check, Seen, Terms, ensure};
+use crate::host::{FRESH_MS, SimHost, Waiter, Waiting};
 use crate::network::line;
-use crate::outside::{FRESH_MS, Surroundings, Waiter, Waiting};
 use crate::stats::Stats;
 use crate::world::{Event, World};
 
@@ -70,7 +70,7 @@ impl World {
         &mut self,
         broker: usize,
         node: NodeId,
-        work: impl FnOnce(&mut Shard, &mut Surroundings) -> T,
+        work: impl FnOnce(&mut Shard, &mut SimHost) -> T,
     ) -> Check<Option<T>> {
         let now = self.time(broker);
         let running = self.brokers[broker].running.as_mut();
@@ -82,7 +82,7 @@ impl World {
         running.shards[shard].begin(now);
         let done = work(&mut running.shards[shard], &mut running.outside);
         self.post(broker, shard)?;
-        self.hear(broker)?;
+        self.handle_shard_output(broker)?;
         self.turn_soon(broker);
         Ok(Some(done))
     }
@@ -123,7 +123,7 @@ impl World {
 
     fn post_entries(&mut self, broker: usize, shard: usize, to: usize) -> Check {
         let (now, rate) = (self.now, self.profile.bytes_per_ms);
-        let room = self.network.way(broker, to).room(now, rate);
+        let room = self.network.bulk_link(broker, to).room(now, rate);
         let at = &mut self.brokers[broker];
         let life = at.life;
         let Some(running) = &mut at.running else {
@@ -131,28 +131,28 @@ impl World {
         };
         let replicas = &mut running.shards[shard];
         let entries = replicas.take_entries(to as i32, room, &mut running.outside);
-        let looks = replicas.is_lacking(to as i32) && !running.room_due[shard];
-        running.room_due[shard] |= looks;
+        let looks = replicas.is_lacking(to as i32) && !running.capacity_check_due[shard];
+        running.capacity_check_due[shard] |= looks;
         for envelope in entries {
             self.show_sent(broker, &envelope)?;
             let bytes = envelope.payload_bytes();
-            let waits = self.network.way(broker, to).take(now, bytes, rate);
+            let waits = self.network.bulk_link(broker, to).take(now, bytes, rate);
             for delay in self.delays(broker, to) {
                 self.after(waits + delay, Event::Deliver(broker, to, envelope.clone()));
             }
         }
         if looks {
-            self.after(1, Event::Room(broker, life, shard));
+            self.after(1, Event::SendCapacity(broker, life, shard));
         }
         Ok(())
     }
 
     pub(crate) fn has_room(&mut self, broker: usize, shard: usize) -> Check {
         if let Some(running) = &mut self.brokers[broker].running {
-            running.room_due[shard] = false;
+            running.capacity_check_due[shard] = false;
         }
         self.post(broker, shard)?;
-        self.hear(broker)?;
+        self.handle_shard_output(broker)?;
         self.turn_soon(broker);
         Ok(())
     }
@@ -197,7 +197,7 @@ impl World {
         })?;
         // Only heartbeats get a response before an iteration.
         self.stats.pulses += self.stats.messages - sent;
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     pub(crate) fn tick(&mut self, broker: usize, shard: usize) -> Check {
@@ -228,9 +228,9 @@ impl World {
         }
         self.post(broker, shard)?;
         if beats {
-            self.tell_shard(broker, shard);
+            self.send_shard_heartbeat(broker, shard);
         }
-        self.hear(broker)?;
+        self.handle_shard_output(broker)?;
         self.turns(broker)?;
         let period = self.profile.tick_ms[broker];
         self.after(period, Event::Tick(broker, life, shard));
@@ -238,19 +238,19 @@ impl World {
     }
 
     /// Sends a shard heartbeat.
-    fn tell_shard(&mut self, broker: usize, shard: usize) {
+    fn send_shard_heartbeat(&mut self, broker: usize, shard: usize) {
         for to in (0..self.brokers.len()).filter(|to| *to != broker) {
             for delay in self.delays(broker, to) {
-                self.after(delay, Event::ShardBeat(broker, shard, to));
+                self.after(delay, Event::ShardHeartbeat(broker, shard, to));
             }
         }
     }
 
-    pub(crate) fn hear_shard(&mut self, from: usize, shard: usize, to: usize) {
+    pub(crate) fn receive_shard_heartbeat(&mut self, from: usize, shard: usize, to: usize) {
         let until = self.brokers[to].paused_until;
         let now = self.time(to);
         if until > self.now {
-            self.at(until, Event::ShardBeat(from, shard, to));
+            self.at(until, Event::ShardHeartbeat(from, shard, to));
         } else if let Some(running) = &mut self.brokers[to].running {
             for replicas in &mut running.shards {
                 replicas.begin(now);
@@ -268,7 +268,7 @@ impl World {
         let life = self.brokers[broker].life;
         while let Some((shard, node)) = self.next_turn(broker) {
             self.turn(broker, shard, node)?;
-            self.look(broker)?;
+            self.check_storage(broker)?;
             if self.brokers[broker].life != life || !self.brokers[broker].works() {
                 return Ok(());
             }
@@ -310,7 +310,7 @@ impl World {
         }
         self.show_turn(broker, shard, node, &before)?;
         self.post(broker, shard)?;
-        self.hear(broker)
+        self.handle_shard_output(broker)
     }
 
     /// Reports an iteration's changes to the checkers.
@@ -429,7 +429,7 @@ impl World {
     }
 
     /// Processes the output of a broker's replicas.
-    pub(crate) fn hear(&mut self, broker: usize) -> Check {
+    pub(crate) fn handle_shard_output(&mut self, broker: usize) -> Check {
         loop {
             let at = &mut self.brokers[broker];
             let Some(running) = &mut at.running else {
@@ -438,7 +438,7 @@ impl World {
             let told = running.outside.take();
             if at.disk.crashed() || told.is_empty() {
                 // A crashed process sends no responses.
-                for (node, waiting, _) in told.answers {
+                for (node, waiting, _) in told.responses {
                     self.unanswered(node, waiting.waiter);
                 }
                 return Ok(());
@@ -449,9 +449,9 @@ impl World {
             for (node, from) in told.retained {
                 self.judge_retention(node, from)?;
             }
-            for (node, waiting, outcome) in told.answers {
+            for (node, waiting, outcome) in told.responses {
                 match outcome {
-                    Ok(acked) => self.answered(node, waiting, &acked)?,
+                    Ok(acked) => self.handle_response(node, waiting, &acked)?,
                     Err(why) => {
                         let now = self.now;
                         self.trace.note(now, ("refused", node), || {
@@ -470,7 +470,7 @@ impl World {
                             _ => false,
                         };
                         if !is_judged {
-                            self.judge_refusal(broker, node, why)?;
+                            self.check_rejection(broker, node, why)?;
                         }
                     }
                 }
@@ -493,7 +493,7 @@ impl World {
     }
 
     /// Handles an acknowledgment.
-    fn answered(&mut self, node: NodeId, waiting: Waiting, acked: &Acked) -> Check {
+    fn handle_response(&mut self, node: NodeId, waiting: Waiting, acked: &Acked) -> Check {
         let Some(of) = self.replicas.get(&node).map(|place| place.group) else {
             return Ok(());
         };
@@ -507,7 +507,7 @@ impl World {
         // A duplicate may be from any term.
         let is_new = !acked.duplicate && !is_marker;
         let term = is_new.then_some(acked.leader_epoch as u64);
-        let told = Told {
+        let told = Acknowledgment {
             stamp: waiting.stamp,
             crc: waiting.crc,
             offset: waiting.crc.map(|_| acked.base_offset),
@@ -516,16 +516,16 @@ impl World {
         self.trace.note(now, ("ack", of, acked.index), || {
             format!("  g{of} acknowledges {} {told:?}", acked.index)
         });
-        let lost = self.rng.chance(self.profile.answers_lost) && !self.calm;
+        let lost = self.rng.chance(self.profile.responses_lost) && !self.calm;
         if lost {
             // The response is lost, but its guarantee still applies.
             self.unanswered(node, waiting.waiter);
         } else if let Waiter::Ahead { at, number } = waiting.waiter {
             self.acked_ahead(of, at, number);
         } else if let Waiter::Transactional { client, value } = waiting.waiter {
-            self.transactional_batch_answered(client, value, true);
+            self.handle_transactional_batch_response(client, value, true);
         } else if let Waiter::Marker(key) = waiting.waiter {
-            self.marker_answered(key, true);
+            self.handle_marker_response(key, true);
         } else if let Waiter::Producer {
             at,
             epoch,
@@ -553,7 +553,7 @@ impl World {
         }
     }
 
-    pub(crate) fn judge_refusal(&mut self, broker: usize, node: NodeId, why: Rejection) -> Check {
+    pub(crate) fn check_rejection(&mut self, broker: usize, node: NodeId, why: Rejection) -> Check {
         match why {
             Rejection::NotLeader(_)
             | Rejection::Early { .. }
@@ -642,7 +642,7 @@ impl World {
             Fault::Roll(error) => ensure!(at.may_fail(&error), "n{node}: rolling: {error}"),
             Fault::Reopen(error) => ensure!(excused, "n{node}: opening again: {error}"),
             Fault::Retain(why) | Fault::Compact(why) => {
-                return self.judge_refusal(broker, node, why);
+                return self.check_rejection(broker, node, why);
             }
         }
         Ok(())

@@ -15,7 +15,7 @@ use timberline_storage::{Log, ReplicaId, Result, Store};
 
 use crate::broker::DIR;
 use crate::checker::{Check, ensure};
-use crate::world::{self, Planted, Settings, World};
+use crate::world::{self, InjectedBug, Settings, World};
 
 /// The default number of seeds, within which an injected bug must also be detected.
 const SEEDS: u64 = 16;
@@ -118,7 +118,7 @@ impl World {
 fn settings(bug: Option<Bug>) -> Settings {
     Settings {
         reuse: true,
-        planted: bug.map(Planted::Storage),
+        injected_bug: bug.map(InjectedBug::Storage),
         ..Settings::default()
     }
 }
@@ -143,7 +143,7 @@ fn histories() {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_detected() {
     for (bug, shows_as) in [
         (Bug::ReuseHeld, "a reader has held"),
         (Bug::ReuseAhead, "without tables"),

@@ -37,7 +37,7 @@ stats! {
 
 impl Stats {
     /// Describes required events that a history lacks.
-    pub(crate) fn hollow(&self) -> Option<String> {
+    pub(crate) fn missing_coverage(&self) -> Option<String> {
         let faults = [
             self.crashes,
             self.lost,

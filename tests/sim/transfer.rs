@@ -77,10 +77,10 @@ pub(crate) struct Transfers {
 
 impl Transfers {
     /// The number of pulls in progress.
-    pub(crate) fn under_way(&self) -> u64 {
+    pub(crate) fn pulls_in_progress(&self) -> u64 {
         self.pulls
             .values()
-            .filter(|pull| pull.is_under_way())
+            .filter(|pull| pull.is_in_progress())
             .count() as u64
     }
 
@@ -119,14 +119,14 @@ impl World {
         self.trace.note(now, key, || parcel.line());
         match parcel.body {
             Body::What { .. } | Body::Piece { .. } => {
-                let body = self.answer_pull(broker, &parcel)?;
+                let body = self.respond_to_pull(broker, &parcel)?;
                 self.ship(Parcel {
                     from: parcel.to,
                     to: parcel.from,
                     question: parcel.question,
                     body,
                 });
-                self.look(broker)
+                self.check_storage(broker)
             }
             Body::Installed => {
                 if let Some(running) = &mut self.brokers[broker].running {
@@ -140,7 +140,7 @@ impl World {
     }
 
     /// Handles a pull request on the leader.
-    fn answer_pull(&mut self, broker: usize, parcel: &Parcel) -> Check<Body> {
+    fn respond_to_pull(&mut self, broker: usize, parcel: &Parcel) -> Check<Body> {
         let (leader, follower, now) = (parcel.to, parcel.from, self.now);
         self.drive(broker, leader, |shard, _| {
             shard.snapshot_progressed(ReplicaId(leader), follower);

@@ -16,12 +16,12 @@ use timberline_storage::disk::FaultDisk;
 use timberline_storage::{ReplicaId, ReplicaSpec, chain_seed};
 use uuid::Uuid;
 
-use crate::ahead::{self, Ahead};
 use crate::broker::Broker;
 use crate::checker::{Check, Checker};
 use crate::clients::Producer;
 use crate::compaction::Compaction;
 use crate::network::Network;
+use crate::pipelined::{self, PipelinedProducer};
 use crate::profile::Profile;
 use crate::reuse::ReuseWatches;
 use crate::stats::{Stats, Trace};
@@ -39,7 +39,7 @@ const EVENTS_MAX: u64 = 3_000_000;
 
 /// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Planted {
+pub(crate) enum InjectedBug {
     Storage(StorageBug),
     Consensus(ConsensusBug),
     Replica(ReplicaBug),
@@ -50,7 +50,7 @@ pub(crate) enum Planted {
 /// Options for a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Settings {
-    pub(crate) planted: Option<Planted>,
+    pub(crate) injected_bug: Option<InjectedBug>,
     /// There are clients that write in transactions.
     pub(crate) transactions: bool,
     /// Records have keys, and all groups are compacted.
@@ -82,26 +82,26 @@ pub(crate) enum Event {
     /// A snapshot chunk, or a request for one.
     Ship(Parcel),
     /// A shard heartbeat: sender, shard, receiver.
-    ShardBeat(usize, usize, usize),
+    ShardHeartbeat(usize, usize, usize),
     /// Broker events apply to one incarnation only.
     Tick(usize, u64, usize),
     Turn(usize, u64),
     /// A shard has capacity to send entries.
-    Room(usize, u64, usize),
+    SendCapacity(usize, u64, usize),
     Flush(usize, u64),
-    Cycle(usize, u64),
+    GroupCommit(usize, u64),
     Direct(usize, u64, u64),
     Checkpoint(usize, u64),
-    Upkeep(usize, u64),
+    Maintenance(usize, u64),
     /// A replica that pulls a snapshot has waited for this step.
     Pull(usize, u64, NodeId, u64),
     Crash(usize, u64),
     Start(usize, u64),
     Client,
     /// A producer's request reaches the replica that the producer considered the leader.
-    Request(ahead::Connection, ahead::Of, Batch),
+    Request(pipelined::Connection, pipelined::Of, Batch),
     /// A rejection reaches the producer.
-    Refused(ahead::Of),
+    Refused(pipelined::Of),
     Fault,
     Heal,
     Free(usize),
@@ -117,7 +117,7 @@ pub(crate) struct Table {
     pub(crate) revision: u64,
     pub(crate) producers: Vec<Producer>,
     /// Pipelining producers.
-    pub(crate) ahead: Vec<Ahead>,
+    pub(crate) ahead: Vec<PipelinedProducer>,
     /// Each change of whether retention is enabled, with its time.
     pub(crate) retentions: Vec<(u64, bool)>,
 }
@@ -138,7 +138,7 @@ impl Table {
 
 /// A replica's location.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct ReplicaLocation {
     pub(crate) group: usize,
     pub(crate) broker: usize,
     /// Whether the replica has been a member. If so, it is deleted when it leaves the group.
@@ -160,7 +160,7 @@ pub(crate) struct World {
     sequence: u64,
     pub(crate) brokers: Vec<Broker>,
     pub(crate) groups: Vec<Table>,
-    pub(crate) replicas: BTreeMap<NodeId, Place>,
+    pub(crate) replicas: BTreeMap<NodeId, ReplicaLocation>,
     pub(crate) next_node: NodeId,
     pub(crate) openings: u64,
     /// Counts the steps that snapshot pulls have waited for.
@@ -215,7 +215,7 @@ impl World {
             profile.store.pool_step_bytes = 2 << 10;
             profile.store.follower_cache_bytes = Some(1 << 10);
         }
-        if let Some(Planted::Storage(bug)) = settings.planted {
+        if let Some(InjectedBug::Storage(bug)) = settings.injected_bug {
             profile.store.bug = Some(bug);
         }
         if settings.transactions {
@@ -280,11 +280,11 @@ impl World {
                 members: (0, Membership::default()),
                 revision: 0,
                 producers: (0..producers).map(|n| Producer::new(n as i64)).collect(),
-                ahead: (0..2).map(Ahead::new).collect(),
+                ahead: (0..2).map(PipelinedProducer::new).collect(),
                 retentions: vec![(0, self.profile.groups[at].trims)],
             });
         }
-        self.found()?;
+        self.bootstrap()?;
         self.begin_transactions();
         self.after(5, Event::Client);
         self.after(self.profile.fault_ms, Event::Fault);
@@ -295,7 +295,7 @@ impl World {
         {
             self.step()?;
         }
-        self.come_to_rest()
+        self.converge()
     }
 
     /// Processes the next event.
@@ -320,18 +320,18 @@ impl World {
         match event {
             Event::Deliver(from, to, envelope) => self.deliver(from, to, envelope),
             Event::Ship(parcel) => self.unpack(parcel),
-            Event::ShardBeat(from, shard, to) => {
-                self.hear_shard(from, shard, to);
+            Event::ShardHeartbeat(from, shard, to) => {
+                self.receive_shard_heartbeat(from, shard, to);
                 Ok(())
             }
             Event::Tick(broker, _, shard) => self.tick(broker, shard),
             Event::Turn(broker, _) => self.turns(broker),
-            Event::Room(broker, _, shard) => self.has_room(broker, shard),
+            Event::SendCapacity(broker, _, shard) => self.has_room(broker, shard),
             Event::Flush(broker, _) => self.flush(broker),
-            Event::Cycle(broker, _) => self.step_cycle(broker),
+            Event::GroupCommit(broker, _) => self.step_group_commit(broker),
             Event::Direct(broker, _, id) => self.step_direct(broker, id),
             Event::Checkpoint(broker, _) => self.step_checkpoint(broker),
-            Event::Upkeep(broker, _) => self.upkeep(broker),
+            Event::Maintenance(broker, _) => self.maintenance(broker),
             Event::Pull(broker, _, node, step) => self.step_pull(broker, node, step),
             Event::Crash(broker, _) => self.crash(broker, None),
             Event::Start(broker, life) => match self.brokers[broker].life == life {
@@ -341,7 +341,7 @@ impl World {
             Event::Client => self.client(),
             Event::Request(to, request, batch) => self.arrive(to, request, batch),
             Event::Refused(request) => {
-                self.hear_refusal(request);
+                self.receive_rejection(request);
                 Ok(())
             }
             Event::Fault => self.fault(),
@@ -381,12 +381,12 @@ impl World {
     }
 
     /// Assigns a replica to a broker, which must then create it.
-    pub(crate) fn place(&mut self, group: usize, broker: usize) -> NodeId {
+    pub(crate) fn assign_replica(&mut self, group: usize, broker: usize) -> NodeId {
         let node = self.next_node;
         self.next_node += 1;
         self.replicas.insert(
             node,
-            Place {
+            ReplicaLocation {
                 group,
                 broker,
                 joined: false,
@@ -415,12 +415,12 @@ fn of_broker(event: &Event) -> Option<(usize, u64)> {
     match *event {
         Event::Tick(broker, life, _)
         | Event::Turn(broker, life)
-        | Event::Room(broker, life, _)
+        | Event::SendCapacity(broker, life, _)
         | Event::Flush(broker, life)
-        | Event::Cycle(broker, life)
+        | Event::GroupCommit(broker, life)
         | Event::Direct(broker, life, _)
         | Event::Checkpoint(broker, life)
-        | Event::Upkeep(broker, life)
+        | Event::Maintenance(broker, life)
         | Event::Pull(broker, life, ..)
         | Event::Crash(broker, life) => Some((broker, life)),
         _ => None,

@@ -111,7 +111,7 @@ impl Model {
     }
 
     /// Whether the decisions so far allow this record to be removed.
-    fn goes(&self, offset: i64) -> bool {
+    fn is_removable(&self, offset: i64) -> bool {
         let (record, status) = &self.records[offset as usize];
         let replaces = |other: &i64| {
             (offset + 1..self.goal.compact_below).contains(other)
@@ -150,7 +150,7 @@ impl Model {
                             "offset {offset} has another record than was written"
                         ));
                     }
-                    None if self.goes(offset) => {}
+                    None if self.is_removable(offset) => {}
                     None => {
                         return Err(format!(
                             "offset {offset} is missing, and stays by {:?}",
@@ -177,7 +177,7 @@ impl Model {
                 return Err(format!("nothing takes a reader on from offset {from}"));
             }
             let found = self.check_read(from, &batches)?;
-            if let Some(offset) = found.iter().find(|offset| self.goes(**offset)) {
+            if let Some(offset) = found.iter().find(|offset| self.is_removable(**offset)) {
                 return Err(format!(
                     "offset {offset} is there, and goes by {:?}",
                     self.goal

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use clap::Parser;
-use timberline_benches::{MB, bench_dir, random_batch, say};
+use timberline_benches::{MB, bench_dir, print_line, random_batch};
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;
 use timberline_proto::v1::producer_service_server::{ProducerService, ProducerServiceServer};
 use timberline_proto::v1::{self, produce_request, produce_response};
@@ -206,12 +206,14 @@ async fn main() -> anyhow::Result<()> {
     let seconds = began.elapsed().as_secs_f64();
     sender.abort();
     let bytes = messages * args.batch as u64;
-    say(&serde_json::json!({
-        "bytes": bytes,
-        "messages": messages,
-        "seconds": seconds,
-        "mb_per_second": bytes as f64 / MB / seconds,
-    })
-    .to_string());
+    print_line(
+        &serde_json::json!({
+            "bytes": bytes,
+            "messages": messages,
+            "seconds": seconds,
+            "mb_per_second": bytes as f64 / MB / seconds,
+        })
+        .to_string(),
+    );
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use clap::Parser;
-use timberline_benches::{MB, Spread, bench_dir, random_bytes, say, timed};
+use timberline_benches::{MB, Spread, bench_dir, print_line, random_bytes, timed};
 
 const PIECE: usize = 1 << 20;
 
@@ -37,7 +37,7 @@ fn main() -> anyhow::Result<()> {
         })?;
         rates.push(args.mib as f64 * PIECE as f64 / MB / took.as_secs_f64());
     }
-    say(&format!(
+    print_line(&format!(
         "1 MiB into new extents, synced: {} MB/s",
         Spread::of(&mut rates)
     ));

@@ -20,9 +20,9 @@ const BATCH: usize = 16 << 10;
 const PER_SYNC: usize = 64;
 const SYNCS: usize = 1024;
 
-struct Tell(Sender<u64>);
+struct DurableListener(Sender<u64>);
 
-impl Listener for Tell {
+impl Listener for DurableListener {
     fn durable(&self, updates: &[(ReplicaId, u64)]) {
         for (_, index) in updates {
             let _ = self.0.send(*index);
@@ -70,8 +70,8 @@ fn log(batches: &[Batch], bytes: usize) -> anyhow::Result<f64> {
         dir.path(),
         StoreOptions::default(),
     )?;
-    let (tell, told) = channel();
-    let running = opened.store.start(Arc::new(Tell(tell)))?;
+    let (tell, updates) = channel();
+    let running = opened.store.start(Arc::new(DurableListener(tell)))?;
     let spec = ReplicaSpec {
         replica: ReplicaId(1),
         topic: timberline_benches::topic(),
@@ -86,11 +86,11 @@ fn log(batches: &[Batch], bytes: usize) -> anyhow::Result<f64> {
             }
             // One MiB may be on its way to the disk while the next is appended.
             while durable < (n * PER_SYNC) as u64 {
-                durable = told.recv()?;
+                durable = updates.recv()?;
             }
         }
         while durable < (SYNCS * PER_SYNC) as u64 {
-            durable = told.recv()?;
+            durable = updates.recv()?;
         }
         Ok(())
     })?;

@@ -14,9 +14,9 @@ use timberline_storage::{Listener, Log, LogConfig, ReplicaId, ReplicaSpec, Store
 const WRITERS: u64 = 1000;
 const RUN: Duration = Duration::from_secs(5);
 
-struct Tell(Sender<Vec<(ReplicaId, u64)>>);
+struct DurableListener(Sender<Vec<(ReplicaId, u64)>>);
 
-impl Listener for Tell {
+impl Listener for DurableListener {
     fn durable(&self, updates: &[(ReplicaId, u64)]) {
         let _ = self.0.send(updates.to_vec());
     }
@@ -41,8 +41,8 @@ fn run(partitions: u64) -> anyhow::Result<f64> {
         dir.path(),
         StoreOptions::default(),
     )?;
-    let (tell, told) = channel();
-    let running = opened.store.start(Arc::new(Tell(tell)))?;
+    let (tell, updates) = channel();
+    let running = opened.store.start(Arc::new(DurableListener(tell)))?;
     let batch = random_batch(1024, 900, 1)?;
     let mut logs: HashMap<ReplicaId, (Arc<Log>, u64)> = HashMap::new();
     for n in 1..=partitions {
@@ -62,7 +62,7 @@ fn run(partitions: u64) -> anyhow::Result<f64> {
     let began = Instant::now();
     let mut done = 0u64;
     while began.elapsed() < RUN {
-        for (replica, index) in told.recv()? {
+        for (replica, index) in updates.recv()? {
             let Some((log, seen)) = logs.get_mut(&replica) else {
                 continue;
             };

@@ -18,9 +18,9 @@ use timberline_storage::{
 const BYTES: u64 = 1 << 30;
 const READ: usize = 1 << 20;
 
-struct Tell(Sender<u64>);
+struct DurableListener(Sender<u64>);
 
-impl Listener for Tell {
+impl Listener for DurableListener {
     fn durable(&self, updates: &[(ReplicaId, u64)]) {
         for (_, index) in updates {
             let _ = self.0.send(*index);
@@ -51,8 +51,8 @@ fn main() -> anyhow::Result<()> {
 
 fn fill(dir: &Path, options: &StoreOptions) -> anyhow::Result<()> {
     let opened = Store::open(Arc::new(RealDisk::new()), dir, options.clone())?;
-    let (tell, told) = channel();
-    let running = opened.store.start(Arc::new(Tell(tell)))?;
+    let (tell, updates) = channel();
+    let running = opened.store.start(Arc::new(DurableListener(tell)))?;
     let spec = ReplicaSpec {
         replica: ReplicaId(1),
         topic: topic(),
@@ -64,7 +64,7 @@ fn fill(dir: &Path, options: &StoreOptions) -> anyhow::Result<()> {
         for _ in 0..256 {
             log.append_batch(1, &batch, now_ms())?;
         }
-        while told.recv()? < log.last_index() {}
+        while updates.recv()? < log.last_index() {}
         log.commit_to(log.last_index());
     }
     running.stop()?;

@@ -40,7 +40,7 @@ struct ChangeArgs {
     operations: Operations,
     /// The resources that the ACLs apply to.
     #[arg(value_name = "RESOURCE", required = true, value_parser = parse_resource)]
-    resources: Vec<Named>,
+    resources: Vec<ResourcePattern>,
     /// Deny the operations instead of allowing them.
     #[arg(long)]
     deny: bool,
@@ -70,7 +70,7 @@ struct ExplainArgs {
     operation: AclOperation,
     /// The resource to check.
     #[arg(value_name = "RESOURCE", value_parser = parse_resource)]
-    resource: Named,
+    resource: ResourcePattern,
     /// The client IP address to check.
     #[arg(
         long,
@@ -90,7 +90,7 @@ fn parse_user(text: &str) -> Result<String, String> {
 
 /// A resource as specified on the command line.
 #[derive(Clone, Debug)]
-struct Named {
+struct ResourcePattern {
     kind: AclResource,
     name: String,
     prefix: bool,
@@ -112,7 +112,7 @@ fn parse_operations(text: &str) -> Result<Operations, String> {
     all.map(Operations)
 }
 
-fn parse_resource(text: &str) -> Result<Named, String> {
+fn parse_resource(text: &str) -> Result<ResourcePattern, String> {
     let wrong = || "expected topic:NAME, group:NAME, transactional-id:NAME or cluster".to_owned();
     let (kind, name) = text.split_once(':').unwrap_or((text, ""));
     let kind = AclResource::parse(kind).ok_or_else(wrong)?;
@@ -126,14 +126,14 @@ fn parse_resource(text: &str) -> Result<Named, String> {
                 .to_owned(),
         );
     }
-    Ok(Named {
+    Ok(ResourcePattern {
         kind,
         name: stem.unwrap_or(name).to_owned(),
         prefix: stem.is_some(),
     })
 }
 
-impl std::fmt::Display for Named {
+impl std::fmt::Display for ResourcePattern {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.kind {
             AclResource::Cluster => f.write_str("cluster"),
@@ -145,7 +145,7 @@ impl std::fmt::Display for Named {
 
 impl ChangeArgs {
     fn acls(&self) -> Vec<Acl> {
-        let each = |named: &Named| {
+        let each = |named: &ResourcePattern| {
             let operations = self.operations.0.clone().into_iter();
             let named = named.clone();
             operations.map(move |operation| Acl {
@@ -162,8 +162,8 @@ impl ChangeArgs {
     }
 }
 
-fn named(acl: &Acl) -> Named {
-    Named {
+fn resource_pattern(acl: &Acl) -> ResourcePattern {
+    ResourcePattern {
         kind: acl.resource,
         name: acl.name.clone(),
         prefix: acl.prefix,
@@ -188,7 +188,7 @@ fn table(acls: &[Acl]) -> String {
             acl.user.clone(),
             (if acl.deny { "deny" } else { "allow" }).to_owned(),
             acl.operation.as_str().to_owned(),
-            named(acl).to_string(),
+            resource_pattern(acl).to_string(),
             acl.host.clone(),
         ]
     };
@@ -216,13 +216,13 @@ async fn change(args: &ChangeArgs, adds: bool) -> Result<(), Failure> {
     let (add, remove): (&[Acl], &[Acl]) = match adds {
         true => (&acls, &[]),
         false => {
-            let there = admin.list_acls().await?;
-            if let Some(missing) = acls.iter().find(|acl| !there.contains(acl)) {
+            let existing = admin.list_acls().await?;
+            if let Some(missing) = acls.iter().find(|acl| !existing.contains(acl)) {
                 let what = format!(
                     "{} {} {}",
                     missing.user,
                     missing.operation.as_str(),
-                    named(missing)
+                    resource_pattern(missing)
                 );
                 return Err(Failure::failed(format!("no such ACL: {what}"))
                     .next("List ACLs with `timberline acl list`."));
@@ -246,7 +246,7 @@ async fn explain(args: &ExplainArgs) -> Result<(), Failure> {
             &args.resource.name,
         )
         .await?;
-    let told = json!({
+    let output = json!({
         "allowed": decision.allowed,
         "why": decision.why,
         "rule": decision.acl.as_ref().map(value),
@@ -256,7 +256,7 @@ async fn explain(args: &ExplainArgs) -> Result<(), Failure> {
     } else {
         "refused"
     };
-    print(args.common.output, &told, || {
+    print(args.common.output, &output, || {
         format!("{word}: {}\n", decision.why)
     })?;
     match decision.allowed {

@@ -226,7 +226,7 @@ async fn run_consume(args: ConsumeArgs) -> Result<(), Failure> {
         seen.load(Ordering::Relaxed)
     });
     let report = match load.group {
-        Some(_) => until_left(&load.stop, consume(&client, &load, read)).await,
+        Some(_) => run_until_signal(&load.stop, consume(&client, &load, read)).await,
         None => consume(&client, &load, read).await.map_err(Failure::from),
     };
     drop(progress);
@@ -235,7 +235,7 @@ async fn run_consume(args: ConsumeArgs) -> Result<(), Failure> {
 
 /// Runs group consumers to completion. The first signal makes them leave the group; a second exits
 /// immediately.
-async fn until_left(
+async fn run_until_signal(
     stop: &Notify,
     work: impl Future<Output = Result<BenchReport, WorkloadError>>,
 ) -> Result<BenchReport, Failure> {

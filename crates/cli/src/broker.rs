@@ -13,7 +13,7 @@ use crate::output::{Format, columns, facts, print};
 use crate::values::{count, parse_duration};
 
 /// Interval between polls of an operation's status.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Drain, reactivate and decommission brokers.
 #[derive(Debug, Args)]
@@ -140,7 +140,7 @@ impl Waiting {
                 ))
                 .next("Check its progress with `timberline broker operations`."));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             operation = admin.operation(&operation.operation_id).await?;
         }
         Ok(operation)
@@ -233,14 +233,14 @@ async fn undrain(args: OneArgs) -> Result<(), Failure> {
 async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
     let begun = Instant::now();
     let admin = args.common.admin().await?;
-    let told = loop {
-        let told = admin.can_stop(args.broker).await;
+    let response = loop {
+        let response = admin.can_stop(args.broker).await;
         let waits = args.wait && begun.elapsed() < args.wait_timeout;
-        match told {
-            Ok(told) if told.can_stop || !waits => break told,
+        match response {
+            Ok(response) if response.can_stop || !waits => break response,
             // The check cannot succeed while the metadata group has no leader.
             Err(error) if !waits || !error.is_retriable() => return Err(error.into()),
-            _ => tokio::time::sleep(LOOK_EVERY).await,
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     };
     let at_risk = |risk: &PartitionAtRisk| {
@@ -252,12 +252,12 @@ async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
         })
     };
     let value = json!({
-        "can_stop": told.can_stop,
-        "at_risk_count": told.at_risk_count,
-        "at_risk": told.at_risk.iter().map(at_risk).collect::<Vec<_>>(),
+        "can_stop": response.can_stop,
+        "at_risk_count": response.at_risk_count,
+        "at_risk": response.at_risk.iter().map(at_risk).collect::<Vec<_>>(),
     });
     print(args.common.output, &value, || {
-        if told.can_stop {
+        if response.can_stop {
             return format!("broker {} can stop\n", args.broker);
         }
         let row = |risk: &PartitionAtRisk| {
@@ -272,20 +272,20 @@ async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
         columns(
             &headers,
             &headers[1..],
-            told.at_risk.iter().map(row).collect(),
+            response.at_risk.iter().map(row).collect(),
         )
     })?;
-    if told.can_stop {
+    if response.can_stop {
         return Ok(());
     }
     // Report the metadata group separately from topic partitions.
-    let metadata = told
+    let metadata = response
         .at_risk
         .iter()
         .filter(|risk| risk.topic.starts_with('('));
     let metadata = metadata.count() as i32;
-    let partitions = count(told.at_risk_count - metadata, "partition");
-    let what = match (metadata, told.at_risk_count - metadata) {
+    let partitions = count(response.at_risk_count - metadata, "partition");
+    let what = match (metadata, response.at_risk_count - metadata) {
         (0, _) => partitions,
         (_, 0) => "the cluster's metadata".to_owned(),
         _ => format!("the cluster's metadata and {partitions}"),

@@ -28,11 +28,11 @@ const CLIENT: &str = "client";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Existing {
     /// Fail without writing anything.
-    Refused,
+    Reject,
     /// Create only missing certificates.
-    Left,
+    Keep,
     /// Regenerate existing certificates.
-    Replaced,
+    Replace,
 }
 
 fn failed(what: impl std::fmt::Display) -> Failure {
@@ -67,7 +67,7 @@ fn write(
     name: &str,
     certificate: &str,
     key: &KeyPair,
-    said: &mut String,
+    output: &mut String,
 ) -> Result<(), Failure> {
     for (ending, text) in [("pem", certificate), ("key", &key.serialize_pem())] {
         let path = dir.join(format!("{name}.{ending}"));
@@ -81,7 +81,7 @@ fn write(
             .open(&path)
             .and_then(|mut file| file.write_all(text.as_bytes()));
         written.map_err(|error| failed(format!("{}: {error}", path.display())))?;
-        said.push_str(&format!("{}\n", path.display()));
+        output.push_str(&format!("{}\n", path.display()));
     }
     Ok(())
 }
@@ -98,7 +98,7 @@ fn is_host(host: &str) -> bool {
 }
 
 /// The certificates to generate.
-pub(crate) struct Wanted<'a> {
+pub(crate) struct CertificateSpec<'a> {
     /// Output directory.
     pub(crate) dir: &'a Path,
     /// Directory of the CA certificate and key, if stored separately.
@@ -109,7 +109,7 @@ pub(crate) struct Wanted<'a> {
     pub(crate) existing: Existing,
 }
 
-impl Wanted<'_> {
+impl CertificateSpec<'_> {
     fn has(&self, name: &str) -> bool {
         self.dir.join(format!("{name}.key")).exists()
     }
@@ -128,7 +128,7 @@ impl Wanted<'_> {
         let for_brokers = match (names.is_empty(), self.hosts.is_empty()) {
             (true, _) => true,
             (false, true) => self.ca.is_none() && !self.has(BROKER),
-            (false, false) => !self.has(BROKER) || self.existing == Existing::Replaced,
+            (false, false) => !self.has(BROKER) || self.existing == Existing::Replace,
         };
         if names.is_empty() {
             names.push(CLIENT);
@@ -136,21 +136,21 @@ impl Wanted<'_> {
         if for_brokers {
             names.push(BROKER);
         }
-        if self.existing == Existing::Left {
+        if self.existing == Existing::Keep {
             names.retain(|name| !self.has(name));
         }
         Ok(names)
     }
 
     /// Loads or creates the CA. Previously signed certificates remain valid.
-    fn issuer(&self, said: &mut String) -> Result<Issuer<'static, KeyPair>, Failure> {
+    fn issuer(&self, output: &mut String) -> Result<Issuer<'static, KeyPair>, Failure> {
         let dir = self.ca.unwrap_or(self.dir);
         let file = |ending: &str| dir.join(format!("{CA}.{ending}"));
         if !file("key").exists() {
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
             let params = ca_params();
             let certificate = params.self_signed(&key).map_err(failed)?;
-            write(dir, CA, &certificate.pem(), &key, said)?;
+            write(dir, CA, &certificate.pem(), &key, output)?;
             return Ok(Issuer::new(params, key));
         }
         let read = |ending| read(&file(ending));
@@ -161,29 +161,31 @@ impl Wanted<'_> {
 
     /// Moves the CA key to its separate directory and copies the CA certificate to the output
     /// directory.
-    fn part(&self, said: &mut String) -> Result<(), Failure> {
+    fn separate_ca(&self, output: &mut String) -> Result<(), Failure> {
         let Some(apart) = self.ca else { return Ok(()) };
         let (mine, theirs) = (apart.join("ca.pem"), self.dir.join("ca.pem"));
         let key = self.dir.join("ca.key");
         if key.exists() && !apart.join("ca.key").exists() {
             let pair = KeyPair::from_pem(&read(&key)?).map_err(failed)?;
-            write(apart, CA, &read(&theirs)?, &pair, said)?;
+            write(apart, CA, &read(&theirs)?, &pair, output)?;
             let removed = fs::remove_file(&key);
             removed.map_err(|error| failed(format!("{}: {error}", key.display())))?;
         }
         if !mine.exists() || theirs.exists() && read(&theirs)? == read(&mine)? {
             return Ok(());
         }
-        if theirs.exists() && self.existing != Existing::Replaced {
-            let why = format!(
+        if theirs.exists() && self.existing != Existing::Replace {
+            let message = format!(
                 "{} belongs to a different CA; nothing was written",
                 theirs.display()
             );
-            return Err(failed(why).next("Choose another --output, or replace it with --force."));
+            return Err(
+                failed(message).next("Choose another --output, or replace it with --force.")
+            );
         }
         let written = fs::write(&theirs, read(&mine)?);
         written.map_err(|error| failed(format!("{}: {error}", theirs.display())))?;
-        said.push_str(&format!("{}\n", theirs.display()));
+        output.push_str(&format!("{}\n", theirs.display()));
         Ok(())
     }
 }
@@ -193,18 +195,19 @@ fn read(file: &Path) -> Result<String, Failure> {
 }
 
 /// Generates all requested certificates or none, and returns the paths written.
-pub(crate) fn generate(wanted: &Wanted<'_>) -> Result<String, Failure> {
+pub(crate) fn generate(wanted: &CertificateSpec<'_>) -> Result<String, Failure> {
     let dir = wanted.dir;
     for dir in [Some(dir), wanted.ca].into_iter().flatten() {
         fs::create_dir_all(dir).map_err(|error| failed(format!("{}: {error}", dir.display())))?;
     }
-    let mut said = String::new();
+    let mut output = String::new();
     let names = wanted.names()?;
     if let Some(host) = wanted.hosts.iter().find(|host| !is_host(host)) {
-        let why = format!("`{host}` is not a valid host name or address; do not include a port");
-        return Err(Failure::usage(why));
+        let message =
+            format!("`{host}` is not a valid host name or address; do not include a port");
+        return Err(Failure::usage(message));
     }
-    let refused = |name: &&&str| wanted.has(name) && wanted.existing != Existing::Replaced;
+    let refused = |name: &&&str| wanted.has(name) && wanted.existing != Existing::Replace;
     if let Some(name) = names.iter().find(refused) {
         let what = dir.join(name);
         return Err(failed(format!(
@@ -215,20 +218,20 @@ pub(crate) fn generate(wanted: &Wanted<'_>) -> Result<String, Failure> {
             "Choose another directory, or replace the certificates with --force, which keeps the CA.",
         ));
     }
-    wanted.part(&mut said)?;
+    wanted.separate_ca(&mut output)?;
     let of_ca = wanted.ca.unwrap_or(dir);
     let lacks_key = |dir: &Path| dir.join("ca.pem").exists() && !of_ca.join("ca.key").exists();
     if lacks_key(dir) || lacks_key(of_ca) {
-        let why = format!(
+        let message = format!(
             "the key of the CA is not in {}; nothing was written",
             of_ca.display()
         );
-        return Err(failed(why).next(
+        return Err(failed(message).next(
             "Specify the directory containing ca.key with --ca, or choose another --output.",
         ));
     }
-    let issuer = wanted.issuer(&mut said)?;
-    wanted.part(&mut said)?;
+    let issuer = wanted.issuer(&mut output)?;
+    wanted.separate_ca(&mut output)?;
     let usual = HOSTS.map(str::to_owned);
     let hosts = match wanted.hosts {
         [] => &usual,
@@ -251,9 +254,9 @@ pub(crate) fn generate(wanted: &Wanted<'_>) -> Result<String, Failure> {
         }
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
-        write(dir, name, &certificate.pem(), &key, &mut said)?;
+        write(dir, name, &certificate.pem(), &key, &mut output)?;
     }
-    Ok(said)
+    Ok(output)
 }
 
 /// Broker settings that require TLS and authentication, with `admin` as super user.
@@ -289,12 +292,12 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_the_ca_can_be_kept_apart() {
+    fn ca_key_can_be_stored_separately() {
         let dir = tempfile::tempdir().unwrap();
         let (out, ca) = (dir.path().join("out"), dir.path().join("ca"));
         let admin = ["admin".to_owned()];
         let hosts = ["localhost".to_owned()];
-        let wanted = |dir, ca, hosts, clients, existing| Wanted {
+        let wanted = |dir, ca, hosts, clients, existing| CertificateSpec {
             dir,
             ca,
             hosts,
@@ -302,9 +305,9 @@ mod tests {
             existing,
         };
         // If the CA was created without `--ca`, its key is moved and the CA is kept.
-        generate(&wanted(&out, None, &hosts, &admin, Existing::Refused)).unwrap();
+        generate(&wanted(&out, None, &hosts, &admin, Existing::Reject)).unwrap();
         let before = read(&out.join("ca.pem")).unwrap();
-        let again = wanted(&out, Some(&ca), &hosts, &admin, Existing::Left);
+        let again = wanted(&out, Some(&ca), &hosts, &admin, Existing::Keep);
         generate(&again).unwrap();
         assert_eq!(made(&ca), ["ca.key", "ca.pem"]);
         let files = [
@@ -320,11 +323,11 @@ mod tests {
         // A client-only request produces no broker credentials.
         let other = dir.path().join("other");
         let clients = ["prometheus".to_owned()];
-        generate(&wanted(&other, Some(&ca), &[], &clients, Existing::Refused)).unwrap();
+        generate(&wanted(&other, Some(&ca), &[], &clients, Existing::Reject)).unwrap();
         assert_eq!(made(&other), ["ca.pem", "prometheus.key", "prometheus.pem"]);
         assert_eq!(read(&other.join("ca.pem")).unwrap(), before);
         // Generation fails without the CA key.
-        let alone = generate(&wanted(&other, None, &[], &admin, Existing::Refused));
+        let alone = generate(&wanted(&other, None, &[], &admin, Existing::Reject));
         assert!(alone.unwrap_err().cause().contains("the key of the CA"));
         // A new CA in a separate directory.
         let (new, new_ca) = (dir.path().join("new"), dir.path().join("new-ca"));
@@ -333,7 +336,7 @@ mod tests {
             Some(&new_ca),
             &hosts,
             &admin,
-            Existing::Refused,
+            Existing::Reject,
         ))
         .unwrap();
         assert_eq!((made(&new_ca), made(&new)), (made(&ca), made(&out)));

@@ -91,7 +91,7 @@ const NOT_BUILT: &[&[&str]] = &[
 ];
 
 /// Rejects unimplemented commands with a different error than misspelt ones.
-pub(crate) fn refuse_what_is_not_built(
+pub(crate) fn reject_unimplemented(
     arguments: impl IntoIterator<Item = String>,
 ) -> Result<(), Failure> {
     let words: Vec<String> = arguments.into_iter().skip(1).take(2).collect();
@@ -117,9 +117,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_built_is_told_from_what_is() {
-        let check =
-            |line: &str| refuse_what_is_not_built(line.split(' ').map(str::to_owned)).is_err();
+    fn only_unimplemented_commands_are_rejected() {
+        let check = |line: &str| reject_unimplemented(line.split(' ').map(str::to_owned)).is_err();
         assert!(check("timberline verify replicas"));
         assert!(!check("timberline verify log"));
         assert!(!check("timberline"));
@@ -155,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_errors_advise_are_there() {
+    fn commands_suggested_by_errors_exist() {
         let brokers = timberline_client::Reason::ALL.iter();
         let local = crate::failure::LOCAL_REASONS.iter();
         let advice = brokers

@@ -11,8 +11,8 @@ use timberline_client::{BrokerInfo, BrokerState, BrokerStatus, ClusterStatus};
 
 use crate::connect::{AdminArgs, ClientArgs};
 use crate::failure::Failure;
-use crate::last_resort;
 use crate::output::{Format, columns, facts, print};
+use crate::unclean_recovery;
 use crate::values::show_size;
 
 /// Inspect and manage the cluster.
@@ -29,7 +29,7 @@ enum ClusterCommand {
     Brokers(BrokersArgs),
     Racks(RacksArgs),
     Level(level::LevelArgs),
-    ForceRecover(last_resort::ClusterArgs),
+    ForceRecover(unclean_recovery::ClusterArgs),
 }
 
 /// List brokers with their state and their leader and replica counts.
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Brokers(args) => brokers(&args.common).await,
         ClusterCommand::Racks(args) => racks(&args.common).await,
         ClusterCommand::Level(args) => level::run(args).await,
-        ClusterCommand::ForceRecover(args) => last_resort::cluster(&args),
+        ClusterCommand::ForceRecover(args) => unclean_recovery::cluster(&args),
     }
 }
 
@@ -74,12 +74,12 @@ async fn info(args: InfoArgs) -> Result<(), Failure> {
     let client = args.client.connect().await?;
     let status = client.admin().cluster_info().await?;
     print(args.output, &info_value(&status), || table(&status))?;
-    let sick: Vec<_> = status
+    let read_only: Vec<_> = status
         .brokers
         .iter()
         .filter(|broker| !broker.writable)
         .collect();
-    match sick.first() {
+    match read_only.first() {
         None => Ok(()),
         Some(broker) => Err(Failure::unhealthy(format!(
             "broker {} rejects writes until a restart",
@@ -266,7 +266,7 @@ fn table(status: &ClusterStatus) -> String {
     ]);
     let rows = states(status)
         .map(|(broker, state)| {
-            let said =
+            let cell =
                 |show: &dyn Fn(&BrokerStatus) -> String| state.map_or_else(|| "-".to_owned(), show);
             let condition = match state {
                 Some(state) if !state.writable => "READ-ONLY",
@@ -284,12 +284,12 @@ fn table(status: &ClusterStatus) -> String {
                 broker.rack.clone().unwrap_or("-".to_owned()),
                 broker.address.clone(),
                 condition.to_owned(),
-                said(&|state| show_size(state.log_size_bytes)),
-                said(&|state| {
+                cell(&|state| show_size(state.log_size_bytes)),
+                cell(&|state| {
                     let free = show_size(state.disk_free_bytes);
                     format!("{free} of {}", show_size(state.disk_total_bytes))
                 }),
-                said(&|state| {
+                cell(&|state| {
                     let seconds = std::time::Duration::from_secs(state.uptime.as_secs());
                     humantime::format_duration(seconds).to_string()
                 }),

@@ -18,7 +18,7 @@ use crate::values::count;
 /// Set by the completion script to request candidates.
 pub(crate) const VARIABLE: &str = "TIMBERLINE_COMPLETE";
 /// Timeout for fetching candidates.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Print a shell's completion script.
 #[derive(Debug, Args)]
@@ -62,7 +62,7 @@ pub(crate) fn run(args: &CompletionsArgs) -> Result<(), Failure> {
 
 /// Topics of the cluster configured in the environment; empty if it does not respond promptly.
 pub(crate) fn topics() -> Vec<CompletionCandidate> {
-    let topics = ask(async |admin| admin.list_topics(false).await.ok());
+    let topics = query(async |admin| admin.list_topics(false).await.ok());
     topics
         .unwrap_or_default()
         .into_iter()
@@ -75,7 +75,7 @@ pub(crate) fn topics() -> Vec<CompletionCandidate> {
 
 /// Completion candidates for consumer groups.
 pub(crate) fn groups() -> Vec<CompletionCandidate> {
-    let listed = ask(async |admin| admin.list_groups("").await.ok());
+    let listed = query(async |admin| admin.list_groups("").await.ok());
     let groups = listed.map(|listed| listed.groups).unwrap_or_default();
     groups
         .into_iter()
@@ -88,7 +88,7 @@ pub(crate) fn groups() -> Vec<CompletionCandidate> {
 
 /// Completion candidates for transactional IDs.
 pub(crate) fn transactional_ids() -> Vec<CompletionCandidate> {
-    let listed = ask(async |admin| admin.list_transactions("", None).await.ok());
+    let listed = query(async |admin| admin.list_transactions("", None).await.ok());
     let all = listed.map(|listed| listed.transactions).unwrap_or_default();
     all.into_iter()
         .map(|one| {
@@ -98,19 +98,19 @@ pub(crate) fn transactional_ids() -> Vec<CompletionCandidate> {
         .collect()
 }
 
-fn ask<T>(question: impl AsyncFnOnce(Admin) -> Option<T>) -> Option<T> {
+fn query<T>(request: impl AsyncFnOnce(Admin) -> Option<T>) -> Option<T> {
     let asked = async {
         let bootstrap = variable("TIMBERLINE_BOOTSTRAP").unwrap_or("127.0.0.1:7071".to_owned());
         let options = ClientOptions::default()
             .bootstrap([bootstrap])
             .tls(TlsArgs::of_environment());
         let client = Client::connect(options).await.ok()?;
-        question(client.admin()).await
+        request(client.admin()).await
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .ok()?;
-    let answer = runtime.block_on(async { tokio::time::timeout(PATIENCE, asked).await });
-    answer.ok().flatten()
+    let response = runtime.block_on(async { tokio::time::timeout(TIMEOUT, asked).await });
+    response.ok().flatten()
 }

@@ -14,12 +14,12 @@ use crate::cli::without_empty_variables;
 use crate::failure::Failure;
 use crate::output::Format;
 use crate::values::{first_line, parse_duration};
-use crate::waiting::PATIENCE;
+use crate::waiting::WARN_AFTER;
 
 /// The default bootstrap address.
-const UNNAMED: &str = "127.0.0.1:7071";
+const DEFAULT_BOOTSTRAP: &str = "127.0.0.1:7071";
 /// Kept short, because a broker at the default address is more likely absent than starting.
-const UNNAMED_PATIENCE: Duration = Duration::from_secs(2);
+const DEFAULT_BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Flags of every client command.
 #[derive(Clone, Debug, Args)]
@@ -29,7 +29,7 @@ pub(crate) struct ClientArgs {
     #[arg(
         long,
         env = "TIMBERLINE_BOOTSTRAP",
-        default_value = UNNAMED,
+        default_value = DEFAULT_BOOTSTRAP,
         value_name = "HOST:PORT,…"
     )]
     pub(crate) bootstrap: String,
@@ -87,8 +87,10 @@ impl LoginArgs {
                     read.map_err(|error| Failure::usage(format!("{}: {error}", file.display())))?;
                 match first_line(&text) {
                     "" => {
-                        let why = format!("there is no password in {}", file.display());
-                        return Err(Failure::usage(why).next("Put the password on the first line."));
+                        let message = format!("there is no password in {}", file.display());
+                        return Err(
+                            Failure::usage(message).next("Put the password on the first line.")
+                        );
                     }
                     password => password.to_owned(),
                 }
@@ -146,8 +148,8 @@ impl TlsArgs {
                     .map_err(|error| Failure::usage(error.to_string()))
             }
             false if certificate.is_some() => {
-                let why = "a client certificate requires TLS";
-                Err(Failure::usage(why).next("Specify the brokers' CA with --tls-ca."))
+                let message = "a client certificate requires TLS";
+                Err(Failure::usage(message).next("Specify the brokers' CA with --tls-ca."))
             }
             false => Ok(None),
         }
@@ -217,17 +219,17 @@ impl ClientArgs {
     }
 
     async fn connect_with(&self, options: ClientOptions) -> Result<Client, Failure> {
-        let patience = match self.bootstrap == UNNAMED {
-            true => UNNAMED_PATIENCE.min(self.request_timeout),
+        let timeout = match self.bootstrap == DEFAULT_BOOTSTRAP {
+            true => DEFAULT_BOOTSTRAP_TIMEOUT.min(self.request_timeout),
             false => self.request_timeout,
         };
         // Brokers may wait for their peers indefinitely, and their error names the missing peers.
         let options = options.awaits_cluster(false);
-        let connecting = Client::connect(options.connect_patience(patience));
+        let connecting = Client::connect(options.connect_patience(timeout));
         tokio::pin!(connecting);
         tokio::select! {
             connected = &mut connecting => return Ok(connected?),
-            () = tokio::time::sleep(PATIENCE) => {}
+            () = tokio::time::sleep(WARN_AFTER) => {}
         }
         let _ = writeln!(
             io::stderr(),
@@ -242,14 +244,14 @@ impl ClientArgs {
 pub(crate) async fn topic_of(client: &Client, name: &str) -> Result<TopicInfo, Failure> {
     let error = match client.metadata(name).await {
         Err(error) if error.reason() == Some(Reason::UnknownTopic) => error,
-        answer => return Ok(answer?),
+        response => return Ok(response?),
     };
     let topics = client.admin().list_topics(false).await.unwrap_or_default();
     match nearest(name, topics.iter().map(|topic| topic.name.as_str())) {
         None => Err(error.into()),
         Some(near) => {
-            let why = format!("topic {name} does not exist; did you mean `{near}`?");
-            Err(Error::from(ApiError::new(Reason::UnknownTopic, why)).into())
+            let message = format!("topic {name} does not exist; did you mean `{near}`?");
+            Err(Error::from(ApiError::new(Reason::UnknownTopic, message)).into())
         }
     }
 }

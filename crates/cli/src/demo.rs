@@ -8,7 +8,7 @@ use timberline_workload::demo::{self, DemoEvent, DemoOptions, DemoReport, PARTIT
 
 use crate::failure::Failure;
 use crate::output::{Format, print, print_text};
-use crate::signals::until_told;
+use crate::signals::until_signal;
 use crate::values::{parse_size, show_size};
 
 /// Maximum bytes read from the file, which is held in memory.
@@ -58,12 +58,12 @@ pub(crate) async fn run(args: DemoArgs) -> Result<(), Failure> {
         racks: args.racks,
     };
     let quiet = !args.output.is_table();
-    tell(quiet, INTRODUCTION)?;
+    print_progress(quiet, INTRODUCTION)?;
     let story = |event: DemoEvent| {
         // Continue if standard output is closed; the error is detected at the end.
-        let _ = tell(quiet, &told(&event));
+        let _ = print_progress(quiet, &format_event(&event));
     };
-    let report = until_told(Box::pin(demo::run(&options, Box::new(story)))).await??;
+    let report = until_signal(Box::pin(demo::run(&options, Box::new(story)))).await??;
     let value = serde_json::to_value(&report)
         .map_err(|error| Failure::failed(format!("writing the result: {error}")))?;
     print(args.output, &value, || summary(&report))?;
@@ -76,7 +76,7 @@ pub(crate) async fn run(args: DemoArgs) -> Result<(), Failure> {
     }
 }
 
-fn tell(quiet: bool, text: &str) -> Result<(), Failure> {
+fn print_progress(quiet: bool, text: &str) -> Result<(), Failure> {
     if quiet {
         let _ = io::stderr().write_all(text.as_bytes());
         return Ok(());
@@ -86,7 +86,7 @@ fn tell(quiet: bool, text: &str) -> Result<(), Failure> {
 
 const INTRODUCTION: &str = "Timberline is a replicated log broker: producers append records to partitions, consumers read them in order.\nIt acknowledges a record only when a majority of replicas have it on disk. This demo kills brokers under load.\n\n";
 
-fn told(event: &DemoEvent) -> String {
+fn format_event(event: &DemoEvent) -> String {
     match event {
         DemoEvent::Started { brokers, dir, took } => {
             let mut text = format!(

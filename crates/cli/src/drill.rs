@@ -2,11 +2,11 @@
 
 mod damage;
 mod group;
-mod last_resort;
 mod metadata;
 mod slow_link;
+mod soak;
 mod transactions;
-mod weeks;
+mod unclean_recovery;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use tempfile::TempDir;
 use timberline_workload::drill::rebuild::{
-    self, RebuildEvent, RebuildOptions, RebuildReport, RebuildWay,
+    self, RebuildEvent, RebuildOptions, RebuildReport, RebuildScenario,
 };
 use timberline_workload::drill::{
     self, DrillEvent, DrillKind, DrillOptions, DrillReport, GapSummary, RolledBroker,
@@ -24,7 +24,7 @@ use timberline_workload::{ClusterOptions, LatencySummary};
 
 use crate::failure::Failure;
 use crate::output::{Format, facts, print};
-use crate::signals::until_told;
+use crate::signals::until_signal;
 use crate::values::{parse_duration, parse_size};
 
 /// Inject failures into a temporary cluster under load and report their impact.
@@ -63,11 +63,11 @@ enum DrillCommand {
     /// brokers.
     Resize(LoadArgs),
     Rebuild(RebuildArgs),
-    ForceRecover(last_resort::ForceRecoverArgs),
+    ForceRecover(unclean_recovery::ForceRecoverArgs),
     Metadata(metadata::MetadataArgs),
     Damage(damage::DamageArgs),
     SlowLink(slow_link::SlowLinkArgs),
-    Weeks(weeks::WeeksArgs),
+    Weeks(soak::SoakArgs),
     Transactions(transactions::TransactionsArgs),
     GroupJoin(group::JoinArgs),
     GroupKill(group::KillArgs),
@@ -104,7 +104,7 @@ struct RebuildArgs {
     #[arg(long, value_enum, default_value_t)]
     by: By,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: CommonArgs,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -177,12 +177,12 @@ struct LoadArgs {
     #[arg(long, value_name = "COMMAND")]
     client: Option<String>,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: CommonArgs,
 }
 
 /// Arguments shared by all drills.
 #[derive(Debug, Args)]
-struct PlaceArgs {
+struct CommonArgs {
     /// Number of brokers.
     #[arg(long, default_value_t = 3)]
     brokers: usize,
@@ -205,7 +205,7 @@ struct PlaceArgs {
     output: Format,
 }
 
-impl PlaceArgs {
+impl CommonArgs {
     fn cluster(self, dir: &Path) -> Result<ClusterOptions, Failure> {
         let program = match self.program {
             Some(program) => program,
@@ -224,36 +224,36 @@ impl PlaceArgs {
 
 pub(crate) async fn run(args: DrillArgs) -> Result<(), Failure> {
     match args.command {
-        DrillCommand::LeaderKill(args) => strike(DrillKind::LeaderKill, args, PLAIN).await,
-        DrillCommand::Handoff(args) => strike(DrillKind::Handoff, args, PLAIN).await,
+        DrillCommand::LeaderKill(args) => run_drill(DrillKind::LeaderKill, args, PLAIN).await,
+        DrillCommand::Handoff(args) => run_drill(DrillKind::Handoff, args, PLAIN).await,
         DrillCommand::Transfer(args) => {
             let kind = DrillKind::Transfer { kills: args.kill };
-            strike(kind, args.load, PLAIN).await
+            run_drill(kind, args.load, PLAIN).await
         }
         DrillCommand::Roll(args) => {
-            let how = How {
+            let extra = ExtraOptions {
                 gap_max: args.gap_max,
                 from: args.from,
                 ..PLAIN
             };
-            strike(DrillKind::Roll, args.load, how).await
+            run_drill(DrillKind::Roll, args.load, extra).await
         }
-        DrillCommand::RackLoss(args) => strike(DrillKind::RackLoss, args, PLAIN).await,
-        DrillCommand::BrokerLoss(args) => strike(DrillKind::BrokerLoss, args, PLAIN).await,
+        DrillCommand::RackLoss(args) => run_drill(DrillKind::RackLoss, args, PLAIN).await,
+        DrillCommand::BrokerLoss(args) => run_drill(DrillKind::BrokerLoss, args, PLAIN).await,
         DrillCommand::DiskLoss(args) => {
-            let how = How {
+            let extra = ExtraOptions {
                 seed: args.seed,
                 ..PLAIN
             };
-            strike(DrillKind::DiskLoss, args.load, how).await
+            run_drill(DrillKind::DiskLoss, args.load, extra).await
         }
-        DrillCommand::Resize(args) => strike(DrillKind::Resize, args, PLAIN).await,
+        DrillCommand::Resize(args) => run_drill(DrillKind::Resize, args, PLAIN).await,
         DrillCommand::Rebuild(args) => rebuild(args).await,
-        DrillCommand::ForceRecover(args) => last_resort::force_recover(args).await,
+        DrillCommand::ForceRecover(args) => unclean_recovery::force_recover(args).await,
         DrillCommand::Metadata(args) => metadata::run(args).await,
         DrillCommand::Damage(args) => damage::run(args).await,
         DrillCommand::SlowLink(args) => slow_link::run(args).await,
-        DrillCommand::Weeks(args) => weeks::run(args).await,
+        DrillCommand::Weeks(args) => soak::run(args).await,
         DrillCommand::Transactions(args) => transactions::run(args).await,
         DrillCommand::GroupJoin(args) => group::join(args).await,
         DrillCommand::GroupKill(args) => group::kill(args).await,
@@ -262,28 +262,28 @@ pub(crate) async fn run(args: DrillArgs) -> Result<(), Failure> {
 }
 
 /// Options that apply to only some drills.
-struct How {
+struct ExtraOptions {
     gap_max: Option<Duration>,
     from: Option<PathBuf>,
     seed: Option<u64>,
 }
 
-const PLAIN: How = How {
+const PLAIN: ExtraOptions = ExtraOptions {
     gap_max: None,
     from: None,
     seed: None,
 };
 
-async fn strike(kind: DrillKind, args: LoadArgs, how: How) -> Result<(), Failure> {
-    let place = DrillDir::new(args.place.dir.clone())?;
+async fn run_drill(kind: DrillKind, args: LoadArgs, extra: ExtraOptions) -> Result<(), Failure> {
+    let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
-    let mut cluster = args.place.cluster(place.path())?;
-    if let Some(from) = how.from {
+    let mut cluster = args.place.cluster(drill_dir.path())?;
+    if let Some(from) = extra.from {
         cluster.next_program = Some(std::mem::replace(&mut cluster.program, from));
     }
-    let seed = how.seed.unwrap_or_else(|| rand::random::<u32>().into());
+    let seed = extra.seed.unwrap_or_else(|| rand::random::<u32>().into());
     if kind == DrillKind::DiskLoss {
-        tell(&format!("seed {seed}\n"));
+        print_progress(&format!("seed {seed}\n"));
     }
     let options = DrillOptions {
         kind,
@@ -295,37 +295,37 @@ async fn strike(kind: DrillKind, args: LoadArgs, how: How) -> Result<(), Failure
         size: args.size,
         client: args.client,
     };
-    let story = |event: DrillEvent| tell(&told(kind, &event));
-    let report = match until_told(drill::run(&options, Box::new(story))).await? {
+    let progress = |event: DrillEvent| print_progress(&format_event(kind, &event));
+    let report = match until_signal(drill::run(&options, Box::new(progress))).await? {
         Ok(report) => report,
-        Err(error) => return Err(place.blame(error.into())),
+        Err(error) => return Err(drill_dir.keep_for(error.into())),
     };
     show(output, &report, || summary(kind, &report))?;
     if report.is_clean() {
         let gap = report.worst_partition_gap_ms.max;
-        return match how.gap_max {
+        return match extra.gap_max {
             Some(most) if gap > most.as_secs_f64() * 1e3 => {
                 let cause = format!("a partition was without an acknowledgement for {gap:.0} ms");
-                Err(place.blame(Failure::unhealthy(cause)))
+                Err(drill_dir.keep_for(Failure::unhealthy(cause)))
             }
             _ => Ok(()),
         };
     }
     let cause = match &report.failure {
         Some(failure) => failure.clone(),
-        None => wrong(report.lost, report.duplicated, report.errors),
+        None => failure_counts(report.lost, report.duplicated, report.errors),
     };
-    Err(place.blame(Failure::failed(cause)))
+    Err(drill_dir.keep_for(Failure::failed(cause)))
 }
 
 async fn rebuild(args: RebuildArgs) -> Result<(), Failure> {
-    let place = DrillDir::new(args.place.dir.clone())?;
+    let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
     let options = RebuildOptions {
-        cluster: args.place.cluster(place.path())?,
+        cluster: args.place.cluster(drill_dir.path())?,
         way: match args.by {
-            By::LostDisk => RebuildWay::LostDisk,
-            By::NewBroker => RebuildWay::NewBroker,
+            By::LostDisk => RebuildScenario::LostDisk,
+            By::NewBroker => RebuildScenario::NewBroker,
         },
         size: args.size as u64,
         trimmed: args.trimmed as u64,
@@ -333,10 +333,10 @@ async fn rebuild(args: RebuildArgs) -> Result<(), Failure> {
         record_size: args.record_size,
         before: args.before,
     };
-    let story = |event: RebuildEvent| tell(&told_of_rebuild(&event));
-    let report = match until_told(rebuild::run(&options, Box::new(story))).await? {
+    let progress = |event: RebuildEvent| print_progress(&format_rebuild_event(&event));
+    let report = match until_signal(rebuild::run(&options, Box::new(progress))).await? {
         Ok(report) => report,
-        Err(error) => return Err(place.blame(error.into())),
+        Err(error) => return Err(drill_dir.keep_for(error.into())),
     };
     show(output, &report, || rebuild_summary(&report))?;
     if report.is_clean() {
@@ -344,14 +344,14 @@ async fn rebuild(args: RebuildArgs) -> Result<(), Failure> {
     }
     let cause = match &report.failure {
         Some(failure) => failure.clone(),
-        None => wrong(report.lost, report.duplicated, report.errors),
+        None => failure_counts(report.lost, report.duplicated, report.errors),
     };
-    Err(place.blame(Failure::failed(cause)))
+    Err(drill_dir.keep_for(Failure::failed(cause)))
 }
 
-fn tell(story: &str) {
+fn print_progress(progress: &str) {
     // Ignore a closed standard error.
-    let _ = io::stderr().write_all(story.as_bytes());
+    let _ = io::stderr().write_all(progress.as_bytes());
 }
 
 fn show(
@@ -364,7 +364,7 @@ fn show(
     print(output, &value, text)
 }
 
-fn wrong(lost: u64, duplicated: u64, errors: u64) -> String {
+fn failure_counts(lost: u64, duplicated: u64, errors: u64) -> String {
     format!("{lost} lost, {duplicated} duplicated, {errors} errors")
 }
 
@@ -402,7 +402,7 @@ impl DrillDir {
     }
 
     /// Keeps the logs and data for diagnosis and adds their location to the error.
-    fn blame(self, failure: Failure) -> Failure {
+    fn keep_for(self, failure: Failure) -> Failure {
         let dir = match self {
             DrillDir::Temporary(dir) => dir.keep(),
             DrillDir::Given(dir) => dir,
@@ -414,7 +414,7 @@ impl DrillDir {
     }
 }
 
-fn told(kind: DrillKind, event: &DrillEvent) -> String {
+fn format_event(kind: DrillKind, event: &DrillEvent) -> String {
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     match event {
         DrillEvent::Loaded {
@@ -439,7 +439,7 @@ fn told(kind: DrillKind, event: &DrillEvent) -> String {
         DrillEvent::DiskLost { round, struck } => {
             let struck: Vec<_> = struck
                 .iter()
-                .map(|(id, how)| format!("{id} {how}"))
+                .map(|(id, extra)| format!("{id} {extra}"))
                 .collect();
             format!("{round:>4}  {}", struck.join(", "))
         }
@@ -529,7 +529,7 @@ fn role(controller: bool) -> &'static str {
     }
 }
 
-fn told_of_rebuild(event: &RebuildEvent) -> String {
+fn format_rebuild_event(event: &RebuildEvent) -> String {
     match event {
         RebuildEvent::Filled {
             bootstrap,

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_have_been_meant() {
+    fn similar_names_are_suggested() {
         for (name, meant) in [
             ("NOLEADER", "NO_LEADER"),
             ("UNREACHABEL", "UNREACHABLE"),

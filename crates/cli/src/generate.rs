@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, CommandFactory, ValueEnum};
 
-use crate::certificates::{self, Existing, Wanted};
+use crate::certificates::{self, CertificateSpec, Existing};
 use crate::cli::Cli;
 use crate::failure::Failure;
 use crate::output::print_text;
@@ -31,7 +31,7 @@ Examples:
 pub(crate) struct GenerateArgs {
     /// The files to generate.
     #[arg(value_enum)]
-    what: What,
+    what: Target,
 
     /// Output directory, created if missing. If omitted, a single file is printed to standard
     /// output.
@@ -67,7 +67,7 @@ pub(crate) struct GenerateArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum What {
+enum Target {
     /// Grafana dashboards and their provisioning files.
     Dashboards,
     /// Prometheus alerting rules.
@@ -84,7 +84,7 @@ enum What {
 }
 
 /// An embedded file's path relative to `deploy/`, and its contents.
-type Carried = (&'static str, &'static str);
+type EmbeddedFile = (&'static str, &'static str);
 
 macro_rules! files {
     ($($path:literal),* $(,)?) => {
@@ -92,9 +92,9 @@ macro_rules! files {
     };
 }
 
-const ALERTS: &[Carried] = files!["prometheus/timberline.rules.yml",];
+const ALERTS: &[EmbeddedFile] = files!["prometheus/timberline.rules.yml",];
 
-const DASHBOARDS: &[Carried] = files![
+const DASHBOARDS: &[EmbeddedFile] = files![
     "grafana/dashboards/broker.json",
     "grafana/dashboards/groups.json",
     "grafana/dashboards/overview.json",
@@ -103,7 +103,7 @@ const DASHBOARDS: &[Carried] = files![
     "grafana/provisioning/datasources/timberline.yml",
 ];
 
-const COMPOSE: &[Carried] = files![
+const COMPOSE: &[EmbeddedFile] = files![
     "compose/docker-compose.yml",
     "compose/docker-compose.secure.yml",
     "compose/prometheus.yml",
@@ -111,7 +111,7 @@ const COMPOSE: &[Carried] = files![
     "docker/Dockerfile.binary",
 ];
 
-const KUBERNETES: &[Carried] = files![
+const KUBERNETES: &[EmbeddedFile] = files![
     "kubernetes/consumer/hpa.yaml",
     "kubernetes/consumer/keda.yaml",
     "kubernetes/consumer/prometheus-adapter.yaml",
@@ -133,21 +133,21 @@ const KUBERNETES: &[Carried] = files![
 impl GenerateArgs {
     fn existing(&self) -> Existing {
         match (self.force, self.missing) {
-            (true, _) => Existing::Replaced,
-            (_, true) => Existing::Left,
-            _ => Existing::Refused,
+            (true, _) => Existing::Replace,
+            (_, true) => Existing::Keep,
+            _ => Existing::Reject,
         }
     }
 }
 
-impl What {
-    fn files(self) -> Vec<Carried> {
+impl Target {
+    fn files(self) -> Vec<EmbeddedFile> {
         match self {
-            What::Dashboards => DASHBOARDS.to_vec(),
-            What::Alerts => ALERTS.to_vec(),
-            What::Compose => [COMPOSE, ALERTS, DASHBOARDS].concat(),
-            What::Kubernetes => KUBERNETES.to_vec(),
-            What::Certificates | What::Manual => Vec::new(),
+            Target::Dashboards => DASHBOARDS.to_vec(),
+            Target::Alerts => ALERTS.to_vec(),
+            Target::Compose => [COMPOSE, ALERTS, DASHBOARDS].concat(),
+            Target::Kubernetes => KUBERNETES.to_vec(),
+            Target::Certificates | Target::Manual => Vec::new(),
         }
     }
 }
@@ -163,7 +163,7 @@ fn manual(dir: &Path) -> Result<String, Failure> {
 }
 
 pub(crate) fn run(args: &GenerateArgs) -> Result<(), Failure> {
-    if let What::Manual = args.what {
+    if let Target::Manual = args.what {
         let dir = args.output.as_ref();
         let dir = dir.ok_or_else(|| {
             Failure::usage("the manual consists of several files")
@@ -171,13 +171,13 @@ pub(crate) fn run(args: &GenerateArgs) -> Result<(), Failure> {
         })?;
         return print_text(&manual(dir)?);
     }
-    if let What::Certificates = args.what {
+    if let Target::Certificates = args.what {
         let dir = args.output.as_ref();
         let dir = dir.ok_or_else(|| {
             Failure::usage("certificates consist of several files")
                 .next("Specify a directory with --output.")
         })?;
-        return print_text(&certificates::generate(&Wanted {
+        return print_text(&certificates::generate(&CertificateSpec {
             dir,
             ca: args.ca.as_deref(),
             hosts: &args.host,
@@ -185,7 +185,7 @@ pub(crate) fn run(args: &GenerateArgs) -> Result<(), Failure> {
             existing: args.existing(),
         })?);
     }
-    let text = |(path, text): Carried| (path, with_runbook(text, args.runbook_url.as_deref()));
+    let text = |(path, text): EmbeddedFile| (path, with_runbook(text, args.runbook_url.as_deref()));
     let files: Vec<(&str, String)> = args.what.files().into_iter().map(text).collect();
     match (&args.output, files.as_slice()) {
         (Some(dir), files) => print_text(&write(dir, files, args.force)?),
@@ -215,12 +215,12 @@ fn write(dir: &Path, files: &[(&str, String)], force: bool) -> Result<String, Fa
     };
     for (name, text) in files {
         let path = dir.join(name);
-        let there = match fs::read(&path) {
-            Ok(there) => there,
+        let existing = match fs::read(&path) {
+            Ok(existing) => existing,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             Err(error) => return Err(failed(&path, error)),
         };
-        if there != text.as_bytes() && !force {
+        if existing != text.as_bytes() && !force {
             return Err(Failure::failed(format!(
                 "{} already exists and differs; nothing was written",
                 path.display()
@@ -228,16 +228,16 @@ fn write(dir: &Path, files: &[(&str, String)], force: bool) -> Result<String, Fa
             .next("Choose another directory, or overwrite the file with --force."));
         }
     }
-    let mut said = String::new();
+    let mut output = String::new();
     for (name, text) in files {
         let path = dir.join(name);
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(|error| failed(parent, error))?;
         }
         fs::write(&path, text).map_err(|error| failed(&path, error))?;
-        said.push_str(&format!("{}\n", path.display()));
+        output.push_str(&format!("{}\n", path.display()));
     }
-    Ok(said)
+    Ok(output)
 }
 
 #[cfg(test)]
@@ -281,11 +281,11 @@ mod tests {
             assert!(expected.remove(name).is_some(), "{name} is not there");
         }
         let dir = tempfile::tempdir().unwrap();
-        for what in What::value_variants() {
+        for what in Target::value_variants() {
             let files = what.files().into_iter();
             let files: Vec<_> = files.map(|(path, text)| (path, text.to_owned())).collect();
-            let said = write(dir.path(), &files, false).unwrap();
-            assert_eq!(said.lines().count(), files.len());
+            let output = write(dir.path(), &files, false).unwrap();
+            assert_eq!(output.lines().count(), files.len());
         }
         let mut written = BTreeMap::new();
         below(dir.path(), "", &mut written);
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn alerts_name_the_runbook_that_they_are_told() {
+    fn alerts_use_the_given_runbook_url() {
         let text = with_runbook(ALERTS[0].1, Some("https://wiki/t/"));
         assert!(text.contains("runbook_url: https://wiki/t/Leaderless.md\n"));
         assert!(!text.contains(RUNBOOK));

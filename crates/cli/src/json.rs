@@ -46,25 +46,25 @@ pub(crate) struct RecordJson {
 
 /// An error from parsing a record.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Unread {
+pub(crate) enum ParseError {
     /// The input ends in the middle of the record.
     Unfinished,
     /// The input is not a valid record.
     Wrong {
         /// The 1-based line number.
         line: usize,
-        why: String,
+        reason: String,
     },
 }
 
-impl Unread {
-    fn wrong(text: &[u8], error: &serde_json::Error) -> Unread {
+impl ParseError {
+    fn wrong(text: &[u8], error: &serde_json::Error) -> ParseError {
         let (line, column) = (error.line(), error.column());
-        let told = error.to_string();
-        let place = format!(" at line {line} column {column}");
+        let message = error.to_string();
+        let location = format!(" at line {line} column {column}");
         let mut why = format!(
             "{} (column {column})",
-            told.strip_suffix(&place).unwrap_or(&told)
+            message.strip_suffix(&location).unwrap_or(&message)
         );
         let good = std::str::from_utf8(text).err().map(|bad| bad.valid_up_to());
         let before = text
@@ -77,7 +77,7 @@ impl Unread {
                 text[bad]
             );
         }
-        Unread::Wrong { line, why }
+        ParseError::Wrong { line, reason: why }
     }
 }
 
@@ -141,17 +141,20 @@ fn read(name: &str, text: Field, base64: Option<String>) -> Result<Option<Bytes>
 impl RecordJson {
     /// Parses the JSON object at the start of `text`. Returns the record and the number of bytes
     /// consumed.
-    pub(crate) fn parse(text: &[u8]) -> Result<(RecordJson, usize), Unread> {
+    pub(crate) fn parse(text: &[u8]) -> Result<(RecordJson, usize), ParseError> {
         // Serde would also accept an array of unnamed fields.
         if !text.starts_with(b"{") {
             let why = "a record must be a JSON object, {\"value\": …}".to_owned();
-            return Err(Unread::Wrong { line: 1, why });
+            return Err(ParseError::Wrong {
+                line: 1,
+                reason: why,
+            });
         }
         let mut records = serde_json::Deserializer::from_slice(text).into_iter();
         match records.next() {
             Some(Ok(record)) => Ok((record, records.byte_offset())),
-            Some(Err(error)) if !error.is_eof() => Err(Unread::wrong(text, &error)),
-            _ => Err(Unread::Unfinished),
+            Some(Err(error)) if !error.is_eof() => Err(ParseError::wrong(text, &error)),
+            _ => Err(ParseError::Unfinished),
         }
     }
 
@@ -212,7 +215,10 @@ mod tests {
                 assert_eq!(bytes, text.len());
                 json.into_record("t".into())
             }
-            Err(Unread::Wrong { line: 1, why }) => Err(why),
+            Err(ParseError::Wrong {
+                line: 1,
+                reason: why,
+            }) => Err(why),
             Err(other) => panic!("{other:?}"),
         }
     }

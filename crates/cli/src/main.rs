@@ -30,7 +30,6 @@ mod failure;
 mod generate;
 mod group;
 mod json;
-mod last_resort;
 mod mirror;
 mod output;
 mod partition;
@@ -45,6 +44,7 @@ mod signals;
 mod telemetry;
 mod topic;
 mod transaction;
+mod unclean_recovery;
 mod user;
 mod values;
 mod verify;
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
         .var(complete::VARIABLE)
         .complete();
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-    let outcome = cli::refuse_what_is_not_built(words).and_then(|()| run(cli::Cli::read().command));
+    let outcome = cli::reject_unimplemented(words).and_then(|()| run(cli::Cli::read().command));
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),

@@ -9,8 +9,8 @@ use crate::broker::{Waiting, operation_value, show_operation};
 use crate::complete::topics;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::last_resort;
 use crate::output::{columns, print};
+use crate::unclean_recovery;
 
 /// List partitions, move replicas and transfer leadership.
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ enum PartitionCommand {
     TransferLeader(TransferArgs),
     Move(MoveArgs),
     Balance(BalanceArgs),
-    ForceRecover(last_resort::PartitionArgs),
+    ForceRecover(unclean_recovery::PartitionArgs),
 }
 
 /// Show partition leaders and replicas for one topic or all topics.
@@ -105,11 +105,11 @@ pub(crate) async fn run(args: PartitionArgs) -> Result<(), Failure> {
         PartitionCommand::TransferLeader(args) => transfer(args).await,
         PartitionCommand::Move(args) => move_replicas(args).await,
         PartitionCommand::Balance(args) => balance(args).await,
-        PartitionCommand::ForceRecover(args) => last_resort::partition(args).await,
+        PartitionCommand::ForceRecover(args) => unclean_recovery::partition(args).await,
     }
 }
 
-fn is_troubled(info: &PartitionInfo) -> bool {
+fn is_unhealthy(info: &PartitionInfo) -> bool {
     let moves = !info.adding.is_empty() || !info.removing.is_empty();
     info.leader_id.is_none() || info.in_sync.len() < info.replicas.len() || moves
 }
@@ -149,7 +149,7 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
     let all = || {
         let pairs = topics.iter();
         let pairs = pairs.flat_map(|topic| topic.partitions.iter().map(|info| (&topic.name, info)));
-        pairs.filter(|(_, info)| !args.troubled || is_troubled(info))
+        pairs.filter(|(_, info)| !args.troubled || is_unhealthy(info))
     };
     let value: Value = all().map(|(topic, info)| value(topic, info)).collect();
     print(args.common.output, &value, || {

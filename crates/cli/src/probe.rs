@@ -16,7 +16,7 @@ use crate::output::print_text;
 use crate::values::parse_duration;
 
 /// Response size limit. A broker responds with a single line.
-const ANSWER_BYTES_MAX: u64 = 64 << 10;
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
 /// Check a broker's liveness, readiness or startup (exit code 3 on failure, 1 if unreachable).
 #[derive(Debug, Args)]
@@ -83,7 +83,7 @@ pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
         .map_err(|error| unreachable(&error.to_string()))?;
     let mut why = "the hostname does not resolve to an address".to_owned();
     for address in addresses {
-        match ask(
+        match request(
             address,
             (&args.http, tls.as_ref()),
             args.probe.path(),
@@ -102,7 +102,7 @@ pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
 }
 
 /// Returns the response status and body.
-fn ask(
+fn request(
     address: SocketAddr,
     (host, tls): (&str, Option<&ClientTls>),
     path: &str,
@@ -132,13 +132,13 @@ fn exchange(
         stream,
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
     )?;
-    let mut answer = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer)?;
-    parse(&String::from_utf8_lossy(&answer)).ok_or_else(|| std::io::ErrorKind::InvalidData.into())
+    let mut response = Vec::new();
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response)?;
+    parse(&String::from_utf8_lossy(&response)).ok_or_else(|| std::io::ErrorKind::InvalidData.into())
 }
 
-fn parse(answer: &str) -> Option<(u16, String)> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn parse(response: &str) -> Option<(u16, String)> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
     let status = head
         .strip_prefix("HTTP/1.1 ")?
         .get(..3)?
@@ -152,9 +152,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_taken_apart() {
-        let answer = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 9\r\n\r\ndraining\n";
-        assert_eq!(parse(answer), Some((503, "draining\n".to_owned())));
+    fn responses_are_parsed() {
+        let response = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 9\r\n\r\ndraining\n";
+        assert_eq!(parse(response), Some((503, "draining\n".to_owned())));
         for wrong in [
             "",
             "HTTP/1.1 200 OK\r\n",

@@ -16,7 +16,7 @@ static ALLOCATOR: SplitAllocator<MiMalloc> = SplitAllocator(MiMalloc);
 
 /// Idle timeout of blocking threads, which release memory only on exit. Jobs rotate among threads,
 /// so with a longer timeout an idle broker's periodic jobs keep a dozen alive.
-const BLOCKING_THREAD_KEPT: Duration = Duration::from_millis(500);
+const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(500);
 
 /// Runs `work` on a runtime that returns free memory even when idle. Remaining tasks are not
 /// awaited, because an interrupted load would retry against stopped brokers for minutes.
@@ -35,7 +35,7 @@ pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(
         .join();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .thread_keep_alive(BLOCKING_THREAD_KEPT)
+        .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
         .on_thread_park(free_memory::return_if_due)
         .build()
         .map_err(|error| Failure::failed(format!("starting threads: {error}")))?;

@@ -204,7 +204,7 @@ async fn serve(config: BrokerConfig) -> Result<(), Failure> {
 
 /// The reason for a clean broker shutdown.
 enum Stopped {
-    ForGood,
+    Permanently,
     /// The host address changed, and the broker must restart to advertise it.
     ForNewAddress,
 }
@@ -225,13 +225,13 @@ async fn serve_once(config: &BrokerConfig, signals: &mut Signals) -> Result<Stop
             tracing::warn!(%address, "this host has another address now; restarting the broker");
             shut_down(&broker).await?;
             return Ok(match signals.next().now_or_never() {
-                Some(_) => Stopped::ForGood,
+                Some(_) => Stopped::Permanently,
                 None => Stopped::ForNewAddress,
             });
         }
     }
     tokio::select! {
-        stopped = shut_down(&broker) => stopped.map(|()| Stopped::ForGood),
+        stopped = shut_down(&broker) => stopped.map(|()| Stopped::Permanently),
         name = signals.again() => {
             tracing::warn!(signal = name, "exiting immediately; the next start will recover");
             telemetry::finish_logging();

@@ -13,7 +13,7 @@ use crate::failure::{FAILED, Failure};
 /// Shutdown deadline when output is blocked, including the time to leave a consumer group.
 const END_WITHIN: Duration = Duration::from_secs(10);
 /// Signals received within this interval count as one shutdown request.
-const AT_ONCE: Duration = Duration::from_millis(500);
+const DEBOUNCE: Duration = Duration::from_millis(500);
 
 /// Listens for SIGINT and for SIGTERM, which `timeout`, systemd and container runtimes send.
 pub(crate) struct Signals {
@@ -40,7 +40,7 @@ impl Signals {
     /// Waits for a second signal and returns its name. Ignores immediate duplicates, because
     /// `timeout` signals both the process and its group.
     pub(crate) async fn again(&mut self) -> &'static str {
-        let first = tokio::time::sleep(AT_ONCE);
+        let first = tokio::time::sleep(DEBOUNCE);
         tokio::pin!(first);
         loop {
             tokio::select! {
@@ -90,7 +90,7 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
 
 /// Runs `work` until it completes or a signal arrives. Dropping `work` stops any brokers that it
 /// started.
-pub(crate) async fn until_told<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
+pub(crate) async fn until_signal<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
     let mut signals = Signals::listen()?;
     tokio::select! {
         done = Box::pin(work) => Ok(done),

@@ -22,7 +22,7 @@ static WRITER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
 pub(crate) fn start_logging(config: &BrokerConfig) -> Result<(), Failure> {
     let filter =
-        EnvFilter::try_new(with_todays_targets(&config.logging.filter)).map_err(|error| {
+        EnvFilter::try_new(with_legacy_targets(&config.logging.filter)).map_err(|error| {
             Failure::usage(format!("log filter `{}`: {error}", config.logging.filter))
                 .next("Use a filter such as `info` or `info,timberline=debug`.")
         })?;
@@ -68,7 +68,7 @@ fn misspelt_levels(filter: &str) -> Vec<(&str, &'static str)> {
 
 /// Applies `timberline_broker` directives to `timberline_node` too, for filters written before the
 /// crates were split. Explicit `timberline_node` directives take precedence.
-fn with_todays_targets(filter: &str) -> String {
+fn with_legacy_targets(filter: &str) -> String {
     filter
         .split(',')
         .filter_map(|directive| directive.trim().strip_prefix("timberline_broker"))
@@ -163,10 +163,10 @@ const SEND_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
-    use super::{misspelt_levels, with_todays_targets};
+    use super::{misspelt_levels, with_legacy_targets};
 
     #[test]
-    fn a_level_that_is_misspelt_is_told() {
+    fn misspelt_levels_are_reported() {
         assert_eq!(misspelt_levels("wran"), [("wran", "warn")]);
         assert_eq!(misspelt_levels("INFO,timberline=debug,hyper"), []);
     }
@@ -184,7 +184,7 @@ mod tests {
                 "timberline_node::cluster=trace,warn, timberline_broker::cluster=trace,timberline_node=info",
             ),
         ] {
-            assert_eq!(with_todays_targets(written), read);
+            assert_eq!(with_legacy_targets(written), read);
         }
     }
 }

@@ -314,12 +314,12 @@ fn description_table(
     wide: bool,
 ) -> String {
     let partitions = partitions_of(topic);
-    let told = || partitions.iter().filter_map(|(state, _)| *state);
-    let size: i64 = told().map(|state| state.size_bytes).sum();
-    let records: i64 = told()
+    let reported = || partitions.iter().filter_map(|(state, _)| *state);
+    let size: i64 = reported().map(|state| state.size_bytes).sum();
+    let records: i64 = reported()
         .map(|state| state.high_watermark - state.log_start_offset)
         .sum();
-    let silent = partitions.len() - told().count();
+    let silent = partitions.len() - reported().count();
     let sum = |text: String| match silent {
         0 => text,
         some => format!("{text} without {}", count(some, "partition")),
@@ -349,19 +349,19 @@ fn description_table(
                 let ranges = state.quarantined.iter();
                 ranges.map(|range| range.to - range.from).sum()
             };
-            let said = |show: &dyn Fn(&PartitionState) -> String| {
+            let cell = |show: &dyn Fn(&PartitionState) -> String| {
                 state.map_or_else(|| "-".to_owned(), show)
             };
             vec![
                 info.partition.to_string(),
                 info.leader_id
                     .map_or("none".to_owned(), |id| id.to_string()),
-                said(&|state| state.leader_epoch.to_string()),
-                said(&|state| state.log_start_offset.to_string()),
-                said(&|state| state.high_watermark.to_string()),
-                said(&|state| show_size(state.size_bytes)),
-                said(&|state| state.segments.to_string()),
-                said(&|state| damaged(state).to_string()),
+                cell(&|state| state.leader_epoch.to_string()),
+                cell(&|state| state.log_start_offset.to_string()),
+                cell(&|state| state.high_watermark.to_string()),
+                cell(&|state| show_size(state.size_bytes)),
+                cell(&|state| state.segments.to_string()),
+                cell(&|state| damaged(state).to_string()),
             ]
         })
         .collect();
@@ -376,8 +376,8 @@ fn description_table(
         "DAMAGED",
     ];
     let mut text = format!("{head}\n{}", columns(&headers, &headers, rows));
-    let untold = partitions.iter().filter(|(state, _)| state.is_none());
-    let leaders: BTreeSet<i32> = untold.filter_map(|(_, info)| info.leader_id).collect();
+    let unreported = partitions.iter().filter(|(state, _)| state.is_none());
+    let leaders: BTreeSet<i32> = unreported.filter_map(|(_, info)| info.leader_id).collect();
     for id in leaders {
         text.push_str(&format!(
             "\nBroker {id} did not respond for its partitions; see `timberline cluster health`.\n"

@@ -78,15 +78,15 @@ pub(crate) async fn run(args: UserArgs) -> Result<(), Failure> {
 }
 
 async fn create(args: CreateArgs) -> Result<(), Failure> {
-    let mut said = String::new();
+    let mut input = String::new();
     if args.password_stdin {
-        io::stdin().lock().read_line(&mut said)?;
-        said = first_line(&said).to_owned();
-        if said.is_empty() {
+        io::stdin().lock().read_line(&mut input)?;
+        input = first_line(&input).to_owned();
+        if input.is_empty() {
             return Err(Failure::usage("there is no password on standard input"));
         }
     }
-    let made = match said.is_empty() {
+    let generated = match input.is_empty() {
         false => None,
         true => {
             let characters = rand::rng().sample_iter(Alphanumeric).map(char::from);
@@ -94,12 +94,12 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
         }
     };
     let admin = args.common.admin().await?;
-    let password = made.as_ref().unwrap_or(&said);
+    let password = generated.as_ref().unwrap_or(&input);
     admin.set_password(&args.name, password).await?;
-    let value = json!({ "user": args.name, "password": made });
+    let value = json!({ "user": args.name, "password": generated });
     print(args.common.output, &value, || {
         let mut pairs = vec![("user", args.name.clone())];
-        pairs.extend(made.clone().map(|made| ("password", made)));
+        pairs.extend(generated.clone().map(|generated| ("password", generated)));
         facts(&pairs)
     })
 }

@@ -10,11 +10,11 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// Delay before reporting; longer than a leader election.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
+pub(crate) const WARN_AFTER: Duration = Duration::from_secs(3);
 /// Interval between checks.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a diagnostic request.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A background check that runs until dropped.
 pub(crate) struct Watch {
@@ -23,18 +23,18 @@ pub(crate) struct Watch {
 
 impl Watch {
     /// Polls the callback for the current problem, ignoring errors.
-    pub(crate) fn start<F>(trouble: impl Fn() -> F + Send + 'static) -> Watch
+    pub(crate) fn start<F>(problem: impl Fn() -> F + Send + 'static) -> Watch
     where
         F: Future<Output = Result<Option<String>, Error>> + Send,
     {
         let task = tokio::spawn(async move {
             let mut outage = Outage::default();
             loop {
-                tokio::time::sleep(LOOK_EVERY).await;
-                let Ok(trouble) = trouble().await else {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let Ok(problem) = problem().await else {
                     continue;
                 };
-                if let Some(what) = outage.see(trouble, Instant::now()) {
+                if let Some(what) = outage.observe(problem, Instant::now()) {
                     let _ = writeln!(io::stderr(), "waiting: {what}");
                 }
             }
@@ -52,20 +52,20 @@ impl Drop for Watch {
 #[derive(Debug, Default)]
 struct Outage {
     since: Option<Instant>,
-    said: bool,
+    reported: bool,
 }
 
 impl Outage {
     /// Returns the message to report, if one is due.
-    fn see(&mut self, trouble: Option<String>, now: Instant) -> Option<String> {
-        if trouble.is_none() {
+    fn observe(&mut self, problem: Option<String>, now: Instant) -> Option<String> {
+        if problem.is_none() {
             *self = Outage::default();
         }
-        let trouble = trouble?;
+        let problem = problem?;
         let since = *self.since.get_or_insert(now);
-        let is_due = !self.said && now.saturating_duration_since(since) >= PATIENCE;
-        self.said |= is_due;
-        is_due.then_some(trouble)
+        let is_due = !self.reported && now.saturating_duration_since(since) >= WARN_AFTER;
+        self.reported |= is_due;
+        is_due.then_some(problem)
     }
 }
 
@@ -75,11 +75,11 @@ pub(crate) async fn leaderless(
     topic: &str,
     partitions: &[i32],
 ) -> Result<Option<String>, Error> {
-    let known = timeout(ANSWER_WITHIN, client.metadata(topic)).await;
+    let known = timeout(RESPONSE_TIMEOUT, client.metadata(topic)).await;
     let known = known.unwrap_or_else(|_| {
         Err(Error::Timeout {
             what: format!("a metadata request for {topic}"),
-            after: ANSWER_WITHIN,
+            after: RESPONSE_TIMEOUT,
         })
     })?;
     let Some(known) = without_leader(&known, partitions) else {
@@ -88,7 +88,7 @@ pub(crate) async fn leaderless(
     // Cached metadata may be stale, so use it only if the request fails.
     let admin = client.admin();
     Ok(
-        match timeout(ANSWER_WITHIN, admin.describe_topic(topic)).await {
+        match timeout(RESPONSE_TIMEOUT, admin.describe_topic(topic)).await {
             Ok(Ok(now)) => without_leader(&now.topic, partitions),
             _ => Some(known),
         },
@@ -112,12 +112,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_is_told_once_when_it_lasts() {
+    fn a_long_outage_is_reported_once() {
         let begun = Instant::now();
         let mut outage = Outage::default();
-        let mut see = |trouble: Option<&str>, seconds| {
+        let mut see = |problem: Option<&str>, seconds| {
             let now = begun + Duration::from_secs(seconds);
-            outage.see(trouble.map(str::to_owned), now)
+            outage.observe(problem.map(str::to_owned), now)
         };
         assert_eq!(see(Some("a"), 0), None);
         assert_eq!(see(Some("a"), 2), None);

@@ -27,12 +27,12 @@ use tonic::{Request, Response, Status};
 use harness::Broker;
 
 /// Spans, each with the attributes of its resource.
-type Told = Arc<Mutex<Vec<(Vec<KeyValue>, Span)>>>;
+type Received = Arc<Mutex<Vec<(Vec<KeyValue>, Span)>>>;
 
 /// Stores the spans that it receives.
 #[derive(Clone, Default)]
 struct Receiver {
-    spans: Told,
+    spans: Received,
 }
 
 #[tonic::async_trait]
@@ -83,7 +83,7 @@ fn async_stream(
     })
 }
 
-fn told<'a>(attributes: &'a [KeyValue], key: &str) -> Option<&'a any_value::Value> {
+fn attribute_value<'a>(attributes: &'a [KeyValue], key: &str) -> Option<&'a any_value::Value> {
     let found = attributes.iter().find(|one| one.key == key)?;
     match &found.value {
         Some(AnyValue { value: Some(value) }) => Some(value),
@@ -140,8 +140,14 @@ fn a_records_trace_goes_through_the_broker_and_on_to_its_consumers() {
     let trace: u128 = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;
     for (resource, span) in &spans {
         assert_eq!(span.trace_id, trace.to_be_bytes());
-        assert_eq!(told(resource, "service.name").cloned(), text("timberline"));
-        assert_eq!(told(resource, "service.instance.id").cloned(), text("1"));
+        assert_eq!(
+            attribute_value(resource, "service.name").cloned(),
+            text("timberline")
+        );
+        assert_eq!(
+            attribute_value(resource, "service.instance.id").cloned(),
+            text("1")
+        );
         assert!(span.start_time_unix_nano <= span.end_time_unix_nano);
     }
     assert_eq!(
@@ -159,7 +165,7 @@ fn a_records_trace_goes_through_the_broker_and_on_to_its_consumers() {
         produce.end_time_unix_nano,
     ];
     assert!(times.is_sorted(), "{times:?}");
-    let attribute = |key| told(&produce.attributes, key).cloned();
+    let attribute = |key| attribute_value(&produce.attributes, key).cloned();
     assert_eq!(attribute("messaging.destination.name"), text("orders"));
     assert_eq!(attribute("messaging.destination.partition.id"), text("0"));
     assert_eq!(
@@ -193,7 +199,7 @@ fn of_batches_without_a_trace_a_fraction_begins_one() {
 }
 
 #[test]
-fn a_receiver_that_is_not_there_holds_nobody_up() {
+fn an_unreachable_receiver_blocks_nothing() {
     let mut broker = broker("http://127.0.0.1:1", "1.0");
     broker.run(&["topic", "create", "t"]).ok();
     broker.run_with(&["produce", "t"], "kept\n").ok();

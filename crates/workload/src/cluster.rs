@@ -12,7 +12,7 @@ use crate::ports::BrokerAddresses;
 use crate::process::{BrokerProcess, BrokerSpec, probe_options};
 
 /// Interval between readiness checks.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of brokers in a local cluster.
 pub const BROKERS_MAX: usize = 64;
 
@@ -167,7 +167,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Process`]: a broker exited or the wait timed out.
-    pub async fn wait_ready(&mut self, patience: Duration) -> Result<ClusterInfo> {
+    pub async fn wait_ready(&mut self, timeout: Duration) -> Result<ClusterInfo> {
         let begun = Instant::now();
         let mut known = None;
         let mut ready = BTreeSet::new();
@@ -187,7 +187,7 @@ impl Cluster {
             let Some((spec, process)) = next else {
                 return known.ok_or_else(|| Error::Invalid("no broker is running".to_owned()));
             };
-            let not_yet = match look(spec).await {
+            let not_yet = match fetch_cluster(spec).await {
                 Ok(info) if info.brokers.len() < all => {
                     format!("it knows {} of {all} brokers", info.brokers.len())
                 }
@@ -205,12 +205,12 @@ impl Cluster {
                 continue;
             }
             process.check_alive()?;
-            if begun.elapsed() > patience {
+            if begun.elapsed() > timeout {
                 let id = spec.id;
-                let what = format!("broker {id} is not ready after {patience:?}: {not_yet}");
+                let what = format!("broker {id} is not ready after {timeout:?}: {not_yet}");
                 return Err(process.failed(what));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -275,8 +275,8 @@ impl Cluster {
     ///
     /// # Errors
     /// The errors of [`kill`](Self::kill), or [`Error::Process`].
-    pub async fn terminate(&mut self, id: i32, patience: Duration) -> Result<Duration> {
-        let stopped = self.process(id)?.terminate(patience).await;
+    pub async fn terminate(&mut self, id: i32, timeout: Duration) -> Result<Duration> {
+        let stopped = self.process(id)?.terminate(timeout).await;
         self.member(id)?.process = None;
         stopped
     }
@@ -351,7 +351,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Io`] if the binary cannot be run.
-    pub async fn trouble(&self) -> Result<Option<String>> {
+    pub async fn health_problem(&self) -> Result<Option<String>> {
         let asked = tokio::process::Command::new(&self.program)
             .args(["cluster", "health", "--bootstrap", &self.bootstrap()])
             .args(["--request-timeout", "5s"])
@@ -393,7 +393,7 @@ impl Cluster {
 }
 
 /// Fetches this broker's view of cluster membership.
-async fn look(spec: &BrokerSpec) -> Result<ClusterInfo> {
+async fn fetch_cluster(spec: &BrokerSpec) -> Result<ClusterInfo> {
     let client = {
         let options = probe_options(spec.addresses.grpc, spec.certificates.as_deref())?;
         Client::connect(options).await?

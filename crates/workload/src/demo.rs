@@ -19,11 +19,11 @@ use timberline_client::{
 };
 use tokio::runtime::Handle;
 
-use crate::Tell;
+use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::ledger::{Digest, Ledger, Verdict};
-use crate::observer::{LOOK_EVERY, Observer, is_whole, most_leading};
+use crate::observer::{Observer, POLL_INTERVAL, is_fully_replicated, most_leading};
 use crate::pump::{Outcomes, Pump, PumpOptions, Tally};
 
 /// The topic of the demo.
@@ -35,15 +35,15 @@ const REPLICAS: usize = 3;
 /// Sending is spread over this time so that it can be interrupted.
 const SEND_FOR: Duration = Duration::from_secs(3);
 /// How long brokers may take to start, to take over, and to catch up.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Percentage of chunks that must be acknowledged before the first kill.
 const KILL_FROM: usize = 30;
 /// Maximum percentage of chunks sent before the first kill.
 const KILL_UNTIL: usize = 60;
 /// Interval between checks for acknowledgements.
-const GLANCE_EVERY: Duration = Duration::from_millis(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// Longest wait for the next record when reading back.
-const READ_PATIENCE: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Options for the demo.
 #[derive(Clone, Debug)]
@@ -173,12 +173,15 @@ impl DemoReport {
 /// Fails if the brokers cannot be started or reached, or a chunk is never acknowledged.
 pub fn run<'a>(
     options: &'a DemoOptions,
-    tell: Tell<'a, DemoEvent>,
+    notify: OnEvent<'a, DemoEvent>,
 ) -> BoxFuture<'a, Result<DemoReport>> {
-    Box::pin(run_unboxed(options, tell))
+    Box::pin(run_unboxed(options, notify))
 }
 
-async fn run_unboxed(options: &DemoOptions, mut tell: Tell<'_, DemoEvent>) -> Result<DemoReport> {
+async fn run_unboxed(
+    options: &DemoOptions,
+    mut notify: OnEvent<'_, DemoEvent>,
+) -> Result<DemoReport> {
     let begun = Instant::now();
     let dir = tempfile::Builder::new()
         .prefix("timberline-demo-")
@@ -186,27 +189,29 @@ async fn run_unboxed(options: &DemoOptions, mut tell: Tell<'_, DemoEvent>) -> Re
         .map_err(Error::io("creating a temporary directory"))?;
     let pieces = Arc::new(cut(&options.file, options.piece_bytes, options.bytes_max)?);
     let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
-    let mut stage = Stage::start(options, dir.path(), pieces.len(), &mut tell).await?;
-    let client = Client::connect(stage.cluster.client_options()).await?;
-    let topic = NewTopic::new(TOPIC, PARTITIONS).replication_factor(stage.replicas as i32);
+    let mut harness = Harness::start(options, dir.path(), pieces.len(), &mut notify).await?;
+    let client = Client::connect(harness.cluster.client_options()).await?;
+    let topic = NewTopic::new(TOPIC, PARTITIONS).replication_factor(harness.replicas as i32);
     client.admin().create_topic(topic).await?;
-    tell(DemoEvent::Sending {
+    notify(DemoEvent::Sending {
         file: options.file.clone(),
         bytes,
         pieces: pieces.len() as u64,
-        replicas: stage.replicas,
+        replicas: harness.replicas,
     });
-    let (first, outcomes) = send_and_kill(&mut stage, &client, &pieces, &mut tell).await?;
+    let (first, outcomes) = send_and_kill(&mut harness, &client, &pieces, &mut notify).await?;
     if let Some(error) = outcomes.first_error {
         return Err(error.into());
     }
-    tell(DemoEvent::Sent {
+    notify(DemoEvent::Sent {
         acknowledged: outcomes.acknowledged,
     });
-    let second = stage.next_victim(first).await?;
-    stage.kill(second, outcomes.acknowledged, &mut tell).await?;
-    if stage.is_alone() {
-        stage.bring_back(second, &mut tell).await?;
+    let second = harness.next_victim(first).await?;
+    harness
+        .kill(second, outcomes.acknowledged, &mut notify)
+        .await?;
+    if harness.is_alone() {
+        harness.bring_back(second, &mut notify).await?;
     }
 
     let mut ledger = Ledger::default();
@@ -216,20 +221,20 @@ async fn run_unboxed(options: &DemoOptions, mut tell: Tell<'_, DemoEvent>) -> Re
     for ack in &outcomes.acks {
         ledger.acknowledged(ack.tag, ack.partition, ack.offset);
     }
-    let client = Client::connect(stage.cluster.client_options()).await?;
+    let client = Client::connect(harness.cluster.client_options()).await?;
     let identical = read_back(&client, &pieces, &mut ledger).await?;
     let verdict = ledger.verdict();
-    tell(DemoEvent::Read {
+    notify(DemoEvent::Read {
         read: verdict.read,
-        brokers: stage.brokers_left(),
+        brokers: harness.brokers_left(),
         identical,
     });
     Ok(DemoReport {
         bytes,
         brokers: options.racks.len() as u64,
-        kills: stage.kills,
-        takeover_ms: stage.takeover_ms,
-        restart_ms: stage.restart_ms,
+        kills: harness.kills,
+        takeover_ms: harness.takeover_ms,
+        restart_ms: harness.restart_ms,
         verdict,
         identical,
         seconds: begun.elapsed().as_secs_f64(),
@@ -237,7 +242,7 @@ async fn run_unboxed(options: &DemoOptions, mut tell: Tell<'_, DemoEvent>) -> Re
 }
 
 /// The demo cluster and its kill and restart statistics.
-struct Stage {
+struct Harness {
     cluster: Cluster,
     observer: Option<Observer>,
     replicas: usize,
@@ -248,21 +253,21 @@ struct Stage {
     restart_ms: Vec<f64>,
 }
 
-impl Stage {
+impl Harness {
     async fn start(
         options: &DemoOptions,
         dir: &Path,
         pieces: usize,
-        tell: &mut (impl FnMut(DemoEvent) + Send),
-    ) -> Result<Stage> {
+        notify: &mut (impl FnMut(DemoEvent) + Send),
+    ) -> Result<Harness> {
         let begun = Instant::now();
         let brokers = options.racks.len();
         let mut cluster = Cluster::start(&ClusterOptions {
             racks: options.racks.clone(),
             ..ClusterOptions::new(&options.program, dir, brokers)
         })?;
-        cluster.wait_ready(PATIENCE).await?;
-        let mut stage = Stage {
+        cluster.wait_ready(TIMEOUT).await?;
+        let mut harness = Harness {
             cluster,
             observer: None,
             replicas: REPLICAS.min(brokers),
@@ -272,18 +277,18 @@ impl Stage {
             takeover_ms: Vec::new(),
             restart_ms: Vec::new(),
         };
-        let ids = stage
+        let ids = harness
             .cluster
             .specs()
             .map(|spec| spec.id)
             .collect::<Vec<_>>();
-        let brokers = ids.into_iter().map(|id| stage.broker(id));
-        tell(DemoEvent::Started {
+        let brokers = ids.into_iter().map(|id| harness.broker(id));
+        notify(DemoEvent::Started {
             brokers: brokers.collect::<Result<_>>()?,
             dir: dir.to_owned(),
             took: begun.elapsed(),
         });
-        Ok(stage)
+        Ok(harness)
     }
 
     fn broker(&mut self, id: i32) -> Result<DemoBroker> {
@@ -318,7 +323,7 @@ impl Stage {
     /// Returns the broker that leads the most partitions, excluding `but` unless it is the only
     /// choice.
     async fn next_victim(&mut self, but: i32) -> Result<i32> {
-        let mut topic = self.observer().await?.look().await?;
+        let mut topic = self.observer().await?.fetch().await?;
         topic.partitions.retain(|info| info.leader_id != Some(but));
         let ids: Vec<_> = self.cluster.specs().map(|spec| spec.id).collect();
         let other = ids.iter().copied().find(|id| *id != but);
@@ -330,10 +335,10 @@ impl Stage {
         &mut self,
         id: i32,
         acknowledged: u64,
-        tell: &mut (impl FnMut(DemoEvent) + Send),
+        notify: &mut (impl FnMut(DemoEvent) + Send),
     ) -> Result<()> {
         let observer = self.observer().await?;
-        let topic = observer.look().await?;
+        let topic = observer.fetch().await?;
         let led = topic.partitions.iter();
         let leads = led.filter(|info| info.leader_id == Some(id)).count();
         let broker = self.broker(id)?;
@@ -341,7 +346,7 @@ impl Stage {
         self.kills += 1;
         self.away += 1;
         let killed = Instant::now();
-        tell(DemoEvent::Killed {
+        notify(DemoEvent::Killed {
             broker,
             leads,
             acknowledged,
@@ -350,10 +355,10 @@ impl Stage {
         if self.is_alone() {
             return Ok(());
         }
-        let taken = observer.led_by_others_than(&[id], killed + PATIENCE).await;
-        let took = taken.ok_or(Error::Leaderless { after: PATIENCE })? - killed;
+        let taken = observer.led_by_others_than(&[id], killed + TIMEOUT).await;
+        let took = taken.ok_or(Error::Leaderless { after: TIMEOUT })? - killed;
         self.takeover_ms.push(took.as_secs_f64() * 1e3);
-        tell(DemoEvent::TakenOver { took });
+        notify(DemoEvent::TakenOver { took });
         Ok(())
     }
 
@@ -361,27 +366,27 @@ impl Stage {
     async fn bring_back(
         &mut self,
         id: i32,
-        tell: &mut (impl FnMut(DemoEvent) + Send),
+        notify: &mut (impl FnMut(DemoEvent) + Send),
     ) -> Result<()> {
         self.cluster.restart(id)?;
-        let took = self.cluster.process(id)?.wait_ready(PATIENCE).await?;
+        let took = self.cluster.process(id)?.wait_ready(TIMEOUT).await?;
         self.away -= 1;
         self.restart_ms.push(took.as_secs_f64() * 1e3);
         let observer = self.observer().await?;
         let begun = Instant::now();
         loop {
-            let seen = observer.look().await;
-            if seen.is_ok_and(|topic| is_whole(&topic, self.replicas)) {
+            let seen = observer.fetch().await;
+            if seen.is_ok_and(|topic| is_fully_replicated(&topic, self.replicas)) {
                 break;
             }
             self.cluster.check_alive()?;
-            if begun.elapsed() > PATIENCE {
-                return Err(Error::NotInSync { after: PATIENCE });
+            if begun.elapsed() > TIMEOUT {
+                return Err(Error::NotInSync { after: TIMEOUT });
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let broker = self.broker(id)?;
-        tell(DemoEvent::Returned {
+        notify(DemoEvent::Returned {
             broker,
             took,
             caught_up: begun.elapsed(),
@@ -410,10 +415,10 @@ fn cut(path: &Path, piece_bytes: usize, bytes_max: u64) -> Result<Vec<Bytes>> {
 /// Sends all chunks. Midway, kills and restarts the broker that leads the most partitions. Returns
 /// that broker's ID.
 async fn send_and_kill(
-    stage: &mut Stage,
+    harness: &mut Harness,
     client: &Client,
     pieces: &Arc<Vec<Bytes>>,
-    tell: &mut (impl FnMut(DemoEvent) + Send),
+    notify: &mut (impl FnMut(DemoEvent) + Send),
 ) -> Result<(i32, Outcomes)> {
     let producer = client
         .producer(ProducerOptions::default().linger(Duration::ZERO))
@@ -431,11 +436,11 @@ async fn send_and_kill(
     let enough = (pieces.len() * KILL_FROM / 100) as u64;
     // If the sender stops early, its result contains the error.
     while tally.acknowledged() < enough && tally.failed() == 0 && !sending.is_finished() {
-        tokio::time::sleep(GLANCE_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
-    let topic = stage.observer().await?.look().await?;
-    let victim = most_leading(&topic).ok_or(Error::Leaderless { after: PATIENCE })?;
-    let disturbed = disturb(stage, victim, &tally, &dead, tell).await;
+    let topic = harness.observer().await?.fetch().await?;
+    let victim = most_leading(&topic).ok_or(Error::Leaderless { after: TIMEOUT })?;
+    let disturbed = disturb(harness, victim, &tally, &dead, notify).await;
     // Let the sender finish regardless of the outcome.
     drop(dead);
     let outcomes = sending.await??;
@@ -445,21 +450,21 @@ async fn send_and_kill(
 }
 
 async fn disturb(
-    stage: &mut Stage,
+    harness: &mut Harness,
     victim: i32,
     tally: &Tally,
     dead: &mpsc::Sender<()>,
-    tell: &mut (impl FnMut(DemoEvent) + Send),
+    notify: &mut (impl FnMut(DemoEvent) + Send),
 ) -> Result<()> {
     let acknowledged = tally.acknowledged();
-    stage
+    harness
         .kill(victim, acknowledged, &mut |event| {
             // Release the sender, which is waiting midway.
             let _ = dead.send(());
-            tell(event);
+            notify(event);
         })
         .await?;
-    stage.bring_back(victim, tell).await
+    harness.bring_back(victim, notify).await
 }
 
 /// Sends at a limited rate, pausing midway until `killed` is signalled or closed.
@@ -506,12 +511,12 @@ async fn read_back(client: &Client, pieces: &[Bytes], ledger: &mut Ledger) -> Re
     let mut read = 0;
     let mut found: Vec<Option<Bytes>> = vec![None; pieces.len()];
     while left > 0 {
-        let record = tokio::time::timeout(READ_PATIENCE, consumer.recv())
+        let record = tokio::time::timeout(READ_TIMEOUT, consumer.recv())
             .await
             .map_err(|_| Error::Starved {
                 read,
                 wanted: pieces.len() as u64,
-                after: READ_PATIENCE,
+                after: READ_TIMEOUT,
             })??;
         left -= 1;
         read += 1;

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_is_let_pass() {
+    fn valid_histories_pass() {
         assert_eq!(good().anomalies(), []);
         assert_eq!(History::default().anomalies(), []);
     }

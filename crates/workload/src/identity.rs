@@ -149,8 +149,8 @@ struct Stat {
 /// The second field is the command name in parentheses, which may itself contain parentheses and
 /// spaces.
 fn parse_stat(text: &str) -> Option<Stat> {
-    let (_, behind) = text.rsplit_once(')')?;
-    let mut fields = behind.split_whitespace();
+    let (_, after_name) = text.rsplit_once(')')?;
+    let mut fields = after_name.split_whitespace();
     let state = fields.next()?.chars().next()?;
     let threads = fields.nth(16)?.parse().ok()?;
     let started_ticks = fields.nth(1)?.parse().ok()?;
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_paused_resumed_ended_and_its_number_means_nobody_else() {
+    fn signals_reach_the_process_but_not_a_reused_pid() {
         let mut child = Command::new("sleep")
             .arg("600")
             .stdin(Stdio::null())

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_wrong_is_counted() {
+    fn each_anomaly_is_counted() {
         let mut ledger = books();
         read(&mut ledger, 0, 0);
         read(&mut ledger, 1, 2);

@@ -49,4 +49,4 @@ pub use pump::{Ack, FAILURES_MAX, FailedRecord, Outcomes, Pump, PumpOptions, Tal
 
 /// A callback for progress events. It is boxed, like the runs, so that they are compiled in this
 /// crate instead of in every caller.
-pub type Tell<'a, Event> = Box<dyn FnMut(Event) + Send + 'a>;
+pub type OnEvent<'a, Event> = Box<dyn FnMut(Event) + Send + 'a>;

@@ -20,7 +20,7 @@ const PIECE_BYTES: usize = 32 << 10;
 /// Maximum unacknowledged bytes per direction, matching the Linux default.
 const WINDOW_BYTES: usize = 4 << 20;
 /// Maximum number of chunks transmitted but not yet delivered.
-const PIECES_UNDER_WAY: usize = 1024;
+const CHUNKS_IN_FLIGHT: usize = 1024;
 /// Maximum queueing delay, similar to a switch buffer.
 const QUEUE: Duration = Duration::from_millis(10);
 /// Timer lateness that a link compensates for.
@@ -133,19 +133,19 @@ impl Links {
     /// Measures the throughput of a single write-only connection, in bytes per second.
     pub(crate) async fn carry_plain(&self, way: (i32, i32), time: Duration) -> f64 {
         let (begun, mut arrived) = (Instant::now(), Arrived::default());
-        let writes = self.hand_on(tokio::io::repeat(0), &mut arrived, way);
+        let writes = self.forward(tokio::io::repeat(0), &mut arrived, way);
         let _ = tokio::time::timeout(time, writes).await;
         arrived.0 as f64 / begun.elapsed().as_secs_f64()
     }
 
     /// Forwards one direction of a connection until it closes.
-    pub(crate) async fn hand_on(
+    pub(crate) async fn forward(
         &self,
         mut from: impl AsyncRead + Unpin,
         mut to: impl AsyncWrite + Unpin,
         way: (i32, i32),
     ) -> std::io::Result<()> {
-        let (pieces, mut arriving) = mpsc::channel(PIECES_UNDER_WAY);
+        let (pieces, mut arriving) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let reads = async move {
             let mut window = Window::default();
             loop {
@@ -245,7 +245,7 @@ mod tests {
         let links = Links::new(shape, [1, 2]);
         let sent: Vec<u8> = (0..300_000u32).map(|n| n.wrapping_mul(n) as u8).collect();
         let mut received = Vec::new();
-        let handed = links.hand_on(sent.as_slice(), &mut received, (1, 2));
+        let handed = links.forward(sent.as_slice(), &mut received, (1, 2));
         handed.await.unwrap();
         assert_eq!(received, sent);
     }

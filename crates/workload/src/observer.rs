@@ -7,9 +7,9 @@ use timberline_client::{Client, ClientOptions, TopicInfo};
 use crate::error::Result;
 
 /// Poll interval, which trades failover timing precision against broker load.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(20);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A short timeout, so that the client quickly fails over from an unresponsive broker.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Polls the cluster for one topic's metadata. Clones share the connection.
 #[derive(Clone)]
@@ -24,7 +24,7 @@ impl Observer {
         let options = options
             .metadata_max_age(Duration::ZERO)
             .connect_timeout(Duration::from_secs(1))
-            .request_timeout(ANSWER_WITHIN);
+            .request_timeout(RESPONSE_TIMEOUT);
         Ok(Observer {
             client: Client::connect(options).await?,
             topic: topic.to_owned(),
@@ -32,12 +32,12 @@ impl Observer {
     }
 
     /// Fetches the topic's current metadata.
-    pub(crate) async fn look(&self) -> Result<TopicInfo> {
-        self.look_at(&self.topic).await
+    pub(crate) async fn fetch(&self) -> Result<TopicInfo> {
+        self.fetch_topic(&self.topic).await
     }
 
     /// Fetches another topic's metadata.
-    pub(crate) async fn look_at(&self, topic: &str) -> Result<TopicInfo> {
+    pub(crate) async fn fetch_topic(&self, topic: &str) -> Result<TopicInfo> {
         Ok(self.client.metadata(topic).await?)
     }
 
@@ -50,12 +50,12 @@ impl Observer {
     /// deadline passes.
     pub(crate) async fn led_by_others_than(&self, gone: &[i32], until: Instant) -> Option<Instant> {
         while Instant::now() < until {
-            if let Ok(topic) = self.look().await
+            if let Ok(topic) = self.fetch().await
                 && is_led_without(&topic, gone)
             {
                 return Some(Instant::now());
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         None
     }
@@ -68,7 +68,7 @@ pub(crate) fn is_led_without(topic: &TopicInfo, gone: &[i32]) -> bool {
 }
 
 /// Whether every partition has a leader and a full set of in-sync replicas.
-pub(crate) fn is_whole(topic: &TopicInfo, replicas: usize) -> bool {
+pub(crate) fn is_fully_replicated(topic: &TopicInfo, replicas: usize) -> bool {
     topic.partitions.iter().all(|info| {
         info.leader_id.is_some()
             && info.replicas.len() >= replicas
@@ -133,11 +133,11 @@ mod tests {
     #[test]
     fn whole_means_all_replicas_in_sync() {
         let mut one = topic(&[Some(1)]);
-        assert!(is_whole(&one, 3));
+        assert!(is_fully_replicated(&one, 3));
         one.partitions[0].in_sync.pop();
-        assert!(!is_whole(&one, 3));
+        assert!(!is_fully_replicated(&one, 3));
         one.partitions[0].replicas.pop();
-        assert!(!is_whole(&one, 3));
-        assert!(!is_whole(&topic(&[None]), 3));
+        assert!(!is_fully_replicated(&one, 3));
+        assert!(!is_fully_replicated(&topic(&[None]), 3));
     }
 }

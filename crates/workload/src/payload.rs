@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_who_send_at_the_same_time_send_different_values() {
+    fn concurrent_senders_use_different_values() {
         let all = Payloads::new(1024, 7);
         let first: Vec<Bytes> = (0..50).map(|one| all.apart(one).next_value()).collect();
         for (at, value) in first.iter().enumerate() {

@@ -18,7 +18,7 @@ const TAIL_LINES: usize = 12;
 /// Number of bytes read from the end of the log to find its last lines.
 const TAIL_BYTES: u64 = 16 << 10;
 /// Interval between readiness and exit checks.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Exit code of a broker that was removed from its cluster.
 pub const REMOVED_EXIT_CODE: u8 = 5;
@@ -157,7 +157,7 @@ impl BrokerProcess {
     ///
     /// # Errors
     /// [`Error::Process`] if the broker exits or does not respond in time.
-    pub async fn wait_ready(&mut self, patience: Duration) -> Result<Duration> {
+    pub async fn wait_ready(&mut self, timeout: Duration) -> Result<Duration> {
         let begun = Instant::now();
         loop {
             let failure = match self.probe().await {
@@ -165,10 +165,10 @@ impl BrokerProcess {
                 Err(error) => error.to_string(),
             };
             self.check_alive()?;
-            if begun.elapsed() > patience {
+            if begun.elapsed() > timeout {
                 return Err(self.failed(format!("the broker is not responding: {failure}")));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -209,7 +209,7 @@ impl BrokerProcess {
     ///
     /// # Errors
     /// [`Error::Process`] if the broker exits with an error, or times out and is killed.
-    pub async fn terminate(&mut self, patience: Duration) -> Result<Duration> {
+    pub async fn terminate(&mut self, timeout: Duration) -> Result<Duration> {
         let begun = Instant::now();
         self.identity.terminate()?;
         loop {
@@ -224,13 +224,13 @@ impl BrokerProcess {
                 Some(status) => {
                     return Err(self.failed(format!("the broker did not stop cleanly ({status})")));
                 }
-                None if begun.elapsed() > patience => {
+                None if begun.elapsed() > timeout => {
                     self.kill()?;
                     return Err(self.failed(format!(
-                        "the broker did not stop within {patience:?} of SIGTERM and was killed"
+                        "the broker did not stop within {timeout:?} of SIGTERM and was killed"
                     )));
                 }
-                None => tokio::time::sleep(LOOK_EVERY).await,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }

@@ -26,9 +26,9 @@ const HELD_BYTES: u32 = 64 << 10;
 /// The listen backlog.
 const BACKLOG: u32 = 128;
 /// Attempts to find a connection's process, which may have just started.
-const LOOKS_MAX: u32 = 50;
+const LOOKUPS_MAX: u32 = 50;
 /// Interval between lookups.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Whether each broker's outbound and inbound traffic is blocked.
 type Cuts = BTreeMap<i32, (bool, bool)>;
@@ -130,7 +130,7 @@ impl Relay {
                         let relay = Arc::clone(&relay);
                         connections.spawn(async move { relay.connect(stream, from).await });
                     }
-                    Err(_) => tokio::time::sleep(LOOK_EVERY).await,
+                    Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 },
                 Some(_) = connections.join_next(), if !connections.is_empty() => {}
             }
@@ -148,13 +148,13 @@ impl Relay {
         let (near_read, near_write) = near.into_split();
         let (far_read, far_write) = far.into_split();
         if let Some(links) = &self.links {
-            let there = links.hand_on(near_read, far_write, (from, self.to));
-            let back = links.hand_on(far_read, near_write, (self.to, from));
+            let there = links.forward(near_read, far_write, (from, self.to));
+            let back = links.forward(far_read, near_write, (self.to, from));
             let _ = tokio::try_join!(there, back);
             return;
         }
-        let there = hand_on(near_read, far_write, self.cuts.clone(), (from, self.to));
-        let back = hand_on(far_read, near_write, self.cuts.clone(), (self.to, from));
+        let there = forward(near_read, far_write, self.cuts.clone(), (from, self.to));
+        let back = forward(far_read, near_write, self.cuts.clone(), (self.to, from));
         let _ = tokio::try_join!(there, back);
     }
 
@@ -163,7 +163,7 @@ impl Relay {
         let Some(socket) = socket_at(address) else {
             return 0;
         };
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..LOOKUPS_MAX {
             let processes = self
                 .processes
                 .lock()
@@ -176,13 +176,13 @@ impl Relay {
             if has_socket(std::process::id(), &socket) {
                 return 0;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         0
     }
 }
 
-async fn hand_on(
+async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     mut cuts: watch::Receiver<Cuts>,

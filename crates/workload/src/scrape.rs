@@ -7,9 +7,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Timeout for a scrape.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size in bytes.
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 /// Returns the value of a series, or `None` if it is unavailable. `series` must match the broker's
 /// format exactly: `name{label="value"}`.
@@ -18,16 +18,18 @@ pub(crate) async fn metric(http: SocketAddr, series: &str) -> Option<f64> {
         let mut stream = TcpStream::connect(http).await.ok()?;
         let request = format!("GET /metrics HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.ok()?;
-        let mut answer = String::new();
-        let mut stream = stream.take(ANSWER_BYTES_MAX);
-        stream.read_to_string(&mut answer).await.ok()?;
-        value_of(&answer, series)
+        let mut response = String::new();
+        let mut stream = stream.take(RESPONSE_BYTES_MAX);
+        stream.read_to_string(&mut response).await.ok()?;
+        value_of(&response, series)
     };
-    tokio::time::timeout(PATIENCE, ask).await.ok().flatten()
+    tokio::time::timeout(TIMEOUT, ask).await.ok().flatten()
 }
 
-fn value_of(answer: &str, series: &str) -> Option<f64> {
-    let mut values = answer.lines().filter_map(|line| line.strip_prefix(series));
+fn value_of(response: &str, series: &str) -> Option<f64> {
+    let mut values = response
+        .lines()
+        .filter_map(|line| line.strip_prefix(series));
     values.find_map(|rest| rest.strip_prefix(' ')?.trim().parse().ok())
 }
 
@@ -37,9 +39,9 @@ mod tests {
 
     #[test]
     fn a_series_is_found_by_its_whole_name() {
-        let answer = "HTTP/1.1 200 OK\r\n\r\n# HELP up\nup{a=\"1\"} 3\nup{a=\"12\"} 4\nupper 5\n";
-        assert_eq!(value_of(answer, "up{a=\"12\"}"), Some(4.0));
-        assert_eq!(value_of(answer, "up{a=\"1\"}"), Some(3.0));
-        assert_eq!(value_of(answer, "up"), None);
+        let response = "HTTP/1.1 200 OK\r\n\r\n# HELP up\nup{a=\"1\"} 3\nup{a=\"12\"} 4\nupper 5\n";
+        assert_eq!(value_of(response, "up{a=\"12\"}"), Some(4.0));
+        assert_eq!(value_of(response, "up{a=\"1\"}"), Some(3.0));
+        assert_eq!(value_of(response, "up"), None);
     }
 }

@@ -14,10 +14,10 @@ const BLOCK_BYTES: u64 = 512;
 /// CPU time per thread in nanoseconds. Differences are computed per thread, because exited threads
 /// disappear.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ProcessorTime(BTreeMap<String, u64>);
+pub(crate) struct CpuTime(BTreeMap<String, u64>);
 
-impl ProcessorTime {
-    pub(crate) fn of(pid: u32) -> Result<ProcessorTime> {
+impl CpuTime {
+    pub(crate) fn of(pid: u32) -> Result<CpuTime> {
         let tasks = format!("/proc/{pid}/task");
         let entries = std::fs::read_dir(&tasks).map_err(Error::io(format!("reading {tasks}")))?;
         let thread = |entry: std::fs::DirEntry| {
@@ -29,12 +29,12 @@ impl ProcessorTime {
         let threads: BTreeMap<_, _> = entries.flatten().filter_map(thread).collect();
         match threads.is_empty() {
             true => Err(Error::Invalid(format!("{tasks} does not report CPU time"))),
-            false => Ok(ProcessorTime(threads)),
+            false => Ok(CpuTime(threads)),
         }
     }
 
     /// CPU time used since an earlier sample.
-    pub(crate) fn since(&self, before: &ProcessorTime) -> Duration {
+    pub(crate) fn since(&self, before: &CpuTime) -> Duration {
         let spent = self.0.iter().map(|(thread, spent)| {
             let before = before.0.get(thread).copied().unwrap_or_default();
             spent.saturating_sub(before)
@@ -111,12 +111,12 @@ mod tests {
             let threads = threads
                 .iter()
                 .map(|(name, spent)| (name.to_string(), *spent));
-            ProcessorTime(threads.collect())
+            CpuTime(threads.collect())
         };
         let before = look(&[("1", 100), ("2", 1_000)]);
         let after = look(&[("1", 150), ("3", 7)]);
         assert_eq!(after.since(&before), Duration::from_nanos(57));
-        assert!(ProcessorTime::of(std::process::id()).is_ok());
+        assert!(CpuTime::of(std::process::id()).is_ok());
     }
 
     #[test]

@@ -135,9 +135,7 @@ pub(super) fn run(
             .act(at, action)
             .map_err(|why| format!("step {now}, r{at}, {name}: {why}"))?;
     }
-    history
-        .come_to_rest()
-        .map_err(|why| format!("at rest: {why}"))
+    history.converge().map_err(|why| format!("at rest: {why}"))
 }
 
 impl History {
@@ -630,7 +628,7 @@ impl History {
 
     /// Without faults, all replicas must reach the last decision, with exactly the expected records
     /// and no extra files.
-    fn come_to_rest(mut self) -> Result<BTreeMap<&'static str, u64>, String> {
+    fn converge(mut self) -> Result<BTreeMap<&'static str, u64>, String> {
         self.now = STEPS;
         self.replicas
             .iter()

@@ -66,7 +66,7 @@ fn histories_that_found_faults() {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_detected() {
     let is_missed = |bug: &&Bug| {
         let found = (0..FOUND_WITHIN)
             .filter_map(|seed| Some((seed, history::run(seed, Some(**bug), false).err()?)))

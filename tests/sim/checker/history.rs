@@ -9,7 +9,7 @@ use timberline_consensus::NodeId;
 use timberline_record::BatchHeader;
 use timberline_storage::{EntryKind, FrameHeader};
 
-use super::{Check, Recovered, Seen, Told, ensure};
+use super::{Acknowledgment, Check, Recovered, Seen, ensure};
 
 /// Producer ID, epoch and sequence of a batch.
 pub(crate) type Stamp = (i64, i16, i32);
@@ -252,8 +252,8 @@ impl History {
     }
 
     /// INV-1, INV-8: an acknowledged entry is committed and is the client's own.
-    pub(super) fn acked(&mut self, index: u64, term: Option<u64>, told: &Told) -> Check {
-        let Told { stamp, crc, offset } = *told;
+    pub(super) fn acked(&mut self, index: u64, term: Option<u64>, told: &Acknowledgment) -> Check {
+        let Acknowledgment { stamp, crc, offset } = *told;
         let entry = index
             .checked_sub(1)
             .and_then(|i| self.entries.get(i as usize));

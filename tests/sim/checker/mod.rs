@@ -82,7 +82,7 @@ pub(crate) struct Recovered<'a> {
 
 /// The acknowledgment sent to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Told {
+pub(crate) struct Acknowledgment {
     pub(crate) stamp: Option<Stamp>,
     /// The CRC, for a batch.
     pub(crate) crc: Option<u32>,
@@ -216,7 +216,7 @@ impl Checker {
         group: usize,
         index: u64,
         term: Option<u64>,
-        what: &Told,
+        what: &Acknowledgment,
     ) -> Check {
         let history = self.histories.entry(group).or_default();
         history.acked(index, term, what)

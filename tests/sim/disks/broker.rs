@@ -12,22 +12,22 @@ use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{JOURNAL_BYTES_MIN, Log, LogConfig, ReplicaId, Store, StoreOptions};
 use uuid::Uuid;
 
-use super::outside::Surroundings;
+use super::host::SimHost;
 use crate::broker::DIR;
 use crate::checker::{Check, ensure};
-use crate::life::{End, settle};
+use crate::lifecycle::{End, settle};
 
 /// A topic ID and partition number.
-pub(super) type Place = (Uuid, i32);
+pub(super) type PartitionKey = (Uuid, i32);
 
 pub(super) struct Running {
     pub(super) store: Store,
     pub(super) log: Arc<Log>,
     pub(super) follower: Follower,
-    pub(super) shard: Replicas<Surroundings>,
-    pub(super) outside: Surroundings,
+    pub(super) shard: Replicas<SimHost>,
+    pub(super) outside: SimHost,
     /// The active replicas.
-    pub(super) parts: BTreeMap<ReplicaId, Place>,
+    pub(super) parts: BTreeMap<ReplicaId, PartitionKey>,
 }
 
 pub(super) struct Broker {
@@ -40,7 +40,7 @@ pub(super) struct Broker {
     pub(super) hangs_until: u64,
     /// The time at which the broker restarts.
     pub(super) down_until: u64,
-    planted: Option<Bug>,
+    injected_bug: Option<Bug>,
 }
 
 impl Broker {
@@ -52,7 +52,7 @@ impl Broker {
             running: None,
             hangs_until: 0,
             down_until: 0,
-            planted,
+            injected_bug: planted,
         }
     }
 
@@ -89,13 +89,13 @@ impl Broker {
                 .create_replica(metadata_log(), LogConfig::default())
                 .map_err(|error| format!("b{}: {error}", self.id))?,
         };
-        let follower = Follower::start(self.id, &opened.store, &log, others, self.planted);
+        let follower = Follower::start(self.id, &opened.store, &log, others, self.injected_bug);
         self.running = Some(Running {
             store: opened.store,
             log,
             follower: follower.map_err(|why| format!("b{} does not start: {why}", self.id))?,
             shard: Replicas::new(Settings::new(self.id, Timing::default()), now),
-            outside: Surroundings::default(),
+            outside: SimHost::default(),
             parts: BTreeMap::new(),
         });
         Ok(())

@@ -82,7 +82,7 @@ impl Decided {
     }
 
     /// Appends up to `count` entries to a broker's metadata log and commits them.
-    pub(super) fn tell(&self, log: &Arc<Log>, count: u64) -> Check {
+    pub(super) fn replicate_to(&self, log: &Arc<Log>, count: u64) -> Check {
         let until = self.last().min(log.last_index() + count);
         while log.last_index() < until {
             let at = log.last_index() as usize;

@@ -16,10 +16,10 @@ use timberline_storage::ReplicaId;
 use timberline_storage::disk::FaultDisk;
 use uuid::Uuid;
 
-use super::broker::{Broker, Place};
+use super::broker::{Broker, PartitionKey};
 use super::decided::Decided;
 use crate::checker::{Check, ensure};
-use crate::life::End;
+use crate::lifecycle::End;
 
 const ROUNDS: u64 = 4;
 const TOPICS: u128 = 2;
@@ -32,7 +32,7 @@ const LED_WITHIN: u64 = 80;
 /// Ticks within which everything is in sync again.
 const WHOLE_WITHIN: u64 = 4_000;
 /// Ticks between reconciliation passes of leaders and the controller.
-const LOOK_EVERY: u64 = 4;
+const RECONCILE_TICKS: u64 = 4;
 /// The read size for the final check, in bytes.
 const READ_BYTES: usize = 1 << 20;
 
@@ -95,7 +95,7 @@ pub(super) struct History {
     sent: u64,
     disks: u128,
     /// The partition and offset of each acknowledged record, by record number.
-    acked: BTreeMap<u64, (Place, i64)>,
+    acked: BTreeMap<u64, (PartitionKey, i64)>,
     records: u64,
     /// The data directory in which each replica was created.
     homes: BTreeMap<ReplicaId, Uuid>,
@@ -106,7 +106,7 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn new(seed: u64, planted: Option<Bug>, speaks: bool) -> History {
+    pub(super) fn new(seed: u64, planted: Option<Bug>, verbose: bool) -> History {
         let mut rng = Rng::new(seed);
         let count = rng.pick(&[5, 5, 6, 7]);
         let disk = |id: i32| FaultDisk::new(seed.wrapping_mul(43) + id as u64);
@@ -126,7 +126,7 @@ impl History {
             homes: BTreeMap::new(),
             calm: true,
             stats: Stats::default(),
-            speaks,
+            speaks: verbose,
         }
     }
 
@@ -151,7 +151,7 @@ impl History {
         }
         self.step()?;
         self.make_topics()?;
-        self.come_to_rest()?;
+        self.converge()?;
         for round in 1..=ROUNDS {
             self.note(|| format!("round {round}"));
             self.calm = false;
@@ -169,7 +169,7 @@ impl History {
             for broker in &mut self.brokers {
                 (broker.hangs_until, broker.down_until) = (0, 0);
             }
-            self.come_to_rest()?;
+            self.converge()?;
         }
         self.check_records()
     }
@@ -372,7 +372,7 @@ impl History {
             self.follow(at)?;
         }
         self.bursts()?;
-        if self.now.is_multiple_of(LOOK_EVERY) {
+        if self.now.is_multiple_of(RECONCILE_TICKS) {
             self.lead()?;
             self.control();
         }
@@ -398,7 +398,7 @@ impl History {
         };
         running.outside.is_current &= has_majority;
         if registered && hears {
-            self.decided.tell(&running.log, count)?;
+            self.decided.replicate_to(&running.log, count)?;
         }
         ensure!(running.follower.follow(), "b{at} can't follow the metadata");
         if registered && confirms && running.follower.applied() == self.decided.last() {
@@ -485,8 +485,8 @@ impl History {
     }
 
     /// The reachable leaders. Each broker serves requests from one replica per partition.
-    fn leaders(&self) -> BTreeMap<Place, Leader> {
-        let mut leaders: BTreeMap<Place, Leader> = BTreeMap::new();
+    fn leaders(&self) -> BTreeMap<PartitionKey, Leader> {
+        let mut leaders: BTreeMap<PartitionKey, Leader> = BTreeMap::new();
         for (at, broker) in self.brokers.iter().enumerate() {
             let Some(running) = broker
                 .running
@@ -584,7 +584,7 @@ impl History {
             .collect();
         let leaders = self.leaders();
         let led_by = leaders.iter();
-        let led_by: HashMap<Place, i32> = led_by
+        let led_by: HashMap<PartitionKey, i32> = led_by
             .map(|(place, leader)| (*place, leader.broker as i32))
             .collect();
         let in_sync = |topic: Uuid, number: i32| {
@@ -643,9 +643,9 @@ impl History {
     // Invariants.
 
     /// With all brokers up, waits for leaders and then for all replicas to be in sync.
-    fn come_to_rest(&mut self) -> Check {
+    fn converge(&mut self) -> Check {
         let began = self.now;
-        let mut led: BTreeSet<Place> = BTreeSet::new();
+        let mut led: BTreeSet<PartitionKey> = BTreeSet::new();
         loop {
             self.step()?;
             let leaders = self.leaders();
@@ -675,7 +675,7 @@ impl History {
         Ok(())
     }
 
-    fn unrest(&self, leaders: &BTreeMap<Place, Leader>) -> Option<String> {
+    fn unrest(&self, leaders: &BTreeMap<PartitionKey, Leader>) -> Option<String> {
         for (topic, number, partition) in self.decided.table().partitions() {
             let what = format!("partition {number} of {}", topic.name);
             if partition.reassign.is_some() || partition.replicas.iter().any(|one| one.lost) {
@@ -748,7 +748,7 @@ impl History {
     }
 
     fn check_records(&mut self) -> Check {
-        let mut read: BTreeMap<u64, (Place, i64)> = BTreeMap::new();
+        let mut read: BTreeMap<u64, (PartitionKey, i64)> = BTreeMap::new();
         for (place, leader) in self.leaders() {
             let Some(running) = &self.brokers[leader.broker].running else {
                 continue;

@@ -23,12 +23,12 @@ const TOPICS_MAX: usize = 5;
 const PARTITIONS_MAX: i32 = 4;
 
 /// A topic ID and partition number.
-pub(super) type Place = (Uuid, i32);
+pub(super) type PartitionKey = (Uuid, i32);
 
 /// The entries of one partition.
 pub(super) struct Records {
     /// The partition's first entry and its creation time.
-    pub(super) founding: (Bytes, i64),
+    pub(super) bootstrap_entry: (Bytes, i64),
     /// The entries after the first.
     pub(super) batches: Vec<Batch>,
 }
@@ -38,7 +38,7 @@ pub(super) struct Agreed {
     pub(super) entries: Vec<(EntryKind, Bytes)>,
     /// The table after each number of entries.
     pub(super) tables: Vec<Arc<Table>>,
-    pub(super) records: BTreeMap<Place, Records>,
+    pub(super) records: BTreeMap<PartitionKey, Records>,
     brokers: i32,
     requests: u64,
 }
@@ -121,7 +121,7 @@ impl Agreed {
                 });
                 let founding = ConfigEntry::bootstrap(founders.collect()).encode();
                 Records {
-                    founding: (founding, topic.created_at_ms),
+                    bootstrap_entry: (founding, topic.created_at_ms),
                     batches: Vec::new(),
                 }
             });
@@ -220,7 +220,7 @@ impl Agreed {
 
     /// A batch is written to some partition.
     pub(super) fn write(&mut self, rng: &mut Rng) {
-        let places: Vec<Place> = {
+        let places: Vec<PartitionKey> = {
             let partitions = self.table().partitions();
             let mut places: Vec<_> = partitions
                 .map(|(topic, number, _)| (topic.id, number))

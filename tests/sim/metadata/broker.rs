@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::agreed::Agreed;
 use crate::broker::DIR;
 use crate::checker::{Check, ensure};
-use crate::life::{End, settle};
+use crate::lifecycle::{End, settle};
 
 /// Small segments, so that snapshots allow deleting them.
 const METADATA_SEGMENT_BYTES: u64 = 4 << 10;
@@ -39,7 +39,7 @@ pub(super) struct Broker {
     pub(super) damaged: bool,
     /// Index of the last entry of each replica that was on stable storage.
     durable: BTreeMap<ReplicaId, u64>,
-    planted: Option<Bug>,
+    injected_bug: Option<Bug>,
 }
 
 fn options(id: i32) -> StoreOptions {
@@ -58,7 +58,7 @@ impl Broker {
             running: None,
             damaged: false,
             durable: BTreeMap::new(),
-            planted,
+            injected_bug: planted,
         }
     }
 
@@ -103,7 +103,7 @@ impl Broker {
             segment_bytes: METADATA_SEGMENT_BYTES,
             ..metadata_config()
         });
-        let follower = Follower::start(self.id, &opened.store, &log, others, self.planted);
+        let follower = Follower::start(self.id, &opened.store, &log, others, self.injected_bug);
         self.running = Some(Running {
             store: opened.store,
             log,
@@ -158,7 +158,7 @@ impl Broker {
     }
 
     /// Appends up to `count` entries to the metadata log and commits them.
-    pub(super) fn hear(&mut self, agreed: &Agreed, count: u64) -> Check {
+    pub(super) fn receive_metadata(&mut self, agreed: &Agreed, count: u64) -> Check {
         let Some(running) = &self.running else {
             return Ok(());
         };
@@ -210,7 +210,7 @@ impl Broker {
             };
             let failed = |error| format!("b{}: {}: {error}", self.id, log.spec().replica);
             if log.last_index() == 0 {
-                let (founding, at) = records.founding.clone();
+                let (founding, at) = records.bootstrap_entry.clone();
                 log.append(1, EntryKind::Config, founding, at)
                     .map_err(failed)?;
             }

@@ -8,10 +8,10 @@ use timberline_storage::Log;
 
 use super::agreed::Agreed;
 use super::broker::Broker;
-use super::mend::{mend, whole};
+use super::repair::{repair, whole};
 use super::ship::ship;
 use crate::checker::{Check, ensure};
-use crate::life::End;
+use crate::lifecycle::End;
 
 const BROKERS: i32 = 4;
 /// Steps in the fault phase.
@@ -29,7 +29,7 @@ pub(super) struct Stats {
     damaged: u64,
     /// How often damage prevented metadata from being applied.
     held_up: u64,
-    mended: u64,
+    repaired: u64,
     /// How often metadata log segments were deleted.
     cut: u64,
     /// Logs that came from another broker.
@@ -46,7 +46,7 @@ impl Stats {
         self.old_views += other.old_views;
         self.damaged += other.damaged;
         self.held_up += other.held_up;
-        self.mended += other.mended;
+        self.repaired += other.repaired;
         self.cut += other.cut;
         self.shipped += other.shipped;
         self.buried += other.buried;
@@ -60,7 +60,7 @@ impl Stats {
             self.old_views,
             self.damaged,
             self.held_up,
-            self.mended,
+            self.repaired,
             self.cut,
             self.shipped,
             self.buried,
@@ -78,7 +78,7 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn new(seed: u64, planted: Option<Bug>, speaks: bool) -> History {
+    pub(super) fn new(seed: u64, planted: Option<Bug>, verbose: bool) -> History {
         History {
             rng: Rng::new(seed),
             agreed: Agreed::new(BROKERS),
@@ -86,7 +86,7 @@ impl History {
                 .map(|id| Broker::new(id, seed, planted))
                 .collect(),
             stats: Stats::default(),
-            speaks,
+            speaks: verbose,
         }
     }
 
@@ -111,7 +111,7 @@ impl History {
                 }
                 1 => {
                     let count = self.rng.pick(&[1, 3, 100]);
-                    self.brokers[at].hear(&self.agreed, count)?;
+                    self.brokers[at].receive_metadata(&self.agreed, count)?;
                     self.follow(at)?;
                 }
                 2 => self.agreed.write(&mut self.rng),
@@ -119,7 +119,7 @@ impl History {
                 4 => self.brokers[at].sync()?,
                 5 => self.try_again(at)?,
                 6 => self.confirm(at),
-                7 => self.mend(at)?,
+                7 => self.repair(at)?,
                 8 => self.restart(at)?,
                 9 => self.stats.cut += u64::from(self.brokers[at].cut()?),
                 10 => drop(self.ship(at)?),
@@ -127,7 +127,7 @@ impl History {
             }
             self.brokers[at].check(&self.agreed)?;
         }
-        self.come_to_rest()
+        self.converge()
     }
 
     fn start(&mut self, at: usize) -> Check {
@@ -183,7 +183,7 @@ impl History {
     /// A broker that may have been away gets the log of another one that is up to date.
     fn ship(&mut self, at: usize) -> Check<bool> {
         let other = (at + 1) % self.brokers.len();
-        self.brokers[other].hear(&self.agreed, u64::MAX >> 1)?;
+        self.brokers[other].receive_metadata(&self.agreed, u64::MAX >> 1)?;
         self.follow(other)?;
         let (Some(to), Some(from)) = (&self.brokers[at].running, &self.brokers[other].running)
         else {
@@ -256,13 +256,13 @@ impl History {
         Ok(())
     }
 
-    fn mend(&mut self, at: usize) -> Check {
+    fn repair(&mut self, at: usize) -> Check {
         if !self.brokers[at].lacks_something() {
             return Ok(());
         }
         // Ensure that another broker is up to date and has the missing data.
         let other = (at + 1) % self.brokers.len();
-        self.brokers[other].hear(&self.agreed, u64::MAX >> 1)?;
+        self.brokers[other].receive_metadata(&self.agreed, u64::MAX >> 1)?;
         self.follow(other)?;
         self.brokers[other].replicate(&self.agreed)?;
         let running = self.brokers.iter().enumerate();
@@ -285,8 +285,8 @@ impl History {
                 all_whole = false;
                 continue;
             };
-            match mend(&running.store, &log, &source)? {
-                Some(missing) => self.stats.mended += u64::from(missing > 0),
+            match repair(&running.store, &log, &source)? {
+                Some(missing) => self.stats.repaired += u64::from(missing > 0),
                 None => cut_off = true,
             }
         }
@@ -300,13 +300,13 @@ impl History {
         self.try_again(at)
     }
 
-    fn come_to_rest(&mut self) -> Check {
+    fn converge(&mut self) -> Check {
         for _ in 0..ROUNDS_MAX {
             for at in 0..self.brokers.len() {
-                self.brokers[at].hear(&self.agreed, u64::MAX >> 1)?;
+                self.brokers[at].receive_metadata(&self.agreed, u64::MAX >> 1)?;
                 self.try_again(at)?;
                 self.brokers[at].replicate(&self.agreed)?;
-                self.mend(at)?;
+                self.repair(at)?;
                 self.confirm(at);
             }
             if self.unrest().is_none() {

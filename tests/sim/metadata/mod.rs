@@ -16,7 +16,7 @@
 mod agreed;
 mod broker;
 mod history;
-mod mend;
+mod repair;
 mod ship;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,11 +29,11 @@ use history::{History, Stats};
 /// The default number of seeds.
 const SEEDS: u64 = 100;
 /// Seeds within which an injected bug must be detected.
-const SEEDS_PLANTED: u64 = 100;
+const INJECTED_BUG_SEEDS: u64 = 100;
 
 /// Runs one seed. Returns its statistics and its failure, if any.
-fn run(seed: u64, planted: Option<Bug>, speaks: bool) -> (Stats, Option<String>) {
-    let mut history = History::new(seed, planted, speaks);
+fn run(seed: u64, planted: Option<Bug>, verbose: bool) -> (Stats, Option<String>) {
+    let mut history = History::new(seed, planted, verbose);
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| history.run()));
     let failure = match ended {
         Ok(outcome) => outcome.err(),
@@ -82,10 +82,10 @@ fn seeds() {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_detected() {
     for bug in [Bug::GiveUp, Bug::DeleteUnknown, Bug::ForgetConfig] {
         let mut found =
-            (0..SEEDS_PLANTED).filter_map(|seed| Some((seed, run(seed, Some(bug), false).1?)));
+            (0..INJECTED_BUG_SEEDS).filter_map(|seed| Some((seed, run(seed, Some(bug), false).1?)));
         let (seed, how) = found.next().unwrap_or_else(|| panic!("{bug:?} is missed"));
         eprintln!("  {bug:?}: seed {seed}: {how:.160}");
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use timberline_storage::{Error, Log, SNAPSHOT_READ_MAX, Store};
 
 use crate::checker::{Check, ensure};
-use crate::life::settle;
+use crate::lifecycle::settle;
 
 /// Closes and seals the active segment to create a snapshot boundary.
 fn bound(store: &Store, log: &Arc<Log>) -> Check<u64> {

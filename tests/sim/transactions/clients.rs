@@ -18,9 +18,9 @@ use crate::checker::Check;
 use crate::world::World;
 
 /// Produce timeout in ms.
-const PATIENCE_MS: u64 = 300;
+const PRODUCE_TIMEOUT_MS: u64 = 300;
 /// Coordinator request timeout in ms. Some responses take a second.
-const LONG_PATIENCE_MS: u64 = 1_300;
+const COORDINATOR_TIMEOUT_MS: u64 = 1_300;
 /// The approximate number of records per transaction.
 const RECORDS: u64 = 4;
 /// One-in-N odds that a client abandons pending batches, crashes mid-transaction, or takes an ID in
@@ -58,7 +58,7 @@ pub(super) struct Client {
     producer: Identity,
     /// The current call. Responses to older calls are ignored.
     call: u64,
-    asked: Option<u64>,
+    requested_at: Option<u64>,
     /// The index of the open transaction in the history.
     transaction: usize,
     sequences: BTreeMap<usize, i32>,
@@ -75,7 +75,7 @@ impl Client {
             phase: Phase::New,
             producer: Identity { id: 0, epoch: 0 },
             call: 0,
-            asked: None,
+            requested_at: None,
             transaction: 0,
             sequences: BTreeMap::new(),
             batches: Vec::new(),
@@ -88,9 +88,11 @@ impl Client {
 
     /// Whether it is time to send or retry the request.
     fn asks(&mut self, now: u64) -> bool {
-        let is_due = self.asked.is_none_or(|at| at + LONG_PATIENCE_MS < now);
+        let is_due = self
+            .requested_at
+            .is_none_or(|at| at + COORDINATOR_TIMEOUT_MS < now);
         if is_due {
-            self.asked = Some(now);
+            self.requested_at = Some(now);
             self.call += 1;
         }
         is_due
@@ -98,7 +100,7 @@ impl Client {
 
     fn go_to(&mut self, phase: Phase) {
         self.phase = phase;
-        self.asked = None;
+        self.requested_at = None;
         if phase != Phase::Open {
             self.batches.clear();
         }
@@ -270,7 +272,7 @@ impl World {
         let name = Arc::clone(&client.name);
         let mut due = Vec::new();
         for one in &mut client.batches {
-            if one.sent.is_none_or(|sent| sent + PATIENCE_MS < now) {
+            if one.sent.is_none_or(|sent| sent + PRODUCE_TIMEOUT_MS < now) {
                 due.push((one.group, one.value, one.batch.clone()));
             }
         }
@@ -297,7 +299,12 @@ impl World {
     }
 
     /// Marks a batch as written, or schedules a retry.
-    pub(crate) fn transactional_batch_answered(&mut self, at: usize, value: u64, is_written: bool) {
+    pub(crate) fn handle_transactional_batch_response(
+        &mut self,
+        at: usize,
+        value: u64,
+        is_written: bool,
+    ) {
         let batches = &mut self.transactions.clients[at].batches;
         match is_written {
             true => batches.retain(|one| one.value != value),
@@ -320,7 +327,7 @@ impl World {
     }
 
     /// Delivers a coordinator response to a client.
-    pub(super) fn hear_answer(
+    pub(super) fn receive_client_response(
         &mut self,
         at: usize,
         call: u64,
@@ -328,7 +335,7 @@ impl World {
     ) -> Check {
         let transactions = &mut self.transactions;
         let client = &mut transactions.clients[at];
-        if client.call != call || client.asked.is_none() {
+        if client.call != call || client.requested_at.is_none() {
             return Ok(());
         }
         match (client.phase, answer) {
@@ -339,7 +346,7 @@ impl World {
             }
             (Phase::Open, TransactionResponse::Number(_)) => {
                 client.added.insert(client.adding);
-                client.asked = None;
+                client.requested_at = None;
             }
             (Phase::Open, TransactionResponse::Refused(why))
                 if why != TransactionRejection::Concurrent =>
@@ -361,7 +368,7 @@ impl World {
                 TransactionResponse::Refused(
                     TransactionRejection::Concurrent | TransactionRejection::NoIds,
                 ),
-            ) => client.asked = None,
+            ) => client.requested_at = None,
             (Phase::Ending(commits), TransactionResponse::Refused(why)) => {
                 // Another producer may have started after a commit whose response was lost.
                 if commits

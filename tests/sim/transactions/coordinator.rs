@@ -9,7 +9,7 @@ use timberline_state::transactions::api::{Call, Effect, EndOfTransaction, Input,
 use timberline_state::transactions::bugs::Bug;
 use timberline_storage::Marker;
 
-use super::leaders::Told;
+use super::leaders::MarkerRequest;
 use super::{Caller, Mistake, Step};
 use crate::checker::Check;
 use crate::world::{Event, World};
@@ -17,7 +17,7 @@ use crate::world::{Event, World};
 /// Tick interval in ms.
 const WAKE_MS: u64 = 10;
 /// Marker retry interval in ms.
-const TELL_MS: u64 = 60;
+const MARKER_RETRY_MS: u64 = 60;
 /// The first transactional producer ID.
 const FIRST_ID: i64 = 1 << 40;
 
@@ -32,7 +32,7 @@ pub(super) struct Coordinator {
     next_call: Call,
     next_id: i64,
     endings: Vec<EndOfTransaction>,
-    told_at: u64,
+    notified_at: u64,
 }
 
 impl Coordinator {
@@ -49,7 +49,7 @@ impl Coordinator {
             next_call: 0,
             next_id: FIRST_ID,
             endings: Vec::new(),
-            told_at: 0,
+            notified_at: 0,
         }
     }
 
@@ -150,9 +150,9 @@ impl World {
         self.after(WAKE_MS, Event::Transactions(Step::Wake(life)));
         self.run_coordinator()?;
         let coordinator = &mut self.transactions.coordinator;
-        if coordinator.told_at + TELL_MS <= self.now {
-            coordinator.told_at = self.now;
-            self.tell_ends();
+        if coordinator.notified_at + MARKER_RETRY_MS <= self.now {
+            coordinator.notified_at = self.now;
+            self.send_markers();
         }
         Ok(())
     }
@@ -211,18 +211,18 @@ impl World {
         match effect {
             Effect::Answer { call, answer } => {
                 if let Some(caller) = coordinator.callers.remove(&call) {
-                    self.travel(true, || Step::Answer(caller, answer.clone()));
+                    self.travel(true, || Step::Response(caller, answer.clone()));
                 }
             }
             Effect::End(ending) => {
                 coordinator.endings.push(ending);
-                self.tell_ends();
+                self.send_markers();
             }
             Effect::WantIds(count) => {
                 let from = coordinator.next_id;
                 coordinator.next_id += count as i64;
                 let ids: Vec<i64> = (from..coordinator.next_id).collect();
-                let step = Step::Ask(Caller::Nobody, Input::Ids(ids));
+                let step = Step::Ask(Caller::NoCaller, Input::Ids(ids));
                 self.after(5, Event::Transactions(step));
             }
             Effect::Decided { .. } => {}
@@ -230,7 +230,7 @@ impl World {
     }
 
     /// Sends markers to the leaders of the remaining participants.
-    fn tell_ends(&mut self) {
+    fn send_markers(&mut self) {
         for ending in self.transactions.coordinator.endings.clone() {
             for part in &ending.parts {
                 let Some(group) = self.group_of(part) else {
@@ -239,7 +239,7 @@ impl World {
                 let Some((broker, node)) = self.leader(group) else {
                     continue;
                 };
-                let told = Told {
+                let told = MarkerRequest {
                     name: Arc::clone(&ending.name),
                     part: *part,
                     marker: Marker {

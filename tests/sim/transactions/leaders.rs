@@ -13,7 +13,7 @@ use timberline_storage::{Marker, ReplicaId};
 
 use super::{Caller, Mistake, Step};
 use crate::checker::Check;
-use crate::outside::{Waiter, Waiting};
+use crate::host::{Waiter, Waiting};
 use crate::world::{Event, World};
 
 /// A client's batch on its way to a leader.
@@ -31,7 +31,7 @@ pub(crate) struct Sent {
 
 /// The end of a transaction on its way to a leader.
 #[derive(Clone, Debug)]
-pub(crate) struct Told {
+pub(crate) struct MarkerRequest {
     pub(super) name: Arc<str>,
     pub(super) part: Participant,
     pub(super) marker: Marker,
@@ -114,15 +114,17 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn hear_coordinator(
+    pub(super) fn receive_coordinator_response(
         &mut self,
         caller: Caller,
         answer: TransactionResponse,
     ) -> Check {
         let key = match caller {
-            Caller::Client(client, call) => return self.hear_answer(client, call, answer),
+            Caller::Client(client, call) => {
+                return self.receive_client_response(client, call, answer);
+            }
             Caller::Leader(key) => key,
-            Caller::Nobody => return Ok(()),
+            Caller::NoCaller => return Ok(()),
         };
         // Only the first response counts.
         let Some(sent) = self.transactions.held.remove(&key) else {
@@ -133,7 +135,7 @@ impl World {
             TransactionResponse::Refused(
                 TransactionRejection::Concurrent | TransactionRejection::NotRegistered,
             ) => {
-                self.transactional_batch_answered(sent.client, sent.value, false);
+                self.handle_transactional_batch_response(sent.client, sent.value, false);
                 Ok(())
             }
             TransactionResponse::Refused(_) => {
@@ -144,7 +146,7 @@ impl World {
         }
     }
 
-    pub(super) fn take_end(&mut self, told: Told) -> Check {
+    pub(super) fn take_end(&mut self, told: MarkerRequest) -> Check {
         let at = &self.brokers[told.broker];
         if at.life != told.life {
             return Ok(());
@@ -173,11 +175,11 @@ impl World {
         self.drive(broker, node, |shard, outside| {
             shard.end_transaction(ReplicaId(node), marker, waiting, outside);
         })?;
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// Handles a marker that is committed or has an unknown outcome.
-    pub(crate) fn marker_answered(&mut self, key: u64, is_written: bool) {
+    pub(crate) fn handle_marker_response(&mut self, key: u64, is_written: bool) {
         let told = self.transactions.told.remove(&key);
         let Some(told) = told.filter(|_| is_written) else {
             return;
@@ -188,7 +190,7 @@ impl World {
                 number: told.marker.number,
                 parts: vec![told.part],
             };
-            Step::Ask(Caller::Nobody, input)
+            Step::Ask(Caller::NoCaller, input)
         });
     }
 }

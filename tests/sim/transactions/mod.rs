@@ -22,9 +22,9 @@ use timberline_workload::history::History;
 
 use self::clients::Client;
 use self::coordinator::Coordinator;
-use self::leaders::{Sent, Told};
+use self::leaders::{MarkerRequest, Sent};
 use crate::checker::{Check, ensure};
-use crate::world::{self, Event, Planted, Settings, World};
+use crate::world::{self, Event, InjectedBug, Settings, World};
 
 /// The number of clients. Some share a transactional ID.
 const CLIENTS: usize = 6;
@@ -54,7 +54,7 @@ pub(crate) enum Caller {
     Client(usize, u64),
     /// The leader that holds this batch back.
     Leader(u64),
-    Nobody,
+    NoCaller,
 }
 
 /// A scheduled event.
@@ -70,11 +70,11 @@ pub(crate) enum Step {
     /// A request reaches the coordinator.
     Ask(Caller, Input),
     /// A response reaches the caller.
-    Answer(Caller, TransactionResponse),
+    Response(Caller, TransactionResponse),
     /// A client's batch reaches a leader.
     Batch(Sent),
     /// The end of a transaction reaches a leader.
-    End(Told),
+    End(MarkerRequest),
 }
 
 /// Transaction simulation state. It has no clients if transactions are disabled.
@@ -85,7 +85,7 @@ pub(crate) struct Transactions {
     /// Batches that wait at leaders for their permits.
     held: BTreeMap<u64, Sent>,
     /// Markers that leaders accepted but have not acknowledged.
-    told: BTreeMap<u64, Told>,
+    told: BTreeMap<u64, MarkerRequest>,
     next_key: u64,
     history: History,
     /// The numbers of transactions that clients committed and aborted.
@@ -96,8 +96,8 @@ pub(crate) struct Transactions {
 
 impl Transactions {
     pub(crate) fn new(seed: u64, settings: &Settings) -> Transactions {
-        let planted = match settings.planted {
-            Some(Planted::Transactions(bug)) => Some(bug),
+        let planted = match settings.injected_bug {
+            Some(InjectedBug::Transactions(bug)) => Some(bug),
             _ => None,
         };
         let count = if settings.transactions { CLIENTS } else { 0 };
@@ -132,7 +132,7 @@ impl Transactions {
 
 impl World {
     fn has_mistake(&self, mistake: Mistake) -> bool {
-        self.settings.planted == Some(Planted::Calls(mistake))
+        self.settings.injected_bug == Some(InjectedBug::Calls(mistake))
     }
 
     pub(crate) fn begin_transactions(&mut self) {
@@ -169,11 +169,11 @@ impl World {
                 });
                 self.reach_coordinator(caller, input)
             }
-            Step::Answer(caller, answer) => {
+            Step::Response(caller, answer) => {
                 let now = self.now;
                 self.trace
                     .note(now, "answer", || format!("  {caller:?} is told {answer:?}"));
-                self.hear_coordinator(caller, answer)
+                self.receive_coordinator_response(caller, answer)
             }
             Step::Batch(sent) => self.take_batch(sent, None),
             Step::End(told) => self.take_end(told),

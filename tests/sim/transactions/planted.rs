@@ -6,7 +6,7 @@ use timberline_storage::bugs::Bug as StorageBug;
 
 use super::Mistake;
 use crate::on_all_threads;
-use crate::world::{self, Planted, Settings};
+use crate::world::{self, InjectedBug, Settings};
 
 /// The number of seeds within which an injected bug must be detected.
 const SEEDS: u64 = 40;
@@ -19,13 +19,13 @@ const OF_CALLS: &[Mistake] = &[
 ];
 
 #[test]
-fn planted_mistakes_about_transactions_are_found() {
-    let rules = Bug::ALL.iter().copied().map(Planted::Transactions);
+fn injected_transaction_bugs_are_detected() {
+    let rules = Bug::ALL.iter().copied().map(InjectedBug::Transactions);
     let replica = ReplicaBug::TRANSACTIONS.iter().copied();
-    let storage = OF_STORAGE.iter().copied().map(Planted::Storage);
-    let calls = OF_CALLS.iter().copied().map(Planted::Calls);
-    let all = rules.chain(replica.map(Planted::Replica));
-    let all: Vec<Planted> = all.chain(storage).chain(calls).collect();
+    let storage = OF_STORAGE.iter().copied().map(InjectedBug::Storage);
+    let calls = OF_CALLS.iter().copied().map(InjectedBug::Calls);
+    let all = rules.chain(replica.map(InjectedBug::Replica));
+    let all: Vec<InjectedBug> = all.chain(storage).chain(calls).collect();
     let only = std::env::var("SIM_BUG").unwrap_or_default();
     let found = on_all_threads(0..all.len() as u64, |at| {
         let planted = all[at as usize];
@@ -33,7 +33,7 @@ fn planted_mistakes_about_transactions_are_found() {
             return None;
         }
         let settings = Settings {
-            planted: Some(planted),
+            injected_bug: Some(planted),
             transactions: true,
             ..Settings::default()
         };
@@ -49,6 +49,6 @@ fn planted_mistakes_about_transactions_are_found() {
             }
         }
     });
-    let missed: Vec<Planted> = found.into_iter().flatten().collect();
+    let missed: Vec<InjectedBug> = found.into_iter().flatten().collect();
     assert!(missed.is_empty(), "not found in {SEEDS} seeds: {missed:?}");
 }

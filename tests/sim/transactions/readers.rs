@@ -74,7 +74,7 @@ impl World {
                     at.may_fail(&error),
                     "n{node}: reading committed at {from}: {error}"
                 );
-                return self.look(broker);
+                return self.check_storage(broker);
             }
         };
         let now = self.now;
@@ -86,7 +86,7 @@ impl World {
             at: now,
         });
         transactions.history.live.extend(read);
-        self.look(broker)
+        self.check_storage(broker)
     }
 
     /// The values that every member of a group returns to read-committed consumers.

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use timberline_benches::random_bytes;
 
-use crate::replica::{connect, joined, told};
+use crate::replica::{connect, joined, read_position};
 
 /// The run fails if an acknowledgement takes longer than this.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of distinct batches, which are sent round-robin.
 const POOL: u64 = 32;
 
@@ -62,8 +62,8 @@ impl Load {
             .map(|seed| random_bytes(self.batch_bytes, seed))
             .collect();
         let stream = connect(&leader)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         // The channel limits batches in flight; the receiver holds one more.
         let (sent, window) = sync_channel(self.in_flight - 1);
         let began = Instant::now();
@@ -119,7 +119,7 @@ fn await_acks(stream: &TcpStream, window: Receiver<Sent>) -> anyhow::Result<Vec<
     let mut latencies = Vec::new();
     for batch in window {
         while acknowledged < batch.end {
-            acknowledged = told(&mut acks)?.ok_or_else(|| {
+            acknowledged = read_position(&mut acks)?.ok_or_else(|| {
                 anyhow::anyhow!("the leader disconnected before the last acknowledgement")
             })?;
         }

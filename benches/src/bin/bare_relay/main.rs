@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use timberline_benches::{MB, bench_dir, say};
+use timberline_benches::{MB, bench_dir, print_line};
 
 use client::{Load, Outcome};
 use file::{Blocks, CopyFile, Writes};
@@ -97,7 +97,7 @@ fn measure(args: &Args) -> anyhow::Result<()> {
     );
     let dir = bench_dir()?;
     let mut replicas = start(dir.path(), args.copies)?;
-    let before = processor_time(&replicas)?;
+    let before = cpu_time(&replicas)?;
     let load = Load {
         batch_bytes: args.batch,
         batches: args.bytes.div_ceil(args.batch as u64),
@@ -108,7 +108,7 @@ fn measure(args: &Args) -> anyhow::Result<()> {
             .map(|rate| Duration::from_secs_f64(args.batch as f64 / MB / rate)),
     };
     let outcome = load.run(replicas[0].address)?;
-    let spent = processor_time(&replicas)? - before;
+    let spent = cpu_time(&replicas)? - before;
     for replica in &mut replicas {
         let bytes = replica.finish()?;
         anyhow::ensure!(
@@ -132,19 +132,21 @@ fn start(dir: &Path, copies: u8) -> anyhow::Result<Vec<Replica>> {
     Ok(replicas)
 }
 
-fn processor_time(replicas: &[Replica]) -> anyhow::Result<Duration> {
-    replicas.iter().map(Replica::processor_time).sum()
+fn cpu_time(replicas: &[Replica]) -> anyhow::Result<Duration> {
+    replicas.iter().map(Replica::cpu_time).sum()
 }
 
 fn report(outcome: &Outcome, spent: Duration) {
     let ms = |portion| outcome.latency(portion).as_secs_f64() * 1000.0;
     let seconds = outcome.took.as_secs_f64();
-    say(&serde_json::json!({
-        "bytes": outcome.bytes,
-        "seconds": seconds,
-        "mb_per_second": outcome.bytes as f64 / MB / seconds,
-        "cpu_us_per_kib": spent.as_secs_f64() * 1e6 / (outcome.bytes as f64 / 1024.0),
-        "latency_ms": { "p50": ms(0.5), "p99": ms(0.99), "max": ms(1.0) },
-    })
-    .to_string());
+    print_line(
+        &serde_json::json!({
+            "bytes": outcome.bytes,
+            "seconds": seconds,
+            "mb_per_second": outcome.bytes as f64 / MB / seconds,
+            "cpu_us_per_kib": spent.as_secs_f64() * 1e6 / (outcome.bytes as f64 / 1024.0),
+            "latency_ms": { "p50": ms(0.5), "p99": ms(0.99), "max": ms(1.0) },
+        })
+        .to_string(),
+    );
 }

@@ -13,7 +13,7 @@ pub(crate) struct Replica {
     /// Held open because the child exits when its standard input closes; [`Child::wait`] would
     /// close it.
     _input: Option<ChildStdin>,
-    said: Lines<BufReader<ChildStdout>>,
+    output: Lines<BufReader<ChildStdout>>,
     /// The replica's listen address.
     pub(crate) address: SocketAddr,
 }
@@ -41,7 +41,7 @@ impl Replica {
         let mut replica = Replica {
             _input: child.stdin.take(),
             child,
-            said: BufReader::new(stdout).lines(),
+            output: BufReader::new(stdout).lines(),
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
         };
         replica.address = replica.next()?;
@@ -49,7 +49,7 @@ impl Replica {
     }
 
     /// CPU time used so far. Remains available after the process exits, until [`Replica::finish`].
-    pub(crate) fn processor_time(&self) -> anyhow::Result<Duration> {
+    pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
         let fields = stat
             .rsplit(')')
@@ -73,7 +73,7 @@ impl Replica {
     /// Parses the next line of the replica's output.
     fn next<T: FromStr>(&mut self) -> anyhow::Result<T> {
         let line = self
-            .said
+            .output
             .next()
             .ok_or_else(|| anyhow::anyhow!("a replica exited early"))??;
         line.parse()

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 
 use bytes::{Bytes, BytesMut};
-use timberline_benches::say;
+use timberline_benches::print_line;
 
 use crate::copy::Copy;
 use crate::file::CopyFile;
@@ -22,7 +22,7 @@ const POSITIONS: usize = 1024;
 pub(crate) fn follow(file: CopyFile) -> anyhow::Result<()> {
     let mut leader = listen()?;
     let mut told = leader.try_clone()?;
-    let mut copy = Copy::new(file, move |position| tell(&mut told, position))?;
+    let mut copy = Copy::new(file, move |position| write_position(&mut told, position))?;
     let mut block = vec![0; BLOCK_BYTES];
     loop {
         let read = leader.read(&mut block)?;
@@ -31,7 +31,7 @@ pub(crate) fn follow(file: CopyFile) -> anyhow::Result<()> {
         }
         copy.write(&block[..read])?;
     }
-    say(&copy.finish()?.to_string());
+    print_line(&copy.finish()?.to_string());
     Ok(())
 }
 
@@ -58,14 +58,14 @@ pub(crate) fn lead(file: CopyFile, followers: &[SocketAddr]) -> anyhow::Result<(
             copies.push(to_follower);
             threads.push(scope.spawn(move || forward(follower, chunks)));
             let synced = synced.clone();
-            threads.push(scope.spawn(move || hear(follower, at + 1, &synced)));
+            threads.push(scope.spawn(move || receive_positions(follower, at + 1, &synced)));
         }
         drop(synced);
         receive(&client, copies)?;
         for thread in threads {
             joined(thread.join())?;
         }
-        say(&joined(disk.join())?.to_string());
+        print_line(&joined(disk.join())?.to_string());
         Ok(())
     })
 }
@@ -103,13 +103,13 @@ fn forward(mut follower: &TcpStream, chunks: Receiver<Bytes>) -> anyhow::Result<
     Ok(follower.shutdown(Shutdown::Write)?)
 }
 
-fn hear(
+fn receive_positions(
     follower: &TcpStream,
     number: usize,
     synced: &SyncSender<(usize, u64)>,
 ) -> anyhow::Result<()> {
     let mut positions = BufReader::new(follower);
-    while let Some(position) = told(&mut positions)? {
+    while let Some(position) = read_position(&mut positions)? {
         synced.send((number, position))?;
     }
     Ok(())
@@ -132,18 +132,18 @@ fn acknowledge(
         let of_a_majority = sorted[(copies - 1) / 2];
         if of_a_majority > acknowledged {
             acknowledged = of_a_majority;
-            tell(&mut client, acknowledged)?;
+            write_position(&mut client, acknowledged)?;
         }
     }
     Ok(())
 }
 
-fn tell(to: &mut impl Write, position: u64) -> io::Result<()> {
+fn write_position(to: &mut impl Write, position: u64) -> io::Result<()> {
     to.write_all(&position.to_be_bytes())
 }
 
 /// Reads the next position, or `None` if the peer has closed.
-pub(crate) fn told(from: &mut impl Read) -> io::Result<Option<u64>> {
+pub(crate) fn read_position(from: &mut impl Read) -> io::Result<Option<u64>> {
     let mut position = [0; 8];
     match from.read_exact(&mut position) {
         Ok(()) => Ok(Some(u64::from_be_bytes(position))),
@@ -161,7 +161,7 @@ pub(crate) fn connect(address: &SocketAddr) -> io::Result<TcpStream> {
 /// Prints the listen address and accepts one connection.
 fn listen() -> io::Result<TcpStream> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    say(&listener.local_addr()?.to_string());
+    print_line(&listener.local_addr()?.to_string());
     let (stream, _) = listener.accept()?;
     stream.set_nodelay(true)?;
     Ok(stream)

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use timberline_benches::{MB, bench_dir, compare, say};
+use timberline_benches::{MB, bench_dir, compare, print_line};
 
 use crate::process::{self, Cpu};
 use crate::{latencies, number};
@@ -122,7 +122,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if let Err(error) = self.dev(&["down"]) {
-            say(&format!("stopping the brokers: {error}"));
+            print_line(&format!("stopping the brokers: {error}"));
         }
     }
 }
@@ -143,12 +143,12 @@ pub(crate) fn idle(partitions: u64, seconds: u64) -> anyhow::Result<()> {
     for ((pid, before), after) in cluster.pids.iter().zip(before).zip(after) {
         let used = (after - before) / took * 100.0;
         total += used;
-        say(&format!(
+        print_line(&format!(
             "{used:.2} % of a core; {}",
             process::memory(*pid)?
         ));
     }
-    say(&format!(
+    print_line(&format!(
         "idle, {partitions} partitions x {REPLICAS} on three brokers: {total:.2} % of a core in all over {seconds} s"
     ));
     Ok(())
@@ -184,16 +184,16 @@ pub(crate) fn cpu(partitions: u64, records: u64) -> anyhow::Result<()> {
     parts.sort_by(|a, b| b.1.total_cmp(&a.1));
     let bytes = number(&result, &["bytes"])?;
     let all: f64 = parts.iter().map(|(_, seconds)| seconds).sum();
-    say("ms of CPU per MB | ns per record |    % | part");
+    print_line("ms of CPU per MB | ns per record |    % | part");
     for (part, seconds) in &parts {
-        say(&format!(
+        print_line(&format!(
             "{:16.2} | {:13.0} | {:4.1} | {part}",
             seconds * 1e3 / (bytes / MB),
             seconds * 1e9 / records as f64,
             seconds / all * 100.0,
         ));
     }
-    say(&format!(
+    print_line(&format!(
         "{all:.1} s for {:.0} MB at {:.0} MB/s; {}",
         bytes / MB,
         number(&result, &["mb_per_second"])?,

@@ -6,7 +6,7 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
-use timberline_benches::{MB, Spread, bench_dir, random_bytes, say};
+use timberline_benches::{MB, Spread, bench_dir, print_line, random_bytes};
 use timberline_client::{
     Client, ClientOptions, ConfigChange, ConsumerOptions, NewTopic, Position, ProducerOptions,
     ProducerRecord,
@@ -18,7 +18,7 @@ use crate::process;
 
 const TOPIC: &str = "keys";
 const KEY_BYTES: usize = 12;
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Upper bound on the time the broker takes to schedule a segment roll or compaction.
 const DECIDED_WITHIN: Duration = Duration::from_secs(1);
 /// Minimum number of measurements per broker for a median.
@@ -179,7 +179,7 @@ pub(crate) async fn unlimited(load: &Load) -> anyhow::Result<()> {
     let (began, cpu_before) = (Instant::now(), broker.cpu_seconds()?);
     let (mut memory, mut reached, mut passes) = (0f64, 0, 0);
     while reached < i64::from(load.records) {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         memory = memory.max(process::resident_mib(broker.pid(), "RssAnon")?);
         let (_, offset, _) = writer.status().await?;
         passes += u32::from(std::mem::replace(&mut reached, offset) < offset);
@@ -193,16 +193,16 @@ pub(crate) async fn unlimited(load: &Load) -> anyhow::Result<()> {
         "superseded values remain after compaction"
     );
     let plain = f64::from(load.records) * f64::from(load.size) / MB;
-    say(&format!(
+    print_line(&format!(
         "{plain:.0} MB in {seconds:.1} s: {:.0} MB/s uncompressed, {cpu:.1} s of CPU, {passes} pass(es)",
         plain / seconds
     ));
-    say(&format!(
+    print_line(&format!(
         "on disk {:.0} MB, then {:.0} MB; only the latest record of each key remains",
         before / MB,
         writer.status().await?.0 / MB
     ));
-    say(&format!(
+    print_line(&format!(
         "RssAnon {memory:.0} MiB at most, {:.0} MiB afterwards",
         process::resident_mib(broker.pid(), "RssAnon")?
     ));
@@ -227,7 +227,7 @@ async fn steady(mut writer: Writer<'_>) -> anyhow::Result<()> {
             .await?;
     }
     writer.check().await?;
-    say(&format!(
+    print_line(&format!(
         "{:.0} MB of live data; the steady-state partition size is at most {most:.2} times that",
         live.unwrap_or(0.0) / MB
     ));
@@ -269,11 +269,11 @@ pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     );
     let all = [("alone", without), ("compacting", with), ("spinning", bare)];
     let [without, with, bare] = all.map(|(what, mut turns)| {
-        say(&format!("{what:<10} p99 per iteration, ms: {turns:.1?}"));
+        print_line(&format!("{what:<10} p99 per iteration, ms: {turns:.1?}"));
         Spread::of(&mut turns).median
     });
     let (ratio, bare_ratio) = (with / without, bare / without);
-    say(&format!(
+    print_line(&format!(
         "medians: {without:.1} ms alone, {with:.1} ms compacting, {ratio:.2} times; {bare:.1} ms with a spinning thread, {bare_ratio:.2} times"
     ));
     Ok(())

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use timberline_benches::say;
+use timberline_benches::print_line;
 use timberline_proto::v1::group_service_client::GroupServiceClient;
 use timberline_proto::v1::{
     FindCoordinatorRequest, Hello, JoinHeartbeat, JoinHello, JoinRequest, Subscription,
@@ -30,7 +30,7 @@ const FAIR: usize = 2;
 /// Members per connection. A connection supports at most 1,024 streams.
 const OF_CONNECTION: usize = 800;
 /// Timeout for all groups to converge.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const SESSION_MS: i64 = 30_000;
 
 /// Starts `groups` groups of `members` members each, all joining at once.
@@ -67,14 +67,14 @@ pub(crate) fn groups(groups: usize, members: usize) -> anyhow::Result<()> {
                 ended?.context("a member")?;
                 bail!("a member exited");
             }
-            anyhow::ensure!(began.elapsed() < PATIENCE, "the groups did not converge");
+            anyhow::ensure!(began.elapsed() < TIMEOUT, "the groups did not converge");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let took = began.elapsed().as_secs_f64();
         tokio::time::sleep(SETTLE).await;
         let after = memory(&cluster)?;
         let more: Vec<f64> = before.iter().zip(&after).map(|(b, a)| a - b).collect();
-        say(&format!(
+        print_line(&format!(
             "{groups} groups of {members} members converged after {took:.2} s; RssAnon of the brokers {before:.0?} -> {after:.0?} MiB: {:.0} more in total",
             more.iter().sum::<f64>()
         ));
@@ -119,7 +119,7 @@ async fn coordinator(brokers: &[String], group: &str) -> anyhow::Result<String> 
                 return Ok(found.into_inner().address);
             }
         }
-        anyhow::ensure!(began.elapsed() < PATIENCE, "{group} has no coordinator");
+        anyhow::ensure!(began.elapsed() < TIMEOUT, "{group} has no coordinator");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

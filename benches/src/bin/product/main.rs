@@ -17,21 +17,21 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
 use serde_json::Value;
-use timberline_benches::{MB, Spread, bench_dir, compare, say};
+use timberline_benches::{MB, Spread, bench_dir, compare, print_line};
 
 use broker::Broker;
 
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
-    what: What,
+    what: Benchmark,
     /// Number of runs for each side of a comparison.
     #[arg(long, default_value_t = 4, global = true)]
     rounds: usize,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Benchmark {
     /// Compare durable produce throughput with a minimal stream that only writes and syncs.
     Produce {
         /// Number of 1 KiB records per round.
@@ -131,31 +131,31 @@ enum What {
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     match args.what {
-        What::Produce { records } => produce(records, args.rounds),
-        What::Compaction(load) => compaction::unlimited(&load),
-        What::BesideCompaction(load) => compaction::beside(&load),
-        What::Protocols { mib } => protocols::protocols(mib, args.rounds),
-        What::Latency { seconds } => latency(seconds, args.rounds),
-        What::Consume { records } => consume(records, args.rounds),
-        What::Idle { seconds } => idle(seconds),
-        What::Restart { gib } => restart(gib, args.rounds),
-        What::Partitions { count } => partitions(count),
-        What::ClusterIdle {
+        Benchmark::Produce { records } => produce(records, args.rounds),
+        Benchmark::Compaction(load) => compaction::unlimited(&load),
+        Benchmark::BesideCompaction(load) => compaction::beside(&load),
+        Benchmark::Protocols { mib } => protocols::protocols(mib, args.rounds),
+        Benchmark::Latency { seconds } => latency(seconds, args.rounds),
+        Benchmark::Consume { records } => consume(records, args.rounds),
+        Benchmark::Idle { seconds } => idle(seconds),
+        Benchmark::Restart { gib } => restart(gib, args.rounds),
+        Benchmark::Partitions { count } => partitions(count),
+        Benchmark::ClusterIdle {
             partitions,
             seconds,
         } => cluster::idle(partitions, seconds),
-        What::ClusterSpread { few, many, records } => {
+        Benchmark::ClusterSpread { few, many, records } => {
             cluster::spread(few, many, records, args.rounds)
         }
-        What::ClusterCpu {
+        Benchmark::ClusterCpu {
             partitions,
             records,
         } => cluster::cpu(partitions, records),
-        What::Scrape {
+        Benchmark::Scrape {
             partitions,
             scrapes,
         } => scrape::scrape(partitions, scrapes),
-        What::Groups { groups, members } => groups::groups(groups, members),
+        Benchmark::Groups { groups, members } => groups::groups(groups, members),
     }
 }
 
@@ -187,17 +187,17 @@ fn latency(seconds: u64, rounds: usize) -> anyhow::Result<()> {
         let load = [
             "--copies", "1", "--batch", "1024", "--rate", "20", "--bytes", &bytes,
         ];
-        let told = process::run(&process::beside("bare_relay")?, &load)?;
-        number(&told, &["latency_ms", "p99"])
+        let result = process::run(&process::beside("bare_relay")?, &load)?;
+        number(&result, &["latency_ms", "p99"])
     };
     let ours = || {
         let dir = bench_dir()?;
         let broker = Broker::start(dir.path())?;
         broker.client(&["topic", "create", "bench", "--partitions", "4"])?;
         let load = ["produce", "bench", "--records", &records, "--size", "1KiB"];
-        let told = broker.bench(&[&load[..], &["--rate", &rate, "--linger", "0ms"]].concat())?;
-        say(&latencies(&told));
-        number(&told, &["latency_ms", "p99"])
+        let result = broker.bench(&[&load[..], &["--rate", &rate, "--linger", "0ms"]].concat())?;
+        print_line(&latencies(&result));
+        number(&result, &["latency_ms", "p99"])
     };
     let (bare, ours) = (("one bare copy", bare), ("timberline", ours));
     compare("p99 at 20 MB/s, linger 0", "ms", rounds, bare, ours).map(drop)
@@ -214,11 +214,11 @@ fn consume(records: u64, rounds: usize) -> anyhow::Result<()> {
         let result = broker.bench(&["consume", "bench", "--records", &count])?;
         rates.push(number(&result, &["mb_per_second"])?);
     }
-    say(&format!(
+    print_line(&format!(
         "consume, page cache: {} MB/s",
         Spread::of(&mut rates)
     ));
-    say(&format!("broker: {}", broker.memory()?));
+    print_line(&format!("broker: {}", broker.memory()?));
     Ok(())
 }
 
@@ -230,7 +230,7 @@ fn idle(seconds: u64) -> anyhow::Result<()> {
     let (cpu, began) = (broker.cpu_seconds()?, Instant::now());
     std::thread::sleep(Duration::from_secs(seconds));
     let used = (broker.cpu_seconds()? - cpu) / began.elapsed().as_secs_f64() * 100.0;
-    say(&format!(
+    print_line(&format!(
         "idle, 100 empty partitions: {used:.3} % CPU over {seconds} s; {}",
         broker.memory()?
     ));
@@ -243,7 +243,7 @@ fn restart(gib: u64, rounds: usize) -> anyhow::Result<()> {
         let dir = bench_dir()?;
         fresh.push(Broker::start(dir.path())?.started_in.as_secs_f64());
     }
-    say(&format!(
+    print_line(&format!(
         "start to serving, empty directory: {} ms",
         Spread::of(&mut millis(&fresh))
     ));
@@ -252,7 +252,7 @@ fn restart(gib: u64, rounds: usize) -> anyhow::Result<()> {
     broker.client(&["topic", "create", "bench", "--partitions", "4"])?;
     let records = ((gib << 30) / 1024).to_string();
     let result = broker.bench(&["produce", "bench", "--records", &records, "--size", "1KiB"])?;
-    say(&format!(
+    print_line(&format!(
         "filled with {gib} GiB at {:.0} MB/s",
         number(&result, &["mb_per_second"])?
     ));
@@ -268,7 +268,7 @@ fn restart(gib: u64, rounds: usize) -> anyhow::Result<()> {
         after.push(next.started_in.as_secs_f64());
         broker = Some(next);
     }
-    say(&format!(
+    print_line(&format!(
         "restart after kill -9 with {gib} GiB: {} ms",
         Spread::of(&mut millis(&after))
     ));
@@ -292,7 +292,7 @@ fn partitions(count: u64) -> anyhow::Result<()> {
     ])?;
     let created = began.elapsed();
     broker.client(&["topic", "describe", "many", "-o", "json"])?;
-    say(&format!(
+    print_line(&format!(
         "{count} partitions: {:.2} s, {:.0} MB of disk, {}",
         created.as_secs_f64(),
         process::disk_bytes(dir.path())? as f64 / MB,

@@ -66,8 +66,8 @@ pub(crate) fn cpu_of_threads(pid: u32) -> anyhow::Result<Vec<(String, Cpu)>> {
 /// Sums two fields of a `stat` file, indexed from the field after the process name.
 fn cpu_in(stat: &str, fields: [usize; 2]) -> anyhow::Result<Cpu> {
     let text = std::fs::read_to_string(stat)?;
-    let behind_name = text.rsplit(')').next().unwrap_or_default();
-    let all: Vec<&str> = behind_name.split_whitespace().collect();
+    let after_name = text.rsplit(')').next().unwrap_or_default();
+    let all: Vec<&str> = after_name.split_whitespace().collect();
     let ticks = |at: usize| all.get(at).copied().unwrap_or_default().parse::<f64>();
     let ticks = ticks(fields[0])? + ticks(fields[1])?;
     Ok(ticks / rustix::param::clock_ticks_per_second() as f64)

@@ -128,8 +128,8 @@ async fn grpc(broker: &Broker, topic_id: Bytes, load: &Arc<Load>) -> anyhow::Res
     };
     let mut acknowledged = 0;
     while acknowledged < load.count {
-        let answer = answers.message().await?.context("an answer")?;
-        match answer.kind {
+        let response = answers.message().await?.context("an answer")?;
+        match response.kind {
             Some(produce_response::Kind::Ack(_)) => {
                 acknowledged += 1;
                 room.add_permits(1);
@@ -177,10 +177,10 @@ async fn kafka(broker: &Broker, load: &Arc<Load>) -> anyhow::Result<f64> {
         })
     };
     for _ in 0..load.count {
-        let mut answer = vec![0; input.read_u32().await? as usize];
-        input.read_exact(&mut answer).await?;
-        let (_, answer) = frame::read_response::<produce::Request>(answer.into(), PRODUCE)?;
-        let code = answer.responses[0].partition_responses[0].error_code;
+        let mut response = vec![0; input.read_u32().await? as usize];
+        input.read_exact(&mut response).await?;
+        let (_, response) = frame::read_response::<produce::Request>(response.into(), PRODUCE)?;
+        let code = response.responses[0].partition_responses[0].error_code;
         ensure!(code == 0, "{} answers {code}", produce::Request::API.name);
         room.add_permits(1);
     }

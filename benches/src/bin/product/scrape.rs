@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use timberline_benches::say;
+use timberline_benches::print_line;
 
 use super::cluster::{Cluster, SETTLE};
 use super::process;
@@ -32,7 +32,7 @@ pub(crate) fn scrape(partitions: u64, scrapes: u32) -> anyhow::Result<()> {
         let cpu = (process::cpu_seconds(pid)? - before) / f64::from(scrapes);
         took.sort_unstable();
         let ms = |at: f64| millis(took[(at * (took.len() - 1) as f64) as usize]);
-        say(&format!(
+        print_line(&format!(
             "{path}: p50 {:.1}, p99 {:.1}, max {:.1} ms; {:.0} KiB; {:.2} ms of CPU, {:.3} % of a core every {EVERY_SECONDS} s",
             ms(0.5),
             ms(0.99),
@@ -58,7 +58,7 @@ pub(crate) fn scrape(partitions: u64, scrapes: u32) -> anyhow::Result<()> {
         last = last.max(took);
     }
     let cpu = process::cpu_seconds(pid)? - before;
-    say(&format!(
+    print_line(&format!(
         "{STORM_SCRAPES} concurrent scrapes of /metrics: the last finished after {:.0} ms, {:.0} ms of CPU in total",
         millis(last),
         cpu * 1e3
@@ -75,13 +75,13 @@ fn get(address: &str, path: &str) -> anyhow::Result<usize> {
     let mut stream = TcpStream::connect(address)?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
     anyhow::ensure!(
-        answer.starts_with(b"HTTP/1.1 200"),
+        response.starts_with(b"HTTP/1.1 200"),
         "{path}: {}",
-        String::from_utf8_lossy(&answer[..answer.len().min(200)])
+        String::from_utf8_lossy(&response[..response.len().min(200)])
     );
-    let head = answer.windows(4).position(|four| four == b"\r\n\r\n");
-    Ok(answer.len() - head.unwrap_or_default() - 4)
+    let head = response.windows(4).position(|four| four == b"\r\n\r\n");
+    Ok(response.len() - head.unwrap_or_default() - 4)
 }

@@ -29,7 +29,10 @@ fn is_full(state: &BrokerStatus) -> bool {
 }
 
 /// Returns the count and IDs of the matching brokers.
-fn which(status: &ClusterStatus, is_so: impl Fn(&BrokerStatus) -> bool) -> (i32, String) {
+fn matching_brokers(
+    status: &ClusterStatus,
+    is_so: impl Fn(&BrokerStatus) -> bool,
+) -> (i32, String) {
     let brokers = status.brokers.iter().filter(|state| is_so(state));
     let ids: Vec<String> = brokers
         .map(|state| state.broker.broker_id.to_string())
@@ -55,14 +58,14 @@ fn damaged_groups(status: &ClusterStatus) -> (i32, String) {
 }
 
 /// Counts producers recently evicted because a partition reached its producer limit.
-fn forgotten_producers(status: &ClusterStatus) -> i32 {
+fn evicted_producers(status: &ClusterStatus) -> i32 {
     let brokers = status.brokers.iter();
     let forgotten: i64 = brokers.map(|one| one.producers_forgotten).sum();
     i32::try_from(forgotten).unwrap_or(i32::MAX)
 }
 
 /// Describes the cluster's problems, most severe first.
-fn troubles(health: &ClusterHealth) -> Vec<String> {
+fn problems(health: &ClusterHealth) -> Vec<String> {
     let status = &health.status;
     let mut troubles = Vec::new();
     let mut add = |number: i32, one: &str, what: &str| {
@@ -88,7 +91,7 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
         pairs.join(", ")
     );
     add(pairs.len() as i32, "pair", &what);
-    let (readonly, ids) = which(status, |state| !state.writable);
+    let (readonly, ids) = matching_brokers(status, |state| !state.writable);
     let what = format!(
         "unable to write until a restart: {ids}; partitions still led there reject records"
     );
@@ -99,7 +102,7 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
             add(1, "broker", &format!("not ready: {id}: {why}"));
         }
     }
-    let (full, ids) = which(status, |state| state.writable && is_full(state));
+    let (full, ids) = matching_brokers(status, |state| state.writable && is_full(state));
     let what = format!("with a full disk, rejecting new records until space is freed: {ids}");
     add(full, "broker", &what);
     add(
@@ -122,7 +125,7 @@ fn troubles(health: &ClusterHealth) -> Vec<String> {
     let what = format!("damaged and waiting for a repair: {names}");
     add(groups, "consumer group", &what);
     add(
-        forgotten_producers(status),
+        evicted_producers(status),
         "producer",
         "evicted before `log.producer_expiry`: their retried batches will be duplicated",
     );
@@ -161,7 +164,7 @@ fn warnings(health: &ClusterHealth) -> Vec<(i32, String)> {
 /// `cluster health -o json`.
 pub(crate) fn value(health: &ClusterHealth) -> Value {
     let status = &health.status;
-    let troubles = troubles(health);
+    let troubles = problems(health);
     let warnings = warnings(health).into_iter();
     let warnings = warnings.map(|(broker, text)| json!({"broker": broker, "text": text}));
     let damaged = status.brokers.iter().flat_map(|one| &one.damaged_groups);
@@ -174,7 +177,7 @@ pub(crate) fn value(health: &ClusterHealth) -> Value {
         "rack_violations": status.rack_violations,
         "rack_loss_survivable": status.rack_loss_survivable,
         "damaged_groups": damaged,
-        "producers_forgotten": forgotten_producers(status),
+        "producers_forgotten": evicted_producers(status),
         "unconnected": status.unconnected,
         "troubles": troubles,
         "warnings": warnings.collect::<Vec<_>>(),
@@ -185,7 +188,7 @@ pub(crate) fn value(health: &ClusterHealth) -> Value {
 pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
     let health = args.common.admin().await?.cluster_health().await?;
     let status = &health.status;
-    let troubles = troubles(&health);
+    let troubles = problems(&health);
     print(args.common.output, &value(&health), || {
         let survives = match status.rack_loss_survivable {
             true => "every partition keeps a majority",
@@ -223,7 +226,7 @@ pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
                 true if damaged_groups(status).0 > 0 => {
                     "See `timberline explain GroupsDamaged`."
                 }
-                true if forgotten_producers(status) > 0 => {
+                true if evicted_producers(status) > 0 => {
                     "Spread producers over more partitions, reuse them for longer, or shorten `log.producer_expiry`."
                 }
                 true if !status.unconnected.is_empty() => {

@@ -22,7 +22,7 @@ const LEVELS: [(u32, &str); 4] = [
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// Show the effects of a higher feature level, or raise the level.
 ///
@@ -122,7 +122,7 @@ async fn affected(admin: &Admin) -> Result<Vec<Affected>, Error> {
             policy: policy.value,
         }))
     });
-    let all: Vec<_> = asked.buffered(AT_ONCE).try_collect().await?;
+    let all: Vec<_> = asked.buffered(CONCURRENCY).try_collect().await?;
     Ok(all.into_iter().flatten().collect())
 }
 

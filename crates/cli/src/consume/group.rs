@@ -18,7 +18,7 @@ use crate::values::From;
 use crate::waiting::{Watch, leaderless};
 
 /// How often an idle member checks for end offsets and for partitions that cannot start.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Result<(), Failure> {
     let reset = match args.from {
@@ -171,13 +171,13 @@ impl Member<'_> {
 
     /// Waits for a batch. Returns `None` on a signal or at the end offsets.
     async fn wait(&mut self) -> Result<Option<Result<RecordBatch, Error>>, Failure> {
-        let patience = self.args.timeout.unwrap_or(Duration::MAX);
-        let starved = tokio::time::sleep(patience);
+        let timeout = self.args.timeout.unwrap_or(Duration::MAX);
+        let starved = tokio::time::sleep(timeout);
         tokio::pin!(starved);
         loop {
             let limit = self.args.outage_limit();
             self.see_starting();
-            let since = self.outages.see(limit).into_iter();
+            let since = self.outages.check(limit).into_iter();
             let give_up = give_up_at(since.chain(self.starting_since), self.heard_at, limit);
             tokio::select! {
                 // Check signals first, because a busy consumer always has a batch ready.
@@ -187,13 +187,13 @@ impl Member<'_> {
                     self.heard_at = Instant::now();
                     return Ok(Some(next));
                 }
-                Ok(()) = self.outages.told.changed() => {}
+                Ok(()) = self.outages.updates.changed() => {}
                 () = &mut starved => {
-                    return Err(self.args.starved(patience, None));
+                    return Err(self.args.starved(timeout, None));
                 }
                 found = late_ends(&mut self.goal) => found?,
                 () = sleep_until(give_up) => return Err(self.lost_contact()),
-                () = tokio::time::sleep(LOOK_EVERY), if limit.is_some() => {
+                () = tokio::time::sleep(POLL_INTERVAL), if limit.is_some() => {
                     if self.is_at_the_ends() {
                         return Ok(None);
                     }
@@ -255,7 +255,7 @@ impl Member<'_> {
 
     /// Skips damaged records if requested.
     async fn step_over(&mut self, error: Error) -> Result<(), Failure> {
-        let place = match &error {
+        let target = match &error {
             Error::DataDamaged {
                 topic,
                 partition,
@@ -271,7 +271,7 @@ impl Member<'_> {
             _ => return Err(error.into()),
         };
         let _ = writeln!(io::stderr(), "warning: {error}");
-        let (topic, partition, to) = place;
+        let (topic, partition, to) = target;
         let position = Position::Offset(to);
         self.consumer.seek(&topic, partition, position).await?;
         Ok(())

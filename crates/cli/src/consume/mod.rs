@@ -27,7 +27,7 @@ use crate::failure::{Failure, UNREACHABLE, cause_of};
 use crate::json::RecordJson;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::{From, Separator, parse_duration, parse_from, parse_separator};
-use crate::waiting::{PATIENCE, Watch, leaderless};
+use crate::waiting::{WARN_AFTER, Watch, leaderless};
 use format::Template;
 use plan::{Late, Planner, Ranges};
 use tokio::sync::watch;
@@ -153,9 +153,9 @@ impl ConsumeArgs {
     }
 
     /// The error for an expired `--timeout`.
-    fn starved(&self, patience: Duration, unreached: Option<&Error>) -> Failure {
+    fn starved(&self, timeout: Duration, unreached: Option<&Error>) -> Failure {
         if let Some(error) = unreached {
-            let what = format!("no record received for {patience:?}: {}", cause_of(error));
+            let what = format!("no record received for {timeout:?}: {}", cause_of(error));
             return Failure::timed_out(what)
                 .reason(UNREACHABLE)
                 .next(UNREACHED_ADVICE);
@@ -168,7 +168,7 @@ impl ConsumeArgs {
                 "Omit --timeout to wait indefinitely, or use --until-end to read only existing records."
             }
         };
-        Failure::timed_out(format!("no record received for {patience:?}")).next(next)
+        Failure::timed_out(format!("no record received for {timeout:?}")).next(next)
     }
 
     fn fetching(&self) -> ConsumerOptions {
@@ -209,8 +209,8 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
         outages: Outages::new(consumer.outages()),
         consumer,
         late: Late::look_for(planner, missing),
-        tell_unreached_at: Some(Instant::now() + PATIENCE),
-        heard_at: Instant::now(),
+        report_unreachable_at: Some(Instant::now() + WARN_AFTER),
+        received_at: Instant::now(),
         ends: HashMap::new(),
         begun: HashSet::new(),
         left: args.count.unwrap_or(u64::MAX),
@@ -232,9 +232,9 @@ struct Reading<'a> {
     /// Partitions that had no leader at the start.
     late: Late,
     /// When to report leaders that are still unreachable.
-    tell_unreached_at: Option<Instant>,
+    report_unreachable_at: Option<Instant>,
     /// When the last batch arrived.
-    heard_at: Instant,
+    received_at: Instant,
     /// End offsets of the partitions still being read.
     ends: HashMap<i32, i64>,
     /// Partitions from which records have been read.
@@ -288,7 +288,7 @@ impl Reading<'_> {
                     }
                 }
             };
-            self.heard_at = Instant::now();
+            self.received_at = Instant::now();
             match next {
                 Ok(batch) => self.print(&batch)?,
                 Err(error) => self.step_over(error).await?,
@@ -299,13 +299,13 @@ impl Reading<'_> {
 
     /// Waits for a batch. Returns `None` if partitions were added or a signal arrived.
     async fn wait(&mut self) -> Result<Option<Result<RecordBatch, Error>>, Failure> {
-        let patience = self.args.timeout.unwrap_or(Duration::MAX);
-        let starved = tokio::time::sleep(patience);
+        let timeout = self.args.timeout.unwrap_or(Duration::MAX);
+        let starved = tokio::time::sleep(timeout);
         tokio::pin!(starved);
         loop {
             let limit = self.args.outage_limit();
-            let since = self.outages.see(limit).into_iter();
-            let give_up = give_up_at(since.chain(self.late.since()), self.heard_at, limit);
+            let since = self.outages.check(limit).into_iter();
+            let give_up = give_up_at(since.chain(self.late.since()), self.received_at, limit);
             tokio::select! {
                 biased;
                 next = self.consumer.recv_batch(), if !self.ends.is_empty() => return Ok(Some(next)),
@@ -315,16 +315,16 @@ impl Reading<'_> {
                     return Ok(None);
                 }
                 // The sender lives as long as the consumer.
-                _ = self.outages.told.changed() => {}
+                _ = self.outages.updates.changed() => {}
                 () = sleep_until(give_up) => return Err(self.lost_contact()),
-                () = sleep_until(self.tell_unreached_at) => {
-                    self.tell_unreached_at = None;
+                () = sleep_until(self.report_unreachable_at) => {
+                    self.report_unreachable_at = None;
                     if let Some(why) = self.unreached().map(cause_of) {
                         let _ = writeln!(io::stderr(), "waiting: {why}");
                     }
                 }
                 () = &mut starved => {
-                    return Err(self.args.starved(patience, self.unreached()));
+                    return Err(self.args.starved(timeout, self.unreached()));
                 }
                 _ = self.signals.next() => {
                     self.left = 0;
@@ -397,7 +397,7 @@ impl Reading<'_> {
                     "warning: {topic}/{partition}: the records from {offset} to {log_start} were deleted before they were read"
                 );
             }
-            return self.go_on(*partition, *log_start).await;
+            return self.resume_at(*partition, *log_start).await;
         }
         let (Error::DataDamaged { partition, to, .. } | Error::CorruptBatch { partition, to, .. }) =
             &error
@@ -408,11 +408,11 @@ impl Reading<'_> {
             return Err(error.into());
         }
         warn(&error);
-        self.go_on(*partition, *to).await
+        self.resume_at(*partition, *to).await
     }
 
     /// Resumes at `to`, or finishes the partition if that is past its range.
-    async fn go_on(&mut self, partition: i32, to: i64) -> Result<(), Failure> {
+    async fn resume_at(&mut self, partition: i32, to: i64) -> Result<(), Failure> {
         if self.ends.get(&partition).is_none_or(|&end| to >= end) {
             return self.finish(partition);
         }
@@ -425,7 +425,7 @@ impl Reading<'_> {
 
 /// Outages of brokers that are read from, each reported once.
 struct Outages {
-    told: watch::Receiver<Option<Outage>>,
+    updates: watch::Receiver<Option<Outage>>,
     /// Start time of the last reported outage.
     reported: Option<Instant>,
 }
@@ -433,14 +433,14 @@ struct Outages {
 impl Outages {
     fn new(told: watch::Receiver<Option<Outage>>) -> Outages {
         Outages {
-            told,
+            updates: told,
             reported: None,
         }
     }
 
     /// Reports a new outage and its time limit. Returns the start time of the current outage.
-    fn see(&mut self, limit: Option<Duration>) -> Option<Instant> {
-        let outage = self.told.borrow_and_update().clone()?;
+    fn check(&mut self, limit: Option<Duration>) -> Option<Instant> {
+        let outage = self.updates.borrow_and_update().clone()?;
         if self.reported != Some(outage.since) {
             self.reported = Some(outage.since);
             let then = match limit {
@@ -464,7 +464,7 @@ impl Outages {
         missing: &[i32],
         unreachable: Option<&Error>,
     ) -> Failure {
-        let last = self.told.borrow();
+        let last = self.updates.borrow();
         let why = last.as_ref().map(|outage| cause_of(&outage.error));
         let why = why.unwrap_or_else(|| {
             let partitions: Vec<String> = missing.iter().map(i32::to_string).collect();

@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 use crate::values::From;
 
 /// Initial and maximum backoff when polling for missing leaders.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
-const LOOK_AGAIN_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The offset range to read from one partition.
 #[derive(Clone, Copy, Debug)]
@@ -149,10 +149,10 @@ impl Late {
         let (tell, found) = mpsc::channel(1);
         let mut left: BTreeSet<i32> = missing.keys().copied().collect();
         let task = tokio::spawn(async move {
-            let mut pause = LOOK_AGAIN;
+            let mut pause = BACKOFF;
             while !left.is_empty() {
                 tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(LOOK_AGAIN_MAX);
+                pause = (pause * 2).min(BACKOFF_MAX);
                 let found = match planner.plan(left.clone()).await {
                     Ok((ranges, _)) if ranges.is_empty() => continue,
                     Ok((ranges, missing)) => {

@@ -32,7 +32,7 @@ pub(super) struct Archive {
 }
 
 /// Summary of a finished bundle.
-pub(super) struct Made {
+pub(super) struct BundleSummary {
     pub(super) files: u64,
     /// Size of the archive.
     pub(super) bytes: u64,
@@ -102,7 +102,7 @@ impl Archive {
     }
 
     /// Writes the manifest and moves the bundle to its final path.
-    pub(super) fn finish(mut self, mut manifest: Value) -> Result<Made, Failure> {
+    pub(super) fn finish(mut self, mut manifest: Value) -> Result<BundleSummary, Failure> {
         manifest["made_at_s"] = self.made_at.into();
         manifest["files"] = std::mem::take(&mut self.files).into();
         let missing = self.notes.iter();
@@ -124,7 +124,7 @@ impl Archive {
             .notes
             .iter()
             .map(|(path, why)| format!("{path}: {why}"));
-        Ok(Made {
+        Ok(BundleSummary {
             files,
             bytes,
             notes: notes.collect(),

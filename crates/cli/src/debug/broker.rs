@@ -10,7 +10,7 @@ use crate::cluster;
 use crate::connect::ClientArgs;
 
 /// File names in the bundle and the HTTP paths that provide them.
-const QUESTIONS: &[(&str, &str)] = &[
+const ENDPOINTS: &[(&str, &str)] = &[
     ("livez.txt", "/livez"),
     ("readyz.txt", "/readyz"),
     ("config.toml", "/debug/config"),
@@ -28,8 +28,8 @@ pub(super) struct CollectedFiles {
 }
 
 impl CollectedFiles {
-    fn note(&mut self, name: &'static str, answer: Result<Vec<u8>, String>) {
-        match answer {
+    fn note(&mut self, name: &'static str, response: Result<Vec<u8>, String>) {
+        match response {
             Ok(bytes) => self.files.push((name, bytes)),
             Err(why) => self.missing.push((name, why)),
         }
@@ -37,23 +37,23 @@ impl CollectedFiles {
 }
 
 /// Collects all files from a broker within one overall timeout.
-pub(super) async fn ask(
+pub(super) async fn collect_files(
     client: &ClientArgs,
     broker: &BrokerInfo,
-    patience: Duration,
+    timeout: Duration,
 ) -> CollectedFiles {
-    let until = Instant::now() + patience;
-    let too_late = || format!("no response within {patience:?}");
+    let until = Instant::now() + timeout;
+    let too_late = || format!("no response within {timeout:?}");
     let mut found = CollectedFiles::default();
     let options = client.options().unwrap_or_default();
-    for (name, path) in QUESTIONS {
-        let answer = match broker.http_address.as_str() {
+    for (name, path) in ENDPOINTS {
+        let response = match broker.http_address.as_str() {
             "" => Err("the broker advertises no HTTP address".to_owned()),
             address => timeout_at(until, http::get(address, path, &options))
                 .await
                 .unwrap_or_else(|_| Err(too_late())),
         };
-        found.note(name, answer);
+        found.note(name, response);
     }
     let seen = timeout_at(until, view(client, &broker.address));
     let seen = seen.await.unwrap_or_else(|_| Err(too_late()));

@@ -14,7 +14,7 @@ use super::archive::FILE_BYTES_MAX;
 const BYTES_MAX: u64 = 4 * FILE_BYTES_MAX as u64;
 
 /// Socket read timeout.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fetches `path` and returns the response body, prefixed with the status if that is not 200.
 ///
@@ -25,14 +25,14 @@ pub(super) async fn get(
     path: &str,
     options: &ClientOptions,
 ) -> Result<Vec<u8>, String> {
-    let answer = ask(address, path, options).await;
-    let answer = answer.map_err(|error| format!("http://{address}{path}: {error}"))?;
+    let response = fetch(address, path, options).await;
+    let response = response.map_err(|error| format!("http://{address}{path}: {error}"))?;
     let none = || format!("http://{address}{path}: the response is not HTTP");
-    let end = find(&answer, b"\r\n\r\n").ok_or_else(none)?;
-    let head = std::str::from_utf8(&answer[..end]).map_err(|_| none())?;
+    let end = find(&response, b"\r\n\r\n").ok_or_else(none)?;
+    let head = std::str::from_utf8(&response[..end]).map_err(|_| none())?;
     let status = head.lines().next().and_then(|line| line.split_once(' '));
     let (_, status) = status.ok_or_else(none)?;
-    let body = &answer[end + 4..];
+    let body = &response[end + 4..];
     if status.starts_with("200") {
         return Ok(body.to_vec());
     }
@@ -42,42 +42,42 @@ pub(super) async fn get(
     Ok([status.as_bytes(), b"\n", body].concat())
 }
 
-async fn ask(address: &str, path: &str, options: &ClientOptions) -> io::Result<Vec<u8>> {
+async fn fetch(address: &str, path: &str, options: &ClientOptions) -> io::Result<Vec<u8>> {
     if let Some(tls) = options.tls.clone() {
-        let question = (address.to_owned(), path.to_owned(), options.login.clone());
-        let asked = tokio::task::spawn_blocking(move || ask_by_tls(&tls, &question));
+        let request = (address.to_owned(), path.to_owned(), options.login.clone());
+        let asked = tokio::task::spawn_blocking(move || fetch_tls(&tls, &request));
         match asked.await.map_err(io::Error::other)? {
             // This listener may use plaintext even if the others use TLS.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
-            answer => return answer,
+            response => return response,
         }
     }
     let mut stream = TcpStream::connect(address).await?;
-    let question = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
-    stream.write_all(question.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(BYTES_MAX).read_to_end(&mut answer).await?;
-    Ok(answer)
+    let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    let mut response = Vec::new();
+    stream.take(BYTES_MAX).read_to_end(&mut response).await?;
+    Ok(response)
 }
 
 /// Includes credentials, which are sent only over TLS.
-fn ask_by_tls(
+fn fetch_tls(
     tls: &ClientTls,
     (address, path, login): &(String, String, Option<Login>),
 ) -> io::Result<Vec<u8>> {
     let stream = std::net::TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(SILENCE_MAX))?;
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
     let mut stream = tls.wrap(address, stream)?;
     let login = login.as_ref().map_or_else(String::new, |login| {
         format!("Authorization: {}\r\n", login.authorization())
     });
-    let question = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n{login}\r\n");
-    stream.write_all(question.as_bytes())?;
-    let mut answer = Vec::new();
-    match stream.take(BYTES_MAX).read_to_end(&mut answer) {
+    let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n{login}\r\n");
+    stream.write_all(request.as_bytes())?;
+    let mut response = Vec::new();
+    match stream.take(BYTES_MAX).read_to_end(&mut response) {
         // Some servers close the connection without a TLS close notification.
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
-        _ => Ok(answer),
+        _ => Ok(response),
     }
 }
 
@@ -91,14 +91,14 @@ mod tests {
 
     use super::*;
 
-    async fn answered(answer: &'static [u8]) -> Result<Vec<u8>, String> {
+    async fn get_with_response(response: &'static [u8]) -> Result<Vec<u8>, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let server = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let mut question = [0; 512];
-            let _ = stream.read(&mut question).await.unwrap();
-            stream.write_all(answer).await.unwrap();
+            let mut request = [0; 512];
+            let _ = stream.read(&mut request).await.unwrap();
+            stream.write_all(response).await.unwrap();
         };
         let plain = ClientOptions::default();
         tokio::join!(get(&address, "/x", &plain), server).0
@@ -107,10 +107,11 @@ mod tests {
     #[tokio::test]
     async fn bodies_and_what_is_none() {
         assert_eq!(
-            answered(b"HTTP/1.1 200 OK\r\na: b\r\n\r\nbody").await,
+            get_with_response(b"HTTP/1.1 200 OK\r\na: b\r\n\r\nbody").await,
             Ok(b"body".to_vec())
         );
-        let unready = answered(b"HTTP/1.1 503 Service Unavailable\r\n\r\nstarting\n").await;
+        let unready =
+            get_with_response(b"HTTP/1.1 503 Service Unavailable\r\n\r\nstarting\n").await;
         assert_eq!(unready, Ok(b"503 Service Unavailable\nstarting\n".to_vec()));
         for none in [
             &b"HTTP/1.1 404 Not Found\r\n\r\n"[..],
@@ -118,7 +119,7 @@ mod tests {
             b"SSH-2.0-x\r\n\r\n",
             b"\xff\xff\r\n\r\n",
         ] {
-            assert!(answered(none).await.is_err());
+            assert!(get_with_response(none).await.is_err());
         }
         assert!(
             get("127.0.0.1:1", "/x", &ClientOptions::default())

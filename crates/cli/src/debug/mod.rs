@@ -66,7 +66,7 @@ pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
     let DebugCommand::Bundle(args) = args.command;
     let mut archive = Archive::create(&args.output)?;
     let brokers = match reach(&args, &mut archive).await {
-        Some(client) => ask(&args, &client, &mut archive).await?,
+        Some(client) => collect_all(&args, &client, &mut archive).await?,
         None if args.data_dir.is_some() => Vec::new(),
         // Nothing can be collected, so return the usual connection error.
         None => {
@@ -119,7 +119,7 @@ async fn reach(args: &BundleArgs, archive: &mut Archive) -> Option<Client> {
 }
 
 /// Queries the cluster and all brokers concurrently. Returns the manifest's broker list.
-async fn ask(
+async fn collect_all(
     args: &BundleArgs,
     client: &Client,
     archive: &mut Archive,
@@ -134,10 +134,10 @@ async fn ask(
     };
     let asked = brokers.iter().cloned().map(|broker| {
         let (client, timeout) = (args.client.clone(), args.timeout);
-        tokio::spawn(async move { broker::ask(&client, &broker, timeout).await })
+        tokio::spawn(async move { broker::collect_files(&client, &broker, timeout).await })
     });
     let asked: Vec<_> = asked.collect();
-    whole(&client.admin(), args.timeout, archive).await?;
+    collect_cluster(&client.admin(), args.timeout, archive).await?;
     let mut answers = Vec::new();
     for (broker, asked) in brokers.iter().zip(asked) {
         let found = asked
@@ -150,12 +150,12 @@ async fn ask(
         for (name, why) in &found.missing {
             archive.note(&format!("{dir}/{name}"), why);
         }
-        answers.push(answer(broker, found.missing.is_empty()));
+        answers.push(manifest_entry(broker, found.missing.is_empty()));
     }
     Ok(answers)
 }
 
-fn answer(broker: &BrokerInfo, complete: bool) -> Value {
+fn manifest_entry(broker: &BrokerInfo, complete: bool) -> Value {
     json!({
         "id": broker.broker_id,
         "rack": broker.rack,
@@ -168,7 +168,11 @@ fn answer(broker: &BrokerInfo, complete: bool) -> Value {
 }
 
 /// Collects cluster-wide state from one broker.
-async fn whole(admin: &Admin, patience: Duration, archive: &mut Archive) -> Result<(), Failure> {
+async fn collect_cluster(
+    admin: &Admin,
+    timeout: Duration,
+    archive: &mut Archive,
+) -> Result<(), Failure> {
     match admin.cluster_health().await {
         Ok(health) => {
             let status = &health.status;
@@ -197,10 +201,10 @@ async fn whole(admin: &Admin, patience: Duration, archive: &mut Archive) -> Resu
         }
         Err(error) => archive.note("cluster/operations.json", error),
     }
-    groups(admin, patience, archive).await
+    groups(admin, timeout, archive).await
 }
 
-async fn groups(admin: &Admin, patience: Duration, archive: &mut Archive) -> Result<(), Failure> {
+async fn groups(admin: &Admin, timeout: Duration, archive: &mut Archive) -> Result<(), Failure> {
     let begun = Instant::now();
     let file = "cluster/groups.json";
     let listed = match admin.list_groups("").await {
@@ -215,7 +219,7 @@ async fn groups(admin: &Admin, patience: Duration, archive: &mut Archive) -> Res
     }
     let mut described = Vec::new();
     for (at, summary) in listed.groups.iter().enumerate() {
-        if at == GROUPS_MAX || begun.elapsed() > patience {
+        if at == GROUPS_MAX || begun.elapsed() > timeout {
             let left_out = listed.groups.len() - at;
             archive.note(
                 file,

@@ -9,7 +9,7 @@ use super::state::read;
 
 /// Notes that the cluster in this directory was started.
 pub(super) fn remember(dir: &Path) {
-    let Some(path) = note() else { return };
+    let Some(path) = state_file() else { return };
     if let Some(parent) = path.parent() {
         let _ = fs::create_dir_all(parent);
     }
@@ -22,12 +22,12 @@ pub(super) fn find(default: &Path) -> PathBuf {
     if held(default) {
         return default.to_owned();
     }
-    let noted = note().and_then(|path| fs::read_to_string(path).ok());
+    let noted = state_file().and_then(|path| fs::read_to_string(path).ok());
     let noted = noted.map(PathBuf::from).filter(|dir| held(dir));
     noted.unwrap_or_else(|| default.to_owned())
 }
 
-fn note() -> Option<PathBuf> {
+fn state_file() -> Option<PathBuf> {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let state = match set("XDG_STATE_HOME") {
         Some(state) => PathBuf::from(state),

@@ -16,8 +16,8 @@ use clap::{Args, Subcommand};
 use timberline_workload::{BASE_PORT, Cluster, ClusterOptions, ProcessState};
 
 use self::state::{DevBroker, LocalCluster, Locked, read};
-use self::status::Asker;
-use crate::certificates::{self, Existing, Wanted};
+use self::status::Poller;
+use crate::certificates::{self, CertificateSpec, Existing};
 use crate::failure::{ADDRESS_IN_USE, Failure};
 use crate::output::{Format, print, print_text};
 use crate::signals::Signals;
@@ -28,13 +28,13 @@ const DIR: &str = "timberline-dev";
 /// Default number of brokers.
 const BROKERS: usize = 3;
 /// How long brokers may take to form a cluster.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a broker may take to respond after a restart.
-const RESTART_PATIENCE: Duration = Duration::from_secs(30);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a broker may take to stop before it is killed.
-const STOP_PATIENCE: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between process state checks.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Refresh interval of the live table.
 const DRAW_EVERY: Duration = Duration::from_secs(1);
 
@@ -170,7 +170,7 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
     last::remember(dir);
     tokio::select! {
         // On failure, dropping the cluster kills the started brokers.
-        ready = cluster.wait_ready(START_PATIENCE) => ready.map_err(|error| {
+        ready = cluster.wait_ready(START_TIMEOUT) => ready.map_err(|error| {
             Failure::from(error).next(format!("Check the logs in {}.", dir.display()))
         })?,
         name = signals.next() => {
@@ -179,7 +179,7 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
     };
     let left: Vec<i32> = cluster.specs().map(|spec| spec.id).collect();
     cluster.leave();
-    let removed = forget_others(dir, &mut state, &left)?;
+    let removed = prune_removed(dir, &mut state, &left)?;
     let text = format!(
         "{removed}{} up after {} ms; logs and data are in {}\nbootstrap  {}\n{}for other commands here:  export TIMBERLINE_BOOTSTRAP={}\n{}",
         count_are(state.brokers.len(), "broker"),
@@ -198,36 +198,36 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
 }
 
 /// Drops removed brokers from the saved state and returns a message listing them.
-fn forget_others(dir: &Path, state: &mut LocalCluster, left: &[i32]) -> Result<String, Failure> {
+fn prune_removed(dir: &Path, state: &mut LocalCluster, left: &[i32]) -> Result<String, Failure> {
     let is_left = |broker: &DevBroker| left.contains(&broker.id);
     let removed = state.brokers.iter().filter(|broker| !is_left(broker));
-    let said: String = removed
+    let message: String = removed
         .map(|broker| {
             let id = broker.id;
             format!("broker {id} was removed from the cluster and will no longer be started\n")
         })
         .collect();
-    if !said.is_empty() {
+    if !message.is_empty() {
         state.brokers.retain(is_left);
         Locked::new(dir)?.write(state)?;
     }
-    Ok(said)
+    Ok(message)
 }
 
 /// Returns the cluster to start, with the current arguments applied.
 fn planned(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<LocalCluster, Failure> {
-    let mut state = place(dir, held, args)?;
+    let mut state = existing_or_new(dir, held, args)?;
     state.set.clone_from(&args.set);
     if args.secure && state.certificates.is_none() {
         let certificates = dir.join("certificates");
         let hosts = ["localhost", "127.0.0.1"].map(str::to_owned);
         let clients = ["admin", "prometheus"].map(str::to_owned);
-        certificates::generate(&Wanted {
+        certificates::generate(&CertificateSpec {
             dir: &certificates,
             ca: None,
             hosts: &hosts,
             clients: &clients,
-            existing: Existing::Left,
+            existing: Existing::Keep,
         })?;
         state.certificates = Some(certificates);
     }
@@ -235,7 +235,11 @@ fn planned(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<Loca
 }
 
 /// Returns the directory's existing cluster, or plans a new one.
-fn place(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<LocalCluster, Failure> {
+fn existing_or_new(
+    dir: &Path,
+    held: Option<LocalCluster>,
+    args: &UpArgs,
+) -> Result<LocalCluster, Failure> {
     let Some(held) = held else {
         let brokers = args.brokers.unwrap_or(BROKERS);
         let mut options = ClusterOptions::new("", dir, brokers);
@@ -293,7 +297,7 @@ async fn watch(dir: &Path, signals: &mut Signals) -> Result<(), Failure> {
     if !live {
         print_text("Ctrl-C, SIGTERM or `timberline dev down` stops the cluster.\n")?;
     }
-    let mut asker = Asker::default();
+    let mut poller = Poller::default();
     let mut drawn = 0;
     loop {
         let Some(state) = read(dir)? else {
@@ -303,10 +307,10 @@ async fn watch(dir: &Path, signals: &mut Signals) -> Result<(), Failure> {
             return print_text("the cluster was brought down\n");
         }
         if live {
-            let picture = asker.ask(&state).await;
+            let view = poller.fetch(&state).await;
             let text = format!(
                 "\n{}\nCtrl-C stops the cluster. In another terminal: `timberline dev kill|pause|resume|restart N`\n",
-                status::table(&state, picture.as_ref())
+                status::table(&state, view.as_ref())
             );
             // Overwrite the previous table.
             let mut out = io::stdout().lock();
@@ -325,13 +329,13 @@ async fn watch(dir: &Path, signals: &mut Signals) -> Result<(), Failure> {
 }
 
 async fn show(dir: &Path, output: Format) -> Result<(), Failure> {
-    let state = held(dir, read(dir)?)?;
-    let picture = match output.is_table() && state.is_alive() {
-        true => Asker::default().ask(&state).await,
+    let state = require_cluster(dir, read(dir)?)?;
+    let view = match output.is_table() && state.is_alive() {
+        true => Poller::default().fetch(&state).await,
         false => None,
     };
     print(output, &status::value(&state), || {
-        status::table(&state, picture.as_ref())
+        status::table(&state, view.as_ref())
     })
 }
 
@@ -340,7 +344,7 @@ async fn kill(dir: &Path, id: i32) -> Result<(), Failure> {
     let broker = state.broker(id)?;
     let process = broker.alive().ok_or_else(|| is_down(dir, id))?;
     process.kill()?;
-    wait_down(process, STOP_PATIENCE).await;
+    wait_down(process, STOP_TIMEOUT).await;
     print_text(&format!("killed broker {id}, process {}\n", process.pid))
 }
 
@@ -375,7 +379,7 @@ async fn restart(dir: &Path, id: i32) -> Result<(), Failure> {
     state.broker(id)?.process = Some(process.identity().clone());
     locked.write(&state)?;
     drop(locked);
-    let ready = process.wait_ready(RESTART_PATIENCE).await;
+    let ready = process.wait_ready(RESTART_TIMEOUT).await;
     if process.was_removed() {
         return Err(Failure::removed(format!(
             "broker {id} was removed from the cluster"
@@ -434,33 +438,33 @@ fn stop(process: &timberline_workload::ProcessIdentity) -> Result<(), Failure> {
 
 /// Waits for the process to exit, and kills it after the timeout.
 async fn end(process: &timberline_workload::ProcessIdentity) -> Result<(), Failure> {
-    if !wait_down(process, STOP_PATIENCE).await {
+    if !wait_down(process, STOP_TIMEOUT).await {
         process.kill()?;
-        wait_down(process, STOP_PATIENCE).await;
+        wait_down(process, STOP_TIMEOUT).await;
     }
     Ok(())
 }
 
-async fn wait_down(process: &timberline_workload::ProcessIdentity, patience: Duration) -> bool {
+async fn wait_down(process: &timberline_workload::ProcessIdentity, timeout: Duration) -> bool {
     let begun = Instant::now();
     while process.state() != ProcessState::Down {
-        if begun.elapsed() > patience {
+        if begun.elapsed() > timeout {
             return false;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     true
 }
 
 fn open(dir: &Path) -> Result<(Locked, LocalCluster), Failure> {
     // Check that the cluster exists first, so that locking does not create a directory.
-    held(dir, read(dir)?)?;
+    require_cluster(dir, read(dir)?)?;
     let locked = Locked::new(dir)?;
-    let state = held(dir, locked.read()?)?;
+    let state = require_cluster(dir, locked.read()?)?;
     Ok((locked, state))
 }
 
-fn held(dir: &Path, state: Option<LocalCluster>) -> Result<LocalCluster, Failure> {
+fn require_cluster(dir: &Path, state: Option<LocalCluster>) -> Result<LocalCluster, Failure> {
     state.ok_or_else(|| {
         Failure::failed(format!("there is no cluster in {}", dir.display()))
             .next("Specify the cluster's directory with --dir, or start a cluster with `timberline dev up`.")

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_makes_no_sense_is_told() {
+    fn an_invalid_state_file_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE);
         for text in ["", "{}", "{\"version\": 99, \"brokers\": []}"] {

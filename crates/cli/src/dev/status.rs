@@ -12,11 +12,11 @@ use crate::connect::TlsArgs;
 use crate::output::{columns, facts};
 
 /// If brokers do not respond within this time, only process state is shown.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Cluster state as reported by the brokers.
 #[derive(Debug, Default)]
-pub(super) struct Picture {
+pub(super) struct ClusterView {
     controller: Option<i32>,
     brokers: BTreeMap<i32, Counts>,
     partitions: usize,
@@ -30,10 +30,10 @@ struct Counts {
     leads: usize,
     replicas: usize,
     /// Replicas that are not up to date.
-    behind: usize,
+    lagging: usize,
 }
 
-impl Picture {
+impl ClusterView {
     /// Adds a topic's partitions. Uses `running` because the metadata may not yet reflect stopped
     /// brokers.
     fn add(&mut self, topic: &TopicInfo, running: &BTreeSet<i32>) {
@@ -49,7 +49,7 @@ impl Picture {
             for replica in &partition.replicas {
                 let counts = self.brokers.entry(*replica).or_default();
                 counts.replicas += 1;
-                counts.behind += usize::from(!partition.in_sync.contains(replica));
+                counts.lagging += usize::from(!partition.in_sync.contains(replica));
             }
         }
     }
@@ -57,22 +57,22 @@ impl Picture {
 
 /// Polls the cluster, reusing the connection until it fails.
 #[derive(Default)]
-pub(super) struct Asker {
+pub(super) struct Poller {
     client: Option<Client>,
 }
 
-impl Asker {
+impl Poller {
     /// Returns `None` if no broker responds in time.
-    pub(super) async fn ask(&mut self, state: &LocalCluster) -> Option<Picture> {
-        let asked = tokio::time::timeout(ANSWER_WITHIN, self.try_ask(state)).await;
-        let picture = asked.ok().flatten();
-        if picture.is_none() {
+    pub(super) async fn fetch(&mut self, state: &LocalCluster) -> Option<ClusterView> {
+        let asked = tokio::time::timeout(RESPONSE_TIMEOUT, self.try_fetch(state)).await;
+        let view = asked.ok().flatten();
+        if view.is_none() {
             self.client = None;
         }
-        picture
+        view
     }
 
-    async fn try_ask(&mut self, state: &LocalCluster) -> Option<Picture> {
+    async fn try_fetch(&mut self, state: &LocalCluster) -> Option<ClusterView> {
         let client = match &self.client {
             Some(client) => client.clone(),
             None => {
@@ -83,8 +83,8 @@ impl Asker {
                         Some(dir) => administrator(dir).ok(),
                         None => TlsArgs::of_environment(),
                     })
-                    .connect_timeout(ANSWER_WITHIN)
-                    .request_timeout(ANSWER_WITHIN);
+                    .connect_timeout(RESPONSE_TIMEOUT)
+                    .request_timeout(RESPONSE_TIMEOUT);
                 let client = Client::connect(options).await.ok()?;
                 self.client.insert(client).clone()
             }
@@ -96,14 +96,14 @@ impl Asker {
         let others = cluster.brokers.iter().filter(|broker| broker.live);
         let others = others.map(|broker| broker.broker_id);
         running.extend(others.filter(|id| state.brokers.iter().all(|broker| broker.id != *id)));
-        let mut picture = Picture {
+        let mut view = ClusterView {
             controller: controller.filter(|id| running.contains(id)),
-            ..Picture::default()
+            ..ClusterView::default()
         };
         for topic in client.admin().list_topics(true).await.ok()? {
-            picture.add(&topic, &running);
+            view.add(&topic, &running);
         }
-        Some(picture)
+        Some(view)
     }
 }
 
@@ -135,11 +135,11 @@ pub(super) fn value(state: &LocalCluster) -> Value {
 }
 
 /// Formats the status as a table.
-pub(super) fn table(state: &LocalCluster, picture: Option<&Picture>) -> String {
-    let controller = picture.and_then(|picture| picture.controller);
-    let said = |text: Option<String>| text.unwrap_or("-".to_owned());
+pub(super) fn table(state: &LocalCluster, view: Option<&ClusterView>) -> String {
+    let controller = view.and_then(|view| view.controller);
+    let cell = |text: Option<String>| text.unwrap_or("-".to_owned());
     let row = |broker: &DevBroker| {
-        let counts = picture.map(|picture| picture.brokers.get(&broker.id).copied());
+        let counts = view.map(|view| view.brokers.get(&broker.id).copied());
         let counts = counts.map(Option::unwrap_or_default);
         let state = broker.state();
         let role = match controller {
@@ -148,15 +148,15 @@ pub(super) fn table(state: &LocalCluster, picture: Option<&Picture>) -> String {
         };
         vec![
             format!("{}{role}", broker.id),
-            said(broker.rack.clone()),
+            cell(broker.rack.clone()),
             state.as_str().to_owned(),
-            said(broker.alive().map(|process| process.pid.to_string())),
-            said(counts.map(|counts| counts.leads.to_string())),
-            said(counts.map(|counts| counts.replicas.to_string())),
-            said(counts.map(|counts| counts.behind.to_string())),
+            cell(broker.alive().map(|process| process.pid.to_string())),
+            cell(counts.map(|counts| counts.leads.to_string())),
+            cell(counts.map(|counts| counts.replicas.to_string())),
+            cell(counts.map(|counts| counts.lagging.to_string())),
             broker.addresses.grpc.to_string(),
             broker.addresses.http.to_string(),
-            said(broker.addresses.kafka.map(|kafka| kafka.to_string())),
+            cell(broker.addresses.kafka.map(|kafka| kafka.to_string())),
         ]
     };
     let headers = [
@@ -164,18 +164,18 @@ pub(super) fn table(state: &LocalCluster, picture: Option<&Picture>) -> String {
     ];
     let right = ["PID", "LEADS", "REPLICAS", "BEHIND"];
     let rows = state.brokers.iter().map(row).collect();
-    let leads = picture.map(|picture| match picture.controller {
+    let leads = view.map(|view| match view.controller {
         Some(id) => format!("broker {id} (*)"),
         None => "none: metadata changes are unavailable".to_owned(),
     });
-    let partitions = picture.map(|picture| match picture.leaderless {
-        0 => format!("{}, all led", picture.partitions),
-        some => format!("{}, {some} without a leader", picture.partitions),
+    let partitions = view.map(|view| match view.leaderless {
+        0 => format!("{}, all led", view.partitions),
+        some => format!("{}, {some} without a leader", view.partitions),
     });
     let head = facts(&[
         ("bootstrap", state.bootstrap()),
-        ("controller", said(leads)),
-        ("partitions", said(partitions)),
+        ("controller", cell(leads)),
+        ("partitions", cell(partitions)),
     ]);
     format!("{head}\n{}", columns(&headers, &right, rows))
 }
@@ -214,14 +214,14 @@ mod tests {
     }
 
     #[test]
-    fn leaders_and_replicas_behind_are_counted_by_broker() {
+    fn leaders_and_lagging_replicas_are_counted_by_broker() {
         let partition = |leader_id, in_sync: &[i32]| PartitionInfo {
             leader_id,
             replicas: vec![1, 2, 3],
             in_sync: in_sync.to_vec(),
             ..PartitionInfo::default()
         };
-        let mut picture = Picture::default();
+        let mut view = ClusterView::default();
         let topic = TopicInfo {
             partitions: vec![
                 partition(Some(1), &[1, 2]),
@@ -230,23 +230,23 @@ mod tests {
             ],
             ..TopicInfo::default()
         };
-        picture.add(&topic, &BTreeSet::from([1, 2, 3]));
+        view.add(&topic, &BTreeSet::from([1, 2, 3]));
         let counts = |id| {
-            let counts = picture.brokers[&id];
-            (counts.leads, counts.replicas, counts.behind)
+            let counts = view.brokers[&id];
+            (counts.leads, counts.replicas, counts.lagging)
         };
         assert_eq!(
             (counts(1), counts(2), counts(3)),
             ((2, 3, 0), (0, 3, 1), (0, 3, 2))
         );
-        let text = table(&state(), Some(&picture));
+        let text = table(&state(), Some(&view));
         assert!(text.contains("3, 1 without a leader"), "{text}");
         assert!(table(&state(), None).contains("controller  -"));
         // Stale metadata about stopped brokers is ignored.
         for running in [BTreeSet::from([1]), BTreeSet::from([2, 3])] {
-            let mut picture = Picture::default();
-            picture.add(&topic, &running);
-            let text = table(&state(), Some(&picture));
+            let mut view = ClusterView::default();
+            view.add(&topic, &running);
+            let text = table(&state(), Some(&view));
             assert!(text.contains("3, 3 without a leader"), "{text}");
             assert!(text.contains("controller  none"), "{text}");
         }

@@ -5,10 +5,10 @@ use timberline_workload::drill::damage::{
     self, DamageDrillEvent, DamageDrillOptions, DamageDrillReport,
 };
 
-use super::{DrillDir, PlaceArgs, show, tell};
+use super::{CommonArgs, DrillDir, print_progress, show};
 use crate::failure::Failure;
 use crate::output::facts;
-use crate::signals::until_told;
+use crate::signals::until_signal;
 use crate::values::parse_size;
 
 /// Repeatedly damage a stopped broker's files: a byte, a page, the end of a file or a whole file.
@@ -37,33 +37,33 @@ pub(super) struct DamageArgs {
     #[arg(long)]
     seed: Option<u64>,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: CommonArgs,
 }
 
 pub(super) async fn run(args: DamageArgs) -> Result<(), Failure> {
-    let place = DrillDir::new(args.place.dir.clone())?;
+    let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
     let options = DamageDrillOptions {
-        cluster: args.place.cluster(place.path())?,
+        cluster: args.place.cluster(drill_dir.path())?,
         times: args.times,
         size: args.size as u64,
         rate: args.rate,
         seed: args.seed,
     };
-    let story = |event: DamageDrillEvent| tell(&told(&event));
-    let report = match until_told(damage::run(&options, Box::new(story))).await? {
+    let progress = |event: DamageDrillEvent| print_progress(&format_event(&event));
+    let report = match until_signal(damage::run(&options, Box::new(progress))).await? {
         Ok(report) => report,
-        Err(error) => return Err(place.blame(error.into())),
+        Err(error) => return Err(drill_dir.keep_for(error.into())),
     };
     show(output, &report, || summary(&report))?;
     if report.is_clean() {
         return Ok(());
     }
     let first = report.findings.first().cloned();
-    Err(place.blame(Failure::failed(first.unwrap_or_default())))
+    Err(drill_dir.keep_for(Failure::failed(first.unwrap_or_default())))
 }
 
-fn told(event: &DamageDrillEvent) -> String {
+fn format_event(event: &DamageDrillEvent) -> String {
     match event {
         DamageDrillEvent::Filled {
             bootstrap,

@@ -8,10 +8,10 @@ use timberline_workload::drill::group::{
     self, GroupDrillEvent, GroupDrillKind, GroupDrillOptions, GroupDrillReport,
 };
 
-use super::{DrillDir, PlaceArgs, show, tell};
+use super::{CommonArgs, DrillDir, print_progress, show};
 use crate::failure::Failure;
 use crate::output::facts;
-use crate::signals::until_told;
+use crate::signals::until_signal;
 use crate::values::{parse_duration, parse_size};
 
 /// Add consumers to a group and measure rebalance time and whether unmoved partitions stall.
@@ -85,7 +85,7 @@ struct GroupArgs {
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     session: Option<Duration>,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: CommonArgs,
 }
 
 pub(super) async fn join(args: JoinArgs) -> Result<(), Failure> {
@@ -109,11 +109,11 @@ async fn run(
     consumers: usize,
     partitions: i32,
 ) -> Result<(), Failure> {
-    let place = DrillDir::new(args.place.dir.clone())?;
+    let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
     let options = GroupDrillOptions {
         kind,
-        cluster: args.place.cluster(place.path())?,
+        cluster: args.place.cluster(drill_dir.path())?,
         times: args.times,
         consumers,
         partitions,
@@ -124,10 +124,10 @@ async fn run(
             GroupDrillKind::GroupJoin | GroupDrillKind::CoordinatorKill => Duration::from_secs(10),
         }),
     };
-    let story = |event: GroupDrillEvent| tell(&told(&event));
-    let report = match until_told(group::run(&options, Box::new(story))).await? {
+    let progress = |event: GroupDrillEvent| print_progress(&format_event(&event));
+    let report = match until_signal(group::run(&options, Box::new(progress))).await? {
         Ok(report) => report,
-        Err(error) => return Err(place.blame(error.into())),
+        Err(error) => return Err(drill_dir.keep_for(error.into())),
     };
     show(output, &report, || summary(kind, &report))?;
     if report.is_clean() {
@@ -142,10 +142,10 @@ async fn run(
             report.errors
         ),
     };
-    Err(place.blame(Failure::failed(cause)))
+    Err(drill_dir.keep_for(Failure::failed(cause)))
 }
 
-fn told(event: &GroupDrillEvent) -> String {
+fn format_event(event: &GroupDrillEvent) -> String {
     let ms = |time: &Duration| time.as_secs_f64() * 1e3;
     match event {
         GroupDrillEvent::Loaded { bootstrap, dir } => {

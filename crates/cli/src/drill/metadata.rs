@@ -5,10 +5,10 @@ use timberline_workload::drill::metadata::{
     self, MetadataDrillEvent, MetadataDrillOptions, MetadataDrillReport, TOPICS_MAX,
 };
 
-use super::{DrillDir, PlaceArgs, latencies, show, tell};
+use super::{CommonArgs, DrillDir, latencies, print_progress, show};
 use crate::failure::Failure;
 use crate::output::facts;
-use crate::signals::until_told;
+use crate::signals::until_signal;
 
 /// Kill, pause and isolate brokers during topic changes, and verify every record and response.
 ///
@@ -38,24 +38,24 @@ pub(super) struct MetadataArgs {
     #[arg(long)]
     no_cuts: bool,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: CommonArgs,
 }
 
 pub(super) async fn run(args: MetadataArgs) -> Result<(), Failure> {
-    let place = DrillDir::new(args.place.dir.clone())?;
+    let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
     let options = MetadataDrillOptions {
-        cluster: args.place.cluster(place.path())?,
+        cluster: args.place.cluster(drill_dir.path())?,
         times: args.times,
         topics: args.topics,
         rate: args.rate,
         seed: args.seed,
         cuts: !args.no_cuts,
     };
-    let story = |event: MetadataDrillEvent| tell(&told(&event));
-    let report = match until_told(metadata::run(&options, Box::new(story))).await? {
+    let progress = |event: MetadataDrillEvent| print_progress(&format_event(&event));
+    let report = match until_signal(metadata::run(&options, Box::new(progress))).await? {
         Ok(report) => report,
-        Err(error) => return Err(place.blame(error.into())),
+        Err(error) => return Err(drill_dir.keep_for(error.into())),
     };
     show(output, &report, || summary(&report))?;
     if report.is_clean() {
@@ -65,10 +65,10 @@ pub(super) async fn run(args: MetadataArgs) -> Result<(), Failure> {
         "{} incorrect responses, {} errors, {} lost, {} duplicated",
         report.untrue, report.errors, report.lost, report.duplicated
     );
-    Err(place.blame(Failure::failed(cause)))
+    Err(drill_dir.keep_for(Failure::failed(cause)))
 }
 
-fn told(event: &MetadataDrillEvent) -> String {
+fn format_event(event: &MetadataDrillEvent) -> String {
     match event {
         MetadataDrillEvent::Begun {
             bootstrap,

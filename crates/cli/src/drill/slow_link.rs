@@ -6,10 +6,10 @@ use clap::Args;
 use timberline_workload::LinkShape;
 use timberline_workload::drill::slow_link::{self, SlowLinkEvent, SlowLinkOptions, SlowLinkReport};
 
-use super::{DrillDir, PlaceArgs, latencies, show, tell};
+use super::{CommonArgs, DrillDir, latencies, print_progress, show};
 use crate::failure::Failure;
 use crate::output::facts;
-use crate::signals::until_told;
+use crate::signals::until_signal;
 use crate::values::{parse_duration, parse_size};
 
 /// Saturate slow inter-broker links and measure link utilization and latency.
@@ -44,7 +44,7 @@ pub(super) struct SlowLinkArgs {
     #[arg(long, default_value = "1KiB", value_parser = parse_size, value_name = "SIZE")]
     record_size: usize,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: CommonArgs,
 }
 
 pub(super) async fn run(args: SlowLinkArgs) -> Result<(), Failure> {
@@ -55,10 +55,10 @@ pub(super) async fn run(args: SlowLinkArgs) -> Result<(), Failure> {
         0.0 => f64::INFINITY,
         mbit => mbit * 1e6 / 8.0,
     };
-    let place = DrillDir::new(args.place.dir.clone())?;
+    let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
     let options = SlowLinkOptions {
-        cluster: args.place.cluster(place.path())?,
+        cluster: args.place.cluster(drill_dir.path())?,
         link: LinkShape {
             bytes_per_second,
             round_trip: args.round_trip,
@@ -68,10 +68,10 @@ pub(super) async fn run(args: SlowLinkArgs) -> Result<(), Failure> {
         bytes: args.size as u64,
         size: args.record_size,
     };
-    let story = |event: SlowLinkEvent| tell(&told(&event));
-    let report = match until_told(slow_link::run(&options, Box::new(story))).await? {
+    let progress = |event: SlowLinkEvent| print_progress(&format_event(&event));
+    let report = match until_signal(slow_link::run(&options, Box::new(progress))).await? {
         Ok(report) => report,
-        Err(error) => return Err(place.blame(error.into())),
+        Err(error) => return Err(drill_dir.keep_for(error.into())),
     };
     show(output, &report, || summary(&report))?;
     if report.is_clean() {
@@ -81,10 +81,10 @@ pub(super) async fn run(args: SlowLinkArgs) -> Result<(), Failure> {
         "{} acknowledged, {} written, {} errors, {} elections",
         report.acknowledged, report.written, report.errors, report.elections
     );
-    Err(place.blame(Failure::failed(cause)))
+    Err(drill_dir.keep_for(Failure::failed(cause)))
 }
 
-fn told(event: &SlowLinkEvent) -> String {
+fn format_event(event: &SlowLinkEvent) -> String {
     match event {
         SlowLinkEvent::Loaded {
             bootstrap,

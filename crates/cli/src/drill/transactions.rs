@@ -7,10 +7,10 @@ use timberline_workload::drill::transactions::{
     self, TransactionsEvent, TransactionsOptions, TransactionsReport,
 };
 
-use super::{DrillDir, PlaceArgs, latencies, show, tell};
+use super::{CommonArgs, DrillDir, latencies, print_progress, show};
 use crate::failure::Failure;
 use crate::output::facts;
-use crate::signals::until_told;
+use crate::signals::until_signal;
 use crate::values::parse_duration;
 
 /// Run multi-partition transactions while killing leaders and coordinators.
@@ -41,34 +41,34 @@ pub(super) struct TransactionsArgs {
     #[arg(long, default_value = "5s", value_parser = parse_duration, value_name = "TIME")]
     quiet: Duration,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: CommonArgs,
 }
 
 pub(super) async fn run(args: TransactionsArgs) -> Result<(), Failure> {
-    let place = DrillDir::new(args.place.dir.clone())?;
+    let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
     let options = TransactionsOptions {
-        cluster: args.place.cluster(place.path())?,
+        cluster: args.place.cluster(drill_dir.path())?,
         times: args.times,
         partitions: args.partitions,
         writers: args.writers,
         open_for: args.open_for,
         quiet: args.quiet,
     };
-    let story = |event: TransactionsEvent| tell(&told(&event));
-    let report = match until_told(transactions::run(&options, Box::new(story))).await? {
+    let progress = |event: TransactionsEvent| print_progress(&format_event(&event));
+    let report = match until_signal(transactions::run(&options, Box::new(progress))).await? {
         Ok(report) => report,
-        Err(error) => return Err(place.blame(error.into())),
+        Err(error) => return Err(drill_dir.keep_for(error.into())),
     };
     show(output, &report, || summary(&report))?;
     if report.is_clean() {
         return Ok(());
     }
     let cause = format!("{} anomalies, {} errors", report.anomalies, report.errors);
-    Err(place.blame(Failure::failed(cause)))
+    Err(drill_dir.keep_for(Failure::failed(cause)))
 }
 
-fn told(event: &TransactionsEvent) -> String {
+fn format_event(event: &TransactionsEvent) -> String {
     match event {
         TransactionsEvent::Loaded { bootstrap, dir } => {
             format!("brokers at {bootstrap}, logs in {}\n", dir.display())

@@ -39,7 +39,11 @@ impl Copies {
         clippy::result_large_err,
         reason = "the client's error is only propagated, so boxing would add an allocation"
     )]
-    pub(super) fn place(&mut self, source: &str, record: &mut ProducerRecord) -> Result<(), Error> {
+    pub(super) fn assign_partition(
+        &mut self,
+        source: &str,
+        record: &mut ProducerRecord,
+    ) -> Result<(), Error> {
         let Some(named) = record.partition.filter(|_| !self.keep) else {
             return Ok(());
         };

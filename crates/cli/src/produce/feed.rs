@@ -19,7 +19,7 @@ use crate::json::RecordJson;
 use crate::values::{Separator, count};
 
 /// How long to wait for in-flight records after a signal.
-const SETTLE_WITHIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared between the reader thread and the signal handler.
 pub(super) struct Feeding {
@@ -89,9 +89,9 @@ impl Feeding {
     pub(super) async fn interrupt(&self, signal: &str) -> (Outcomes, Option<Failure>) {
         self.stopped.store(true, Ordering::SeqCst);
         if let Some(abort) = &self.abort {
-            abort.ask();
+            abort.request();
         }
-        let until = Instant::now() + SETTLE_WITHIN;
+        let until = Instant::now() + DRAIN_TIMEOUT;
         let unknown = || {
             let sent = self.sent.load(Ordering::SeqCst);
             sent.saturating_sub(self.tally.acknowledged() + self.tally.failed())
@@ -141,7 +141,7 @@ impl Feeding {
         };
         let failure = Failure::from(first.error.clone()).while_doing(&what);
         Some(match (of_lines, first.error.outcome_unknown()) {
-            (true, false) => go_on_with(failure, first.tag),
+            (true, false) => with_resume_hint(failure, first.tag),
             (true, true) => failure.also(&format!(
                 "The transaction that began with line {} is committed as a whole or not at all: look for its records before you send them again.",
                 first.tag
@@ -151,7 +151,7 @@ impl Feeding {
     }
 
     /// The error for failed records, with a resume hint.
-    pub(super) fn refused(&self, outcomes: &Outcomes, of_lines: bool) -> Option<Failure> {
+    pub(super) fn rejected(&self, outcomes: &Outcomes, of_lines: bool) -> Option<Failure> {
         let first = outcomes.failures.first()?;
         let unit = if of_lines { "line" } else { "piece" };
         let what = format!(
@@ -217,10 +217,10 @@ fn is_of_record(error: &Error) -> bool {
 /// sent.
 pub(super) fn bad_line(number: u64, from: u64, why: &str) -> Failure {
     let failure = Failure::failed(format!("line {number}: {why}")).reason(BAD_INPUT);
-    go_on_with(failure, from)
+    with_resume_hint(failure, from)
 }
 
-fn go_on_with(failure: Failure, number: u64) -> Failure {
+fn with_resume_hint(failure: Failure, number: u64) -> Failure {
     match number {
         1 => failure,
         _ => failure.also(&format!(
@@ -373,7 +373,7 @@ impl Feeder<'_> {
         if template.partition.is_some() {
             record.partition = template.partition;
         } else if let Some(source) = source {
-            self.copies.place(&source, &mut record)?;
+            self.copies.assign_partition(&source, &mut record)?;
         }
         Ok(record)
     }
@@ -382,7 +382,7 @@ impl Feeder<'_> {
         let sent = self.feeding.send(&mut self.sink, record, number, done);
         sent.map_err(|error| {
             let failure = Failure::from(error).while_doing(&format!("line {number}"));
-            go_on_with(failure, number)
+            with_resume_hint(failure, number)
         })
     }
 }

@@ -33,7 +33,7 @@ use crate::signals::Signals;
 use crate::values::{
     Separator, count, parse_codec, parse_duration, parse_pair, parse_separator, parse_size,
 };
-use crate::waiting::{PATIENCE, Watch, leaderless};
+use crate::waiting::{WARN_AFTER, Watch, leaderless};
 use copies::Copies;
 use feed::{Feeder, Feeding};
 use sink::{Sink, Transactions};
@@ -206,7 +206,7 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
     print(format, &value, || format!("{}\n", outcomes.acknowledged))?;
     let refused = match in_transactions {
         true => feeding.not_committed(&outcomes, of_lines),
-        false => feeding.refused(&outcomes, of_lines),
+        false => feeding.rejected(&outcomes, of_lines),
     };
     match (stopped, refused) {
         (_, Some(refused)) => Err(refused),
@@ -326,7 +326,7 @@ fn watch(
             // Report the stall even if the metadata request fails.
             let cause = leaderless(&client, &topic, &partitions).await;
             Ok(Some(cause.ok().flatten().unwrap_or_else(|| {
-                format!("nothing was acknowledged for {PATIENCE:?}")
+                format!("nothing was acknowledged for {WARN_AFTER:?}")
             })))
         }
     })

@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::feed::bad_line;
 use super::input::without_mark;
 use crate::failure::Failure;
-use crate::json::{RecordJson, Unread};
+use crate::json::{ParseError, RecordJson};
 
 /// Maximum size of a record's JSON text in bytes, including base64 and escapes.
 const TEXT_BYTES_MAX: usize = 64 << 20;
@@ -65,8 +65,8 @@ impl Records {
                 let done = self.last - u64::from(!self.rest.is_empty());
                 Ok(Some(LocatedRecord { json, line, done }))
             }
-            Err(Unread::Unfinished) => self.check_length(),
-            Err(Unread::Wrong { line, why }) => {
+            Err(ParseError::Unfinished) => self.check_length(),
+            Err(ParseError::Wrong { line, reason: why }) => {
                 let number = self.first + line as u64 - 1;
                 Err(bad_line(number, self.first, &why))
             }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_with_their_line() {
+    fn errors_include_the_line_number() {
         for (text, count, part) in [
             (
                 "{\"value\":\"a\"}\n{\"value\":\"b\"\n{\"value\":\"c\"}",

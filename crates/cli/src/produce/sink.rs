@@ -34,27 +34,27 @@ pub(super) struct Transactions {
 #[derive(Debug, Default)]
 pub(super) struct Abort {
     /// A signal requested an immediate abort.
-    is_asked: AtomicBool,
+    is_requested: AtomicBool,
     /// The input failed after the last record, so an incomplete transaction must abort.
     is_cut: AtomicBool,
-    rung: Notify,
+    signal: Notify,
     /// The first line or chunk of the open transaction, or 0 if everything is committed.
     open_since: AtomicU64,
 }
 
 impl Abort {
-    pub(super) fn ask(&self) {
-        self.is_asked.store(true, Ordering::SeqCst);
-        self.rung.notify_one();
+    pub(super) fn request(&self) {
+        self.is_requested.store(true, Ordering::SeqCst);
+        self.signal.notify_one();
     }
 
-    fn is_asked(&self) -> bool {
-        self.is_asked.load(Ordering::SeqCst)
+    fn is_requested(&self) -> bool {
+        self.is_requested.load(Ordering::SeqCst)
     }
 
-    async fn asked(&self) {
-        while !self.is_asked() {
-            self.rung.notified().await;
+    async fn wait_for_request(&self) {
+        while !self.is_requested() {
+            self.signal.notified().await;
         }
     }
 
@@ -157,7 +157,7 @@ impl Lines {
     async fn next(&mut self) -> Option<Line> {
         tokio::select! {
             biased;
-            () = self.abort.asked() => None,
+            () = self.abort.wait_for_request() => None,
             next = self.received.recv() => next,
         }
     }
@@ -239,7 +239,7 @@ async fn write(
         }
     }
     let is_incomplete = written.records < every && lines.abort.is_cut.load(Ordering::SeqCst);
-    match is_incomplete || lines.abort.is_asked() {
+    match is_incomplete || lines.abort.is_requested() {
         true => transaction.abort().await.map(|()| false),
         false => transaction.commit().await.map(|()| true),
     }

@@ -184,7 +184,7 @@ fn the_life_of_a_topic() {
 }
 
 #[test]
-fn what_is_wrong_with_a_topic_is_said() {
+fn topic_errors_are_reported() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     for (args, reason) in [

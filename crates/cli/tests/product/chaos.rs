@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 use rustix::process::Signal;
-use timberline_workload::drill::rebuild::{self, RebuildOptions, RebuildWay};
+use timberline_workload::drill::rebuild::{self, RebuildOptions, RebuildScenario};
 use timberline_workload::{Cluster, ClusterOptions};
 
 use crate::harness::{binary, finish_within, rehearse, run, signal, spawn, wait_for};
@@ -245,7 +245,7 @@ fn drill(args: &[&str]) -> serde_json::Value {
 }
 
 #[test]
-fn a_cluster_grows_and_shrinks_and_nobody_who_uses_it_notices() {
+fn cluster_grows_and_shrinks_without_affecting_clients() {
     let report = drill(&["resize", "-n", "1", "-p", "12", "-r", "300"]);
     assert_eq!(report["times"], 1, "{report}");
 }
@@ -284,7 +284,7 @@ fn what_is_written_while_segments_are_pulled_is_pulled_too_and_nothing_twice() {
                 .into(),
             ..ClusterOptions::new(env!("CARGO_BIN_EXE_timberline"), dir.path(), 3)
         },
-        way: RebuildWay::LostDisk,
+        way: RebuildScenario::LostDisk,
         size: 48 * MIB,
         trimmed: 8 * MIB,
         rate: 8e6,

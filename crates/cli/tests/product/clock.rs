@@ -76,7 +76,7 @@ fn times(broker: &Broker) -> Vec<i64> {
 }
 
 #[test]
-fn a_clock_that_is_set_back_turns_no_time_around_deletes_nothing_and_expires_nobody() {
+fn setting_the_clock_back_keeps_timestamp_order_records_and_members() {
     let Some(clock) = Clock::new() else { return };
     let mut broker = Broker::start_in(
         clock.environment(),

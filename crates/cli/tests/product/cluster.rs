@@ -260,7 +260,7 @@ fn a_broker_with_a_new_disk_gets_its_replicas_back() {
 }
 
 #[test]
-fn a_trim_reaches_the_leader_whoever_is_asked() {
+fn trim_reaches_the_leader_through_any_broker() {
     let brokers = Brokers::start(3);
     let create = [
         "topic",
@@ -326,7 +326,7 @@ fn what_is_written_crosses_slow_links_once_for_each_follower() {
 }
 
 #[test]
-fn a_drill_tells_at_once_that_its_client_ended() {
+fn a_drill_reports_client_exit_immediately() {
     let ran = rehearse(vec!["drill", "leader-kill", "--client", "exit 3"]);
     ran.fails(1, &["the client program", "exit status: 3"]);
 }
@@ -365,7 +365,7 @@ fn a_rolling_restart_fails_no_record() {
 }
 
 #[test]
-fn whoever_is_asked_shows_what_leaders_and_all_brokers_say() {
+fn every_broker_reports_cluster_wide_state() {
     let mut brokers = Brokers::start(3);
     let create = ["topic", "create", "t", "--partitions", "3"];
     brokers.run(&[&create[..], &["--replication-factor", "1"]].concat());
@@ -419,7 +419,7 @@ fn whoever_is_asked_shows_what_leaders_and_all_brokers_say() {
 }
 
 #[test]
-fn a_broker_that_hung_while_another_directory_took_its_place_ends() {
+fn paused_broker_exits_after_another_directory_replaced_it() {
     let mut brokers = Brokers::start(3);
     brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);
     brokers.cluster.process(3).unwrap().pause().unwrap();
@@ -452,7 +452,7 @@ fn a_broker_that_hung_while_it_was_removed_ends() {
 }
 
 #[test]
-fn who_was_down_when_it_was_removed_ends_when_it_is_started() {
+fn a_broker_removed_while_down_exits_on_start() {
     for dies_first in [false, true] {
         let mut brokers = Brokers::start(4);
         brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);

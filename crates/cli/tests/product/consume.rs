@@ -132,7 +132,7 @@ fn until_the_ends_of_all_partitions_as_they_were() {
 }
 
 #[test]
-fn it_follows_the_end_and_gives_up_only_when_told() {
+fn consume_tails_the_log_and_times_out_only_if_configured() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     broker
@@ -216,7 +216,7 @@ fn with_much_to_read_it_can_be_interrupted() {
 }
 
 #[test]
-fn what_cannot_be_meant_is_a_usage_error() {
+fn invalid_arguments_are_usage_errors() {
     let broker = Broker::start();
     for (flags, part) in [
         (&["--from", "yesterday"][..], "RFC 3339"),
@@ -232,7 +232,7 @@ fn what_cannot_be_meant_is_a_usage_error() {
 }
 
 #[test]
-fn with_an_end_in_sight_a_broker_is_not_waited_for_forever() {
+fn a_bounded_read_times_out_without_a_broker() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     // Produce more than the consumer prefetches, so that it cannot reach the end after the broker
@@ -260,7 +260,7 @@ fn with_an_end_in_sight_a_broker_is_not_waited_for_forever() {
 }
 
 #[test]
-fn a_tail_reports_an_outage_and_reads_on_behind_it() {
+fn a_tail_reports_an_outage_and_resumes() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     broker.run_with(&["produce", "t"], "before\n").ok();

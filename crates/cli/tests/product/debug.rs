@@ -34,7 +34,7 @@ fn text_of<'a>(files: &'a BTreeMap<String, Vec<u8>>, path: &str) -> &'a str {
 }
 
 #[tokio::test]
-async fn it_has_what_three_brokers_say_and_notes_the_one_that_is_dead() {
+async fn bundle_covers_three_brokers_and_notes_a_dead_broker() {
     let dir = tempfile::tempdir().unwrap();
     let options = ClusterOptions::new(env!("CARGO_BIN_EXE_timberline"), dir.path(), 3);
     let mut cluster = Cluster::start(&options).unwrap();

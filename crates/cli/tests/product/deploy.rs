@@ -34,7 +34,7 @@ fn a_probe_asks_a_broker() {
 }
 
 #[test]
-fn a_probe_is_told_no_and_does_not_wait_for_ever() {
+fn probe_reports_failure_and_times_out() {
     // With an unreachable seed, the broker starts but is not ready.
     let dir = tempfile::tempdir().unwrap();
     let http = BrokerAddresses::free().unwrap().http.to_string();

@@ -17,7 +17,7 @@ fn drill(args: &[&str]) -> Value {
 }
 
 #[test]
-fn every_answer_is_true_while_brokers_are_killed_and_cut_off() {
+fn responses_stay_correct_while_brokers_are_killed_and_cut_off() {
     // This seed kills two brokers, then one while inbound traffic to the others is blocked.
     let report = drill(&["metadata", "-n", "2", "--topics", "2", "--seed", "3"]);
     assert_eq!(report["rounds"], 2, "{report}");
@@ -72,7 +72,7 @@ fn transactions_are_whole_whoever_is_killed() {
 
 /// Resource use does not grow after the first day.
 #[test]
-fn a_cluster_keeps_nothing_of_those_who_are_gone() {
+fn cluster_retains_no_state_for_departed_clients() {
     let report = drill(&["weeks", "--days", "3", "--portion", "10", "--expiry", "2s"]);
     let counts = report["counts"].as_object().unwrap();
     for (counted, count) in counts {

@@ -150,7 +150,7 @@ fn configuration_errors_name_key_line_and_the_nearest_key() {
 }
 
 #[test]
-fn an_address_that_is_none_says_what_is_wrong_with_it() {
+fn an_invalid_address_is_explained() {
     for (address, parts) in [
         ("127.0.0.1", &["port is missing", "127.0.0.1:7071"][..]),
         ("a:1,broker2", &["port is missing in `broker2`"]),

@@ -70,7 +70,7 @@ fn wait_shared(broker: &Broker, counts: &[usize]) -> Value {
 }
 
 #[test]
-fn a_group_goes_on_where_it_stands() {
+fn a_group_resumes_from_committed_offsets() {
     let broker = filled();
     let read = |more: &[&str]| {
         let args = [&["consume", "t", "--group", "g", "--until-end"], more].concat();
@@ -151,7 +151,7 @@ fn a_load_that_is_ended_leaves_its_group() {
 }
 
 #[test]
-fn members_share_and_what_one_had_goes_to_the_others() {
+fn members_share_partitions_and_take_over_from_departed_members() {
     let broker = filled();
     let members = [
         member(&broker, &[]),

@@ -15,11 +15,11 @@ use tempfile::TempDir;
 use timberline_workload::BrokerAddresses;
 
 /// Timeout for commands.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for commands that manage their own brokers.
-const DRILL_PATIENCE: Duration = Duration::from_secs(300);
+const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time allowed for an interrupted command to stop its brokers.
-const END_PATIENCE: Duration = Duration::from_secs(10);
+const END_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn binary() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_timberline"));
@@ -133,19 +133,19 @@ pub(crate) fn feed_through_two_kills(
 /// Waits for a child with piped output, killing it on timeout.
 #[track_caller]
 pub(crate) fn finish(child: Child) -> Ran {
-    finish_within(child, PATIENCE)
+    finish_within(child, TIMEOUT)
 }
 
 /// Like [`finish`], with a custom timeout.
 #[track_caller]
-pub(crate) fn finish_within(child: Child, patience: Duration) -> Ran {
+pub(crate) fn finish_within(child: Child, timeout: Duration) -> Ran {
     let pid = child.id();
     let (done, waited) = mpsc::channel();
     let waiter = std::thread::spawn(move || done.send(child.wait_with_output().unwrap()));
-    let output = waited.recv_timeout(patience).unwrap_or_else(|_| {
+    let output = waited.recv_timeout(timeout).unwrap_or_else(|_| {
         // Send SIGINT first, because SIGKILL would orphan the command's brokers.
         signal(pid, Signal::INT);
-        if let Ok(output) = waited.recv_timeout(END_PATIENCE) {
+        if let Ok(output) = waited.recv_timeout(END_TIMEOUT) {
             panic!("a command did not end by itself: {:?}", Ran::from(output));
         }
         signal(pid, Signal::KILL);
@@ -172,7 +172,7 @@ pub(crate) fn rehearse<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Ra
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    finish_within(command.spawn().unwrap(), DRILL_PATIENCE)
+    finish_within(command.spawn().unwrap(), DRILL_TIMEOUT)
 }
 
 pub(crate) fn signal(pid: u32, signal: Signal) {
@@ -336,7 +336,7 @@ pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
         if let Some(answer) = ask() {
             return answer;
         }
-        assert!(begun.elapsed() < PATIENCE, "waited too long for {what}");
+        assert!(begun.elapsed() < TIMEOUT, "waited too long for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -114,7 +114,7 @@ fn copy_with_kills(here: Broker) {
 }
 
 #[test]
-fn a_mirror_that_is_told_to_stop_says_what_is_left() {
+fn interrupted_mirror_reports_remaining_work() {
     let ((there, address), here) = (source(), Broker::start());
     there.run(&["topic", "create", "t"]).ok();
     produce(&there, "t", 0..1_000);
@@ -261,7 +261,7 @@ fn what_can_not_be_copied_is_named_and_keeps_nothing_else() {
 }
 
 #[test]
-fn a_topic_that_was_made_again_is_copied_behind_the_old_one() {
+fn recreated_topic_is_copied_after_the_old_records() {
     let ((there, address), here) = (source(), Broker::start());
     let mirror = ["mirror", "--from", &address, "--until-end"];
     for (numbers, count) in [(0..100, 100), (1000..1300, 400), (1300..1310, 410)] {

@@ -15,9 +15,9 @@ fn bytes_out(brokers: &Brokers, id: i32) -> u64 {
     let mut stream = TcpStream::connect(spec.addresses.http).unwrap();
     let request = b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     stream.write_all(request).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let mut lines = answer.lines();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let mut lines = response.lines();
     let line = lines.find_map(|line| line.strip_prefix("timberline_bytes_out_total "));
     line.unwrap().trim().parse().unwrap()
 }

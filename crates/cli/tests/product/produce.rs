@@ -234,7 +234,7 @@ fn a_record_too_large_is_refused_and_what_went_before_is_counted() {
 }
 
 #[test]
-fn text_is_taken_as_programs_save_it_and_refusals_say_where_to_go_on() {
+fn common_text_formats_are_accepted_and_errors_give_the_resume_line() {
     let broker = Broker::start();
     let create = |topic, partitions| {
         broker
@@ -330,7 +330,7 @@ fn a_copy_has_old_and_new_records_of_a_key_together() {
 }
 
 #[test]
-fn an_interrupt_says_what_was_acknowledged() {
+fn interrupt_reports_acknowledged_records() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     let mut child = spawn(broker.command(["produce", "t"]));
@@ -353,7 +353,7 @@ fn an_interrupt_says_what_was_acknowledged() {
 }
 
 #[test]
-fn who_waits_for_a_broker_says_so() {
+fn waiting_for_a_broker_is_reported() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     let mut child = spawn(broker.command(["produce", "t", "--timeout", "5s"]));

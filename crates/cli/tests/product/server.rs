@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::harness::{Broker, alone, segments, wait_for};
 
 #[test]
-fn it_says_where_it_is_and_stops_cleanly() {
+fn server_prints_its_addresses_and_stops_cleanly() {
     let mut broker = Broker::start_with(&["--log-format", "json"]);
     let said = broker.announced();
     assert!(
@@ -34,9 +34,9 @@ fn it_says_where_it_is_and_stops_cleanly() {
             "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
         )
         .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     };
     assert!(get("/readyz").starts_with("HTTP/1.1 200"));
     assert!(get("/metrics").contains("timberline_"));
@@ -103,7 +103,7 @@ fn the_data_directory_belongs_to_one_process_and_one_broker() {
 }
 
 #[test]
-fn damage_is_found_offline_told_to_readers_and_stepped_over() {
+fn damage_is_found_offline_reported_to_consumers_and_skipped() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     for n in 0..5 {
@@ -169,7 +169,7 @@ fn damage_is_found_offline_told_to_readers_and_stepped_over() {
 
 #[test]
 fn an_idle_broker_returns_what_a_burst_took() {
-    const KEPT_KIB_MAX: u64 = 20 << 10;
+    const RETAINED_KIB_MAX: u64 = 20 << 10;
     let broker = Broker::start();
     let own_kib = || {
         let status = fs::read_to_string(format!("/proc/{}/status", broker.pid())).unwrap();
@@ -183,12 +183,12 @@ fn an_idle_broker_returns_what_a_burst_took() {
     let burst = "bench produce t --records 200 --size 900000 --producers 8";
     broker.run(&burst.split(' ').collect::<Vec<_>>()).ok();
     wait_for("the memory to be returned", || {
-        (own_kib() < before + KEPT_KIB_MAX).then_some(())
+        (own_kib() < before + RETAINED_KIB_MAX).then_some(())
     });
 }
 
 #[test]
-fn it_warns_of_a_kafka_address_where_it_does_not_answer() {
+fn server_warns_about_an_unreachable_kafka_address() {
     let listen = "--kafka-listen=127.0.0.1:0";
     let advertising = |listener: &TcpListener| {
         let address = listener.local_addr().unwrap();

@@ -110,7 +110,7 @@ async fn run_unboxed(
     let wanted = match load.records {
         Some(0) => return Err(Error::Invalid("records must be at least 1".to_owned())),
         Some(records) => records,
-        None => there_now(client, load, partitions).await?,
+        None => available_records(client, load, partitions).await?,
     };
     let goal = Arc::new(Goal {
         wanted,
@@ -185,7 +185,7 @@ async fn run_unboxed(
 }
 
 /// Counts the records between the workload's start position and the current end offsets.
-async fn there_now(client: &Client, load: &ConsumeLoad, partitions: usize) -> Result<u64> {
+async fn available_records(client: &Client, load: &ConsumeLoad, partitions: usize) -> Result<u64> {
     let admin = client.admin();
     let at = |position| -> Vec<_> { (0..partitions as i32).map(|n| (n, position)).collect() };
     let ends = admin

@@ -40,7 +40,7 @@ pub struct EndToEndLoad {
     /// Consumer options.
     pub consumer: ConsumerOptions,
     /// How long to wait for missing records after the last was sent.
-    pub patience: Duration,
+    pub drain_timeout: Duration,
 }
 
 impl EndToEndLoad {
@@ -53,7 +53,7 @@ impl EndToEndLoad {
             rate,
             producer: ProducerOptions::default().linger(Duration::ZERO),
             consumer: ConsumerOptions::default(),
-            patience: Duration::from_secs(10),
+            drain_timeout: Duration::from_secs(10),
         }
     }
 
@@ -117,7 +117,7 @@ async fn run_unboxed(
         latencies: Latencies::default(),
         last: None,
     };
-    let reader = tokio::spawn(reader.run(consumer, all_sent, load.patience));
+    let reader = tokio::spawn(reader.run(consumer, all_sent, load.drain_timeout));
     let sender = Sender {
         run,
         begun,
@@ -240,7 +240,7 @@ impl Reader {
         mut self,
         mut consumer: Consumer,
         mut all_sent: oneshot::Receiver<()>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Reader> {
         let mut sending = true;
         while self.seen.count < self.seen.wanted {
@@ -252,7 +252,7 @@ impl Reader {
                     continue;
                 }
                 // Records that have not arrived by now count as missing.
-                () = tokio::time::sleep(patience), if !sending => return Ok(self),
+                () = tokio::time::sleep(timeout), if !sending => return Ok(self),
             };
             for record in batch.records() {
                 let record = record?;

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fields_are_the_contract() {
+    fn json_fields_are_stable() {
         let report = BenchReport::new(
             2,
             3_000_000,

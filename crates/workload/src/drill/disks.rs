@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-use super::{CATCH_UP_PATIENCE, DrillEvent, GLANCE_EVERY, Round, Stage};
+use super::{CATCH_UP_TIMEOUT, CHECK_INTERVAL, DrillEvent, Harness, Round};
 use crate::error::{Error, Result};
 
 /// Faults are injected within this time of the start of a repetition.
@@ -24,47 +24,47 @@ const HEALTH_EVERY: Duration = Duration::from_millis(200);
 
 /// A fault injected into a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Strike {
+enum FaultKind {
     Kill,
     /// The broker is killed and its data directory removed.
     LoseDisk,
     Hold,
 }
 
-impl Strike {
+impl FaultKind {
     fn as_str(self) -> &'static str {
         match self {
-            Strike::Kill => "killed",
-            Strike::LoseDisk => "lost its disk",
-            Strike::Hold => "held",
+            FaultKind::Kill => "killed",
+            FaultKind::LoseDisk => "lost its disk",
+            FaultKind::Hold => "held",
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Blow {
+struct Fault {
     broker: i32,
-    strike: Strike,
+    strike: FaultKind,
     /// Start time, relative to the start of the repetition.
     from: Duration,
     until: Duration,
 }
 
 /// Plans a repetition: one broker loses its disk, and each other broker suffers at most one fault.
-fn blows(seed: u64, round: u64, brokers: &[i32]) -> Vec<Blow> {
+fn faults(seed: u64, round: u64, brokers: &[i32]) -> Vec<Fault> {
     let mut rng = SmallRng::seed_from_u64(seed ^ round.wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let mut struck = brokers.to_vec();
     struck.shuffle(&mut rng);
     struck.truncate(rng.random_range(1..=brokers.len()));
-    let mut blow = |(at, broker)| {
+    let mut fault = |(at, broker)| {
         let from = rng.random_range(0..STRIKE_WITHIN_MS);
         let until = from + rng.random_range(0..AWAY_MS_MAX);
-        Blow {
+        Fault {
             broker,
             strike: match (at, rng.random_range(0..3)) {
-                (0, _) => Strike::LoseDisk,
-                (_, 0) => Strike::Hold,
-                _ => Strike::Kill,
+                (0, _) => FaultKind::LoseDisk,
+                (_, 0) => FaultKind::Hold,
+                _ => FaultKind::Kill,
             },
             from: Duration::from_millis(from),
             until: Duration::from_millis(until),
@@ -72,7 +72,7 @@ fn blows(seed: u64, round: u64, brokers: &[i32]) -> Vec<Blow> {
     };
     (0..)
         .zip(struck)
-        .map(|one: (usize, i32)| blow(one))
+        .map(|one: (usize, i32)| fault(one))
         .collect()
 }
 
@@ -118,16 +118,16 @@ impl Watch {
     }
 }
 
-impl Stage<'_> {
+impl Harness<'_> {
     /// Runs one repetition of the disk-loss drill.
     pub(super) async fn lose_disk(
         &mut self,
         round: u64,
-        tell: &mut (impl FnMut(DrillEvent) + Send),
+        notify: &mut (impl FnMut(DrillEvent) + Send),
     ) -> Result<Round> {
         let ids: Vec<i32> = self.cluster.specs().map(|spec| spec.id).collect();
-        let blows = blows(self.seed, round, &ids);
-        let topic = self.observer.look().await?;
+        let blows = faults(self.seed, round, &ids);
+        let topic = self.observer.fetch().await?;
         let mut watch = Watch {
             replicas: topic
                 .partitions
@@ -139,42 +139,42 @@ impl Stage<'_> {
             waits: BTreeMap::new(),
             longest: Duration::ZERO,
         };
-        tell(DrillEvent::DiskLost {
+        notify(DrillEvent::DiskLost {
             round,
             struck: blows
                 .iter()
-                .map(|blow| (blow.broker, blow.strike.as_str()))
+                .map(|fault| (fault.broker, fault.strike.as_str()))
                 .collect(),
         });
         self.load.gaps.begin();
         let begun = Instant::now();
         let moments = blows
             .iter()
-            .flat_map(|blow| [(blow.from, true, blow), (blow.until, false, blow)]);
-        let mut moments: Vec<(Duration, bool, &Blow)> = moments.collect();
+            .flat_map(|fault| [(fault.from, true, fault), (fault.until, false, fault)]);
+        let mut moments: Vec<(Duration, bool, &Fault)> = moments.collect();
         // At equal times, a fault starts before it ends.
         moments.sort_by_key(|(at, begins, _)| (*at, !begins));
-        for (at, begins, blow) in moments {
+        for (at, begins, fault) in moments {
             self.watch_until(begun + at, &mut watch).await;
             match begins {
-                true => self.strike(blow)?,
-                false => self.end(blow)?,
+                true => self.strike(fault)?,
+                false => self.end(fault)?,
             }
-            let has_data = blow.strike != Strike::LoseDisk;
+            let has_data = fault.strike != FaultKind::LoseDisk;
             if begins || has_data {
-                watch.set(blow.broker, !begins);
+                watch.set(fault.broker, !begins);
             }
         }
         let all_started = Instant::now();
         while !watch.waits.is_empty() {
             self.cluster.check_alive()?;
-            if all_started.elapsed() > CATCH_UP_PATIENCE {
+            if all_started.elapsed() > CATCH_UP_TIMEOUT {
                 return Err(Error::Silent {
                     partitions: watch.waits.len(),
-                    after: CATCH_UP_PATIENCE,
+                    after: CATCH_UP_TIMEOUT,
                 });
             }
-            self.watch_until(Instant::now() + GLANCE_EVERY, &mut watch)
+            self.watch_until(Instant::now() + CHECK_INTERVAL, &mut watch)
                 .await;
         }
         self.wait_healthy().await?;
@@ -202,43 +202,43 @@ impl Stage<'_> {
             if now >= until {
                 return;
             }
-            tokio::time::sleep(GLANCE_EVERY.min(until - now)).await;
+            tokio::time::sleep(CHECK_INTERVAL.min(until - now)).await;
         }
     }
 
-    fn strike(&mut self, blow: &Blow) -> Result<()> {
-        match blow.strike {
-            Strike::Hold => return self.cluster.process(blow.broker)?.pause(),
-            Strike::Kill | Strike::LoseDisk => self.cluster.kill(blow.broker)?,
+    fn strike(&mut self, fault: &Fault) -> Result<()> {
+        match fault.strike {
+            FaultKind::Hold => return self.cluster.process(fault.broker)?.pause(),
+            FaultKind::Kill | FaultKind::LoseDisk => self.cluster.kill(fault.broker)?,
         }
         let mut specs = self.cluster.specs();
         let dir = specs
-            .find(|spec| spec.id == blow.broker)
+            .find(|spec| spec.id == fault.broker)
             .map(|spec| &spec.data_dir);
-        match dir.filter(|_| blow.strike == Strike::LoseDisk) {
+        match dir.filter(|_| fault.strike == FaultKind::LoseDisk) {
             Some(dir) => std::fs::remove_dir_all(dir)
                 .map_err(Error::io(format!("removing {}", dir.display()))),
             None => Ok(()),
         }
     }
 
-    fn end(&mut self, blow: &Blow) -> Result<()> {
-        match blow.strike {
-            Strike::Hold => self.cluster.process(blow.broker)?.resume(),
-            Strike::Kill | Strike::LoseDisk => self.cluster.restart(blow.broker),
+    fn end(&mut self, fault: &Fault) -> Result<()> {
+        match fault.strike {
+            FaultKind::Hold => self.cluster.process(fault.broker)?.resume(),
+            FaultKind::Kill | FaultKind::LoseDisk => self.cluster.restart(fault.broker),
         }
     }
 
     async fn wait_healthy(&mut self) -> Result<()> {
         let begun = Instant::now();
         loop {
-            let Some(trouble) = self.cluster.trouble().await? else {
+            let Some(trouble) = self.cluster.health_problem().await? else {
                 return Ok(());
             };
             self.cluster.check_alive()?;
-            if begun.elapsed() > CATCH_UP_PATIENCE {
+            if begun.elapsed() > CATCH_UP_TIMEOUT {
                 return Err(Error::Unhealthy {
-                    after: CATCH_UP_PATIENCE,
+                    after: CATCH_UP_TIMEOUT,
                     trouble,
                 });
             }
@@ -254,16 +254,20 @@ mod tests {
     #[test]
     fn one_disk_is_lost_each_time_beside_anything_else() {
         let ids = [1, 2, 3, 4, 5];
-        let rounds: Vec<_> = (1..200).map(|round| blows(7, round, &ids)).collect();
+        let rounds: Vec<_> = (1..200).map(|round| faults(7, round, &ids)).collect();
         let count =
-            |blows: &[Blow], strike| blows.iter().filter(|one| one.strike == strike).count();
-        assert!(rounds.iter().all(|one| count(one, Strike::LoseDisk) == 1));
-        for others in [Strike::Kill, Strike::Hold] {
+            |blows: &[Fault], strike| blows.iter().filter(|one| one.strike == strike).count();
+        assert!(
+            rounds
+                .iter()
+                .all(|one| count(one, FaultKind::LoseDisk) == 1)
+        );
+        for others in [FaultKind::Kill, FaultKind::Hold] {
             assert!(rounds.iter().any(|one| count(one, others) == 0));
             assert!(rounds.iter().any(|one| count(one, others) > 1));
         }
-        assert_eq!(blows(7, 3, &ids), blows(7, 3, &ids));
-        assert_ne!(blows(7, 3, &ids), blows(8, 3, &ids));
+        assert_eq!(faults(7, 3, &ids), faults(7, 3, &ids));
+        assert_ne!(faults(7, 3, &ids), faults(8, 3, &ids));
     }
 
     #[test]

@@ -10,9 +10,9 @@ use timberline_client::{Delivery, Error as ClientError, Producer, ProducerRecord
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use crate::drill::books::{Books, RECORDS_MAX, value};
 use crate::drill::gaps::Gaps;
 use crate::drill::program::ClientProgram;
+use crate::drill::tracker::{RECORDS_MAX, Tracker, value};
 use crate::error::{Error, Result};
 use crate::payload::Payloads;
 
@@ -58,7 +58,7 @@ pub(super) struct Load {
 /// The result of a load.
 pub(super) struct Loaded {
     /// The ledger of each partition.
-    pub(super) books: Vec<Books>,
+    pub(super) books: Vec<Tracker>,
     /// Records that the producer failed to deliver.
     pub(super) failed: u64,
     /// The first produce error.
@@ -66,17 +66,17 @@ pub(super) struct Loaded {
 }
 
 /// A pending delivery that resolves to the record's offset.
-enum Fate {
+enum PendingDelivery {
     Library(Delivery),
     Program(oneshot::Receiver<Result<i64, String>>),
 }
 
-impl Fate {
+impl PendingDelivery {
     /// Waits for the record's acknowledgement and returns its offset.
     async fn known(self) -> Result<i64> {
         match self {
-            Fate::Library(delivery) => Ok(delivery.await?.offset),
-            Fate::Program(told) => match told.await {
+            PendingDelivery::Library(delivery) => Ok(delivery.await?.offset),
+            PendingDelivery::Program(told) => match told.await {
                 Ok(fate) => fate.map_err(Error::ClientProgram),
                 Err(_) => Err(Error::ClientProgram(
                     "the client exited without reporting a record's outcome".to_owned(),
@@ -87,13 +87,13 @@ impl Fate {
 }
 
 struct Sent {
-    fate: Fate,
+    fate: PendingDelivery,
     number: u64,
     due: Instant,
 }
 
 struct Lane {
-    books: Books,
+    books: Tracker,
     failed: u64,
     first_error: Option<Error>,
 }
@@ -108,7 +108,7 @@ impl Load {
         for partition in 0..plan.partitions {
             let (sender, sent) = mpsc::channel(OPEN_MAX);
             let lane = Lane {
-                books: Books::new(plan.run, partition as i32),
+                books: Tracker::new(plan.run, partition as i32),
                 failed: 0,
                 first_error: None,
             };
@@ -189,10 +189,12 @@ async fn send(
         let fate = match &mut client {
             Client::Library(producer) => {
                 let record = ProducerRecord::value(Arc::clone(&topic), value);
-                Fate::Library(hand_over(producer, record.with_partition(partition as i32)).await?)
+                PendingDelivery::Library(
+                    hand_over(producer, record.with_partition(partition as i32)).await?,
+                )
             }
             Client::Program(program) => {
-                Fate::Program(program.send(partition as i32, number, &value).await?)
+                PendingDelivery::Program(program.send(partition as i32, number, &value).await?)
             }
         };
         let sent = Sent { fate, number, due };

@@ -10,17 +10,15 @@
 //! partitions, gaps shorter than P/R seconds cannot be detected.
 //!
 //! The modules `transfer`, `resize`, `disks` and `roll` vary this sequence. These drills have their
-//! own reports: [`rebuild`], [`last_resort`], [`group`], [`metadata`], [`damage`], [`slow_link`],
-//! [`weeks`] and [`transactions`].
+//! own reports: [`rebuild`], [`unclean_recovery`], [`group`], [`metadata`], [`damage`],
+//! [`slow_link`], [`soak`] and [`transactions`].
 //!
 //! If recovery times out, the drill ends and reports the failure with the measurements so far.
 
-mod books;
 pub mod damage;
 mod disks;
 mod gaps;
 pub mod group;
-pub mod last_resort;
 mod load;
 pub mod metadata;
 mod program;
@@ -28,10 +26,12 @@ pub mod rebuild;
 mod resize;
 mod roll;
 pub mod slow_link;
+pub mod soak;
 mod tail;
+mod tracker;
 pub mod transactions;
 mod transfer;
-pub mod weeks;
+pub mod unclean_recovery;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -40,18 +40,18 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use timberline_client::{Client, NewTopic, Operation, OperationState, ProducerOptions, TopicInfo};
 
-use crate::Tell;
+use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::ledger::Verdict;
-use crate::observer::{LOOK_EVERY, Observer, is_whole, most_leading};
-use books::Books;
-pub use books::SIZE_MIN;
+use crate::observer::{Observer, POLL_INTERVAL, is_fully_replicated, most_leading};
 pub use gaps::{GapSummary, RoundGaps};
 use load::{Load, Plan};
 use program::ClientProgram;
 pub use roll::RolledBroker;
 use tail::{Tail, ends_of, read_back};
+pub use tracker::SIZE_MIN;
+use tracker::Tracker;
 
 /// The topic of a drill.
 pub const TOPIC: &str = "drill";
@@ -60,19 +60,19 @@ pub const PARTITION_RATE_MIN: f64 = 20.0;
 /// Replication factor, if there are enough brokers.
 const REPLICAS: usize = 3;
 /// How long brokers may take to form a cluster.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a partition may be without an acknowledgement before the drill gives up.
-const SILENCE_PATIENCE: Duration = Duration::from_secs(60);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a graceful broker shutdown.
-const STOP_PATIENCE: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long replicas may take to be up to date again.
-const CATCH_UP_PATIENCE: Duration = Duration::from_secs(180);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a lost broker stays down.
 const LOST_FOR: Duration = Duration::from_secs(10);
 /// Interval between checks for acknowledgements.
-const GLANCE_EVERY: Duration = Duration::from_millis(2);
+const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How long an operation of the cluster may take.
-const OPERATION_PATIENCE: Duration = Duration::from_secs(600);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Interval between polls of an operation.
 const OPERATION_EVERY: Duration = Duration::from_millis(50);
 /// Every Nth repetition targets the controller.
@@ -265,7 +265,7 @@ impl DrillReport {
     }
 
     /// Adds the anomalies that the tailing consumer observed.
-    fn count_along(&mut self, books: &[Books]) {
+    fn count_along(&mut self, books: &[Tracker]) {
         for books in books {
             let verdict = Verdict {
                 acknowledged: 0,
@@ -288,20 +288,20 @@ impl DrillReport {
 /// The options are invalid or the cluster cannot start. Later failures are in the report.
 pub fn run<'a>(
     options: &'a DrillOptions,
-    tell: Tell<'a, DrillEvent>,
+    notify: OnEvent<'a, DrillEvent>,
 ) -> BoxFuture<'a, Result<DrillReport>> {
-    Box::pin(run_unboxed(options, tell))
+    Box::pin(run_unboxed(options, notify))
 }
 
 async fn run_unboxed(
     options: &DrillOptions,
-    mut tell: Tell<'_, DrillEvent>,
+    mut notify: OnEvent<'_, DrillEvent>,
 ) -> Result<DrillReport> {
     let begun = Instant::now();
     let rate = check(options)?;
     let replicas = REPLICAS.min(options.cluster.brokers);
     let mut cluster = Cluster::start(&options.cluster)?;
-    cluster.wait_ready(START_PATIENCE).await?;
+    cluster.wait_ready(START_TIMEOUT).await?;
     let client = Client::connect(cluster.client_options()).await?;
     let topic = NewTopic::new(TOPIC, options.partitions).replication_factor(replicas as i32);
     client.admin().create_topic(topic).await?;
@@ -331,12 +331,12 @@ async fn run_unboxed(
         _ => None,
     };
     let load = Load::start(sender, &plan);
-    tell(DrillEvent::Loaded {
+    notify(DrillEvent::Loaded {
         bootstrap: cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
         rate,
     });
-    let mut stage = Stage {
+    let mut harness = Harness {
         cluster,
         client: client.clone(),
         observer,
@@ -349,14 +349,16 @@ async fn run_unboxed(
     let mut rounds = Vec::new();
     let mut report = DrillReport::default();
     let mut unfinished = None;
-    let gone_through = stage.rounds(options.times, &mut rounds, &mut tell).await;
+    let gone_through = harness
+        .rounds(options.times, &mut rounds, &mut notify)
+        .await;
     if gone_through.is_err() {
         // Include the open gap that ended the drill.
         unfinished = Some(load.gaps.until(Instant::now()));
     }
-    let Stage {
+    let Harness {
         cluster, rolled, ..
-    } = stage;
+    } = harness;
     report.brokers = rolled;
     summarize(&mut report, &rounds, unfinished);
     let finished = load.finish().await;
@@ -370,8 +372,8 @@ async fn run_unboxed(
         if let Some(error) = loaded.first_error {
             report.failure.get_or_insert_with(|| error.to_string());
         }
-        let acknowledged = loaded.books.iter().map(Books::acknowledged_count).sum();
-        tell(DrillEvent::Reading { acknowledged });
+        let acknowledged = loaded.books.iter().map(Tracker::acknowledged_count).sum();
+        notify(DrillEvent::Reading { acknowledged });
         if let Some(along) = along {
             let mut books = loaded.books.clone();
             match finish_tail(&client, along, &mut books).await {
@@ -391,7 +393,7 @@ async fn run_unboxed(
     Ok(report)
 }
 
-async fn finish_tail(client: &Client, tail: Tail, books: &mut [Books]) -> Result<()> {
+async fn finish_tail(client: &Client, tail: Tail, books: &mut [Tracker]) -> Result<()> {
     let ends = ends_of(client, TOPIC, books.len()).await?;
     for noted in tail.finish(ends).await? {
         if let Some(books) = books.get_mut(noted.partition as usize) {
@@ -453,7 +455,7 @@ fn summarize(report: &mut DrillReport, rounds: &[Round], unfinished: Option<Roun
 }
 
 /// The cluster under load.
-struct Stage<'a> {
+struct Harness<'a> {
     cluster: Cluster,
     client: Client,
     observer: Observer,
@@ -465,24 +467,24 @@ struct Stage<'a> {
     rolled: Vec<RolledBroker>,
 }
 
-impl Stage<'_> {
+impl Harness<'_> {
     async fn rounds(
         &mut self,
         times: u64,
         rounds: &mut Vec<Round>,
-        tell: &mut (impl FnMut(DrillEvent) + Send),
+        notify: &mut (impl FnMut(DrillEvent) + Send),
     ) -> Result<()> {
-        self.wait_whole(START_PATIENCE).await?;
+        self.wait_in_sync(START_TIMEOUT).await?;
         self.wait_acknowledged(Instant::now()).await?;
         for round in 1..=times {
             let done = match self.kind {
-                DrillKind::DiskLoss => self.lose_disk(round, tell).await?,
-                DrillKind::Resize => self.resize(round, tell).await?,
-                DrillKind::Roll => self.roll(round, tell).await?,
-                DrillKind::Transfer { kills } => self.hand_around(round, kills, tell).await?,
-                _ => self.round(round, tell).await?,
+                DrillKind::DiskLoss => self.lose_disk(round, notify).await?,
+                DrillKind::Resize => self.resize(round, notify).await?,
+                DrillKind::Roll => self.roll(round, notify).await?,
+                DrillKind::Transfer { kills } => self.transfer_round(round, kills, notify).await?,
+                _ => self.round(round, notify).await?,
             };
-            tell(DrillEvent::Recovered {
+            notify(DrillEvent::Recovered {
                 round,
                 gaps: done.gaps,
                 last_leader: done.last_leader,
@@ -496,28 +498,28 @@ impl Stage<'_> {
     async fn round(
         &mut self,
         round: u64,
-        tell: &mut (impl FnMut(DrillEvent) + Send),
+        notify: &mut (impl FnMut(DrillEvent) + Send),
     ) -> Result<Round> {
         let controller = self.observer.controller().await?;
-        let topic = self.observer.look().await?;
+        let topic = self.observer.fetch().await?;
         let victims = self.victims(round, &topic, controller)?;
         self.load.gaps.begin();
         let struck = Instant::now();
         let observer = self.observer.clone();
         let gone = victims.clone();
         let watching = tokio::spawn(async move {
-            let until = struck + SILENCE_PATIENCE;
+            let until = struck + SILENCE_TIMEOUT;
             observer.led_by_others_than(&gone, until).await
         });
         for &victim in &victims {
             match self.kind {
                 DrillKind::Handoff => {
-                    self.cluster.terminate(victim, STOP_PATIENCE).await?;
+                    self.cluster.terminate(victim, STOP_TIMEOUT).await?;
                 }
                 _ => self.cluster.kill(victim)?,
             }
         }
-        tell(DrillEvent::Struck {
+        notify(DrillEvent::Struck {
             round,
             controller: controller.is_some_and(|id| victims.contains(&id)),
             brokers: victims.clone(),
@@ -544,10 +546,10 @@ impl Stage<'_> {
         for &victim in &victims {
             self.cluster
                 .process(victim)?
-                .wait_ready(START_PATIENCE)
+                .wait_ready(START_TIMEOUT)
                 .await?;
         }
-        self.wait_whole(CATCH_UP_PATIENCE).await?;
+        self.wait_in_sync(CATCH_UP_TIMEOUT).await?;
         let caught_up = started.elapsed();
         self.wait_acknowledged(Instant::now()).await?;
         Ok(Round {
@@ -589,8 +591,8 @@ impl Stage<'_> {
         wait_acknowledged(&mut self.cluster, self.load, since).await
     }
 
-    async fn wait_whole(&mut self, patience: Duration) -> Result<()> {
-        wait_whole(&mut self.cluster, &self.observer, self.replicas, patience).await
+    async fn wait_in_sync(&mut self, timeout: Duration) -> Result<()> {
+        wait_in_sync(&mut self.cluster, &self.observer, self.replicas, timeout).await
     }
 }
 
@@ -605,7 +607,7 @@ async fn wait_acknowledged(cluster: &mut Cluster, load: &Load, since: Instant) -
         if load.has_ended() {
             return Err(Error::Invalid("the load has ended early".to_owned()));
         }
-        if since.elapsed() > SILENCE_PATIENCE {
+        if since.elapsed() > SILENCE_TIMEOUT {
             if let Some(late) = load.gaps.late_since(since) {
                 return Err(Error::Invalid(format!(
                     "records are acknowledged {} s late and the delay is growing: the client cannot keep up with this rate",
@@ -614,32 +616,35 @@ async fn wait_acknowledged(cluster: &mut Cluster, load: &Load, since: Instant) -
             }
             return Err(Error::Silent {
                 partitions: silent,
-                after: SILENCE_PATIENCE,
+                after: SILENCE_TIMEOUT,
             });
         }
-        tokio::time::sleep(GLANCE_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Waits until every partition is fully replicated and in sync.
-async fn wait_whole(
+async fn wait_in_sync(
     cluster: &mut Cluster,
     observer: &Observer,
     replicas: usize,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<()> {
     let begun = Instant::now();
     loop {
-        let seen = observer.look().await;
-        if seen.as_ref().is_ok_and(|topic| is_whole(topic, replicas)) {
+        let seen = observer.fetch().await;
+        if seen
+            .as_ref()
+            .is_ok_and(|topic| is_fully_replicated(topic, replicas))
+        {
             return Ok(());
         }
         cluster.check_alive()?;
-        if begun.elapsed() > patience {
+        if begun.elapsed() > timeout {
             seen?;
-            return Err(Error::NotInSync { after: patience });
+            return Err(Error::NotInSync { after: timeout });
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -649,7 +654,7 @@ async fn wait_done(client: &Client, what: &str, begun: Option<Operation>) -> Res
         return Ok(());
     };
     let since = Instant::now();
-    while operation.state == OperationState::Running && since.elapsed() < OPERATION_PATIENCE {
+    while operation.state == OperationState::Running && since.elapsed() < OPERATION_TIMEOUT {
         tokio::time::sleep(OPERATION_EVERY).await;
         operation = client.admin().operation(&operation.operation_id).await?;
     }
@@ -694,7 +699,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_options_are_rejected() {
         let base = || options(DrillKind::RackLoss);
         let times = DrillOptions { times: 0, ..base() };
         let size = DrillOptions { size: 3, ..base() };
@@ -710,7 +715,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fields_are_the_contract() {
+    fn json_fields_are_stable() {
         let mut report = DrillReport::default();
         let gaps = |ms| RoundGaps {
             worst: Duration::from_millis(ms),

@@ -20,32 +20,32 @@ use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 
 /// Timeout for pending records. Kafka clients time out after two minutes.
-const END_PATIENCE: Duration = Duration::from_secs(150);
+const END_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A record's offset or error.
-type Fate = Result<i64, String>;
+type Outcome = Result<i64, String>;
 
 /// Outcome channels, keyed by partition and sequence number.
-type Tellers = HashMap<(i32, u64), oneshot::Sender<Fate>>;
+type Waiters = HashMap<(i32, u64), oneshot::Sender<Outcome>>;
 
 /// Pending records, or `None` after the client's output has closed.
 #[derive(Debug)]
-struct OpenFates(Mutex<Option<Tellers>>);
+struct PendingRecords(Mutex<Option<Waiters>>);
 
-impl OpenFates {
-    fn lock(&self) -> MutexGuard<'_, Option<Tellers>> {
+impl PendingRecords {
+    fn lock(&self) -> MutexGuard<'_, Option<Waiters>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns `None` if the client's output has closed.
-    fn add(&self, partition: i32, number: u64) -> Option<oneshot::Receiver<Fate>> {
+    fn add(&self, partition: i32, number: u64) -> Option<oneshot::Receiver<Outcome>> {
         let (teller, fate) = oneshot::channel();
         self.lock().as_mut()?.insert((partition, number), teller);
         Some(fate)
     }
 
     /// Handles an output line, ignoring lines that match no pending record.
-    fn told(&self, line: &str) {
+    fn handle_line(&self, line: &str) {
         let mut words = line.trim().splitn(3, ' ');
         let record = (|| Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?)))();
         let (Some(record), Some(fate)) = (record, words.next()) else {
@@ -65,7 +65,7 @@ pub(super) struct ClientProgram {
     group: Option<Pid>,
     /// The client's standard input, or `None` once closed.
     input: Option<ChildStdin>,
-    open: Arc<OpenFates>,
+    open: Arc<PendingRecords>,
     line: String,
 }
 
@@ -99,7 +99,7 @@ impl ClientProgram {
                 "standard input or output is unavailable".to_owned(),
             ));
         };
-        let open = Arc::new(OpenFates(Mutex::new(Some(HashMap::new()))));
+        let open = Arc::new(PendingRecords(Mutex::new(Some(HashMap::new()))));
         tokio::spawn(listen(output, Arc::clone(&open)));
         Ok(ClientProgram {
             child,
@@ -117,7 +117,7 @@ impl ClientProgram {
         partition: i32,
         number: u64,
         value: &[u8],
-    ) -> Result<oneshot::Receiver<Fate>> {
+    ) -> Result<oneshot::Receiver<Outcome>> {
         self.line.clear();
         let _ = write!(self.line, "{partition} {number} ");
         for byte in value {
@@ -138,12 +138,12 @@ impl ClientProgram {
     pub(super) async fn finish(mut self) -> Result<()> {
         // Dropping the handle closes the client's input.
         self.input = None;
-        match tokio::time::timeout(END_PATIENCE, self.child.wait()).await {
+        match tokio::time::timeout(END_TIMEOUT, self.child.wait()).await {
             Ok(Ok(status)) if status.success() => Ok(()),
             Ok(Ok(status)) => Err(ended(status)),
             Ok(Err(error)) => Err(Error::io("the client program")(error)),
             Err(_) => Err(Error::ClientProgram(format!(
-                "it did not exit within {END_PATIENCE:?} after its input was closed"
+                "it did not exit within {END_TIMEOUT:?} after its input was closed"
             ))),
         }
     }
@@ -162,10 +162,10 @@ fn ended(status: ExitStatus) -> Error {
     Error::ClientProgram(format!("it ended early, with {status}"))
 }
 
-async fn listen(output: ChildStdout, open: Arc<OpenFates>) {
+async fn listen(output: ChildStdout, open: Arc<PendingRecords>) {
     let mut lines = BufReader::new(output).lines();
     while let Ok(Some(line)) = lines.next_line().await {
-        open.told(&line);
+        open.handle_line(&line);
     }
     open.lock().take();
 }
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_record_has_the_fate_that_the_program_tells() {
+    async fn outcomes_are_matched_to_records() {
         let mut program = program(
             "while read -r partition number value; do
                 case $number in
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_that_ends_early_is_told_with_its_status() {
+    async fn an_early_exit_is_reported_with_its_status() {
         let mut ended = program("exit 3");
         let error = loop {
             if let Err(error) = ended.send(0, 0, &[0]).await {

@@ -14,20 +14,20 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use timberline_client::{Client, NewTopic, ProducerOptions, TopicInfo, TrimTarget};
 
-use super::books::{Books, RECORDS_MAX, SIZE_MIN, Seen, recognize};
 use super::load::{Load, Plan};
 use super::tail::read_all;
-use super::{REPLICAS, START_PATIENCE, TOPIC, wait_acknowledged, wait_done, wait_whole};
-use crate::Tell;
+use super::tracker::{RECORDS_MAX, SIZE_MIN, Seen, Tracker, recognize};
+use super::{REPLICAS, START_TIMEOUT, TOPIC, wait_acknowledged, wait_done, wait_in_sync};
+use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::latency::LatencySummary;
-use crate::observer::{LOOK_EVERY, Observer};
+use crate::observer::{Observer, POLL_INTERVAL};
 
 /// The partition that is rebuilt.
 const PARTITION: i32 = 0;
 /// How long the rebuilding may take.
-const REBUILD_PATIENCE: Duration = Duration::from_secs(900);
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(900);
 /// How long the load runs before measurement starts.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// Minimum number of segments in the log, so that most of it is sealed.
@@ -41,7 +41,7 @@ const AS_FAST_AS_POSSIBLE: f64 = 1e12;
 /// The scenario that causes the replica to be rebuilt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum RebuildWay {
+pub enum RebuildScenario {
     /// A broker is killed and comes back with an empty directory.
     LostDisk,
     /// A broker joins and takes the replica over from another one.
@@ -54,7 +54,7 @@ pub struct RebuildOptions {
     /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
     /// The cause of the rebuild.
-    pub way: RebuildWay,
+    pub way: RebuildScenario,
     /// Total value bytes to rebuild.
     pub size: u64,
     /// Additional value bytes that are written first and then trimmed.
@@ -153,25 +153,25 @@ impl RebuildReport {
 /// Fails if the options are invalid or the drill cannot complete.
 pub fn run<'a>(
     options: &'a RebuildOptions,
-    tell: Tell<'a, RebuildEvent>,
+    notify: OnEvent<'a, RebuildEvent>,
 ) -> BoxFuture<'a, Result<RebuildReport>> {
-    Box::pin(run_unboxed(options, tell))
+    Box::pin(run_unboxed(options, notify))
 }
 
 async fn run_unboxed(
     options: &RebuildOptions,
-    mut tell: Tell<'_, RebuildEvent>,
+    mut notify: OnEvent<'_, RebuildEvent>,
 ) -> Result<RebuildReport> {
     let begun = Instant::now();
     let fill = check(options)?;
     let mut report = RebuildReport::default();
-    let mut stage = Stage::start(options).await?;
-    let filled = stage.fill(&fill, options.trimmed, &mut tell).await?;
+    let mut harness = Harness::start(options).await?;
+    let filled = harness.fill(&fill, options.trimmed, &mut notify).await?;
     report.bytes = filled.bytes;
     report.log_start = filled.log_start;
 
     let producer = ProducerOptions::default().linger(Duration::ZERO);
-    let producer = stage.client.producer(producer).await?;
+    let producer = harness.client.producer(producer).await?;
     producer.prepare(TOPIC).await?;
     let plan = Plan {
         rate: options.rate / options.record_size as f64,
@@ -181,37 +181,37 @@ async fn run_unboxed(
     };
     let load = Load::start(producer.clone(), &plan);
     tokio::time::sleep(WARM_UP).await;
-    wait_acknowledged(&mut stage.cluster, &load, Instant::now()).await?;
+    wait_acknowledged(&mut harness.cluster, &load, Instant::now()).await?;
     load.gaps.take_latencies();
     tokio::time::sleep(options.before).await;
     report.before_ms = load.gaps.take_latencies().summary();
 
     let mut told = |broker| {
-        tell(RebuildEvent::Begun {
+        notify(RebuildEvent::Begun {
             broker,
             before: report.before_ms,
         });
     };
     let (broker, took) = match options.way {
-        RebuildWay::LostDisk => stage.lose_disk(&load, &mut told).await?,
-        RebuildWay::NewBroker => stage.replace(&load, &mut told).await?,
+        RebuildScenario::LostDisk => harness.lose_disk(&load, &mut told).await?,
+        RebuildScenario::NewBroker => harness.replace(&load, &mut told).await?,
     };
     report.during_ms = load.gaps.take_latencies().summary();
     report.rebuild_seconds = took.as_secs_f64();
     report.rebuild_mb_s = filled.bytes as f64 / 1e6 / took.as_secs_f64();
     report.p99_ratio = report.during_ms.p99 / report.before_ms.p99;
-    tell(RebuildEvent::Rebuilt {
+    notify(RebuildEvent::Rebuilt {
         took,
         during: report.during_ms,
     });
-    wait_acknowledged(&mut stage.cluster, &load, Instant::now()).await?;
+    wait_acknowledged(&mut harness.cluster, &load, Instant::now()).await?;
 
     let mut loaded = load.finish().await?;
     report.errors += loaded.failed;
     report.failure = loaded.first_error.map(|error| error.to_string());
     let _ = producer.close().await;
-    stage.make_leader(broker).await?;
-    tell(RebuildEvent::Reading { broker });
+    harness.make_leader(broker).await?;
+    notify(RebuildEvent::Reading { broker });
     let mut old = Old {
         run: fill.run,
         next: filled.log_start,
@@ -222,7 +222,7 @@ async fn run_unboxed(
         .books
         .first_mut()
         .ok_or(Error::Invalid("the partition has no ledger".to_owned()))?;
-    read_all(&stage.client, TOPIC, 1, |_, offset, value| {
+    read_all(&harness.client, TOPIC, 1, |_, offset, value| {
         if offset < old.end {
             old.read(value, offset);
         } else {
@@ -236,7 +236,7 @@ async fn run_unboxed(
 }
 
 impl RebuildReport {
-    fn count(&mut self, books: &Books, old: &Old, log_start: i64) {
+    fn count(&mut self, books: &Tracker, old: &Old, log_start: i64) {
         let verdict = books.verdict();
         self.acknowledged = verdict.acknowledged;
         self.read = verdict.read + (old.next - log_start) as u64;
@@ -309,16 +309,16 @@ impl Old {
 }
 
 /// The cluster under test.
-struct Stage {
+struct Harness {
     cluster: Cluster,
     client: Client,
     observer: Observer,
 }
 
-impl Stage {
-    async fn start(options: &RebuildOptions) -> Result<Stage> {
+impl Harness {
+    async fn start(options: &RebuildOptions) -> Result<Harness> {
         let mut cluster = Cluster::start(&options.cluster)?;
-        cluster.wait_ready(START_PATIENCE).await?;
+        cluster.wait_ready(START_TIMEOUT).await?;
         let client = Client::connect(cluster.client_options()).await?;
         let segment = (options.size / SEGMENTS_MIN).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
         let topic = NewTopic::new(TOPIC, 1)
@@ -326,7 +326,7 @@ impl Stage {
             .config("segment.bytes", segment.to_string());
         client.admin().create_topic(topic).await?;
         let observer = Observer::connect(cluster.client_options(), TOPIC).await?;
-        Ok(Stage {
+        Ok(Harness {
             cluster,
             client,
             observer,
@@ -337,7 +337,7 @@ impl Stage {
         &mut self,
         plan: &Plan,
         trimmed: u64,
-        tell: &mut (impl FnMut(RebuildEvent) + Send),
+        notify: &mut (impl FnMut(RebuildEvent) + Send),
     ) -> Result<Filled> {
         let begun = Instant::now();
         let producer = self.client.producer(ProducerOptions::default()).await?;
@@ -357,7 +357,7 @@ impl Stage {
                 outcome.result.map_err(timberline_client::Error::from)?;
             }
         }
-        wait_whole(&mut self.cluster, &self.observer, REPLICAS, START_PATIENCE).await?;
+        wait_in_sync(&mut self.cluster, &self.observer, REPLICAS, START_TIMEOUT).await?;
         let described = self.client.admin().describe_topic(TOPIC).await?;
         let Some(state) = described.partitions.first() else {
             return Err(Error::Invalid("the partition has no leader".to_owned()));
@@ -367,7 +367,7 @@ impl Stage {
             end: plan.records.unwrap_or_default() as i64,
             bytes: state.size_bytes as u64,
         };
-        tell(RebuildEvent::Filled {
+        notify(RebuildEvent::Filled {
             bootstrap: self.cluster.bootstrap(),
             dir: self.home(),
             log_start: filled.log_start,
@@ -387,7 +387,7 @@ impl Stage {
     async fn lose_disk(
         &mut self,
         load: &Load,
-        tell: &mut (impl FnMut(i32) + Send),
+        notify: &mut (impl FnMut(i32) + Send),
     ) -> Result<(i32, Duration)> {
         let (_, victim) = self.leader_and_other().await?;
         self.cluster.kill(victim)?;
@@ -399,12 +399,12 @@ impl Stage {
         // Otherwise the old replica could be mistaken for the new one.
         self.wait_for(|topic| !in_sync(topic, victim)).await?;
         load.gaps.take_latencies();
-        tell(victim);
+        notify(victim);
         let begun = Instant::now();
         self.cluster.restart(victim)?;
         self.cluster
             .process(victim)?
-            .wait_ready(START_PATIENCE)
+            .wait_ready(START_TIMEOUT)
             .await?;
         self.wait_for(|topic| in_sync(topic, victim)).await?;
         Ok((victim, begun.elapsed()))
@@ -414,14 +414,14 @@ impl Stage {
     async fn replace(
         &mut self,
         load: &Load,
-        tell: &mut (impl FnMut(i32) + Send),
+        notify: &mut (impl FnMut(i32) + Send),
     ) -> Result<(i32, Duration)> {
         let (leader, old) = self.leader_and_other().await?;
         let rack = self.cluster.specs().find(|spec| spec.id == old);
         let rack = rack.and_then(|spec| spec.rack.clone());
         let joined = self.cluster.join(rack.as_deref())?;
-        self.cluster.wait_ready(START_PATIENCE).await?;
-        let topic = self.observer.look().await?;
+        self.cluster.wait_ready(START_TIMEOUT).await?;
+        let topic = self.observer.fetch().await?;
         let mut replicas = vec![leader];
         if let Some(info) = topic.partitions.first() {
             let stay = info
@@ -432,7 +432,7 @@ impl Stage {
         }
         replicas.push(joined);
         load.gaps.take_latencies();
-        tell(joined);
+        notify(joined);
         let begun = Instant::now();
         let admin = self.client.admin();
         let operation = admin
@@ -445,7 +445,7 @@ impl Stage {
 
     /// Returns the partition's leader and one follower.
     async fn leader_and_other(&self) -> Result<(i32, i32)> {
-        let topic = self.observer.look().await?;
+        let topic = self.observer.fetch().await?;
         let found = topic.partitions.first().and_then(|info| {
             let leader = info.leader_id?;
             let other = info.replicas.iter().rev().find(|id| **id != leader)?;
@@ -468,14 +468,14 @@ impl Stage {
 
     async fn wait_for(&mut self, done: impl Fn(&TopicInfo) -> bool) -> Result<()> {
         let begun = Instant::now();
-        while !self.observer.look().await.is_ok_and(|topic| done(&topic)) {
+        while !self.observer.fetch().await.is_ok_and(|topic| done(&topic)) {
             self.cluster.check_alive()?;
-            if begun.elapsed() > REBUILD_PATIENCE {
+            if begun.elapsed() > REBUILD_TIMEOUT {
                 return Err(Error::NotInSync {
-                    after: REBUILD_PATIENCE,
+                    after: REBUILD_TIMEOUT,
                 });
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -491,13 +491,13 @@ fn in_sync(topic: &TopicInfo, broker: i32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::books::value;
+    use super::super::tracker::value;
     use super::*;
 
     fn options() -> RebuildOptions {
         RebuildOptions {
             cluster: ClusterOptions::new("timberline", "dir", 3),
-            way: RebuildWay::LostDisk,
+            way: RebuildScenario::LostDisk,
             size: 1 << 20,
             trimmed: 1 << 19,
             rate: 1e6,
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_options_are_rejected() {
         assert_eq!(check(&options()).unwrap().records, Some(1536));
         let changes: [fn(&mut RebuildOptions); 5] = [
             |options| options.size = 0,
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn old_records_lie_where_their_numbers_say() {
+    fn prefilled_record_offsets_match_sequence_numbers() {
         let filler = bytes::Bytes::from(vec![5; 100]);
         let mut old = Old {
             run: 7,
@@ -536,7 +536,7 @@ mod tests {
             old.read(&value(7, 0, number, &filler), offset);
         }
         let mut report = RebuildReport::default();
-        report.count(&Books::new(8, 0), &old, 3);
+        report.count(&Tracker::new(8, 0), &old, 3);
         assert_eq!((report.read, report.lost, report.errors), (2, 1, 1));
         assert!(!report.is_clean());
     }

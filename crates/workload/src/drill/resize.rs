@@ -4,23 +4,23 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    CATCH_UP_PATIENCE, DrillEvent, Round, START_PATIENCE, STOP_PATIENCE, Stage, TOPIC, wait_done,
+    CATCH_UP_TIMEOUT, DrillEvent, Harness, Round, START_TIMEOUT, STOP_TIMEOUT, TOPIC, wait_done,
 };
 use crate::error::{Error, Result};
-use crate::observer::LOOK_EVERY;
+use crate::observer::POLL_INTERVAL;
 
 /// Number of brokers added and removed.
 const BROKERS: usize = 2;
 /// Timeout for the result of a completed operation to reach all brokers.
-const GONE_PATIENCE: Duration = Duration::from_secs(10);
+const GONE_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Stage<'_> {
+impl Harness<'_> {
     /// One repetition. Odd ones remove the controller and the oldest other broker, eventually
     /// replacing all initial brokers; even ones remove the newest.
     pub(super) async fn resize(
         &mut self,
         round: u64,
-        tell: &mut (impl FnMut(DrillEvent) + Send),
+        notify: &mut (impl FnMut(DrillEvent) + Send),
     ) -> Result<Round> {
         self.load.gaps.begin();
         let leaving = match round % 2 {
@@ -35,7 +35,7 @@ impl Stage<'_> {
         let joined = self.grow(&racks).await?;
         let (operation, moves) = self.client.admin().balance(false).await?;
         wait_done(&self.client, "the balancing", operation).await?;
-        tell(DrillEvent::Grown {
+        notify(DrillEvent::Grown {
             round,
             brokers: joined.clone(),
             moves: moves.len(),
@@ -48,7 +48,7 @@ impl Stage<'_> {
         for &id in &leaving {
             self.dismiss(id).await?;
         }
-        tell(DrillEvent::Shrunk {
+        notify(DrillEvent::Shrunk {
             round,
             controller: controller.is_some_and(|id| leaving.contains(&id)),
             brokers: leaving,
@@ -58,13 +58,13 @@ impl Stage<'_> {
         if founders_leave {
             // The seeds are gone, so a restarted broker must use the addresses that it has learned.
             for &id in &joined {
-                self.cluster.terminate(id, STOP_PATIENCE).await?;
+                self.cluster.terminate(id, STOP_TIMEOUT).await?;
                 self.cluster.restart(id)?;
-                self.cluster.process(id)?.wait_ready(START_PATIENCE).await?;
-                self.wait_whole(CATCH_UP_PATIENCE).await?;
+                self.cluster.process(id)?.wait_ready(START_TIMEOUT).await?;
+                self.wait_in_sync(CATCH_UP_TIMEOUT).await?;
             }
         }
-        self.wait_whole(CATCH_UP_PATIENCE).await?;
+        self.wait_in_sync(CATCH_UP_TIMEOUT).await?;
         let caught_up = left.elapsed();
         self.wait_acknowledged(Instant::now()).await?;
         Ok(Round {
@@ -96,7 +96,7 @@ impl Stage<'_> {
             let rack = racks.get(at).cloned().flatten();
             joined.push(self.cluster.join(rack.as_deref())?);
         }
-        self.cluster.wait_ready(START_PATIENCE).await?;
+        self.cluster.wait_ready(START_TIMEOUT).await?;
         let begun = Instant::now();
         loop {
             let known = self.client.cluster().await?;
@@ -104,13 +104,13 @@ impl Stage<'_> {
             if live == self.cluster.specs().count() {
                 return Ok(joined);
             }
-            if begun.elapsed() > START_PATIENCE {
+            if begun.elapsed() > START_TIMEOUT {
                 return Err(Error::Invalid(format!(
-                    "{live} brokers are live after {START_PATIENCE:?}, not {}",
+                    "{live} brokers are live after {START_TIMEOUT:?}, not {}",
                     self.cluster.specs().count()
                 )));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -125,7 +125,7 @@ impl Stage<'_> {
         )
         .await?;
         self.wait_gone(id).await?;
-        self.cluster.terminate(id, STOP_PATIENCE).await?;
+        self.cluster.terminate(id, STOP_TIMEOUT).await?;
         admin.remove_broker(id).await?;
         self.cluster.forget(id)
     }
@@ -134,17 +134,17 @@ impl Stage<'_> {
     async fn wait_gone(&self, id: i32) -> Result<()> {
         let begun = Instant::now();
         loop {
-            let topic = self.observer.look().await?;
+            let topic = self.observer.fetch().await?;
             let mut partitions = topic.partitions.iter();
             if !partitions.any(|info| info.replicas.contains(&id) || info.leader_id == Some(id)) {
                 return Ok(());
             }
-            if begun.elapsed() > GONE_PATIENCE {
+            if begun.elapsed() > GONE_TIMEOUT {
                 return Err(Error::Invalid(format!(
                     "broker {id} is decommissioned but is still assigned to {TOPIC}"
                 )));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

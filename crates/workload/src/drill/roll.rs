@@ -8,14 +8,12 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    CATCH_UP_PATIENCE, DrillEvent, Round, RoundGaps, START_PATIENCE, STOP_PATIENCE, Stage,
-};
+use super::{CATCH_UP_TIMEOUT, DrillEvent, Harness, Round, RoundGaps, START_TIMEOUT, STOP_TIMEOUT};
 use crate::error::{Error, Result};
-use crate::observer::{LOOK_EVERY, are_preferred};
+use crate::observer::{POLL_INTERVAL, are_preferred};
 
 /// Best-effort wait for preferred leaders, which this drill does not verify.
-const PREFERRED_PATIENCE: Duration = Duration::from_secs(15);
+const PREFERRED_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Measurements from one broker's restart.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -50,12 +48,12 @@ fn ms(span: Duration) -> f64 {
     (span.as_secs_f64() * 1e6).round() / 1e3
 }
 
-impl Stage<'_> {
+impl Harness<'_> {
     /// Runs one repetition, restarting each broker once in ID order.
     pub(super) async fn roll(
         &mut self,
         round: u64,
-        tell: &mut (impl FnMut(DrillEvent) + Send),
+        notify: &mut (impl FnMut(DrillEvent) + Send),
     ) -> Result<Round> {
         let ids: Vec<_> = self.cluster.specs().map(|spec| spec.id).collect();
         let mut whole: Option<RoundGaps> = None;
@@ -68,15 +66,15 @@ impl Stage<'_> {
                 broker,
                 ..RolledBroker::default()
             };
-            self.pass_the_gate(&mut rolled).await?;
+            self.wait_can_stop(&mut rolled).await?;
             rolled.controller = self.observer.controller().await? == Some(broker);
-            let stopped = self.cluster.terminate(broker, STOP_PATIENCE).await?;
+            let stopped = self.cluster.terminate(broker, STOP_TIMEOUT).await?;
             rolled.stopped_ms = ms(stopped);
             let started = Instant::now();
             self.cluster.restart(broker)?;
             let process = self.cluster.process(broker)?;
-            rolled.served_ms = ms(process.wait_ready(START_PATIENCE).await?);
-            self.wait_whole(CATCH_UP_PATIENCE).await?;
+            rolled.served_ms = ms(process.wait_ready(START_TIMEOUT).await?);
+            self.wait_in_sync(CATCH_UP_TIMEOUT).await?;
             let in_sync = started.elapsed();
             rolled.in_sync_ms = ms(in_sync);
             caught_up = caught_up.max(in_sync);
@@ -90,7 +88,7 @@ impl Stage<'_> {
             rolled.any_ack_gap_ms = ms(gaps.any);
             rolled.failed = self.load.gaps.failed() - failed_before;
             whole = Some(whole.map_or(gaps, |so_far| so_far.worse(gaps)));
-            tell(DrillEvent::Rolled(rolled.clone()));
+            notify(DrillEvent::Rolled(rolled.clone()));
             self.rolled.push(rolled);
         }
         let gaps = whole.ok_or_else(|| Error::Invalid("there is no broker".to_owned()))?;
@@ -102,39 +100,39 @@ impl Stage<'_> {
     }
 
     /// Polls until the broker is safe to stop.
-    async fn pass_the_gate(&mut self, rolled: &mut RolledBroker) -> Result<()> {
+    async fn wait_can_stop(&mut self, rolled: &mut RolledBroker) -> Result<()> {
         let begun = Instant::now();
         loop {
-            let answer = self.client.admin().can_stop(rolled.broker).await;
-            if answer.as_ref().is_ok_and(|answer| answer.can_stop) {
+            let response = self.client.admin().can_stop(rolled.broker).await;
+            if response.as_ref().is_ok_and(|response| response.can_stop) {
                 rolled.gate_waited_ms = ms(begun.elapsed());
                 return Ok(());
             }
             rolled.gate_refusals += 1;
             self.cluster.check_alive()?;
-            if begun.elapsed() > CATCH_UP_PATIENCE {
-                answer?;
+            if begun.elapsed() > CATCH_UP_TIMEOUT {
+                response?;
                 return Err(Error::NotInSync {
-                    after: CATCH_UP_PATIENCE,
+                    after: CATCH_UP_TIMEOUT,
                 });
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits for preferred leaders, or until the timeout.
     async fn wait_preferred(&self) {
-        let until = Instant::now() + PREFERRED_PATIENCE;
+        let until = Instant::now() + PREFERRED_TIMEOUT;
         while Instant::now() < until {
             if self
                 .observer
-                .look()
+                .fetch()
                 .await
                 .is_ok_and(|topic| are_preferred(&topic))
             {
                 return;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -16,14 +16,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::tail::ends_of;
-use super::{REPLICAS, START_PATIENCE, TOPIC};
-use crate::Tell;
+use super::{REPLICAS, START_TIMEOUT, TOPIC};
+use crate::OnEvent;
 use crate::bench::{BenchReport, ProduceLoad, produce};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::latency::{Latencies, LatencySummary};
 use crate::link::{LinkShape, Links};
-use crate::observer::{LOOK_EVERY, Observer, is_whole};
+use crate::observer::{Observer, POLL_INTERVAL, is_fully_replicated};
 use crate::process::BrokerSpec;
 use crate::relay::Relays;
 use crate::scrape::metric;
@@ -115,14 +115,14 @@ impl SlowLinkReport {
 /// Fails if the options are invalid, the cluster does not start, or no record can be written.
 pub fn run<'a>(
     options: &'a SlowLinkOptions,
-    tell: Tell<'a, SlowLinkEvent>,
+    notify: OnEvent<'a, SlowLinkEvent>,
 ) -> LocalBoxFuture<'a, Result<SlowLinkReport>> {
-    Box::pin(run_unboxed(options, tell))
+    Box::pin(run_unboxed(options, notify))
 }
 
 async fn run_unboxed(
     options: &SlowLinkOptions,
-    mut tell: Tell<'_, SlowLinkEvent>,
+    mut notify: OnEvent<'_, SlowLinkEvent>,
 ) -> Result<SlowLinkReport> {
     let replicas = REPLICAS.min(options.cluster.brokers);
     if replicas < 2 || options.size == 0 || options.bytes < options.size as u64 {
@@ -144,7 +144,7 @@ async fn run_unboxed(
     for (spec, process) in cluster.running() {
         relays.started(spec.id, process.pid);
     }
-    cluster.wait_ready(START_PATIENCE).await?;
+    cluster.wait_ready(START_TIMEOUT).await?;
     let plain = match &distance {
         Some(distance) => Some(distance.carries().await),
         None => None,
@@ -162,7 +162,7 @@ async fn run_unboxed(
     }
     let topic = settled(&cluster, replicas).await?;
     let allowed = allowed(&topic, options.link.bytes_per_second);
-    tell(SlowLinkEvent::Loaded {
+    notify(SlowLinkEvent::Loaded {
         bootstrap: cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
         allowed: allowed.map(|bytes| bytes / 1e6),
@@ -249,15 +249,15 @@ async fn settled(cluster: &Cluster, replicas: usize) -> Result<TopicInfo> {
     let observer = Observer::connect(cluster.client_options(), TOPIC).await?;
     let whole = async {
         loop {
-            let topic = observer.look().await?;
-            if is_whole(&topic, replicas) {
+            let topic = observer.fetch().await?;
+            if is_fully_replicated(&topic, replicas) {
                 return Ok(topic);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let late = |_| Error::Invalid(format!("{TOPIC} is not in sync after {START_PATIENCE:?}"));
-    tokio::time::timeout(START_PATIENCE, whole)
+    let late = |_| Error::Invalid(format!("{TOPIC} is not in sync after {START_TIMEOUT:?}"));
+    tokio::time::timeout(START_TIMEOUT, whole)
         .await
         .map_err(late)?
 }

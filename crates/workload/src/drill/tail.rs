@@ -6,11 +6,11 @@ use timberline_client::{Client, Consumer, ConsumerOptions, Position};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::drill::books::{Books, Seen, recognize};
+use crate::drill::tracker::{Seen, Tracker, recognize};
 use crate::error::{Error, Result};
 
 /// Timeout for the next expected record.
-const READ_PATIENCE: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A record that was read.
 #[derive(Clone, Copy, Debug)]
@@ -71,7 +71,7 @@ pub(super) async fn ends_of(client: &Client, topic: &str, partitions: usize) -> 
 }
 
 /// Reads a topic up to its current end and adds the records to the partition ledgers.
-pub(super) async fn read_back(client: &Client, topic: &str, books: &mut [Books]) -> Result<()> {
+pub(super) async fn read_back(client: &Client, topic: &str, books: &mut [Tracker]) -> Result<()> {
     let partitions = books.len();
     let note = |partition: i32, offset, value: &[u8]| {
         if let Some(books) = books.get_mut(partition as usize) {
@@ -125,12 +125,12 @@ async fn read(
                 },
             },
             Some(ends) if positions.iter().zip(ends).all(|(at, end)| at >= end) => return Ok(()),
-            Some(ends) => tokio::time::timeout(READ_PATIENCE, consumer.recv_batch())
+            Some(ends) => tokio::time::timeout(READ_TIMEOUT, consumer.recv_batch())
                 .await
                 .map_err(|_| Error::Starved {
                     read,
                     wanted: ends.iter().sum::<i64>() as u64,
-                    after: READ_PATIENCE,
+                    after: READ_TIMEOUT,
                 })??,
         };
         let Some(position) = positions.get_mut(batch.partition() as usize) else {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use timberline_client::Client;
 
-use super::{CATCH_UP_PATIENCE, DrillEvent, Round, START_PATIENCE, Stage, TOPIC};
+use super::{CATCH_UP_TIMEOUT, DrillEvent, Harness, Round, START_TIMEOUT, TOPIC};
 use crate::error::Result;
 
 /// Duration of a repetition.
@@ -14,27 +14,31 @@ const EVERY: Duration = Duration::from_millis(33);
 /// Delay before a broker is killed, if kills are enabled.
 const KILL_AFTER: Duration = Duration::from_secs(3);
 /// Maximum concurrent transfers.
-const UNDER_WAY_MAX: usize = 16;
+const IN_FLIGHT_MAX: usize = 16;
 
-impl Stage<'_> {
+impl Harness<'_> {
     /// Runs one repetition. With `kills`, a different broker is killed during each repetition.
-    pub(super) async fn hand_around(
+    pub(super) async fn transfer_round(
         &mut self,
         round: u64,
         kills: bool,
-        tell: &mut (impl FnMut(DrillEvent) + Send),
+        notify: &mut (impl FnMut(DrillEvent) + Send),
     ) -> Result<Round> {
-        let partitions = self.observer.look().await?.partitions.len() as i32;
+        let partitions = self.observer.fetch().await?.partitions.len() as i32;
         let ids: Vec<i32> = self.cluster.specs().map(|spec| spec.id).collect();
         self.load.gaps.begin();
         let begun = Instant::now();
-        let moving = tokio::spawn(hand_over(self.client.clone(), partitions, ids.clone()));
+        let moving = tokio::spawn(transfer_continuously(
+            self.client.clone(),
+            partitions,
+            ids.clone(),
+        ));
         let mut started = begun;
         if kills {
             let victim = ids[round as usize % ids.len()];
             tokio::time::sleep(KILL_AFTER).await;
             self.cluster.kill(victim)?;
-            tell(DrillEvent::Struck {
+            notify(DrillEvent::Struck {
                 round,
                 brokers: vec![victim],
                 controller: false,
@@ -43,10 +47,10 @@ impl Stage<'_> {
             started = Instant::now();
             self.cluster.restart(victim)?;
             let process = self.cluster.process(victim)?;
-            process.wait_ready(START_PATIENCE).await?;
+            process.wait_ready(START_TIMEOUT).await?;
         }
         moving.await?;
-        self.wait_whole(CATCH_UP_PATIENCE).await?;
+        self.wait_in_sync(CATCH_UP_TIMEOUT).await?;
         let caught_up = started.elapsed();
         self.wait_acknowledged(Instant::now()).await?;
         Ok(Round {
@@ -58,13 +62,13 @@ impl Stage<'_> {
 }
 
 /// Requests transfers continuously. Some fail because the target is down or out of sync.
-async fn hand_over(client: Client, partitions: i32, brokers: Vec<i32>) {
+async fn transfer_continuously(client: Client, partitions: i32, brokers: Vec<i32>) {
     let until = Instant::now() + LASTS;
     let mut under_way = tokio::task::JoinSet::new();
     let mut every = tokio::time::interval(EVERY);
     while Instant::now() < until {
         every.tick().await;
-        while under_way.len() >= UNDER_WAY_MAX {
+        while under_way.len() >= IN_FLIGHT_MAX {
             under_way.join_next().await;
         }
         let client = client.clone();

@@ -8,8 +8,8 @@ use timberline_client::{Client, ProducerRecord};
 use super::harm::{Harm, Struck, Target, Trial};
 use super::scan::{Scan, scan};
 use super::{
-    DamageDrillEvent, DamageDrillReport, PARTITIONS, RECORD_BYTES, START_PATIENCE, STOP_PATIENCE,
-    Stage, TOPIC, producer,
+    DamageDrillEvent, DamageDrillReport, Harness, PARTITIONS, RECORD_BYTES, START_TIMEOUT,
+    STOP_TIMEOUT, TOPIC, producer,
 };
 use crate::drill::gaps::GapSummary;
 use crate::error::{Error, Result};
@@ -17,14 +17,14 @@ use crate::error::{Error, Result};
 /// A changed byte destroys its whole batch; this allowance exceeds two batches.
 const BATCHES_BYTES: u64 = 1 << 20;
 /// Timeout for an undamaged partition to acknowledge a record.
-const WRITE_PATIENCE: Duration = Duration::from_secs(20);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl Stage {
+impl Harness {
     pub(super) async fn alone(
         &mut self,
         times: u64,
         report: &mut DamageDrillReport,
-        tell: &mut (impl FnMut(DamageDrillEvent) + Send),
+        notify: &mut (impl FnMut(DamageDrillEvent) + Send),
     ) -> Result<()> {
         let ids: Vec<i32> = self.cluster.specs().map(|spec| spec.id).collect();
         let &[broker] = ids.as_slice() else {
@@ -38,9 +38,9 @@ impl Stage {
         self.cluster.restart(broker)?;
         self.cluster
             .process(broker)?
-            .wait_ready(START_PATIENCE)
+            .wait_ready(START_TIMEOUT)
             .await?;
-        self.cluster.terminate(broker, STOP_PATIENCE).await?;
+        self.cluster.terminate(broker, STOP_TIMEOUT).await?;
         let stopped = keep(&dir, "stopped")?;
 
         let targets = [
@@ -62,12 +62,12 @@ impl Stage {
             let started = self
                 .cluster
                 .process(broker)?
-                .wait_ready(START_PATIENCE)
+                .wait_ready(START_TIMEOUT)
                 .await;
             let wrong = match started {
                 Ok(_) => {
                     starts.push(begun.elapsed());
-                    self.look(&trial, &struck, report).await.err()
+                    self.check_data(&trial, &struck, report).await.err()
                 }
                 Err(error) => {
                     report.not_started += 1;
@@ -79,7 +79,7 @@ impl Stage {
             }
             self.cluster.kill(broker)?;
             report.trials += 1;
-            tell(DamageDrillEvent::Tried {
+            notify(DamageDrillEvent::Tried {
                 trial: number,
                 broker,
                 what: struck.what,
@@ -93,7 +93,7 @@ impl Stage {
     }
 
     /// Reads all records and writes to undamaged partitions.
-    async fn look(
+    async fn check_data(
         &self,
         trial: &Trial,
         struck: &Struck,
@@ -111,12 +111,12 @@ impl Stage {
         // Count records lost from the end of a truncated log.
         seen.count_ends(&self.layout.fill_ends);
         report.wrong += seen.wrong;
-        let lost = undue(trial, struck, &seen);
+        let lost = unexpected_loss(trial, struck, &seen);
         report.lost += lost;
         for partition in (0..PARTITIONS as i32).filter(|one| struck.partition != Some(*one)) {
             let record = ProducerRecord::value(TOPIC, "on")
                 .with_partition(partition)
-                .with_delivery_timeout(WRITE_PATIENCE);
+                .with_delivery_timeout(WRITE_TIMEOUT);
             let sent = async {
                 producer(&client)
                     .await?
@@ -139,7 +139,7 @@ impl Stage {
 }
 
 /// Records that are missing though they were not damaged.
-fn undue(trial: &Trial, struck: &Struck, seen: &Scan) -> u64 {
+fn unexpected_loss(trial: &Trial, struck: &Struck, seen: &Scan) -> u64 {
     let due_bytes = match (trial.target, trial.harm) {
         (Target::Segment | Target::Footer, Harm::Flip | Harm::Zero) => BATCHES_BYTES,
         (Target::Segment | Target::Footer, _) => struck.bytes + BATCHES_BYTES,
@@ -198,7 +198,7 @@ mod tests {
         };
         let mut seen = Scan::default();
         seen.missing = missing.to_vec();
-        undue(&trial, &struck, &seen)
+        unexpected_loss(&trial, &struck, &seen)
     }
 
     #[test]

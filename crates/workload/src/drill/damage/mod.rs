@@ -24,21 +24,21 @@ use timberline_client::{Client, NewTopic, Producer, ProducerOptions, TopicId};
 
 use self::harm::{Struck, Target, Trial};
 use self::scan::{Layout, scan};
-use super::books::{Books, RECORDS_MAX};
 use super::gaps::GapSummary;
 use super::load::{Load, Loaded, Plan};
 use super::tail::{ends_of, read_all};
-use super::{REPLICAS, START_PATIENCE, STOP_PATIENCE, TOPIC};
-use crate::Tell;
+use super::tracker::{RECORDS_MAX, Tracker};
+use super::{REPLICAS, START_TIMEOUT, STOP_TIMEOUT, TOPIC};
+use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::process::BrokerSpec;
 use crate::scrape::metric;
 
 /// Repair timeout per GiB of broker data, and its minimum.
-const WHOLE_PATIENCE: Duration = Duration::from_secs(60);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks of repair progress.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum segments per partition, so that most segments are sealed.
 const SEGMENTS_MIN: u64 = 4;
 /// Bounds on the segment size, in bytes.
@@ -160,14 +160,14 @@ impl DamageDrillReport {
 /// Fails if the options are invalid or setup fails. Later failures are recorded in the report.
 pub fn run<'a>(
     options: &'a DamageDrillOptions,
-    tell: Tell<'a, DamageDrillEvent>,
+    notify: OnEvent<'a, DamageDrillEvent>,
 ) -> BoxFuture<'a, Result<DamageDrillReport>> {
-    Box::pin(run_unboxed(options, tell))
+    Box::pin(run_unboxed(options, notify))
 }
 
 async fn run_unboxed(
     options: &DamageDrillOptions,
-    mut tell: Tell<'_, DamageDrillEvent>,
+    mut notify: OnEvent<'_, DamageDrillEvent>,
 ) -> Result<DamageDrillReport> {
     let begun = Instant::now();
     check(options)?;
@@ -177,15 +177,15 @@ async fn run_unboxed(
         bytes: options.size,
         ..DamageDrillReport::default()
     };
-    let mut stage = Stage::start(options, seed).await?;
-    tell(DamageDrillEvent::Filled {
-        bootstrap: stage.cluster.bootstrap(),
+    let mut harness = Harness::start(options, seed).await?;
+    notify(DamageDrillEvent::Filled {
+        bootstrap: harness.cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
         seed,
     });
     let outcome = match options.cluster.brokers {
-        1 => stage.alone(options.times, &mut report, &mut tell).await,
-        _ => stage.under_load(options, &mut report, &mut tell).await,
+        1 => harness.alone(options.times, &mut report, &mut notify).await,
+        _ => harness.under_load(options, &mut report, &mut notify).await,
     };
     if let Err(error) = outcome {
         report.errors += 1;
@@ -218,25 +218,25 @@ fn check(options: &DamageDrillOptions) -> Result<()> {
 }
 
 /// The cluster under test.
-struct Stage {
+struct Harness {
     cluster: Cluster,
     program: PathBuf,
     client: Client,
     topic: TopicId,
     layout: Layout,
     seed: u64,
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl Stage {
-    async fn start(options: &DamageDrillOptions, seed: u64) -> Result<Stage> {
+impl Harness {
+    async fn start(options: &DamageDrillOptions, seed: u64) -> Result<Harness> {
         let mut described = options.cluster.clone();
         // Insert first, so that the caller's flags take precedence.
         described
             .flags
             .splice(0..0, ["--set".to_owned(), JOURNAL.to_owned()]);
         let mut cluster = Cluster::start(&described)?;
-        cluster.wait_ready(START_PATIENCE).await?;
+        cluster.wait_ready(START_TIMEOUT).await?;
         let client = Client::connect(cluster.client_options()).await?;
         let segment = options.size / PARTITIONS as u64 / SEGMENTS_MIN;
         let segment = segment.clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
@@ -259,7 +259,7 @@ impl Stage {
             return Err(error);
         }
         let gib = options.size.div_ceil(1 << 30) as u32;
-        Ok(Stage {
+        Ok(Harness {
             layout: Layout {
                 fill_run: fill.run,
                 load_run: fill.run.wrapping_add(1),
@@ -270,7 +270,7 @@ impl Stage {
             client,
             topic: topic.topic_id,
             seed,
-            patience: WHOLE_PATIENCE * gib,
+            timeout: REPAIR_TIMEOUT * gib,
         })
     }
 
@@ -278,7 +278,7 @@ impl Stage {
         &mut self,
         options: &DamageDrillOptions,
         report: &mut DamageDrillReport,
-        tell: &mut (impl FnMut(DamageDrillEvent) + Send),
+        notify: &mut (impl FnMut(DamageDrillEvent) + Send),
     ) -> Result<()> {
         let producer = producer(&self.client).await?;
         let load = Plan {
@@ -293,7 +293,7 @@ impl Stage {
         let mut times = Vec::new();
         let mut outcome = Ok(());
         for trial in 1..=options.times {
-            outcome = self.trial(trial, report, &mut times, tell).await;
+            outcome = self.trial(trial, report, &mut times, notify).await;
             if outcome.is_err() {
                 break;
             }
@@ -307,7 +307,7 @@ impl Stage {
             report.findings.push(format!("producing: {error}"));
         }
         outcome?;
-        tell(DamageDrillEvent::Reading);
+        notify(DamageDrillEvent::Reading);
         self.read_back(loaded, report).await?;
         self.verify(report).await
     }
@@ -317,7 +317,7 @@ impl Stage {
         number: u64,
         report: &mut DamageDrillReport,
         times: &mut Vec<Duration>,
-        tell: &mut (impl FnMut(DamageDrillEvent) + Send),
+        notify: &mut (impl FnMut(DamageDrillEvent) + Send),
     ) -> Result<()> {
         let targets = [
             Target::Segment,
@@ -343,7 +343,7 @@ impl Stage {
             }
         };
         times.push(whole.unwrap_or_else(|| started.elapsed()));
-        tell(DamageDrillEvent::Tried {
+        notify(DamageDrillEvent::Tried {
             trial: number,
             broker,
             what: struck.what,
@@ -357,7 +357,7 @@ impl Stage {
     async fn strike(&mut self, trial: &Trial, broker: i32) -> Result<Struck> {
         match trial.clean {
             true => {
-                self.cluster.terminate(broker, STOP_PATIENCE).await?;
+                self.cluster.terminate(broker, STOP_TIMEOUT).await?;
             }
             false => self.cluster.kill(broker)?,
         }
@@ -386,21 +386,21 @@ impl Stage {
             .cluster
             .process(broker)
             .map_err(|error| error.to_string())?;
-        if let Err(error) = process.wait_ready(START_PATIENCE).await {
+        if let Err(error) = process.wait_ready(START_TIMEOUT).await {
             report.not_started += 1;
             return Err(format!("the broker failed to start: {error}"));
         }
-        let in_sync = self.wait_whole(broker, report).await?;
+        let in_sync = self.wait_in_sync(broker, report).await?;
         let read_from = begun + in_sync;
         self.read_near(broker, report).await?;
         let read_until = Instant::now();
         // Reading may have revealed further damage.
-        self.wait_whole(broker, report).await?;
+        self.wait_in_sync(broker, report).await?;
         Ok(begun.elapsed().saturating_sub(read_until - read_from))
     }
 
     /// Waits until every partition has a leader and is in sync, and the broker reports no damage.
-    async fn wait_whole(
+    async fn wait_in_sync(
         &mut self,
         broker: i32,
         report: &mut DamageDrillReport,
@@ -436,11 +436,11 @@ impl Stage {
                 report.not_started += 1;
                 return Err(error.to_string());
             }
-            if begun.elapsed() > self.patience {
+            if begun.elapsed() > self.timeout {
                 report.not_whole += 1;
-                return Err(format!("not repaired after {:?}: {missing}", self.patience));
+                return Err(format!("not repaired after {:?}: {missing}", self.timeout));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -479,9 +479,9 @@ impl Stage {
         std::fs::remove_dir_all(&dir).map_err(Error::io(format!("removing {}", dir.display())))?;
         self.cluster.restart(broker)?;
         let process = self.cluster.process(broker)?;
-        process.wait_ready(START_PATIENCE).await?;
+        process.wait_ready(START_TIMEOUT).await?;
         let mut ignored = DamageDrillReport::default();
-        let whole = self.wait_whole(broker, &mut ignored).await;
+        let whole = self.wait_in_sync(broker, &mut ignored).await;
         whole.map(drop).map_err(|what| {
             Error::Invalid(format!(
                 "broker {broker} did not rebuild its replicas from an empty directory: {what}"
@@ -508,7 +508,7 @@ impl Stage {
             },
         )
         .await?;
-        let verdicts: Vec<_> = loaded.books.iter().map(Books::verdict).collect();
+        let verdicts: Vec<_> = loaded.books.iter().map(Tracker::verdict).collect();
         let lost: u64 = verdicts.iter().map(|verdict| verdict.lost).sum();
         report.acknowledged = ends.iter().sum::<i64>() as u64;
         report.acknowledged += verdicts
@@ -534,7 +534,7 @@ impl Stage {
             .map(|spec| (spec.id, spec.data_dir.clone()))
             .collect();
         for (broker, _) in &brokers {
-            self.cluster.terminate(*broker, STOP_PATIENCE).await?;
+            self.cluster.terminate(*broker, STOP_TIMEOUT).await?;
         }
         for (broker, dir) in &brokers {
             let output = tokio::process::Command::new(&self.program)

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use timberline_client::{Client, ConsumerOptions, Error as ClientError, Position, RecordBatch};
 
-use crate::drill::books::{Seen, recognize};
 use crate::drill::tail::ends_of;
+use crate::drill::tracker::{Seen, recognize};
 use crate::error::{Error, Result};
 
 /// Timeout for an expected record.
-const READ_PATIENCE: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum errors per scan. After each error the scan resumes at another offset.
 const ERRORS_MAX: usize = 10_000;
 
@@ -92,11 +92,11 @@ pub(super) async fn scan(client: &Client, topic: &str, layout: &Layout) -> Resul
     }
     let mut next = vec![0; partitions];
     while next.iter().zip(&ends).any(|(next, end)| next < end) {
-        let received = tokio::time::timeout(READ_PATIENCE, consumer.recv_batch()).await;
+        let received = tokio::time::timeout(READ_TIMEOUT, consumer.recv_batch()).await;
         let received = received.map_err(|_| Error::Starved {
             read: scan.read,
             wanted: ends.iter().sum::<i64>() as u64,
-            after: READ_PATIENCE,
+            after: READ_TIMEOUT,
         })?;
         match received {
             Ok(batch) => {
@@ -105,7 +105,7 @@ pub(super) async fn scan(client: &Client, topic: &str, layout: &Layout) -> Resul
                 }
             }
             Err(error) => {
-                let (partition, to) = behind(&error).ok_or_else(|| error.clone())?;
+                let (partition, to) = resume_position(&error).ok_or_else(|| error.clone())?;
                 scan.errors.push(error);
                 if scan.errors.len() > ERRORS_MAX {
                     return Err(Error::Invalid(format!(
@@ -128,7 +128,7 @@ pub(super) async fn scan(client: &Client, topic: &str, layout: &Layout) -> Resul
 }
 
 /// The partition and offset at which to resume after damage.
-fn behind(error: &ClientError) -> Option<(i32, i64)> {
+fn resume_position(error: &ClientError) -> Option<(i32, i64)> {
     match error {
         ClientError::DataDamaged { partition, to, .. }
         | ClientError::CorruptBatch { partition, to, .. } => Some((*partition, *to)),

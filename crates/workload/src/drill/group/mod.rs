@@ -10,8 +10,8 @@
 //! - **coordinator-kill**: the coordinator is killed during frequent commits. Measures the longest
 //!   time without a commit response, and compares stored offsets with acknowledged commits.
 
+mod consumers;
 mod report;
-mod squad;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,14 +23,14 @@ use timberline_client::{
     Client, ClientOptions, GroupOptions, GroupState, NewTopic, ProducerOptions,
 };
 
+use self::consumers::{Member, Observation, Watch};
 use self::report::Figures;
 pub use self::report::{GroupDrillReport, Takeovers};
-use self::squad::{Member, Sight, Watch};
-use super::books::{Books, SIZE_MIN};
 use super::load::{Load, Plan};
 use super::tail::ends_of;
-use super::{CATCH_UP_PATIENCE, REPLICAS, START_PATIENCE, TOPIC, wait_acknowledged, wait_whole};
-use crate::Tell;
+use super::tracker::{SIZE_MIN, Tracker};
+use super::{CATCH_UP_TIMEOUT, REPLICAS, START_TIMEOUT, TOPIC, wait_acknowledged, wait_in_sync};
+use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::observer::Observer;
@@ -38,9 +38,9 @@ use crate::observer::Observer;
 /// An unmoved partition that lags by more than this counts as stalled.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Timeout for the group to resume consuming all partitions.
-const SETTLE_PATIENCE: Duration = Duration::from_secs(120);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between checks of consumer progress.
-const GLANCE_EVERY: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval between polls of the group state.
 const GROUP_EVERY: Duration = Duration::from_millis(50);
 /// Undisturbed time before and after each fault.
@@ -145,20 +145,20 @@ pub enum GroupDrillEvent {
 /// the report.
 pub fn run<'a>(
     options: &'a GroupDrillOptions,
-    tell: Tell<'a, GroupDrillEvent>,
+    notify: OnEvent<'a, GroupDrillEvent>,
 ) -> BoxFuture<'a, Result<GroupDrillReport>> {
-    Box::pin(run_unboxed(options, tell))
+    Box::pin(run_unboxed(options, notify))
 }
 
 async fn run_unboxed(
     options: &GroupDrillOptions,
-    mut tell: Tell<'_, GroupDrillEvent>,
+    mut notify: OnEvent<'_, GroupDrillEvent>,
 ) -> Result<GroupDrillReport> {
     let begun = Instant::now();
     check(options)?;
-    let mut stage = Stage::start(options).await?;
-    tell(GroupDrillEvent::Loaded {
-        bootstrap: stage.cluster.bootstrap(),
+    let mut harness = Harness::start(options).await?;
+    notify(GroupDrillEvent::Loaded {
+        bootstrap: harness.cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
     });
     let mut report = GroupDrillReport {
@@ -168,12 +168,12 @@ async fn run_unboxed(
         ..GroupDrillReport::default()
     };
     let mut figures = Figures::default();
-    let outcome = stage.rounds(&mut figures, &mut tell).await;
+    let outcome = harness.rounds(&mut figures, &mut notify).await;
     figures.fill(options.kind, &mut report);
     if let Err(error) = outcome {
         report.fail(&error);
     }
-    if let Err(error) = stage.finish(&mut report, &mut tell).await {
+    if let Err(error) = harness.finish(&mut report, &mut notify).await {
         report.fail(&error);
     }
     report.seconds = begun.elapsed().as_secs_f64();
@@ -201,7 +201,7 @@ fn check(options: &GroupDrillOptions) -> Result<()> {
 }
 
 /// The cluster, its load and the group.
-struct Stage<'a> {
+struct Harness<'a> {
     options: &'a GroupDrillOptions,
     cluster: Cluster,
     client: Client,
@@ -211,19 +211,19 @@ struct Stage<'a> {
     members: Vec<Member>,
     next_member: usize,
     /// The committed offsets at the last check.
-    stood: BTreeMap<i32, i64>,
+    last_offsets: BTreeMap<i32, i64>,
 }
 
-impl<'a> Stage<'a> {
-    async fn start(options: &'a GroupDrillOptions) -> Result<Stage<'a>> {
+impl<'a> Harness<'a> {
+    async fn start(options: &'a GroupDrillOptions) -> Result<Harness<'a>> {
         let mut cluster = Cluster::start(&options.cluster)?;
-        cluster.wait_ready(START_PATIENCE).await?;
+        cluster.wait_ready(START_TIMEOUT).await?;
         let client = Client::connect(cluster.client_options()).await?;
         let replicas = REPLICAS.min(options.cluster.brokers);
         let topic = NewTopic::new(TOPIC, options.partitions).replication_factor(replicas as i32);
         client.admin().create_topic(topic).await?;
         let observer = Observer::connect(cluster.client_options(), TOPIC).await?;
-        wait_whole(&mut cluster, &observer, replicas, CATCH_UP_PATIENCE).await?;
+        wait_in_sync(&mut cluster, &observer, replicas, CATCH_UP_TIMEOUT).await?;
         let producer = client
             .producer(ProducerOptions::default().linger(Duration::ZERO))
             .await?;
@@ -238,7 +238,7 @@ impl<'a> Stage<'a> {
         };
         let load = Load::start(producer.clone(), &plan);
         wait_acknowledged(&mut cluster, &load, Instant::now()).await?;
-        Ok(Stage {
+        Ok(Harness {
             options,
             watch: Watch::new(plan.run, plan.partitions),
             cluster,
@@ -247,14 +247,14 @@ impl<'a> Stage<'a> {
             load: Some(load),
             members: Vec::new(),
             next_member: 0,
-            stood: BTreeMap::new(),
+            last_offsets: BTreeMap::new(),
         })
     }
 
     async fn rounds(
         &mut self,
         figures: &mut Figures,
-        tell: &mut (impl FnMut(GroupDrillEvent) + Send),
+        notify: &mut (impl FnMut(GroupDrillEvent) + Send),
     ) -> Result<()> {
         if self.options.kind != GroupDrillKind::GroupJoin {
             for _ in 0..self.options.consumers {
@@ -264,10 +264,10 @@ impl<'a> Stage<'a> {
         }
         for round in 1..=self.options.times {
             match self.options.kind {
-                GroupDrillKind::GroupJoin => self.round_of_joins(round, figures, tell).await?,
-                GroupDrillKind::GroupKill => self.round_of_kills(round, figures, tell).await?,
+                GroupDrillKind::GroupJoin => self.round_of_joins(round, figures, notify).await?,
+                GroupDrillKind::GroupKill => self.round_of_kills(round, figures, notify).await?,
                 GroupDrillKind::CoordinatorKill => {
-                    self.round_of_coordinators(round, figures, tell).await?;
+                    self.round_of_coordinators(round, figures, notify).await?;
                 }
             }
             figures.rounds += 1;
@@ -297,7 +297,7 @@ impl<'a> Stage<'a> {
         &mut self,
         round: u64,
         figures: &mut Figures,
-        tell: &mut (impl FnMut(GroupDrillEvent) + Send),
+        notify: &mut (impl FnMut(GroupDrillEvent) + Send),
     ) -> Result<()> {
         if self.members.is_empty() {
             self.join()?;
@@ -314,7 +314,7 @@ impl<'a> Stage<'a> {
         let after = self.settle(last).await?;
         let took = after.iter().filter_map(|sight| sight.since).max();
         let took = took.map_or(Duration::ZERO, |at| at.saturating_duration_since(last));
-        let stayed: Vec<&Sight> = before
+        let stayed: Vec<&Observation> = before
             .iter()
             .zip(&after)
             .filter(|(before, after)| before.owner == after.owner)
@@ -326,7 +326,7 @@ impl<'a> Stage<'a> {
         figures.unmoved += stayed.len() as u64;
         let worst = stayed.iter().map(|sight| sight.worst).max();
         figures.worst_unmoved.push(worst.unwrap_or_default());
-        tell(GroupDrillEvent::Joined {
+        notify(GroupDrillEvent::Joined {
             round,
             took,
             paused,
@@ -344,7 +344,7 @@ impl<'a> Stage<'a> {
         &mut self,
         round: u64,
         figures: &mut Figures,
-        tell: &mut (impl FnMut(GroupDrillEvent) + Send),
+        notify: &mut (impl FnMut(GroupDrillEvent) + Send),
     ) -> Result<()> {
         for killed in [true, false] {
             tokio::time::sleep(QUIET).await;
@@ -367,7 +367,7 @@ impl<'a> Stage<'a> {
                 true => figures.kills.push(took),
                 false => figures.leaves.push(took),
             }
-            tell(GroupDrillEvent::TakenOver {
+            notify(GroupDrillEvent::TakenOver {
                 round,
                 killed,
                 took,
@@ -382,7 +382,7 @@ impl<'a> Stage<'a> {
         &mut self,
         round: u64,
         figures: &mut Figures,
-        tell: &mut (impl FnMut(GroupDrillEvent) + Send),
+        notify: &mut (impl FnMut(GroupDrillEvent) + Send),
     ) -> Result<()> {
         tokio::time::sleep(QUIET).await;
         let before = self.watch.partitions();
@@ -391,26 +391,26 @@ impl<'a> Stage<'a> {
         self.cluster.kill(broker)?;
         tokio::time::sleep(QUIET).await;
         let after = self.settle(Instant::now()).await?;
-        self.look_at_offsets(figures).await?;
+        self.check_offsets(figures).await?;
         self.cluster.restart(broker)?;
         let process = self.cluster.process(broker)?;
-        process.wait_ready(START_PATIENCE).await?;
+        process.wait_ready(START_TIMEOUT).await?;
         let observer = Observer::connect(self.cluster.client_options(), TOPIC).await?;
         let replicas = REPLICAS.min(self.options.cluster.brokers);
-        wait_whole(&mut self.cluster, &observer, replicas, CATCH_UP_PATIENCE).await?;
+        wait_in_sync(&mut self.cluster, &observer, replicas, CATCH_UP_TIMEOUT).await?;
         // The internal groups topic is not monitored: its next leader needs an up-to-date majority.
         let gap = self.watch.worst_commit_gap();
-        self.look_at_offsets(figures).await?;
+        self.check_offsets(figures).await?;
         figures.commit_gaps.push(gap);
         let moved = before.iter().zip(&after);
         let moved = moved.filter(|(before, after)| before.owner != after.owner);
         figures.moved += moved.count() as u64;
-        tell(GroupDrillEvent::Coordinated { round, broker, gap });
+        notify(GroupDrillEvent::Coordinated { round, broker, gap });
         Ok(())
     }
 
     /// Compares stored offsets with acknowledged commits and the previous check.
-    async fn look_at_offsets(&mut self, figures: &mut Figures) -> Result<()> {
+    async fn check_offsets(&mut self, figures: &mut Figures) -> Result<()> {
         let answered = self.watch.committed();
         let admin = self.client.admin();
         let stands = admin.group_offsets(TOPIC, &[]).await?;
@@ -425,14 +425,14 @@ impl<'a> Stage<'a> {
             than.iter().filter(behind).count() as u64
         };
         figures.lost_commits += behind(&answered);
-        figures.moved_back += behind(&self.stood);
-        self.stood = stands;
+        figures.moved_back += behind(&self.last_offsets);
+        self.last_offsets = stands;
         Ok(())
     }
 
     /// Waits until the group is stable and each partition's owner has read a record sent since
     /// monitoring began.
-    async fn settle(&mut self, since: Instant) -> Result<Vec<Sight>> {
+    async fn settle(&mut self, since: Instant) -> Result<Vec<Observation>> {
         let mut looked = Instant::now();
         let mut stable = false;
         loop {
@@ -451,19 +451,19 @@ impl<'a> Stage<'a> {
                 return Err(Error::Invalid(format!("a group member failed: {error}")));
             }
             self.cluster.check_alive()?;
-            if since.elapsed() > SETTLE_PATIENCE {
+            if since.elapsed() > SETTLE_TIMEOUT {
                 let silent = seen.iter().filter(|sight| sight.since.is_none()).count();
                 return Err(Error::Unread {
                     partitions: silent,
-                    after: SETTLE_PATIENCE,
+                    after: SETTLE_TIMEOUT,
                 });
             }
-            tokio::time::sleep(GLANCE_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// Whether all partitions are being consumed and are evenly spread over the live members.
-    fn all_read(&self, seen: &[Sight]) -> bool {
+    fn all_read(&self, seen: &[Observation]) -> bool {
         let mut counts: BTreeMap<usize, usize> =
             self.members.iter().map(|one| (one.number, 0)).collect();
         for sight in seen {
@@ -484,7 +484,7 @@ impl<'a> Stage<'a> {
     async fn finish(
         mut self,
         report: &mut GroupDrillReport,
-        tell: &mut (impl FnMut(GroupDrillEvent) + Send),
+        notify: &mut (impl FnMut(GroupDrillEvent) + Send),
     ) -> Result<()> {
         let Some(load) = self.load.take() else {
             return Ok(());
@@ -495,8 +495,8 @@ impl<'a> Stage<'a> {
         if let Some(error) = loaded.first_error {
             report.failure.get_or_insert_with(|| error.to_string());
         }
-        let acknowledged = loaded.books.iter().map(Books::acknowledged_count).sum();
-        tell(GroupDrillEvent::Reading { acknowledged });
+        let acknowledged = loaded.books.iter().map(Tracker::acknowledged_count).sum();
+        notify(GroupDrillEvent::Reading { acknowledged });
         if self.members.is_empty() {
             self.join()?;
         }
@@ -517,10 +517,10 @@ impl<'a> Stage<'a> {
                 break;
             }
             // Records still missing after the timeout count as lost.
-            if begun.elapsed() > SETTLE_PATIENCE {
+            if begun.elapsed() > SETTLE_TIMEOUT {
                 break;
             }
-            tokio::time::sleep(GLANCE_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         if let Some(error) = self.watch.error() {
             report.fail(&error);
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_options_are_rejected() {
         assert!(check(&options(GroupDrillKind::GroupJoin)).is_ok());
         let base = || options(GroupDrillKind::GroupKill);
         let times = GroupDrillOptions { times: 0, ..base() };

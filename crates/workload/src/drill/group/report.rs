@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fields_are_the_contract() {
+    fn json_fields_are_stable() {
         let fields = |kind| {
             let mut report = GroupDrillReport::default();
             Figures::default().fill(kind, &mut report);

@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 
 use super::model::{Model, Moment};
 use super::notes::{Lane, Notes};
-use super::told;
-use crate::drill::books::{Books, SIZE_MIN, value};
+use super::wait_for_flag;
+use crate::drill::tracker::{SIZE_MIN, Tracker, value};
 
 /// Maximum number of in-flight records. The sender waits at this limit.
 const OPEN_MAX: usize = 1 << 14;
@@ -28,7 +28,7 @@ pub(super) struct Load {
     run: u64,
     every: Duration,
     stop: watch::Sender<bool>,
-    tasks: Vec<JoinHandle<Books>>,
+    tasks: Vec<JoinHandle<Tracker>>,
 }
 
 impl Load {
@@ -54,8 +54,8 @@ impl Load {
                 lane: (Arc::clone(&self.topic), self.turn, partition),
                 run: self.run,
                 every: self.every,
-                books: Books::new(self.run, partition),
-                asked: self.notes.model(Model::now),
+                books: Tracker::new(self.run, partition),
+                requested_at: self.notes.model(Model::now),
                 failing: false,
             };
             self.tasks
@@ -64,12 +64,12 @@ impl Load {
     }
 
     /// Stops producing, waits for every record's outcome and returns each partition's ledger.
-    pub(super) async fn finish(self) -> Vec<Books> {
+    pub(super) async fn finish(self) -> Vec<Tracker> {
         self.stop.send_replace(true);
         let mut books = Vec::with_capacity(self.tasks.len());
         for (partition, task) in self.tasks.into_iter().enumerate() {
             let kept = task.await;
-            books.push(kept.unwrap_or_else(|_| Books::new(self.run, partition as i32)));
+            books.push(kept.unwrap_or_else(|_| Tracker::new(self.run, partition as i32)));
         }
         books
     }
@@ -81,15 +81,15 @@ struct Sender {
     lane: Lane,
     run: u64,
     every: Duration,
-    books: Books,
+    books: Tracker,
     /// A time at which the partition already existed.
-    asked: Moment,
+    requested_at: Moment,
     /// The last record failed; consecutive failures are counted but not reported.
     failing: bool,
 }
 
 impl Sender {
-    async fn run(mut self, stopped: watch::Receiver<bool>) -> Books {
+    async fn run(mut self, stopped: watch::Receiver<bool>) -> Tracker {
         self.notes.begin_lane(self.lane.clone());
         let mut open = FuturesOrdered::new();
         let mut due = Instant::now();
@@ -101,7 +101,7 @@ impl Sender {
                 Some((number, due, outcome)) = open.next(), if !open.is_empty() => {
                     self.ended(number, due, outcome);
                 }
-                () = told(&stopped) => break,
+                () = wait_for_flag(&stopped) => break,
                 () = tokio::time::sleep_until(due.into()), if open.len() < OPEN_MAX => {
                     let value = value(self.run, self.lane.2, number, &filler);
                     let record = ProducerRecord::value(Arc::clone(&self.lane.0), value).with_partition(self.lane.2);
@@ -150,6 +150,6 @@ impl Sender {
         }
         let (topic, _, partition) = &self.lane;
         let doing = format!("producing to {topic}/{partition}");
-        self.notes.refused(&doing, topic, self.asked, error);
+        self.notes.refused(&doing, topic, self.requested_at, error);
     }
 }

@@ -13,7 +13,7 @@ mod load;
 mod model;
 mod notes;
 mod plan;
-mod questions;
+mod queries;
 mod reader;
 mod topic;
 
@@ -26,22 +26,22 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::notes::{Counts, Notes, Wrong};
-use self::plan::{Blow, Strike};
+use self::notes::{Counts, FindingKind, Notes};
+use self::plan::{Fault, FaultKind};
 use super::gaps::GapSummary;
-use super::{REPLICAS, SILENCE_PATIENCE, START_PATIENCE};
-use crate::Tell;
+use super::{REPLICAS, SILENCE_TIMEOUT, START_TIMEOUT};
+use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::latency::LatencySummary;
 use crate::relay::Relays;
 
 /// Timeout for commands and clients' initial requests.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks for acknowledgements.
-const GLANCE_EVERY: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of query tasks.
-const ASKERS: u64 = 3;
+const QUERY_TASKS: u64 = 3;
 /// Maximum number of concurrent topics.
 pub const TOPICS_MAX: u64 = 100;
 /// How often brokers enforce retention.
@@ -146,7 +146,7 @@ impl MetadataDrillReport {
         let Counts {
             topics,
             changes,
-            answers,
+            responses: answers,
             untrue,
             errors,
             acknowledged,
@@ -177,27 +177,27 @@ impl MetadataDrillReport {
 /// the report.
 pub fn run<'a>(
     options: &'a MetadataDrillOptions,
-    tell: Tell<'a, MetadataDrillEvent>,
+    notify: OnEvent<'a, MetadataDrillEvent>,
 ) -> BoxFuture<'a, Result<MetadataDrillReport>> {
-    Box::pin(run_unboxed(options, tell))
+    Box::pin(run_unboxed(options, notify))
 }
 
 async fn run_unboxed(
     options: &MetadataDrillOptions,
-    mut tell: Tell<'_, MetadataDrillEvent>,
+    mut notify: OnEvent<'_, MetadataDrillEvent>,
 ) -> Result<MetadataDrillReport> {
     let begun = Instant::now();
     check(options)?;
     let seed = options.seed.unwrap_or_else(|| rand::random::<u32>().into());
-    let mut stage = Stage::start(options).await?;
-    let brokers = stage.ids.len();
-    let addresses = stage
+    let mut harness = Harness::start(options).await?;
+    let brokers = harness.ids.len();
+    let addresses = harness
         .cluster
         .specs()
         .map(|spec| spec.addresses.grpc.to_string());
     let notes = Arc::new(Notes::new(seed, addresses.collect()));
-    tell(MetadataDrillEvent::Begun {
-        bootstrap: stage.cluster.bootstrap(),
+    notify(MetadataDrillEvent::Begun {
+        bootstrap: harness.cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
         seed,
     });
@@ -217,10 +217,10 @@ async fn run_unboxed(
     }
     let mut askers = JoinSet::new();
     let program: Arc<Path> = options.cluster.program.as_path().into();
-    for place in 0..ASKERS {
+    for place in 0..QUERY_TASKS {
         let (notes, program) = (Arc::clone(&notes), Arc::clone(&program));
         let stopped = quiet.subscribe();
-        askers.spawn(questions::keep_asking(
+        askers.spawn(queries::run_queries(
             notes, program, place, brokers, stopped,
         ));
     }
@@ -232,49 +232,49 @@ async fn run_unboxed(
     let mut told = 0;
     let mut gaps = Vec::new();
     for round in 1..=options.times {
-        let blows = plan::round(seed, round, &stage.ids, options.cuts);
-        let outcome = stage.round(&blows, &notes).await;
+        let faults = plan::round(seed, round, &harness.ids, options.cuts);
+        let outcome = harness.round(&faults, &notes).await;
         let (gap, partition) = notes.take_longest();
         gaps.push(gap);
-        tell(MetadataDrillEvent::Round {
+        notify(MetadataDrillEvent::Round {
             round,
-            struck: blows
+            struck: faults
                 .iter()
-                .map(|blow| (blow.broker, blow.strike.as_str()))
+                .map(|fault| (fault.broker, fault.strike.as_str()))
                 .collect(),
             gap,
             partition,
         });
-        tell_findings(&notes, &mut told, &mut tell);
-        report.strikes(&blows);
+        report_findings(&notes, &mut told, &mut notify);
+        report.strikes(&faults);
         if let Err(error) = outcome {
             notes.found(
-                Wrong::Error,
+                FindingKind::Error,
                 format!("round {round} did not complete: {error}"),
             );
             break;
         }
         report.rounds += 1;
     }
-    tell(MetadataDrillEvent::Ending);
+    notify(MetadataDrillEvent::Ending);
     stop.send_replace(true);
     while topics.join_next().await.is_some() {}
     quiet.send_replace(true);
     while askers.join_next().await.is_some() {}
-    tell_findings(&notes, &mut told, &mut tell);
-    drop(stage);
+    report_findings(&notes, &mut told, &mut notify);
+    drop(harness);
     report.count(&notes.counts());
-    report.answer_ms = notes.answers();
+    report.answer_ms = notes.response_latency();
     report.findings = notes.findings(0);
     report.worst_partition_gap_ms = GapSummary::of(gaps);
     report.seconds = begun.elapsed().as_secs_f64();
     Ok(report)
 }
 
-fn tell_findings(notes: &Notes, told: &mut usize, tell: &mut impl FnMut(MetadataDrillEvent)) {
+fn report_findings(notes: &Notes, told: &mut usize, notify: &mut impl FnMut(MetadataDrillEvent)) {
     for finding in notes.findings(*told) {
         *told += 1;
-        tell(MetadataDrillEvent::Found(finding));
+        notify(MetadataDrillEvent::Found(finding));
     }
 }
 
@@ -297,32 +297,32 @@ fn check(options: &MetadataDrillOptions) -> Result<()> {
 }
 
 impl MetadataDrillReport {
-    fn strikes(&mut self, blows: &[Blow]) {
-        for blow in blows {
-            match blow.strike {
-                Strike::Kill => self.kills += 1,
-                Strike::Pause => self.pauses += 1,
-                Strike::Cut { .. } => self.cuts += 1,
+    fn strikes(&mut self, faults: &[Fault]) {
+        for fault in faults {
+            match fault.strike {
+                FaultKind::Kill => self.kills += 1,
+                FaultKind::Pause => self.pauses += 1,
+                FaultKind::Cut { .. } => self.cuts += 1,
             }
         }
     }
 }
 
 /// Waits until the flag is set or its sender is dropped.
-async fn told(word: &watch::Receiver<bool>) {
+async fn wait_for_flag(word: &watch::Receiver<bool>) {
     let mut word = word.clone();
     let _ = word.wait_for(|said| *said).await;
 }
 
 /// The cluster under test.
-struct Stage {
+struct Harness {
     cluster: Cluster,
     relays: Relays,
     ids: Vec<i32>,
 }
 
-impl Stage {
-    async fn start(options: &MetadataDrillOptions) -> Result<Stage> {
+impl Harness {
+    async fn start(options: &MetadataDrillOptions) -> Result<Harness> {
         let mut described = options.cluster.clone();
         // Insert first, so that the caller's flags take precedence.
         described
@@ -341,14 +341,14 @@ impl Stage {
         }
         let cluster = Cluster::start_all(&described.program, specs)?;
         let ids = cluster.specs().map(|spec| spec.id).collect();
-        let mut stage = Stage {
+        let mut harness = Harness {
             cluster,
             relays,
             ids,
         };
-        stage.name_processes();
-        stage.cluster.wait_ready(START_PATIENCE).await?;
-        Ok(stage)
+        harness.name_processes();
+        harness.cluster.wait_ready(START_TIMEOUT).await?;
+        Ok(harness)
     }
 
     fn name_processes(&self) {
@@ -358,68 +358,68 @@ impl Stage {
     }
 
     /// Injects the faults and waits until every partition acknowledges records again.
-    async fn round(&mut self, blows: &[Blow], notes: &Notes) -> Result<()> {
+    async fn round(&mut self, faults: &[Fault], notes: &Notes) -> Result<()> {
         let begun = Instant::now();
-        let mut moments: Vec<(Duration, bool, &Blow)> = blows
+        let mut moments: Vec<(Duration, bool, &Fault)> = faults
             .iter()
-            .flat_map(|blow| {
+            .flat_map(|fault| {
                 [
-                    (blow.after, true, blow),
-                    (blow.after + blow.lasts, false, blow),
+                    (fault.after, true, fault),
+                    (fault.after + fault.lasts, false, fault),
                 ]
             })
             .collect();
         moments.sort_by_key(|(at, ..)| *at);
-        for (at, begins, blow) in moments {
+        for (at, begins, fault) in moments {
             tokio::time::sleep_until((begun + at).into()).await;
             match begins {
-                true => self.strike(blow)?,
-                false => self.end(blow)?,
+                true => self.strike(fault)?,
+                false => self.end(fault)?,
             }
         }
         let over = Instant::now();
-        self.cluster.wait_ready(START_PATIENCE).await?;
+        self.cluster.wait_ready(START_TIMEOUT).await?;
         loop {
             let silent = notes.silent_since(over);
             let Some((topic, _, partition)) = silent.first() else {
                 return Ok(());
             };
             self.cluster.check_alive()?;
-            if over.elapsed() > SILENCE_PATIENCE {
+            if over.elapsed() > SILENCE_TIMEOUT {
                 notes.found(
-                    Wrong::Error,
+                    FindingKind::Error,
                     format!("{topic}/{partition} acknowledges nothing"),
                 );
                 return Err(Error::Silent {
                     partitions: silent.len(),
-                    after: SILENCE_PATIENCE,
+                    after: SILENCE_TIMEOUT,
                 });
             }
-            tokio::time::sleep(GLANCE_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    fn strike(&mut self, blow: &Blow) -> Result<()> {
-        match blow.strike {
-            Strike::Kill => self.cluster.kill(blow.broker),
-            Strike::Pause => self.cluster.process(blow.broker)?.pause(),
-            Strike::Cut { from, to } => {
-                self.relays.cut(blow.broker, from, to);
+    fn strike(&mut self, fault: &Fault) -> Result<()> {
+        match fault.strike {
+            FaultKind::Kill => self.cluster.kill(fault.broker),
+            FaultKind::Pause => self.cluster.process(fault.broker)?.pause(),
+            FaultKind::Cut { from, to } => {
+                self.relays.cut(fault.broker, from, to);
                 Ok(())
             }
         }
     }
 
-    fn end(&mut self, blow: &Blow) -> Result<()> {
-        match blow.strike {
-            Strike::Kill => {
-                self.cluster.restart(blow.broker)?;
+    fn end(&mut self, fault: &Fault) -> Result<()> {
+        match fault.strike {
+            FaultKind::Kill => {
+                self.cluster.restart(fault.broker)?;
                 self.name_processes();
                 Ok(())
             }
-            Strike::Pause => self.cluster.process(blow.broker)?.resume(),
-            Strike::Cut { .. } => {
-                self.relays.cut(blow.broker, false, false);
+            FaultKind::Pause => self.cluster.process(fault.broker)?.resume(),
+            FaultKind::Cut { .. } => {
+                self.relays.cut(fault.broker, false, false);
                 Ok(())
             }
         }

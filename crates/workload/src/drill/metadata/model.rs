@@ -33,7 +33,7 @@ impl Change {
 
 /// One incarnation of a topic, from creation to deletion.
 #[derive(Clone, Debug)]
-struct Life {
+struct Incarnation {
     id: Option<TopicId>,
     created: Change,
     deleted: Option<Change>,
@@ -61,7 +61,7 @@ enum What {
 
 /// The topic state that a response reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Told {
+pub(super) struct ReportedTopic {
     pub(super) id: Option<TopicId>,
     pub(super) partitions: Option<i64>,
     pub(super) retention_ms: Option<i64>,
@@ -71,7 +71,7 @@ pub(super) struct Told {
 #[derive(Debug, Default)]
 pub(super) struct Model {
     clock: Moment,
-    topics: BTreeMap<String, Vec<Life>>,
+    topics: BTreeMap<String, Vec<Incarnation>>,
 }
 
 impl Model {
@@ -85,7 +85,7 @@ impl Model {
     pub(super) fn create(&mut self, topic: &str, partitions: i64, retention_ms: i64) -> Ticket {
         let created = self.begin();
         let lives = self.topics.entry(topic.to_owned()).or_default();
-        lives.push(Life {
+        lives.push(Incarnation {
             id: None,
             created,
             deleted: None,
@@ -167,7 +167,7 @@ impl Model {
     /// Describes how the response contradicts the model.
     pub(super) fn denied(&mut self, topic: &str, asked: Moment) -> Result<(), String> {
         let answered = self.now();
-        let there = |life: &&Life| {
+        let there = |life: &&Incarnation| {
             let deleted = life.deleted;
             life.created.surely(asked) && !deleted.is_some_and(|change| change.maybe(answered))
         };
@@ -181,11 +181,16 @@ impl Model {
     ///
     /// # Errors
     /// Describes how the response contradicts the model.
-    pub(super) fn there(&mut self, topic: &str, told: Told, asked: Moment) -> Result<(), String> {
+    pub(super) fn there(
+        &mut self,
+        topic: &str,
+        reported: ReportedTopic,
+        asked: Moment,
+    ) -> Result<(), String> {
         let answered = self.now();
         let lives = self.lives(topic).iter().filter(|life| {
             let deleted = life.deleted;
-            let known = life.id.is_none() || told.id.is_none() || life.id == told.id;
+            let known = life.id.is_none() || reported.id.is_none() || life.id == reported.id;
             known && life.created.maybe(answered) && !deleted.is_some_and(|one| one.surely(asked))
         });
         let mut wrong = match self.topics.contains_key(topic) {
@@ -194,14 +199,15 @@ impl Model {
         };
         for life in lives {
             let values = [
-                ("partitions", &life.totals, told.partitions),
-                ("retention.ms", &life.retentions, told.retention_ms),
+                ("partitions", &life.totals, reported.partitions),
+                ("retention.ms", &life.retentions, reported.retention_ms),
             ];
-            let untrue = values.into_iter().find_map(|(what, values, told)| {
-                let told = told.filter(|told| !may_be(values, *told, asked, answered))?;
+            let untrue = values.into_iter().find_map(|(what, values, reported)| {
+                let reported =
+                    reported.filter(|reported| !may_be(values, *reported, asked, answered))?;
                 let least = least(values, asked);
                 Some(format!(
-                    "{topic} has {what} {least} or a later value, but {told} was reported"
+                    "{topic} has {what} {least} or a later value, but {reported} was reported"
                 ))
             });
             match untrue {
@@ -222,7 +228,7 @@ impl Model {
     fn change(
         &mut self,
         topic: &str,
-        make: impl FnOnce(&mut Life, Change) -> What,
+        make: impl FnOnce(&mut Incarnation, Change) -> What,
     ) -> Option<Ticket> {
         let change = self.begin();
         let lives = self.topics.get_mut(topic)?;
@@ -234,7 +240,7 @@ impl Model {
         })
     }
 
-    fn lives(&self, topic: &str) -> &[Life] {
+    fn lives(&self, topic: &str) -> &[Incarnation] {
         self.topics.get(topic).map_or(&[], Vec::as_slice)
     }
 }
@@ -249,12 +255,12 @@ fn least(values: &[(i64, Change)], asked: Moment) -> i64 {
 
 /// Whether the reported value could have been current at some point between the request and the
 /// response.
-fn may_be(values: &[(i64, Change)], told: i64, asked: Moment, answered: Moment) -> bool {
+fn may_be(values: &[(i64, Change)], reported: i64, asked: Moment, answered: Moment) -> bool {
     values.iter().enumerate().any(|(at, (value, change))| {
         let mut later = values[at + 1..].iter();
         // A change with an unknown outcome may take effect after later changes.
         let replaced = change.done.is_some() && later.any(|(_, later)| later.surely(asked));
-        *value == told && change.maybe(answered) && !replaced
+        *value == reported && change.maybe(answered) && !replaced
     })
 }
 
@@ -265,17 +271,17 @@ mod tests {
     const ID: TopicId = TopicId([1; 16]);
     const OTHER: TopicId = TopicId([2; 16]);
 
-    fn partitions(total: i64) -> Told {
-        Told {
+    fn partitions(total: i64) -> ReportedTopic {
+        ReportedTopic {
             partitions: Some(total),
-            ..Told::default()
+            ..ReportedTopic::default()
         }
     }
 
-    fn retention(ms: i64) -> Told {
-        Told {
+    fn retention(ms: i64) -> ReportedTopic {
+        ReportedTopic {
             retention_ms: Some(ms),
-            ..Told::default()
+            ..ReportedTopic::default()
         }
     }
 
@@ -299,7 +305,7 @@ mod tests {
         assert_eq!(model.denied("a", during), Ok(()));
         let after = model.now();
         assert!(model.denied("a", after).is_err());
-        assert!(model.there("b", Told::default(), after).is_err());
+        assert!(model.there("b", ReportedTopic::default(), after).is_err());
     }
 
     #[test]
@@ -327,9 +333,9 @@ mod tests {
         let now = model.now();
         assert!(model.denied("a", now).is_err());
         assert_eq!(model.there("a", partitions(1), now), Ok(()));
-        let old = Told {
+        let old = ReportedTopic {
             id: Some(ID),
-            ..Told::default()
+            ..ReportedTopic::default()
         };
         assert!(model.there("a", old, now).is_err());
     }
@@ -366,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_knows_may_be_either() {
+    fn change_with_unknown_outcome_allows_either_state() {
         let mut model = Model::default();
         model.create("a", 2, 10);
         let later = model.now();

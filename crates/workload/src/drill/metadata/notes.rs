@@ -18,7 +18,7 @@ pub(super) type Lane = (Arc<str>, u64, i32);
 
 /// The kind of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wrong {
+pub(super) enum FindingKind {
     /// An incorrect response.
     Untrue,
     /// A client error that retries should have hidden.
@@ -32,7 +32,7 @@ pub(super) enum Wrong {
 pub(super) struct Counts {
     pub(super) topics: u64,
     pub(super) changes: u64,
-    pub(super) answers: u64,
+    pub(super) responses: u64,
     pub(super) untrue: u64,
     pub(super) errors: u64,
     pub(super) acknowledged: u64,
@@ -57,7 +57,7 @@ struct Progress {
     model: Model,
     counts: Counts,
     /// Response latencies.
-    answers: Latencies,
+    response_latencies: Latencies,
     findings: Vec<String>,
     lanes: BTreeMap<Lane, Pulse>,
     /// The longest gap between two acknowledgements of a partition that ended in this round.
@@ -97,16 +97,16 @@ impl Notes {
     }
 
     /// Creates a fresh client that contacts broker `first` first.
-    pub(super) async fn client(&self, first: usize, patience: Duration) -> Option<Client> {
+    pub(super) async fn client(&self, first: usize, timeout: Duration) -> Option<Client> {
         let options = ClientOptions::default()
             .bootstrap(self.addresses(first))
-            .request_timeout(patience);
+            .request_timeout(timeout);
         let begun = Instant::now();
         loop {
             match Client::connect(options.clone()).await {
                 Ok(client) => return Some(client),
                 // No broker is reachable; retry as a restarted application would.
-                Err(_) if begun.elapsed() < patience => {
+                Err(_) if begun.elapsed() < timeout => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
                 Err(error) => {
@@ -131,24 +131,24 @@ impl Notes {
     }
 
     /// Records a request's latency.
-    pub(super) fn answered(&self, took: Duration) {
+    pub(super) fn record_response(&self, took: Duration) {
         let mut state = self.lock();
-        state.counts.answers += 1;
-        state.answers.add(took);
+        state.counts.responses += 1;
+        state.response_latencies.add(took);
     }
 
     /// Summarizes the response latencies.
-    pub(super) fn answers(&self) -> LatencySummary {
-        self.lock().answers.summary()
+    pub(super) fn response_latency(&self) -> LatencySummary {
+        self.lock().response_latencies.summary()
     }
 
     /// Records a finding.
-    pub(super) fn found(&self, wrong: Wrong, what: impl Into<String>) {
+    pub(super) fn found(&self, wrong: FindingKind, what: impl Into<String>) {
         let mut state = self.lock();
         match wrong {
-            Wrong::Untrue => state.counts.untrue += 1,
-            Wrong::Error => state.counts.errors += 1,
-            Wrong::Record => {}
+            FindingKind::Untrue => state.counts.untrue += 1,
+            FindingKind::Error => state.counts.errors += 1,
+            FindingKind::Record => {}
         }
         if state.findings.len() < FINDINGS_MAX {
             state
@@ -159,7 +159,7 @@ impl Notes {
 
     /// Records a client error.
     pub(super) fn failed(&self, doing: &str, error: &ClientError) {
-        self.found(Wrong::Error, format!("{doing}: {error}"));
+        self.found(FindingKind::Error, format!("{doing}: {error}"));
     }
 
     /// Returns the findings after the first `seen`.
@@ -177,7 +177,7 @@ impl Notes {
             }
         };
         if let Err(untrue) = judged {
-            self.found(Wrong::Untrue, format!("{doing}: {untrue}"));
+            self.found(FindingKind::Untrue, format!("{doing}: {untrue}"));
         }
     }
 
@@ -205,7 +205,7 @@ impl Notes {
             let what = format!(
                 "{what}: of {acknowledged} acknowledged records {lost} are lost, {duplicated} duplicated, {altered} altered, {misplaced} misplaced, {out_of_order} out of order; {unknown} were never sent"
             );
-            self.found(Wrong::Record, what);
+            self.found(FindingKind::Record, what);
         }
     }
 

@@ -22,7 +22,7 @@ const LIVES: u64 = 3;
 
 /// The kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Strike {
+pub(super) enum FaultKind {
     /// SIGKILL followed by a restart.
     Kill,
     /// SIGSTOP and SIGCONT.
@@ -31,34 +31,34 @@ pub(super) enum Strike {
     Cut { from: bool, to: bool },
 }
 
-impl Strike {
+impl FaultKind {
     /// A human-readable name.
     pub(super) fn as_str(self) -> &'static str {
         match self {
-            Strike::Kill => "killed",
-            Strike::Pause => "paused",
-            Strike::Cut {
+            FaultKind::Kill => "killed",
+            FaultKind::Pause => "paused",
+            FaultKind::Cut {
                 from: true,
                 to: true,
             } => "cut off",
-            Strike::Cut { from: true, .. } => "not heard",
-            Strike::Cut { .. } => "deaf",
+            FaultKind::Cut { from: true, .. } => "not heard",
+            FaultKind::Cut { .. } => "deaf",
         }
     }
 }
 
 /// A fault of one broker in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Blow {
+pub(super) struct Fault {
     pub(super) broker: i32,
-    pub(super) strike: Strike,
+    pub(super) strike: FaultKind,
     /// Delay from the start of the round.
     pub(super) after: Duration,
     pub(super) lasts: Duration,
 }
 
 /// Plans faults for one, two or all brokers. Half of the rounds affect only one broker.
-pub(super) fn round(seed: u64, round: u64, brokers: &[i32], cuts: bool) -> Vec<Blow> {
+pub(super) fn round(seed: u64, round: u64, brokers: &[i32], cuts: bool) -> Vec<Fault> {
     let mut rng = stream(seed, 0, round);
     let mut struck = brokers.to_vec();
     struck.shuffle(&mut rng);
@@ -68,24 +68,24 @@ pub(super) fn round(seed: u64, round: u64, brokers: &[i32], cuts: bool) -> Vec<B
         _ => brokers.len(),
     };
     struck.truncate(count);
-    let blow = |broker| Blow {
+    let fault = |broker| Fault {
         broker,
         strike: match rng.random_range(0..if cuts { 8 } else { 6 }) {
-            0..=3 => Strike::Kill,
-            4 | 5 => Strike::Pause,
-            6 => Strike::Cut {
+            0..=3 => FaultKind::Kill,
+            4 | 5 => FaultKind::Pause,
+            6 => FaultKind::Cut {
                 from: true,
                 to: true,
             },
             _ => {
                 let from = rng.random();
-                Strike::Cut { from, to: !from }
+                FaultKind::Cut { from, to: !from }
             }
         },
         after: Duration::from_millis(rng.random_range(0..STRIKE_WITHIN_MS)),
         lasts: Duration::from_millis(rng.random_range(0..AWAY_MS_MAX)),
     };
-    struck.into_iter().map(blow).collect()
+    struck.into_iter().map(fault).collect()
 }
 
 /// A change of a topic.
@@ -159,30 +159,30 @@ mod tests {
     }
 
     #[test]
-    fn one_two_and_all_brokers_are_struck_in_every_way() {
-        let blows: Vec<_> = (0..200).map(|at| round(3, at, &[1, 2, 3], true)).collect();
+    fn plans_cover_every_fault_and_one_two_or_all_brokers() {
+        let faults: Vec<_> = (0..200).map(|at| round(3, at, &[1, 2, 3], true)).collect();
         for count in 1..=3 {
-            assert!(blows.iter().any(|round| round.len() == count));
+            assert!(faults.iter().any(|round| round.len() == count));
         }
         for strike in [
-            Strike::Kill,
-            Strike::Pause,
-            Strike::Cut {
+            FaultKind::Kill,
+            FaultKind::Pause,
+            FaultKind::Cut {
                 from: true,
                 to: true,
             },
-            Strike::Cut {
+            FaultKind::Cut {
                 from: true,
                 to: false,
             },
-            Strike::Cut {
+            FaultKind::Cut {
                 from: false,
                 to: true,
             },
         ] {
-            assert!(blows.iter().flatten().any(|blow| blow.strike == strike));
+            assert!(faults.iter().flatten().any(|fault| fault.strike == strike));
         }
-        let cut = |blow: &Blow| matches!(blow.strike, Strike::Cut { .. });
+        let cut = |fault: &Fault| matches!(fault.strike, FaultKind::Cut { .. });
         assert!((0..200).all(|at| !round(3, at, &[1, 2, 3], false).iter().any(cut)));
     }
 }

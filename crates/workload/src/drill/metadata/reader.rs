@@ -12,12 +12,12 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::model::{Model, Moment};
-use super::notes::{Notes, Wrong};
-use super::{ANSWER_PATIENCE, GLANCE_EVERY, told};
-use crate::drill::books::{Seen, recognize};
+use super::notes::{FindingKind, Notes};
+use super::{CHECK_INTERVAL, REQUEST_TIMEOUT, wait_for_flag};
+use crate::drill::tracker::{Seen, recognize};
 
 /// How long readers may take to get the last records.
-const REST_PATIENCE: Duration = Duration::from_secs(60);
+const REST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Commit interval per member.
 const COMMIT_EVERY: Duration = Duration::from_millis(250);
 /// Delay before starting a new consumer after an error.
@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 /// The sequence number read at each partition and offset, or `None` if the record does not belong
 /// to this topic.
-type Sights = BTreeMap<(i32, i64), Option<u64>>;
+type Observations = BTreeMap<(i32, i64), Option<u64>>;
 /// The sequence numbers stored in a partition, keyed by offset.
 pub(super) type Stored = BTreeMap<i64, u64>;
 
@@ -47,8 +47,8 @@ struct Shared {
     topic: Arc<str>,
     run: u64,
     /// A time at which the topic already existed.
-    asked: Moment,
-    sights: Mutex<Sights>,
+    requested_at: Moment,
+    sights: Mutex<Observations>,
 }
 
 /// The group that reads this topic.
@@ -67,7 +67,7 @@ impl Readers {
         members: usize,
     ) -> Readers {
         let shared = Arc::new(Shared {
-            asked: notes.model(Model::now),
+            requested_at: notes.model(Model::now),
             notes,
             topic: topic.into(),
             run,
@@ -104,14 +104,14 @@ impl Readers {
         let begun = Instant::now();
         let missing = loop {
             let missing = stored.map_or(Gaps::new(), |stored| self.shared.missing(stored));
-            if missing.is_empty() || begun.elapsed() > REST_PATIENCE {
+            if missing.is_empty() || begun.elapsed() > REST_TIMEOUT {
                 break missing;
             }
-            tokio::time::sleep(GLANCE_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         };
         if !missing.is_empty() {
             self.shared
-                .tell_missing(&missing, self.group.as_deref())
+                .report_missing(&missing, self.group.as_deref())
                 .await;
         }
         self.close.send_replace(true);
@@ -131,13 +131,13 @@ impl Readers {
         let wrong = wrong.count();
         if wrong > 0 {
             let what = format!("tailing {topic}: {wrong} records differed from the stored records");
-            notes.found(Wrong::Error, what);
+            notes.found(FindingKind::Error, what);
         }
     }
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Sights> {
+    fn lock(&self) -> MutexGuard<'_, Observations> {
         self.sights.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -154,22 +154,22 @@ impl Shared {
     }
 
     /// Reports missing records, with the group's assignment.
-    async fn tell_missing(&self, missing: &Gaps, group: Option<&str>) {
-        let mut what = format!("reading {} along, within {REST_PATIENCE:?}", self.topic);
+    async fn report_missing(&self, missing: &Gaps, group: Option<&str>) {
+        let mut what = format!("reading {} along, within {REST_TIMEOUT:?}", self.topic);
         for (partition, (from, count)) in missing {
             what += &format!(
                 "; {count} records of partition {partition} were not received, starting at offset {from}"
             );
         }
         if let Some(group) = group
-            && let Some(client) = self.notes.client(0, ANSWER_PATIENCE).await
+            && let Some(client) = self.notes.client(0, REQUEST_TIMEOUT).await
         {
             match client.admin().describe_group(group, true).await {
                 Ok(group) => what += &format!("; {group:?}"),
                 Err(error) => what += &format!("; cannot describe the group: {error}"),
             }
         }
-        self.notes.found(Wrong::Error, what);
+        self.notes.found(FindingKind::Error, what);
     }
 
     fn read(&self, batch: &RecordBatch) -> Result<(), ClientError> {
@@ -193,15 +193,19 @@ impl Shared {
         F: Future<Output = Result<(), ClientError>>,
     {
         for turn in 0.. {
-            let Some(client) = self.notes.client(turn, ANSWER_PATIENCE).await else {
+            let Some(client) = self.notes.client(turn, REQUEST_TIMEOUT).await else {
                 return;
             };
             let Err(error) = work(client).await else {
                 return;
             };
             let doing = format!("{who} of {}", self.topic);
-            self.notes.refused(&doing, &self.topic, self.asked, &error);
-            if tokio::time::timeout(PAUSE, told(&close)).await.is_ok() {
+            self.notes
+                .refused(&doing, &self.topic, self.requested_at, &error);
+            if tokio::time::timeout(PAUSE, wait_for_flag(&close))
+                .await
+                .is_ok()
+            {
                 return;
             }
         }
@@ -234,7 +238,7 @@ impl Shared {
             let batch = tokio::select! {
                 batch = consumer.recv_batch() => batch?,
                 _ = partitions.changed() => continue,
-                () = told(&close) => return Ok(()),
+                () = wait_for_flag(&close) => return Ok(()),
             };
             let position = positions.entry(batch.partition()).or_default();
             if batch.first_offset() != *position {
@@ -244,7 +248,7 @@ impl Shared {
                     batch.partition(),
                     batch.first_offset(),
                 );
-                self.notes.found(Wrong::Error, what);
+                self.notes.found(FindingKind::Error, what);
             }
             *position = batch.next_offset();
             self.read(&batch)?;
@@ -271,7 +275,7 @@ impl Shared {
         loop {
             let batch = tokio::select! {
                 batch = consumer.recv_batch() => batch?,
-                () = told(&close) => break,
+                () = wait_for_flag(&close) => break,
             };
             self.read(&batch)?;
             if committed.elapsed() >= COMMIT_EVERY {

@@ -14,12 +14,12 @@ use tokio::sync::watch;
 
 use super::load::Load;
 use super::model::{Model, Ticket};
-use super::notes::{Notes, Wrong};
+use super::notes::{FindingKind, Notes};
 use super::plan::{self, Step, TopicPlan};
 use super::reader::{Readers, Stored, group_of};
-use super::{ANSWER_PATIENCE, REPLICAS, told};
-use crate::drill::books::{Books, Seen, recognize};
+use super::{REPLICAS, REQUEST_TIMEOUT, wait_for_flag};
 use crate::drill::tail::read_all;
+use crate::drill::tracker::{Seen, Tracker, recognize};
 use crate::error::Error;
 
 /// Initial retention in milliseconds.
@@ -67,7 +67,7 @@ struct Topic {
 impl Topic {
     /// Runs the topic's lifecycle. Returns `None` if the outcome of a change is unknown.
     async fn live(mut self, first: usize) -> Option<()> {
-        let client = self.notes.client(first, ANSWER_PATIENCE).await?;
+        let client = self.notes.client(first, REQUEST_TIMEOUT).await?;
         let admin = client.admin();
         self.create(&admin).await?;
         let mut retention_ms = RETENTION_MS;
@@ -86,7 +86,7 @@ impl Topic {
         let readers = Readers::start(notes, &name, self.turn, run, total, self.plan.members);
         let mut known = Some(());
         for (pause, step) in std::mem::take(&mut self.plan.steps) {
-            if tokio::time::timeout(pause, told(&self.stopped))
+            if tokio::time::timeout(pause, wait_for_flag(&self.stopped))
                 .await
                 .is_ok()
             {
@@ -194,12 +194,12 @@ impl Topic {
         }
     }
 
-    async fn read_all(&self, books: &mut [Books], stored: &mut [Stored], run: u64) -> Option<()> {
+    async fn read_all(&self, books: &mut [Tracker], stored: &mut [Stored], run: u64) -> Option<()> {
         let name = &self.plan.name;
         let asked = self.notes.model(Model::now);
         let client = self
             .notes
-            .client(self.turn as usize + 1, ANSWER_PATIENCE)
+            .client(self.turn as usize + 1, REQUEST_TIMEOUT)
             .await?;
         let partitions = books.len();
         let note = |partition: i32, offset, value: &[u8]| {
@@ -215,7 +215,9 @@ impl Topic {
         match read_all(&client, name, partitions, note).await {
             Ok(()) => return Some(()),
             Err(Error::Client(error)) => self.notes.refused(&doing, name, asked, &error),
-            Err(error) => self.notes.found(Wrong::Error, format!("{doing}: {error}")),
+            Err(error) => self
+                .notes
+                .found(FindingKind::Error, format!("{doing}: {error}")),
         }
         None
     }

@@ -9,7 +9,7 @@ use timberline_client::{
     ConsumedRecord, GroupConsumer, Producer, ProducerRecord, TransactionalProducer,
 };
 
-use super::{COPIES, PROBE, SOURCE, Shared, WRITTEN, place};
+use super::{COPIES, PROBE, SOURCE, Shared, WRITTEN, history_partition};
 use crate::error::Result;
 use crate::history::{Ending, WrittenTransaction};
 use crate::latency::Latencies;
@@ -165,10 +165,11 @@ impl Copier {
             let (partition, partitions) = (record.partition, self.partitions);
             noted
                 .records
-                .push((place(1, partition, partitions), number));
-            noted
-                .offsets
-                .push((place(2, partition, partitions), record.offset + 1));
+                .push((history_partition(1, partition, partitions), number));
+            noted.offsets.push((
+                history_partition(2, partition, partitions),
+                record.offset + 1,
+            ));
             let copied = ProducerRecord::value(COPIES, value(number, source));
             open.send(copied.with_partition(partition)).await?;
         }

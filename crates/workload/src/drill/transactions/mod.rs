@@ -26,8 +26,8 @@ use tokio::task::JoinHandle;
 use self::load::{Copier, Noted, Writer, feed, measure};
 use self::reading::{committed, consumer, ends, read_along, read_back};
 use super::gaps::GapSummary;
-use super::{CATCH_UP_PATIENCE, START_PATIENCE, wait_whole};
-use crate::Tell;
+use super::{CATCH_UP_TIMEOUT, START_TIMEOUT, wait_in_sync};
+use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::history::{Anomaly, Ending, History, LiveRead};
@@ -42,10 +42,10 @@ const PROBE: &str = "probe";
 const GROUP: &str = "copier";
 const REPLICAS: usize = 3;
 /// How long a writer may be without a commit before the drill gives up.
-const SILENCE_PATIENCE: Duration = Duration::from_secs(60);
-const GLANCE_EVERY: Duration = Duration::from_millis(2);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum number of anomalies reported individually.
-const TOLD_MAX: usize = 20;
+const REPORTED_MAX: usize = 20;
 
 /// Options of the drill.
 #[derive(Clone, Debug)]
@@ -182,14 +182,14 @@ impl Shared {
 /// Fails if setup fails. Later failures are recorded in the report.
 pub fn run<'a>(
     options: &'a TransactionsOptions,
-    tell: Tell<'a, TransactionsEvent>,
+    notify: OnEvent<'a, TransactionsEvent>,
 ) -> BoxFuture<'a, Result<TransactionsReport>> {
-    Box::pin(run_unboxed(options, tell))
+    Box::pin(run_unboxed(options, notify))
 }
 
 async fn run_unboxed(
     options: &TransactionsOptions,
-    mut tell: Tell<'_, TransactionsEvent>,
+    mut notify: OnEvent<'_, TransactionsEvent>,
 ) -> Result<TransactionsReport> {
     let begun = Instant::now();
     if options.partitions < 1 || options.writers < 1 {
@@ -197,7 +197,7 @@ async fn run_unboxed(
         return Err(Error::Invalid(why.to_owned()));
     }
     let mut cluster = Cluster::start(&options.cluster)?;
-    cluster.wait_ready(START_PATIENCE).await?;
+    cluster.wait_ready(START_TIMEOUT).await?;
     let client = Client::connect(cluster.client_options()).await?;
     let replicas = REPLICAS.min(options.cluster.brokers);
     for (topic, partitions) in [
@@ -210,7 +210,7 @@ async fn run_unboxed(
         client.admin().create_topic(topic).await?;
     }
     let observer = Observer::connect(cluster.client_options(), WRITTEN).await?;
-    wait_whole(&mut cluster, &observer, replicas, START_PATIENCE).await?;
+    wait_in_sync(&mut cluster, &observer, replicas, START_TIMEOUT).await?;
     let writers = options.writers as usize;
     let shared = Arc::new(Shared {
         started: begun,
@@ -221,13 +221,13 @@ async fn run_unboxed(
         pauses: (0..writers).map(|_| AtomicU64::new(0)).collect(),
     });
     let load = Load::start(&client, options, &shared).await?;
-    tell(TransactionsEvent::Loaded {
+    notify(TransactionsEvent::Loaded {
         bootstrap: cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
     });
     let mut report = TransactionsReport::default();
     let mut pauses = Vec::new();
-    let mut stage = Stage {
+    let mut harness = Harness {
         cluster,
         client: client.clone(),
         observer,
@@ -235,13 +235,13 @@ async fn run_unboxed(
         shared: Arc::clone(&shared),
     };
     let gone_through = async {
-        stage.wait_commits().await?;
+        harness.wait_commits().await?;
         shared.measures.store(true, Ordering::Relaxed);
         tokio::time::sleep(options.quiet).await;
         shared.measures.store(false, Ordering::Relaxed);
         for round in 1..=options.times {
-            let (broker, coordinated, pause) = stage.strike(round).await?;
-            tell(TransactionsEvent::Struck {
+            let (broker, coordinated, pause) = harness.strike(round).await?;
+            notify(TransactionsEvent::Struck {
                 round,
                 broker,
                 coordinated,
@@ -260,12 +260,12 @@ async fn run_unboxed(
     if let Err(error) = load.finish(&client, options, &mut report).await {
         report.fail(&error);
     }
-    drop(stage);
+    drop(harness);
     report.seconds = begun.elapsed().as_secs_f64();
     Ok(report)
 }
 
-struct Stage {
+struct Harness {
     cluster: Cluster,
     client: Client,
     observer: Observer,
@@ -273,18 +273,18 @@ struct Stage {
     shared: Arc<Shared>,
 }
 
-impl Stage {
+impl Harness {
     /// Waits until every writer has committed another transaction.
     async fn wait_commits(&mut self) -> Result<()> {
         let since = self.shared.now();
         while !self.shared.have_committed_since(since) {
             self.cluster.check_alive()?;
             let silent = Duration::from_micros(self.shared.now() - since);
-            if silent > SILENCE_PATIENCE {
+            if silent > SILENCE_TIMEOUT {
                 let why = format!("a writer has committed nothing for {silent:?}");
                 return Err(Error::Invalid(why));
             }
-            tokio::time::sleep(GLANCE_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         Ok(())
     }
@@ -299,7 +299,7 @@ impl Stage {
                 admin.describe_transaction(&id).await?.coordinator_id
             }
             false => {
-                let topic = self.observer.look().await?;
+                let topic = self.observer.fetch().await?;
                 let nobody = || Error::Invalid("no partition has a leader".to_owned());
                 most_leading(&topic).ok_or_else(nobody)?
             }
@@ -309,9 +309,9 @@ impl Stage {
         self.wait_commits().await?;
         self.cluster.restart(victim)?;
         let process = self.cluster.process(victim)?;
-        process.wait_ready(START_PATIENCE).await?;
+        process.wait_ready(START_TIMEOUT).await?;
         let (cluster, observer) = (&mut self.cluster, &self.observer);
-        wait_whole(cluster, observer, self.replicas, CATCH_UP_PATIENCE).await?;
+        wait_in_sync(cluster, observer, self.replicas, CATCH_UP_TIMEOUT).await?;
         self.wait_commits().await?;
         Ok((victim, coordinated, self.shared.take_pause()))
     }
@@ -420,7 +420,7 @@ impl Load {
         for (topic, number) in [(WRITTEN, 0), (COPIES, 1)] {
             let read = read_back(client, topic, partitions).await?;
             let values = |(partition, values): (i32, Vec<(u64, u64)>)| {
-                let place = place(number, partition, partitions);
+                let place = history_partition(number, partition, partitions);
                 (place, values.into_iter().map(|(value, _)| value).collect())
             };
             if topic == COPIES {
@@ -430,12 +430,12 @@ impl Load {
         }
         let group = client.admin().describe_group(GROUP, true).await?;
         for one in group.partitions {
-            let place = place(2, one.partition, partitions);
+            let place = history_partition(2, one.partition, partitions);
             history.offsets.extend(one.committed.map(|at| (place, at)));
         }
         let anomalies = history.anomalies();
         report.anomalies += anomalies.len() as u64;
-        let told = anomalies.iter().take(TOLD_MAX);
+        let told = anomalies.iter().take(REPORTED_MAX);
         report
             .findings
             .extend(told.map(|one: &Anomaly| format!("{one:?}")));
@@ -445,7 +445,7 @@ impl Load {
 
 /// A partition's index in the history. Topics are ordered: the writers' topic, the copy
 /// destination, the copy source.
-fn place(topic: u32, partition: i32, partitions: i32) -> u32 {
+fn history_partition(topic: u32, partition: i32, partitions: i32) -> u32 {
     topic * partitions.unsigned_abs() + partition.unsigned_abs()
 }
 

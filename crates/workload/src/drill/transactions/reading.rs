@@ -8,7 +8,7 @@ use timberline_client::{Client, Consumer, ConsumerOptions, Isolation, Position};
 use tokio::sync::watch;
 
 use super::load::numbers;
-use super::{SILENCE_PATIENCE, Shared, WRITTEN};
+use super::{SILENCE_TIMEOUT, Shared, WRITTEN};
 use crate::drill::tail::ends_of;
 use crate::error::{Error, Result};
 use crate::history::LiveRead;
@@ -29,7 +29,7 @@ pub(super) async fn consumer(client: &Client, topic: &str, partitions: i32) -> R
 
 /// Returns the end offsets of all partitions once none has an open transaction.
 pub(super) async fn ends(client: &Client, topic: &str, partitions: i32) -> Result<Vec<i64>> {
-    let until = Instant::now() + SILENCE_PATIENCE;
+    let until = Instant::now() + SILENCE_TIMEOUT;
     loop {
         let admin = client.admin();
         let listed = admin.list_transactions("", Some(Duration::ZERO)).await?;
@@ -90,7 +90,7 @@ pub(super) async fn read_back(
     let mut read: BTreeMap<i32, Vec<(u64, u64)>> =
         (0..partitions).map(|one| (one, Vec::new())).collect();
     while !is_read(&consumer, topic, &ends) {
-        let next = tokio::time::timeout(SILENCE_PATIENCE, consumer.recv_batch()).await;
+        let next = tokio::time::timeout(SILENCE_TIMEOUT, consumer.recv_batch()).await;
         let batch =
             next.map_err(|_| Error::Invalid(format!("cannot read {topic} to its end")))??;
         for record in batch.records() {

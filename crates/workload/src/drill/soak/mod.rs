@@ -25,17 +25,17 @@ use timberline_client::{
     Client, ClientOptions, ClientTls, NewTopic, ProducerOptions, ProducerRecord,
 };
 
-use super::{CATCH_UP_PATIENCE, REPLICAS, START_PATIENCE};
-use crate::Tell;
+use super::{CATCH_UP_TIMEOUT, REPLICAS, START_TIMEOUT};
+use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
-use crate::observer::{LOOK_EVERY, Observer, is_whole};
+use crate::observer::{Observer, POLL_INTERVAL, is_fully_replicated};
 use crate::process::administrator;
 
 use self::measure::measure;
 use self::mirror::Mirror;
-pub use churn::WeeksCounts;
-pub use verdict::{WeeksFigures, WeeksRow};
+pub use churn::SoakCounts;
+pub use verdict::{SoakFigures, SoakRow};
 
 /// Permanent topics: one is read and reconfigured, the other receives batches from short-lived
 /// producers.
@@ -58,7 +58,7 @@ const SETTLE: Duration = Duration::from_secs(5);
 
 /// Options of the drill.
 #[derive(Clone, Debug)]
-pub struct WeeksOptions {
+pub struct SoakOptions {
     /// The cluster to start. Its flags must enable TLS and authentication.
     pub cluster: ClusterOptions,
     /// Directory containing `ca.pem`, `admin.pem` and `admin.key`.
@@ -73,9 +73,9 @@ pub struct WeeksOptions {
     pub expiry: Duration,
 }
 
-impl WeeksOptions {
+impl SoakOptions {
     /// Returns these options with a separate directory and ports.
-    fn for_second_cluster(&self) -> WeeksOptions {
+    fn for_second_cluster(&self) -> SoakOptions {
         let mut options = self.clone();
         options.cluster.dir.push("young");
         options.cluster.base_port = None;
@@ -86,7 +86,7 @@ impl WeeksOptions {
 /// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub enum WeeksEvent {
+pub enum SoakEvent {
     /// The cluster is ready.
     Started {
         /// Bootstrap addresses.
@@ -107,44 +107,44 @@ pub enum WeeksEvent {
         time: Duration,
     },
     /// The cluster was measured.
-    Measured(WeeksFigures),
+    Measured(SoakFigures),
 }
 
 /// The result of the drill, as printed by `drill soak -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct WeeksReport {
+pub struct SoakReport {
     /// Number of simulated days.
     pub days: u32,
     /// Total elapsed time.
     pub seconds: f64,
     /// Counts of generated activity.
-    pub counts: WeeksCounts,
+    pub counts: SoakCounts,
     /// Measurements taken after the first week, halfway through and at the end.
-    pub figures: Vec<WeeksFigures>,
+    pub figures: Vec<SoakFigures>,
     /// Measurements of the week-old reference cluster; absent in short runs.
     #[serde(default)]
-    pub young: Option<WeeksFigures>,
+    pub young: Option<SoakFigures>,
     /// The checks and their results.
-    pub rows: Vec<WeeksRow>,
+    pub rows: Vec<SoakRow>,
 }
 
-impl WeeksReport {
+impl SoakReport {
     /// The failed checks.
-    pub fn broken(&self) -> impl Iterator<Item = &WeeksRow> {
+    pub fn broken(&self) -> impl Iterator<Item = &SoakRow> {
         self.rows.iter().filter(|row| !row.holds)
     }
 }
 
 /// The cluster and its clients.
-struct Stage<'a> {
-    options: &'a WeeksOptions,
+struct Harness<'a> {
+    options: &'a SoakOptions,
     cluster: Cluster,
     /// The administrator's client.
     client: Client,
     tls: ClientTls,
     observer: Observer,
     mirror: Mirror,
-    counts: WeeksCounts,
+    counts: SoakCounts,
     /// Counter for generating unique group and topic names.
     named: u64,
     /// Batches that may be resent, with their original offsets.
@@ -157,16 +157,16 @@ struct Stage<'a> {
 /// # Errors
 /// Fails if the options are invalid or a cluster operation fails.
 pub fn run<'a>(
-    options: &'a WeeksOptions,
-    tell: Tell<'a, WeeksEvent>,
-) -> LocalBoxFuture<'a, Result<WeeksReport>> {
-    Box::pin(run_unboxed(options, tell))
+    options: &'a SoakOptions,
+    notify: OnEvent<'a, SoakEvent>,
+) -> LocalBoxFuture<'a, Result<SoakReport>> {
+    Box::pin(run_unboxed(options, notify))
 }
 
 async fn run_unboxed(
-    options: &WeeksOptions,
-    mut tell: Tell<'_, WeeksEvent>,
-) -> Result<WeeksReport> {
+    options: &SoakOptions,
+    mut notify: OnEvent<'_, SoakEvent>,
+) -> Result<SoakReport> {
     if options.cluster.brokers < REPLICAS || options.days < DAYS_MIN {
         let why = format!("the soak test requires at least {REPLICAS} brokers and {DAYS_MIN} days");
         return Err(Error::Invalid(why));
@@ -174,17 +174,17 @@ async fn run_unboxed(
     let began = Instant::now();
     let with_times = options.days >= TIMES_FROM_DAYS;
     let second_options = options.for_second_cluster();
-    let mut stage = Stage::start(options).await?;
-    tell(WeeksEvent::Started {
-        bootstrap: stage.cluster.bootstrap(),
+    let mut harness = Harness::start(options).await?;
+    notify(SoakEvent::Started {
+        bootstrap: harness.cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
     });
     let (mut figures, mut young) = (Vec::new(), None);
     let first = if with_times { FIRST_WEEK } else { 1 };
     for day in 1..=options.days {
         let since = Instant::now();
-        stage.live_through(day).await?;
-        tell(WeeksEvent::Day {
+        harness.live_through(day).await?;
+        notify(SoakEvent::Day {
             day,
             took: since.elapsed(),
         });
@@ -195,20 +195,20 @@ async fn run_unboxed(
             }
             _ => continue,
         };
-        tell(WeeksEvent::Resting { time: rest });
+        notify(SoakEvent::Resting { time: rest });
         let rested = tokio::time::sleep(rest);
         let measured = if with_times && day == options.days {
-            let mut second = Stage::a_week_old(&second_options).await?;
+            let mut second = Harness::a_week_old(&second_options).await?;
             rested.await;
-            let [old, new] = measure([&mut stage, &mut second], true).await?;
+            let [old, new] = measure([&mut harness, &mut second], true).await?;
             young = Some(new);
             old
         } else {
             rested.await;
-            let [measured] = measure([&mut stage], with_times).await?;
+            let [measured] = measure([&mut harness], with_times).await?;
             measured
         };
-        tell(WeeksEvent::Measured(measured));
+        notify(SoakEvent::Measured(measured));
         figures.push(measured);
     }
     let [first, middle, last] = figures.as_slice() else {
@@ -217,20 +217,20 @@ async fn run_unboxed(
     let rows = verdict::judge(
         [first, middle, last],
         young.as_ref(),
-        stage.counts.written_twice,
+        harness.counts.written_twice,
     );
-    Ok(WeeksReport {
+    Ok(SoakReport {
         days: options.days,
         seconds: began.elapsed().as_secs_f64(),
-        counts: stage.counts,
+        counts: harness.counts,
         rows,
         figures,
         young,
     })
 }
 
-impl Stage<'_> {
-    async fn start(options: &WeeksOptions) -> Result<Stage<'_>> {
+impl Harness<'_> {
+    async fn start(options: &SoakOptions) -> Result<Harness<'_>> {
         let mut specs = options.cluster.plan()?;
         let ms = options.expiry.as_millis();
         for spec in &mut specs {
@@ -241,7 +241,7 @@ impl Stage<'_> {
             }
         }
         let mut cluster = Cluster::start_all(&options.cluster.program, specs)?;
-        cluster.wait_ready(START_PATIENCE).await?;
+        cluster.wait_ready(START_TIMEOUT).await?;
         let tls = administrator(&options.certificates)?;
         let reach: ClientOptions = cluster.client_options().tls(Some(tls.clone()));
         let client = Client::connect(reach.clone()).await?;
@@ -255,47 +255,47 @@ impl Stage<'_> {
             producer.send(record).await?.await?;
         }
         producer.close().await?;
-        let stage = Stage {
+        let harness = Harness {
             observer: Observer::connect(reach, STAYS).await?,
             mirror: Mirror::start(options, &cluster).await?,
             options,
             cluster,
             client,
             tls,
-            counts: WeeksCounts::default(),
+            counts: SoakCounts::default(),
             named: 0,
             written: VecDeque::new(),
         };
-        stage.let_in().await?;
-        stage.wait_whole().await?;
-        Ok(stage)
+        harness.let_in().await?;
+        harness.wait_in_sync().await?;
+        Ok(harness)
     }
 
     /// Returns an idle cluster that has completed one simulated week.
-    async fn a_week_old(options: &WeeksOptions) -> Result<Stage<'_>> {
-        let mut stage = Stage::start(options).await?;
+    async fn a_week_old(options: &SoakOptions) -> Result<Harness<'_>> {
+        let mut harness = Harness::start(options).await?;
         for day in 1..=FIRST_WEEK {
-            stage.live_through(day).await?;
+            harness.live_through(day).await?;
         }
         tokio::time::sleep(SETTLE).await;
-        Ok(stage)
+        Ok(harness)
     }
 
     /// Waits until all replicas of the long-lived topics are in sync.
-    async fn wait_whole(&self) -> Result<()> {
-        let until = Instant::now() + CATCH_UP_PATIENCE;
+    async fn wait_in_sync(&self) -> Result<()> {
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
         while Instant::now() < until {
-            let looked = self.observer.look().await;
-            let other = self.observer.look_at(ONCE).await;
-            if looked.is_ok_and(|topic| is_whole(&topic, REPLICAS))
-                && other.is_ok_and(|topic| is_whole(&topic, REPLICAS))
+            let looked = self.observer.fetch().await;
+            let other = self.observer.fetch_topic(ONCE).await;
+            if looked.is_ok_and(|topic| is_fully_replicated(&topic, REPLICAS))
+                && other.is_ok_and(|topic| is_fully_replicated(&topic, REPLICAS))
             {
                 return Ok(());
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(Error::NotInSync {
-            after: CATCH_UP_PATIENCE,
+            after: CATCH_UP_TIMEOUT,
         })
     }
 

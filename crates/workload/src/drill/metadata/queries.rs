@@ -13,10 +13,10 @@ use rand::seq::IndexedRandom;
 use timberline_client::{Client, ConfigEntry, Error as ClientError, Position, Reason, TopicInfo};
 use tokio::sync::watch;
 
-use super::model::{Model, Moment, Told};
-use super::notes::{Notes, Wrong};
+use super::model::{Model, Moment, ReportedTopic};
+use super::notes::{FindingKind, Notes};
 use super::plan;
-use super::{ANSWER_PATIENCE, told as is_told};
+use super::{REQUEST_TIMEOUT, wait_for_flag as is_told};
 
 /// Maximum delay between a task's requests.
 const PAUSE_MS_MAX: u64 = 150;
@@ -24,7 +24,7 @@ const PAUSE_MS_MAX: u64 = 150;
 const STREAM: u64 = 1 << 32;
 
 /// Sends requests until stopped.
-pub(super) async fn keep_asking(
+pub(super) async fn run_queries(
     notes: Arc<Notes>,
     program: Arc<Path>,
     place: u64,
@@ -34,11 +34,11 @@ pub(super) async fn keep_asking(
     let mut rng = plan::stream(notes.seed, STREAM, place);
     while !*stopped.borrow() {
         let first = rng.random_range(0..brokers.max(1));
-        let Some(client) = notes.client(first, ANSWER_PATIENCE).await else {
+        let Some(client) = notes.client(first, REQUEST_TIMEOUT).await else {
             continue;
         };
-        let question = Question {
-            asked: notes.model(Model::now),
+        let question = Query {
+            requested_at: notes.model(Model::now),
             notes: &notes,
             client,
             program: &program,
@@ -47,23 +47,23 @@ pub(super) async fn keep_asking(
         };
         let asked = Instant::now();
         question.ask(&mut rng).await;
-        notes.answered(asked.elapsed());
+        notes.record_response(asked.elapsed());
         let pause = Duration::from_millis(rng.random_range(0..PAUSE_MS_MAX));
         let _ = tokio::time::timeout(pause, is_told(&stopped)).await;
     }
 }
 
-struct Question<'a> {
+struct Query<'a> {
     notes: &'a Notes,
     client: Client,
     program: &'a Path,
     /// Index of the broker to contact first.
     first: usize,
-    asked: Moment,
+    requested_at: Moment,
     brokers: usize,
 }
 
-impl Question<'_> {
+impl Query<'_> {
     async fn ask(&self, rng: &mut SmallRng) {
         let kind = rng.random_range(0..10);
         // Prefer existing topics.
@@ -90,7 +90,9 @@ impl Question<'_> {
             Ok(listed) => listed,
             Err(error) => return self.notes.failed("listing topics", &error),
         };
-        let listed = listed.iter().map(|info| (info.name.clone(), told(info)));
+        let listed = listed
+            .iter()
+            .map(|info| (info.name.clone(), reported_details(info)));
         self.judge_list("the list of topics", &listed.collect());
     }
 
@@ -109,9 +111,13 @@ impl Question<'_> {
                 let said = String::from_utf8_lossy(&output.stderr);
                 let said = said.lines().find(|line| line.starts_with("error"));
                 let what = format!("{doing}: {}", said.unwrap_or_default());
-                return self.notes.found(Wrong::Error, what);
+                return self.notes.found(FindingKind::Error, what);
             }
-            Err(error) => return self.notes.found(Wrong::Error, format!("{doing}: {error}")),
+            Err(error) => {
+                return self
+                    .notes
+                    .found(FindingKind::Error, format!("{doing}: {error}"));
+            }
         };
         let text = String::from_utf8_lossy(&output.stdout);
         // Name, partitions, replicas.
@@ -119,22 +125,24 @@ impl Question<'_> {
             let mut fields = line.split_whitespace();
             let name = fields.next()?.to_owned();
             let partitions = Some(fields.next()?.parse().ok()?);
-            let told = Told {
+            let reported = ReportedTopic {
                 partitions,
-                ..Told::default()
+                ..ReportedTopic::default()
             };
-            Some((name, told))
+            Some((name, reported))
         };
         self.judge_list(doing, &text.lines().filter_map(row).collect());
     }
 
-    fn judge_list(&self, doing: &str, listed: &BTreeMap<String, Told>) {
-        for (name, told) in listed {
-            self.judge(doing, |model| model.there(name, *told, self.asked));
+    fn judge_list(&self, doing: &str, listed: &BTreeMap<String, ReportedTopic>) {
+        for (name, reported) in listed {
+            self.judge(doing, |model| {
+                model.there(name, *reported, self.requested_at)
+            });
         }
         for name in self.notes.model(|model| model.names()) {
             if !listed.contains_key(&name) {
-                self.judge(doing, |model| model.denied(&name, self.asked));
+                self.judge(doing, |model| model.denied(&name, self.requested_at));
             }
         }
     }
@@ -143,13 +151,15 @@ impl Question<'_> {
         let doing = format!("describing {topic}");
         match self.client.admin().describe_topic(topic).await {
             Ok(described) => {
-                let told = Told {
+                let reported = ReportedTopic {
                     retention_ms: retention_of(&described.config),
-                    ..told(&described.topic)
+                    ..reported_details(&described.topic)
                 };
-                self.judge(&doing, |model| model.there(topic, told, self.asked));
+                self.judge(&doing, |model| {
+                    model.there(topic, reported, self.requested_at)
+                });
             }
-            Err(error) => self.notes.refused(&doing, topic, self.asked, &error),
+            Err(error) => self.notes.refused(&doing, topic, self.requested_at, &error),
         }
     }
 
@@ -157,21 +167,25 @@ impl Question<'_> {
         let doing = format!("describing the configuration of {topic}");
         match self.client.admin().describe_config(topic).await {
             Ok(entries) => {
-                let told = Told {
+                let reported = ReportedTopic {
                     retention_ms: retention_of(&entries),
-                    ..Told::default()
+                    ..ReportedTopic::default()
                 };
-                self.judge(&doing, |model| model.there(topic, told, self.asked));
+                self.judge(&doing, |model| {
+                    model.there(topic, reported, self.requested_at)
+                });
             }
-            Err(error) => self.notes.refused(&doing, topic, self.asked, &error),
+            Err(error) => self.notes.refused(&doing, topic, self.requested_at, &error),
         }
     }
 
     async fn metadata(&self, topic: &str) {
         let doing = format!("asking where {topic} is");
         match self.client.metadata(topic).await {
-            Ok(info) => self.judge(&doing, |model| model.there(topic, told(&info), self.asked)),
-            Err(error) => self.notes.refused(&doing, topic, self.asked, &error),
+            Ok(info) => self.judge(&doing, |model| {
+                model.there(topic, reported_details(&info), self.requested_at)
+            }),
+            Err(error) => self.notes.refused(&doing, topic, self.requested_at, &error),
         }
     }
 
@@ -194,10 +208,10 @@ impl Question<'_> {
         }
         let offsets = match self.client.admin().list_offsets(topic, &items).await {
             Ok(offsets) => offsets,
-            Err(error) => return self.notes.refused(&doing, topic, self.asked, &error),
+            Err(error) => return self.notes.refused(&doing, topic, self.requested_at, &error),
         };
-        for ((lane, acknowledged), told) in lanes.iter().zip(offsets.chunks(2)) {
-            let [first, end] = told else { continue };
+        for ((lane, acknowledged), reported) in lanes.iter().zip(offsets.chunks(2)) {
+            let [first, end] = reported else { continue };
             // The topic may have been deleted and recreated in the meantime.
             if !self.notes.is_lane(lane) {
                 return;
@@ -207,7 +221,7 @@ impl Question<'_> {
                     "{doing}: partition {} begins at {} and ends at {}, but {acknowledged} records were acknowledged starting at offset 0",
                     lane.2, first.offset, end.offset
                 );
-                self.notes.found(Wrong::Untrue, what);
+                self.notes.found(FindingKind::Untrue, what);
             }
         }
     }
@@ -217,7 +231,7 @@ impl Question<'_> {
             Ok(cluster) if cluster.brokers.len() < self.brokers => {
                 let known = cluster.brokers.len();
                 let what = format!("the cluster reports {known} of {} brokers", self.brokers);
-                self.notes.found(Wrong::Untrue, what);
+                self.notes.found(FindingKind::Untrue, what);
             }
             Ok(_) => {}
             Err(error) => self.notes.failed("listing the cluster's brokers", &error),
@@ -233,9 +247,9 @@ impl Question<'_> {
             Err(error) => return self.notes.failed("listing groups", &error),
         };
         for group in committed.keys() {
-            if listed.groups.iter().all(|one| one.group != *group) && self.is_kept(group) {
+            if listed.groups.iter().all(|one| one.group != *group) && self.is_tracked(group) {
                 let what = format!("listing groups: {group} has committed offsets but is missing");
-                self.notes.found(Wrong::Untrue, what);
+                self.notes.found(FindingKind::Untrue, what);
             }
         }
     }
@@ -246,35 +260,35 @@ impl Question<'_> {
             return;
         };
         let doing = format!("fetching the committed offsets of {group}");
-        let told = match self.client.admin().group_offsets(group, &[]).await {
-            Ok(told) => told,
+        let reported = match self.client.admin().group_offsets(group, &[]).await {
+            Ok(reported) => reported,
             Err(error) if is_denial(&error) => Vec::new(),
             Err(error) => return self.notes.failed(&doing, &error),
         };
-        let told: BTreeMap<i32, i64> = told
+        let reported: BTreeMap<i32, i64> = reported
             .iter()
             .filter_map(|one| Some((one.partition, one.offset?)))
             .collect();
         for (partition, offset) in committed {
-            let told = told.get(partition);
-            if told.is_none_or(|told| told < offset) && self.is_kept(group) {
+            let reported = reported.get(partition);
+            if reported.is_none_or(|reported| reported < offset) && self.is_tracked(group) {
                 let what = format!(
-                    "{doing}: {offset} was acknowledged in partition {partition}, but {told:?} was returned"
+                    "{doing}: {offset} was acknowledged in partition {partition}, but {reported:?} was returned"
                 );
-                self.notes.found(Wrong::Untrue, what);
+                self.notes.found(FindingKind::Untrue, what);
             }
         }
     }
 
     /// Whether the group is still tracked, meaning that its topic has not been deleted.
-    fn is_kept(&self, group: &str) -> bool {
+    fn is_tracked(&self, group: &str) -> bool {
         self.notes.groups().contains_key(group)
     }
 
     fn judge(&self, doing: &str, judge: impl FnOnce(&mut Model) -> Result<(), String>) {
         if let Err(untrue) = self.notes.model(judge) {
             self.notes
-                .found(Wrong::Untrue, format!("{doing}: {untrue}"));
+                .found(FindingKind::Untrue, format!("{doing}: {untrue}"));
         }
     }
 }
@@ -286,8 +300,8 @@ fn is_denial(error: &ClientError) -> bool {
     )
 }
 
-fn told(info: &TopicInfo) -> Told {
-    Told {
+fn reported_details(info: &TopicInfo) -> ReportedTopic {
+    ReportedTopic {
         id: Some(info.topic_id),
         partitions: Some(info.partitions.len() as i64),
         retention_ms: None,

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use timberline_workload::drill::last_resort::{
-    self, LastResortEvent, LastResortOf, LastResortOptions, LastResortReport,
+use timberline_workload::drill::unclean_recovery::{
+    self, UncleanRecoveryEvent, UncleanRecoveryOf, UncleanRecoveryOptions, UncleanRecoveryReport,
 };
 
-use super::{DrillDir, PlaceArgs, listed, show, tell, wrong};
+use super::{CommonArgs, DrillDir, failure_counts, listed, print_progress, show};
 use crate::failure::Failure;
 use crate::output::facts;
-use crate::signals::until_told;
+use crate::signals::until_signal;
 use crate::values::{parse_duration, parse_size};
 
 /// Test unclean recovery after the permanent loss of a majority, and report the data lost.
@@ -44,7 +44,7 @@ pub(super) struct ForceRecoverArgs {
     #[arg(long)]
     at_rest: bool,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: CommonArgs,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -57,7 +57,7 @@ enum Of {
 }
 
 pub(super) async fn force_recover(mut args: ForceRecoverArgs) -> Result<(), Failure> {
-    let place = DrillDir::new(args.place.dir.clone())?;
+    let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
     if args.of == Of::Partition && args.place.brokers == 3 {
         // The shared default of three brokers is too few for this drill.
@@ -66,11 +66,11 @@ pub(super) async fn force_recover(mut args: ForceRecoverArgs) -> Result<(), Fail
             args.place.racks = ["a", "b", "c", "d", "e"].map(str::to_owned).into();
         }
     }
-    let options = LastResortOptions {
-        cluster: args.place.cluster(place.path())?,
+    let options = UncleanRecoveryOptions {
+        cluster: args.place.cluster(drill_dir.path())?,
         of: match args.of {
-            Of::Partition => LastResortOf::Partition,
-            Of::Cluster => LastResortOf::Cluster,
+            Of::Partition => UncleanRecoveryOf::Partition,
+            Of::Cluster => UncleanRecoveryOf::Cluster,
         },
         partitions: args.partitions,
         rate: args.rate,
@@ -78,10 +78,10 @@ pub(super) async fn force_recover(mut args: ForceRecoverArgs) -> Result<(), Fail
         load: args.load,
         at_rest: args.at_rest,
     };
-    let story = |event: LastResortEvent| tell(&told(&event));
-    let report = match until_told(last_resort::run(&options, Box::new(story))).await? {
+    let progress = |event: UncleanRecoveryEvent| print_progress(&format_event(&event));
+    let report = match until_signal(unclean_recovery::run(&options, Box::new(progress))).await? {
         Ok(report) => report,
-        Err(error) => return Err(place.blame(error.into())),
+        Err(error) => return Err(drill_dir.keep_for(error.into())),
     };
     show(output, &report, || summary(&report))?;
     if report.is_clean() {
@@ -95,35 +95,35 @@ pub(super) async fn force_recover(mut args: ForceRecoverArgs) -> Result<(), Fail
         };
     let cause = match &report.failure {
         Some(failure) => failure.clone(),
-        None => wrong(lost, report.duplicated, report.errors),
+        None => failure_counts(lost, report.duplicated, report.errors),
     };
-    Err(place.blame(Failure::failed(cause)))
+    Err(drill_dir.keep_for(Failure::failed(cause)))
 }
 
-fn told(event: &LastResortEvent) -> String {
+fn format_event(event: &UncleanRecoveryEvent) -> String {
     match event {
-        LastResortEvent::Loaded { bootstrap, dir } => {
+        UncleanRecoveryEvent::Loaded { bootstrap, dir } => {
             format!("brokers at {bootstrap}, logs in {}\n", dir.display())
         }
-        LastResortEvent::Struck {
+        UncleanRecoveryEvent::Struck {
             brokers,
             partitions,
         } => format!(
             "brokers {} are permanently lost; {partitions} partitions have no majority\n",
             listed(brokers)
         ),
-        LastResortEvent::Recovered { took } => {
+        UncleanRecoveryEvent::Recovered { took } => {
             format!(
                 "every partition has a leader after {:.1} s\n",
                 took.as_secs_f64()
             )
         }
-        LastResortEvent::Healed { brokers, took } => format!(
+        UncleanRecoveryEvent::Healed { brokers, took } => format!(
             "{} joined empty, all replicas in sync after {:.1} s\n",
             listed(brokers),
             took.as_secs_f64()
         ),
-        LastResortEvent::Returned { broker, refused } => match refused {
+        UncleanRecoveryEvent::Returned { broker, refused } => match refused {
             true => format!("{broker} restarted with its old directory and was rejected\n"),
             false => format!("{broker} restarted with its old directory\n"),
         },
@@ -131,7 +131,7 @@ fn told(event: &LastResortEvent) -> String {
     }
 }
 
-fn summary(report: &LastResortReport) -> String {
+fn summary(report: &UncleanRecoveryReport) -> String {
     facts(&[
         (
             "partitions recovered",

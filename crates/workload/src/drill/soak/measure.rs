@@ -7,10 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::churn::{change_setting, visit};
-use super::{ONCE, SETTLE, STAYS, Stage, WeeksFigures};
-use crate::drill::{START_PATIENCE, STOP_PATIENCE};
+use super::{Harness, ONCE, SETTLE, STAYS, SoakFigures};
+use crate::drill::{START_TIMEOUT, STOP_TIMEOUT};
 use crate::error::{Error, Result};
-use crate::usage::{OnDisk, ProcessorTime, memory_bytes, on_disk, open_files};
+use crate::usage::{CpuTime, OnDisk, memory_bytes, on_disk, open_files};
 
 /// The directory of the metadata log (docs/storage-format.md).
 const METADATA_LOG: &str = "logs/00000000000000000000000000000000";
@@ -82,14 +82,14 @@ fn lower(least: &mut f64, value: f64) {
 
 /// Measures each cluster.
 pub(super) async fn measure<const N: usize>(
-    mut stages: [&mut Stage<'_>; N],
+    mut stages: [&mut Harness<'_>; N],
     exactly: bool,
-) -> Result<[WeeksFigures; N]> {
+) -> Result<[SoakFigures; N]> {
     let effort = if exactly { EXACT } else { BRIEF };
-    let mut all = [WeeksFigures::default(); N];
-    for (stage, figures) in stages.iter_mut().zip(&mut all) {
-        *figures = stage.at_rest().await?;
-        stage.mirror.pause()?;
+    let mut all = [SoakFigures::default(); N];
+    for (harness, figures) in stages.iter_mut().zip(&mut all) {
+        *figures = harness.at_rest().await?;
+        harness.mirror.pause()?;
     }
     for (probe, count) in [
         (Probe::Question, effort.questions),
@@ -113,17 +113,17 @@ pub(super) async fn measure<const N: usize>(
         // Memory retained by the allocator varies by about 10% between starts.
         lower(&mut all[at].restarted_memory_mb, memory);
     }
-    for stage in stages {
-        stage.mirror.resume()?;
+    for harness in stages {
+        harness.mirror.resume()?;
     }
     Ok(all)
 }
 
-impl Stage<'_> {
-    async fn at_rest(&mut self) -> Result<WeeksFigures> {
+impl Harness<'_> {
+    async fn at_rest(&mut self) -> Result<SoakFigures> {
         let mut kept = vec![Path::new(POOL).to_owned()];
         for topic in [STAYS, ONCE] {
-            let id = self.observer.look_at(topic).await?.topic_id.0;
+            let id = self.observer.fetch_topic(topic).await?.topic_id.0;
             let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
             kept.push(Path::new("logs").join(id));
         }
@@ -141,7 +141,7 @@ impl Stage<'_> {
         let mirror = self.mirror.memory_bytes(&self.client).await?;
         let first = self.cluster.running().next();
         let (_, first) = first.ok_or_else(|| Error::Invalid("no broker is running".to_owned()))?;
-        Ok(WeeksFigures {
+        Ok(SoakFigures {
             memory_mb: mb(memory_bytes(first.pid)?),
             open_files: open_files(first.pid)? as f64,
             disk_mb: mb(disk.bytes),
@@ -149,7 +149,7 @@ impl Stage<'_> {
             metadata_log_mb: mb(metadata.bytes),
             pool_mb: mb(pool),
             mirror_memory_mb: mb(mirror),
-            ..WeeksFigures::default()
+            ..SoakFigures::default()
         })
     }
 
@@ -161,7 +161,7 @@ impl Stage<'_> {
             _ => Vec::new(),
         };
         let mut connection = self.leader_of_once().await?;
-        let before = self.processor_time()?;
+        let before = self.cpu_time()?;
         match probe {
             Probe::Question => connection.ask_versions(count).await?,
             Probe::TopicChange => {
@@ -177,7 +177,7 @@ impl Stage<'_> {
                 }
             }
         }
-        let after = self.processor_time()?;
+        let after = self.cpu_time()?;
         let spent = after
             .iter()
             .zip(&before)
@@ -186,10 +186,10 @@ impl Stage<'_> {
     }
 
     /// CPU time of each broker, in broker order.
-    fn processor_time(&self) -> Result<Vec<ProcessorTime>> {
+    fn cpu_time(&self) -> Result<Vec<CpuTime>> {
         let running = self.cluster.running();
         running
-            .map(|(_, process)| ProcessorTime::of(process.pid))
+            .map(|(_, process)| CpuTime::of(process.pid))
             .collect()
     }
 
@@ -199,13 +199,13 @@ impl Stage<'_> {
         let id = *others
             .first()
             .ok_or_else(|| Error::Invalid("the cluster has only one broker".to_owned()))?;
-        self.cluster.terminate(id, STOP_PATIENCE).await?;
+        self.cluster.terminate(id, STOP_TIMEOUT).await?;
         self.cluster.restart(id)?;
         let process = self.cluster.process(id)?;
-        process.wait_ready(START_PATIENCE).await?;
+        process.wait_ready(START_TIMEOUT).await?;
         let pid = process.pid();
-        let spent = ProcessorTime::of(pid)?.since(&ProcessorTime::default());
-        self.wait_whole().await?;
+        let spent = CpuTime::of(pid)?.since(&CpuTime::default());
+        self.wait_in_sync().await?;
         tokio::time::sleep(SETTLE).await;
         Ok((ms(spent), mb(memory_bytes(pid)?)))
     }

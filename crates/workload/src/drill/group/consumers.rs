@@ -13,14 +13,14 @@ use timberline_client::{
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::drill::books::{Seen, recognize};
 use crate::drill::tail::Noted;
+use crate::drill::tracker::{Seen, recognize};
 use crate::error::{Error, Result};
 
 /// Commit interval per member. Three members make about 100 commits per second.
 const COMMIT_EVERY: Duration = Duration::from_millis(25);
 /// How long a member may take to leave.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(30);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn unix_ms() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -29,7 +29,7 @@ pub(super) fn unix_ms() -> i64 {
 
 /// A partition as the members see it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sight {
+pub(super) struct Observation {
     /// The member that last read the partition.
     pub(super) owner: Option<usize>,
     /// When the owner first read a record written after [`Watch::begin`].
@@ -38,8 +38,8 @@ pub(super) struct Sight {
     pub(super) worst: Duration,
 }
 
-struct Sights {
-    partitions: Vec<Sight>,
+struct Observations {
+    partitions: Vec<Observation>,
     /// Only records sent after this time are measured.
     from_ms: i64,
     noted: Vec<Noted>,
@@ -54,19 +54,19 @@ struct Sights {
 /// Tracks the reads and commits of a group's members.
 pub(super) struct Watch {
     run: u64,
-    sights: Mutex<Sights>,
+    sights: Mutex<Observations>,
 }
 
 impl Watch {
     pub(super) fn new(run: u64, partitions: usize) -> Arc<Watch> {
-        let sight = Sight {
+        let sight = Observation {
             owner: None,
             since: None,
             worst: Duration::ZERO,
         };
         Arc::new(Watch {
             run,
-            sights: Mutex::new(Sights {
+            sights: Mutex::new(Observations {
                 partitions: vec![sight; partitions],
                 from_ms: unix_ms(),
                 noted: Vec::new(),
@@ -78,7 +78,7 @@ impl Watch {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Sights> {
+    fn lock(&self) -> MutexGuard<'_, Observations> {
         self.sights.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -96,7 +96,7 @@ impl Watch {
         }
     }
 
-    pub(super) fn partitions(&self) -> Vec<Sight> {
+    pub(super) fn partitions(&self) -> Vec<Observation> {
         self.lock().partitions.clone()
     }
 
@@ -239,7 +239,7 @@ impl Member {
     /// Leaves the group gracefully and waits for completion.
     pub(super) async fn leave(mut self) {
         drop(self.close.take());
-        let _ = tokio::time::timeout(LEAVE_PATIENCE, self.left.recv()).await;
+        let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.left.recv()).await;
     }
 }
 

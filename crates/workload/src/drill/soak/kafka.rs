@@ -17,14 +17,14 @@ use tokio::time::timeout;
 use crate::error::{Error, Result};
 
 /// Timeout for the responses to one set of pipelined requests.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum pipelined requests.
-const QUESTIONS_MAX: usize = 100;
+const REQUESTS_MAX: usize = 100;
 /// Maximum response size.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 const CLIENT: &str = "timberline-drill";
 /// The `acks=all` setting.
-const BY_ALL: i16 = -1;
+const ACKS_ALL: i16 = -1;
 
 /// A plaintext or TLS connection.
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -83,7 +83,7 @@ impl Kafka {
     /// response.
     pub(super) async fn send(&mut self, topic: &str, batches: &[Bytes]) -> Result<Sent> {
         let request = |batch: &Bytes| produce::Request {
-            acks: BY_ALL,
+            acks: ACKS_ALL,
             timeout_ms: 30_000,
             topic_data: vec![produce::TopicProduceData {
                 name: topic.to_owned(),
@@ -124,7 +124,7 @@ impl Kafka {
     /// Returns the responses in request order.
     async fn ask<R: Request>(&mut self, requests: &[R], version: i16) -> Result<Vec<R::Response>> {
         let mut answers = Vec::with_capacity(requests.len());
-        for some in requests.chunks(QUESTIONS_MAX) {
+        for some in requests.chunks(REQUESTS_MAX) {
             let address = self.address;
             let asked = within(address, self.exchange(some, version)).await?;
             answers.extend(asked);
@@ -147,7 +147,7 @@ impl Kafka {
         let mut answers = Vec::with_capacity(requests.len());
         for expected in 0..requests.len() as i32 {
             let length = self.stream.read_u32().await? as usize;
-            if length > ANSWER_BYTES_MAX {
+            if length > RESPONSE_BYTES_MAX {
                 return Err(invalid(format!("a response of {length} bytes")));
             }
             let mut answer = BytesMut::zeroed(length);
@@ -164,7 +164,7 @@ impl Kafka {
 }
 
 async fn within<T>(address: SocketAddr, work: impl Future<Output = io::Result<T>>) -> Result<T> {
-    let done = timeout(ANSWER_WITHIN, work).await;
+    let done = timeout(RESPONSE_TIMEOUT, work).await;
     let done = done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     done.map_err(Error::io(format!(
         "exchanging Kafka requests with {address}"

@@ -125,7 +125,7 @@ impl Remembered {
     }
 
     /// Checks that unexpired state still exists.
-    pub(super) fn look(&mut self, at: i64, log: &Log, now: Now) -> Check {
+    pub(super) fn check_expiry(&mut self, at: i64, log: &Log, now: Now) -> Check {
         log.expire_producers(&now.ages);
         let young = |since: i64, kept: i64| at - since < kept - 2 * NEAR;
         for sent in self

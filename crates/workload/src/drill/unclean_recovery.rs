@@ -19,36 +19,36 @@ use timberline_client::{
     Client, Error as ClientError, NewTopic, ProducerOptions, Reason, TopicInfo,
 };
 
-use super::books::{Books, SIZE_MIN, Seen, recognize};
 use super::load::{Load, Plan};
 use super::tail::read_all;
-use super::{PARTITION_RATE_MIN, REPLICAS, START_PATIENCE, STOP_PATIENCE, TOPIC, wait_whole};
-use crate::Tell;
+use super::tracker::{SIZE_MIN, Seen, Tracker, recognize};
+use super::{PARTITION_RATE_MIN, REPLICAS, START_TIMEOUT, STOP_TIMEOUT, TOPIC, wait_in_sync};
+use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::ledger::Verdict;
-use crate::observer::{LOOK_EVERY, Observer};
+use crate::observer::{Observer, POLL_INTERVAL};
 
 /// Number of brokers killed when only partitions, not the metadata, should lose their majority.
 const LOST: usize = 2;
 /// How long the recovery may take.
-const RECOVER_PATIENCE: Duration = Duration::from_secs(120);
+const RECOVER_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long replicas may take to be in sync again.
-const HEAL_PATIENCE: Duration = Duration::from_secs(180);
+const HEAL_TIMEOUT: Duration = Duration::from_secs(180);
 /// Delivery timeout for the first load phase, whose pending records get no response after the
 /// brokers are killed.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Long enough for leaders to check and report their in-sync replicas several times.
 const REST: Duration = Duration::from_secs(1);
 /// Timeout for the cluster to reject a broker with a stale data directory.
-const REFUSAL_PATIENCE: Duration = Duration::from_secs(30);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a broker must be down before it is replaced in this drill.
 const REPLACEMENT_AFTER: &str = "3s";
 
 /// The scope of the quorum loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum LastResortOf {
+pub enum UncleanRecoveryOf {
     /// Partitions lose their majority, but the metadata log does not.
     Partition,
     /// The metadata log and the partitions lose their majority: all brokers but one are lost.
@@ -57,11 +57,11 @@ pub enum LastResortOf {
 
 /// Options of the drill.
 #[derive(Clone, Debug)]
-pub struct LastResortOptions {
+pub struct UncleanRecoveryOptions {
     /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
     /// The scope of the quorum loss.
-    pub of: LastResortOf,
+    pub of: UncleanRecoveryOf,
     /// Number of partitions in the topic.
     pub partitions: i32,
     /// Total records per second.
@@ -78,7 +78,7 @@ pub struct LastResortOptions {
 /// Progress events.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub enum LastResortEvent {
+pub enum UncleanRecoveryEvent {
     /// The cluster is ready and the load has started.
     Loaded {
         /// Bootstrap addresses.
@@ -116,7 +116,7 @@ pub enum LastResortEvent {
 
 /// The result of the drill, as printed by `drill force-recover -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct LastResortReport {
+pub struct UncleanRecoveryReport {
     /// Number of partitions that lost their majority.
     pub partitions_recovered: u64,
     /// Number of partitions recovered from a replica that their last leader considered in sync.
@@ -151,7 +151,7 @@ pub struct LastResortReport {
     pub failure: Option<String>,
 }
 
-impl LastResortReport {
+impl UncleanRecoveryReport {
     /// Whether there were no avoidable losses, duplicates or errors.
     pub fn is_clean(&self) -> bool {
         let lost = match self.at_rest {
@@ -168,23 +168,23 @@ impl LastResortReport {
 /// # Errors
 /// Fails if the options are invalid or the drill cannot complete.
 pub fn run<'a>(
-    options: &'a LastResortOptions,
-    tell: Tell<'a, LastResortEvent>,
-) -> BoxFuture<'a, Result<LastResortReport>> {
-    Box::pin(run_unboxed(options, tell))
+    options: &'a UncleanRecoveryOptions,
+    notify: OnEvent<'a, UncleanRecoveryEvent>,
+) -> BoxFuture<'a, Result<UncleanRecoveryReport>> {
+    Box::pin(run_unboxed(options, notify))
 }
 
 async fn run_unboxed(
-    options: &LastResortOptions,
-    mut tell: Tell<'_, LastResortEvent>,
-) -> Result<LastResortReport> {
+    options: &UncleanRecoveryOptions,
+    mut notify: OnEvent<'_, UncleanRecoveryEvent>,
+) -> Result<UncleanRecoveryReport> {
     let begun = Instant::now();
-    let mut stage = Stage::start(options).await?;
-    tell(LastResortEvent::Loaded {
-        bootstrap: stage.cluster.bootstrap(),
+    let mut harness = Harness::start(options).await?;
+    notify(UncleanRecoveryEvent::Loaded {
+        bootstrap: harness.cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
     });
-    let load = stage.load().await?;
+    let load = harness.load().await?;
     tokio::time::sleep(options.load).await;
     let (before, struck) = match options.at_rest {
         true => {
@@ -192,38 +192,38 @@ async fn run_unboxed(
             // In-sync status refers to the leader's previous check, so a replica may lack the
             // newest records.
             tokio::time::sleep(REST).await;
-            stage.wait_whole(START_PATIENCE).await?;
-            (before, stage.strike().await?)
+            harness.wait_in_sync(START_TIMEOUT).await?;
+            (before, harness.strike().await?)
         }
         false => {
-            let struck = stage.strike().await?;
+            let struck = harness.strike().await?;
             // Pending records complete or time out.
             (load.finish().await?, struck)
         }
     };
-    tell(LastResortEvent::Struck {
+    notify(UncleanRecoveryEvent::Struck {
         brokers: struck.victims.clone(),
         partitions: struck.hit.len(),
     });
 
     let recovering = Instant::now();
-    let taken_in_sync = stage.recover(&struck).await?;
+    let taken_in_sync = harness.recover(&struck).await?;
     let recovered = recovering.elapsed();
-    tell(LastResortEvent::Recovered { took: recovered });
+    notify(UncleanRecoveryEvent::Recovered { took: recovered });
     let healing = Instant::now();
-    let joined = stage.heal(&struck).await?;
+    let joined = harness.heal(&struck).await?;
     let healed = healing.elapsed();
-    tell(LastResortEvent::Healed {
+    notify(UncleanRecoveryEvent::Healed {
         brokers: joined,
         took: healed,
     });
 
-    let after = stage.load().await?;
-    let (broker, refused) = stage.bring_back(&struck).await?;
-    tell(LastResortEvent::Returned { broker, refused });
+    let after = harness.load().await?;
+    let (broker, refused) = harness.bring_back(&struck).await?;
+    notify(UncleanRecoveryEvent::Returned { broker, refused });
     tokio::time::sleep(options.load).await;
     let after = after.finish().await?;
-    let mut report = LastResortReport {
+    let mut report = UncleanRecoveryReport {
         partitions_recovered: struck.hit.len() as u64,
         taken_in_sync,
         recovered_seconds: recovered.as_secs_f64(),
@@ -232,24 +232,26 @@ async fn run_unboxed(
         at_rest: options.at_rest,
         errors: after.failed,
         failure: after.first_error.as_ref().map(Error::to_string),
-        ..LastResortReport::default()
+        ..UncleanRecoveryReport::default()
     };
-    report.read_back(&stage, before.books, after.books).await?;
+    report
+        .read_back(&harness, before.books, after.books)
+        .await?;
     report.seconds = begun.elapsed().as_secs_f64();
     Ok(report)
 }
 
-impl LastResortReport {
+impl UncleanRecoveryReport {
     async fn read_back(
         &mut self,
-        stage: &Stage,
-        mut before: Vec<Books>,
-        mut after: Vec<Books>,
+        harness: &Harness,
+        mut before: Vec<Tracker>,
+        mut after: Vec<Tracker>,
     ) -> Result<()> {
-        let [first, _] = stage.runs;
-        let partitions = stage.partitions;
+        let [first, _] = harness.runs;
+        let partitions = harness.partitions;
         read_all(
-            &stage.client,
+            &harness.client,
             TOPIC,
             partitions,
             |partition, offset, value| {
@@ -285,14 +287,14 @@ impl LastResortReport {
     }
 }
 
-fn check(options: &LastResortOptions) -> Result<()> {
+fn check(options: &UncleanRecoveryOptions) -> Result<()> {
     let invalid = |what: String| Err(Error::Invalid(what));
     let brokers = options.cluster.brokers;
     let needed = match options.of {
         // After two brokers are lost, enough must remain for a metadata majority and three
         // replicas.
-        LastResortOf::Partition => 5,
-        LastResortOf::Cluster => REPLICAS,
+        UncleanRecoveryOf::Partition => 5,
+        UncleanRecoveryOf::Cluster => REPLICAS,
     };
     if brokers < needed {
         return invalid(format!(
@@ -319,12 +321,12 @@ struct Struck {
 }
 
 /// The cluster under test.
-struct Stage {
+struct Harness {
     cluster: Cluster,
     program: PathBuf,
     client: Client,
     observer: Observer,
-    of: LastResortOf,
+    of: UncleanRecoveryOf,
     partitions: usize,
     rate: f64,
     size: usize,
@@ -333,20 +335,20 @@ struct Stage {
     loads: usize,
 }
 
-impl Stage {
-    async fn start(options: &LastResortOptions) -> Result<Stage> {
+impl Harness {
+    async fn start(options: &UncleanRecoveryOptions) -> Result<Harness> {
         check(options)?;
         let mut described = options.cluster.clone();
         let set = format!("cluster.replacement_after={REPLACEMENT_AFTER}");
         described.flags.extend(["--set".to_owned(), set]);
         let mut cluster = Cluster::start(&described)?;
-        cluster.wait_ready(START_PATIENCE).await?;
+        cluster.wait_ready(START_TIMEOUT).await?;
         let client = Client::connect(cluster.client_options()).await?;
         let topic = NewTopic::new(TOPIC, options.partitions).replication_factor(REPLICAS as i32);
         client.admin().create_topic(topic).await?;
         let observer = Observer::connect(cluster.client_options(), TOPIC).await?;
         let run: u64 = rand::random();
-        let mut stage = Stage {
+        let mut harness = Harness {
             cluster,
             program: described.program.clone(),
             client,
@@ -360,12 +362,12 @@ impl Stage {
             runs: [run, run.wrapping_add(1)],
             loads: 0,
         };
-        stage.wait_whole(START_PATIENCE).await?;
-        Ok(stage)
+        harness.wait_in_sync(START_TIMEOUT).await?;
+        Ok(harness)
     }
 
-    async fn wait_whole(&mut self, patience: Duration) -> Result<()> {
-        wait_whole(&mut self.cluster, &self.observer, REPLICAS, patience).await
+    async fn wait_in_sync(&mut self, timeout: Duration) -> Result<()> {
+        wait_in_sync(&mut self.cluster, &self.observer, REPLICAS, timeout).await
     }
 
     /// Starts the next load phase.
@@ -391,7 +393,7 @@ impl Stage {
 
     /// Kills brokers permanently.
     async fn strike(&mut self) -> Result<Struck> {
-        let topic = self.observer.look().await?;
+        let topic = self.observer.fetch().await?;
         let victims = self.victims(&topic)?;
         let racks = self
             .cluster
@@ -420,12 +422,12 @@ impl Stage {
             return Err(Error::Invalid("the topic has no replicas".to_owned()));
         };
         Ok(match self.of {
-            LastResortOf::Partition => {
+            UncleanRecoveryOf::Partition => {
                 let both = std::iter::once(leader).chain(others);
                 both.copied().take(LOST).collect()
             }
             // The survivor is a follower of the first partition.
-            LastResortOf::Cluster => {
+            UncleanRecoveryOf::Cluster => {
                 let left = others.last().copied().unwrap_or(*leader);
                 all.into_iter().filter(|id| *id != left).collect()
             }
@@ -435,7 +437,7 @@ impl Stage {
     /// Forces recovery. Returns the number of partitions recovered from a replica reported as in
     /// sync.
     async fn recover(&mut self, struck: &Struck) -> Result<u64> {
-        if self.of == LastResortOf::Cluster {
+        if self.of == UncleanRecoveryOf::Cluster {
             self.recover_metadata(struck).await?;
         }
         let since = Instant::now();
@@ -444,9 +446,9 @@ impl Stage {
         for &partition in &struck.hit {
             loop {
                 let lost = match self.of {
-                    LastResortOf::Partition => &struck.victims[..],
+                    UncleanRecoveryOf::Partition => &struck.victims[..],
                     // Metadata recovery already marked these brokers as abandoned.
-                    LastResortOf::Cluster => &[],
+                    UncleanRecoveryOf::Cluster => &[],
                 };
                 let recover = admin.force_recover_partition(TOPIC, partition, lost, None, false);
                 match recover.await {
@@ -455,16 +457,16 @@ impl Stage {
                         break;
                     }
                     // The cluster has not detected the failures yet.
-                    Err(error) if soon(&error) && since.elapsed() < RECOVER_PATIENCE => {
+                    Err(error) if should_retry(&error) && since.elapsed() < RECOVER_TIMEOUT => {
                         self.cluster.check_alive()?;
-                        tokio::time::sleep(LOOK_EVERY).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                     Err(error) => return Err(error.into()),
                 }
             }
         }
         loop {
-            let led = self.observer.look().await.is_ok_and(|topic| {
+            let led = self.observer.fetch().await.is_ok_and(|topic| {
                 let mut partitions = topic.partitions.iter();
                 partitions.all(|info| {
                     info.leader_id
@@ -475,12 +477,12 @@ impl Stage {
                 return Ok(in_sync);
             }
             self.cluster.check_alive()?;
-            if since.elapsed() > RECOVER_PATIENCE {
+            if since.elapsed() > RECOVER_TIMEOUT {
                 return Err(Error::Leaderless {
-                    after: RECOVER_PATIENCE,
+                    after: RECOVER_TIMEOUT,
                 });
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -491,7 +493,7 @@ impl Stage {
             Some((spec, _)) => (spec.id, spec.data_dir.clone()),
             None => return Err(Error::Invalid("no broker is left".to_owned())),
         };
-        self.cluster.terminate(id, STOP_PATIENCE).await?;
+        self.cluster.terminate(id, STOP_TIMEOUT).await?;
         let lost: Vec<String> = struck.victims.iter().map(i32::to_string).collect();
         let output = tokio::process::Command::new(&self.program)
             .args(["cluster", "force-recover", "--yes", "-o", "json"])
@@ -509,16 +511,16 @@ impl Stage {
             )));
         }
         self.cluster.restart(id)?;
-        self.cluster.process(id)?.wait_ready(START_PATIENCE).await?;
+        self.cluster.process(id)?.wait_ready(START_TIMEOUT).await?;
         let since = Instant::now();
         while self.observer.controller().await.ok().flatten() != Some(id) {
             self.cluster.check_alive()?;
-            if since.elapsed() > RECOVER_PATIENCE {
+            if since.elapsed() > RECOVER_TIMEOUT {
                 return Err(Error::Leaderless {
-                    after: RECOVER_PATIENCE,
+                    after: RECOVER_TIMEOUT,
                 });
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -529,7 +531,7 @@ impl Stage {
         for rack in &struck.racks {
             joined.push(self.cluster.join(rack.as_deref())?);
         }
-        self.wait_whole(HEAL_PATIENCE).await?;
+        self.wait_in_sync(HEAL_TIMEOUT).await?;
         Ok(joined)
     }
 
@@ -542,19 +544,19 @@ impl Stage {
         self.cluster.restart(broker)?;
         let since = Instant::now();
         let refused = match self.of {
-            LastResortOf::Partition => {
+            UncleanRecoveryOf::Partition => {
                 let process = self.cluster.process(broker)?;
-                process.wait_ready(START_PATIENCE).await?;
+                process.wait_ready(START_TIMEOUT).await?;
                 false
             }
-            LastResortOf::Cluster => loop {
+            UncleanRecoveryOf::Cluster => loop {
                 if self.cluster.process(broker)?.check_alive().is_err() {
                     break true;
                 }
-                if since.elapsed() > REFUSAL_PATIENCE {
+                if since.elapsed() > REFUSAL_TIMEOUT {
                     break false;
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             },
         };
         if refused {
@@ -566,7 +568,7 @@ impl Stage {
 }
 
 /// Whether a retry may succeed shortly.
-fn soon(error: &ClientError) -> bool {
+fn should_retry(error: &ClientError) -> bool {
     let ClientError::Api(api) = error else {
         return false;
     };
@@ -580,8 +582,8 @@ fn soon(error: &ClientError) -> bool {
 mod tests {
     use super::*;
 
-    fn options(of: LastResortOf, brokers: usize) -> LastResortOptions {
-        LastResortOptions {
+    fn options(of: UncleanRecoveryOf, brokers: usize) -> UncleanRecoveryOptions {
+        UncleanRecoveryOptions {
             cluster: ClusterOptions::new("timberline", "dir", brokers),
             of,
             partitions: 4,
@@ -593,25 +595,25 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
-        assert!(check(&options(LastResortOf::Partition, 5)).is_ok());
-        assert!(check(&options(LastResortOf::Cluster, 3)).is_ok());
-        let mut rate = options(LastResortOf::Cluster, 3);
+    fn invalid_options_are_rejected() {
+        assert!(check(&options(UncleanRecoveryOf::Partition, 5)).is_ok());
+        assert!(check(&options(UncleanRecoveryOf::Cluster, 3)).is_ok());
+        let mut rate = options(UncleanRecoveryOf::Cluster, 3);
         rate.rate = f64::NAN;
-        let mut size = options(LastResortOf::Cluster, 3);
+        let mut size = options(UncleanRecoveryOf::Cluster, 3);
         size.size = 3;
-        let few = options(LastResortOf::Partition, 4);
-        let fewer = options(LastResortOf::Cluster, 2);
+        let few = options(UncleanRecoveryOf::Partition, 4);
+        let fewer = options(UncleanRecoveryOf::Cluster, 2);
         for wrong in [rate, size, few, fewer] {
             assert!(matches!(check(&wrong), Err(Error::Invalid(_))));
         }
     }
 
     #[test]
-    fn what_was_lost_before_counts_only_where_it_could_be_kept() {
-        let mut report = LastResortReport {
+    fn loss_before_recovery_fails_the_drill_only_if_avoidable() {
+        let mut report = UncleanRecoveryReport {
             lost_before: 3,
-            ..LastResortReport::default()
+            ..UncleanRecoveryReport::default()
         };
         assert!(report.is_clean());
         report.at_rest = true;

@@ -7,7 +7,7 @@ use timberline_consensus::bugs::Bug as ConsensusBug;
 use timberline_replica::bugs::Bug as ReplicaBug;
 use timberline_storage::bugs::Bug as StorageBug;
 
-use crate::world::{self, Planted, Settings};
+use crate::world::{self, InjectedBug, Settings};
 
 /// Seeds within which a bug must be detected.
 const SEEDS: u64 = 150;
@@ -16,12 +16,12 @@ const RARE_SEEDS: u64 = 600;
 /// Bugs that need a rare sequence of events. One example is a truncation during a slow sync,
 /// followed by a crash or a reachable old leader. Another is a leader rejecting a producer's first
 /// batch, and the next leader receiving the second batch before the retry.
-const RARE: &[Planted] = &[
-    Planted::Consensus(ConsensusBug::AcceptAll),
-    Planted::Consensus(ConsensusBug::TellCut),
-    Planted::Consensus(ConsensusBug::ForgetProvenMembership),
-    Planted::Consensus(ConsensusBug::StandUnapplied),
-    Planted::Replica(ReplicaBug::BeginAnywhere),
+const RARE: &[InjectedBug] = &[
+    InjectedBug::Consensus(ConsensusBug::AcceptAll),
+    InjectedBug::Consensus(ConsensusBug::TellCut),
+    InjectedBug::Consensus(ConsensusBug::ForgetProvenMembership),
+    InjectedBug::Consensus(ConsensusBug::StandUnapplied),
+    InjectedBug::Replica(ReplicaBug::BeginAnywhere),
 ];
 /// Storage bugs that a cluster exposes quickly without damage at rest. `tests/crash` detects the
 /// others.
@@ -45,9 +45,9 @@ const OF_STORAGE: &[StorageBug] = &[
 ];
 
 /// Returns the first seed that detects the bug, and the failure message.
-fn find(planted: Planted) -> Option<(u64, String)> {
+fn find(planted: InjectedBug) -> Option<(u64, String)> {
     let settings = Settings {
-        planted: Some(planted),
+        injected_bug: Some(planted),
         ..Settings::default()
     };
     let from = std::env::var("SIM_FROM").ok().and_then(|n| n.parse().ok());
@@ -61,18 +61,21 @@ fn find(planted: Planted) -> Option<(u64, String)> {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_detected() {
     std::panic::set_hook(Box::new(|_| {}));
-    let consensus = ConsensusBug::ALL.iter().copied().map(Planted::Consensus);
-    let storage = OF_STORAGE.iter().copied().map(Planted::Storage);
-    let replica = ReplicaBug::ALL.iter().copied().map(Planted::Replica);
-    let all: Vec<Planted> = consensus.chain(storage).chain(replica).collect();
+    let consensus = ConsensusBug::ALL
+        .iter()
+        .copied()
+        .map(InjectedBug::Consensus);
+    let storage = OF_STORAGE.iter().copied().map(InjectedBug::Storage);
+    let replica = ReplicaBug::ALL.iter().copied().map(InjectedBug::Replica);
+    let all: Vec<InjectedBug> = consensus.chain(storage).chain(replica).collect();
     let only = std::env::var("SIM_BUG").unwrap_or_default();
-    let wanted = |p: &&Planted| match only.is_empty() {
+    let wanted = |p: &&InjectedBug| match only.is_empty() {
         true => !RARE.contains(p),
         false => format!("{p:?}").contains(&only),
     };
-    let all: Vec<Planted> = all.iter().filter(wanted).copied().collect();
+    let all: Vec<InjectedBug> = all.iter().filter(wanted).copied().collect();
     let (next, missed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..crate::THREADS {

@@ -12,7 +12,7 @@ use timberline_storage::{EntryKind, Error, HardState, Log, Opened, ReplicaId, St
 use crate::broker::{DIR, Running, SHARDS, Watched};
 use crate::checker::{Check, Recovered, Terms, ensure};
 use crate::replicas::read_frames;
-use crate::world::{Event, Planted, World};
+use crate::world::{Event, InjectedBug, World};
 
 /// Crashes during one recovery, at most.
 const RECOVERY_CRASHES_MAX: u64 = 3;
@@ -36,7 +36,7 @@ pub(crate) enum End {
 
 impl World {
     /// Starts the brokers and bootstraps the groups without faults.
-    pub(crate) fn found(&mut self) -> Check {
+    pub(crate) fn bootstrap(&mut self) -> Check {
         for broker in 0..self.brokers.len() {
             self.start(broker)?;
         }
@@ -45,7 +45,7 @@ impl World {
             let voters: Vec<Member> = brokers
                 .iter()
                 .map(|&broker| Member {
-                    node: self.place(group, broker),
+                    node: self.assign_replica(group, broker),
                     broker: broker as i32,
                 })
                 .collect();
@@ -112,8 +112,8 @@ impl World {
         let Some(log) = running.store.log(ReplicaId(node)) else {
             return Err(format!("b{broker}: n{node} has no log"));
         };
-        let opened = match self.settings.planted {
-            Some(Planted::Consensus(bug)) => {
+        let opened = match self.settings.injected_bug {
+            Some(InjectedBug::Consensus(bug)) => {
                 Group::open_with_injected_bug(options, log.clone(), bug)
             }
             _ => Group::open(options, log.clone()),
@@ -153,8 +153,8 @@ impl World {
     fn settings(&self, broker: usize) -> Settings {
         Settings {
             offered_for: OFFERED_FOR,
-            bug: match self.settings.planted {
-                Some(Planted::Replica(bug)) => Some(bug),
+            bug: match self.settings.injected_bug {
+                Some(InjectedBug::Replica(bug)) => Some(bug),
                 _ => None,
             },
             ..Settings::new(broker as i32, Timing::default())
@@ -246,8 +246,8 @@ impl World {
             let phase = shard as u64 * self.profile.tick_ms[broker] / SHARDS as u64;
             self.after(first + phase, Event::Tick(broker, life, shard));
         }
-        self.after(first + 3, Event::Upkeep(broker, life));
-        self.look(broker)?;
+        self.after(first + 3, Event::Maintenance(broker, life));
+        self.check_storage(broker)?;
         for other in 0..self.brokers.len() {
             if other == broker || !self.brokers[other].works() {
                 continue;
@@ -321,7 +321,7 @@ impl World {
         self.stats.crashes += 1;
         self.end(broker);
         self.cut_power(broker, end);
-        self.tell_others(broker)?;
+        self.notify_peers(broker)?;
         let delay = match self.calm {
             true => 20,
             false => self.rng.pick(&[20, 200, 1_500]),
@@ -346,7 +346,7 @@ impl World {
         self.stats.cycles += stats.group_commits;
         self.stats.direct_syncs += stats.direct_syncs;
         self.stats.checkpoints += stats.checkpoints;
-        self.stats.snapshots_interrupted += running.transfers.under_way();
+        self.stats.snapshots_interrupted += running.transfers.pulls_in_progress();
         for node in running.nodes() {
             if let Some(place) = self.replicas.get_mut(&node)
                 && let Some(group) = running.group(node)
@@ -359,7 +359,7 @@ impl World {
         for shard in &mut running.shards {
             shard.reject_all(|| Rejection::Stopping, &mut running.outside);
         }
-        let waited = running.outside.take().answers;
+        let waited = running.outside.take().responses;
         // A process that dies cleans nothing up.
         at.disk.crash_after(0);
         drop(running);
@@ -394,7 +394,7 @@ impl World {
     }
 
     /// Resets a broker's connections. Peers may or may not notice immediately.
-    fn tell_others(&mut self, dead: usize) -> Check {
+    fn notify_peers(&mut self, dead: usize) -> Check {
         for other in 0..self.brokers.len() {
             if !self.brokers[other].works() || !self.rng.chance(50) {
                 continue;
@@ -412,7 +412,10 @@ impl World {
         let Some(running) = at.running.as_ref().filter(|r| !r.poisoned) else {
             return Ok(());
         };
-        if running.cycle.is_some() || !running.directs.is_empty() || running.checkpoint.is_some() {
+        if running.group_commit.is_some()
+            || !running.directs.is_empty()
+            || running.checkpoint.is_some()
+        {
             return Ok(());
         }
         match running.store.close() {
@@ -423,7 +426,7 @@ impl World {
     }
 
     /// Checks after each step whether the broker's disk has stopped or its store is poisoned.
-    pub(crate) fn look(&mut self, broker: usize) -> Check {
+    pub(crate) fn check_storage(&mut self, broker: usize) -> Check {
         let at = &mut self.brokers[broker];
         let Some(running) = &mut at.running else {
             return Ok(());
@@ -438,7 +441,7 @@ impl World {
             for shard in &mut running.shards {
                 shard.step_down(&why, &mut running.outside);
             }
-            let waited = running.outside.take().answers;
+            let waited = running.outside.take().responses;
             ensure!(
                 at.write_failed(),
                 "b{broker}: poisoned without a fault: {why}"

@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use timberline_client::{Client, Position};
 
-use super::{ONCE, PARTITIONS, STAYS, WeeksOptions};
+use super::{ONCE, PARTITIONS, STAYS, SoakOptions};
 use crate::cluster::{Cluster, ClusterOptions};
-use crate::drill::{CATCH_UP_PATIENCE, START_PATIENCE};
+use crate::drill::{CATCH_UP_TIMEOUT, START_TIMEOUT};
 use crate::error::{Error, Result};
 use crate::identity::ProcessIdentity;
-use crate::observer::LOOK_EVERY;
+use crate::observer::POLL_INTERVAL;
 use crate::process::{open_log, tail_of};
 use crate::usage::memory_bytes;
 
@@ -33,11 +33,11 @@ impl Drop for Mirror {
 
 impl Mirror {
     /// Starts mirroring, authenticated with the administrator's certificate.
-    pub(super) async fn start(options: &WeeksOptions, from: &Cluster) -> Result<Mirror> {
+    pub(super) async fn start(options: &SoakOptions, from: &Cluster) -> Result<Mirror> {
         let dir = options.cluster.dir.join("mirror");
         let program = &options.cluster.program;
         let mut target = Cluster::start(&ClusterOptions::new(program, dir.clone(), 1))?;
-        target.wait_ready(START_PATIENCE).await?;
+        target.wait_ready(START_TIMEOUT).await?;
         let kafka = from.specs().filter_map(|spec| spec.addresses.kafka);
         let kafka: Vec<_> = kafka.map(|address| address.to_string()).collect();
         let certificate = |name: &str| options.certificates.join(name);
@@ -71,7 +71,7 @@ impl Mirror {
 
     /// Returns the mirror's memory usage once it has caught up.
     pub(super) async fn memory_bytes(&mut self, client: &Client) -> Result<u64> {
-        let until = Instant::now() + CATCH_UP_PATIENCE;
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
         while ends(&self.copies).await.ok() != Some(ends(client).await?) {
             let ended = self.process.try_wait();
             let ended = ended.map_err(Error::io("checking the mirror process"))?;
@@ -80,7 +80,7 @@ impl Mirror {
                 let why = format!("the mirror stopped copying; its last output was:\n{tail}");
                 return Err(Error::Invalid(why));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         memory_bytes(self.identity.pid)
     }

@@ -13,11 +13,11 @@ use timberline_replica::{Rejection, WriteRules};
 use timberline_storage::SequenceCheck;
 
 use crate::checker::{Check, ensure};
-use crate::outside::Waiter;
+use crate::host::Waiter;
 use crate::world::{Event, World};
 
 /// Maximum batches in flight.
-const UNDER_WAY_MAX: usize = 5;
+const IN_FLIGHT_MAX: usize = 5;
 /// Connection timeout in ms.
 const TIMEOUT_MS: u64 = 500;
 /// The first ID of these producers.
@@ -44,7 +44,7 @@ struct Unanswered {
 }
 
 /// A pipelining producer.
-pub(crate) struct Ahead {
+pub(crate) struct PipelinedProducer {
     id: i64,
     next: i32,
     batches: VecDeque<Unanswered>,
@@ -58,9 +58,9 @@ pub(crate) struct Ahead {
     travelling: BTreeSet<(usize, u64, u64)>,
 }
 
-impl Ahead {
-    pub(crate) fn new(at: u64) -> Ahead {
-        Ahead {
+impl PipelinedProducer {
+    pub(crate) fn new(at: u64) -> PipelinedProducer {
+        PipelinedProducer {
             id: FIRST_ID + at as i64,
             next: 0,
             batches: VecDeque::new(),
@@ -112,7 +112,7 @@ impl World {
         }
         for _ in 0..self.rng.within(1, 3) {
             let producer = &self.groups[group].ahead[at];
-            if producer.batches.len() == UNDER_WAY_MAX {
+            if producer.batches.len() == IN_FLIGHT_MAX {
                 break;
             }
             let stamp = ProducerStamp {
@@ -248,7 +248,7 @@ impl World {
     }
 
     /// Delivers a rejection to the client.
-    pub(crate) fn hear_refusal(&mut self, (group, at, number): Of) {
+    pub(crate) fn receive_rejection(&mut self, (group, at, number): Of) {
         self.groups[group].ahead[at].comes_again(number);
     }
 

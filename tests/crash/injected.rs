@@ -18,7 +18,7 @@ fn find(bug: Bug) -> Option<(u64, String)> {
 }
 
 #[test]
-fn planted_mistakes_are_found() {
+fn injected_bugs_are_detected() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     for &bug in Bug::ALL {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use timberline_storage::{Error, Log, Store};
 
 use crate::checker::Check;
-use crate::life::settle;
+use crate::lifecycle::settle;
 use crate::replicas::read_frames;
 use crate::stats::Stats;
 
@@ -23,7 +23,7 @@ pub(super) fn whole(others: &[Arc<Log>], log: &Log, all: u64) -> Option<Arc<Log>
 }
 
 /// Returns the number of missing entries, or `None` if the source has trimmed some of them.
-pub(super) fn mend(store: &Store, log: &Arc<Log>, from: &Arc<Log>) -> Check<Option<u64>> {
+pub(super) fn repair(store: &Store, log: &Arc<Log>, from: &Arc<Log>) -> Check<Option<u64>> {
     let failed = |error: Error| format!("mending {}: {error}", log.spec().replica);
     let first = from.first_index();
     let frames =

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// One set of measurements, using the maximum across brokers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct WeeksFigures {
+pub struct SoakFigures {
     /// Idle memory of a broker that was never restarted, in MB (10⁶ bytes).
     pub memory_mb: f64,
     /// Idle memory of a freshly restarted broker, in MB.
@@ -36,7 +36,7 @@ pub struct WeeksFigures {
 
 /// One check and its result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct WeeksRow {
+pub struct SoakRow {
     /// The measurement's name and unit.
     pub what: String,
     /// The value after the first week. For enforced CPU time limits, it is measured on the second
@@ -54,9 +54,9 @@ pub struct WeeksRow {
     pub holds: bool,
 }
 
-impl WeeksRow {
-    fn new(what: &str, [first, middle, last]: [f64; 3], limit: f64, judged: bool) -> WeeksRow {
-        WeeksRow {
+impl SoakRow {
+    fn new(what: &str, [first, middle, last]: [f64; 3], limit: f64, judged: bool) -> SoakRow {
+        SoakRow {
             what: what.to_owned(),
             first,
             middle,
@@ -77,12 +77,12 @@ enum Limit {
 
 struct Rule {
     what: &'static str,
-    of: fn(&WeeksFigures) -> f64,
+    of: fn(&SoakFigures) -> f64,
     limit: Limit,
     is_time: bool,
 }
 
-const fn size(what: &'static str, of: fn(&WeeksFigures) -> f64, limit: Limit) -> Rule {
+const fn size(what: &'static str, of: fn(&SoakFigures) -> f64, limit: Limit) -> Rule {
     Rule {
         what,
         of,
@@ -91,7 +91,7 @@ const fn size(what: &'static str, of: fn(&WeeksFigures) -> f64, limit: Limit) ->
     }
 }
 
-const fn time(what: &'static str, of: fn(&WeeksFigures) -> f64) -> Rule {
+const fn time(what: &'static str, of: fn(&SoakFigures) -> f64) -> Rule {
     Rule {
         what,
         of,
@@ -147,10 +147,10 @@ const RULES: [Rule; 11] = [
 /// Checks the three measurements against their limits. Timings are enforced only with a `young`
 /// reference cluster.
 pub(super) fn judge(
-    figures: [&WeeksFigures; 3],
-    young: Option<&WeeksFigures>,
+    figures: [&SoakFigures; 3],
+    young: Option<&SoakFigures>,
     written_twice: u64,
-) -> Vec<WeeksRow> {
+) -> Vec<SoakRow> {
     let with_times = young.is_some();
     let row = |rule: &Rule| {
         let mut values = figures.map(rule.of);
@@ -162,10 +162,10 @@ pub(super) fn judge(
             Limit::Times(factor, chance) => values[0] * factor + chance,
             Limit::AtMost(most) => most,
         };
-        WeeksRow::new(rule.what, values, limit, with_times || !rule.is_time)
+        SoakRow::new(rule.what, values, limit, with_times || !rule.is_time)
     };
     let twice = [0.0, 0.0, written_twice as f64];
-    let twice = WeeksRow::new("repeated batches written twice", twice, 0.0, true);
+    let twice = SoakRow::new("repeated batches written twice", twice, 0.0, true);
     RULES.iter().map(row).chain([twice]).collect()
 }
 
@@ -173,7 +173,7 @@ pub(super) fn judge(
 mod tests {
     use super::*;
 
-    fn broken(last: &WeeksFigures, written_twice: u64, with_times: bool) -> Vec<String> {
+    fn broken(last: &SoakFigures, written_twice: u64, with_times: bool) -> Vec<String> {
         let first = figures();
         let rows = judge(
             [&first, &first, last],
@@ -184,8 +184,8 @@ mod tests {
         broken.map(|row| row.what).collect()
     }
 
-    fn figures() -> WeeksFigures {
-        WeeksFigures {
+    fn figures() -> SoakFigures {
+        SoakFigures {
             memory_mb: 40.0,
             restarted_memory_mb: 30.0,
             open_files: 100.0,
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn what_grew_is_named() {
-        let grown = WeeksFigures {
+        let grown = SoakFigures {
             memory_mb: 53.0,
             metadata_log_mb: 40.0,
             ..figures()
@@ -225,8 +225,8 @@ mod tests {
     }
 
     #[test]
-    fn times_count_where_they_are_told_from_chance() {
-        let slow = WeeksFigures {
+    fn cpu_times_count_only_when_distinguishable_from_noise() {
+        let slow = SoakFigures {
             join_ms: 3.0,
             ..figures()
         };

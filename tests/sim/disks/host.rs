@@ -7,7 +7,7 @@ use timberline_replica::{Acked, Fault, Host, LeaderState, OfferedSnapshot, Progr
 use timberline_storage::{ColdRead, ReplicaId};
 
 #[derive(Default)]
-pub(super) struct Surroundings {
+pub(super) struct SimHost {
     /// Whether the local metadata has been confirmed since startup.
     pub(super) may_vote: bool,
     /// Whether the local metadata was confirmed recently.
@@ -21,7 +21,7 @@ pub(super) struct Surroundings {
     pub(super) offered: bool,
 }
 
-impl Host for Surroundings {
+impl Host for SimHost {
     type Partition = ReplicaId;
     /// Number of a record.
     type Waiter = u64;

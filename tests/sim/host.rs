@@ -32,7 +32,7 @@ pub(crate) enum Waiter {
     },
     /// A request to write a transaction marker.
     Marker(u64),
-    Nobody,
+    NoClient,
 }
 
 /// A pending request.
@@ -46,11 +46,11 @@ pub(crate) struct Waiting {
 
 /// The buffered output of a shard's replicas.
 #[derive(Default)]
-pub(crate) struct Surroundings {
+pub(crate) struct SimHost {
     pub(crate) now: u64,
     /// When the local metadata was last confirmed.
     pub(crate) confirmed_at: Option<u64>,
-    pub(crate) answers: Vec<(NodeId, Waiting, Result<Acked, Rejection>)>,
+    pub(crate) responses: Vec<(NodeId, Waiting, Result<Acked, Rejection>)>,
     pub(crate) offered: Vec<OfferedSnapshot>,
     pub(crate) cold: Vec<(NodeId, NodeId, ColdRead)>,
     pub(crate) faults: Vec<(NodeId, Fault)>,
@@ -58,19 +58,19 @@ pub(crate) struct Surroundings {
     pub(crate) retained: Vec<(NodeId, i64)>,
 }
 
-impl Surroundings {
+impl SimHost {
     /// Takes the buffered output.
-    pub(crate) fn take(&mut self) -> Surroundings {
-        let kept = Surroundings {
+    pub(crate) fn take(&mut self) -> SimHost {
+        let kept = SimHost {
             now: self.now,
             confirmed_at: self.confirmed_at,
-            ..Surroundings::default()
+            ..SimHost::default()
         };
         std::mem::replace(self, kept)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.answers.is_empty()
+        self.responses.is_empty()
             && self.offered.is_empty()
             && self.cold.is_empty()
             && self.faults.is_empty()
@@ -82,7 +82,7 @@ impl Surroundings {
     }
 }
 
-impl Host for Surroundings {
+impl Host for SimHost {
     type Partition = NodeId;
     type Waiter = Waiting;
 
@@ -107,7 +107,7 @@ impl Host for Surroundings {
     }
 
     fn respond(&mut self, node: &NodeId, waiting: Waiting, outcome: Result<Acked, Rejection>) {
-        self.answers.push((*node, waiting, outcome));
+        self.responses.push((*node, waiting, outcome));
     }
 
     fn advanced(&mut self, _: &NodeId, _: u64) {}

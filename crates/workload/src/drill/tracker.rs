@@ -106,7 +106,7 @@ impl Bits {
 
 /// Tracks the acknowledged and consumed records of one partition.
 #[derive(Clone, Debug)]
-pub(super) struct Books {
+pub(super) struct Tracker {
     run: u64,
     partition: i32,
     /// Count of sequence numbers assigned so far. Higher numbers were never sent.
@@ -114,8 +114,8 @@ pub(super) struct Books {
     acknowledged: Bits,
     read: Bits,
     /// Sums of position hashes for acknowledged records and for those also consumed.
-    places: u64,
-    places_read: u64,
+    acknowledged_position_sum: u64,
+    read_position_sum: u64,
     again: u64,
     altered: u64,
     unknown: u64,
@@ -125,16 +125,16 @@ pub(super) struct Books {
     next_number: u64,
 }
 
-impl Books {
-    pub(super) fn new(run: u64, partition: i32) -> Books {
-        Books {
+impl Tracker {
+    pub(super) fn new(run: u64, partition: i32) -> Tracker {
+        Tracker {
             run,
             partition,
             sent: 0,
             acknowledged: Bits::default(),
             read: Bits::default(),
-            places: 0,
-            places_read: 0,
+            acknowledged_position_sum: 0,
+            read_position_sum: 0,
             again: 0,
             altered: 0,
             unknown: 0,
@@ -152,7 +152,9 @@ impl Books {
     /// Records an acknowledgement at `offset`.
     pub(super) fn acknowledged(&mut self, number: u64, offset: i64) {
         if self.acknowledged.set(number) {
-            self.places = self.places.wrapping_add(place(number, offset));
+            self.acknowledged_position_sum = self
+                .acknowledged_position_sum
+                .wrapping_add(position_hash(number, offset));
         }
     }
 
@@ -192,7 +194,9 @@ impl Books {
         }
         self.next_number = number + 1;
         if self.acknowledged.get(number) {
-            self.places_read = self.places_read.wrapping_add(place(number, offset));
+            self.read_position_sum = self
+                .read_position_sum
+                .wrapping_add(position_hash(number, offset));
         }
     }
 
@@ -211,14 +215,16 @@ impl Books {
             duplicated: self.again,
             altered: self.altered,
             // Lost records also make the sums differ.
-            misplaced: u64::from(lost == 0 && self.places != self.places_read),
+            misplaced: u64::from(
+                lost == 0 && self.acknowledged_position_sum != self.read_position_sum,
+            ),
             unknown: self.unknown,
             out_of_order: self.out_of_order,
         }
     }
 }
 
-fn place(number: u64, offset: i64) -> u64 {
+fn position_hash(number: u64, offset: i64) -> u64 {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&number.to_be_bytes());
     bytes[8..].copy_from_slice(&offset.to_be_bytes());
@@ -235,8 +241,8 @@ mod tests {
         Bytes::from(vec![5; 100])
     }
 
-    fn books(records: u64) -> Books {
-        let mut books = Books::new(RUN, 3);
+    fn books(records: u64) -> Tracker {
+        let mut books = Tracker::new(RUN, 3);
         for number in 0..records {
             books.sent(number);
             books.acknowledged(number, number as i64);
@@ -244,12 +250,12 @@ mod tests {
         books
     }
 
-    fn read(books: &mut Books, number: u64, offset: i64) {
+    fn read(books: &mut Tracker, number: u64, offset: i64) {
         books.read(&value(RUN, 3, number, &filler()), offset);
     }
 
     #[test]
-    fn a_value_tells_what_it_is_and_a_changed_one_is_found_out() {
+    fn values_are_recognized_and_corruption_is_detected() {
         for size in [0, 1, SIZE_MIN, SIZE_MIN + 1, 1000] {
             let value = value(RUN, 3, 9, &Bytes::from(vec![5; size]));
             assert_eq!(value.len(), size.max(SIZE_MIN));
@@ -269,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn all_there_once_is_clean_and_so_is_one_without_an_acknowledgement() {
+    fn complete_logs_and_unacknowledged_records_are_clean() {
         let mut books = books(200);
         books.sent(200);
         for number in 0..=200 {
@@ -281,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_wrong_is_counted() {
+    fn each_anomaly_is_counted() {
         let mut some = books(130);
         for number in (0..130).filter(|number| ![64, 129].contains(number)) {
             read(&mut some, number, number as i64);

@@ -14,10 +14,10 @@ use timberline_client::{
 };
 
 use super::kafka::{Kafka, Sent};
-use super::{ONCE, PARTITIONS, STAYS, Stage};
-use crate::drill::{CATCH_UP_PATIENCE, REPLICAS, START_PATIENCE, STOP_PATIENCE, wait_done};
+use super::{Harness, ONCE, PARTITIONS, STAYS};
+use crate::drill::{CATCH_UP_TIMEOUT, REPLICAS, START_TIMEOUT, STOP_TIMEOUT, wait_done};
 use crate::error::{Error, Result};
-use crate::observer::LOOK_EVERY;
+use crate::observer::POLL_INTERVAL;
 
 // Counts per day.
 const TOPICS: usize = 22;
@@ -39,7 +39,7 @@ const JOIN_FIRST: u32 = 2;
 /// Number of groups that commit continuously.
 const WORKERS: usize = 10;
 /// Maximum concurrent operations.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 /// Number of days for which batches are kept for resending.
 const WRITTEN_MAX: usize = 16;
 /// Produce quota in bytes per second.
@@ -47,7 +47,7 @@ const LIMIT_BYTES: u64 = 10 << 20;
 
 /// Counts of generated activity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WeeksCounts {
+pub struct SoakCounts {
     /// Topics created.
     pub topics: u64,
     /// Single-member consumer groups created.
@@ -84,17 +84,17 @@ pub(super) struct Written {
 /// Runs all futures with bounded concurrency.
 async fn all<F: Future<Output = Result<()>>>(work: impl IntoIterator<Item = F>) -> Result<()> {
     let work = futures::stream::iter(work).map(Ok);
-    work.try_for_each_concurrent(AT_ONCE, |one| one).await
+    work.try_for_each_concurrent(CONCURRENCY, |one| one).await
 }
 
 /// Runs a short-lived group consumer that reads from a topic once.
 pub(super) async fn visit(client: &Client, group: &str) -> Result<()> {
     let options = GroupOptions::new(group).topics([STAYS]).auto_commit(None);
     let mut member = client.group_consumer(options).await?;
-    let read = tokio::time::timeout(CATCH_UP_PATIENCE, member.recv()).await;
+    let read = tokio::time::timeout(CATCH_UP_TIMEOUT, member.recv()).await;
     read.map_err(|_| Error::Unread {
         partitions: PARTITIONS as usize,
-        after: CATCH_UP_PATIENCE,
+        after: CATCH_UP_TIMEOUT,
     })??;
     member.commit().await?;
     Ok(member.close().await?)
@@ -108,7 +108,7 @@ pub(super) async fn change_setting(client: &Client, number: u64) -> Result<()> {
     Ok(())
 }
 
-impl Stage<'_> {
+impl Harness<'_> {
     /// Scales a daily count by `portion`.
     fn part(&self, of: usize) -> usize {
         (of * self.options.portion as usize / 100).max(1)
@@ -121,7 +121,7 @@ impl Stage<'_> {
         self.produce_once().await?;
         self.connect().await?;
         self.stream().await?;
-        self.let_somebody_in(day).await?;
+        self.exercise_users(day).await?;
         if day.is_multiple_of(RESTART_EVERY) {
             self.restart_another(day / RESTART_EVERY).await?;
         }
@@ -225,7 +225,7 @@ impl Stage<'_> {
 
     /// Writes batches to the current leader and returns their offsets.
     pub(super) async fn write(&self, batches: &[Bytes]) -> Result<Vec<i64>> {
-        let until = Instant::now() + CATCH_UP_PATIENCE;
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
             match self.leader_of_once().await?.send(ONCE, batches).await? {
                 Sent::At(offsets) => return Ok(offsets),
@@ -233,25 +233,25 @@ impl Stage<'_> {
                     let why = format!("cannot write to {ONCE}: {code:?}");
                     return Err(Error::Invalid(why));
                 }
-                Sent::Again(_) => tokio::time::sleep(LOOK_EVERY).await,
+                Sent::Again(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
     pub(super) async fn leader_of_once(&self) -> Result<Kafka> {
-        let until = Instant::now() + CATCH_UP_PATIENCE;
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
         while Instant::now() < until {
-            let leader = self.observer.look_at(ONCE).await?.partitions[0].leader_id;
+            let leader = self.observer.fetch_topic(ONCE).await?.partitions[0].leader_id;
             let leads = |id: i32| leader == Some(id);
             let mut running = self.cluster.running().map(|(spec, _)| spec);
             let address = running.find(|spec| leads(spec.id));
             if let Some(address) = address.and_then(|spec| spec.addresses.kafka) {
                 return Kafka::connect(address, &self.tls).await;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(Error::Leaderless {
-            after: CATCH_UP_PATIENCE,
+            after: CATCH_UP_TIMEOUT,
         })
     }
 
@@ -295,7 +295,7 @@ impl Stage<'_> {
             consumer.recv().await?;
             Ok::<_, Error>(consumer)
         });
-        let open: Vec<_> = open.buffer_unordered(AT_ONCE).try_collect().await?;
+        let open: Vec<_> = open.buffer_unordered(CONCURRENCY).try_collect().await?;
         self.counts.streams += open.len() as u64;
         Ok(())
     }
@@ -308,7 +308,7 @@ impl Stage<'_> {
 
     /// Creates, uses and deletes a password user with an ACL and a quota, and also writes with a
     /// token.
-    async fn let_somebody_in(&mut self, day: u32) -> Result<()> {
+    async fn exercise_users(&mut self, day: u32) -> Result<()> {
         let (admin, name) = (self.client.admin(), format!("guest-{day}"));
         let password = format!("{:016x}", rand::random::<u64>());
         let limit = |bytes| Quota {
@@ -349,25 +349,25 @@ impl Stage<'_> {
         let id = others[turn as usize % others.len()];
         match (turn as usize / others.len()).is_multiple_of(2) {
             true => self.cluster.kill(id)?,
-            false => drop(self.cluster.terminate(id, STOP_PATIENCE).await?),
+            false => drop(self.cluster.terminate(id, STOP_TIMEOUT).await?),
         }
         self.cluster.restart(id)?;
-        self.cluster.process(id)?.wait_ready(START_PATIENCE).await?;
+        self.cluster.process(id)?.wait_ready(START_TIMEOUT).await?;
         self.counts.restarts += 1;
-        self.wait_whole().await
+        self.wait_in_sync().await
     }
 
     /// Adds a broker, moves replicas to it and back, then removes the broker and discards its data.
     async fn change_brokers(&mut self) -> Result<()> {
         let rack = self.cluster.racks().into_iter().next();
         let id = self.cluster.join(rack.as_deref())?;
-        self.cluster.wait_ready(START_PATIENCE).await?;
+        self.cluster.wait_ready(START_TIMEOUT).await?;
         let admin = self.client.admin();
         let (balanced, _) = admin.balance(false).await?;
         wait_done(&self.client, "the balancing", balanced).await?;
         let leaving = admin.decommission_broker(id, false).await?;
         wait_done(&self.client, "the decommissioning", leaving).await?;
-        self.cluster.terminate(id, STOP_PATIENCE).await?;
+        self.cluster.terminate(id, STOP_TIMEOUT).await?;
         admin.remove_broker(id).await?;
         let home = self.cluster.specs().find(|spec| spec.id == id);
         let home = home
@@ -379,7 +379,7 @@ impl Stage<'_> {
             std::fs::remove_dir_all(home).map_err(failed)?;
         }
         self.counts.brokers += 1;
-        self.wait_whole().await
+        self.wait_in_sync().await
     }
 }
 

@@ -8,15 +8,15 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::Args;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SigningKey};
 use serde_json::json;
-use timberline_workload::drill::weeks::{
-    self, DAYS_MIN, WeeksEvent, WeeksFigures, WeeksOptions, WeeksReport, WeeksRow,
+use timberline_workload::drill::soak::{
+    self, DAYS_MIN, SoakEvent, SoakFigures, SoakOptions, SoakReport, SoakRow,
 };
 
-use super::{DrillDir, PlaceArgs, show, tell};
-use crate::certificates::{self, Existing, Wanted};
+use super::{CommonArgs, DrillDir, print_progress, show};
+use crate::certificates::{self, CertificateSpec, Existing};
 use crate::failure::Failure;
 use crate::output::{columns, facts};
-use crate::signals::until_told;
+use crate::signals::until_signal;
 use crate::values::parse_duration;
 
 /// The subject, issuer and audience of the test token.
@@ -39,7 +39,7 @@ const NUMBER_BYTES: usize = 32;
 #[command(
     after_help = "Examples:\n  timberline drill soak                                       four weeks, in about ten minutes\n  timberline drill soak --days 365                            a year\n  timberline drill soak --days 3 --portion 10 --expiry 2s     half a minute"
 )]
-pub(super) struct WeeksArgs {
+pub(super) struct SoakArgs {
     /// Number of simulated days; each takes a few seconds.
     #[arg(short = 'n', long, default_value_t = 28, value_parser = clap::value_parser!(u32).range(i64::from(DAYS_MIN)..=3650))]
     days: u32,
@@ -51,22 +51,22 @@ pub(super) struct WeeksArgs {
     #[arg(long, default_value = "1m", value_parser = parse_duration, value_name = "TIME")]
     expiry: Duration,
     #[command(flatten)]
-    place: PlaceArgs,
+    place: CommonArgs,
 }
 
-pub(super) async fn run(args: WeeksArgs) -> Result<(), Failure> {
-    let place = DrillDir::new(args.place.dir.clone())?;
+pub(super) async fn run(args: SoakArgs) -> Result<(), Failure> {
+    let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
-    let mut cluster = args.place.cluster(place.path())?;
-    let certificates = place.path().join("certificates");
+    let mut cluster = args.place.cluster(drill_dir.path())?;
+    let certificates = drill_dir.path().join("certificates");
     let hosts = ["localhost", "127.0.0.1"].map(str::to_owned);
     let clients = ["admin".to_owned()];
-    certificates::generate(&Wanted {
+    certificates::generate(&CertificateSpec {
         dir: &certificates,
         ca: None,
         hosts: &hosts,
         clients: &clients,
-        existing: Existing::Refused,
+        existing: Existing::Reject,
     })?;
     let keys = certificates.join("jwks.json");
     let token = token(&keys)?;
@@ -79,7 +79,7 @@ pub(super) async fn run(args: WeeksArgs) -> Result<(), Failure> {
     for setting in settings.into_iter().chain(login) {
         cluster.flags.extend(["--set".to_owned(), setting]);
     }
-    let options = WeeksOptions {
+    let options = SoakOptions {
         cluster,
         certificates,
         token: (token, SERVICE.to_owned()),
@@ -88,16 +88,16 @@ pub(super) async fn run(args: WeeksArgs) -> Result<(), Failure> {
         expiry: args.expiry,
     };
     let days = args.days;
-    let story = |event: WeeksEvent| tell(&told(days, &event));
-    let report = match until_told(weeks::run(&options, Box::new(story))).await? {
+    let progress = |event: SoakEvent| print_progress(&format_event(days, &event));
+    let report = match until_signal(soak::run(&options, Box::new(progress))).await? {
         Ok(report) => report,
-        Err(error) => return Err(place.blame(error.into())),
+        Err(error) => return Err(drill_dir.keep_for(error.into())),
     };
     show(output, &report, || summary(&report))?;
     let broken: Vec<_> = report.broken().map(|row| row.what.as_str()).collect();
     match broken.is_empty() {
         true => Ok(()),
-        false => Err(place.blame(Failure::failed(format!("grown: {}", broken.join("; "))))),
+        false => Err(drill_dir.keep_for(Failure::failed(format!("grown: {}", broken.join("; "))))),
     }
 }
 
@@ -117,44 +117,44 @@ fn token(keys: &Path) -> Result<String, Failure> {
     let header = encode(br#"{"alg":"ES256"}"#);
     let text = format!("{header}.{}", encode(claims.to_string().as_bytes()));
     let signature = pair.sign(text.as_bytes()).map_err(failed)?;
-    let numbers = numbers(&signature)
+    let numbers = der_to_fixed(&signature)
         .ok_or_else(|| Failure::failed("signing a token: malformed signature".to_owned()))?;
     Ok(format!("{text}.{}", encode(&numbers)))
 }
 
 /// Converts a DER-encoded ECDSA signature to the fixed-width form that JWTs use.
-fn numbers(signature: &[u8]) -> Option<Vec<u8>> {
+fn der_to_fixed(signature: &[u8]) -> Option<Vec<u8>> {
     let mut rest = signature.strip_prefix(&[0x30])?.get(1..)?;
     let mut both = Vec::with_capacity(2 * NUMBER_BYTES);
     for _ in 0..2 {
-        let (length, behind) = rest.strip_prefix(&[0x02])?.split_first()?;
-        let (number, behind) = behind.split_at_checked(usize::from(*length))?;
+        let (length, tail) = rest.strip_prefix(&[0x02])?.split_first()?;
+        let (number, tail) = tail.split_at_checked(usize::from(*length))?;
         // Strip DER's leading sign byte.
         let number = &number[number.iter().take_while(|byte| **byte == 0).count()..];
         both.extend(vec![0; NUMBER_BYTES.checked_sub(number.len())?]);
         both.extend(number);
-        rest = behind;
+        rest = tail;
     }
     Some(both)
 }
 
-fn told(days: u32, event: &WeeksEvent) -> String {
+fn format_event(days: u32, event: &SoakEvent) -> String {
     match event {
-        WeeksEvent::Started { bootstrap, dir } => {
+        SoakEvent::Started { bootstrap, dir } => {
             format!("brokers at {bootstrap}, logs in {}\n", dir.display())
         }
-        WeeksEvent::Day { day, took } => {
+        SoakEvent::Day { day, took } => {
             format!("day {day} of {days} took {:.1} s\n", took.as_secs_f64())
         }
-        WeeksEvent::Resting { time } => {
+        SoakEvent::Resting { time } => {
             format!("idling for {:.0} s\n", time.as_secs_f64())
         }
-        WeeksEvent::Measured(figures) => measured(figures),
+        SoakEvent::Measured(figures) => measured(figures),
         _ => String::new(),
     }
 }
 
-fn measured(figures: &WeeksFigures) -> String {
+fn measured(figures: &SoakFigures) -> String {
     format!(
         "measured: {:.1} MB of memory, {:.1} MB after a restart, {:.0} open files, {:.1} MB in {:.0} files on disk, start {:.0} ms\n",
         figures.memory_mb,
@@ -166,18 +166,18 @@ fn measured(figures: &WeeksFigures) -> String {
     )
 }
 
-fn summary(report: &WeeksReport) -> String {
+fn summary(report: &SoakReport) -> String {
     let counts = &report.counts;
     let figure = |value: f64| match value {
         ..10.0 => format!("{value:.2}"),
         _ => format!("{value:.1}"),
     };
-    let verdict = |row: &WeeksRow| match (row.judged, row.holds) {
+    let verdict = |row: &SoakRow| match (row.judged, row.holds) {
         (false, _) => "",
         (_, true) => "holds",
         (_, false) => "GROWN",
     };
-    let row = |row: &WeeksRow| {
+    let row = |row: &SoakRow| {
         vec![
             row.what.clone(),
             figure(row.first),
@@ -226,15 +226,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_of_a_signature_are_as_long_as_tokens_have_them() {
+    fn signatures_are_converted_to_fixed_width() {
         let mut signature = vec![0x30, 0, 0x02, 33, 0];
         signature.extend([0x80; 32]);
         signature.extend([0x02, 2, 1, 2]);
-        let both = numbers(&signature).unwrap();
+        let both = der_to_fixed(&signature).unwrap();
         assert_eq!(both[..32], [0x80; 32]);
         assert_eq!(both[32..62], [0; 30]);
         assert_eq!(both[62..], [1, 2]);
-        assert_eq!(numbers(&signature[..20]), None);
-        assert_eq!(numbers(&[]), None);
+        assert_eq!(der_to_fixed(&signature[..20]), None);
+        assert_eq!(der_to_fixed(&[]), None);
     }
 }
