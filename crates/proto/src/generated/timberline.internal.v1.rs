@@ -6,7 +6,7 @@ pub struct CompactionReportsRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CompactionReportsResponse {
-    /// Of those that the broker has, by replica.
+    /// Reports for the requested replicas that the broker hosts, by replica ID.
     #[prost(map = "uint64, message", tag = "1")]
     pub reports: ::std::collections::HashMap<u64, CompactionReport>,
 }
@@ -15,7 +15,7 @@ pub struct CompactionReport {
     /// As in a checkpoint table.
     #[prost(bytes = "bytes", tag = "1")]
     pub state: ::prost::bytes::Bytes,
-    /// It has compacted up to this offset, and a crash does not undo that.
+    /// The offset up to which the replica is durably compacted.
     #[prost(int64, tag = "2")]
     pub cleaned: i64,
     #[prost(uint64, tag = "3")]
@@ -23,7 +23,7 @@ pub struct CompactionReport {
     #[prost(int64, tag = "4")]
     pub log_start: i64,
 }
-/// The first batches with these offsets, for a replica that repairs a compacted file.
+/// Requests the first batches in an offset range, to repair a compacted segment.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairBatchesRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -34,7 +34,7 @@ pub struct RepairBatchesRequest {
     pub from_offset: i64,
     #[prost(int64, tag = "4")]
     pub to_offset: i64,
-    /// Bytes of the first one that the asker has already.
+    /// Bytes of the first batch that the requester already has.
     #[prost(uint64, tag = "5")]
     pub skip: u64,
 }
@@ -46,10 +46,10 @@ pub struct RepairBatchesResponse {
     #[prost(message, optional, tag = "2")]
     pub report: ::core::option::Option<CompactionReport>,
 }
-/// How the broker that is asked is.
+/// Requests the receiving broker's status.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsoleStatusRequest {
-    /// Also what it hosts, and its configuration.
+    /// Include the broker's replicas and configuration.
     #[prost(bool, tag = "1")]
     pub detailed: bool,
 }
@@ -73,28 +73,28 @@ pub struct ConsoleStatusResponse {
     pub bytes_out: u64,
     #[prost(uint64, tag = "8")]
     pub records_in: u64,
-    /// Syncs since the start that took at most as long as the bound, by rising bound.
+    /// Cumulative histogram of sync durations since startup, in ascending bucket order.
     #[prost(message, repeated, tag = "9")]
     pub syncs: ::prost::alloc::vec::Vec<ConsoleBucket>,
-    /// The first thousand, by topic and number.
+    /// The first 1,000 replicas, by topic and partition.
     #[prost(message, repeated, tag = "10")]
     pub roles: ::prost::alloc::vec::Vec<ConsoleRole>,
     #[prost(int32, tag = "11")]
     pub roles_count: i32,
     #[prost(message, repeated, tag = "12")]
     pub settings: ::prost::alloc::vec::Vec<ConsoleSetting>,
-    /// Who is connected by Kafka's protocol: the first two hundred.
+    /// The first 200 connected Kafka clients.
     #[prost(message, repeated, tag = "13")]
     pub kafka_clients: ::prost::alloc::vec::Vec<ConsoleKafkaClient>,
     #[prost(int32, tag = "14")]
     pub kafka_clients_count: i32,
 }
-/// Connections of one client, as it names itself.
+/// The connections of one client, grouped by its self-reported identity.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsoleKafkaClient {
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
-    /// Its library; empty for old ones, which do not say.
+    /// The client library. Empty for older clients that do not report it.
     #[prost(string, tag = "2")]
     pub software: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
@@ -150,7 +150,7 @@ pub struct ConsoleSetting {
 /// The replicas of a topic's partitions that the broker hosts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsoleReplicasRequest {
-    /// 16 bytes of a UUID.
+    /// A 16-byte UUID.
     #[prost(bytes = "bytes", tag = "1")]
     pub topic_id: ::prost::bytes::Bytes,
     #[prost(int32, tag = "2")]
@@ -171,7 +171,7 @@ pub struct ConsoleReplica {
     pub log_start_offset: i64,
     #[prost(int64, tag = "3")]
     pub high_watermark: i64,
-    /// What is in the log, committed or not.
+    /// The log end offset, including uncommitted records.
     #[prost(int64, tag = "4")]
     pub end_offset: i64,
     #[prost(uint64, tag = "5")]
@@ -208,7 +208,7 @@ pub mod console_browse_request {
         /// The first record whose timestamp is at or after this.
         #[prost(int64, tag = "4")]
         TimestampMs(i64),
-        /// So many of the newest.
+        /// Number of records to read from the end of the log.
         #[prost(int32, tag = "5")]
         Tail(i32),
     }
@@ -217,7 +217,7 @@ pub mod console_browse_request {
 pub struct ConsoleBrowseResponse {
     #[prost(message, repeated, tag = "1")]
     pub records: ::prost::alloc::vec::Vec<ConsoleRecord>,
-    /// Where to go on.
+    /// The offset to read next.
     #[prost(int64, tag = "2")]
     pub next_offset: i64,
     #[prost(int64, tag = "3")]
@@ -231,7 +231,7 @@ pub struct ConsoleRecord {
     pub offset: i64,
     #[prost(int64, tag = "2")]
     pub timestamp_ms: i64,
-    /// Absent: null.
+    /// If absent, null.
     #[prost(message, optional, tag = "3")]
     pub key: ::core::option::Option<ConsoleBytes>,
     #[prost(message, optional, tag = "4")]
@@ -248,7 +248,7 @@ pub struct ConsoleHeader {
     #[prost(message, optional, tag = "2")]
     pub value: ::core::option::Option<ConsoleBytes>,
 }
-/// The first of so many bytes.
+/// A prefix of a byte string, with the string's full size.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsoleBytes {
     #[prost(bytes = "bytes", tag = "1")]
@@ -256,7 +256,7 @@ pub struct ConsoleBytes {
     #[prost(uint64, tag = "2")]
     pub size: u64,
 }
-/// Where partitions that the receiver leads begin and end.
+/// Requests the start and end offsets of partitions that the receiver leads.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PositionsRequest {
     #[prost(message, repeated, tag = "1")]
@@ -264,12 +264,12 @@ pub struct PositionsRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PositionsItem {
-    /// 16 bytes of a UUID.
+    /// A 16-byte UUID.
     #[prost(bytes = "bytes", tag = "1")]
     pub topic_id: ::prost::bytes::Bytes,
     #[prost(int32, tag = "2")]
     pub partition: i32,
-    /// Also when the record at this offset, or the next one there is, was appended.
+    /// Also return the age of the first record at or after this offset.
     #[prost(int64, optional, tag = "3")]
     pub age_of: ::core::option::Option<i64>,
     /// Also the first record whose timestamp is at or after this.
@@ -289,10 +289,11 @@ pub struct PositionsResult {
     /// The high watermark.
     #[prost(int64, tag = "2")]
     pub end_offset: i64,
-    /// Milliseconds since the record was appended, by the clock of the broker that leads now; absent at the end.
+    /// Milliseconds since the record was appended, by the clock of the broker that leads now; absent
+    /// at the end.
     #[prost(int64, optional, tag = "3")]
     pub age_ms: ::core::option::Option<i64>,
-    /// For a time behind the last record: the high watermark.
+    /// The high watermark if the requested time is after the last record.
     #[prost(int64, optional, tag = "4")]
     pub offset_at_time: ::core::option::Option<i64>,
     #[prost(message, optional, tag = "5")]
@@ -301,7 +302,7 @@ pub struct PositionsResult {
 /// One entry of the metadata log.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MetadataCommand {
-    /// Id of the caller's request, so that a retried change is applied once. Empty: none.
+    /// ID of the caller's request, so that a retried change is applied once. If empty, none.
     #[prost(string, tag = "15")]
     pub request_id: ::prost::alloc::string::String,
     #[prost(
@@ -326,13 +327,13 @@ pub mod metadata_command {
         AddPartitions(super::AddPartitions),
         #[prost(message, tag = "6")]
         AlterTopicConfig(super::AlterTopicConfig),
-        /// Producer ids below `next` may have been handed out.
+        /// Producer IDs below `next` may have been allocated.
         #[prost(message, tag = "7")]
         ReserveProducerIds(super::ReserveProducerIds),
-        /// The whole table; what came before it is not needed any more.
+        /// A metadata snapshot, which supersedes all earlier entries.
         #[prost(message, tag = "8")]
         Image(super::MetadataImage),
-        /// The epoch of a producer id was raised; lower ones are fenced.
+        /// The epoch of a producer ID was raised; lower ones are fenced.
         #[prost(message, tag = "9")]
         GrantEpoch(super::GrantEpoch),
         #[prost(message, tag = "10")]
@@ -345,7 +346,7 @@ pub mod metadata_command {
         FinishReassign(super::FinishReassign),
         #[prost(message, tag = "14")]
         CancelReassign(super::CancelReassign),
-        /// 15 is the request id.
+        /// Field 15 is used by `request_id`.
         #[prost(message, tag = "16")]
         SetFeatureLevel(super::SetFeatureLevel),
         #[prost(message, tag = "17")]
@@ -358,14 +359,14 @@ pub mod metadata_command {
         RecoverPartition(super::RecoverPartition),
         #[prost(message, tag = "21")]
         BeginGeneration(super::BeginGeneration),
-        /// These from feature level 2 on.
+        /// This and the following commands require feature level 2.
         #[prost(message, tag = "22")]
         AlterUser(super::AlterUser),
         #[prost(message, tag = "23")]
         AlterAcls(super::AlterAcls),
         #[prost(message, tag = "24")]
         AlterQuota(super::super::super::v1::Quota),
-        /// Makes up the same salt on all brokers for a user that does not exist. Set once.
+        /// Secret from which all brokers derive the same salt for a nonexistent user. Set once.
         #[prost(bytes, tag = "25")]
         LoginSecret(::prost::bytes::Bytes),
     }
@@ -379,11 +380,12 @@ pub struct FoundCluster {
     /// Level that the cluster starts at; 0 reads as 1.
     #[prost(uint32, tag = "3")]
     pub feature_level: u32,
-    /// Keys of the configuration that are not set mean what they meant in this version of the defaults; 0: in the first.
+    /// Version of the defaults for unset configuration keys. 0 is the first version.
     #[prost(uint32, tag = "4")]
     pub defaults: u32,
 }
-/// A broker says who it is. With another directory id than before it lost its disk: its replicas are marked as lost.
+/// Registers a broker. A changed directory ID indicates a lost disk, and marks the broker's replicas
+/// as lost.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegisterBroker {
     #[prost(int32, tag = "1")]
@@ -401,24 +403,25 @@ pub struct RegisterBroker {
     pub http_address: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
     pub version: ::prost::alloc::string::String,
-    /// Feature levels that it can run at; 0 reads as 1.
+    /// The supported feature levels. 0 is read as 1.
     #[prost(uint32, tag = "8")]
     pub feature_level_min: u32,
     #[prost(uint32, tag = "9")]
     pub feature_level_max: u32,
-    /// In an image only: registering leaves the state alone.
+    /// Snapshots only. Registration does not change the state.
     #[prost(enumeration = "BrokerState", tag = "10")]
     pub state: i32,
-    /// Which start of its data directory this is, and a number that tells it from a start of a copy. 0: it does not say.
+    /// The data directory's start count, and an ID that distinguishes this start from that of a copy.
+    /// 0 if not reported.
     #[prost(uint64, tag = "11")]
     pub boot: u64,
     #[prost(fixed64, tag = "12")]
     pub boot_id: u64,
-    /// Not set: it does not say.
+    /// Absent if not reported.
     #[prost(message, optional, tag = "13")]
     pub kafka: ::core::option::Option<KafkaAddresses>,
 }
-/// HOST:PORT that Kafka's clients are told, by the listener that they ask. Empty: there is none.
+/// HOST:PORT advertised to Kafka clients on each listener. Empty if the listener does not exist.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KafkaAddresses {
     #[prost(string, tag = "1")]
@@ -434,11 +437,11 @@ pub struct SetBrokerState {
     pub state: i32,
     #[prost(int64, tag = "3")]
     pub at_ms: i64,
-    /// What this begins. An operation of the broker that is open ends as superseded.
+    /// The operation to start. It supersedes any running operation on the broker.
     #[prost(message, optional, tag = "4")]
     pub operation: ::core::option::Option<Operation>,
 }
-/// Only of a decommissioning broker that hosts nothing; its operation ends as done.
+/// Removes a decommissioning broker that has no replicas, and completes its operation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveBroker {
     #[prost(int32, tag = "1")]
@@ -450,41 +453,41 @@ pub struct RemoveBroker {
 pub struct Partition {
     #[prost(int32, tag = "1")]
     pub partition: i32,
-    /// Replica incarnations that are in force, the first is the preferred leader.
+    /// The current replicas, preferred leader first.
     #[prost(message, repeated, tag = "2")]
     pub replicas: ::prost::alloc::vec::Vec<Replica>,
-    /// In an image: index of the last command that changed the replicas or what they become.
+    /// Snapshots only: index of the last command that changed the replicas or the target.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// In an image: what the replicas become. Empty: no change is in flight.
+    /// Snapshots only: the target replicas. Empty unless a reassignment is in progress.
     #[prost(message, repeated, tag = "4")]
     pub target: ::prost::alloc::vec::Vec<Replica>,
-    /// In an image: the operation that the change belongs to.
+    /// Snapshots only: the operation that owns the reassignment.
     #[prost(bytes = "bytes", tag = "5")]
     pub operation_id: ::prost::bytes::Bytes,
-    /// In an image: replicas of a target that was given up; they go when the change is finished.
+    /// Snapshots only: replicas of an abandoned target, removed when the reassignment finishes.
     #[prost(message, repeated, tag = "6")]
     pub abandoned: ::prost::alloc::vec::Vec<Replica>,
-    /// In an image: the replicas are those that it was made with.
+    /// Snapshots only: whether the partition still has its initial replicas.
     #[prost(bool, tag = "7")]
     pub founding: bool,
-    /// In an image: its majority was lost for good, and this is how it went on; until its replicas changed since.
+    /// Snapshots only: the last unclean recovery, kept until the replicas change.
     #[prost(message, optional, tag = "8")]
     pub recovery: ::core::option::Option<Recovery>,
 }
-/// How a partition went on after its majority was lost for good.
+/// The result of a partition's unclean recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Recovery {
-    /// The replica whose log goes on.
+    /// The replica whose log was chosen.
     #[prost(uint64, tag = "1")]
     pub survivor: u64,
-    /// The replica id that it goes on under.
+    /// The chosen replica's new ID.
     #[prost(uint64, tag = "2")]
     pub replica_id: u64,
-    /// Terms of before are below.
+    /// A term higher than all terms before the recovery.
     #[prost(uint64, tag = "3")]
     pub term: u64,
-    /// In an image: the partition's revision then.
+    /// Snapshots only: the partition's revision at recovery.
     #[prost(uint64, tag = "4")]
     pub revision: u64,
 }
@@ -494,12 +497,13 @@ pub struct Replica {
     pub replica_id: u64,
     #[prost(int32, tag = "2")]
     pub broker_id: i32,
-    /// In an image: the broker came back without it; it must not be made anew under this id.
+    /// Snapshots only: the broker returned without this replica, which must not be recreated under the
+    /// same ID.
     #[prost(bool, tag = "3")]
     pub lost: bool,
 }
-/// A change of replicas begins: those of `target` that are not in force are added, those in force that `target` does not
-/// name are removed. A target that only orders them differently is in force at once.
+/// Starts a reassignment to `target`. A target that only reorders the replicas takes effect
+/// immediately.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReassignPartition {
     #[prost(bytes = "bytes", tag = "1")]
@@ -511,29 +515,30 @@ pub struct ReassignPartition {
     /// The operation this belongs to.
     #[prost(bytes = "bytes", tag = "4")]
     pub operation_id: ::prost::bytes::Bytes,
-    /// What this begins, if it is an operation of its own.
+    /// The operation to start, if the reassignment is not part of another.
     #[prost(message, optional, tag = "5")]
     pub operation: ::core::option::Option<Operation>,
 }
-/// The group has left the joint configuration: the target is in force, what it does not name are tombstones.
+/// The Raft group has left joint consensus. The target becomes current, and removed replicas become
+/// tombstones.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishReassign {
     #[prost(bytes = "bytes", tag = "1")]
     pub topic_id: ::prost::bytes::Bytes,
     #[prost(int32, tag = "2")]
     pub partition: i32,
-    /// The target's replica ids, by which the change is known.
+    /// The target's replica IDs, by which the change is known.
     #[prost(uint64, repeated, tag = "3")]
     pub replica_ids: ::prost::alloc::vec::Vec<u64>,
     #[prost(int64, tag = "4")]
     pub at_ms: i64,
-    /// The partition's revision that the group has in its membership: a word that was said of an earlier one, and comes late,
-    /// does not count. 0 counts for all.
+    /// The partition revision in the group's membership, used to ignore late reports about earlier
+    /// revisions. 0 matches any revision.
     #[prost(uint64, tag = "5")]
     pub revision: u64,
 }
-/// The change in flight is turned back: what is in force is the target again. Its new replicas go when that is finished,
-/// because the group may count on them until it has left them.
+/// Reverts a reassignment by making the current replicas the target. The added replicas are removed
+/// only afterwards, because the Raft group may need them until then.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelReassign {
     #[prost(bytes = "bytes", tag = "1")]
@@ -546,8 +551,8 @@ pub struct CancelReassign {
     #[prost(int64, tag = "4")]
     pub at_ms: i64,
 }
-/// A partition's majority is lost for good: the log of one replica goes on under a new id, and it is all that is in force. Other
-/// replicas of before take no part ever again. They are no tombstones: what is left of them stays where it is.
+/// Unclean recovery: one replica continues under a new ID as the only member. The others are
+/// permanently excluded, but do not become tombstones, so their files are kept.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoverPartition {
     #[prost(bytes = "bytes", tag = "1")]
@@ -562,23 +567,23 @@ pub struct RecoverPartition {
     #[prost(int64, tag = "5")]
     pub at_ms: i64,
 }
-/// The metadata group's majority was lost for good, and one broker's replica of it went on. Written by that broker alone, before
-/// it was started, beside the membership that names nobody else.
+/// Unclean recovery of the metadata. The surviving broker writes this offline, together with a
+/// membership that contains only itself.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BeginGeneration {
-    /// One more than before; 0 is the cluster as it was founded.
+    /// Incremented by each recovery. 0 at bootstrap.
     #[prost(uint32, tag = "1")]
     pub generation: u32,
-    /// The data directory whose metadata went on; its replica of them has another id since.
+    /// The surviving data directory. Its metadata replica gets a new ID.
     #[prost(bytes = "bytes", tag = "2")]
     pub directory_id: ::prost::bytes::Bytes,
-    /// Data directories that take no part in the cluster any more, and the brokers that had them.
+    /// Abandoned data directories and their brokers.
     #[prost(message, repeated, tag = "3")]
     pub lost: ::prost::alloc::vec::Vec<LostDirectory>,
     #[prost(int64, tag = "4")]
     pub at_ms: i64,
 }
-/// A directory whose replica of the metadata does not have the id that comes with the directory.
+/// A directory whose metadata replica ID was changed by an unclean recovery.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenamedMetadata {
     #[prost(bytes = "bytes", tag = "1")]
@@ -593,20 +598,20 @@ pub struct LostDirectory {
     #[prost(bytes = "bytes", tag = "2")]
     pub directory_id: ::prost::bytes::Bytes,
 }
-/// Never lowered; every registered broker must be able to run at it.
+/// Raises the feature level. Every registered broker must support the new level.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetFeatureLevel {
     #[prost(uint32, tag = "1")]
     pub level: u32,
 }
-/// Work that outlasts the call that began it.
+/// A long-running administrative operation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Operation {
     #[prost(bytes = "bytes", tag = "1")]
     pub operation_id: ::prost::bytes::Bytes,
     #[prost(enumeration = "OperationKind", tag = "2")]
     pub kind: i32,
-    /// What it is about: a broker, or a partition, or neither.
+    /// The broker or partition that the operation affects, if any.
     #[prost(int32, optional, tag = "3")]
     pub broker_id: ::core::option::Option<i32>,
     #[prost(bytes = "bytes", tag = "4")]
@@ -618,7 +623,7 @@ pub struct Operation {
     /// Units of work when it began: leaderships, replicas or moves.
     #[prost(uint64, tag = "7")]
     pub total: u64,
-    /// From here: set once it has ended.
+    /// This and the following fields are set when the operation ends.
     #[prost(enumeration = "OperationResult", tag = "8")]
     pub result: i32,
     #[prost(int64, tag = "9")]
@@ -642,7 +647,7 @@ pub struct FinishOperation {
     #[prost(string, tag = "4")]
     pub message: ::prost::alloc::string::String,
 }
-/// The broker's tombstones are carried out and need not be remembered.
+/// Drops the tombstones of replicas that their broker has deleted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BuryReplicas {
     #[prost(uint64, repeated, tag = "1")]
@@ -702,7 +707,7 @@ pub struct GrantEpoch {
     #[prost(int32, tag = "2")]
     pub epoch: i32,
 }
-/// Replaces all credentials of a user; without any there is no such user any more.
+/// Replaces all of a user's credentials. An empty list deletes the user.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AlterUser {
     #[prost(string, tag = "1")]
@@ -710,7 +715,7 @@ pub struct AlterUser {
     #[prost(message, repeated, tag = "2")]
     pub credentials: ::prost::alloc::vec::Vec<super::super::v1::ScramCredential>,
 }
-/// What is to be removed and not there, or to be added and there, changes nothing.
+/// Adding an existing ACL or removing a missing one has no effect.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AlterAcls {
     #[prost(message, repeated, tag = "1")]
@@ -730,16 +735,16 @@ pub struct MetadataImage {
     pub next_producer_id: i64,
     #[prost(uint64, tag = "5")]
     pub next_replica_id: u64,
-    /// The latest request ids, oldest first, with the topic each concerned.
+    /// The latest request IDs, oldest first, with the topic each concerned.
     #[prost(message, repeated, tag = "6")]
     pub requests: ::prost::alloc::vec::Vec<AppliedRequest>,
-    /// Replicas that are no more: their files may be deleted.
+    /// Removed replicas, whose files may be deleted.
     #[prost(uint64, repeated, tag = "7")]
     pub tombstones: ::prost::alloc::vec::Vec<u64>,
-    /// Highest epochs granted, of the ids raised last, in the order in which each was raised first.
+    /// Highest epochs of the most recently bumped producer IDs, in order of first bump.
     #[prost(message, repeated, tag = "8")]
     pub epochs: ::prost::alloc::vec::Vec<GrantEpoch>,
-    /// Grants of ids below may have been forgotten.
+    /// Epochs of producer IDs below this value may have been evicted.
     #[prost(int64, tag = "9")]
     pub epochs_forgotten_below: i64,
     /// The broker of each tombstone, in the same order.
@@ -748,16 +753,16 @@ pub struct MetadataImage {
     /// 0 reads as 1.
     #[prost(uint32, tag = "11")]
     pub feature_level: u32,
-    /// Open ones and the last that ended, in the order in which they began.
+    /// Running and recently finished operations, in start order.
     #[prost(message, repeated, tag = "12")]
     pub operations: ::prost::alloc::vec::Vec<Operation>,
-    /// How often the metadata group was recovered by force.
+    /// Number of unclean recoveries of the metadata.
     #[prost(uint32, tag = "13")]
     pub generation: u32,
-    /// What was given up then.
+    /// Directories abandoned by unclean recoveries.
     #[prost(message, repeated, tag = "14")]
     pub lost_directories: ::prost::alloc::vec::Vec<LostDirectory>,
-    /// Whose replica of the metadata was renamed then.
+    /// Directories whose metadata replica got a new ID in an unclean recovery.
     #[prost(message, repeated, tag = "15")]
     pub renamed_metadata: ::prost::alloc::vec::Vec<RenamedMetadata>,
     #[prost(message, repeated, tag = "16")]
@@ -768,11 +773,11 @@ pub struct MetadataImage {
     pub quotas: ::prost::alloc::vec::Vec<super::super::v1::Quota>,
     #[prost(bytes = "bytes", tag = "19")]
     pub login_secret: ::prost::bytes::Bytes,
-    /// Damage took entries that nobody else had, so that settings may be missing. Older brokers do not say.
+    /// Entries were irreparably damaged, so settings may be missing. Older brokers omit this field.
     #[prost(bool, optional, tag = "20")]
     pub lacks_entries: ::core::option::Option<bool>,
 }
-/// A MetadataCommand, as far as it takes to tell an image from the others.
+/// A partial MetadataCommand, sufficient to recognize a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MaybeImage {
     #[prost(bytes = "bytes", optional, tag = "8")]
@@ -782,11 +787,11 @@ pub struct MaybeImage {
 pub struct AppliedRequest {
     #[prost(string, tag = "1")]
     pub request_id: ::prost::alloc::string::String,
-    /// The topic it concerned, or the operation it began.
+    /// The topic that the request affected, or the operation that it started.
     #[prost(bytes = "bytes", tag = "2")]
     pub topic_id: ::prost::bytes::Bytes,
 }
-/// Who keeps the metadata, and how far each of them is. Forwarded to the controller.
+/// Requests the metadata replicas and their progress. Forwarded to the controller.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QuorumRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -815,7 +820,7 @@ pub struct ReplicaAssignment {
     #[prost(int32, repeated, tag = "1")]
     pub brokers: ::prost::alloc::vec::Vec<i32>,
 }
-/// Creates a topic whose replicas the caller places, a partition each from 0 on.
+/// Creates a topic with one explicit replica assignment per partition, starting at partition 0.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreatePlacedTopicRequest {
     #[prost(message, optional, tag = "1")]
@@ -823,7 +828,7 @@ pub struct CreatePlacedTopicRequest {
     #[prost(message, repeated, tag = "2")]
     pub assignments: ::prost::alloc::vec::Vec<ReplicaAssignment>,
 }
-/// Adds partitions whose replicas the caller places, in their order.
+/// Adds partitions with explicit replica assignments, in partition order.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AddPlacedPartitionsRequest {
     #[prost(message, optional, tag = "1")]
@@ -836,9 +841,9 @@ pub struct AddPlacedPartitionsRequest {
 pub enum BrokerState {
     Unspecified = 0,
     Active = 1,
-    /// Keeps its replicas; leads nothing and gets nothing new.
+    /// The broker keeps its replicas, but leads no partitions and is assigned no new replicas.
     Draining = 2,
-    /// Its replicas move away; then it may be removed.
+    /// The broker's replicas are being moved so that it can be removed.
     Decommissioning = 3,
 }
 impl BrokerState {
@@ -907,7 +912,7 @@ pub enum OperationResult {
     Done = 1,
     Cancelled = 2,
     Failed = 3,
-    /// Another one about the same thing took its place.
+    /// Replaced by a newer operation on the same subject.
     Superseded = 4,
 }
 impl OperationResult {
@@ -938,8 +943,9 @@ impl OperationResult {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerMessage {
-    /// CRC-32C of those bytes without the contents of Frame.payload, which its header covers: TCP's own checksum lets damage through.
-    /// Older brokers leave it out. On a stream whose hello has one, every message has.
+    /// CRC-32C of the encoded message, because TCP's checksum misses some corruption. Excludes
+    /// `Frame.payload`, which the frame header covers. Older brokers omit it. Required on every
+    /// message if the hello has one.
     #[prost(fixed32, optional, tag = "3")]
     pub checksum: ::core::option::Option<u32>,
     #[prost(oneof = "peer_message::Message", tags = "1, 2")]
@@ -1000,19 +1006,21 @@ pub struct PeerHello {
     pub version_min: u32,
     #[prost(uint32, tag = "9")]
     pub version_max: u32,
-    /// Who is meant.
+    /// The intended receiver.
     #[prost(int32, tag = "10")]
     pub receiver_broker_id: i32,
-    /// HOST:PORT where the sender listens to other brokers: it may have moved. Older brokers leave it out.
+    /// HOST:PORT where the sender listens to other brokers: it may have moved. Older brokers leave it
+    /// out.
     #[prost(string, tag = "11")]
     pub peer_address: ::prost::alloc::string::String,
-    /// Tells this start from one of a copy of the directory; 0: it does not say.
+    /// Distinguishes this start from that of a copy of the directory. 0 if not reported.
     #[prost(fixed64, tag = "12")]
     pub boot_id: u64,
-    /// The sender knows that its directory went back to an older copy: its replicas do not vote before they are made good.
+    /// The sender's directory was restored from an older copy. Its replicas do not vote until
+    /// repaired.
     #[prost(bool, tag = "13")]
     pub is_older: bool,
-    /// The last cycle that this start found in the journal; 0: it does not say.
+    /// The last group commit recovered from the journal at startup. 0 if not reported.
     #[prost(uint64, tag = "14")]
     pub recovered_cycle: u64,
 }
@@ -1037,14 +1045,14 @@ pub struct PeerAccepted {
     pub broker_id: i32,
     #[prost(uint64, tag = "2")]
     pub boot: u64,
-    /// The version that both speak.
+    /// The negotiated protocol version.
     #[prost(uint32, tag = "3")]
     pub version: u32,
-    /// The data directory that it runs on, 16 bytes. Empty: it does not say.
+    /// The receiver's data directory ID, 16 bytes. Empty if not reported.
     #[prost(bytes = "bytes", tag = "4")]
     pub directory_id: ::prost::bytes::Bytes,
 }
-/// The receiver stops, or a newer stream of the same sender took this one's place.
+/// The receiver is stopping, or a newer stream from the same sender replaced this one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerGoodbye {
     #[prost(string, tag = "1")]
@@ -1056,27 +1064,28 @@ pub struct PeerBatch {
     pub messages: ::prost::alloc::vec::Vec<RaftMessage>,
     #[prost(message, repeated, tag = "2")]
     pub leaderships: ::prost::alloc::vec::Vec<Leadership>,
-    /// Beats and their answers, nearly all that idle groups say: 41 bytes each. A byte, 0 for a beat and 1 for an answer, 2 for a
-    /// beat that asks whether the leader may fall silent and 3 for an answer that it may; then,
-    /// 8 bytes each, little-endian, what RaftMessage calls group, from, to and term, and a commit index: what the receiver surely
-    /// has and may commit, or what the answerer will still know after a restart.
+    /// Packed heartbeats and responses, 41 bytes each. The first byte is the kind: 0 heartbeat, 1
+    /// response, 2 heartbeat that proposes quiescence, 3 response that accepts it. Five little-endian
+    /// 8-byte values follow: group, from, to and term as in RaftMessage, and a commit index. In a
+    /// heartbeat, this is an index that the receiver is known to have and may commit. In a response,
+    /// it is the responder's durable commit index.
     #[prost(bytes = "bytes", tag = "3")]
     pub beats: ::prost::bytes::Bytes,
-    /// Shards of the sender that are alive, a bit for each, the first the lowest of the first byte, and how many it has. Every shard
-    /// that has groups of several replicas says so once each heartbeat interval. A group that fell silent (kinds 2 and 3 of
-    /// beats) is judged by that.
+    /// Bitmap of the sender's live shards, least significant bit first, and its shard count. Each
+    /// shard with replicated groups reports once per heartbeat interval. Quiescent groups use this to
+    /// detect failures.
     #[prost(bytes = "bytes", tag = "4")]
     pub shard_beats: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "5")]
     pub shards: u32,
-    /// Brokers that the sender is connected to, itself included. Empty: it says nothing about that now.
+    /// Brokers connected to the sender, including itself. Empty if not reported in this batch.
     #[prost(int32, repeated, tag = "6")]
     pub connected: ::prost::alloc::vec::Vec<i32>,
-    /// With shard_beats: the last cycle of the sender's journal that is synced; 0: it does not say.
+    /// With `shard_beats`: the sender's last synced group commit. 0 if not reported.
     #[prost(uint64, tag = "7")]
     pub synced_cycle: u64,
 }
-/// Who leads a partition; the highest term wins.
+/// A partition's leader. The report with the highest term wins.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Leadership {
     /// 16 bytes.
@@ -1088,19 +1097,21 @@ pub struct Leadership {
     pub term: u64,
     #[prost(int32, tag = "4")]
     pub broker_id: i32,
-    /// Brokers whose replica has what was committed at the leader's look before, 0.2 s ago.
+    /// Brokers whose replica has all entries that were committed at the leader's previous check, 0.2 s
+    /// earlier.
     #[prost(int32, repeated, tag = "5")]
     pub in_sync: ::prost::alloc::vec::Vec<i32>,
-    /// The broker led in this term, and does not any more. Older brokers take it for what they know, and a successor's term is higher.
+    /// The broker has stepped down in this term. Older brokers treat the report as a repeat until a
+    /// successor reports a higher term.
     #[prost(bool, tag = "6")]
     pub stepped_down: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RaftMessage {
-    /// The chain seed of the group's topic and partition.
+    /// The hash chain seed of the group's topic and partition.
     #[prost(fixed64, tag = "1")]
     pub group: u64,
-    /// Replica ids, never 0.
+    /// Replica IDs, never 0.
     #[prost(uint64, tag = "2")]
     pub from: u64,
     #[prost(uint64, tag = "3")]
@@ -1181,7 +1192,7 @@ pub struct AppendReply {
     pub refused: ::core::option::Option<Mismatch>,
     #[prost(uint64, tag = "3")]
     pub commit: u64,
-    /// The follower has readers, and wants to hear of commits at once.
+    /// The follower serves consumers and needs immediate commit notifications.
     #[prost(bool, tag = "4")]
     pub read: bool,
 }
@@ -1203,7 +1214,7 @@ pub struct SnapshotMark {
     #[prost(bytes = "bytes", tag = "3")]
     pub membership: ::prost::bytes::Bytes,
 }
-/// What a broker says of itself.
+/// A broker's self-reported identity.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerIdentity {
     #[prost(int32, tag = "1")]
@@ -1219,10 +1230,10 @@ pub struct PeerIdentity {
     pub peer_address: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub http_address: ::prost::alloc::string::String,
-    /// Empty: none yet.
+    /// If empty, none yet.
     #[prost(string, tag = "7")]
     pub cluster_id: ::prost::alloc::string::String,
-    /// HOST:PORT of the peer listeners it was told of.
+    /// HOST:PORT of the broker's configured seeds.
     #[prost(string, repeated, tag = "8")]
     pub seeds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// As in RegisterBroker.
@@ -1232,7 +1243,7 @@ pub struct PeerIdentity {
     pub boot_id: u64,
     #[prost(message, optional, tag = "11")]
     pub kafka: ::core::option::Option<KafkaAddresses>,
-    /// As in RegisterBroker; 0: an older broker, which does not say.
+    /// As in RegisterBroker. Older brokers send 0.
     #[prost(uint32, tag = "12")]
     pub feature_level_min: u32,
     #[prost(uint32, tag = "13")]
@@ -1252,7 +1263,7 @@ pub struct PeerAddress {
 pub struct StatusRequest {
     #[prost(message, optional, tag = "1")]
     pub asker: ::core::option::Option<PeerIdentity>,
-    /// The seed that the asker has dialed, as its configuration has it. Empty: it does not ask a seed.
+    /// The seed address that the requester dialed, as configured. Empty if the receiver is not a seed.
     #[prost(string, tag = "2")]
     pub seed: ::prost::alloc::string::String,
 }
@@ -1260,7 +1271,7 @@ pub struct StatusRequest {
 pub struct StatusResponse {
     #[prost(message, optional, tag = "1")]
     pub answerer: ::core::option::Option<PeerIdentity>,
-    /// Id of the cluster that the answerer belongs to. Empty: none yet.
+    /// The responder's cluster ID. Empty if it has none yet.
     #[prost(string, tag = "2")]
     pub founded: ::prost::alloc::string::String,
     /// Membership of the metadata group, as its own code encodes it.
@@ -1269,17 +1280,17 @@ pub struct StatusResponse {
     /// Peer listeners of the brokers it knows.
     #[prost(message, repeated, tag = "4")]
     pub peers: ::prost::alloc::vec::Vec<PeerAddress>,
-    /// The asker's data directory was given up when the cluster was recovered by force: it takes no part any more.
+    /// The requester's data directory was abandoned in an unclean recovery and cannot rejoin.
     #[prost(bool, tag = "5")]
     pub given_up: bool,
-    /// What the answerer's wall clock shows, ms since the Unix epoch. 0: it does not say.
+    /// The responder's wall clock in milliseconds since the Unix epoch. 0 if not reported.
     #[prost(int64, tag = "6")]
     pub wall_ms: i64,
-    /// The answerer's data directory is not new, but damage hides of which cluster it is. Such brokers found only what they founded
-    /// before, together, and never beside new directories.
+    /// The responder's directory is not new, but its cluster ID is unreadable. Such brokers may only
+    /// bootstrap their original cluster again, together, and never with new directories.
     #[prost(bool, tag = "7")]
     pub has_lost_cluster: bool,
-    /// Another broker speaks to the answerer right now, from the asker's data directory or a copy of it.
+    /// Another broker using the requester's data directory, or a copy, is connected to the responder.
     #[prost(bool, tag = "8")]
     pub asker_runs: bool,
 }
@@ -1290,20 +1301,20 @@ pub struct ForwardRequest {
     pub method: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub payload: ::prost::bytes::Bytes,
-    /// Who called the broker that hands this on; absent for what a broker asks by itself.
+    /// The client whose request is forwarded. Absent for a broker's own requests.
     #[prost(message, optional, tag = "3")]
     pub caller: ::core::option::Option<Caller>,
 }
-/// A client, as the broker knows it that it called.
+/// A client, as identified by the forwarding broker.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Caller {
-    /// Its name; empty: it is not known.
+    /// The client's principal. Empty if unknown.
     #[prost(string, tag = "1")]
     pub principal: ::prost::alloc::string::String,
-    /// HOST:PORT where it calls from.
+    /// The client's remote HOST:PORT.
     #[prost(string, tag = "2")]
     pub address: ::prost::alloc::string::String,
-    /// It is no client, but the broker that asks.
+    /// The caller is the requesting broker itself.
     #[prost(bool, tag = "3")]
     pub is_broker: bool,
 }
@@ -1334,24 +1345,24 @@ pub struct JoinRequest {
 pub struct JoinResponse {
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
-    /// Revision of the metadata that knows the broker.
+    /// The metadata revision that includes the broker.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     #[prost(message, repeated, tag = "3")]
     pub peers: ::prost::alloc::vec::Vec<PeerAddress>,
 }
-/// One of: the manifest (no segment), bytes of a segment, or the end.
+/// Requests a snapshot's manifest (if `segment` is absent) or segment bytes, or ends the transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotRequest {
     /// As in RaftMessage.
     #[prost(fixed64, tag = "1")]
     pub group: u64,
-    /// The replica that offered it, and the one that it was offered to.
+    /// The replicas that send and receive the snapshot.
     #[prost(uint64, tag = "2")]
     pub from: u64,
     #[prost(uint64, tag = "3")]
     pub to: u64,
-    /// Index of its last entry.
+    /// Index of the snapshot's last entry.
     #[prost(uint64, tag = "4")]
     pub index: u64,
     #[prost(uint32, optional, tag = "5")]
@@ -1360,13 +1371,14 @@ pub struct SnapshotRequest {
     pub position: u64,
     #[prost(uint32, tag = "7")]
     pub length: u32,
-    /// The follower has it, or gives it up.
+    /// The follower has completed or abandoned the transfer.
     #[prost(bool, optional, tag = "8")]
     pub ended: ::core::option::Option<bool>,
-    /// The follower has it, and asks for one that goes further. The answer has no manifest when that isn't worth it.
+    /// The follower has this snapshot and requests a newer one. The response has no manifest if
+    /// another transfer is not worthwhile.
     #[prost(bool, optional, tag = "9")]
     pub further: ::core::option::Option<bool>,
-    /// Nothing was offered: the follower has lost what it had, and asks for the newest there is. `index` is 0.
+    /// The follower has lost its log and requests the newest snapshot without an offer. `index` is 0.
     #[prost(bool, optional, tag = "10")]
     pub newest: ::core::option::Option<bool>,
 }
@@ -1407,11 +1419,11 @@ pub struct SnapshotSegment {
     pub footer_length: u64,
     #[prost(fixed32, tag = "5")]
     pub footer_crc: u32,
-    /// Of a file that compaction made: the chain of its own last frame.
+    /// For a compacted segment, the hash chain value of its own last frame.
     #[prost(fixed64, optional, tag = "6")]
     pub kept: ::core::option::Option<u64>,
 }
-/// The state of a log right behind an entry.
+/// The state of a log immediately after an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EntryPlace {
     #[prost(uint64, tag = "1")]
@@ -1425,7 +1437,7 @@ pub struct EntryPlace {
     #[prost(int64, tag = "5")]
     pub time_ms: i64,
 }
-/// What is left of a partition, wanted of a broker. Forwarded; see Survivor.
+/// Requests the state of a surviving replica. Sent through Forward.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SurvivorRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1434,14 +1446,14 @@ pub struct SurvivorRequest {
     pub partition: i32,
     #[prost(uint64, tag = "3")]
     pub replica_id: u64,
-    /// Entries whose chain is wanted.
+    /// Entries whose hash chain values are requested.
     #[prost(uint64, repeated, tag = "4")]
     pub indexes: ::prost::alloc::vec::Vec<u64>,
-    /// Read the whole log, too, as far as there is time.
+    /// Also verify the whole log, as far as time allows.
     #[prost(bool, tag = "5")]
     pub check: bool,
 }
-/// One replica that is left.
+/// A surviving replica.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Survivor {
     #[prost(uint64, tag = "1")]
@@ -1450,12 +1462,12 @@ pub struct Survivor {
     pub last_index: u64,
     #[prost(uint64, tag = "3")]
     pub last_term: u64,
-    /// The term it is in, at or above the last entry's.
+    /// The replica's current term, at least that of its last entry.
     #[prost(uint64, tag = "4")]
     pub term: u64,
     #[prost(uint64, tag = "5")]
     pub commit_index: u64,
-    /// Chain up to the entry at the commit index; 0 when it can't be read.
+    /// Hash chain value at the commit index. 0 if unreadable.
     #[prost(uint64, tag = "6")]
     pub commit_chain: u64,
     #[prost(int64, tag = "7")]
@@ -1466,65 +1478,67 @@ pub struct Survivor {
     pub end_offset: i64,
     #[prost(uint64, tag = "10")]
     pub bytes: u64,
-    /// Chain up to the last entry.
+    /// Hash chain value at the last entry.
     #[prost(uint64, tag = "11")]
     pub chain: u64,
-    /// Why it can't be taken; empty: it can.
+    /// Why the replica cannot be used for recovery. Empty if it can.
     #[prost(string, tag = "12")]
     pub unproven: ::prost::alloc::string::String,
     /// Ranges of offsets that are damaged.
     #[prost(uint32, tag = "13")]
     pub damaged_ranges: u32,
-    /// Entries up to here were read and are whole; equal to last_index when all are.
+    /// Entries up to this index were read and are intact.
     #[prost(uint64, tag = "14")]
     pub checked_index: u64,
-    /// Chains asked for, in the same order; 0 where there is none any more.
+    /// The requested hash chain values, in order. 0 for entries that no longer exist.
     #[prost(uint64, repeated, tag = "15")]
     pub chains: ::prost::alloc::vec::Vec<u64>,
-    /// It leads, and has committed in its term.
+    /// The replica is a leader that has committed in its term.
     #[prost(bool, tag = "16")]
     pub leads: bool,
 }
-/// Terms of replicas. Forwarded: the asker leads these partitions and names them; the answer has those that the answerer hosts, with
-/// the terms that they are in. Nobody leads in a later term whom a majority has not voted for.
+/// Confirms leadership through Forward. The request lists partitions that the sender leads, and the
+/// response has the terms of those that the receiver hosts. A leader of a later term would have
+/// needed the votes of a majority.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PartitionTerms {
     #[prost(message, repeated, tag = "1")]
     pub partitions: ::prost::alloc::vec::Vec<Leadership>,
 }
-/// Entries that a damaged replica lacks, wanted of another one. Forwarded.
+/// Requests entries to repair a damaged replica. Sent through Forward.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FramesRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub topic_id: ::prost::bytes::Bytes,
     #[prost(int32, tag = "2")]
     pub partition: i32,
-    /// Indexes of the first and the last one.
+    /// Indexes of the first and last entry.
     #[prost(uint64, tag = "3")]
     pub from: u64,
     #[prost(uint64, tag = "4")]
     pub to: u64,
-    /// Bytes of them that the asker has already.
+    /// Number of bytes that the requester already has.
     #[prost(uint64, tag = "5")]
     pub skip: u64,
-    /// Only the partition's leader is asked, of this term or a later one.
+    /// If set, the receiver must be the leader in this or a later term.
     #[prost(uint64, optional, tag = "6")]
     pub leader_term: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FramesResponse {
-    /// Frames as segments hold them, without padding, one after the other. The last one may be cut short.
+    /// Frames as segments hold them, without padding, one after the other. The last one may be cut
+    /// short.
     #[prost(bytes = "bytes", tag = "1")]
     pub data: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub commit_index: u64,
     #[prost(uint64, tag = "3")]
     pub last_index: u64,
-    /// The first one that there is, where that is behind what was asked for.
+    /// The first available index, if it is after the requested one.
     #[prost(uint64, tag = "4")]
     pub first_index: u64,
 }
-/// Replicas of a broker that lack something and should not lead now. Forwarded to the controller, again and again.
+/// A broker's replicas that lack entries and should not lead. Sent to the controller periodically.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DamagedReplicas {
     #[prost(int32, tag = "1")]
@@ -1543,9 +1557,9 @@ pub struct DamagedReplica {
 #[repr(i32)]
 pub enum PeerLane {
     Unspecified = 0,
-    /// What no sync and no transfer may hold up.
+    /// The priority connection, for messages that must not wait for a sync or a transfer.
     Prompt = 1,
-    /// Entries, a stream for each shard of the sender.
+    /// The bulk connection, for entries. Each sending shard has one stream.
     Bulk = 2,
 }
 impl PeerLane {
@@ -1582,7 +1596,8 @@ pub mod peer_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Messages of many Raft groups, one way: the broker that dials sends, each broker dials every other.
+    /// One-way streams that multiplex Raft groups. Each broker connects to every other broker to send
+    /// its messages.
     #[derive(Debug, Clone)]
     pub struct PeerServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1663,8 +1678,8 @@ pub mod peer_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The first message is a hello, every later one a batch. The first answer accepts; a refusal or a malformed message
-        /// ends the stream with a status whose reason says why.
+        /// The sender sends a hello, then batches. The first response accepts the stream. A rejection or
+        /// malformed message ends the stream with an error reason.
         pub async fn exchange(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::PeerMessage>,
@@ -1713,14 +1728,15 @@ pub mod peer_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// The first message is a hello, every later one a batch. The first answer accepts; a refusal or a malformed message
-        /// ends the stream with a status whose reason says why.
+        /// The sender sends a hello, then batches. The first response accepts the stream. A rejection or
+        /// malformed message ends the stream with an error reason.
         async fn exchange(
             &self,
             request: tonic::Request<tonic::Streaming<super::PeerMessage>>,
         ) -> std::result::Result<tonic::Response<Self::ExchangeStream>, tonic::Status>;
     }
-    /// Messages of many Raft groups, one way: the broker that dials sends, each broker dials every other.
+    /// One-way streams that multiplex Raft groups. Each broker connects to every other broker to send
+    /// its messages.
     #[derive(Debug)]
     pub struct PeerServiceServer<T> {
         inner: Arc<T>,
@@ -1895,7 +1911,7 @@ pub mod peer_call_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Calls beside the streams: apart from PeerService because their messages are small, and so is their limit.
+    /// Unary calls. They are separate from PeerService so that they can have a lower message size limit.
     #[derive(Debug, Clone)]
     pub struct PeerCallServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1976,7 +1992,8 @@ pub mod peer_call_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Who are you, and what do you know? For founding and joining; needs no hello.
+        /// Returns the broker's identity and view of the cluster, for bootstrapping and joining. Needs no
+        /// hello.
         pub async fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
@@ -2000,7 +2017,7 @@ pub mod peer_call_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// A call that this broker answers for the client of another one, or a question of that broker.
+        /// Handles a forwarded client request or another broker's internal request.
         pub async fn forward(
             &mut self,
             request: impl tonic::IntoRequest<super::ForwardRequest>,
@@ -2027,7 +2044,7 @@ pub mod peer_call_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Register me.
+        /// Registers the calling broker.
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
@@ -2051,7 +2068,7 @@ pub mod peer_call_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Sealed segments for a follower that lacks what is not in the leader's tail any more. The follower pulls.
+        /// Lets a follower pull sealed segments when it needs entries older than the leader's tail.
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::SnapshotRequest>,
@@ -2094,22 +2111,23 @@ pub mod peer_call_service_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PeerCallServiceServer.
     #[async_trait]
     pub trait PeerCallService: std::marker::Send + std::marker::Sync + 'static {
-        /// Who are you, and what do you know? For founding and joining; needs no hello.
+        /// Returns the broker's identity and view of the cluster, for bootstrapping and joining. Needs no
+        /// hello.
         async fn status(
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
-        /// A call that this broker answers for the client of another one, or a question of that broker.
+        /// Handles a forwarded client request or another broker's internal request.
         async fn forward(
             &self,
             request: tonic::Request<super::ForwardRequest>,
         ) -> std::result::Result<tonic::Response<super::ForwardResponse>, tonic::Status>;
-        /// Register me.
+        /// Registers the calling broker.
         async fn join(
             &self,
             request: tonic::Request<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>;
-        /// Sealed segments for a follower that lacks what is not in the leader's tail any more. The follower pulls.
+        /// Lets a follower pull sealed segments when it needs entries older than the leader's tail.
         async fn snapshot(
             &self,
             request: tonic::Request<super::SnapshotRequest>,
@@ -2118,7 +2136,7 @@ pub mod peer_call_service_server {
             tonic::Status,
         >;
     }
-    /// Calls beside the streams: apart from PeerService because their messages are small, and so is their limit.
+    /// Unary calls. They are separate from PeerService so that they can have a lower message size limit.
     #[derive(Debug)]
     pub struct PeerCallServiceServer<T> {
         inner: Arc<T>,
@@ -2414,7 +2432,7 @@ pub mod peer_call_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// A record of the transactions' log: what a transactional id is from here on, or what one more call added.
+/// A transaction log record: the full state of a transactional ID, or a change to it.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactionRecord {
     #[prost(string, tag = "1")]
@@ -2430,14 +2448,14 @@ pub mod transaction_record {
         State(super::TransactionState),
         #[prost(message, tag = "3")]
         Added(super::TransactionParts),
-        /// Nobody has used it for long.
+        /// The transactional ID expired.
         #[prost(message, tag = "4")]
         Forgotten(super::TransactionForgotten),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionForgotten {}
-/// A producer id with its epoch.
+/// A producer ID with its epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProducerIdentity {
     #[prost(int64, tag = "1")]
@@ -2449,36 +2467,36 @@ pub struct ProducerIdentity {
 pub struct TransactionState {
     #[prost(enumeration = "TransactionPhase", tag = "1")]
     pub phase: i32,
-    /// As the client knows itself.
+    /// The identity that the client uses.
     #[prost(message, optional, tag = "2")]
     pub producer: ::core::option::Option<ProducerIdentity>,
-    /// Counts its transactions.
+    /// Transaction counter for this ID.
     #[prost(int32, tag = "3")]
     pub number: i32,
     #[prost(int32, tag = "4")]
     pub timeout_ms: i32,
     #[prost(message, optional, tag = "5")]
     pub parts: ::core::option::Option<TransactionParts>,
-    /// The open transaction's, and whether the end is a commit.
+    /// The identity under which the transaction ends, and whether it commits.
     #[prost(message, optional, tag = "6")]
     pub ends_as: ::core::option::Option<ProducerIdentity>,
     #[prost(bool, tag = "7")]
     pub commits: bool,
-    /// Who ended the last one, and how: it may ask again.
+    /// The identity and outcome of the last ended transaction, to recognize retries.
     #[prost(message, optional, tag = "8")]
     pub ended_by: ::core::option::Option<ProducerIdentity>,
     #[prost(bool, tag = "9")]
     pub ended_with_commit: bool,
-    /// It was aborted for its time, and the producer has not heard.
+    /// The transaction timed out, and the producer has not been notified.
     #[prost(bool, tag = "10")]
     pub is_over: bool,
     /// The open transaction ends under a newer epoch.
     #[prost(bool, tag = "11")]
     pub raises_epoch: bool,
-    /// When it was used last, ms since the epoch.
+    /// Last use of the ID, in milliseconds since the Unix epoch.
     #[prost(int64, tag = "12")]
     pub used_at_ms: i64,
-    /// As whom the producer asked for the identity that it has: it may ask again.
+    /// The identity with which the producer requested its current one, to recognize retries.
     #[prost(message, optional, tag = "13")]
     pub asked_as: ::core::option::Option<ProducerIdentity>,
     /// When the transaction that is open or ending began, ms since the epoch; 0: as of used_at_ms.
@@ -2490,7 +2508,7 @@ pub struct TransactionParts {
     #[prost(message, repeated, tag = "1")]
     pub parts: ::prost::alloc::vec::Vec<TransactionPart>,
 }
-/// A partition, or the offsets of groups that one partition of the groups' topic has.
+/// A participant: a data partition, or the offsets in one partition of the groups topic.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionPart {
     /// 16 bytes; empty for offsets.
@@ -2499,17 +2517,18 @@ pub struct TransactionPart {
     #[prost(int32, tag = "2")]
     pub partition: i32,
 }
-/// A partition's leader asks whether a producer's transaction has the partition.
+/// Sent by a partition leader to verify that a transaction includes the partition.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterTransactionRequest {
-    /// As the client named it.
+    /// The ID supplied by the client.
     #[prost(string, tag = "1")]
     pub transactional_id: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub producer: ::core::option::Option<ProducerIdentity>,
     #[prost(message, repeated, tag = "3")]
     pub parts: ::prost::alloc::vec::Vec<TransactionPart>,
-    /// The transaction may begin with them. Otherwise the client has added them before.
+    /// Whether this request may begin the transaction. If false, the client must already have added
+    /// the participants.
     #[prost(bool, tag = "4")]
     pub begins: bool,
 }
@@ -2519,7 +2538,8 @@ pub struct RegisterTransactionResponse {
     #[prost(int32, tag = "1")]
     pub number: i32,
 }
-/// Who has this part in a transaction of the producer that is open or ending.
+/// Finds the transactional ID of the producer's unfinished transaction that includes this
+/// participant.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OwnerOfTransactionRequest {
     #[prost(int64, tag = "1")]
@@ -2529,7 +2549,7 @@ pub struct OwnerOfTransactionRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OwnerOfTransactionResponse {
-    /// Absent: nobody.
+    /// Absent if there is no such transaction.
     #[prost(string, optional, tag = "1")]
     pub transactional_id: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -2547,11 +2567,11 @@ pub struct EndTransactionPartsRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EndTransactionPartsResponse {
-    /// In order; empty where it is done.
+    /// One entry per participant, in order. Empty on success.
     #[prost(message, repeated, tag = "1")]
     pub errors: ::prost::alloc::vec::Vec<super::super::v1::ItemError>,
 }
-/// Offsets that count when the producer's transaction is committed.
+/// Offsets that take effect when the transaction commits.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CommitInTransactionRequest {
     #[prost(message, optional, tag = "1")]
@@ -2568,7 +2588,7 @@ pub struct PendingOffsetsRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PendingOffsetsResponse {
-    /// Where the group has offsets of open transactions.
+    /// Partitions for which the group has offsets in open transactions.
     #[prost(message, repeated, tag = "1")]
     pub parts: ::prost::alloc::vec::Vec<TransactionPart>,
 }
@@ -2576,10 +2596,10 @@ pub struct PendingOffsetsResponse {
 #[repr(i32)]
 pub enum TransactionPhase {
     Unspecified = 0,
-    /// Nothing is open.
+    /// No transaction is open.
     Idle = 1,
     Open = 2,
-    /// The end is decided, and every part is to hear of it.
+    /// The outcome is decided and must be sent to every participant.
     Ending = 3,
 }
 impl TransactionPhase {
