@@ -25,4 +25,6 @@ mod waiting;
 
 pub use broker::{Broker, RunningBroker};
 pub use config::BrokerConfig;
-pub use timberline_node::{Error, LogTail, config, last_resort, metrics_reference};
+pub use timberline_node::{
+    Error, LogTail, config, last_resort, last_resort as unclean_recovery, metrics_reference,
+};

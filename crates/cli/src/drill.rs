@@ -67,7 +67,8 @@ enum DrillCommand {
     Metadata(metadata::MetadataArgs),
     Damage(damage::DamageArgs),
     SlowLink(slow_link::SlowLinkArgs),
-    Weeks(soak::SoakArgs),
+    #[command(alias = "weeks")]
+    Soak(soak::SoakArgs),
     Transactions(transactions::TransactionsArgs),
     GroupJoin(group::JoinArgs),
     GroupKill(group::KillArgs),
@@ -253,7 +254,7 @@ pub(crate) async fn run(args: DrillArgs) -> Result<(), Failure> {
         DrillCommand::Metadata(args) => metadata::run(args).await,
         DrillCommand::Damage(args) => damage::run(args).await,
         DrillCommand::SlowLink(args) => slow_link::run(args).await,
-        DrillCommand::Weeks(args) => soak::run(args).await,
+        DrillCommand::Soak(args) => soak::run(args).await,
         DrillCommand::Transactions(args) => transactions::run(args).await,
         DrillCommand::GroupJoin(args) => group::join(args).await,
         DrillCommand::GroupKill(args) => group::kill(args).await,

@@ -37,8 +37,8 @@ struct ListArgs {
     #[arg(add = ArgValueCandidates::new(topics))]
     topic: Option<String>,
     /// Show only partitions that are leaderless, under-replicated or being reassigned.
-    #[arg(long)]
-    troubled: bool,
+    #[arg(long, alias = "troubled")]
+    unhealthy: bool,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -144,12 +144,12 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
             admin.describe_topic(name).await?;
         }
     } else {
-        topics.retain(|topic| !topic.internal || args.troubled || args.common.output.is_wide());
+        topics.retain(|topic| !topic.internal || args.unhealthy || args.common.output.is_wide());
     }
     let all = || {
         let pairs = topics.iter();
         let pairs = pairs.flat_map(|topic| topic.partitions.iter().map(|info| (&topic.name, info)));
-        pairs.filter(|(_, info)| !args.troubled || is_unhealthy(info))
+        pairs.filter(|(_, info)| !args.unhealthy || is_unhealthy(info))
     };
     let value: Value = all().map(|(topic, info)| value(topic, info)).collect();
     print(args.common.output, &value, || {

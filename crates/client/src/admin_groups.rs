@@ -351,6 +351,18 @@ impl Admin {
     /// # Errors
     /// `CONCURRENT_TRANSACTIONS` while such a transaction is open; `UNKNOWN_GROUP`,
     /// `UNKNOWN_TOPIC`.
+    pub fn stable_group_offsets<'a>(
+        &'a self,
+        group: &'a str,
+        topics: &'a [TopicSelection],
+    ) -> BoxFuture<'a, Result<Vec<CommittedOffset>>> {
+        self.settled_group_offsets(group, topics)
+    }
+
+    /// The original name of [`stable_group_offsets`](Self::stable_group_offsets).
+    ///
+    /// # Errors
+    /// The same as for that method.
     pub fn settled_group_offsets<'a>(
         &'a self,
         group: &'a str,

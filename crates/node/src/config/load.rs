@@ -316,7 +316,7 @@ fn apply_one(
     place: String,
 ) -> Result<(), ConfigError> {
     config
-        .set(section, key, value)
+        .set(section, schema::original_name(key), value)
         .map_err(|error| match error {
             SetError::UnknownKey => unknown(section, Some(key), place),
             SetError::Value(message) => ConfigError::Value {

@@ -27,7 +27,25 @@ pub struct Key {
     pub documentation: String,
 }
 
+/// Keys with a preferred name, as (preferred, original). Both names are accepted.
+const ALIASES: &[(&str, &str)] = &[("bootstrap_level", "founding_level")];
+
+/// The original name of a key, which is also the name of its field.
+pub(super) fn original_name(name: &str) -> &str {
+    let alias = ALIASES.iter().find(|(preferred, _)| *preferred == name);
+    alias.map_or(name, |(_, original)| original)
+}
+
 impl Key {
+    /// This key under the name that the documentation uses.
+    pub(super) fn preferred(&self) -> Key {
+        let alias = ALIASES.iter().find(|(_, original)| *original == self.name);
+        Key {
+            name: alias.map_or(self.name, |(preferred, _)| preferred),
+            ..self.clone()
+        }
+    }
+
     /// `section.name`.
     pub fn path(&self) -> String {
         format!("{}.{}", self.section, self.name)
@@ -120,7 +138,7 @@ macro_rules! sections {
 
         /// Every section with its description, in the order of the reference.
         pub(super) fn sections() -> Vec<(&'static str, String)> {
-            vec![ $( (stringify!($section), [$($section_doc),+].join("\n").trim().to_owned()), )* ]
+            vec![ $( (stringify!($section), [$($section_doc),+].map(str::trim).join(" ")), )* ]
         }
 
         /// Every key, in the order of the reference.
@@ -268,6 +286,7 @@ sections! {
         transfer_rate: ByteSize = ByteSize(80 * MIB), ByteSize(64 * KIB) => ByteSize(TIB);
         /// The feature level of a new cluster. A lower level lets older brokers join. Has no effect
         /// on an existing cluster.
+        /// Also accepted as `founding_level`.
         founding_level: u32 = FEATURE_LEVEL_MAX, 1 => FEATURE_LEVEL_MAX;
     }
 
