@@ -56,7 +56,7 @@ strikes:
 
 # Runs the soak test, which checks for leaks over a simulated year of use (about an hour).
 weeks DAYS="365":
-    cargo run --release --bin timberline -- drill weeks --days {{DAYS}}
+    cargo run --release --bin timberline -- drill soak --days {{DAYS}}
 
 # Checks exactly-once delivery to a database while consumers and brokers are killed.
 churn MIB="1024":
@@ -87,7 +87,7 @@ sim-seed SEED:
 
 # Checks that the simulator detects injected bugs. Rarely triggered bugs run only when named.
 sim-bugs BUG="":
-    SIM_BUG={{BUG}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture planted
+    SIM_BUG={{BUG}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture injected
 
 # Regenerates the on-disk format fixtures. Update docs/storage-format.md in the same change.
 fixtures:

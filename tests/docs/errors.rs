@@ -5,12 +5,12 @@ use std::fmt::Write;
 use timberline_proto::error::{DOMAIN, Reason};
 
 const INTRODUCTION: &str = "\
-Every failure that a Timberline broker reports has a *reason*: a stable text that clients act on. It comes in
-`google.rpc.ErrorInfo` of a gRPC status (with the domain below), or in `ItemError.reason` where one message answers for
-many items. The code beside it is the gRPC status code. A reason may be added; none changes its meaning.
+Every error that a broker reports has a *reason*: a stable identifier that clients can act on. It is sent in the
+`google.rpc.ErrorInfo` of a gRPC status, or in `ItemError.reason` when one response covers many items. New reasons can be
+added, but existing ones never change their meaning.
 
-*Retriable* says that the same call may succeed later without being changed; `RetryInfo`, or `retry_after_ms`, says how
-long to wait where the broker knows. The error's metadata holds facts for a program, such as `leader_id`.
+*Retriable* means that the same request can succeed later. `RetryInfo` or `retry_after_ms` gives the delay, if the broker
+knows it. The error's metadata contains machine-readable details, such as `leader_id`.
 ";
 
 /// The whole page.

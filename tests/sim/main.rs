@@ -5,7 +5,7 @@
 //! cargo test -p timberline-tests --test sim                                    a few hundred seeds
 //! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test sim -- --nocapture seeds
 //! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture seeds   one seed, traced
-//! SIM_BUG=TellCut cargo test --release … -- --nocapture planted                one injected bug
+//! SIM_BUG=TellCut cargo test --release … -- --nocapture injected                one injected bug
 //! ```
 //!
 //! The *safety* phase runs at least 2,000 client operations under continuous faults. In the

@@ -152,7 +152,7 @@ mod tests {
             assert!(explain(key).unwrap().contains(what), "{key}");
         }
         assert!(explain("not-leader").unwrap().starts_with("NOT_LEADER"));
-        assert!(explain("NoController").unwrap().contains("## How to mend"));
+        assert!(explain("NoController").unwrap().contains("## Resolution"));
         assert!(explain("nonsense").is_none());
         assert!(everything().contains("retention.ms"));
     }

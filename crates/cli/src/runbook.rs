@@ -108,10 +108,10 @@ mod tests {
             );
             for part in [
                 &format!("# {name}\n\n`{PREFIX}{name}`, "),
-                "\n## What it means\n",
-                "\n## What users feel\n",
-                "\n## How to look\n",
-                "\n## How to mend\n",
+                "\n## Meaning\n",
+                "\n## Impact\n",
+                "\n## Diagnosis\n",
+                "\n## Resolution\n",
             ] {
                 assert!(page.contains(part), "{name} lacks {part:?}");
             }

@@ -5,13 +5,13 @@
 //! all transactions have ended, the checker of `timberline drill transactions` verifies the
 //! history.
 //!
-//! The actors are in `clients`, `coordinator`, `leaders` and `readers`; `planted` tests injected
+//! The actors are in `clients`, `coordinator`, `leaders` and `readers`; `injected` tests injected
 //! bugs.
 
 mod clients;
 mod coordinator;
 mod leaders;
-mod planted;
+mod injected;
 mod readers;
 
 use std::collections::BTreeMap;

@@ -170,7 +170,7 @@ fn an_invalid_address_is_explained() {
 fn a_reason_is_explained_and_a_misspelt_one_guessed() {
     let text = alone(["explain", "NO_LEADER"]).ok().out;
     assert!(
-        text.contains("No broker leads the partition now."),
+        text.contains("The partition currently has no leader."),
         "{text}"
     );
     alone(["explain", "NOLEADER"]).fails(1, &["did you mean `NO_LEADER`?"]);

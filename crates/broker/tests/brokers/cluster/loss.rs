@@ -368,7 +368,7 @@ async fn a_controller_whose_syncs_hang_applies_forwarded_changes() {
     until("it is not ready", async || {
         let _ = put(well.channel(), once("t", 0, "x", None)).await;
         let (_, why) = hung.http("/readyz").await;
-        why.contains("the flusher has not turned").then_some(())
+        why.contains("the flusher has been stalled").then_some(())
     })
     .await;
     well.admin().create_topic(create("u", 1, 3)).await.unwrap();
