@@ -123,7 +123,7 @@ fn format_event(event: &DemoEvent) -> String {
             broker.id, broker.pid
         ),
         DemoEvent::TakenOver { took } => format!(
-            "  election  the others lead all partitions after {} ms\n",
+            "  election  the remaining brokers lead all partitions after {} ms\n",
             took.as_millis()
         ),
         DemoEvent::Returned {
@@ -131,20 +131,20 @@ fn format_event(event: &DemoEvent) -> String {
             took,
             caught_up,
         } => format!(
-            "  restart   broker {} serves after {} ms and has caught up after {} more\n",
+            "  restart   broker {} was ready after {} ms and caught up {} ms later\n",
             broker.id,
             took.as_millis(),
             caught_up.as_millis()
         ),
         DemoEvent::Sent { acknowledged } => format!(
-            "  sent      all {acknowledged} pieces are acknowledged; the producer saw no error. Now another one:\n"
+            "  sent      all {acknowledged} pieces are acknowledged; the producer saw no error. Killing a second broker:\n"
         ),
         DemoEvent::Read {
             read,
             brokers,
             identical,
         } => format!(
-            "  read      {read} pieces back from the {brokers} left: the file is {}\n",
+            "  read      {read} pieces back from the remaining {brokers} brokers: the file is {}\n",
             if *identical {
                 "the same, byte for byte"
             } else {
@@ -163,7 +163,7 @@ fn summary(report: &DemoReport) -> String {
         ("", "")
     };
     format!(
-        "\n  acknowledged: {}\n  read:         {}\n  {on}lost: {}{off}\n  duplicated: {}\n\nTwo kills, {:.1} s. Your turn:\n  timberline dev up --detach\n  timberline topic create hello --partitions 3 --replication-factor 3\n  echo world | timberline produce hello\n  timberline dev kill 1\n  timberline consume hello --from beginning --until-end --bootstrap 127.0.0.1:7081\n  timberline dev down\n",
+        "\n  acknowledged: {}\n  read:         {}\n  {on}lost: {}{off}\n  duplicated: {}\n\nThe demo killed two brokers and took {:.1} s. Try it yourself:\n  timberline dev up --detach\n  timberline topic create hello --partitions 3 --replication-factor 3\n  echo world | timberline produce hello\n  timberline dev kill 1\n  timberline consume hello --from beginning --until-end --bootstrap 127.0.0.1:7081\n  timberline dev down\n",
         verdict.acknowledged, verdict.read, verdict.lost, verdict.duplicated, report.seconds,
     )
 }

@@ -475,7 +475,7 @@ fn format_event(kind: DrillKind, event: &DrillEvent) -> String {
                 ),
             };
             format!(
-                "{round:>4}  restarted {broker}{}: {gate}stopped in {:.0} ms, served after {:.0}, in sync after {:.0}; gap {:.0} (partition {}), any {:.0}, {} failed\n",
+                "{round:>4}  restarted {broker}{}: {gate}stopped in {:.0} ms, ready after {:.0}, in sync after {:.0}; gap {:.0} (partition {}), any {:.0}, {} failed\n",
                 role(rolled.controller),
                 rolled.stopped_ms,
                 rolled.served_ms,
@@ -499,7 +499,7 @@ fn format_event(kind: DrillKind, event: &DrillEvent) -> String {
             ..
         } => {
             let what = match kind {
-                DrillKind::DiskLoss => "acknowledged again after",
+                DrillKind::DiskLoss => "writes resumed after",
                 _ => "failover completed after",
             };
             let led = last_leader.map_or(String::new(), |took| format!(", {what} {:.0}", ms(took)));
@@ -572,8 +572,8 @@ fn rebuild_summary(report: &RebuildReport) -> String {
         ("rebuilt", format!("{:.0} MB", report.bytes as f64 / 1e6)),
         ("took", format!("{:.1} s", report.rebuild_seconds)),
         ("rate", format!("{:.1} MB/s", report.rebuild_mb_s)),
-        ("acknowledged before", latencies(&report.before_ms)),
-        ("acknowledged meanwhile", latencies(&report.during_ms)),
+        ("latency before", latencies(&report.before_ms)),
+        ("latency during rebuild", latencies(&report.during_ms)),
         ("ratio of p99", format!("{:.2}", report.p99_ratio)),
         ("acknowledged", report.acknowledged.to_string()),
         ("read", report.read.to_string()),
@@ -596,7 +596,7 @@ fn summary(kind: DrillKind, report: &DrillReport) -> String {
             "worst partition's gap",
             gaps(&report.worst_partition_gap_ms),
         ),
-        ("gap of all", gaps(&report.any_ack_gap_ms)),
+        ("cluster-wide gap", gaps(&report.any_ack_gap_ms)),
         ("last leader after", gaps(&report.last_leader_ms)),
         ("caught up after", gaps(&report.caught_up_ms)),
         ("acknowledged", report.acknowledged.to_string()),

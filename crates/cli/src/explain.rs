@@ -17,7 +17,7 @@ Examples:
   timberline explain OUT_OF_ORDER_SEQUENCE
   timberline explain storage.journal_bytes
   timberline explain TimberlineLeaderless       what to do about the alert
-  timberline explain                            lists all")]
+  timberline explain                            list all names")]
 pub(crate) struct ExplainArgs {
     /// A reason such as NOT_LEADER, a key such as log.segment_bytes, or an alert such as
     /// Leaderless.

@@ -40,7 +40,7 @@ Examples:
   timberline server --grpc-listen 0.0.0.0:7071 --grpc-advertise broker1:7071 --set listen.insecure=true
   TIMBERLINE_LOG__RETENTION_TIME=1d timberline server --log-format json
 
-Probes and metrics: http://127.0.0.1:7073/livez, /readyz, /metrics. Every key: `timberline explain`.")]
+Probes and metrics: http://127.0.0.1:7073/livez, /readyz, /metrics. Configuration keys: `timberline explain`.")]
 pub(crate) struct ServerArgs {
     /// Data directory [default: ./timberline-data].
     #[arg(long, value_name = "DIR")]
@@ -259,7 +259,7 @@ fn announce(config: &BrokerConfig, broker: &RunningBroker) {
         _ => "http",
     };
     let text = format!(
-        "timberline {} serves: broker {} of cluster {}\n  gRPC  {} (clients are told {})\n{kafka}  HTTP  {scheme}://{}/readyz /livez /metrics\n  data  {}\n",
+        "timberline {} serves: broker {} of cluster {}\n  gRPC  {} (advertised as {})\n{kafka}  HTTP  {scheme}://{}/readyz /livez /metrics\n  data  {}\n",
         env!("CARGO_PKG_VERSION"),
         config.broker.id,
         broker.cluster_id(),

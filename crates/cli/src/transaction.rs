@@ -165,7 +165,7 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     print(args.common.output, &value(&one), || {
         let (id, epoch) = one.producer;
         let since = match one.phase {
-            TransactionPhase::Idle => "nothing open for",
+            TransactionPhase::Idle => "idle for",
             _ => "open for",
         };
         let mut text = facts(&[

@@ -472,8 +472,8 @@ fn recovered_text(done: &Recovered, written: bool) -> String {
         ),
         ("generation", done.generation.to_string()),
         ("from term", done.term.to_string()),
-        ("given up for ever", ids(done.lost.iter().copied())),
-        ("follow when started", ids(done.others.iter().copied())),
+        ("abandoned brokers", ids(done.lost.iter().copied())),
+        ("other survivors", ids(done.others.iter().copied())),
         (
             "partitions",
             format!(

@@ -10,8 +10,8 @@
 
 mod clients;
 mod coordinator;
-mod leaders;
 mod injected;
+mod leaders;
 mod readers;
 
 use std::collections::BTreeMap;

@@ -43,18 +43,18 @@ const OUTPUT_BYTES: usize = 256 << 10;
 #[derive(Debug, Args)]
 #[command(after_help = r"Examples:
   timberline consume greetings --until-end
-  timberline consume greetings --from end                        only what comes from now on
+  timberline consume greetings --from end                        only new records
   timberline consume greetings --from -15m -o jsonl
-  timberline consume greetings --group readers                   shared with others of that group
-  timberline consume greetings --rack a                          from replicas in rack a where that can be
+  timberline consume greetings --group readers                   as a member of a consumer group
+  timberline consume greetings --rack a                          prefer replicas in rack a
   timberline consume greetings --tail 10 --until-end --format '%p/%o %T %k=%v\n'
   timberline consume files --from beginning --until-end --raw | sha256sum
 
-FROM is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_MS, or a span ago such as -15m.
+FROM is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_MS, or a relative time such as -15m.
 
-A format has: %t topic  %p partition  %o offset  %k key  %v value  %h headers (k=v,…)  %T timestamp in ms
+Placeholders: %t topic  %p partition  %o offset  %k key  %v value  %h headers (k=v,…)  %T timestamp in ms
   %D timestamp as a date  %K key length  %V value length  %% percent, and the escapes \n \t \r \0 \\ \xNN.
-  A null is nothing, and its length -1.")]
+  A null key or value prints as an empty string, and its length as -1.")]
 pub(crate) struct ConsumeArgs {
     /// The topic.
     #[arg(add = ArgValueCandidates::new(topics))]

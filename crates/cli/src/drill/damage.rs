@@ -98,14 +98,14 @@ fn summary(report: &DamageDrillReport) -> String {
     facts(&[
         ("trials", report.trials.to_string()),
         ("did not start", report.not_started.to_string()),
-        ("not whole again", report.not_whole.to_string()),
+        ("not repaired", report.not_whole.to_string()),
         ("wrong", report.wrong.to_string()),
         ("lost", report.lost.to_string()),
         ("errors", report.errors.to_string()),
-        ("damaged in the end", report.damaged_after.to_string()),
+        ("still damaged", report.damaged_after.to_string()),
         ("acknowledged", report.acknowledged.to_string()),
         (
-            "whole again after",
+            "repaired after",
             format!(
                 "p50 {:.0}, p99 {:.0}, max {:.0} ms, of {:.0} MB",
                 whole.p50,

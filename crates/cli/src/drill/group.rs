@@ -200,27 +200,27 @@ fn summary(kind: GroupDrillKind, report: &GroupDrillReport) -> String {
     ];
     let mut add = |name, value: Option<String>| lines.extend(value.map(|value| (name, value)));
     add(
-        "all read again after",
+        "rebalanced after",
         report.last_join_to_all_consumed_ms.as_ref().map(gaps),
     );
     add(
-        "stayed and stood still",
+        "stalled unmoved partitions",
         report.paused_partitions.map(|paused| {
             let unmoved = report.unmoved_partitions.unwrap_or(0);
             format!("{paused} of {unmoved} partitions")
         }),
     );
     add(
-        "stayed, furthest behind",
+        "worst unmoved delay",
         report.worst_unmoved_ms.as_ref().map(gaps),
     );
     let takeovers = report.takeover_ms.as_ref();
     add(
-        "read on after a kill",
+        "takeover after a kill",
         takeovers.map(|took| gaps(&took.kill)),
     );
     add(
-        "read on after a leave",
+        "takeover after a leave",
         takeovers.map(|took| gaps(&took.leave)),
     );
     let number = |number: Option<u64>| number.map(|number| number.to_string());
@@ -229,7 +229,7 @@ fn summary(kind: GroupDrillKind, report: &GroupDrillReport) -> String {
     add("commits moved back", number(report.moved_back));
     add("partitions that moved", number(report.moved_partitions));
     add(
-        "longest without a commit",
+        "longest commit gap",
         report.worst_commit_gap_ms.as_ref().map(gaps),
     );
     lines.extend([

@@ -105,7 +105,7 @@ fn summary(report: &MetadataDrillReport) -> String {
     facts(&[
         ("rounds", report.rounds.to_string()),
         (
-            "brokers struck",
+            "broker faults",
             format!(
                 "{} killed, {} paused, {} cut off",
                 report.kills, report.pauses, report.cuts
@@ -116,10 +116,10 @@ fn summary(report: &MetadataDrillReport) -> String {
             format!("{}, {} changes", report.topics, report.changes),
         ),
         (
-            "answers checked",
+            "responses checked",
             format!("{}, {}", report.answers, latencies(&report.answer_ms)),
         ),
-        ("untrue", report.untrue.to_string()),
+        ("wrong responses", report.untrue.to_string()),
         ("errors", report.errors.to_string()),
         ("acknowledged", report.acknowledged.to_string()),
         ("read", report.read.to_string()),

@@ -110,14 +110,14 @@ fn summary(report: &SlowLinkReport) -> String {
     };
     let mut lines = vec![
         ("acknowledged", format!("{:.1} MB/s", report.mb_per_second)),
-        ("the links allow", allowed),
+        ("link capacity", allowed),
     ];
     let plain = report.plain_mb_per_second;
     lines.extend(plain.map(|mb| ("a plain connection", format!("{mb:.1} MB/s"))));
     lines.extend([
-        ("full speed waits", latencies(&report.latency_ms)),
-        ("a little waits", latencies(&report.small_latency_ms)),
-        ("a byte waits", latencies(&report.ping_ms)),
+        ("full-speed latency", latencies(&report.latency_ms)),
+        ("low-rate latency", latencies(&report.small_latency_ms)),
+        ("round-trip time", latencies(&report.ping_ms)),
         (
             "bytes between brokers",
             format!("{:.3} per value byte per follower", report.bytes_for_a_byte),

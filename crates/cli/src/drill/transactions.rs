@@ -105,8 +105,8 @@ fn summary(report: &TransactionsReport) -> String {
                 pause.p50, pause.p99, pause.max, report.times
             ),
         ),
-        ("a commit takes", latencies(&report.commit_ms)),
-        ("a write takes", latencies(&report.write_ms)),
+        ("commit latency", latencies(&report.commit_ms)),
+        ("write latency", latencies(&report.write_ms)),
     ]);
     for finding in &report.findings {
         text.push_str(finding);

@@ -163,7 +163,7 @@ fn summary(report: &UncleanRecoveryReport) -> String {
         ("duplicated", report.duplicated.to_string()),
         ("errors", report.errors.to_string()),
         (
-            "old directory refused",
+            "old directory rejected",
             report.old_directory_refused.to_string(),
         ),
         ("took", format!("{:.1} s", report.seconds)),

@@ -334,7 +334,7 @@ impl Feeder<'_> {
         if lines.may_end_in_returns() {
             let _ = writeln!(
                 io::stderr(),
-                r"warning: the input is one line, with carriage returns in it; if they end its lines, say so with --delimiter '\r'"
+                r"warning: the input is one line, with carriage returns in it; if they are line endings, use --delimiter '\r'"
             );
         }
         Ok(())

@@ -135,7 +135,7 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
     let why = admin
         .run(&broker, &explain, "")
         .fails(3, &["may not write"]);
-    assert!(why.out.contains("no ACL lets alice write topic audit"));
+    assert!(why.out.contains("no ACL allows alice to write topic audit"));
     let wrong = As {
         ours: &ours,
         user: Some(("alice", "guess")),
@@ -155,7 +155,7 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
         .fails(1, &["unknown user or wrong password"]);
     let trail = wait_for("the audit trail", || {
         let text = std::fs::read_to_string(&audit).ok()?;
-        text.contains("no ACL lets alice create topic mine")
+        text.contains("no ACL allows alice to create topic mine")
             .then_some(text)
     });
     assert!(trail.contains(r#""user":"admin""#) && !trail.contains(&password));

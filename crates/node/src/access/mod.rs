@@ -125,7 +125,7 @@ impl AccessControl {
         let user = question.user;
         match rights.decide(question) {
             Decision::Allowed(_) => Ok(()),
-            Decision::Denied(None) => Err(format!("no ACL lets {user} {question}")),
+            Decision::Denied(None) => Err(format!("no ACL allows {user} to {question}")),
             Decision::Denied(Some(acl)) => Err(format!("an ACL states that {acl}")),
         }
     }

@@ -102,7 +102,7 @@ impl Session {
             TransactionResponse::Producer(producer) => Ok(producer),
             _ => Err(ApiError::new(
                 Reason::Internal,
-                "the coordinator's response has no producer",
+                "the coordinator did not return a producer ID",
             )),
         }
     }

@@ -275,19 +275,19 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "message.timestamp.after.max.ms",
-        documentation: "Record timestamps are not restricted, so only values of 100 years or more (no limit) are accepted.",
+        documentation: "How far a record's timestamp may be ahead of the broker's clock, in ms. Timberline does not enforce this, so only values of 100 years or more (no limit) are accepted.",
         default: |_| i64::MAX.to_string(),
         check: |text, _| integer(text, MS_MAX, i64::MAX).map(drop),
     },
     Key {
         name: "message.timestamp.before.max.ms",
-        documentation: "Record timestamps are not restricted, so only values of 100 years or more (no limit) are accepted.",
+        documentation: "How far a record's timestamp may be behind the broker's clock, in ms. Timberline does not enforce this, so only values of 100 years or more (no limit) are accepted.",
         default: |_| i64::MAX.to_string(),
         check: |text, _| integer(text, MS_MAX, i64::MAX).map(drop),
     },
     Key {
         name: "message.timestamp.difference.max.ms",
-        documentation: "Record timestamps are not restricted, so only values of 100 years or more (no limit) are accepted.",
+        documentation: "How far a record's timestamp may differ from the broker's clock, in ms. Timberline does not enforce this, so only values of 100 years or more (no limit) are accepted.",
         default: |_| i64::MAX.to_string(),
         check: |text, _| integer(text, MS_MAX, i64::MAX).map(drop),
     },

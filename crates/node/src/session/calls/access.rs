@@ -157,13 +157,13 @@ pub(super) async fn explain(
         Decision::Allowed(acl) | Decision::Denied(Some(acl)) => {
             (Some(acl.to_proto()), acl.to_string())
         }
-        Decision::Denied(None) => (None, format!("no ACL lets {user} {question}")),
+        Decision::Denied(None) => (None, format!("no ACL allows {user} to {question}")),
     };
     if let (None, Some(host)) = (&acl, allowed_host(&rights, &question)) {
         why.push_str(&format!(", except from {host}"));
     }
     if !control.is_enforced() {
-        why.push_str("; access.mode is not enforce on this broker, so nothing is refused");
+        why.push_str("; access.mode is not enforce on this broker, so no request is denied");
     }
     Ok(v1::ExplainAccessResponse {
         allowed: decision.is_allowed(),

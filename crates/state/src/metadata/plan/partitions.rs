@@ -110,7 +110,7 @@ pub fn move_partition(table: &Table, request: &MovePartition<'_>) -> Result<Comm
         }));
     }
     if target[..] == partition.replicas[..] {
-        let why = "the partition's replicas are there already";
+        let why = "the partition's replicas are already on those brokers";
         return Err(ApiError::invalid("brokers", why).with(UNCHANGED, true));
     }
     let began = Operation {

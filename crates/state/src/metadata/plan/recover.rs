@@ -200,7 +200,7 @@ pub fn compare(
         let why = if report.commit_index > last {
             "lacks entries that are known to be committed"
         } else if known && report.commit_chain != chain {
-            "has another history"
+            "has a divergent log"
         } else {
             continue;
         };
