@@ -60,8 +60,8 @@ pub fn now_ms() -> i64 {
         .map_or(0, |d| d.as_millis() as i64)
 }
 
-/// Yields whether to run the second candidate, in ABBA order with equal pauses. On hosts that
-/// reclaim free memory, a run is faster immediately after another.
+/// Yields, for each run, whether to measure the second candidate. Runs are in ABBA order with equal
+/// pauses, because on hosts that reclaim free memory a run is faster immediately after another.
 pub fn balanced(rounds: usize) -> impl Iterator<Item = bool> {
     let order = [false, true, true, false].into_iter().cycle();
     order.take(2 * rounds).inspect(|_| {

@@ -1,8 +1,9 @@
-//! Ends a history by corrupting, deleting or truncating one file while the store is stopped.
+//! Ends a simulated run by corrupting, deleting or truncating one file while the store is stopped.
 //!
-//! - One corrupt checkpoint table loses nothing.
+//! - One corrupt checkpoint table causes no data loss.
 //! - Journal corruption is detected, unless it is in the last group commit and looks like a torn
-//!   write. Logs then reject appends, and journal-only data is reported as damaged or truncated.
+//!   write. After detection, logs reject appends, and journal-only data is reported as damaged or
+//!   truncated.
 //! - A damaged segment loses only the affected records, which are reported as damaged. The log
 //!   accepts appends only if its last entry is verified.
 
@@ -46,7 +47,7 @@ const KINDS: &[Damage] = &[
 ];
 
 impl Sim {
-    /// Ends the history by injecting one kind of damage and running the store once more.
+    /// Ends the simulated run by injecting one kind of damage and running the store once more.
     pub(crate) fn damage_episode(&mut self, only: Option<usize>) -> Check {
         let kind = match only {
             Some(at) => KINDS[at % KINDS.len()],
@@ -76,7 +77,7 @@ impl Sim {
         let bound = if one_sector {
             ENTRIES_OF_A_SECTOR
         } else if of_segment || self.ends_lost {
-            // A lost group commit may have held the only copy.
+            // A lost group commit may have held the only copy of any number of entries.
             u64::MAX
         } else {
             0
@@ -182,7 +183,7 @@ impl Sim {
         for id in ids {
             self.stats.broken_logs += u64::from(self.log(id).broken().is_some());
             if self.store().poisoned().is_none() && self.rng.chance(40) {
-                // Another replica repairs it.
+                // Repair the log with a snapshot from another replica.
                 self.install_whole(id)?;
                 if self.disk.crashed() || self.store().poisoned().is_some() {
                     return Ok(());

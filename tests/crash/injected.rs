@@ -4,7 +4,7 @@ use timberline_storage::bugs::Bug;
 
 use crate::sim::{self, Settings};
 
-/// The number of histories within which a bug must be detected.
+/// The number of simulated runs within which a bug must be detected.
 const SEEDS: u64 = 1_500;
 
 /// Returns the first seed that detects the bug, and its failure message.

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use crate::regressions::Bench;
 use crate::sim::DIR;
 
-/// The lost files, and whether log ends are still known after a clean and an unclean shutdown.
+/// Test cases: the files to delete, and whether the end of each log is still known after a clean
+/// and after an unclean shutdown.
 const LOST: &[(&[&str], bool, bool)] = &[
     (&["table.0"], true, true),
     (&["table.1"], true, true),

@@ -68,7 +68,8 @@ fn seeds() {
     );
     for (name, value) in stats.lines() {
         eprintln!("  {name:20} {value}");
-        // Broken logs are rare, so only long runs and a dedicated test require them.
+        // Logs with an unverifiable last entry are rare, so only long runs and a dedicated test
+        // must cover them.
         let rare = name == "broken_logs";
         assert!(
             value > 0 || rare || count < SEEDS || settings.damage.is_some(),
@@ -88,8 +89,8 @@ fn same_seed_gives_same_history() {
     }
 }
 
-/// Data that existed only in the journal is lost, and the loss is reported. Long histories rarely
-/// reach this case.
+/// Data that existed only in the journal is lost, and the loss is reported. Long simulated runs
+/// rarely reach this case.
 #[test]
 fn histories_that_end_with_a_damaged_journal() {
     let settings = Settings {

@@ -22,7 +22,7 @@ use crate::transactions::Part;
 /// The result of a check. The error describes the violation.
 pub(crate) type Check<T = ()> = Result<T, String>;
 
-/// Fails a check.
+/// Returns an error from a check unless the condition holds.
 macro_rules! ensure {
     ($cond:expr, $($arg:tt)*) => {
         if !$cond {
@@ -46,7 +46,7 @@ pub(crate) enum Promise {
 /// Index into [`Replica::nodes`]; the root, before the first entry, is 0.
 pub(crate) type NodeId = usize;
 
-/// One entry that was appended at some time.
+/// An appended entry, which may since have been truncated.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) parent: NodeId,
@@ -63,7 +63,7 @@ pub(crate) struct Node {
     /// The entry's role in its producer's transaction.
     pub(crate) part: Option<Part>,
     pub(crate) log_start: Option<i64>,
-    /// Timestamps of its records.
+    /// Timestamps of the entry's records.
     pub(crate) timestamps: Vec<i64>,
 }
 
@@ -76,11 +76,11 @@ pub(crate) struct Mark {
     pub(crate) index: u64,
 }
 
-/// Producers by ID: epoch and the last batches, oldest first, with the number of batches there were
-/// before them.
+/// Maps each producer ID to its epoch, its latest batches (oldest first), and the number of earlier
+/// batches.
 pub(crate) type Producers = BTreeMap<i64, (i16, VecDeque<Mark>, usize)>;
 
-/// One replica.
+/// The expected state of one replica.
 #[derive(Debug)]
 pub(crate) struct Replica {
     pub(crate) spec: ReplicaSpec,
@@ -93,21 +93,22 @@ pub(crate) struct Replica {
     /// The acknowledged index before the last group commit.
     pub(crate) before_last_commit: u64,
     pub(crate) committed: u64,
-    /// Terms and votes by version: what recovery found, and all that were set since.
+    /// Terms and votes, indexed by version: first the recovered pair, then each pair set since
+    /// recovery.
     hard_versions: Vec<(u64, u64)>,
-    /// The version that was reported durable.
+    /// The latest version of the term and vote that was reported durable.
     hard_acked: usize,
     /// The commit index that was reported durable.
     commit_acked: u64,
-    /// The highest log start that was durable, by a finished recovery.
+    /// The highest log start offset that a completed recovery has made durable.
     pub(crate) log_start_floor: i64,
     /// Whether the replica must exist after a crash.
     pub(crate) born: bool,
-    /// Removal was begun.
+    /// Whether removal of the replica has begun.
     pub(crate) removed: bool,
     /// Whether the replica must be absent after a crash.
     pub(crate) gone: bool,
-    /// Damage was done: entries may be unreadable.
+    /// Whether damage was injected, so that entries may be unreadable.
     pub(crate) damaged: bool,
     /// Whether the log reported that its last entry cannot be verified.
     pub(crate) broken: bool,
@@ -178,7 +179,7 @@ impl Replica {
             .fold(0, i64::max)
     }
 
-    /// Records an appended entry. The caller compares the log's result.
+    /// Records an appended entry. The caller compares it with the result of the real log's append.
     pub(crate) fn append(
         &mut self,
         term: u64,
@@ -195,7 +196,7 @@ impl Replica {
         &self.nodes[id]
     }
 
-    /// The entry that would be next, and its frame's header as any leader would write it.
+    /// Builds the next entry and the frame header that any leader would write for it.
     pub(crate) fn next(
         &self,
         term: u64,
@@ -288,7 +289,7 @@ impl Replica {
         self.broken = false;
     }
 
-    /// The log was truncated.
+    /// Records a truncation of the log.
     pub(crate) fn truncate(&mut self, index: u64) {
         self.path.truncate(index as usize + 1);
         self.acked = self.acked.min(index);
@@ -307,7 +308,7 @@ impl Replica {
         self.committed = to;
     }
 
-    /// Term and vote as set last.
+    /// Returns the most recently set term and vote.
     pub(crate) fn hard(&self) -> (u64, u64) {
         self.hard_versions[self.hard_versions.len() - 1]
     }
@@ -395,7 +396,8 @@ impl Replica {
         of == node
     }
 
-    /// Checks a recovered log against all guarantees (INV-1, 2, 4, 5), then adopts its history.
+    /// Checks a recovered log against all guarantees (INV-1, 2, 4, 5), then updates the model to
+    /// match its entries.
     pub(crate) fn recovered(&mut self, log: &Arc<Log>, promise: Promise) -> Check {
         let id = self.spec.replica;
         let (last, chain, term) = (log.last_index(), log.last_chain(), log.last_term());
@@ -533,7 +535,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Checks that exactly the existing entries have terms.
+    /// Checks that the log returns a term for every existing entry and for no other index.
     pub(crate) fn check_terms(&self, log: &Log) -> Check {
         let id = self.spec.replica;
         let (first, stored, last) = (
@@ -712,7 +714,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Readable data entries from an offset on.
+    /// Returns the readable data entries, starting at offset `from`.
     fn data_from(&self, from: i64) -> Vec<&Node> {
         let committed = &self.path[1..=self.committed as usize];
         let nodes = committed.iter().map(|&id| &self.nodes[id]);
@@ -721,7 +723,7 @@ impl Replica {
             .collect()
     }
 
-    /// Checks the replay of committed entries by index, as used by a state log.
+    /// Checks the replay of committed entries by index, as used by replicated state machines.
     pub(crate) fn check_replay(&self, log: &Arc<Log>, from: u64) -> Check {
         let id = self.spec.replica;
         let mut next = from;
@@ -889,7 +891,8 @@ fn probe(template: &BatchHeader, id: i64, epoch: i16, first: i32, last: i32) -> 
     }
 }
 
-/// CRC-32C, bit by bit: independent of the one under test, and fast enough for small payloads.
+/// Computes CRC-32C bit by bit. This is independent of the implementation under test, and fast
+/// enough for small payloads.
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     let mut crc = !0u32;
     for &byte in bytes {

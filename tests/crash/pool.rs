@@ -18,10 +18,10 @@ use crate::sim::DIR;
 
 const SEGMENT_BYTES: u64 = 16 << 10;
 const POOL_BYTES: u64 = 4 * SEGMENT_BYTES;
-/// Records that fill a segment.
+/// Number of records that fill a segment.
 const FULL: u64 = 13;
 
-/// A store with a pool, driven by hand.
+/// A store with a segment pool, whose background work the test runs explicitly.
 struct Pooled {
     store: Store,
 }
@@ -58,7 +58,7 @@ impl Pooled {
         self.store.create_replica(spec, config).unwrap()
     }
 
-    /// Durable and committed records of 1 KiB, all of one letter.
+    /// Appends, syncs and commits 1 KiB records filled with `letter`.
     fn write(&self, log: &Arc<Log>, letter: u8, count: u64) -> Result<()> {
         for _ in 0..count {
             let mut batch = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
@@ -86,7 +86,7 @@ impl Pooled {
             .try_for_each(|seal| self.store.run_seal(seal))
     }
 
-    /// Deletes all but the last record and runs the pool until it is idle.
+    /// Deletes all but the last record and runs the segment pool's pending work.
     fn trim(&self, log: &Arc<Log>) -> Result<()> {
         log.append_log_start(1, log.end_offset() - 1, 1)?;
         self.commit(log)?;
@@ -114,7 +114,7 @@ fn batches(log: &Arc<Log>) -> Result<Vec<Bytes>> {
     }
 }
 
-/// The letter of each record.
+/// Returns the letter that each record is filled with.
 fn letters(log: &Arc<Log>) -> Result<Vec<u8>> {
     let all = batches(log)?;
     Ok(all.iter().map(|batch| batch[batch.len() / 2]).collect())
@@ -223,7 +223,7 @@ fn startup_removes_leftover_pool_files() {
     assert_eq!((pooled.pool_bytes(), files_in_pool(&disk)), (0, 0));
 }
 
-/// Uses the real disk, because only real maps reflect later writes to the file.
+/// Uses the real disk, because only real memory mappings reflect later writes to the file.
 fn held_bytes_stay(bug: Option<Bug>) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let pooled = Pooled::open(RealDisk::new(), dir.path(), bug).unwrap();
@@ -244,7 +244,7 @@ fn a_file_that_a_reader_holds_is_not_reused() {
     assert!(!held_bytes_stay(Some(Bug::ReuseHeld)), "a planted mistake");
 }
 
-/// A lagging log starts a segment, then the directory loses all records of where logs end. Returns
+/// Starts a segment in a lagging log, then removes the files that record where logs end. Returns
 /// the recovered records and the number of reused files.
 fn after_the_ends_are_lost(records: u64, bug: Option<Bug>) -> (Result<Vec<u8>>, u64) {
     let disk = FaultDisk::new(records);

@@ -15,7 +15,7 @@ use crate::rng::Rng;
 use crate::sim::DIR;
 use crate::workload;
 
-/// A store and its log, driven by hand.
+/// A store and its log, whose background work the test runs explicitly.
 pub(crate) struct Bench {
     pub(crate) disk: FaultDisk,
     pub(crate) options: StoreOptions,
@@ -89,7 +89,7 @@ impl Bench {
         }
     }
 
-    /// Batches of a few thousand bytes, so that files fill.
+    /// Appends batches of a few thousand bytes to fill segments.
     pub(crate) fn append_data(&self, term: u64, count: u64) {
         let mut rng = Rng::new(count);
         for n in 0..count {
@@ -177,7 +177,7 @@ fn a_checkpoint_does_not_count_a_file_whose_sync_failed_elsewhere() {
         for direct in &work.direct {
             assert!(store.run_direct(direct).is_err());
         }
-        // The pages are clean now: a second sync of the file would succeed.
+        // The failed sync marked the file's cached pages as clean, so a second sync would succeed.
         for sync in &syncs {
             let _ = store.run_checkpoint_sync(sync);
         }
@@ -215,7 +215,7 @@ fn what_only_the_cache_showed_is_durable_after_recovery() {
         let mut bench = Bench::new(seed);
         bench.append(1, 3);
         bench.settle();
-        // The segment, its directory and the data directory exist only in the cache.
+        // The segment, its directory and the data directory exist only in the page cache.
         bench.stop(true);
         bench.open();
         bench.append(2, 2);
@@ -576,7 +576,7 @@ fn gap_after_the_checkpoint_discards_earlier_terms() {
     bench.settle();
     bench.stop(false);
     let file = bench.segments().remove(0);
-    // The headers of the fourth and the fifth frame.
+    // Locate the headers of the fourth and fifth frames.
     let fourth = FIRST_FRAME + 3 * frame_len(200);
     for at in [fourth, fourth + frame_len(90_000)] {
         let rotten = bench.disk.overwrite_outside(&file, at, b"x");

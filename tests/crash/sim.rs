@@ -1,9 +1,9 @@
-//! The simulator, which runs one seeded history of a store on a fault disk.
+//! The simulator, which performs one seeded run of a store on a fault-injecting disk.
 //!
 //! Disk work runs step by step, in any order that the production threads allow. Between steps the
 //! workload runs, and the disk writes back, fills up or fails. A kill or power loss can occur at
 //! any operation, including during recovery. After each recovery, every log is compared with the
-//! oracle.
+//! reference model (`oracle`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -27,11 +27,11 @@ use crate::workload;
 
 /// The data directory.
 pub(crate) const DIR: &str = "/data";
-/// Lines of trace kept for a failure.
+/// Maximum number of trace lines kept for a failure report.
 const TRACE_MAX: usize = 400;
-/// Crashes during one recovery, at most.
+/// Maximum number of crashes during one recovery.
 const RECOVERY_CRASHES_MAX: u64 = 4;
-/// Every other history has a pool of segments.
+/// Size of the segment pool, which is enabled in half of the simulated runs.
 const POOL_BYTES: u64 = 256 << 10;
 /// Maximum steps for draining pending work. Exceeding it indicates a livelock.
 const SETTLE_STEPS_MAX: u32 = 10_000;
@@ -39,11 +39,11 @@ const SETTLE_STEPS_MAX: u32 = 10_000;
 /// The settings of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
-    /// Steps of a history.
+    /// Number of steps in a simulated run.
     pub(crate) steps: u32,
     pub(crate) bug: Option<Bug>,
-    /// The damage injected at the end of the history, as an index into the kinds of damage. `None`
-    /// allows any kind.
+    /// The damage injected at the end of the simulated run, as an index into the kinds of damage.
+    /// `None` allows any kind.
     pub(crate) damage: Option<usize>,
 }
 
@@ -57,7 +57,7 @@ impl Default for Settings {
     }
 }
 
-/// Defines the counters of a run, with their sum and their printed form.
+/// Defines the counters of a simulated run, and the code to add and print them.
 macro_rules! stats {
     ($($name:ident),* $(,)?) => {
         /// Coverage counters.
@@ -97,15 +97,17 @@ pub(crate) struct Outcome {
 pub(crate) struct Profile {
     /// The probability of scheduling a crash, in percent.
     fuse: u64,
-    /// The weight of an immediate crash.
+    /// The relative probability of an immediate crash.
     crash: u64,
-    /// The weight of starting a checkpoint. A low value lets the journal fill up.
+    /// The relative probability of starting a checkpoint. A low value lets the journal fill up.
     checkpoint: u64,
-    /// The weight of checkpoint steps. A low value makes checkpoints span journal laps.
+    /// The relative probability of a checkpoint step. A low value lets the journal wrap around
+    /// during a checkpoint.
     linger: u64,
-    /// The weight of group commit steps. A high value makes the journal wrap quickly.
+    /// The relative probability of a group commit step. A high value makes the journal wrap
+    /// quickly.
     group_commits: u64,
-    /// Weights of small, medium, large and huge batches.
+    /// Relative probabilities of small, medium, large and huge batches.
     pub(crate) sizes: [u64; 4],
 }
 
@@ -134,7 +136,7 @@ pub(crate) struct Sim {
     /// The group commit in flight, and whether it has run.
     group_commit: Option<(GroupCommit, bool)>,
     directs: Vec<(DirectSync, bool)>,
-    /// Write-backs ahead of a checkpoint, which may run at any time or never.
+    /// Optional write-backs that precede a checkpoint. Each may run at any time or never.
     write_backs: Vec<WriteBack>,
     /// Whether an optional journal prewrite is pending.
     prewrite: bool,
@@ -149,20 +151,21 @@ pub(crate) struct Sim {
     pub(crate) template: BatchHeader,
     /// Whether the disk's capacity is limited.
     full: bool,
-    /// Writes and syncs that had failed when the store was opened: one more may poison it.
+    /// Number of failed writes and syncs before the store was opened. Any further failure may
+    /// poison the store.
     failures_before: u64,
-    /// The last stop was clean.
+    /// Whether the last shutdown was clean.
     clean: bool,
     /// Whether the previous recovery attempt was interrupted.
     recovery_cut: bool,
-    /// Damage was done to the directory.
+    /// Whether damage was injected into the data directory.
     pub(crate) damaged: bool,
     /// Whether the journal was damaged. Damage to its last group commit looks like a torn write.
     pub(crate) journal_damaged: bool,
-    /// The last recovery could not tell where logs end.
+    /// Whether the last recovery was unable to determine where the logs end.
     pub(crate) ends_lost: bool,
-    /// Whether an interrupted recovery may have handled the loss, so that the next one need not
-    /// report it.
+    /// Whether an interrupted recovery may have handled the journal loss, so that the next recovery
+    /// need not report it.
     pub(crate) loss_was_met: bool,
     pub(crate) stats: Stats,
     hasher: DefaultHasher,
@@ -360,7 +363,7 @@ impl Sim {
         self.note_durable()
     }
 
-    /// A write or a sync failed since the store was opened.
+    /// Whether a write or sync has failed since the store was opened.
     pub(crate) fn write_failed(&self) -> bool {
         self.failures() > self.failures_before
     }
@@ -769,7 +772,8 @@ impl Sim {
         self.store = None;
     }
 
-    /// Opens the store, through crashes of recovery itself, and compares all logs with the oracle.
+    /// Opens the store, retrying if recovery crashes, and compares all logs with the reference
+    /// model.
     pub(crate) fn open(&mut self) -> Check {
         for attempt in 0.. {
             if attempt < RECOVERY_CRASHES_MAX {

@@ -27,7 +27,8 @@ impl Part {
         match (header.is_transactional(), header.is_control()) {
             (false, _) => None,
             (true, false) => Some(Part::Record),
-            // Length, attributes, two deltas, the key's length: the type is the key's last byte.
+            // Byte 8 is the marker type. It is the last byte of the key, which follows the record
+            // length, attributes, two deltas and key length.
             (true, true) => key().map(|bytes| Part::End {
                 commits: bytes[8] == 1,
             }),
@@ -43,7 +44,7 @@ struct Aborted {
     marker: i64,
 }
 
-/// Open transactions by producer with their first offsets, and all that were aborted.
+/// Returns the first offset of each producer's open transaction, and all aborted transactions.
 fn transactions<'a>(nodes: impl Iterator<Item = &'a Node>) -> (BTreeMap<i64, i64>, Vec<Aborted>) {
     let (mut open, mut aborted) = (BTreeMap::new(), Vec::new());
     for node in nodes {
@@ -95,8 +96,8 @@ impl Replica {
             log.stable_offset()
         );
         if start == stable {
-            // Nothing is readable. If a trim passed an open transaction, its uncommitted abort may
-            // be reported.
+            // No records are readable, so skip the check. If the log was trimmed past the start of
+            // an open transaction, it may report an abort that is not yet committed.
             return Ok(());
         }
         for (from, to) in [(start, stable), (start.midpoint(stable), stable)] {
@@ -122,7 +123,7 @@ impl Replica {
 }
 
 impl Sim {
-    /// A producer writes in a transaction, or ends it.
+    /// Has a producer write a transactional batch or end its transaction.
     pub(crate) fn transact(&mut self, id: u64) -> Check {
         if self.replicas[&id].damaged {
             return Ok(());

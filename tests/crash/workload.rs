@@ -16,9 +16,9 @@ use crate::oracle::{Check, Payload, Replica, ensure};
 use crate::rng::Rng;
 use crate::sim::Sim;
 
-/// Replicas alive at a time.
+/// Maximum number of replicas that exist at a time.
 const REPLICAS_MAX: usize = 4;
-/// Producers that write to a replica.
+/// Number of producers that write to each replica.
 const PRODUCERS: u64 = 3;
 /// With a segment pool, the percentage of steps in which a log fills and deletes segments.
 const TURN_OVER: u64 = 2;
@@ -57,7 +57,7 @@ pub(crate) fn template() -> BatchHeader {
 }
 
 impl Sim {
-    /// One step of the environment.
+    /// Runs one step of the simulated Raft and client workload.
     pub(crate) fn environment(&mut self) -> Check {
         self.now_ms += self.rng.below(50) as i64;
         if self.replicas.is_empty() {
@@ -94,7 +94,7 @@ impl Sim {
     }
 
     /// Fills and deletes segments in one step, like a log at its retention limit. With separate
-    /// steps, a crash would come before any reuse.
+    /// steps, a crash would occur before any segment was reused.
     fn turn_over(&mut self, id: u64) -> Check {
         type Step = fn(&mut Sim, u64) -> Check;
         let append: Step = Sim::append_batch;
@@ -413,7 +413,7 @@ impl Sim {
         self.set_term(id, by)
     }
 
-    /// A leader of a new term replaces the uncommitted tail.
+    /// Simulates a new leader replacing the uncommitted tail of the log.
     fn truncate(&mut self, id: u64) -> Check {
         let replica = &self.replicas[&id];
         let (committed, last) = (replica.committed, replica.last());

@@ -19,9 +19,9 @@ pub(crate) const DIR: &str = "/data";
 /// The simulator's state for an active replica.
 pub(crate) struct Watched {
     pub(crate) of: usize,
-    /// The sequence number of this opening, counted across all replicas.
+    /// A sequence number assigned each time a replica is opened, unique across all replicas.
     pub(crate) opening: u64,
-    /// Commit index that was shown to the checkers.
+    /// The last commit index reported to the invariant checkers.
     pub(crate) shown: u64,
     pub(crate) led: bool,
     pub(crate) is_stopped: bool,
@@ -31,7 +31,8 @@ pub(crate) struct Watched {
 /// The replicas of one shard.
 pub(crate) type Shard = Replicas<SimHost>;
 
-/// Shards of a broker. One thread drives them here, but each ticks in its own phase.
+/// Number of shards per broker. The simulator drives them on one thread, but their ticks are
+/// staggered.
 pub(crate) const SHARDS: usize = 2;
 
 /// A running broker process.
@@ -79,7 +80,7 @@ impl Running {
         }
     }
 
-    /// A replica's Raft state.
+    /// Returns a replica's Raft state.
     pub(crate) fn group(&self, node: NodeId) -> Option<&LogGroup> {
         let shard = &self.shards[shard_for_replica(node, SHARDS)];
         shard.get(ReplicaId(node)).map(|replica| replica.group())
@@ -90,7 +91,7 @@ impl Running {
         self.watched.keys().copied().collect()
     }
 
-    /// Schedules the replica.
+    /// Schedules the replica for processing by its shard.
     pub(crate) fn touch(&mut self, node: NodeId) {
         self.shards[shard_for_replica(node, SHARDS)].touch(ReplicaId(node));
     }
@@ -99,7 +100,7 @@ impl Running {
 pub(crate) struct Broker {
     pub(crate) disk: FaultDisk,
     pub(crate) options: StoreOptions,
-    /// Counts starts, so that events of earlier processes are ignored.
+    /// Number of times the broker has started, used to ignore events for its earlier processes.
     pub(crate) life: u64,
     pub(crate) running: Option<Running>,
     /// The broker is paused until this time, as if stopped by a signal.
@@ -111,7 +112,7 @@ pub(crate) struct Broker {
     /// Whether the broker is prevented from restarting.
     pub(crate) kept_down: bool,
     pub(crate) skew_ms: i64,
-    /// Writes and syncs that had failed when the store was opened.
+    /// Number of failed writes and syncs before the store was opened.
     pub(crate) failures_before: u64,
 }
 
@@ -136,7 +137,7 @@ impl Broker {
         stats.failed_syncs + stats.write_errors
     }
 
-    /// A write or a sync failed since the store was opened.
+    /// Whether a write or sync has failed since the store was opened.
     pub(crate) fn write_failed(&self) -> bool {
         self.failures() > self.failures_before
     }

@@ -17,7 +17,7 @@ const OUTSTANDING_MAX: usize = 5;
 /// A producer's request timeout in ms.
 const REQUEST_TIMEOUT_MS: u64 = 400;
 
-/// A waiter that ignores the response.
+/// A placeholder for requests whose response is ignored.
 const NOBODY: Waiting = Waiting {
     waiter: Waiter::NoClient,
     stamp: None,
@@ -28,7 +28,7 @@ const NOBODY: Waiting = Waiting {
 struct Outstanding {
     batch: Batch,
     sequence: i32,
-    /// When it was sent, unless it has to be sent again.
+    /// When the batch was sent, or `None` if it needs to be resent.
     sent: Option<u64>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Producer {
     epoch: i16,
     next: i32,
     outstanding: VecDeque<Outstanding>,
-    /// The last acknowledged one, which a client might send again.
+    /// The last acknowledged batch, which a client might resend.
     last: Option<Batch>,
 }
 
@@ -415,7 +415,7 @@ impl World {
         Ok(())
     }
 
-    /// Forces a replica to campaign.
+    /// Forces a replica to start an election.
     fn campaign(&mut self, group: usize) -> Check {
         let here: Vec<(NodeId, usize)> = self
             .replicas

@@ -36,7 +36,7 @@ use expiry::Remembered;
 /// The default numbers of seeds, for runs that simulate days and weeks.
 const SEEDS: u64 = 60;
 const SEEDS_OF_WEEKS: u64 = 8;
-/// Seeds within which an injected bug must be detected.
+/// The number of seeds within which an injected bug must be detected.
 const INJECTED_BUG_SEEDS: u64 = 60;
 
 const SECOND: i64 = 1_000;
@@ -60,8 +60,8 @@ struct Calendar {
     log: fn() -> LogConfig,
     /// Record retention time.
     retention: i64,
-    /// The fault-free period, long enough for all earlier data to expire and for ages after a
-    /// restart to be trusted.
+    /// Duration of the fault-free phase. It is long enough for all earlier data to expire and for
+    /// restarted brokers to trust their computed data ages.
     calm: i64,
     /// Whether producer and group expiry are checked too.
     remembers: bool,
@@ -98,11 +98,11 @@ const NEAR: i64 = 65 * SECOND;
 struct Stats {
     jumps: u64,
     restarts: u64,
-    /// Jumps that a broker eventually accepted.
+    /// Number of clock jumps that a broker eventually accepted.
     followed: u64,
     records: u64,
     gone: u64,
-    /// Producers and groups that expired on time.
+    /// Number of producers and groups that expired on time.
     forgotten: u64,
 }
 
@@ -415,7 +415,7 @@ impl History {
             self.stats.followed += 1;
             self.note(|| format!("b{at} follows a jump of {} s", by / SECOND));
         }
-        // A leader always has a majority.
+        // A broker can lead only while it is connected to a majority.
         if leads && self.rng.chance(3) {
             self.write(at)?;
         }

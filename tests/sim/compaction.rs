@@ -1,7 +1,7 @@
 //! Cluster-wide compaction during elections, crashes, snapshots, membership changes and trims.
-//! Replicas compact incrementally with a small key map, while table-building readers move between
-//! them. `tests/crash` covers transactions, corruption, older directory copies and the other
-//! injected bugs.
+//! Replicas compact incrementally with a small key map, while readers that track each key's latest
+//! value switch between replicas. `tests/crash` covers transactions, corruption, older directory
+//! copies and the other injected bugs.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,13 @@ use crate::world::{self, InjectedBug, Settings, World};
 
 /// The number of keys per partition.
 pub(crate) const KEYS: u64 = 24;
-/// How long a reader may take, ms.
+/// Maximum time that a reader may take to read a partition, in ms.
 const READ_MS_MAX: u64 = 2_000;
 const POLICY: CompactionPolicy = CompactionPolicy {
     dirty_ratio_min: 0.3,
     lag_ms_min: 0,
     lag_ms_max: Some(5_000),
-    // The brokers' clocks differ.
+    // Add a margin for clock skew between brokers.
     tombstone_ms: READ_MS_MAX + 100,
 };
 /// The default number of seeds.
@@ -48,7 +48,7 @@ impl World {
         running.group(member.node).map(|group| group.log().clone())
     }
 
-    /// Runs a broker's compaction scheduling and a few steps of its passes.
+    /// Schedules compaction on a broker and runs a few steps of the compaction passes in progress.
     pub(crate) fn compact(&mut self, broker: usize) -> Check {
         let running = self.brokers[broker]
             .running
@@ -69,7 +69,8 @@ impl World {
     }
 
     fn decide(&mut self, broker: usize, node: NodeId) -> Check {
-        // A replica presumed offline may need a snapshot afterward.
+        // Sometimes do not wait for lagging replicas, as if they were offline. They may need a
+        // snapshot afterward.
         let waits = self.rng.chance(70);
         let group = self.brokers[broker]
             .running
@@ -135,7 +136,7 @@ impl World {
         Ok(())
     }
 
-    /// Continues the group's reader on this replica.
+    /// Has the partition's reader continue reading from this replica.
     pub(crate) fn read_table(&mut self, group: usize, broker: usize, log: &Arc<Log>) -> Check {
         let reader = self
             .compaction
@@ -162,7 +163,7 @@ impl World {
         self.check_storage(broker)
     }
 
-    /// Checks that all members converged to exactly the retained records and to matching digests.
+    /// Checks that all replicas contain exactly the retained records and have matching digests.
     pub(crate) fn check_compacted(&mut self, group: usize) -> Check {
         let members = self.groups[group].members.1.members();
         let logs: Vec<_> = members

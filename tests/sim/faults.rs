@@ -25,7 +25,7 @@ impl World {
         if self.rng.chance(50)
             && let Some((leaders, _)) = self.leader(group)
         {
-            // Prefer brokers that lead.
+            // Prefer injecting faults into partition leaders.
             broker = leaders;
         }
         let faults = self.profile.faults;
@@ -81,7 +81,7 @@ impl World {
         Ok(())
     }
 
-    /// Cuts random directed links.
+    /// Blocks random network links, each in one direction.
     fn cut_links(&mut self) -> Check {
         let percent = self.rng.pick(&[15, 40]);
         for from in 0..self.brokers.len() {

@@ -9,7 +9,8 @@ use crate::world::{Event, World};
 
 /// Maintenance interval in ms.
 const MAINTENANCE_MS: u64 = 60;
-/// Segments sealed per maintenance pass during faults. Hundreds may queue up.
+/// Number of segments sealed per maintenance pass while faults are injected. Hundreds of segments
+/// may queue up.
 const SEALS: usize = 2;
 /// How long a broker may keep leading without metadata updates, in ms.
 const DEAF_MS: u64 = 4_500;
@@ -50,7 +51,7 @@ impl World {
         }
         let work = running.store.begin_group_commit(closing);
         let ring_full = work.ring_full;
-        // Hints ahead of a checkpoint may be dropped: half of them are.
+        // Write-back and prewrite before a checkpoint are optional, so skip them half of the time.
         let (write_back, prewrite) = (work.write_back, work.prewrite);
         let first = running.directs.keys().next_back().map_or(0, |id| id + 1);
         let ids: Vec<u64> = (first..).take(work.direct.len()).collect();
@@ -305,12 +306,13 @@ impl World {
         }
     }
 
-    /// Has a broker's replicas roll by age, apply retention and reopen groups that ran out of
-    /// space.
+    /// Has a broker's replicas roll segments by age, apply retention and reopen Raft groups that
+    /// ran out of disk space.
     fn housekeep(&mut self, broker: usize) -> Check {
         let ages = Ages::at(self.clock(broker));
         for shard in 0..SHARDS as u64 {
-            // Any replica of that shard would do.
+            // The shard number serves as the replica ID, because any ID that maps to the shard
+            // selects it.
             self.drive(broker, shard, |shard, outside| {
                 shard.housekeep(&ages, outside)
             })?;

@@ -1,5 +1,5 @@
-//! The replica host of a simulated broker. It buffers output, which the world inspects after each
-//! call.
+//! The replica host of a simulated broker. It buffers output, which the simulator inspects after
+//! each call.
 
 use timberline_consensus::NodeId;
 use timberline_replica::{Acked, Fault, Host, LeaderState, OfferedSnapshot, Progress, Rejection};
@@ -7,7 +7,8 @@ use timberline_storage::{ColdRead, ReplicaId};
 
 use crate::checker::Stamp;
 
-/// How long confirmed metadata stays current, and fresh enough for deleting data, in ms.
+/// How long metadata counts as current after it was verified to be up to date, in ms. `FRESH_MS` is
+/// the stricter limit for deleting data.
 const CURRENT_MS: u64 = 5_000;
 pub(crate) const FRESH_MS: u64 = 1_000;
 
@@ -25,7 +26,7 @@ pub(crate) enum Waiter {
         at: usize,
         number: u64,
     },
-    /// A transactional client's number and record value.
+    /// A transactional client's batch, identified by the client's number and the record value.
     Transactional {
         client: usize,
         value: u64,
@@ -48,13 +49,13 @@ pub(crate) struct Waiting {
 #[derive(Default)]
 pub(crate) struct SimHost {
     pub(crate) now: u64,
-    /// When the local metadata was last confirmed.
+    /// When the broker last verified that its metadata was up to date.
     pub(crate) confirmed_at: Option<u64>,
     pub(crate) responses: Vec<(NodeId, Waiting, Result<Acked, Rejection>)>,
     pub(crate) offered: Vec<OfferedSnapshot>,
     pub(crate) cold: Vec<(NodeId, NodeId, ColdRead)>,
     pub(crate) faults: Vec<(NodeId, Fault)>,
-    /// Log starts that retention moves.
+    /// The replicas whose log start offset retention is advancing, with the offsets.
     pub(crate) retained: Vec<(NodeId, i64)>,
 }
 

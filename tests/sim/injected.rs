@@ -9,9 +9,9 @@ use timberline_storage::bugs::Bug as StorageBug;
 
 use crate::world::{self, InjectedBug, Settings};
 
-/// Seeds within which a bug must be detected.
+/// The number of seeds within which a bug must be detected.
 const SEEDS: u64 = 150;
-/// Seeds for rare bugs, which run individually with `SIM_BUG`.
+/// The number of seeds for rarely triggered bugs, which are tested individually with `SIM_BUG`.
 const RARE_SEEDS: u64 = 600;
 /// Bugs that need a rare sequence of events. One example is a truncation during a slow sync,
 /// followed by a crash or a reachable old leader. Another is a leader rejecting a producer's first
@@ -23,8 +23,8 @@ const RARE: &[InjectedBug] = &[
     InjectedBug::Consensus(ConsensusBug::StandUnapplied),
     InjectedBug::Replica(ReplicaBug::BeginAnywhere),
 ];
-/// Storage bugs that a cluster exposes quickly without damage at rest. `tests/crash` detects the
-/// others.
+/// Storage bugs that the cluster simulation detects quickly without corrupting stored files.
+/// `tests/crash` detects the others.
 const OF_STORAGE: &[StorageBug] = &[
     StorageBug::SkipJournalSync,
     StorageBug::SkipDirectSync,

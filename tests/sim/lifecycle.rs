@@ -14,15 +14,15 @@ use crate::checker::{Check, Recovered, Terms, ensure};
 use crate::replicas::read_frames;
 use crate::world::{Event, InjectedBug, World};
 
-/// Crashes during one recovery, at most.
+/// Maximum number of crashes during one recovery.
 const RECOVERY_CRASHES_MAX: u64 = 3;
-/// Entries behind the commit index that are compared after most recoveries.
+/// Number of most recently committed entries that are verified after most recoveries.
 const COMPARED: u64 = 40;
 /// The maximum age of the metadata that a broker finds at startup, in ms.
 const KNOWN_MS: u64 = 6_000;
 /// The timeout for a follower to request a snapshot or its next chunk.
 const OFFERED_FOR: Duration = Duration::from_millis(1_200);
-/// Maximum group commits needed to make everything durable.
+/// Maximum number of group commits needed to make all pending writes durable.
 const SETTLE_MAX: u32 = 1_000;
 
 /// The way a broker crashes.
@@ -30,7 +30,8 @@ const SETTLE_MAX: u32 = 1_000;
 pub(crate) enum End {
     /// The process dies; the page cache survives.
     Kill,
-    /// Unsynced sectors and directory entries are old or new.
+    /// The host loses power. Each unsynced sector and directory entry keeps either its old or its
+    /// new contents.
     PowerLoss,
 }
 
@@ -83,7 +84,7 @@ impl World {
         }
     }
 
-    /// Makes a replica's log.
+    /// Creates a replica's log.
     pub(crate) fn make(&mut self, broker: usize, node: NodeId) -> Check<Arc<Log>> {
         let (spec, group) = (self.spec(node), self.replicas[&node].group);
         let config = self
@@ -96,7 +97,7 @@ impl World {
         made.map_err(|e| format!("b{broker}: making n{node}: {e}"))
     }
 
-    /// Opens a replica's group on its log.
+    /// Initializes a replica's Raft state from its log.
     pub(crate) fn open_replica(&mut self, broker: usize, node: NodeId) -> Check {
         let group = self.replicas[&node].group;
         let options = GroupOptions {
@@ -208,7 +209,7 @@ impl World {
         let settings = self.settings(broker);
         let running = Running::new(opened.store.clone(), settings, self.time(broker));
         self.brokers[broker].running = Some(running);
-        // The metadata that it finds on its disk may be old.
+        // The metadata on the broker's disk may be stale.
         let known_at = self.now.saturating_sub(self.rng.below(KNOWN_MS));
         let now = self.now;
         self.trace.note(now, ("start", broker, life), || {
@@ -217,7 +218,7 @@ impl World {
         for log in opened.logs {
             let node = log.spec().replica.0;
             if !self.replicas.contains_key(&node) {
-                // The replica got a tombstone while the broker was down.
+                // The replica was marked for deletion while the broker was down.
                 let removed = opened.store.remove_replica(ReplicaId(node));
                 removed.map_err(|e| format!("b{broker}: removing n{node}: {e}"))?;
                 continue;
@@ -360,7 +361,7 @@ impl World {
             shard.reject_all(|| Rejection::Stopping, &mut running.outside);
         }
         let waited = running.outside.take().responses;
-        // A process that dies cleans nothing up.
+        // Block further disk operations, because a crashed process performs no cleanup.
         at.disk.crash_after(0);
         drop(running);
         for (node, waiting, _) in waited {

@@ -40,7 +40,7 @@ use crate::network::BulkLink;
 
 /// The default number of seeds.
 const SEEDS: u64 = 12;
-/// Seeds within which an injected bug must be detected.
+/// The number of seeds within which an injected bug must be detected.
 const INJECTED_BUG_SEEDS: u64 = 60;
 const BROKERS: usize = 3;
 /// The broker that leads all partitions.
@@ -49,16 +49,16 @@ const LEADER: usize = 0;
 const WARM_UP: u64 = 1_500;
 /// Measurement time in ms.
 const MEASURED: u64 = 4_000;
-/// Interval between the small writer's records, in ms.
+/// Interval between the low-rate producer's records, in ms.
 const SMALL_EVERY: u64 = 50;
 /// Maximum in-flight batches per partition, as in real clients.
 const IN_FLIGHT_MAX: usize = 5;
 /// Message size on a slow link.
 const MESSAGE_BYTES: usize = 16 << 10;
-/// The allowance for a sync and the shard's other work, in ms.
+/// Extra latency allowed for a sync and the shard's other work, in ms.
 const SLACK: u64 = 15;
 
-/// One seed's network and load.
+/// The network and load parameters derived from one seed.
 #[derive(Clone, Copy, Debug)]
 struct Plan {
     bytes_per_ms: u64,
@@ -69,7 +69,7 @@ struct Plan {
     batch_bytes: usize,
     /// Whether the last broker's link has a tenth of the bandwidth.
     has_slow_follower: bool,
-    /// Whether the priority connection has room.
+    /// Whether the priority connection has free send capacity.
     has_priority_room: bool,
 }
 
@@ -78,7 +78,8 @@ impl Plan {
         let bytes_per_ms = rng.pick(&[500, 1_000, 2_000]);
         let latency = rng.pick(&[0, 0, 1, 15, 50, 100]);
         let large = rng.pick(&[1, 3, 6]);
-        // Keep enough data in flight to saturate the link, and at least as much as clients send.
+        // Keep enough data in flight to saturate the link, and no less than real clients keep in
+        // flight.
         let filled = bytes_per_ms * (4 * latency + 2 * SLACK + 40);
         let each = filled as usize / (large * IN_FLIGHT_MAX);
         Plan {
@@ -116,9 +117,9 @@ struct History {
     /// Messages in transit, by arrival time and sequence number.
     wire: BTreeMap<(u64, u64), (usize, usize, Envelope)>,
     sent: u64,
-    /// The highest entry that each follower was sent.
+    /// The highest entry index sent to each follower.
     highest: BTreeMap<NodeId, u64>,
-    /// Batches that wait, by partition, and when each was written.
+    /// The write times of unacknowledged batches, by partition.
     waiting: Vec<Vec<u64>>,
     batch: Batch,
     small: Batch,
@@ -128,7 +129,7 @@ struct History {
 #[derive(Clone, Copy, Debug, Default)]
 struct Figures {
     acked_bytes: u64,
-    /// The small writer's maximum latency in ms.
+    /// The low-rate producer's maximum latency in ms.
     longest_wait: u64,
     small_acked: u64,
     /// The number of entries sent, and how many of them were retransmissions.
@@ -456,8 +457,8 @@ impl History {
             figures.again,
             figures.entries
         );
-        // Allow for a round trip, a queue that one message may overrun, and the preceding and
-        // following messages.
+        // The latency bound covers a round trip, a full send queue plus one excess message, and the
+        // preceding and following messages.
         let message = plan.batch_bytes.max(MESSAGE_BYTES) as u64 / plan.bytes_per_ms;
         let bound = 2 * plan.latency + 20 + 4 * message + SLACK;
         ensure!(
@@ -498,7 +499,7 @@ fn seeds() {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
-/// Uses seeds that pass without the bugs.
+/// Uses only seeds that pass when no bug is injected.
 #[test]
 fn injected_bugs_are_detected() {
     let consensus = ConsensusBug::SLOW

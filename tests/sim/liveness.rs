@@ -1,6 +1,6 @@
-//! The second phase: faults stop, and within a bounded time every group has a leader, every batch
-//! is acknowledged, every replica is the same, and everything acknowledged can be read at every
-//! voter.
+//! The second phase of a simulated run. Faults stop, and within a bounded time every Raft group
+//! must have a leader, every batch must be acknowledged, replicas must be identical, and all
+//! acknowledged data must be readable from every voter.
 
 use timberline_consensus::NodeId;
 
@@ -90,7 +90,7 @@ impl World {
                 let running = self.brokers[member.broker as usize].running.as_ref();
                 let part = running.and_then(|running| running.group(member.node));
                 let is_quiet = part.is_some_and(|part| part.is_quiescent());
-                // The leader may be renewing quiescence.
+                // The leader may be briefly active while it renews the group's quiescent state.
                 ensure!(
                     is_quiet || leader == Some(member.node),
                     "g{at}: n{} is awake, and nothing happens: {}",
@@ -109,8 +109,7 @@ impl World {
         Ok(())
     }
 
-    /// Lets time pass until there is nothing left to wait for; `without` is a broker that is not
-    /// waited for.
+    /// Advances simulated time until the cluster has converged, ignoring the broker `without`.
     fn live_until(&mut self, deadline: u64, without: Option<usize>) -> Check {
         let mut look = self.now + POLL_MS;
         loop {
@@ -152,7 +151,8 @@ impl World {
                     let up = side.iter().filter(|m| is_up(m.broker)).count();
                     side.is_empty() || up > side.len() / 2
                 });
-            // A replica unaware that the last change is committed needs the previous members.
+            // A replica that does not know that the last membership change is committed still needs
+            // a quorum of the previous members.
             if !quorum || without.is_some() && !self.know_members(group) {
                 continue;
             }

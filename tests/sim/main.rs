@@ -59,7 +59,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The default number of seeds.
 const SEEDS: u64 = 200;
-/// Threads that run seeds, one each.
+/// Number of threads. Each runs one seed at a time.
 const THREADS: usize = 2;
 
 fn env(name: &str) -> Option<u64> {

@@ -13,7 +13,8 @@ const NEAR: u64 = 30;
 const VOTERS_MAX: usize = 5;
 
 impl World {
-    /// One step of one group's membership, as management would order it.
+    /// Performs one step of a Raft group's membership change, as cluster management would request
+    /// it.
     pub(crate) fn change_members(&mut self, group: usize) -> Check {
         let Some((broker, node)) = self.leader(group) else {
             return Ok(());

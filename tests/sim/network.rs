@@ -10,10 +10,10 @@ use timberline_replica::SendCapacity;
 use crate::profile::Profile;
 use crate::stats::Stats;
 
-/// Delay of a straggler, ms at most.
+/// Maximum delay of an unusually slow message, in ms.
 const STRAGGLE_MS: u64 = 1_500;
 
-/// Queue capacity in ms of link time; one message may exceed it.
+/// Send queue capacity, in ms of transmission time. The queue may exceed it by one message.
 const QUEUE_MS: u64 = 20;
 
 /// Capacity of the priority connection.
@@ -38,7 +38,7 @@ impl BulkLink {
         }
     }
 
-    /// Enqueues bytes and returns the ms until they are sent.
+    /// Enqueues bytes and returns the time until they are sent, in ms.
     pub(crate) fn take(&mut self, now: u64, bytes: usize, bytes_per_ms: u64) -> u64 {
         let from = self.free_at.max(now * 1_000);
         self.free_at = from + bytes as u64 * 1_000 / bytes_per_ms;
@@ -50,14 +50,14 @@ impl BulkLink {
 pub(crate) struct Network {
     /// Blocked links, as (sender, receiver).
     blocked: BTreeSet<(usize, usize)>,
-    /// The bulk links.
+    /// The links that carry log entries, keyed by sender and receiver.
     ways: BTreeMap<(usize, usize), BulkLink>,
-    /// Faults are over.
+    /// Whether fault injection has stopped.
     pub(crate) calm: bool,
 }
 
 impl Network {
-    /// When copies of a message arrive, ms from now.
+    /// Returns the delivery delay of each copy of a message, in ms.
     pub(crate) fn send(
         &self,
         rng: &mut Rng,

@@ -20,7 +20,7 @@ use crate::world::{Event, World};
 const IN_FLIGHT_MAX: usize = 5;
 /// Connection timeout in ms.
 const TIMEOUT_MS: u64 = 500;
-/// The first ID of these producers.
+/// The first producer ID assigned to pipelining producers.
 const FIRST_ID: i64 = 1_000;
 
 /// An in-flight request's number and send time.
@@ -52,7 +52,7 @@ pub(crate) struct PipelinedProducer {
     drains: bool,
     /// The presumed leader.
     leader: Option<Connection>,
-    /// Arrival time of the last request, which keeps the connection ordered.
+    /// Arrival time of the last request, used to deliver a connection's requests in order.
     arrives: u64,
     /// Requests in transit, by broker, incarnation and request number.
     travelling: BTreeSet<(usize, u64, u64)>,
@@ -252,7 +252,8 @@ impl World {
         self.groups[group].ahead[at].comes_again(number);
     }
 
-    /// Checks a sequence error, which must be correct if a majority confirms the leader.
+    /// Checks a producer sequence error, which must be correct if a majority still follows the
+    /// leader.
     pub(crate) fn judge_sequence(
         &mut self,
         (broker, node): (usize, NodeId),
@@ -270,7 +271,7 @@ impl World {
         let stamp = header.producer();
         let stamp = stamp.map(|p| (p.id, p.epoch, p.base_sequence));
         if self.groups[group].ahead[at].at(number).is_none() {
-            // A stale request whose response no client receives.
+            // The request is stale, so no client receives the response.
             return Ok(());
         }
         ensure!(
@@ -278,12 +279,12 @@ impl World {
                 && stamp.is_some_and(|stamp| self.checker.history(group).has(stamp)),
             "n{node}: a client that sent everything in order is told {check:?} of {stamp:?}"
         );
-        // The client treats this as an acknowledgement.
+        // The client treats a duplicate sequence error as an acknowledgement.
         self.acked_ahead(group, at, number);
         Ok(())
     }
 
-    /// Whether a majority has not advanced to a later term.
+    /// Whether a majority of the voters has not advanced beyond this leader's term.
     fn is_still_led(&self, broker: usize, node: NodeId) -> bool {
         let running = |broker: usize| {
             let there = &self.brokers[broker];

@@ -9,12 +9,13 @@ use uuid::Uuid;
 pub(crate) struct GroupPlan {
     /// Brokers of the initial voters.
     pub(crate) brokers: Vec<usize>,
-    /// Whether the log start advances, even past entries that members lack.
+    /// Whether the log is trimmed, even past entries that some replicas lack.
     pub(crate) trims: bool,
     pub(crate) producers: u64,
 }
 
-/// One seed's choices. Percentages and milliseconds of the simulated clock.
+/// The simulation parameters derived from one seed. Probabilities are in percent, and times in
+/// simulated milliseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Profile {
     pub(crate) tick_ms: Vec<u64>,
@@ -30,15 +31,15 @@ pub(crate) struct Profile {
     pub(crate) pace_ms: u64,
     /// The approximate interval between faults.
     pub(crate) fault_ms: u64,
-    /// Weights of the faults; see `faults`.
+    /// Relative probabilities of the kinds of fault; see `faults`.
     pub(crate) faults: [u64; 11],
     /// The probability, in percent, that a starting broker's disk is set to fail.
     pub(crate) fuse: u64,
     pub(crate) checkpoints: u64,
-    /// Weights of small, medium and large batches.
+    /// Relative probabilities of small, medium and large batches.
     pub(crate) sizes: [u64; 3],
     pub(crate) responses_lost: u64,
-    /// The weight of leadership transfers among client operations.
+    /// The relative probability of leadership transfers among client operations.
     pub(crate) hand_overs: u64,
     pub(crate) segment_bytes: u64,
     pub(crate) store: StoreOptions,
@@ -70,7 +71,7 @@ impl Profile {
             loss: rng.pick(&[0, 0, 1, 5, 15, 30]),
             duplication: rng.pick(&[0, 2, 20]),
             latency_ms: rng.pick(&[1, 5, 20]),
-            // `links` covers slow connections.
+            // Use high bandwidth, because the `links` module tests slow connections.
             bytes_per_ms: 1_000_000,
             stragglers: rng.pick(&[0, 1, 10]),
             sync_ms: rng.pick(&[1, 5, 20]),
@@ -112,7 +113,7 @@ impl Profile {
         self.tick_ms.len()
     }
 
-    /// `retains` enables the deletion of old records.
+    /// Returns the log configuration. `retains` enables the deletion of old records.
     pub(crate) fn log_config(&self, retains: bool) -> LogConfig {
         LogConfig {
             segment_bytes: self.segment_bytes,

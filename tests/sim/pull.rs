@@ -18,22 +18,23 @@ const TIMEOUTS_MAX: u32 = 6;
 /// A snapshot that a local replica is pulling.
 #[derive(Debug)]
 pub(crate) struct Pull {
-    /// The leader that offered it, its term, and where the offer ends.
+    /// The leader that offered the snapshot. The next fields are the leader's term and the
+    /// snapshot's last index.
     from: NodeId,
     term: u64,
     index: u64,
     install: Option<Install>,
-    /// The request that returned the manifest, or 0.
+    /// The number of the request that returned the snapshot manifest, or 0 if there is none.
     of: u64,
-    /// Identifies the response or disk operation that the pull waits for. 0 means that the pull was
-    /// abandoned, and the next offer may resume it.
+    /// Identifies the response or disk operation that the snapshot transfer is waiting for. 0 means
+    /// that the transfer was abandoned and may resume at the next offer.
     step: u64,
     responded: bool,
-    /// Consecutive timeouts.
+    /// Number of consecutive request timeouts.
     timeouts: u32,
-    /// Files, row and directory are durable.
+    /// Whether the snapshot's files, checkpoint table row and directory are durable.
     finished: bool,
-    /// Whether the pull requests a newer snapshot before installing.
+    /// Whether the follower requests a newer snapshot before installing this one.
     asks_further: bool,
     went_further: bool,
 }
@@ -77,7 +78,7 @@ impl World {
             .is_some_and(|pull| pull.went_further)
     }
 
-    /// Handles a timeout or disk completion.
+    /// Handles a timeout or a completed disk operation during a snapshot transfer.
     pub(crate) fn step_pull(&mut self, broker: usize, node: NodeId, step: u64) -> Check {
         let Some(pull) = self.pull(broker, node).filter(|pull| pull.step == step) else {
             return Ok(());
@@ -94,7 +95,7 @@ impl World {
         self.go_on(broker, node)
     }
 
-    /// Performs the next step of a pull.
+    /// Performs the next step of an incoming snapshot transfer.
     fn go_on(&mut self, broker: usize, node: NodeId) -> Check {
         let (any, any_range) = (self.rng.below(1 << 20), self.rng.below(1 << 20));
         let len = self.rng.pick(&[700, 9_000, 64 << 10]);
@@ -144,7 +145,7 @@ impl World {
         Ok(())
     }
 
-    /// Makes the pull wait `ms` for a response or for its own disk.
+    /// Makes the snapshot transfer wait `ms` for a response or a local disk operation.
     fn wait_for(&mut self, broker: usize, node: NodeId, answered: bool, ms: u64) -> u64 {
         self.steps += 1;
         let step = self.steps;
@@ -156,7 +157,7 @@ impl World {
         step
     }
 
-    /// Abandons a pull. Staged data is deleted or kept for the next offer.
+    /// Abandons an incoming snapshot transfer. Staged data is deleted or kept for the next offer.
     fn give_up(&mut self, broker: usize, node: NodeId, why: &str) -> Check {
         self.stats.snapshots_interrupted += 1;
         let now = self.now;
@@ -176,7 +177,7 @@ impl World {
         Ok(())
     }
 
-    /// Abandons the pull after a disk error on the receiver, or when the snapshot is obsolete.
+    /// Abandons the transfer if the receiver had a disk error or the snapshot is obsolete.
     fn judge(&mut self, broker: usize, node: NodeId, what: &str, error: &Error) -> Check {
         let at = &self.brokers[broker];
         ensure!(
@@ -254,7 +255,8 @@ impl World {
         self.check_storage(broker)
     }
 
-    /// Handles a response. Late ones are usable if they match the manifest.
+    /// Handles a response from the snapshot's sender. Late responses are usable if they match the
+    /// manifest.
     pub(crate) fn take(&mut self, broker: usize, parcel: Parcel) -> Check {
         let (node, request, delay) = (parcel.to, parcel.question, self.sync_ms(broker));
         let Some(running) = &mut self.brokers[broker].running else {
@@ -310,7 +312,8 @@ impl Pull {
         install.is_some_and(|install| install.missing().is_empty())
     }
 
-    /// Adopts a manifest: the first one, one from another sender, or one that ends later.
+    /// Starts or resumes installing a snapshot from its manifest, which may be the first received,
+    /// come from another sender, or end at a later index.
     fn adopt(
         &mut self,
         log: &Arc<Log>,

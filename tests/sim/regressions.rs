@@ -1,5 +1,5 @@
-//! Seeds that exposed bugs. Histories change with the simulator, so most causes are also covered by
-//! an injected bug.
+//! Seeds that exposed bugs. A seed's run changes when the simulator changes, so most causes are
+//! also covered by an injected bug.
 
 use crate::world::{self, Settings};
 

@@ -21,7 +21,7 @@ use crate::world::{Event, World};
 /// The size of one log read, in bytes.
 const READ_BYTES: usize = 64 << 10;
 
-/// Entries `from..=to`, verified where that is needed.
+/// Reads the entries `from..=to`, verifying them where necessary.
 pub(crate) fn read_frames(
     log: &Arc<Log>,
     from: u64,
@@ -44,7 +44,7 @@ pub(crate) fn read_frames(
     Ok(all)
 }
 
-/// A replica's state before an iteration.
+/// A replica's state before an iteration of the shard loop.
 struct Before {
     log: Arc<Log>,
     members: Membership,
@@ -195,7 +195,8 @@ impl World {
         self.drive(broker, node, |shard, outside| {
             shard.step(ReplicaId(node), from as i32, [envelope], outside);
         })?;
-        // Only heartbeats get a response before an iteration.
+        // Count these messages as heartbeat responses, because all other responses wait for the
+        // next iteration of the shard loop.
         self.stats.pulses += self.stats.messages - sent;
         self.check_storage(broker)
     }
@@ -284,7 +285,7 @@ impl World {
         shards.find_map(|(at, shard)| Some((at, shard.next_scheduled()?.0)))
     }
 
-    /// Runs one replica's iteration.
+    /// Processes one replica in an iteration of the shard loop.
     fn turn(&mut self, broker: usize, shard: usize, node: NodeId) -> Check {
         let now = self.time(broker);
         let at = &mut self.brokers[broker];
@@ -313,7 +314,8 @@ impl World {
         self.handle_shard_output(broker)
     }
 
-    /// Reports an iteration's changes to the checkers.
+    /// Reports a replica's changes during one iteration of the shard loop to the invariant
+    /// checkers.
     fn show_turn(&mut self, broker: usize, shard: usize, node: NodeId, before: &Before) -> Check {
         let at = &mut self.brokers[broker];
         let write_failed = at.write_failed();
@@ -406,7 +408,7 @@ impl World {
         self.note_members(of, &news)
     }
 
-    /// The newest membership becomes known to the metadata.
+    /// Records the newest committed membership in the simulated cluster metadata.
     fn note_members(&mut self, of: usize, news: &[(FrameHeader, Bytes)]) -> Check {
         for (header, payload) in news {
             if header.kind != EntryKind::Config {
@@ -498,13 +500,13 @@ impl World {
             return Ok(());
         };
         if acked.index == 0 {
-            // There was nothing to be done.
+            // The request was a no-op and appended no entry.
             return Ok(());
         }
         self.stats.acks += 1;
         self.stats.duplicates += u64::from(acked.duplicate);
         let is_marker = matches!(waiting.waiter, Waiter::Marker(_));
-        // A duplicate may be from any term.
+        // A duplicate batch may have been first written in any term.
         let is_new = !acked.duplicate && !is_marker;
         let term = is_new.then_some(acked.leader_epoch as u64);
         let told = Acknowledgment {
@@ -518,7 +520,7 @@ impl World {
         });
         let lost = self.rng.chance(self.profile.responses_lost) && !self.calm;
         if lost {
-            // The response is lost, but its guarantee still applies.
+            // The acknowledgment is lost, but the entry must still be durable.
             self.unanswered(node, waiting.waiter);
         } else if let Waiter::Ahead { at, number } = waiting.waiter {
             self.acked_ahead(of, at, number);

@@ -27,17 +27,17 @@ const READ_EVERY_MS: u64 = 3_000;
 #[derive(Default)]
 pub(crate) struct ReuseWatch {
     life: u64,
-    /// Held slices with their read times, oldest first.
+    /// The data that slow readers hold, with the time of each read, oldest first.
     held: VecDeque<(u64, HeldSlices)>,
     /// The number of reused files and the end of each log at the last check.
     reused: u64,
     ends: BTreeMap<ReplicaId, u64>,
 }
 
-/// By broker.
+/// The state of the segment reuse checks, keyed by broker.
 pub(crate) type ReuseWatches = BTreeMap<usize, ReuseWatch>;
 
-/// Reads all that a log has, committed or not.
+/// Reads all of a log's entries, whether committed or not.
 fn read_through(log: &Arc<Log>) -> Result<()> {
     log.commit_to(log.last_index());
     let mut cursor = log.cursor(log.log_start());
@@ -46,7 +46,7 @@ fn read_through(log: &Arc<Log>) -> Result<()> {
 }
 
 impl World {
-    /// Runs during broker maintenance.
+    /// Runs the segment reuse checks during broker maintenance.
     pub(crate) fn watch_reuse(&mut self, broker: usize) -> Check {
         let at = &self.brokers[broker];
         let watch = self.reuse.entry(broker).or_default();
@@ -56,7 +56,7 @@ impl World {
                 ..ReuseWatch::default()
             };
         }
-        // After a failed sync the cache may show other bytes than it did.
+        // After a failed sync, the contents of the page cache may change.
         let (Some(running), 0, false) = (&at.running, at.failures(), self.calm) else {
             watch.held.clear();
             return Ok(());
@@ -73,7 +73,7 @@ impl World {
         if !logs.is_empty() && newest.is_none_or(|(since, _)| self.now >= since + READ_EVERY_MS) {
             let log = &logs[self.rng.below(logs.len() as u64) as usize];
             let held = at.disk.hold_slices(|| {
-                // Other readers check for errors.
+                // Ignore read errors, because other readers check for them.
                 let _ = log.read_blocking(&mut log.cursor(log.log_start()), 2_000);
             });
             watch.held.push_back((self.now, held));

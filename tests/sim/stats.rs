@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// Lines of trace kept for a failure.
+/// Maximum number of trace lines kept for a failure report.
 const TRACE_MAX: usize = 200_000;
 
-/// Defines the counters of a run, with their sum and their printed form.
+/// Defines the counters of a simulated run, and the code to add and print them.
 macro_rules! stats {
     ($($name:ident),* $(,)?) => {
         /// Event counts.
@@ -36,7 +36,7 @@ stats! {
 }
 
 impl Stats {
-    /// Describes required events that a history lacks.
+    /// Describes the required events that did not occur in a simulated run.
     pub(crate) fn missing_coverage(&self) -> Option<String> {
         let faults = [
             self.crashes,

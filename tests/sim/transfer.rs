@@ -19,10 +19,10 @@ use crate::checker::{Check, ensure};
 use crate::pull::Pull;
 use crate::world::{Event, World};
 
-/// Idle time after which a transfer is abandoned, in ms.
+/// Idle time after which a snapshot transfer is abandoned, in ms.
 const SILENT_MS: u64 = 1_200;
 
-/// A follower's request or its response.
+/// A snapshot transfer message: a follower's request or the leader's response.
 #[derive(Clone, Debug)]
 pub(crate) struct Parcel {
     pub(crate) from: NodeId,
@@ -34,7 +34,8 @@ pub(crate) struct Parcel {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Body {
-    /// Requests the manifest up to this entry, or a newer one if `further`.
+    /// Requests the manifest of the snapshot that ends at this entry, or of a newer snapshot if
+    /// `further` is set.
     What {
         index: u64,
         further: bool,
@@ -55,7 +56,7 @@ pub(crate) enum Body {
         from: u64,
         bytes: Bytes,
     },
-    /// There is no such snapshot, or none any more.
+    /// The requested snapshot does not exist or is no longer available.
     Gone,
 }
 
@@ -76,7 +77,7 @@ pub(crate) struct Transfers {
 }
 
 impl Transfers {
-    /// The number of pulls in progress.
+    /// The number of incoming snapshot transfers in progress.
     pub(crate) fn pulls_in_progress(&self) -> u64 {
         self.pulls
             .values()
@@ -84,7 +85,7 @@ impl Transfers {
             .count() as u64
     }
 
-    /// Drops the transfers of a removed replica.
+    /// Drops the snapshot transfers of a removed replica.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.pulls.remove(&node);
         self.sends.retain(|(from, _), _| *from != node);
@@ -139,7 +140,7 @@ impl World {
         }
     }
 
-    /// Handles a pull request on the leader.
+    /// Handles a follower's snapshot request on the leader.
     fn respond_to_pull(&mut self, broker: usize, parcel: &Parcel) -> Check<Body> {
         let (leader, follower, now) = (parcel.to, parcel.from, self.now);
         self.drive(broker, leader, |shard, _| {

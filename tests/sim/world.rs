@@ -51,13 +51,13 @@ pub(crate) enum InjectedBug {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Settings {
     pub(crate) injected_bug: Option<InjectedBug>,
-    /// There are clients that write in transactions.
+    /// Whether the run includes transactional clients.
     pub(crate) transactions: bool,
-    /// Records have keys, and all groups are compacted.
+    /// Whether records have keys and all partitions are compacted.
     pub(crate) compaction: bool,
-    /// All groups are of one topic, and reuse each other's segments.
+    /// Whether all partitions belong to one topic and reuse each other's segment files.
     pub(crate) reuse: bool,
-    /// Keep the trace.
+    /// Whether to keep a text trace of the run.
     pub(crate) words: bool,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct Outcome {
     /// A hash of all events.
     pub(crate) hash: u64,
     pub(crate) failure: Option<String>,
-    /// Transactions that were committed, and aborted.
+    /// The numbers of committed and aborted transactions.
     pub(crate) transactions: (usize, usize),
     /// Compaction event counts.
     pub(crate) compaction: BTreeMap<&'static str, u64>,
@@ -81,9 +81,10 @@ pub(crate) enum Event {
     Deliver(usize, usize, Envelope),
     /// A snapshot chunk, or a request for one.
     Ship(Parcel),
-    /// A shard heartbeat: sender, shard, receiver.
+    /// A shard heartbeat. The fields are the sending broker, the shard and the receiving broker.
     ShardHeartbeat(usize, usize, usize),
-    /// Broker events apply to one incarnation only.
+    /// A shard's tick. Broker events are ignored if the broker has restarted since they were
+    /// scheduled.
     Tick(usize, u64, usize),
     Turn(usize, u64),
     /// A shard has capacity to send entries.
@@ -93,7 +94,7 @@ pub(crate) enum Event {
     Direct(usize, u64, u64),
     Checkpoint(usize, u64),
     Maintenance(usize, u64),
-    /// A replica that pulls a snapshot has waited for this step.
+    /// The wait for one step of an incoming snapshot transfer has ended.
     Pull(usize, u64, NodeId, u64),
     Crash(usize, u64),
     Start(usize, u64),
@@ -108,7 +109,7 @@ pub(crate) enum Event {
     Transactions(Step),
 }
 
-/// A group as the cluster's metadata would know it.
+/// The simulated cluster metadata for one Raft group.
 pub(crate) struct Table {
     pub(crate) tag: u64,
     pub(crate) spec: (Uuid, u32),
@@ -118,7 +119,7 @@ pub(crate) struct Table {
     pub(crate) producers: Vec<Producer>,
     /// Pipelining producers.
     pub(crate) ahead: Vec<PipelinedProducer>,
-    /// Each change of whether retention is enabled, with its time.
+    /// The times at which retention was enabled (true) or disabled (false).
     pub(crate) retentions: Vec<(u64, bool)>,
 }
 
@@ -141,9 +142,10 @@ impl Table {
 pub(crate) struct ReplicaLocation {
     pub(crate) group: usize,
     pub(crate) broker: usize,
-    /// Whether the replica has been a member. If so, it is deleted when it leaves the group.
+    /// Whether the replica has ever been a member of its Raft group. If so, it is deleted when it
+    /// leaves the group.
     pub(crate) joined: bool,
-    /// The last index when the replica's broker stopped.
+    /// The replica's last log index when its broker stopped.
     pub(crate) last: u64,
     /// The last index of the most recently installed snapshot.
     pub(crate) installed: u64,
@@ -163,7 +165,7 @@ pub(crate) struct World {
     pub(crate) replicas: BTreeMap<NodeId, ReplicaLocation>,
     pub(crate) next_node: NodeId,
     pub(crate) openings: u64,
-    /// Counts the steps that snapshot pulls have waited for.
+    /// Counter that assigns an ID to each step that a snapshot transfer waits for.
     pub(crate) steps: u64,
     /// Counts the requests of pipelining producers.
     pub(crate) requests: u64,
@@ -200,7 +202,7 @@ pub(crate) fn run(seed: u64, settings: &Settings) -> Outcome {
         trace: world.trace.lines(),
     };
     if outcome.failure.is_some() {
-        // Dropping a broken store may panic again.
+        // Leak the simulation state, because dropping a broken store may panic again.
         std::mem::forget(world);
     }
     outcome
@@ -224,7 +226,7 @@ impl World {
                 .groups
                 .iter_mut()
                 .for_each(|group| group.trims = false);
-            // Transactions take longer than a single batch.
+            // Inject faults less often, because a transaction takes longer than a single write.
             profile.fault_ms *= 2;
         }
         if settings.reuse {
@@ -288,7 +290,7 @@ impl World {
         self.begin_transactions();
         self.after(5, Event::Client);
         self.after(self.profile.fault_ms, Event::Fault);
-        // If faults let few operations succeed, extend the run until enough have.
+        // If faults prevent most operations, extend the run until enough operations have succeeded.
         while self.stats.operations < OPERATIONS
             || self.stats.acks < ACKS && self.stats.operations < 8 * OPERATIONS
             || self.transactions.wants_more() && self.stats.operations < 4 * OPERATIONS
@@ -366,7 +368,7 @@ impl World {
         self.at(self.now + ms, event);
     }
 
-    /// A broker's clock, ms.
+    /// Returns a broker's wall-clock time in ms.
     pub(crate) fn clock(&self, broker: usize) -> i64 {
         EPOCH_MS + self.now as i64 + self.brokers[broker].skew_ms
     }
@@ -397,7 +399,7 @@ impl World {
         node
     }
 
-    /// Puts a message on the wire.
+    /// Sends a message over the simulated network.
     pub(crate) fn send(&mut self, from: usize, to: usize, envelope: Envelope) {
         for delay in self.delays(from, to) {
             self.after(delay, Event::Deliver(from, to, envelope.clone()));

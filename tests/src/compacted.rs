@@ -1,5 +1,5 @@
-//! An independent full-history model of a compacted partition, and a reader that builds a key
-//! table. The simulator and crash tests check logs against them.
+//! An independent model that keeps every record of a compacted partition, and a reader that tracks
+//! the latest record of each key. The simulator and crash tests check logs against both.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use crate::rng::Rng;
 /// The key of a commit marker.
 const COMMIT: [u8; 4] = [0, 0, 0, 1];
 
-/// Appends a random record. Most use one of `keys` keys, two of which equal transaction marker
-/// keys; some have no value or no key.
+/// Appends a random record. Most records use one of `keys` keys, and some have no value or no key.
+/// Two of the keys are identical to transaction marker keys.
 pub fn append_keyed(
     builder: &mut BatchBuilder,
     rng: &mut Rng,
@@ -37,20 +37,20 @@ pub fn append_keyed(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Status {
     Committed,
-    /// In the open transaction of this producer.
+    /// The record belongs to the open transaction of the producer with this ID.
     Open(i64),
     Aborted,
     Marker,
 }
 
-/// The complete committed history of a partition.
+/// All records ever committed to a partition.
 #[derive(Debug, Default)]
 pub struct Model {
     /// Records indexed by offset.
     records: Vec<(Record, Status)>,
-    /// Offsets of each key.
+    /// The offsets of each key's records.
     offsets: BTreeMap<Bytes, Vec<i64>>,
-    /// The combined goal of all compaction decisions.
+    /// The compaction target that results from all committed compaction decisions.
     pub goal: Goal,
 }
 
@@ -110,7 +110,7 @@ impl Model {
         Ok(())
     }
 
-    /// Whether the decisions so far allow this record to be removed.
+    /// Whether the compaction decisions so far allow this record to be removed.
     fn is_removable(&self, offset: i64) -> bool {
         let (record, status) = &self.records[offset as usize];
         let replaces = |other: &i64| {
@@ -219,8 +219,8 @@ impl TableReader {
         }
     }
 
-    /// Reads more records. Returns true once the reader has reached the end and its table is
-    /// correct. The inner error describes a mismatch with the model.
+    /// Reads more records. Returns true once the reader has reached the end and has the correct
+    /// latest offset for each key. The inner error describes a mismatch with the model.
     ///
     /// # Errors
     /// Returns errors from reading the log.
@@ -266,8 +266,8 @@ impl TableReader {
         }))
     }
 
-    /// Checks the table. Returns false if the reader has not yet reached the records that supersede
-    /// the values it missed.
+    /// Checks each key's latest offset against the model. Returns false if the reader has not yet
+    /// reached the records that supersede the values it missed.
     fn check(&self, model: &Model) -> Result<bool, String> {
         if self.offset < model.goal.compact_below {
             return Ok(false);

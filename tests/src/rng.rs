@@ -1,12 +1,13 @@
-//! The simulators' random number generator (xorshift64*). A seed produces the same history on every
-//! platform and in every version.
+//! The simulators' random number generator (xorshift64*). A seed produces the same sequence on
+//! every platform and in every version.
 
 /// A seeded random number generator.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// Mixes the seed so that adjacent seeds differ from the first output.
+    /// Creates a generator, mixing the seed so that even the first outputs of adjacent seeds
+    /// differ.
     pub fn new(seed: u64) -> Rng {
         let mut z = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5851_F42D_4C95_7F2D;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -14,7 +15,7 @@ impl Rng {
         Rng((z ^ (z >> 31)).max(1))
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     #[allow(clippy::should_implement_trait, reason = "it never ends")]
     pub fn next(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
@@ -23,12 +24,12 @@ impl Rng {
         self.0.wrapping_mul(0x2545_F491_4F6C_DD1D)
     }
 
-    /// A number below `bound`; 0 for a bound of 0.
+    /// Returns a random number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         (self.next() >> 11) % bound.max(1)
     }
 
-    /// A number in `from..=to`.
+    /// Returns a random number in `from..=to`.
     pub fn within(&mut self, from: u64, to: u64) -> u64 {
         from + self.below(to - from + 1)
     }

@@ -25,7 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Length of the prewritten file, bytes.
+/// Length of the prewritten file, in bytes.
 const FILE_BYTES: u64 = 512 << 20;
 const WINDOW: u32 = 8 << 20;
 const FRAME: u32 = 1 << 20;

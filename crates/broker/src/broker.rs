@@ -286,7 +286,7 @@ impl RunningBroker {
 }
 
 impl Drop for RunningBroker {
-    /// Acts as a crash unless the broker was shut down first.
+    /// Dropping the broker is equivalent to a crash unless it was shut down first.
     fn drop(&mut self) {
         let Some(parts) = self.parts.lock().take() else {
             return;

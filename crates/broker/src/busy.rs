@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use timberline_node::{Flow, Session};
 
-/// Time that was measured and not charged yet.
+/// Polling time that has not yet been charged to a quota.
 #[derive(Debug, Default)]
 pub(crate) struct BusyTime(AtomicU64);
 
 impl BusyTime {
-    /// Adds the time of each poll; waiting costs nothing.
+    /// Runs `work` and adds up the time spent polling it. Time spent waiting is not counted.
     pub(crate) async fn measure<F: Future>(&self, work: F) -> F::Output {
         let mut work = pin!(work);
         std::future::poll_fn(|context| {

@@ -93,8 +93,8 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, lifecycle: Arc<Life
     }
 }
 
-/// Uses the alert's threshold: less than 14 days and less than a fifth of the lifetime remain. The
-/// text changes, and is therefore logged, once a day.
+/// Returns a warning if the certificate has less than 14 days and less than a fifth of its lifetime
+/// left, the same threshold as the alert. The text changes once a day, so it is logged daily.
 fn expiry_warning(valid_s: Range<i64>, now_s: i64) -> Option<String> {
     let left_s = valid_s.end - now_s;
     let within = match left_s.abs() / DAY_S {

@@ -51,8 +51,8 @@ pub(crate) fn check_data_dir(config: &BrokerConfig, warnings: &Warnings) {
     warnings.set(WarningSubject::DataDir, text);
 }
 
-/// Warns while the blocking pool lacks threads. The test jobs also make the pool spawn a thread
-/// once it can.
+/// Warns while the blocking pool lacks threads. The probe jobs also make the pool spawn a thread as
+/// soon as that is possible.
 pub(crate) async fn watch_threads(lifecycle: Arc<Lifecycle>) -> Infallible {
     const WARNING: &str = "retention and disk reads wait for a thread; check the process limit (TasksMax=, ulimit -u)";
     loop {

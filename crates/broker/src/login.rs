@@ -8,7 +8,7 @@ use timberline_proto::error::ApiError;
 
 use crate::config::AccessMode;
 
-/// User and password of `Basic …` (RFC 7617).
+/// Parses the user and password from a `Basic …` header value (RFC 7617).
 fn basic(value: &[u8]) -> Option<(String, String)> {
     let (scheme, rest) = value.split_at_checked(6)?;
     let text = STANDARD.decode(rest.trim_ascii()).ok()?;
@@ -17,7 +17,7 @@ fn basic(value: &[u8]) -> Option<(String, String)> {
     fits.then(|| (user.to_owned(), password.to_owned()))
 }
 
-/// The token of `Bearer …` (RFC 6750).
+/// Parses the token from a `Bearer …` header value (RFC 6750).
 fn bearer(value: &[u8]) -> Option<&str> {
     let (scheme, token) = std::str::from_utf8(value).ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim())

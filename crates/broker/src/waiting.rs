@@ -24,7 +24,7 @@ impl WaitingStart {
         }
     }
 
-    /// Describes the wait; `None` if startup is not waiting for other brokers.
+    /// Describes what startup is waiting for; `None` if it is not waiting for other brokers.
     pub(crate) fn reason(&self) -> Option<String> {
         let why = self.lifecycle.waits_for()?;
         Some(match self.is_open {
@@ -43,7 +43,7 @@ impl WaitingStart {
         }
     }
 
-    /// Resolves when the wait is over.
+    /// Resolves when startup stops waiting for other brokers.
     pub(crate) fn over(&self) -> impl Future<Output = ()> + Send + 'static {
         let lifecycle = Arc::clone(&self.lifecycle);
         async move { lifecycle.waits_no_more().await }

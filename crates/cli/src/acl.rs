@@ -83,7 +83,7 @@ struct ExplainArgs {
     common: AdminArgs,
 }
 
-/// In Kafka's tools a user is `User:NAME`.
+/// Parses a user name, which Kafka's tools write as `User:NAME`.
 fn parse_user(text: &str) -> Result<String, String> {
     Ok(text.strip_prefix("User:").unwrap_or(text).to_owned())
 }

@@ -93,7 +93,8 @@ async fn info(args: InfoArgs) -> Result<(), Failure> {
 pub(crate) async fn brokers(common: &AdminArgs) -> Result<(), Failure> {
     let client = common.client.connect().await?;
     let cluster = client.cluster().await?;
-    // Without a controller, leadership cannot be confirmed, but offline brokers are still known.
+    // Without a controller, the current leaders cannot be verified, but offline brokers are still
+    // known.
     let topics = match cluster.controller_id {
         Some(_) => Some(client.admin().list_topics(true).await?),
         None => None,

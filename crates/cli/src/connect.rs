@@ -18,7 +18,8 @@ use crate::waiting::WARN_AFTER;
 
 /// The default bootstrap address.
 const DEFAULT_BOOTSTRAP: &str = "127.0.0.1:7071";
-/// Kept short, because a broker at the default address is more likely absent than starting.
+/// Timeout for connecting to the default address. It is short because a broker that does not
+/// respond there is more likely absent than starting.
 const DEFAULT_BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Flags of every client command.
@@ -63,9 +64,10 @@ pub(crate) struct LoginArgs {
     password_file: Option<PathBuf>,
 }
 
-/// Not a flag, because flags are visible in the process list.
+/// The environment variable that holds the password. There is no flag, because flags are visible in
+/// the process list.
 const PASSWORD: &str = "TIMBERLINE_PASSWORD";
-/// The token to authenticate with if no user is specified.
+/// The environment variable that holds the token to authenticate with if no user is specified.
 const TOKEN: &str = "TIMBERLINE_TOKEN";
 
 /// Returns an environment variable unless it is unset or empty.
@@ -75,7 +77,7 @@ pub(crate) fn variable(name: &str) -> Option<String> {
 
 impl LoginArgs {
     /// # Errors
-    /// There is no password for the user.
+    /// Fails if a user is specified without a password.
     fn load(&self) -> Result<Option<Login>, Failure> {
         let Some(user) = &self.user else {
             return Ok(variable(TOKEN).map(Login::token));

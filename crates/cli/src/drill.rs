@@ -135,11 +135,11 @@ struct TransferArgs {
 struct RollArgs {
     #[command(flatten)]
     load: LoadArgs,
-    /// Exit with code 3 if a partition's acknowledgement gap exceeds this time.
+    /// Exit with code 3 if a partition acknowledges no records for longer than this.
     #[arg(long, value_parser = parse_duration, value_name = "TIME")]
     gap_max: Option<Duration>,
-    /// Start from this binary, such as the previous version. The first repetition upgrades the
-    /// brokers.
+    /// Start the brokers with this binary, such as the previous version. The first repetition
+    /// upgrades them.
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
 }

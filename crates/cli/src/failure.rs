@@ -160,7 +160,7 @@ impl Failure {
         Failure::usage(cause).reason(NOT_BUILT)
     }
 
-    /// Sets the reason code, and its default advice unless advice is already set.
+    /// Sets the reason code. Also sets that reason's default advice, unless advice is already set.
     pub(crate) fn reason(mut self, reason: &'static str) -> Failure {
         self.reason = Some(reason);
         if self.next.is_none() {
@@ -292,7 +292,7 @@ impl From<WorkloadError> for Failure {
     }
 }
 
-/// Converts standard output errors. A broken pipe ends the command silently.
+/// Converts errors from writing to standard output. A broken pipe ends the command silently.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         let mut failure = Failure::failed(format!("writing to standard output: {error}"));

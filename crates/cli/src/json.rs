@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use timberline_client::{BatchRecord, ProducerRecord};
 
-/// A header.
+/// A record header in JSON form.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct HeaderJson {
@@ -20,7 +20,7 @@ pub(crate) struct HeaderJson {
     value_base64: Option<String>,
 }
 
-/// A record.
+/// A record in JSON form.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RecordJson {

@@ -33,7 +33,7 @@ impl Format {
         matches!(self, Format::Table | Format::Wide)
     }
 
-    /// Whether more columns are wanted.
+    /// Whether the format includes the additional table columns.
     pub(crate) fn is_wide(self) -> bool {
         self == Format::Wide
     }

@@ -119,7 +119,7 @@ fn brokers(ids: &[i32]) -> String {
     ids.join(",")
 }
 
-/// An item of `partition list`.
+/// The JSON for one partition in the output of `partition list`.
 pub(crate) fn value(topic: &str, info: &PartitionInfo) -> Value {
     json!({
         "topic": topic,

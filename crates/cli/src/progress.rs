@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 /// The redraw interval.
 const EVERY: Duration = Duration::from_millis(100);
 
-/// A line that is redrawn until this is dropped.
+/// A progress line that is redrawn until this value is dropped.
 pub(crate) struct Progress {
     bar: ProgressBar,
     task: Option<JoinHandle<()>>,
@@ -23,7 +23,8 @@ pub(crate) enum Unit {
 }
 
 impl Progress {
-    /// Draws `count()` of `total`, if that is known, when standard error is a terminal.
+    /// Starts displaying `count()`, and `total` if known, provided that standard error is a
+    /// terminal.
     pub(crate) fn start(
         what: &str,
         unit: Unit,

@@ -48,7 +48,7 @@ pub(crate) fn page(alert: &str) -> Option<&'static str> {
         .map(|(_, page)| *page)
 }
 
-/// Alerts that have a page.
+/// The names of the alerts that have a runbook page.
 pub(crate) fn alerts() -> impl Iterator<Item = &'static str> {
     PAGES.iter().map(|(name, _)| *name)
 }

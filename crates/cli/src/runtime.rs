@@ -15,7 +15,7 @@ use crate::failure::Failure;
 static ALLOCATOR: SplitAllocator<MiMalloc> = SplitAllocator(MiMalloc);
 
 /// Idle timeout of blocking threads, which release memory only on exit. Jobs rotate among threads,
-/// so with a longer timeout an idle broker's periodic jobs keep a dozen alive.
+/// so with a longer timeout an idle broker's periodic jobs would keep a dozen threads alive.
 const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(500);
 
 /// Runs `work` on a runtime that returns free memory even when idle. Remaining tasks are not

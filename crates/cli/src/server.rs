@@ -133,8 +133,8 @@ fn parse_address(text: &str) -> Result<SocketAddr, String> {
         .map_err(|_| "expected IP:PORT such as 127.0.0.1:7071".to_owned())
 }
 
-/// Returns the UTF-8 environment variables. Others are ignored, or rejected if they set a
-/// configuration key.
+/// Returns the environment variables that are valid UTF-8. An invalid variable is an error if it
+/// sets a configuration key, and is otherwise ignored.
 fn environment() -> Result<Vec<(String, String)>, Failure> {
     let mut variables = Vec::new();
     for (name, value) in std::env::vars_os() {
@@ -295,7 +295,8 @@ fn start_failure(error: Error) -> Failure {
         Error::Storage(StorageError::StorageFull { .. }) => {
             failure.next(NO_SPACE).reason(DATA_DIR_UNUSABLE)
         }
-        // `EAGAIN` comes from starting a thread: no file is opened as non-blocking.
+        // `EAGAIN` means that a thread could not be started, because no file is opened in
+        // non-blocking mode.
         Error::Storage(StorageError::Io { source, .. })
             if source.kind() == io::ErrorKind::WouldBlock =>
         {

@@ -142,7 +142,7 @@ pub(crate) async fn partition(args: PartitionArgs) -> Result<(), Failure> {
         let recover =
             admin.force_recover_partition(&one.topic, one.partition, &args.lost, args.take, false);
         one.result = match recover.await {
-            // A retry of a completed recovery no longer lists the survivors.
+            // The response to a retry of a completed recovery does not list the surviving replicas.
             Ok(done) if done.survivors.is_empty() => Ok(plan.clone()),
             other => other,
         };

@@ -30,8 +30,8 @@ pub(crate) fn parse_codec(text: &str) -> Result<Codec, String> {
         .ok_or_else(|| format!("expected one of {}", names()))
 }
 
-/// The first line of a file or of standard input, without the byte-order mark that some editors put
-/// before it.
+/// Returns the first line of a file or of standard input, without the leading byte-order mark that
+/// some editors add.
 pub(crate) fn first_line(text: &str) -> &str {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     text.lines().next().unwrap_or_default()
@@ -45,7 +45,7 @@ pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Text with the escapes `\n`, `\r`, `\t`, `\0`, `\\` and `\xNN`.
+/// Parses text with the escapes `\n`, `\r`, `\t`, `\0`, `\\` and `\xNN`.
 pub(crate) fn parse_escaped(text: &str) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();
@@ -101,7 +101,8 @@ pub(crate) enum From {
     Time(i64),
 }
 
-/// `beginning`, `end`, an offset, or a TIME: RFC 3339 with a zone, `@UNIX_MS`, or `-15m`.
+/// Parses `beginning`, `end`, an offset or a time. A time is RFC 3339 with a zone, `@UNIX_MS`, or
+/// relative such as `-15m`.
 pub(crate) fn parse_from(text: &str) -> Result<From, String> {
     match text {
         "beginning" => return Ok(From::Beginning),
@@ -117,7 +118,7 @@ pub(crate) fn parse_from(text: &str) -> Result<From, String> {
     parse_time(text, SystemTime::now()).map(From::Time)
 }
 
-/// A TIME in milliseconds since the Unix epoch.
+/// Parses a TIME argument into milliseconds since the Unix epoch.
 fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
     if let Some(ms) = text.strip_prefix('@') {
         return ms

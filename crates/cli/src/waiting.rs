@@ -9,7 +9,7 @@ use timberline_client::{Client, Error, TopicInfo};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Delay before reporting; longer than a leader election.
+/// Delay before a wait is reported; longer than a leader election takes.
 pub(crate) const WARN_AFTER: Duration = Duration::from_secs(3);
 /// Interval between checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -20,7 +20,7 @@ use clap::Parser;
 use timberline_client::{Client, ClientOptions, GroupConsumer, GroupOptions, Position};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Reads a topic as several groups.
+/// Reads a topic with several consumer groups.
 #[derive(Parser)]
 struct Args {
     /// Bootstrap brokers.

@@ -56,8 +56,9 @@ async fn main() -> anyhow::Result<()> {
         created => drop(created?),
     }
 
-    // `send` only puts a record into a batch; the delivery is the acknowledgement. Collecting
-    // deliveries first lets the three records share a batch, instead of a round trip each.
+    // `send` only adds a record to a batch; awaiting the returned delivery waits for the
+    // acknowledgement. Collecting the deliveries first lets the three records share a batch,
+    // instead of taking one round trip each.
     let producer = client.producer(ProducerOptions::default()).await?;
     let mut deliveries = Vec::new();
     for word in ["hello", "from", "timberline"] {
@@ -72,8 +73,8 @@ async fn main() -> anyhow::Result<()> {
     }
     producer.close().await?;
 
-    // The records have the same key and thus the same partition. Read it from the offset of the
-    // first record.
+    // The records have the same key and thus the same partition. Read that partition from the
+    // offset of the first record.
     let mut consumer = client.consumer(ConsumerOptions::default()).await?;
     if let Some(first) = stored.first() {
         let from = Position::Offset(first.offset);

@@ -36,7 +36,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 const WINDOW_MS: i64 = 60_000;
 
-/// Keyed by window start (milliseconds since the Unix epoch) and record key.
+/// Record counts, keyed by window start (milliseconds since the Unix epoch) and record key.
 const COUNTS: TableDefinition<'_, (i64, &[u8]), u64> = TableDefinition::new("counts");
 /// One row: the offset of the next record to count.
 const NEXT: TableDefinition<'_, (), i64> = TableDefinition::new("next");

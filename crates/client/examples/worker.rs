@@ -26,7 +26,7 @@ struct Args {
     #[arg(long, env = "TIMBERLINE_BOOTSTRAP", default_value = "127.0.0.1:7071")]
     bootstrap: String,
     topic: String,
-    /// Workers of a group share the topic.
+    /// The consumer group. Workers in the same group share the topic's partitions.
     group: String,
 }
 

@@ -176,10 +176,11 @@ impl Admin {
         })
     }
 
-    /// Transfers leadership away from a broker and assigns it nothing new. Its replicas stay.
+    /// Transfers leadership away from a broker and stops assigning it new replicas or leaderships.
+    /// The broker keeps its existing replicas.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT`: there is no such broker.
+    /// `INVALID_ARGUMENT` if the broker does not exist.
     pub fn drain_broker(&self, broker_id: i32) -> BoxFuture<'_, Result<Operation>> {
         Box::pin(async move {
             let request = v1::DrainBrokerRequest {

@@ -87,7 +87,7 @@ pub struct Coordinator {
     pub broker_id: i32,
     /// HOST:PORT of the broker's client listener.
     pub address: String,
-    /// Increases whenever the coordinator changes.
+    /// The coordinator epoch, which increases whenever the coordinator changes.
     pub epoch: i64,
 }
 
@@ -100,7 +100,7 @@ pub struct GroupDescription {
     pub state: GroupState,
     /// The assignment strategy: `sticky`, `range` or `rack-aware`.
     pub assignor: String,
-    /// Increases whenever the group changes.
+    /// The group epoch, which increases whenever the group changes.
     pub epoch: i64,
     /// The coordinator's broker ID.
     pub coordinator_id: i32,
@@ -214,7 +214,7 @@ pub enum ResetTo {
     Latest,
     /// The first record at or after this timestamp, in milliseconds since the Unix epoch.
     Timestamp(i64),
-    /// At this offset, which must be within the log.
+    /// The given offset, which must be within the log.
     Offset(i64),
     /// Shifts the offset by this amount (backward if negative), clamped to the log.
     ShiftBy(i64),

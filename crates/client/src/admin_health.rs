@@ -86,7 +86,7 @@ impl Admin {
         })
     }
 
-    /// One broker's view of the cluster, and its own state.
+    /// Fetches one broker's view of the cluster, together with that broker's own state.
     async fn fetch_cluster_view(&self) -> Result<ClusterHealth> {
         let mut response = self
             .client

@@ -23,7 +23,7 @@ pub struct CompactionStatus {
     pub partition: i32,
     /// Below this offset each key has one record at most.
     pub compacted_offset: i64,
-    /// Bytes at or after `compacted_offset`.
+    /// The number of bytes at or after `compacted_offset`.
     pub dirty_bytes: i64,
     /// Total bytes removed by compaction.
     pub saved_bytes: i64,

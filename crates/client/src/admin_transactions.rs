@@ -65,11 +65,12 @@ pub struct TransactionSummary {
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct TransactionList {
-    /// Open transactions come first, oldest first.
+    /// The transactional IDs. Those with open transactions come first, starting with the oldest.
     pub transactions: Vec<TransactionSummary>,
     /// The number of entries omitted from the list.
     pub left_out: u64,
-    /// Errors for coordinators that did not respond. Their IDs are missing from the list.
+    /// Errors for coordinators that did not respond. Their transactional IDs are missing from the
+    /// list.
     pub errors: Vec<ApiError>,
 }
 

@@ -9,7 +9,7 @@ use rand::Rng;
 
 /// The initial cap on a delay.
 const INITIAL_CAP: Duration = Duration::from_millis(50);
-/// The cap grows to the total time waited divided by this value.
+/// The cap on a retry delay grows to the total time waited divided by this value.
 const ELAPSED_DIVISOR: u32 = 16;
 
 /// A delay that doubles from `first`, limited by the growing cap and by `max`.

@@ -56,7 +56,7 @@ const QUICK_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const LIVE_BROKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before also trying the next address while a connection attempt is pending.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(300);
-/// How long a failed address is tried last.
+/// How long an address stays at the end of the connection order after a failure.
 const FAILED_ADDRESS_PENALTY: Duration = Duration::from_secs(5);
 /// Error message for an address that is not a client listener.
 const NOT_FOR_CLIENTS: &str =
@@ -538,7 +538,7 @@ impl Client {
 /// The current leader, as reported in a `NOT_LEADER` error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LeaderHint {
-    /// HOST:PORT.
+    /// The leader's address, as HOST:PORT.
     pub(crate) address: String,
     /// The leader epoch.
     pub(crate) epoch: i32,

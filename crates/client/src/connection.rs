@@ -29,7 +29,8 @@ use crate::keepalive::{self, CountingSocket, KeepaliveTimer, ProgressMonitor, Tr
 use crate::options::{ClientOptions, Login};
 use crate::rejection::{Rejection, RejectionDetector};
 
-/// Largest HTTP/2 frame accepted: a fetched chunk should not come in 16 KiB pieces.
+/// The largest HTTP/2 frame accepted. It is large so that fetched data is not split into 16 KiB
+/// frames.
 const FRAME_BYTES: u32 = 1 << 20;
 /// The size of each stream's send buffer, in bytes.
 const SEND_BUFFER_BYTES: usize = 4 << 20;
@@ -126,7 +127,7 @@ impl Connection {
         ProgressMonitor::new(&self.traffic)
     }
 
-    /// HOST:PORT.
+    /// The broker's address, as HOST:PORT.
     pub(crate) fn address(&self) -> &str {
         &self.address
     }

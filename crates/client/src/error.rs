@@ -34,7 +34,7 @@ pub enum Error {
         "{what} got no response within {after:?}. Check the broker's health, or raise the timeout"
     )]
     Timeout {
-        /// The operation.
+        /// The operation that timed out.
         what: String,
         /// The timeout that elapsed.
         after: Duration,
@@ -72,8 +72,8 @@ pub enum Error {
         last: String,
     },
 
-    /// A record sent before a sequence break could not be confirmed: it may or may not have been
-    /// written.
+    /// A record was in flight when the producer's sequence numbering was interrupted. It may or may
+    /// not have been written.
     #[error(
         "outcome unknown, the record may or may not have been written: {message}. Read the partition back to find out"
     )]

@@ -36,8 +36,8 @@ const TRANSIT_TIME_MAX: Duration = Duration::from_secs(90);
 /// Number of unacknowledged retransmissions after which the host counts as dead.
 const RETRANSMITS_MAX: u64 = 2;
 
-/// The kernel's TCP tables and when they were read. Cached so that many simultaneously late
-/// connections share one read.
+/// The kernel's TCP socket tables and when they were read. Cached so that connections whose
+/// responses are overdue at the same time share one read.
 static TABLES: [Mutex<Option<ReadTable>>; 2] = [const { Mutex::new(None) }; 2];
 type ReadTable = (Instant, Arc<str>);
 const TABLE_TTL: Duration = Duration::from_millis(100);
@@ -98,8 +98,8 @@ pub(crate) struct ProgressMonitor {
 }
 
 impl ProgressMonitor {
-    /// Assumes that all written data has arrived. Reading the kernel's table is expensive, so it is
-    /// deferred until a response is late.
+    /// Creates a monitor that assumes all written data has arrived. Reading the kernel's TCP socket
+    /// table is expensive, so that is deferred until a response is overdue.
     pub(crate) fn new(traffic: &Arc<Traffic>) -> ProgressMonitor {
         let [read, written] = [&traffic.read, &traffic.written];
         ProgressMonitor {

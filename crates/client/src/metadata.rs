@@ -119,9 +119,9 @@ struct CachedTopic {
     partitions: usize,
     /// The IDs of deleted topics that had this name.
     former: VecDeque<TopicId>,
-    /// When brokers started reporting only older metadata.
+    /// When brokers started reporting only metadata that is older than the cached state.
     contradicted: Option<Instant>,
-    /// `None` after invalidation.
+    /// The cached metadata, or `None` after invalidation.
     view: Option<Arc<TopicView>>,
 }
 
@@ -150,7 +150,7 @@ pub(crate) struct MetadataCache {
     brokers: Mutex<Vec<String>>,
     /// The brokers' time, and when it was received.
     time: Mutex<Option<(i64, Instant)>>,
-    /// A local time below this value lags too far to be used.
+    /// The earliest usable local time. A clock that reads less lags too far behind the brokers.
     earliest_ms: AtomicI64,
 }
 

@@ -84,7 +84,7 @@ named! {
 /// A long-running administrative operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Operation {
-    /// A UUID.
+    /// The operation's ID, a UUID.
     pub operation_id: String,
     /// The kind of operation.
     pub kind: OperationKind,
@@ -98,7 +98,8 @@ pub struct Operation {
     pub started_at_ms: i64,
     /// The end time; `None` while running.
     pub ended_at_ms: Option<i64>,
-    /// Completed steps: leaderships for a drain, replicas for a decommission, otherwise moves.
+    /// The number of completed steps. A step is a leadership transfer in a drain, a moved replica
+    /// in a decommission, and a move in other operations.
     pub done: i64,
     /// The total number of steps.
     pub total: i64,
@@ -145,7 +146,7 @@ pub struct Reassignment {
     pub replicas: Vec<i32>,
     /// Broker IDs of the target replicas.
     pub target: Vec<i32>,
-    /// The owning operation; `None` for an automatic repair.
+    /// The ID of the operation that this reassignment belongs to; `None` for an automatic repair.
     pub operation_id: Option<String>,
 }
 
@@ -300,7 +301,8 @@ pub struct SurvivingReplica {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ForcedRecovery {
-    /// The surviving replicas, most complete first. Empty when an applied request is retried.
+    /// The surviving replicas, most complete first. Empty if the request retried a recovery that
+    /// was already applied.
     pub survivors: Vec<SurvivingReplica>,
     /// The broker whose replica is used for recovery.
     pub taken_broker_id: i32,
@@ -308,7 +310,7 @@ pub struct ForcedRecovery {
     pub leader_epoch: i32,
     /// The brokers whose replicas are abandoned.
     pub lost: Vec<i32>,
-    /// At least one survivor knows all offsets below this to be committed.
+    /// The offset below which at least one surviving replica knows all records to be committed.
     pub known_committed: i64,
     /// Any records at or after this offset are lost, and their offsets will be reused.
     pub end_offset: i64,

@@ -73,7 +73,7 @@ pub struct ClientOptions {
 /// Credentials: a username and password, or a token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
-    /// Empty for token authentication.
+    /// The username; empty for token authentication.
     user: String,
     /// The password, or the token.
     secret: String,
@@ -224,12 +224,12 @@ impl ClientOptions {
 
 /// The default batch size.
 const BATCH_BYTES: usize = 256 << 10;
-/// Upper bound for adaptive batch sizes, equal to the default topic limit.
+/// Upper bound for adaptive batch sizes, equal to a topic's default batch size limit.
 const BATCH_BYTES_GROWN: usize = 1 << 20;
 /// Target throughput of one partition at any round-trip time.
 const BYTES_PER_SECOND: f64 = 100e6;
-/// A batch grows to the bytes that its broker acknowledges in this time, which bounds how long it
-/// delays other partitions.
+/// The batch size grows to the number of bytes that the broker acknowledges in this time. This
+/// bounds how long one batch delays other partitions.
 const BATCH_TIME: Duration = Duration::from_millis(10);
 
 /// Producer options for batching, retries and timeouts.
@@ -268,7 +268,7 @@ pub struct ProducerOptions {
     pub retry_backoff: Duration,
     /// Maximum retry delay. Default 1 s.
     pub retry_backoff_max: Duration,
-    /// Set only for a transactional producer.
+    /// The transactional ID; set only for a transactional producer.
     pub(crate) transactional_id: Option<Arc<str>>,
 }
 
@@ -309,15 +309,16 @@ impl ProducerOptions {
     }
 
     /// Returns the batch size for a leader's minimum round-trip time and acknowledgement rate (ADR
-    /// 0040). Only the default size adapts, even if it was set explicitly.
+    /// 0040). The size adapts only if `batch_bytes` equals the default, whether or not it was set
+    /// explicitly.
     pub(crate) fn batch_bytes_for(&self, round_trip: Duration, bytes_per_second: f64) -> usize {
         if self.batch_bytes != BATCH_BYTES {
             return self.batch_bytes;
         }
         let carried = BYTES_PER_SECOND * round_trip.as_secs_f64();
         let for_distance = carried as usize / self.max_in_flight_per_partition;
-        // A topic may reject a larger batch, and without sequence numbers later batches would
-        // overtake it.
+        // Grow batches with throughput only for idempotent producers. A topic may reject a larger
+        // batch, and without sequence numbers later batches would overtake the rejected one.
         let for_rate = match self.idempotent {
             true => (bytes_per_second * BATCH_TIME.as_secs_f64()) as usize,
             false => 0,

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use timberline_tls::{Outgoing, TLS_FAILED, TLS_ONLY, asks_for_tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes of the peer's response to inspect after a failed write.
+/// Number of bytes of the peer's response to inspect after a failed write.
 const RESPONSE_BYTES: usize = 512;
 
 /// The peer's reason for rejecting the connection, once known.
@@ -79,8 +79,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RejectionDetector<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// After a failed write, reads any rejection that the peer sent before closing, which is the
-    /// more useful error.
+    /// After a failed write, reads any rejection that the peer sent before closing the connection.
+    /// The rejection is more informative than the write error.
     fn written<T>(
         &mut self,
         context: &mut Context<'_>,

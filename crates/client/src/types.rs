@@ -77,9 +77,9 @@ pub struct ClusterStatus {
     pub partitions: i32,
     /// The status of each broker that responded.
     pub brokers: Vec<BrokerStatus>,
-    /// Partitions without a leader.
+    /// The number of partitions without a leader.
     pub leaderless: i32,
-    /// Partitions with replicas that are not in sync.
+    /// The number of partitions with replicas that are not in sync.
     pub under_replicated: i32,
     /// The number of partitions whose replicas could be spread better across racks.
     pub rack_violations: i32,
@@ -104,9 +104,9 @@ pub struct ClusterStatus {
 pub struct BrokerStatus {
     /// The broker's identity and addresses.
     pub broker: BrokerInfo,
-    /// Free bytes on the file system of its data directory.
+    /// Free bytes on the file system that holds the broker's data directory.
     pub disk_free_bytes: i64,
-    /// Size of that file system in bytes.
+    /// Size in bytes of the file system that holds the broker's data directory.
     pub disk_total_bytes: i64,
     /// The total size of the broker's logs in bytes.
     pub log_size_bytes: i64,
@@ -123,9 +123,9 @@ pub struct BrokerStatus {
     /// Partitions of the internal groups topic that the broker leads but cannot read. Their groups
     /// have no coordinator.
     pub unreadable_group_partitions: Vec<i32>,
-    /// Producers whose state was evicted early since startup because a partition led by this broker
-    /// had too many. Their retries may write duplicates. 0 if the last eviction was over ten
-    /// minutes ago.
+    /// The number of producers whose state was evicted early since startup, because a partition led
+    /// by this broker had too many producers. Their retries may write duplicates. The value is 0 if
+    /// the last eviction was over ten minutes ago.
     pub producers_forgotten: i64,
 }
 
@@ -168,7 +168,7 @@ pub struct PartitionInfo {
 /// A topic to be created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NewTopic {
-    /// 1 to 249 characters of a-z, A-Z, 0-9, '.', '_' and '-'.
+    /// The topic name: 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'.
     pub name: String,
     /// Number of partitions, at least 1.
     pub partitions: i32,
@@ -258,7 +258,7 @@ pub enum ConfigSource {
     /// A source this client does not know.
     #[default]
     Unknown,
-    /// Built in.
+    /// The built-in default.
     Default,
     /// The broker's configuration.
     Broker,

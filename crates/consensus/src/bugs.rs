@@ -34,7 +34,8 @@ pub enum Bug {
     ForgetProvenMembership,
     /// A sole voter sends leader messages before its term is synced.
     SpeakEarly,
-    /// An election is not recorded if the leader is deposed in the same iteration.
+    /// An election is not recorded if the new leader is deposed in the iteration in which it was
+    /// elected.
     ForgetElection,
     /// A removed member may leave as soon as the leader knows that the change is committed.
     LeaveEarly,
@@ -44,7 +45,8 @@ pub enum Bug {
     InstallEarly,
     /// A follower is offered a snapshot from before it was a member.
     OfferUnnamed,
-    /// A snapshot waits for a segment seal that in turn needs the snapshot's receiver.
+    /// A snapshot waits for a segment to be sealed, but sealing requires the follower that is
+    /// waiting for the snapshot.
     WaitForSeal,
     /// A replica campaigns although unapplied entries were trimmed.
     StandUnapplied,

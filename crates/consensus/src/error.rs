@@ -10,7 +10,7 @@ pub struct Malformed(pub &'static str);
 /// The reason a proposal was rejected. Nothing was appended.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposalRejection {
-    /// This replica does not lead.
+    /// This replica is not the leader.
     #[error("this replica does not lead the group")]
     NotLeader {
         /// The current leader, if known.
@@ -36,7 +36,7 @@ pub enum OpenError {
     /// A configuration entry in the log is malformed.
     #[error("invalid membership in the log: {0}")]
     Membership(#[from] Malformed),
-    /// The Raft library rejected the state.
+    /// raft-rs rejected the stored state.
     #[error("raft: {0}")]
     Raft(String),
 }

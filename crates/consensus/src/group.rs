@@ -47,17 +47,17 @@ pub use snapshot::NotInstalled;
 pub use step::{Dropped, FRAMES_MAX};
 pub use view::{PeerView, Role, View};
 
-/// Upper bound on election timeouts in ticks, required by the library.
+/// Upper bound on election timeouts in ticks, required by raft-rs.
 const TIMEOUT_TICKS_MAX: usize = 1 << 20;
 
 /// Options for opening a group.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupOptions {
-    /// This replica.
+    /// This replica's Raft ID.
     pub node: NodeId,
     /// The group's tag, which is the seed of its hash chain.
     pub tag: u64,
-    /// For randomized timeouts.
+    /// The seed for randomized timeouts.
     pub seed: u64,
     /// Timeouts in ticks.
     pub timing: Timing,
@@ -88,7 +88,7 @@ pub struct SnapshotOffer {
     pub to: NodeId,
     /// The leader's term.
     pub term: u64,
-    /// The end of the snapshot.
+    /// The log position at which the snapshot ends.
     pub mark: SnapshotMark,
 }
 
@@ -103,7 +103,7 @@ struct Stage {
     messages: Vec<raft::eraftpb::Message>,
 }
 
-/// One replica of one group.
+/// One replica of a Raft group.
 pub struct Group<S: LogStore> {
     raw: RawNode<RaftStorage<S>>,
     options: GroupOptions,
@@ -113,7 +113,7 @@ pub struct Group<S: LogStore> {
     transfer_elapsed: usize,
     /// Revision of the last applied configuration entry.
     revision: u64,
-    /// Bounded by the writes in flight.
+    /// Work that is waiting for a sync. The number of writes in flight bounds the queue's length.
     stages: VecDeque<Stage>,
     /// Messages that wait only for durable hard state: heartbeat responses and a sole voter's first
     /// messages.
@@ -129,15 +129,16 @@ pub struct Group<S: LogStore> {
     bootstrapping: bool,
     /// The last term this replica won. It may have been deposed before writing its first entry.
     elected: u64,
-    /// The election timeout that was set, in ticks, and for which term and leader.
+    /// The election timeout in ticks, and the term and leader for which it was set.
     timeout: (usize, u64, NodeId),
     /// Leader only: in-flight entries per follower.
     flows: BTreeMap<NodeId, flow::Flow>,
-    /// Ticks as leader without a commit in this term.
+    /// Number of ticks that this replica has been leader without committing an entry in its term.
     ticks_without_commit: usize,
     /// The last term in which a leader was known.
     led_in: u64,
-    /// Number of non-quiescent ticks. Members' last responses are timed on this count.
+    /// Number of ticks during which the group was not quiescent. Serves as the clock for each
+    /// member's last response.
     awake_ticks: u64,
     last_response: BTreeMap<NodeId, u64>,
     /// Whether shard heartbeats replace this group's heartbeats.
@@ -167,8 +168,8 @@ pub struct Group<S: LogStore> {
 }
 
 impl<S: LogStore> Group<S> {
-    /// Opens a replica on its log, of which nothing is read. A replica that is its group's only
-    /// voter campaigns at once.
+    /// Opens a replica on its log without reading any entries. A replica that is its group's only
+    /// voter campaigns immediately.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -194,9 +195,9 @@ impl<S: LogStore> Group<S> {
         let proven = configs.keys().rev().nth(1).copied();
         let proven = proven.filter(|_| bug != Some(Bug::ForgetProvenMembership));
         if let Some(proven) = proven {
-            // A leader proposes a membership change only after applying the previous one, so that
-            // one is committed even if the commit index was lost. A replica lagging by two changes
-            // could win without a real majority.
+            // A leader proposes a membership change only after applying the previous change. The
+            // previous change is therefore committed, even if the commit index was lost. A replica
+            // that lags by two changes could win an election without a real majority.
             log.commit_to(proven);
             configs = configs.split_off(&(proven + 1));
         }
@@ -215,7 +216,7 @@ impl<S: LogStore> Group<S> {
             heartbeat_tick: timing.heartbeat_ticks,
             max_election_tick: TIMEOUT_TICKS_MAX,
             applied: committed,
-            // The library sends only single-entry probes.
+            // raft-rs sends only single-entry probes.
             max_size_per_msg: 0,
             max_inflight_msgs: 1,
             check_quorum: true,
@@ -239,7 +240,7 @@ impl<S: LogStore> Group<S> {
             offers_any: bug == Some(Bug::OfferUnnamed),
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        // The library panics if corruption removed terms from the log.
+        // raft-rs panics if corruption removed terms from the log.
         let make = || RawNode::new(&config, storage, &logger).map_err(|error| error.to_string());
         let made = std::panic::catch_unwind(std::panic::AssertUnwindSafe(make));
         let raw = made
@@ -317,9 +318,9 @@ impl<S: LogStore> Group<S> {
         stands
     }
 
-    /// Processes tick `number`. Leaders on a shard send heartbeats at the same ticks so that they
-    /// are batched. Call it only once after missed ticks. `silent_for` returns the ticks since the
-    /// last heartbeat of a member's shard.
+    /// Processes tick `number`. Leaders on a shard send heartbeats at the same ticks so that the
+    /// heartbeats are batched. After missed ticks, call this method only once. `silent_for` returns
+    /// the number of ticks since the last heartbeat of a member's shard.
     pub fn tick(
         &mut self,
         number: u64,
@@ -347,7 +348,8 @@ impl<S: LogStore> Group<S> {
         self.delay_quorum_check();
         self.contained("ticking", |group| {
             due |= group.raw.tick();
-            // A new leader's first heartbeats are sent early, to align with the shard's.
+            // A new leader sends its first heartbeats early, to align them with those of the
+            // shard's other leaders.
             for _ in 1..beat_ticks {
                 if !group.is_leader() || group.raw.raft.heartbeat_elapsed() == phase {
                     break;
@@ -389,8 +391,8 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Whether this replica may campaign. A sole voter wins immediately, so its log must be
-    /// durable. The library scans unapplied entries for membership changes, so trimming or a
-    /// pending snapshot must not have removed them.
+    /// durable. raft-rs scans unapplied entries for membership changes, so those entries must not
+    /// have been removed by trimming or by a pending snapshot.
     fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let trimmed = log.applied + 1 < self.log().first_index();
@@ -446,8 +448,8 @@ impl<S: LogStore> Group<S> {
         let voters = &self.membership.voters;
         let stands = self.raw.raft.state == StateRole::PreCandidate;
         if stands && voters.iter().any(|member| is_back(member.node)) {
-            // Restart all election slots together so that they do not overlap, and reset their
-            // backoff.
+            // Restart the voters' staggered election timers together so that their campaigns do not
+            // overlap, and reset the backoff.
             let raft = &mut self.raw.raft;
             raft.election_elapsed = self.options.timing.election_ticks;
             self.led_in = raft.term;
@@ -456,8 +458,9 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Reports possible message loss. A leader probes the replica until it responds. Its quiescent
-    /// followers wake, since it may have restarted.
+    /// Reports that messages to `node` may have been lost. A leader probes `node` until it
+    /// responds. If `node` is the leader, a quiescent follower wakes, because the leader may have
+    /// restarted.
     pub fn unreachable(&mut self, node: NodeId) {
         if self.is_leader() {
             self.wake();
@@ -468,7 +471,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// A cold read for this follower is done.
+    /// Reports that a blocking disk read for this follower has finished.
     pub fn cold_done(&mut self, node: NodeId) {
         if let Some(flow) = self.flows.get_mut(&node) {
             flow.resume();
@@ -516,14 +519,14 @@ impl<S: LogStore> Group<S> {
         self.stop(format!("{what}: {reason}"));
     }
 
-    /// Whether a transient error (full disk, failed file creation) stopped the group. It may be
-    /// reopened once the log has space and its entries and hard state are durable.
+    /// Whether a transient error (full disk, failed file creation) stopped the group. The group may
+    /// be reopened once there is disk space and the log's entries and hard state are durable.
     pub fn stopped_for_now(&self) -> bool {
         self.stopped.is_some() && self.transient_failure
     }
 
-    /// Returns the reason if the group stopped because acknowledged entries are missing. It may be
-    /// reopened once the log has all of the leader's entries.
+    /// Returns the reason if the group stopped because acknowledged entries are missing. The group
+    /// may be reopened once the log has all of the leader's entries.
     pub fn lost_end(&self) -> Option<&str> {
         self.stopped.as_deref().filter(|_| self.lost_end)
     }
@@ -559,7 +562,7 @@ impl<S: LogStore> Group<S> {
         self.stopped.get_or_insert(why);
     }
 
-    /// Overrides the election timeout whenever the library has randomized it.
+    /// Overrides the election timeout whenever raft-rs has randomized it.
     fn update_election_timeout(&mut self) {
         let (term, leader) = (self.raw.raft.term, self.raw.raft.leader_id);
         if (self.raw.raft.randomized_election_timeout(), term, leader) == self.timeout {

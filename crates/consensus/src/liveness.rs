@@ -18,7 +18,7 @@ pub struct ShardLiveness {
     heard: BTreeMap<i32, Vec<u64>>,
     /// Shards that were unresponsive at the last check.
     silent: BTreeSet<(i32, usize)>,
-    /// Brokers that came back with another number of shards.
+    /// Brokers that restarted with a different number of shards.
     changed: BTreeSet<i32>,
 }
 
@@ -79,8 +79,9 @@ impl ShardLiveness {
             .unwrap_or(u64::MAX)
     }
 
-    /// Returns brokers that, since the last check, changed their shard count or had a shard reach
-    /// `ticks` without a heartbeat. Shards that never sent one run no quiescent groups.
+    /// Returns the brokers that, since the last check, changed their shard count or had a shard go
+    /// `ticks` ticks without a heartbeat. A shard that has never sent a heartbeat runs no quiescent
+    /// groups.
     pub fn fell_silent(&mut self, ticks: u64) -> BTreeSet<i32> {
         let now = self.now();
         let shards = self.heard.iter().flat_map(|(&broker, shards)| {

@@ -20,18 +20,18 @@ const ENTRY_OVERHEAD_BYTES: u64 = 4096;
 pub enum Proposal {
     /// A validated client batch.
     Batch(Batch),
-    /// A command of a state log.
+    /// A command for a replicated state machine.
     Command(Bytes),
-    /// A move of the log start to this offset, by retention or trim.
+    /// Advances the log start to this offset, because of retention or a trim request.
     LogStart(i64),
-    /// The end of a transaction.
+    /// A marker that ends a transaction.
     Marker(Marker),
     /// A compaction decision for all replicas.
     Decision(Decision),
 }
 
 impl Proposal {
-    /// Bytes of its payload.
+    /// The payload size in bytes.
     pub fn len(&self) -> usize {
         match self {
             Proposal::Batch(batch) => batch.bytes().len(),
@@ -42,13 +42,13 @@ impl Proposal {
         }
     }
 
-    /// Whether it has no payload.
+    /// Whether the payload is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// Frames, or the work that makes them readable.
+/// The result of a read: either the frames, or a disk read that must run first.
 #[derive(Debug)]
 pub enum Frames {
     /// The frames, in order.
@@ -59,7 +59,7 @@ pub enum Frames {
 
 /// A complete, verified snapshot that is durable but not yet installed.
 pub trait Staged {
-    /// The end of the snapshot.
+    /// The log position at which the snapshot ends.
     fn mark(&self) -> SnapshotMark;
 }
 
@@ -67,17 +67,19 @@ pub trait Staged {
 pub trait LogStore: Send {
     /// A staged snapshot.
     type Staged: Staged;
-    /// First index that can be read; the term before it is known.
+    /// The first index that can be read. The term of the preceding entry is also known.
     fn first_index(&self) -> u64;
     /// Index of the last entry; 0 for none.
     fn last_index(&self) -> u64;
-    /// Term of an entry from `first_index - 1` to the last; 0 at index 0.
+    /// Returns the term of an entry between `first_index - 1` and the last index. The term at index
+    /// 0 is 0.
     fn term_at(&self, index: u64) -> Option<u64>;
     /// The highest committed index.
     fn commit_index(&self) -> u64;
     /// The most recently set term and vote.
     fn hard_state(&self) -> HardState;
-    /// Index and payload of the last committed configuration entry; (0, empty) before any.
+    /// Index and payload of the last committed configuration entry, or 0 and an empty payload if
+    /// there is none.
     fn membership(&self) -> (u64, Bytes);
     /// Index and payload of the uncommitted configuration entries, in order. Served from memory, so
     /// corruption does not affect it.
@@ -90,12 +92,12 @@ pub trait LogStore: Send {
     /// Appends a leader's entry.
     ///
     /// # Errors
-    /// Those of the log.
+    /// Storage errors.
     fn append(&self, term: u64, proposal: &Proposal, now_ms: i64) -> Result<Appended, Error>;
     /// Appends a leader's no-op or configuration entry.
     ///
     /// # Errors
-    /// Those of the log.
+    /// Storage errors.
     fn append_internal(
         &self,
         term: u64,
@@ -106,7 +108,7 @@ pub trait LogStore: Send {
     /// Appends a follower's copy of an entry.
     ///
     /// # Errors
-    /// Storage errors, including diverging histories (INV-4).
+    /// Storage errors, including a log that diverges from the leader's (INV-4).
     fn append_frame(&self, frame: &Frame) -> Result<(), Error>;
     /// Removes all entries after the index.
     ///
@@ -120,10 +122,10 @@ pub trait LogStore: Send {
     fn durability(&self) -> Durability;
     /// Advances the commit index.
     fn commit_to(&self, index: u64);
-    /// Entries `from..=to`, at least one, about `max_bytes` at most.
+    /// Reads the entries `from..=to`. Returns at least one entry, and at most about `max_bytes`.
     ///
     /// # Errors
-    /// Those of the log.
+    /// Storage errors.
     fn frames(&self, from: u64, to: u64, max_bytes: usize) -> Result<Frames, Error>;
     /// Bytes of sealed segments that start at or after this index. No I/O.
     fn sealed_bytes_from(&self, index: u64) -> u64;
@@ -131,8 +133,9 @@ pub trait LogStore: Send {
     fn boundary(&self) -> Option<SnapshotMark>;
     /// Makes the commit index a snapshot boundary, regardless of later entries. No I/O.
     fn bound_at_commit(&self);
-    /// Replaces the log with the snapshot, whose end becomes the commit and last index. Until
-    /// [`Durability::index`] reaches it, only previously committed entries are durable.
+    /// Replaces the log with the snapshot, whose last index becomes the log's commit index and last
+    /// index. Until [`Durability::index`] reaches that index, only previously committed entries are
+    /// durable.
     ///
     /// # Errors
     /// Storage errors; nothing is changed.

@@ -10,7 +10,7 @@ use crate::message::NodeId;
 
 /// Version of the encoding.
 const VERSION: u8 = 1;
-/// Maximum number of members in a group, across all roles. Limits decoding.
+/// Maximum number of members in a group, across all roles. The decoder enforces this limit.
 pub const MEMBERS_MAX: usize = 64;
 
 /// A replica and the broker that hosts it.
@@ -18,7 +18,7 @@ pub const MEMBERS_MAX: usize = 64;
 pub struct Member {
     /// The replica.
     pub node: NodeId,
-    /// Its broker.
+    /// The broker that hosts the replica.
     pub broker: i32,
 }
 
@@ -76,7 +76,7 @@ impl Membership {
     }
 }
 
-/// One change of one member.
+/// A membership change that affects one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Adds a voter or promotes a learner.

@@ -1,5 +1,5 @@
-//! Messages between replicas. Separate types keep peers' bytes away from the Raft library's
-//! decoder.
+//! Messages between replicas. These types are separate from those of raft-rs, so that raft-rs never
+//! decodes bytes from a peer.
 
 use bytes::Bytes;
 use timberline_storage::FrameHeader;
@@ -7,7 +7,7 @@ use timberline_storage::FrameHeader;
 /// A replica's Raft ID, unique in the cluster and never reused. 0 means none.
 pub type NodeId = u64;
 
-/// A message of one replica to another of the same group.
+/// A message from one replica to another replica of the same group.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Envelope {
     /// The group's hash chain seed, checked in addition to the replica IDs.
@@ -33,7 +33,7 @@ pub enum Body {
     Vote(Candidacy),
     /// The response to [`Body::Vote`].
     VoteReply(VoteReply),
-    /// Entries, or a probe without any (Raft section 5.3).
+    /// Entries to append, or a probe that carries no entries (Raft section 5.3).
     Append(Append),
     /// The response to [`Body::Append`].
     AppendReply(AppendReply),
@@ -41,7 +41,7 @@ pub enum Body {
     Beat {
         /// The commit index, capped at what the receiver has acknowledged.
         commit: u64,
-        /// Requests quiescence: shard heartbeats replace this group's.
+        /// Requests quiescence, in which shard heartbeats replace this group's heartbeats.
         quiesce: bool,
     },
     /// The response to [`Body::Beat`].
@@ -61,16 +61,17 @@ pub enum Body {
 /// A candidate's log position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidacy {
-    /// Index of its last entry.
+    /// Index of the candidate's last entry.
     pub last_index: u64,
-    /// Term of its last entry.
+    /// Term of the candidate's last entry.
     pub last_term: u64,
     /// The candidate's commit index. A receiver that has the entry with the same term may commit it
     /// too.
     pub commit: u64,
     /// Term of the entry at `commit`.
     pub commit_term: u64,
-    /// Caused by a leadership transfer, so it overrides the leader lease.
+    /// Whether a leadership transfer caused this request. Such a request overrides the leader
+    /// lease.
     pub transfer: bool,
 }
 
@@ -90,7 +91,7 @@ pub struct VoteReply {
 pub struct Append {
     /// Index of the entry before the first frame.
     pub prev_index: u64,
-    /// Term of that entry.
+    /// Term of the entry at `prev_index`.
     pub prev_term: u64,
     /// The leader's commit index.
     pub commit: u64,
@@ -112,7 +113,7 @@ pub struct Frame {
 pub struct AppendReply {
     /// The last durable matching index or, in a rejection, the index that did not match.
     pub index: u64,
-    /// Set when the entry before the first did not match: where to try next.
+    /// The position at which to retry, if the entry preceding the appended entries did not match.
     pub refused: Option<Mismatch>,
     /// The commit index that the follower will still know after a restart.
     pub commit: u64,
@@ -125,18 +126,18 @@ pub struct AppendReply {
 pub struct Mismatch {
     /// Retry after this index.
     pub hint: u64,
-    /// The follower's term at that position.
+    /// The term of the follower's entry at `hint`.
     pub hint_term: u64,
 }
 
-/// The end of a snapshot.
+/// The log position at which a snapshot ends.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotMark {
     /// The last index that the snapshot contains.
     pub index: u64,
     /// The term of the entry at `index`.
     pub term: u64,
-    /// Membership as of that index, encoded.
+    /// The encoded membership as of `index`.
     pub membership: Bytes,
 }
 

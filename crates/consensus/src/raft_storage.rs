@@ -1,8 +1,7 @@
-//! The log as the Raft library sees it: indexes and terms, never payload.
+//! The log as raft-rs sees it: indexes and terms, without payloads.
 //!
-//! An entry is a stub of index, term and type. Payload goes from the log to the wire and from the
-//! wire to the log without passing through the library, so that applying and sending cost it
-//! nothing.
+//! Each entry is a stub that holds an index, a term and a type. Payloads move directly between the
+//! log and the network, so raft-rs does not handle them when entries are applied or sent.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,7 +14,8 @@ use crate::log_store::LogStore;
 use crate::membership::{ConfigEntry, Member, Membership};
 use crate::message::SnapshotMark;
 
-/// A follower receives segments instead of entries only if it lacks more sealed bytes than this.
+/// A follower receives segments instead of entries only if it is missing more than this many bytes
+/// of sealed segments.
 const SHIPPED_FROM_BYTES: u64 = 64 << 20;
 /// The follower must also lack at least 1/N of all sealed bytes. Segment transfers start at the
 /// log's beginning, so a smaller gap closes faster with entries, and a finished transfer must not
@@ -25,8 +25,7 @@ pub(crate) struct RaftStorage<S> {
     pub(crate) log: S,
     /// Unapplied configuration entries, by index.
     pub(crate) configs: BTreeMap<u64, Bytes>,
-    /// The last index received from the library. A leader's proposals reach the log slightly
-    /// earlier.
+    /// The last index received from raft-rs. A leader's proposals reach the log slightly earlier.
     pub(crate) last_index: u64,
     /// Index and term of a no-op that follows the log's last entry but is not written yet.
     pub(crate) deferred: Option<(u64, u64)>,
@@ -34,14 +33,14 @@ pub(crate) struct RaftStorage<S> {
     pub(crate) initial: ConfState,
     /// The hard state at startup.
     pub(crate) hard: timberline_storage::HardState,
-    /// A requested snapshot needs a boundary at or after this index.
+    /// The minimum index at which a requested snapshot must end.
     pub(crate) boundary_wanted: Cell<Option<u64>>,
     /// Injected bug: offer snapshots whose membership omits the receiver.
     #[cfg(feature = "planted-bugs")]
     pub(crate) offers_any: bool,
 }
 
-/// The library's form of a membership.
+/// Converts a membership to the raft-rs type.
 pub(crate) fn conf_state(membership: &Membership) -> ConfState {
     let ids = |members: &[Member]| members.iter().map(|member| member.node).collect::<Vec<_>>();
     let mut state = ConfState::default();
@@ -109,12 +108,14 @@ impl<S: LogStore> Storage for RaftStorage<S> {
         if context.can_async() && self.is_shipped(low) {
             return Err(StorageError::Compacted.into());
         }
-        // A probe needs one entry. Other callers need all, and stubs are small.
+        // A probe needs only one entry. Other callers need the whole range, which is cheap because
+        // the entries have no payload.
         let high = match context.can_async() {
             true => high.min(low + 1),
             false => high,
         };
-        // Another thread may move the first index meanwhile: that is `Compacted`, too.
+        // Another thread may advance the first index concurrently. That case is also reported as
+        // `Compacted`.
         (low..high)
             .map(|index| Ok(self.stub(index, self.term(index)?)))
             .collect()
@@ -138,8 +139,8 @@ impl<S: LogStore> Storage for RaftStorage<S> {
         Ok(self.last_index)
     }
 
-    /// Offers only snapshots whose membership includes the receiver, since the library silently
-    /// drops others. Entries after the boundary follow as appends.
+    /// Offers only snapshots whose membership includes the receiver, since raft-rs silently drops
+    /// other snapshots. Entries after the snapshot's end follow as appends.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         #[cfg(feature = "planted-bugs")]
         if self.offers_any
@@ -148,7 +149,7 @@ impl<S: LogStore> Storage for RaftStorage<S> {
         {
             return Ok(snapshot(&mark, &members.result));
         }
-        // A membership is committed before the library sends to its members.
+        // A membership is committed before raft-rs sends messages to its members.
         let named_from = self.log.membership().0;
         let from = named_from
             .max(request_index)
@@ -165,7 +166,7 @@ impl<S: LogStore> Storage for RaftStorage<S> {
     }
 }
 
-/// The library's form of a snapshot: where it ends, no data.
+/// Builds a raft-rs snapshot, which holds the end position but no data.
 pub(crate) fn snapshot(mark: &SnapshotMark, members: &Membership) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();

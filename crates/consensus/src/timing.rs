@@ -1,4 +1,4 @@
-//! Election timeouts. Successors are ranked so that they do not split the vote.
+//! Election timeouts. Voters campaign in a ranked order so that they do not split the vote.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +13,13 @@ use crate::message::NodeId;
 pub struct Timing {
     /// Election timeout. A leader that reaches no majority for this long steps down.
     pub election_ticks: usize,
-    /// Extra time for a leader that has not yet committed in its term.
+    /// Extra time before stepping down, for a leader that has not yet committed in its term.
     pub settle_ticks: usize,
     /// Heartbeat interval.
     pub heartbeat_ticks: usize,
     /// Delay after the election timeout before the first successor campaigns.
     pub first_ticks: usize,
-    /// Delay between consecutive successors.
+    /// Delay between the campaigns of consecutive voters in the succession order.
     pub rank_ticks: usize,
     /// Leadership transfer timeout. Proposals are blocked during a transfer. The target may still
     /// be elected afterward.
@@ -28,13 +28,14 @@ pub struct Timing {
     pub silent_ticks: usize,
     /// Quiescence renewal interval, a multiple of the heartbeat interval.
     pub renew_ticks: usize,
-    /// Time without a renewal after which a follower presumes its leader dead, even if the shard is
-    /// alive.
+    /// Time without a quiescence renewal after which a follower presumes its leader dead, even if
+    /// the leader's shard is alive.
     pub forget_ticks: usize,
 }
 
 impl Default for Timing {
-    /// For ticks of 25 ms: 300 ms, 3 s, 100 ms, 50 ms, 100 ms, 100 ms, 200 ms, 2 s, 6 s.
+    /// With 25 ms ticks, the defaults in field order are 300 ms, 3 s, 100 ms, 50 ms, 100 ms, 100
+    /// ms, 200 ms, 2 s and 6 s.
     fn default() -> Timing {
         Timing {
             election_ticks: 12,
@@ -50,7 +51,8 @@ impl Default for Timing {
     }
 }
 
-/// Maximum doublings of the election slot while elections fail.
+/// Maximum number of times that a voter's time slot for campaigning doubles while elections keep
+/// failing.
 const DOUBLINGS_MAX: u64 = 3;
 
 impl Timing {
@@ -71,11 +73,11 @@ impl Timing {
         }
     }
 
-    /// The election timeout of `node` under `leader` (0 if unknown), `in_vain` terms after the
-    /// first leaderless term.
+    /// Returns the election timeout of `node`. `leader` is the current leader (0 if unknown), and
+    /// `in_vain` is the number of terms since the first leaderless term.
     ///
-    /// To avoid repeated split votes, each voter has its own slot, which rotates every term. Slots
-    /// grow to accommodate slow hosts.
+    /// To avoid repeated split votes, each voter campaigns in its own time slot, and the slots
+    /// rotate every term. Slots grow to accommodate slow hosts.
     pub(crate) fn timeout(
         &self,
         membership: &Membership,

@@ -153,7 +153,7 @@ pub fn read_request<R: Request>(message: Bytes, version: i16) -> Result<R, Error
 fn with_length(output: Output) -> Vec<Bytes> {
     let mut pieces = output.finish();
     let length = total(&pieces) as u32;
-    // The first piece is small: it holds the header.
+    // The first buffer is small, because it holds the header.
     match pieces.first_mut() {
         Some(first) => {
             let mut begin = BytesMut::with_capacity(4 + first.len());

@@ -178,7 +178,8 @@ fn counts_and_lengths_that_lie_cost_nothing() {
     assert_eq!(read(&[0x80, 0, 0, 0], 1), Error::Missing);
     assert_eq!(read(&[0xff, 0xff, 0xff, 0xff, 0x7f], 9), Error::Number);
     assert_eq!(read(&[0, 0, 0, 1, 0, 9, b'a'], 1), Error::Short(8));
-    // As many elements as there are bytes, but they would take a hundred times as much in memory.
+    // The element count fits in the remaining bytes, but the decoded elements would need a hundred
+    // times as much memory.
     let mut many = vec![0x00, 0x0f, 0x42, 0x41];
     many.resize(1_100_000, 0);
     assert_eq!(read(&many, 1), Error::Parts);

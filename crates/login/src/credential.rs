@@ -91,9 +91,9 @@ pub struct Credential {
     pub iterations: u32,
     /// The salt.
     pub salt: Vec<u8>,
-    /// Verifies the client's proof.
+    /// The key that verifies the client's SCRAM proof.
     pub stored_key: Vec<u8>,
-    /// Signs the server's proof.
+    /// The key that produces the server's SCRAM signature.
     pub server_key: Vec<u8>,
 }
 

@@ -15,7 +15,7 @@ pub enum ScramError {
     /// The message is not valid SCRAM.
     #[error("malformed authentication message: {0}")]
     Malformed(&'static str),
-    /// The proof is wrong.
+    /// The client's SCRAM proof is incorrect.
     #[error("unknown user or wrong password")]
     Wrong,
 }
@@ -35,7 +35,7 @@ pub struct ClientFirst {
 /// The server's challenge, and the state needed to verify the reply.
 pub struct Challenge {
     credential: Credential,
-    /// The client's nonce; `nonce` is the combined one.
+    /// The client's part of the nonce. `nonce` combines the client's and the server's parts.
     client_nonce: String,
     nonce: String,
     header: String,
@@ -111,8 +111,8 @@ impl ClientFirst {
         })
     }
 
-    /// Creates the challenge. `known` is the user's credential. For an unknown user, a stable fake
-    /// one is derived from `secret`.
+    /// Creates the challenge. `known` is the user's credential. For an unknown user, a
+    /// deterministic fake credential is derived from `secret`.
     pub fn challenge(
         self,
         mechanism: Mechanism,
@@ -208,7 +208,8 @@ mod tests {
             assert_eq!(challenge.finish(right.as_bytes()), Err(ScramError::Wrong));
             let (_, challenge, wrong) = ask("a", "pen", Some(&kept));
             assert_eq!(challenge.finish(wrong.as_bytes()), Err(ScramError::Wrong));
-            // An unknown user gets a stable salt and the same error.
+            // An unknown user always gets the same salt, and gets the same error as for a wrong
+            // password.
             let salt = |asked: &str| asked.split(',').nth(1).unwrap().to_owned();
             let (_, challenge, guess) = ask("nobody", "pencil", None);
             let (_, again, _) = ask("nobody", "pencil", None);

@@ -81,7 +81,7 @@ impl Jwk {
                 e: decode(&self.e?)?,
             },
             ("EC", None | Some("ES256")) if self.crv.as_deref() == Some("P-256") => {
-                // An uncompressed point.
+                // Encode the key as an uncompressed elliptic curve point.
                 Kind::P256([vec![4], decode(&self.x?)?, decode(&self.y?)?].concat())
             }
             _ => return None,

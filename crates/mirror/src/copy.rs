@@ -19,11 +19,11 @@ const PAUSE: Duration = Duration::from_millis(200);
 const FULL_PAUSE: Duration = Duration::from_millis(10);
 /// Timeout for committing offsets.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Checkpoints per request. Each may be several kilobytes.
+/// Maximum number of checkpoints per request. Each checkpoint may be several kilobytes.
 const CHECKPOINTS_PER_REQUEST: usize = 256;
 
-/// Copies one broker's partitions until the deadline, until none is ready or, if `ends` is set,
-/// until caught up.
+/// Copies one broker's partitions until the deadline passes or no partition is ready. If `ends` is
+/// set, also stops once the copy has caught up.
 pub(crate) async fn from_leader(
     mut leader: Connection,
     mut partitions: Vec<&mut Partition>,
@@ -51,7 +51,8 @@ pub(crate) async fn from_leader(
         }
         return Ok(leader);
     }
-    // Rotate the first partition, because a response may fill up before reaching the last.
+    // Rotate which partition is listed first, because a fetch response may fill up before it
+    // reaches the last partition.
     for first in (0..partitions.len()).cycle() {
         if !partitions.iter().any(|one| one.is_ready()) {
             tokio::time::sleep(PAUSE).await;

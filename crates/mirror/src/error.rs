@@ -58,7 +58,7 @@ pub enum Error {
     },
 }
 
-/// Maximum problems listed in an error. The rest were reported earlier.
+/// Maximum number of problems listed in an error. The remaining problems were reported earlier.
 const NAMED_MAX: usize = 10;
 
 fn listed(problems: &[String]) -> String {

@@ -20,12 +20,12 @@ pub(crate) const CHECKPOINT_GROUP_PREFIX: &str = "mirror-";
 const CONCURRENT_COMMITS: usize = 16;
 /// Maximum size of an offset's metadata in bytes.
 const METADATA_BYTES_MAX: usize = 4096;
-/// Maximum notes kept to suppress repeats.
+/// Maximum number of reported notices that are remembered to suppress duplicates.
 const REPORTED_MAX: usize = 1000;
 /// Maximum characters of a group name in a message.
 const NAME_CHARS_MAX: usize = 60;
 
-/// The offsets committed to the target and the notes already reported.
+/// The group offsets committed to the target, and the notices already reported to the user.
 #[derive(Default)]
 pub(crate) struct Groups {
     /// A `BTreeMap`, because a hash table would retain its peak capacity.
@@ -165,7 +165,7 @@ impl Groups {
         }
     }
 
-    /// Returns a commit if the offset has changed or needs refreshing.
+    /// Returns the offset commit to send, if the offset has changed or must be recommitted.
     async fn due(
         &self,
         group: &str,
@@ -209,7 +209,7 @@ pub(crate) fn is_checkpoints(group: &str, offsets: &[Committed]) -> bool {
     group.starts_with(CHECKPOINT_GROUP_PREFIX) && !offsets.is_empty() && offsets.iter().all(is_one)
 }
 
-/// Builds the note for a share group, which has no committed offsets to copy.
+/// Builds the user notice for a share group, which has no committed offsets to copy.
 pub(crate) fn share_group_note(group: &str) -> String {
     format!(
         "{} is not copied: share groups are not supported",
@@ -217,7 +217,7 @@ pub(crate) fn share_group_note(group: &str) -> String {
     )
 }
 
-/// Builds the note for a rejected offset commit.
+/// Builds the user notice for a rejected offset commit.
 fn rejected_commit_note(name: &str, error: &timberline_client::ApiError) -> String {
     match error.reason {
         Some(Reason::CommitBehind) => {

@@ -50,9 +50,9 @@ pub use source::{Access, Login};
 use partition::{BUFFER_BYTES, CODEC, Halt, Partition, Target};
 use source::{Source, View};
 
-/// How long a pass copies before it stores a checkpoint.
+/// How long each pass of the mirror's main loop copies records before it stores a checkpoint.
 const PASS_DURATION: Duration = Duration::from_secs(5);
-/// Minimum duration of a pass, to avoid spinning when there is nothing to copy.
+/// Minimum duration of a pass of the main loop, to avoid spinning when there is nothing to copy.
 const PASS_DURATION_MIN: Duration = Duration::from_millis(500);
 /// Delay before retrying a failed pass.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -68,13 +68,13 @@ pub struct Progress {
     pub topics: usize,
     /// The number of mirrored partitions.
     pub partitions: usize,
-    /// Records that were copied since the start.
+    /// The number of records copied since the mirror started.
     pub copied: u64,
     /// An upper bound on the source records not yet copied.
     pub behind: u64,
-    /// Records that the source deleted before they could be copied.
+    /// The number of records that the source deleted before they could be copied.
     pub missed: u64,
-    /// Records skipped because they cannot be copied.
+    /// The number of records skipped because they cannot be copied.
     pub left_out: u64,
     /// The number of groups whose offsets are mirrored.
     pub groups: usize,
@@ -86,7 +86,7 @@ pub enum MirrorEvent<'a> {
     /// A notice that something is not copied exactly. Each is reported once, if possible before the
     /// topic's first record is written.
     Note(&'a str),
-    /// The progress after a pass.
+    /// The progress after a pass of the mirror's main loop.
     Progress(&'a Progress),
 }
 
@@ -98,7 +98,8 @@ pub struct Mirror {
     options: Options,
     stop: Arc<AtomicBool>,
     partitions: BTreeMap<(Arc<str>, i32), Partition>,
-    /// Partitions that have not started because no target leader has reported their offsets.
+    /// Partitions for which copying has not started, because no leader in the target cluster has
+    /// reported their offsets.
     absent: BTreeSet<(Arc<str>, i32)>,
     /// Partitions that this mirror cannot copy, with the reasons.
     abandoned: BTreeMap<(Arc<str>, i32), String>,
@@ -316,7 +317,7 @@ impl Mirror {
         })
     }
 
-    /// Collects the partitions' notes and abandons those that failed permanently.
+    /// Collects each partition's user notices, and abandons the partitions that failed permanently.
     fn note_partitions(&mut self) {
         let mut ended = Vec::new();
         for (key, one) in &mut self.partitions {

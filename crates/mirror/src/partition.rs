@@ -27,11 +27,11 @@ use crate::settings::{MESSAGE_BYTES, largest_message};
 use crate::source::committed;
 use crate::written::UncheckpointedRecords;
 
-/// How long a pass waits for acknowledgements. A slower partition is assumed to have no target
-/// leader and delays the others only once.
+/// How long a pass of the main loop waits for acknowledgements. A partition that takes longer is
+/// assumed to have no leader in the target, and delays the other partitions only once.
 pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limits on in-flight bytes, per partition and in total. Above them only idle partitions may send,
-/// so leaderless partitions cannot fill the buffer.
+/// Limits on in-flight bytes, per partition and in total. Above these limits, only idle partitions
+/// may send, so leaderless partitions cannot fill the buffer.
 const SENT_BYTES_MAX: usize = 1 << 20;
 const BUFFERED_BYTES_MAX: usize = BUFFER_BYTES / 2;
 /// Buffer size for in-flight records.
@@ -47,7 +47,7 @@ pub(crate) const CODEC: Codec = Codec::Lz4;
 /// Maximum resends while a topic change propagates to the brokers.
 const RESEND_MAX: u32 = 20;
 const RESEND_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum notes per partition and pass. Further notes are only counted.
+/// Maximum number of user notices per partition in one pass. Further notices are only counted.
 const NOTES_MAX: usize = 20;
 
 /// Handles to the target cluster.
@@ -83,7 +83,7 @@ pub(crate) struct Partition {
     pub(crate) positions: Positions,
     pub(crate) copied: u64,
     pub(crate) missed: u64,
-    /// Records that were skipped and reported because they cannot be copied.
+    /// The number of records that were skipped and reported because they cannot be copied.
     pub(crate) left_out: u64,
     /// The source's end offset, once known.
     end: Option<i64>,
@@ -94,7 +94,7 @@ pub(crate) struct Partition {
     bytes_max: usize,
     /// In-flight writes, tracked by the last record of each source batch.
     sent: VecDeque<Sent>,
-    /// Whether writes were still unacknowledged at the end of their pass.
+    /// Whether any writes were still unacknowledged at the end of the pass that sent them.
     pub(crate) is_late: bool,
     /// The last stored checkpoint and when it was stored.
     stored: (String, Instant),
@@ -108,7 +108,7 @@ pub(crate) struct Partition {
 struct Sent {
     /// The expected target offset.
     target_offset: i64,
-    /// Resolves to the actual offset.
+    /// Resolves to the offset at which the record was written in the target.
     delivery: Pin<Box<dyn Future<Output = Result<i64, ClientError>> + Send + Sync>>,
     /// The size of the records that this entry covers.
     bytes: usize,
@@ -164,8 +164,8 @@ impl Partition {
         self.sent.is_empty()
     }
 
-    /// Whether copying may proceed. It requires a checkpoint, so that the records are recognized
-    /// after a crash.
+    /// Whether copying may proceed. A checkpoint must exist first, so that the copied records are
+    /// recognized after a crash.
     pub(crate) fn is_ready(&self) -> bool {
         self.source_error.is_none() && self.halted.is_none() && !self.stored.0.is_empty()
     }
@@ -253,7 +253,8 @@ impl Partition {
         Ok(())
     }
 
-    /// Returns whether all records were handled. The rest are fetched again.
+    /// Copies records and returns whether all of them were handled. Unhandled records are fetched
+    /// again.
     async fn copy_records(
         &mut self,
         records: Vec<Record>,
@@ -378,7 +379,8 @@ impl Partition {
         record: &Record,
         target: &Target<'_>,
     ) -> Result<Option<String>, Error> {
-        // Check first, because a request above the brokers' own limit gets no response.
+        // Check the size first, because a request that exceeds the brokers' own limit gets no
+        // response.
         let packed = match compressed_len(record) {
             Ok(packed) if packed <= self.bytes_max => return Ok(None),
             Ok(packed) => packed,
@@ -541,14 +543,14 @@ impl Partition {
         }
     }
 
-    /// Whether more may be sent.
+    /// Whether the in-flight limits allow sending more records.
     pub(crate) fn has_room(&self, producer: &Producer) -> bool {
         let bytes: usize = self.sent.iter().map(|sent| sent.bytes).sum();
         let fits = bytes < SENT_BYTES_MAX && producer.buffered_bytes() < BUFFERED_BYTES_MAX;
         self.sent.is_empty() || fits && !self.is_late
     }
 
-    /// Waits for in-flight writes, unless the partition is already late.
+    /// Waits for in-flight writes, unless the partition's acknowledgements are already overdue.
     pub(crate) async fn await_acks(&mut self, until: Instant) {
         while let Some(sent) = self.sent.front_mut() {
             let until = if self.is_late { Instant::now() } else { until };

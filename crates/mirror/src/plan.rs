@@ -21,7 +21,7 @@ const TRANSACTIONS: &str = "__transaction_state";
 /// A preview of what the mirror would copy and how the copy would differ from the source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Topics that would be copied.
+    /// The number of topics that would be copied.
     pub topics: usize,
     /// The number of partitions in those topics.
     pub partitions: usize,

@@ -1,7 +1,8 @@
 //! Maps source offsets to target offsets. Unless offsets are preserved, they diverge after each
 //! source gap: deleted records, transaction markers and compacted records.
 
-/// Maximum runs kept, chosen so that their text form fits in a commit's metadata.
+/// Maximum number of contiguous offset ranges to keep, chosen so that their text form fits in an
+/// offset commit's metadata.
 const RUNS_MAX: usize = 90;
 /// The prefix of the topic ID in the text form. Older mirrors wrote no ID.
 const ID: &str = "id:";
@@ -13,7 +14,7 @@ const KEEPS: &str = "keeps-offsets";
 struct Run {
     source: i64,
     target: i64,
-    /// False if runs following this one were discarded.
+    /// False if the offset ranges that followed this range were discarded.
     is_exact: bool,
 }
 
@@ -93,7 +94,7 @@ impl Positions {
         self.source = self.source.max(source);
     }
 
-    /// Discards every second run in the older half.
+    /// Discards every second offset range in the older half of the mapping.
     fn thin_old_runs(&mut self) {
         let half = self.runs.len() / 2;
         let mut at = 0;
@@ -107,7 +108,8 @@ impl Positions {
             .for_each(|run| run.is_exact = false);
     }
 
-    /// Translates a consumer's source offset. The result may repeat records but never skips one.
+    /// Translates a consumer's source offset to a target offset. A consumer that resumes there may
+    /// receive records again, but never skips a record.
     pub(crate) fn target_offset_of(&self, source: i64) -> i64 {
         if self.keeps_offsets {
             return source.min(self.target);
@@ -203,7 +205,7 @@ mod tests {
 
     #[test]
     fn translation_never_skips_records_despite_many_gaps() {
-        // A marker follows every third record.
+        // A transaction marker follows every third record.
         let offsets: Vec<i64> = (0..20_000).filter(|offset| offset % 4 != 3).collect();
         check(&offsets, 19_900);
     }

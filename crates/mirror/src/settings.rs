@@ -22,17 +22,17 @@ const ALWAYS_COPIED: [&str; 4] = [CLEANUP, MESSAGE_BYTES, "retention.bytes", "re
 const IN_SYNC: &str = "min.insync.replicas";
 /// Every topic accepts records of this size.
 const MESSAGE_BYTES_MIN: usize = 64;
-/// Longer durations count as unlimited.
+/// Durations longer than this count as unlimited.
 const UNLIMITED_MS: i64 = 36_500 * 86_400_000;
 
 /// Where a value is set in the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// On the topic.
+    /// The value is set on the topic.
     Topic,
-    /// In the broker configuration.
+    /// The value is set in the broker configuration.
     Brokers,
-    /// Nowhere: the built-in default applies.
+    /// The value is not set, so the built-in default applies.
     BuiltIn,
 }
 
@@ -71,7 +71,7 @@ impl Setting {
     }
 }
 
-/// Each difference, with the topics that it affects.
+/// Each difference between the source and the target, with the topics that it affects.
 #[derive(Default)]
 pub(crate) struct Differences(BTreeMap<String, Vec<Arc<str>>>);
 
@@ -82,7 +82,7 @@ impl Differences {
         }
     }
 
-    /// Drains the differences, one line each.
+    /// Removes all differences and returns one line of text for each.
     pub(crate) fn take(&mut self) -> Vec<String> {
         let found = std::mem::take(&mut self.0).into_iter();
         let line =
@@ -256,7 +256,7 @@ pub(crate) async fn largest_message(
     largest(wanted, accepts).await
 }
 
-/// The largest number of bytes that is accepted, up to `wanted`.
+/// Finds the largest size limit that the target accepts, up to `wanted` bytes.
 async fn largest(
     wanted: usize,
     accepts: impl AsyncFn(usize) -> Result<bool, Error>,

@@ -30,7 +30,8 @@ const DELETED_AFTER: Duration = Duration::from_secs(10);
 /// How long a target's end offset must be unchanged to be trusted, because a crashed mirror's
 /// writes may still arrive.
 const STABLE_PERIOD: Duration = Duration::from_millis(500);
-/// Maximum checks for stable end offsets, and the number of topics checked concurrently.
+/// The maximum number of checks for unchanged end offsets, and the number of topics checked
+/// concurrently.
 const STABLE_CHECKS_MAX: u32 = 60;
 const CONCURRENT_CHECKS: usize = 16;
 /// A topic whose checkpoint is older than this is assumed to have no writes in flight.
@@ -176,8 +177,8 @@ impl Mirror {
         self.await_stable_ends(&restarted).await
     }
 
-    /// Ensures that the target topic exists and starts its available partitions. Returns whether
-    /// any started.
+    /// Ensures that the target topic exists and starts copying its available partitions. Returns
+    /// whether copying started for any partition.
     async fn adopt(&mut self, name: &Arc<str>, topic: &Topic) -> Result<bool, Error> {
         let count = topic.leaders.len() as i32;
         let mut target_topic = self.ensure_topic(name, topic).await?;
@@ -228,7 +229,8 @@ impl Mirror {
         }
     }
 
-    /// Starts or resumes the partitions that have a target leader. Returns whether there were any.
+    /// Starts or resumes copying the partitions that have a leader in the target. Returns whether
+    /// there were any such partitions.
     async fn start_partitions(
         &mut self,
         name: &Arc<str>,

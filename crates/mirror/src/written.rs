@@ -6,8 +6,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use timberline_record::Record;
 
-/// Target records after the last checkpoint of a crashed mirror. Matching source records are not
-/// copied again.
+/// The records that a crashed mirror wrote to the target after its last checkpoint. Matching source
+/// records are not copied again.
 pub(crate) struct UncheckpointedRecords {
     /// The target offset of the next unmatched record.
     next: i64,
@@ -20,7 +20,8 @@ pub(crate) struct UncheckpointedRecords {
 }
 
 impl UncheckpointedRecords {
-    /// Covers the range from the checkpoint `next` to the target's `end`.
+    /// Creates a tracker for the target offsets from the checkpoint `next` up to the target's
+    /// `end`.
     pub(crate) fn new(next: i64, end: i64, with_times: bool) -> UncheckpointedRecords {
         UncheckpointedRecords {
             next,

@@ -1,7 +1,7 @@
 //! Delivers produce responses from a shard to the waiting stream or call.
 //!
 //! A stream's responses go through one [`AckSink`], bounded by the stream's in-flight limit. The
-//! shard wakes a stream once per burst, not once per batch.
+//! shard wakes a stream once per iteration of the shard loop, not once per batch.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -57,7 +57,8 @@ impl AckSink {
     }
 }
 
-/// Streams to wake at the end of a burst. Each stream appears at most once.
+/// Streams to wake at the end of the current iteration of the shard loop. Each stream appears at
+/// most once.
 #[derive(Default)]
 pub(crate) struct Wakes {
     sinks: Vec<Arc<AckSink>>,
@@ -158,7 +159,8 @@ impl Ticket {
         self.permit.partition()
     }
 
-    /// Queues the response. A stream is woken at the end of the burst.
+    /// Queues the response. A waiting stream is woken at the end of the current iteration of the
+    /// shard loop.
     pub(crate) fn complete(self, outcome: Outcome, metrics: &Metrics, wakes: &mut Wakes) {
         if let Some(records) = self.records {
             let code = match &outcome {

@@ -99,9 +99,9 @@ impl OwnHost {
         }
     }
 
-    /// Completes when a seed is reachable from a better address. An address is better if the
-    /// current one is lost or unreachable (after a new lease, or when an interface came up late),
-    /// or if only the new one is listed as a seed.
+    /// Completes when a seed is reachable from a better local address. A new address is better if
+    /// the current address is lost or unreachable (after a new DHCP lease, or when an interface
+    /// came up late), or if only the new address is listed as a seed.
     pub async fn changed(self, config: &BrokerConfig, is_unreached: impl Fn() -> bool) -> IpAddr {
         let Some(own) = self.0 else {
             return std::future::pending().await;
@@ -129,8 +129,8 @@ impl OwnHost {
             if works && (is_seed(config, own).await || !is_seed(config, new).await) {
                 continue;
             }
-            // A route alone proves nothing: while a switch restarts, another network's default
-            // route remains. The original route may be back by now.
+            // A route does not prove that a seed is reachable: while a switch restarts, another
+            // network's default route remains. Also check whether the original route has returned.
             if any_seed_reachable(config).await && found().await == Some(new) {
                 return new;
             }
@@ -325,7 +325,7 @@ mod tests {
             addresses.map(|ip| SocketAddr::from((ip, 7072))).to_vec()
         };
         let bridge = name(0)[0].ip();
-        // The second seed, and a broker that is not a seed.
+        // Test the second seed, and a broker that is not a seed.
         for host in [2, 4] {
             let own = name(host)[1].ip();
             let source = |to: SocketAddr| Some(if to.ip() == bridge { bridge } else { own });

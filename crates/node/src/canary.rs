@@ -17,14 +17,14 @@ use timberline_state::metadata::plan::{self, NewTopic};
 use timberline_state::metadata::table::{Broker, Table, Topic};
 use timberline_state::topic::name::CANARY;
 
-/// Records are read immediately, so retention is short.
+/// The canary topic's configuration. Records are read immediately, so retention is short.
 const CONFIG: [(&str, &str); 3] = [
     ("retention.ms", "600000"),
     ("segment.bytes", "1048576"),
     ("segment.ms", "300000"),
 ];
 
-/// Requests that the controller create the topic or add partitions.
+/// Internal RPC that makes the controller create the canary topic or add partitions to it.
 pub(crate) const MAKE: &str = "internal.MakeCanary";
 
 /// The canary's access to its topic and metrics.

@@ -15,7 +15,7 @@ pub struct ConnectedClient {
     pub client_id: String,
     /// The client library. Empty if the client does not report it.
     pub software: String,
-    /// The library's version.
+    /// The client library's version.
     pub version: String,
     /// The client's address.
     pub host: String,

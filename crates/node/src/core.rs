@@ -53,16 +53,17 @@ pub(crate) struct Core {
     pub(crate) metadata: Arc<Frontend>,
     /// Partition leaders and broker liveness, which are not in the metadata log.
     pub(crate) cluster: Arc<Cluster>,
-    /// Authorization.
+    /// The authentication, authorization and quota state.
     pub(crate) access: AccessControl,
     /// The broker's certificate, if any listener uses TLS.
     pub(crate) tls: Option<Arc<BrokerTls>>,
     /// The cluster ID, available even before it is recorded in the metadata.
     pub(crate) cluster_id: String,
     pub(crate) budget: Arc<Budget>,
-    /// Identifies the current boot of the data directory.
+    /// Identifies the current broker start (boot) on this data directory.
     pub(crate) boot: Boot,
-    /// Whether this boot has been checked against the metadata.
+    /// Whether the data directory has been checked against the metadata for a rollback since
+    /// startup.
     pub(crate) boot_verified: AtomicBool,
     /// Whether peers respond to this broker but none of them connects to it.
     pub(crate) is_unreached: AtomicBool,
@@ -210,7 +211,8 @@ impl Core {
         let _ = tokio::time::timeout(LEADERS_WAIT, all).await;
     }
 
-    /// Whether this broker has been without a controller for longer than elections take.
+    /// Returns a message if this broker has been without a controller for longer than an election
+    /// takes.
     pub(crate) fn missing_controller(&self) -> Option<String> {
         let missed = self.cluster.without_controller_for();
         let missed = missed.filter(|span| *span >= CONTROLLER_GRACE)?;

@@ -49,8 +49,8 @@ impl io::Write for LogTail {
     }
 }
 
-/// Evicts before appending, because exceeding the capacity once would double the queue's memory
-/// permanently.
+/// Appends log output. Evicts old lines first, because exceeding the capacity once would double the
+/// queue's memory permanently.
 fn keep(log: &mut VecDeque<u8>, bytes: &[u8]) {
     if bytes.len() > LOG_BYTES_MAX {
         return;

@@ -88,7 +88,7 @@ pub struct KnownBroker {
 pub struct Recovered {
     /// The replica's state before the recovery.
     pub before: MetadataReplica,
-    /// The new generation.
+    /// The new cluster generation, which each unclean recovery increments.
     pub generation: u32,
     /// The generation's first term, higher than all earlier terms.
     pub term: u64,
@@ -98,7 +98,7 @@ pub struct Recovered {
     pub others: Vec<i32>,
     /// The number of partitions without a majority on the remaining brokers.
     pub partitions_without_majority: usize,
-    /// The number of those partitions without any remaining replica.
+    /// The number of partitions that have no replica on the remaining brokers.
     pub partitions_gone: usize,
 }
 
@@ -136,8 +136,8 @@ fn refused(why: impl Into<String>) -> Error {
     Error::Refused(why.into())
 }
 
-/// An open data directory and the table built from its whole metadata log, including possibly
-/// uncommitted entries.
+/// An open data directory and the cluster metadata built from its whole metadata log, including
+/// possibly uncommitted entries.
 struct Opened {
     store: Store,
     log: Arc<Log>,
@@ -319,7 +319,8 @@ impl Opened {
         (without, gone)
     }
 
-    /// Writes both entries, the term and the commit index in one group commit.
+    /// Writes the recovery command, the new membership, the term and the commit index in one group
+    /// commit.
     fn write(self, plan: &Plan) -> Result<(), Error> {
         let command = pb::MetadataCommand {
             command: Some(Command::BeginGeneration(plan.begin.clone())),
@@ -355,7 +356,7 @@ impl Opened {
     }
 }
 
-/// Builds the metadata table by replaying the whole log.
+/// Builds the cluster metadata by replaying the whole log.
 fn replay(log: &Arc<Log>) -> Result<Table, Error> {
     let mut table = Table::default();
     let mut failed = None;

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::warnings::Warnings;
 
-/// The phases, in order.
+/// The broker's lifecycle phases, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// Recovering; nothing is served yet.
@@ -23,7 +23,7 @@ pub enum Phase {
     Stopped,
 }
 
-/// Shared by everything that starts or ends with the broker.
+/// The broker's lifecycle state, shared by all components that start or stop with the broker.
 pub struct Lifecycle {
     phase: watch::Sender<Phase>,
     active: AtomicUsize,
@@ -178,8 +178,8 @@ impl Lifecycle {
         Active(Arc::clone(self))
     }
 
-    /// Counts a producer until the guard is dropped, when it disconnects or learns of the new
-    /// leaders.
+    /// Counts a producer that still considers this broker a leader. Drop the guard when the
+    /// producer disconnects or learns of the new leaders.
     pub fn unaware(self: &Arc<Self>) -> Unaware {
         self.unaware.send_modify(|count| *count += 1);
         Unaware(Arc::clone(self))

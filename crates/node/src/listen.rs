@@ -26,8 +26,8 @@ use crate::addresses::reached_by;
 use crate::lifecycle::Lifecycle;
 use crate::quiet::LogLimiter;
 
-/// Bytes of HTTP/2's connection preface (RFC 9113, section 3.4); an HTTP/1.1 request is not
-/// shorter.
+/// Size in bytes of the HTTP/2 connection preface (RFC 9113, section 3.4). An HTTP/1.1 request is
+/// at least this long.
 const FIRST_BYTES: usize = 24;
 /// TCP keepalive, which preserves firewall state for idle connections and detects dead hosts.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
@@ -43,7 +43,8 @@ pub struct Listener {
     key: &'static str,
     slots: Arc<Semaphore>,
     handshake_timeout: Duration,
-    /// Disconnects a peer that reads nothing for this long. `None` if the protocol handles that.
+    /// How long a peer may read nothing before it is disconnected. `None` if the protocol has its
+    /// own timeout.
     write_timeout: Option<Duration>,
     /// Bytes that a peer must send for its handshake to count as complete.
     first_bytes: usize,
@@ -158,7 +159,8 @@ impl Listener {
         self
     }
 
-    /// Returns `None` if the address is at its limit.
+    /// Counts a connection against the per-address limit. Returns `None` if the address is at its
+    /// limit.
     fn slot_of(&self, address: IpAddr) -> Option<Option<AddressSlot>> {
         if self.address_max == 0 {
             return Some(None);
@@ -321,7 +323,7 @@ impl Connection {
         }
     }
 
-    /// Logs a handshake failure, of which the client learns few details.
+    /// Logs a handshake failure, because the client receives few details about it.
     fn report_handshake_error(&self, error: &io::Error) {
         let is_of_handshake = matches!(
             error.kind(),

@@ -3,9 +3,11 @@
 //! Once a second, a ping is put in the work queue of each shard, the metadata thread and the
 //! flusher. A thread is stalled if its ping stays pending beyond a limit. The runtime's workers,
 //! which send the pings, are checked by their counters at probe time. A probe therefore never
-//! waits, and a busy thread is not mistaken for a dead one. A stuck worker can still block probes:
-//! tokio lets no other worker take the task that it woke last, which may be the listener's, and
-//! wakes none to poll the sockets in its place.
+//! waits, and a busy thread is not mistaken for a dead one.
+//!
+//! A stuck worker can still block probes. Tokio does not let other workers steal the task that the
+//! stuck worker woke last, which may be the listener task. Tokio also does not wake another worker
+//! to poll the sockets.
 //!
 //! Unreachable peers, missing leaders and failed syncs do not fail `/livez`. They appear in
 //! `/readyz` and the metrics.
@@ -21,7 +23,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use crate::core::Core;
 use crate::lifecycle::Lifecycle;
 
-/// Interval between checks.
+/// Interval between checks for stalled threads.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Stall threshold for threads that do not wait for I/O.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,8 +75,8 @@ struct Loop {
     kind: Kind,
     /// The response to the last ping.
     response: Option<oneshot::Receiver<()>>,
-    /// How long the ping has been pending. Counted in checks, so that pausing the whole process is
-    /// not a stall.
+    /// How long the ping has been pending. Derived from the number of checks, so that pausing the
+    /// whole process does not count as a stall.
     open_for: Duration,
 }
 

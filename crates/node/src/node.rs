@@ -75,7 +75,8 @@ impl Node {
         self.core.store.is_full()
     }
 
-    /// A metrics page rendered after this call began. `None` if the broker is stopping.
+    /// Returns a metrics endpoint's response, rendered after this call began. Returns `None` if the
+    /// broker is stopping.
     pub async fn page(&self, which: MetricsPage) -> Option<Bytes> {
         self.pages.get(which).await
     }

@@ -163,8 +163,9 @@ pub(crate) async fn respond(
     Ok(pb::PositionsResponse { results })
 }
 
-/// The local partitions whose leadership is not confirmed. Their end offsets could misdirect a seek
-/// or range check. Age queries are exempt, because lag is approximate anyway.
+/// Returns the local partitions for which a majority has not confirmed this broker's leadership.
+/// Their end offsets could misdirect a seek or range check. Age queries are exempt, because lag is
+/// approximate anyway.
 async fn unconfirmed(core: &Core, items: &[pb::PositionsItem]) -> HashSet<(Bytes, i32)> {
     let led = items.iter().filter(|item| item.age_of.is_none());
     let led = led.filter_map(|item| {

@@ -18,7 +18,7 @@ pub struct LogLimiter<K> {
 
 struct LastLogged {
     at: Instant,
-    /// Messages suppressed since then.
+    /// Number of messages suppressed since the last logged one.
     left_out: u64,
 }
 

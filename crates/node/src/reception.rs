@@ -394,11 +394,12 @@ impl PeerHandler for Reception {
     async fn status(&self, request: pb::StatusRequest) -> Result<pb::StatusResponse, ApiError> {
         let past = match request.asker {
             Some(_) => Some(self.identity.past().await),
-            // This is a clock poll, so the response must not be delayed.
+            // This request only reads the broker's clock, so the response must not be delayed.
             None => None,
         };
         let asker = request.asker.as_ref();
-        // The broker's own request may have arrived here only because the real seed is down.
+        // A broker's request to a seed address may have looped back to the same broker only because
+        // the real seed is down.
         if asker.is_none_or(|asker| asker.directory_id != self.identity.identity().directory_id) {
             self.identity.reached_as(request.seed);
         }

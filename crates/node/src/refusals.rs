@@ -8,10 +8,11 @@ use timberline_proto::error::{ApiError, Reason};
 /// Retry delay for a full disk. Neither operators nor retention free space faster.
 const RETRY_AFTER_FULL: Duration = Duration::from_secs(1);
 
-/// A leadership transfer takes about two messages.
+/// Retry delay during a leadership transfer, which takes about two messages.
 const RETRY_HANDING_OVER: Duration = Duration::from_millis(10);
 
-/// Kafka clients back off for 100 ms before resending a batch after a connection failure.
+/// Retry delay while an earlier batch is missing. Kafka clients back off for 100 ms before
+/// resending a batch after a connection failure.
 const RETRY_MISSING: Duration = Duration::from_millis(100);
 
 /// Maps a storage error to a client error.
@@ -115,7 +116,7 @@ pub(crate) fn gone() -> ApiError {
     draining()
 }
 
-/// The error while the partition's end offset is not confirmed.
+/// The error returned while the leader cannot confirm the partition's end offset.
 pub(crate) fn end_unknown() -> ApiError {
     ApiError::new(
         Reason::OffsetNotAvailable,

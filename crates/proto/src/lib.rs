@@ -29,7 +29,7 @@ mod packages {
     }
 }
 
-/// The encoded `FileDescriptorSet` of the details of errors, `google.rpc`, for server reflection.
+/// The encoded `FileDescriptorSet` of the `google.rpc` error details, for server reflection.
 pub use tonic_types::pb::FILE_DESCRIPTOR_SET as ERROR_DESCRIPTORS;
 
 /// The encoded `FileDescriptorSet` of the API for clients, for server reflection.

@@ -4,7 +4,7 @@
 /// time is not yet trusted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ages {
-    /// Unix milliseconds.
+    /// The reference time, in ms since the Unix epoch.
     pub now_ms: i64,
     /// The time of the last clock jump. Earlier timestamps are not comparable with later ones, so
     /// ages count from this time at the earliest.

@@ -101,7 +101,7 @@ impl Batch {
         &self.bytes
     }
 
-    /// The whole batch, without a clone of the handle.
+    /// Converts the batch into its bytes without cloning the buffer handle.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         self.bytes
@@ -201,7 +201,7 @@ impl Batch {
             null_keys: 0,
         };
         let (mut at, mut delta) = (0, -1);
-        // Offsets without a record.
+        // Count the offsets in the batch's range that have no record.
         let spare =
             i64::from(self.header.last_offset_delta) + 1 - i64::from(self.header.record_count);
         for index in 0..self.header.record_count as usize {
@@ -302,8 +302,8 @@ impl Batch {
         Ok(())
     }
 
-    /// The header's bytes as appended at `base_offset` by the leader of `leader_epoch`. Both lie
-    /// outside the CRC, so the body stays as it is, by reference.
+    /// Returns the encoded header with `base_offset` and `leader_epoch` set. The CRC covers neither
+    /// field, so the body can be reused without copying.
     #[must_use]
     pub fn stamped_header(&self, base_offset: Offset, leader_epoch: i32) -> [u8; BATCH_HEADER_LEN] {
         self.header.stamped(base_offset, leader_epoch).encode()

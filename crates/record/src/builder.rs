@@ -46,7 +46,7 @@ impl Default for BatchOptions {
 #[derive(Debug)]
 pub struct BatchBuilder {
     options: BatchOptions,
-    /// Room for the header, then the records.
+    /// The encoded records, preceded by space for the header.
     buffer: BytesMut,
     count: usize,
     /// The number of offsets that the batch spans, including gaps.
@@ -124,11 +124,12 @@ impl BatchBuilder {
         (self.count > 0).then_some(self.base_timestamp)
     }
 
-    /// Appends a record. `timestamp` may lie before those of earlier records.
+    /// Appends a record. `timestamp` may be earlier than the timestamps of previous records.
     ///
     /// # Errors
-    /// [`Error::BatchTooLarge`], [`Error::TooManyRecords`], [`Error::TooManyHeaders`] by the
-    /// options' limits; [`Error::TimestampOutOfRange`]. The batch is then as before.
+    /// [`Error::BatchTooLarge`], [`Error::TooManyRecords`] or [`Error::TooManyHeaders`] if a
+    /// configured limit is exceeded; [`Error::TimestampOutOfRange`]. The batch is unchanged after
+    /// an error.
     #[inline]
     pub fn append(
         &mut self,
@@ -267,11 +268,11 @@ impl BatchBuilder {
         Ok(())
     }
 
-    /// Ends the batch: compresses it if asked, writes its header and its CRC.
+    /// Finishes the batch: compresses it if requested, and writes its header and CRC.
     ///
     /// # Errors
-    /// [`Error::EmptyBatch`]; [`Error::InvalidHeader`] if the stamp is negative, or missing from a
-    /// transaction; [`Error::Compress`] if the codec fails.
+    /// [`Error::EmptyBatch`]; [`Error::InvalidHeader`] if `producer` has a negative field or is
+    /// missing for a transactional batch; [`Error::Compress`] if the codec fails.
     pub fn build(self, producer: Option<ProducerStamp>) -> Result<Batch> {
         if self.count == 0 {
             return Err(Error::EmptyBatch);
@@ -322,7 +323,8 @@ impl BatchBuilder {
         }
         BatchHeader {
             base_offset: 0,
-            // Both fit: `append` keeps size and count within `i32`.
+            // The casts cannot overflow, because `append` keeps the size and the record count
+            // within `i32`.
             batch_length: (len - LENGTH_PREFIX_LEN) as i32,
             leader_epoch: -1,
             magic: CURRENT_MAGIC,

@@ -16,9 +16,9 @@ pub enum Error {
     /// it before waiting or allocating.
     #[error("batch is truncated: {needed} bytes needed, {available} present")]
     Truncated {
-        /// Bytes needed, as far as is known.
+        /// Number of bytes needed, as far as is known.
         needed: usize,
-        /// Bytes present.
+        /// Number of bytes available in the input.
         available: usize,
     },
     /// Bytes follow where one batch, or its last record, should have ended.
@@ -27,7 +27,7 @@ pub enum Error {
         /// How many bytes follow.
         extra: usize,
     },
-    /// Not format v2.
+    /// The batch is not in format v2.
     #[error("batch has magic {magic}, only 2 is supported")]
     UnsupportedMagic {
         /// The magic byte found.
@@ -56,7 +56,7 @@ pub enum Error {
     InvalidHeader {
         /// The field, by its name in [`crate::BatchHeader`].
         field: &'static str,
-        /// Its value.
+        /// The field's invalid value.
         value: i64,
     },
     /// The record count is too large for the batch's body or offset range.
@@ -75,23 +75,23 @@ pub enum Error {
         /// The computed checksum.
         computed: u32,
     },
-    /// A batch without records, where one is needed.
+    /// The batch has no records, but at least one is required.
     #[error("batch has no records")]
     EmptyBatch,
     /// The batch is, or would become, larger than [`crate::Limits::max_batch_bytes`].
     #[error("batch of {size} bytes exceeds the limit of {limit}")]
     BatchTooLarge {
-        /// Its size in bytes.
+        /// The batch's size in bytes.
         size: usize,
         /// The limit in bytes.
         limit: usize,
     },
-    /// More records than [`crate::Limits::max_records`].
+    /// The batch has more records than [`crate::Limits::max_records`] allows.
     #[error("batch of {count} records exceeds the limit of {limit}")]
     TooManyRecords {
-        /// The count.
+        /// The number of records in the batch.
         count: usize,
-        /// The limit.
+        /// The maximum number of records allowed.
         limit: usize,
     },
     /// A record with more headers than [`crate::Limits::max_headers_per_record`].
@@ -101,7 +101,7 @@ pub enum Error {
         index: usize,
         /// The number of headers in the record.
         count: usize,
-        /// The limit.
+        /// The maximum number of headers allowed.
         limit: usize,
     },
     /// The records take more than [`crate::Limits::max_decompressed_bytes`] without compression.
@@ -145,7 +145,8 @@ pub enum Error {
         /// The largest record timestamp, in ms.
         found: i64,
     },
-    /// A record's timestamp is too far from the batch's first for their difference to be stored.
+    /// The difference between a record's timestamp and the batch's base timestamp is too large to
+    /// store.
     #[error("timestamp {timestamp} is out of range of the batch's first, {base}")]
     TimestampOutOfRange {
         /// The record's timestamp, in ms.
@@ -191,7 +192,7 @@ pub enum RecordFlaw {
     /// The bytes end inside the record.
     #[error("the record is truncated")]
     CutOff,
-    /// A varint longer than its type.
+    /// A varint is too long for its integer type.
     #[error("a varint overflows")]
     BadVarint,
     /// A length is negative where it may not be, or below −1.
@@ -209,7 +210,7 @@ pub enum RecordFlaw {
     /// The record's offset is inconsistent with its position in the batch.
     #[error("its offset is out of order")]
     OffsetOutOfOrder,
-    /// Base timestamp and delta overflow.
+    /// Adding the timestamp delta to the base timestamp overflows.
     #[error("its timestamp overflows")]
     TimestampOverflow,
 }

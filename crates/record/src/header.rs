@@ -2,12 +2,12 @@
 
 use crate::{Codec, Error, Offset, Result, TimestampMs, crc};
 
-/// Bytes of a batch's header.
+/// Size of a batch header, in bytes.
 pub const BATCH_HEADER_LEN: usize = 61;
 /// Length of the header prefix that the CRC does not cover. A broker can overwrite these bytes
 /// without updating the CRC.
 pub const UNCHECKED_LEN: usize = 21;
-/// Bytes up to and including the length field, which does not count them.
+/// Size of the header up to and including the length field. The batch length excludes these bytes.
 pub const LENGTH_PREFIX_LEN: usize = 12;
 /// The format's version, in its magic byte.
 pub const CURRENT_MAGIC: i8 = 2;
@@ -26,8 +26,8 @@ pub(crate) const DELETE_HORIZON_BIT: i16 = 1 << 6;
 const DEFINED_BITS: i16 =
     CODEC_MASK | LOG_APPEND_TIME_BIT | TRANSACTIONAL_BIT | CONTROL_BIT | DELETE_HORIZON_BIT;
 
-/// The smallest record: length, attributes, two deltas, two lengths and a header count of a byte
-/// each.
+/// Minimum size of a record: one byte each for the length, attributes, two deltas, key length,
+/// value length and header count.
 pub(crate) const MIN_RECORD_LEN: usize = 7;
 
 /// The source of a batch's timestamps (KIP-32).
@@ -52,7 +52,7 @@ pub struct ProducerStamp {
     pub base_sequence: i32,
 }
 
-/// A batch's header; every one of its 61 bytes is in a field, in their order on the wire.
+/// A batch's header. The fields cover all 61 bytes, in wire order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
     /// Offset of the first record. Not in the CRC.
@@ -65,9 +65,10 @@ pub struct BatchHeader {
     pub magic: i8,
     /// CRC-32C of all bytes from the attributes to the batch's end.
     pub crc: u32,
-    /// Codec, timestamp type, transactional, control, delete horizon.
+    /// Attribute bits: the codec, the timestamp type, and the transactional, control and delete
+    /// horizon flags.
     pub attributes: i16,
-    /// Last offset minus base offset. Compaction may remove records and keep this.
+    /// Last offset minus base offset. Compaction may remove records without changing this value.
     pub last_offset_delta: i32,
     /// The base for the records' timestamp deltas, in ms.
     pub base_timestamp: TimestampMs,
@@ -79,7 +80,7 @@ pub struct BatchHeader {
     pub producer_epoch: i16,
     /// Sequence number of the first record, or −1 without a producer ID.
     pub base_sequence: i32,
-    /// Records present; 0 in a batch that compaction emptied.
+    /// Number of records in the batch; 0 if compaction removed them all.
     pub record_count: i32,
 }
 
@@ -116,7 +117,7 @@ impl BatchHeader {
         Ok(header)
     }
 
-    /// The header's 61 bytes, with the checksum that it holds.
+    /// Encodes the header into 61 bytes without recomputing the checksum.
     #[must_use]
     pub fn encode(&self) -> [u8; BATCH_HEADER_LEN] {
         let mut raw = [0; BATCH_HEADER_LEN];
@@ -179,13 +180,13 @@ impl BatchHeader {
         Ok(())
     }
 
-    /// Bytes of the whole batch, header included.
+    /// Size of the whole batch in bytes, including the header.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         LENGTH_PREFIX_LEN + self.batch_length.max(0) as usize
     }
 
-    /// Bytes of the records, as sent.
+    /// Size of the records in bytes, after any compression.
     #[must_use]
     pub fn body_len(&self) -> usize {
         self.encoded_len().saturating_sub(BATCH_HEADER_LEN)
@@ -318,7 +319,7 @@ impl BatchHeader {
     }
 }
 
-/// The `N` bytes at `at`; the offsets above keep within the header.
+/// Returns the `N` bytes at `at`. All field positions used above are within the header.
 fn field<const N: usize>(raw: &[u8; BATCH_HEADER_LEN], at: usize) -> [u8; N] {
     let mut bytes = [0; N];
     bytes.copy_from_slice(&raw[at..at + N]);

@@ -7,11 +7,12 @@
 /// the builder check it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of a batch as sent and stored, its header included.
+    /// Maximum size in bytes of a batch as sent and stored, including its header.
     pub max_batch_bytes: usize,
-    /// Records in a batch.
+    /// Maximum number of records in a batch.
     pub max_records: usize,
-    /// Bytes of a batch's records once decompressed; also bounds what a builder collects.
+    /// Maximum decompressed size of a batch's records, in bytes. Also applies to the records added
+    /// to a builder.
     pub max_decompressed_bytes: usize,
     /// Maximum number of headers per record. A header can take only 2 bytes on the wire but needs
     /// 64 bytes of memory in the reader.
@@ -29,13 +30,15 @@ impl Limits {
         }
     }
 
-    /// Kafka's default `max.message.bytes`: 1 MiB and the 12 bytes in front of a batch's length.
+    /// Kafka's default `max.message.bytes`: 1 MiB plus the 12 bytes of a batch's base offset and
+    /// length fields.
     pub const DEFAULT_MAX_BATCH_BYTES: usize = 1_048_588;
-    /// A million records, the most that 7 MB can hold.
+    /// The default limit on records per batch: one million, the most that 7 MB can hold.
     pub const DEFAULT_MAX_RECORDS: usize = 1_000_000;
-    /// 32 MiB: 32 times the default batch, far above what real records reach.
+    /// The default limit on decompressed size: 32 MiB, which is 32 times the default batch limit
+    /// and far more than real batches need.
     pub const DEFAULT_MAX_DECOMPRESSED_BYTES: usize = 32 << 20;
-    /// 4,096 headers.
+    /// The default limit on headers per record.
     pub const DEFAULT_MAX_HEADERS_PER_RECORD: usize = 4_096;
 }
 

@@ -15,7 +15,8 @@ use crate::{
     walk,
 };
 
-/// The number of records per chunk. Chunking lets callers overlap key lookups in a large table.
+/// The number of records per chunk. Chunking lets callers overlap key lookups in a large hash
+/// table.
 pub const RECORDS_AT_ONCE: usize = 128;
 
 /// A zero-copy view of a record in its batch.
@@ -46,7 +47,7 @@ pub enum Retained {
     All,
     /// A batch with the same offsets, producer and codec, and fewer records.
     Some(Batch),
-    /// No record.
+    /// No record was retained.
     Nothing,
 }
 
@@ -166,7 +167,8 @@ impl Batch {
     }
 }
 
-/// `bytes`: room for the header, then the records.
+/// Completes a batch by writing its header and checksum. `bytes` holds space for the header,
+/// followed by the records.
 fn with_checksum(mut header: BatchHeader, mut bytes: Vec<u8>) -> Batch {
     header.batch_length = (bytes.len() - LENGTH_PREFIX_LEN) as i32;
     let header = finish(header, &mut bytes);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::Header;
 
-/// Characters of version 00: `00-` trace ID `-` parent ID `-` flags.
+/// Length of a version 00 value, which has the form `00-` trace ID `-` parent ID `-` flags.
 const LEN: usize = 55;
 
 /// The trace context of a record, which identifies the span that produced it.
@@ -93,7 +93,7 @@ impl FromStr for TraceParent {
     }
 }
 
-/// Lower case only, as the specification says.
+/// Decodes hexadecimal digits, which the specification requires to be lowercase.
 fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let digit = |byte: u8| match byte {
         b'0'..=b'9' => Some(byte - b'0'),

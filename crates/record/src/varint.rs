@@ -3,9 +3,9 @@
 
 use crate::RecordFlaw;
 
-/// Bytes of the longest `i32`.
+/// Maximum encoded size of an `i32`, in bytes.
 pub(crate) const MAX_I32: usize = 5;
-/// Bytes of the longest `i64`.
+/// Maximum encoded size of an `i64`, in bytes.
 pub(crate) const MAX_I64: usize = 10;
 
 #[inline]
@@ -55,7 +55,7 @@ impl<'a> Reader<'a> {
         self.at
     }
 
-    /// Bytes left.
+    /// The number of bytes not yet read.
     #[inline]
     pub(crate) fn left(&self) -> usize {
         self.bytes.len() - self.at

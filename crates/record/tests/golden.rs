@@ -187,7 +187,7 @@ fn javas_commit_marker_is_a_control_batch() {
     assert_eq!(header.base_sequence, -1);
     let records = decoded(&batch);
     assert_eq!(records.len(), 1);
-    // Version 0, type 1: a commit.
+    // The control record's key has version 0 and type 1, which marks a commit.
     assert_eq!(records[0].key.as_deref(), Some(&[0, 0, 0, 1][..]));
 }
 

@@ -8,7 +8,7 @@ use timberline_record::{
     ProducerStamp, Record, RecordFlaw, TimestampType, UNCHECKED_LEN,
 };
 
-/// A batch of a few records of every kind, compressible.
+/// Returns a compressible batch with a few records of every kind.
 fn sample(codec: Codec) -> Batch {
     let mut builder = BatchBuilder::new(codec, TimestampType::CreateTime);
     let headers = [Header::new("h", Some("v")), Header::new("h", None::<Bytes>)];
@@ -211,11 +211,12 @@ fn snappy_bomb_in_framing() {
 fn claimed_sizes_without_the_bytes() {
     // Each stream declares about 30 MiB, which is within the limits, but contains almost no data.
     let snappy = [&[0x80, 0x80, 0x80, 0x0f][..], &[0; 20]].concat();
-    // Magic; single segment, 8-byte content size; the size; a raw block of 3 bytes, the last.
+    // A zstd frame: the magic number, flags for a single segment with an 8-byte content size, the
+    // content size, and a final raw block of 3 bytes.
     let mut zstd = vec![0x28, 0xb5, 0x2f, 0xfd, 0xe0];
     zstd.extend_from_slice(&(30u64 << 20).to_le_bytes());
     zstd.extend_from_slice(&[0x19, 0, 0, 1, 2, 3]);
-    // Magic; window of 2 GiB, no content size; an empty last block.
+    // A zstd frame that declares a 2 GiB window and no content size, and ends with an empty block.
     let window = vec![0x28, 0xb5, 0x2f, 0xfd, 0x00, 0xa8, 0x01, 0x00, 0x00];
     let framed = [
         b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01".as_slice(),
@@ -279,7 +280,7 @@ fn counts_larger_than_the_bytes_left() {
     }
 }
 
-/// The uncompressed sample with one record of these bytes instead of its own.
+/// Reads the uncompressed sample batch with its records replaced by the given encoded record.
 fn one_record(record: &[u8]) -> Result<Vec<Record>, Error> {
     let mut header = *sample(Codec::None).header();
     header.record_count = 1;
@@ -297,8 +298,8 @@ fn one_record(record: &[u8]) -> Result<Vec<Record>, Error> {
 #[test]
 fn records_that_break_the_format() {
     use RecordFlaw::*;
-    // Length, attributes, timestamp delta, offset delta, key, value, headers; lengths are doubled
-    // by zigzag.
+    // The bytes are the length, attributes, timestamp delta, offset delta, key, value and headers.
+    // Zigzag encoding doubles the lengths.
     assert_eq!(one_record(&[12, 0, 0, 0, 1, 1, 0]).unwrap().len(), 1);
     let cases: [(&[u8], RecordFlaw); 14] = [
         (&[14, 0, 0, 0, 1, 1, 0], CutOff),

@@ -208,7 +208,7 @@ fn producer_restamped_keeps_a_right_crc_and_a_wrong_one() {
     let restamped = batch.clone().with_header(stamped).unwrap();
     assert_eq!(restamped.header().producer(), Some(stamp));
     restamped.validate(&Limits::default()).unwrap();
-    // The original, still held, is untouched.
+    // The original batch is still referenced, so it must be unchanged.
     batch.validate(&Limits::default()).unwrap();
     assert_eq!(batch.header().producer(), None);
 

@@ -17,7 +17,7 @@ pub enum Bug {
     RetainUnconfirmed,
     /// A marker is acknowledged before it is committed.
     TellMarkerEarly,
-    /// Entries are sent whether there is room for them or not.
+    /// Entries are sent even if the connection has no send capacity.
     IgnoreRoom,
     /// A replica keeps its send slot until it has no entries left.
     KeepTurn,
@@ -30,7 +30,7 @@ impl Bug {
     /// Bugs that affect transactions.
     pub const TRANSACTIONS: &[Bug] = &[Bug::TellMarkerEarly];
 
-    /// All others.
+    /// All bugs except those that affect only performance or transactions.
     pub const ALL: &[Bug] = &[
         Bug::AnswerByIndex,
         Bug::SkipSequences,

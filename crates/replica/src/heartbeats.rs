@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use timberline_consensus::shard_for_replica;
 
-/// Indexed by broker and shard.
+/// The last heartbeat time of each remote shard, indexed by broker and shard.
 #[derive(Default)]
 pub(crate) struct ShardHeartbeats(BTreeMap<i32, Vec<Option<Instant>>>);
 

@@ -36,11 +36,11 @@ pub enum Fault {
     Message(NodeId, Dropped),
     /// A message came from the wrong broker: replica, expected broker, actual sender.
     WrongBroker(NodeId, i32, i32),
-    /// Closing the active segment for a snapshot.
+    /// The active segment could not be closed for a snapshot.
     Close(Error),
     /// A downloaded snapshot was not installed.
     Install(Box<NotInstalled<Install>>),
-    /// Rolling by age.
+    /// A segment that reached its maximum age could not be rolled.
     Roll(Error),
     /// A group that ran out of space or lost its log tail could not be reopened.
     Reopen(OpenError),
@@ -64,7 +64,8 @@ pub trait Host {
     fn may_vote(&self) -> bool;
     /// Whether local metadata is current, so that a replica may become leader.
     fn is_current(&self) -> bool;
-    /// The local metadata revision, if confirmed recently enough to permit deleting data.
+    /// The local metadata revision, if it was confirmed to be current recently enough to permit
+    /// deleting data.
     fn confirmed(&self) -> Option<u64>;
     /// Whether the local replica serves reads, regardless of leadership.
     fn is_read_here(&self, partition: &Self::Partition) -> bool;
@@ -78,7 +79,7 @@ pub trait Host {
         waiter: Self::Waiter,
         outcome: Result<Acked, Rejection>,
     );
-    /// More can be read, up to this entry, or the log start has moved.
+    /// Called when entries up to the given index become readable, or when the log start moves.
     fn advanced(&mut self, partition: &Self::Partition, readable: u64);
     /// Called when retention advances the log start, based on this metadata revision.
     fn retains(&mut self, _partition: &Self::Partition, _from: i64, _revision: u64) {}

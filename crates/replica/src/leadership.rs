@@ -16,19 +16,19 @@ pub struct LeaderState {
 /// A follower's replication progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Follower {
-    /// Its broker.
+    /// The ID of the follower's broker.
     pub broker: i32,
     /// The follower's last durable index. Until a voter responds, the last index at the leader's
     /// election.
     pub matched: u64,
-    /// False for a learner.
+    /// Whether the follower is a voter rather than a learner.
     pub voter: bool,
 }
 
 /// Replication progress as seen by the local leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// The last entry.
+    /// The index of the leader's last log entry.
     pub last_index: u64,
     /// The log end offset.
     pub end_offset: i64,

@@ -55,11 +55,12 @@ pub type LogGroup = Group<Arc<Log>>;
 /// Settings shared by all replicas of a shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// This broker.
+    /// This broker's ID.
     pub me: i32,
     /// Timeouts of the groups, in ticks.
     pub timing: Timing,
-    /// Time a follower has to fetch a snapshot or its next chunk before the newest one is offered.
+    /// Time allowed for a follower to fetch a snapshot or its next chunk. After that, the leader
+    /// offers the newest snapshot.
     pub offered_for: Duration,
     /// An injected bug.
     #[cfg(feature = "planted-bugs")]
@@ -90,13 +91,13 @@ impl Settings {
     }
 }
 
-/// The time of a burst.
+/// The timestamps of one iteration of the shard loop.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// Arrival time of the burst's first message.
+    /// Arrival time of the first message that this iteration of the shard loop processes.
     pub began: Instant,
-    /// The time at which the burst is processed.
+    /// The time at which this iteration of the shard loop runs.
     pub at: Instant,
-    /// The same time in milliseconds, the unit of all timestamps.
+    /// The time `at` in milliseconds, the unit of all timestamps.
     pub ms: i64,
 }

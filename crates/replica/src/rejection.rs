@@ -13,7 +13,7 @@ pub struct Acked {
     pub index: u64,
     /// The offset of its first record.
     pub base_offset: i64,
-    /// The leader's term, as clients know it.
+    /// The leader's Raft term, exposed to clients as the leader epoch.
     pub leader_epoch: i32,
     /// Set when the topic uses log append time.
     pub log_append_time_ms: Option<i64>,
@@ -33,8 +33,8 @@ pub enum Rejection {
     Sequence(Box<BatchHeader>, SequenceCheck),
     /// An earlier batch was rejected or is in flight. Retry after that batch.
     Early {
-        /// This broker rejected the earlier batch. Otherwise it went to another broker or a closed
-        /// connection.
+        /// Whether this broker rejected the earlier batch. If not, that batch went to another
+        /// broker or a closed connection.
         refused_here: bool,
     },
     /// The producer's transaction state on this partition does not allow the batch.
@@ -63,7 +63,7 @@ pub enum Rejection {
     NoSuccessor,
     /// The replica was removed from the partition.
     Released,
-    /// Storage has failed until the broker restarts.
+    /// Storage has failed and is unusable until the broker restarts.
     Poisoned(String),
     /// The broker is shutting down.
     Stopping,

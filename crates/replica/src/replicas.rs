@@ -18,12 +18,13 @@ use crate::send_queue::SendQueues;
 use crate::ticks::Ticks;
 use crate::{LogGroup, METADATA_REPLICA, Now, Settings};
 
-/// Ticks between in-sync checks.
+/// Number of ticks between checks of the in-sync replicas.
 const IN_SYNC_TICKS: u64 = 8;
 
-/// Message size in bytes when the window is large. A larger entry is sent alone.
+/// Message size in bytes when the send window is large. A larger entry is sent alone.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
-/// Message size when the window is small. Frequent acknowledgments keep producers moving.
+/// Message size in bytes when the send window is small. Frequent acknowledgments keep producers
+/// from stalling.
 const MESSAGE_BYTES_MIN: usize = 16 << 10;
 /// Accounted overhead per message.
 const ENVELOPE_BYTES: usize = 64;
@@ -42,13 +43,13 @@ type ById<T> = HashMap<ReplicaId, T, BuildHasherDefault<DefaultHasher>>;
 
 /// The replicas that one shard owns.
 ///
-/// A burst calls [`Replicas::begin`], handles the shard's requests, calls [`Replicas::tick`], and
-/// runs each scheduled replica. Outgoing messages are buffered until taken.
+/// Each iteration of the shard loop calls [`Replicas::begin`], handles the shard's requests, calls
+/// [`Replicas::tick`], and runs each scheduled replica. Outgoing messages are buffered until taken.
 pub struct Replicas<O: Host> {
     settings: Settings,
     now: Now,
     all: ById<Replica<O>>,
-    /// Replicas scheduled in this burst, without duplicates.
+    /// Replicas scheduled to run in this iteration of the shard loop, without duplicates.
     touched: Vec<ReplicaId>,
     sends: Sends,
     /// Replicas with entries to send.
@@ -89,7 +90,7 @@ impl<O: Host> Replicas<O> {
         }
     }
 
-    /// A burst begins.
+    /// Starts an iteration of the shard loop.
     pub fn begin(&mut self, now: Now) {
         self.now = now;
     }
@@ -129,7 +130,7 @@ impl<O: Host> Replicas<O> {
         }
     }
 
-    /// Schedules the replica in this burst.
+    /// Schedules the replica to run in this iteration of the shard loop.
     pub fn touch(&mut self, replica: ReplicaId) {
         if let Some(one) = self.all.get_mut(&replica)
             && !std::mem::replace(&mut one.touched, true)
@@ -281,7 +282,7 @@ impl<O: Host> Replicas<O> {
         }
     }
 
-    /// A read that a follower's entries waited for is done.
+    /// Handles the completion of a disk read of entries for a follower.
     pub fn cold_done(&mut self, replica: ReplicaId, node: NodeId, host: &mut O) {
         self.with(replica, host, |replica, _| replica.cold_done(node));
     }
@@ -373,7 +374,7 @@ impl<O: Host> Replicas<O> {
         }
     }
 
-    /// Rolls old segments, and applies retention if the metadata is confirmed.
+    /// Rolls old segments, and applies retention if the metadata is confirmed to be current.
     pub fn housekeep(&mut self, ages: &Ages, host: &mut O) {
         let mut context = BurstContext {
             settings: &self.settings,
@@ -441,7 +442,7 @@ impl<O: Host> Replicas<O> {
         self.ticks.sleep(self.ticks_until_needed(number));
     }
 
-    /// Ticks until the next heartbeat, quiescence renewal or remote shard timeout.
+    /// Number of ticks until the next heartbeat, quiescence renewal or remote shard timeout.
     fn ticks_until_needed(&self, number: u64) -> Option<u64> {
         if !self.ticking.is_empty() {
             return Some(1);
@@ -461,7 +462,7 @@ impl<O: Host> Replicas<O> {
         {
             let (at, replicas) = due.remove_entry();
             for id in replicas {
-                // A replica that quiesced again has a newer entry.
+                // A replica that became quiescent again has a newer entry in the wake-up schedule.
                 let replica = self.all.get(&id);
                 if replica.is_some_and(|replica| replica.quiet_until == at) {
                     self.keep_ticking(id);

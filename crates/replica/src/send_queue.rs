@@ -22,7 +22,7 @@ struct Queue {
     level: u64,
     /// Waiting senders by bytes sent; new arrivals win ties.
     waiting: BTreeMap<(u64, bool, u64), Pair>,
-    /// Counts entries of `waiting`.
+    /// Number of insertions into `waiting` so far.
     entered: u64,
     /// Senders that are waiting or have sent more than `level`.
     known: HashMap<Pair, Usage, BuildHasherDefault<DefaultHasher>>,
@@ -156,7 +156,7 @@ mod tests {
         turns.wait(1, pair(2));
         let mut order = Vec::new();
         for _ in 0..40 {
-            // It writes again and again, a little at a time.
+            // Replica 3 repeatedly writes small amounts.
             messages.insert(3, vec![1]);
             turns.wait(1, pair(3));
             let served = serve(&mut turns, &mut messages, 4);

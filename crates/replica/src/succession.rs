@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 /// The cause of an election, as known to its winner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reason {
-    /// No leader was known since this process hosts the replica: the partition is new, or its
-    /// brokers started together.
+    /// No leader has been known since this process started hosting the replica: the partition is
+    /// new, or its brokers started together.
     Startup,
     /// The leader was silent for the election timeout.
     Timeout,
@@ -20,7 +20,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// All of them.
+    /// All election causes.
     pub const ALL: [Reason; 4] = [
         Reason::Startup,
         Reason::Timeout,
@@ -42,11 +42,11 @@ impl Reason {
 /// An election that a local replica won.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Election {
-    /// This broker.
+    /// The ID of the new leader's broker, which is the local broker.
     pub leader: i32,
-    /// The leader that was known before, perhaps this broker; `None` if none was.
+    /// The previous leader's broker, which may be this one; `None` if no leader was known.
     pub previous: Option<i32>,
-    /// Its term.
+    /// The term in which the election was won.
     pub term: u64,
     /// The cause of the election.
     pub reason: Reason,
@@ -60,15 +60,15 @@ pub struct Election {
 pub(crate) struct Succession {
     /// The last leader that was known.
     previous: Option<i32>,
-    /// When it was last known to serve.
+    /// When the previous leader was last known to be serving.
     served_at: Option<Instant>,
-    /// The term in which a leader is known to have served last.
+    /// The latest term in which a leader is known to have served.
     served_term: u64,
     /// The term in which leadership was transferred to this replica.
     handed_over_in: Option<u64>,
     /// Connections to the leader were reset since the last contact with it.
     lost: bool,
-    /// This replica won, and has not committed anything in its term.
+    /// The election that this replica won, until it commits an entry in the new term.
     won: Option<Won>,
 }
 
@@ -93,7 +93,7 @@ impl Won {
 }
 
 impl Succession {
-    /// A broker is known to lead.
+    /// Records that the given broker is the leader.
     pub(crate) fn follows(&mut self, leader: i32) {
         self.previous = Some(leader);
         self.lost = false;

@@ -1,8 +1,10 @@
 //! The nearest valid name to a misspelt one.
 
-/// The candidate with the fewest edits to `name`, if it is near enough to be meant.
+/// Returns the candidate with the smallest edit distance to `name`, if `name` is plausibly a
+/// misspelling of it.
 pub fn nearest<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    /// Longer names are not compared: the work is quadratic and they come from outside.
+    /// Longer names are not compared, because the comparison takes quadratic time and names are
+    /// untrusted input.
     const NAME_LEN_MAX: usize = 128;
     if name.len() > NAME_LEN_MAX {
         return None;

@@ -18,7 +18,8 @@ const MIN_RETENTION_MS: u64 = 3_600_000;
 /// The timestamps that determine a segment's age.
 #[derive(Debug)]
 pub(crate) struct FileAge {
-    /// Largest record timestamp so far, ms; the smallest possible while there is no record.
+    /// The largest record timestamp so far, in ms, or the minimum value if the segment has no
+    /// records.
     newest_ms: AtomicI64,
     /// Whether `newest_ms` covers the whole segment, because this process wrote it or read its
     /// footer.
@@ -82,7 +83,7 @@ impl FileAge {
             && ages.is_over(appended_from, retention_ms.min(MIN_RETENTION_MS))
     }
 
-    /// Records when the last append was first observed to be in the future, if it is.
+    /// If the last append time is in the future, records when that was first observed.
     pub(crate) fn observe(&self, now_ms: i64, appended_ms: i64, end: u64) {
         if appended_ms > now_ms {
             self.appended_from(now_ms, appended_ms, end);

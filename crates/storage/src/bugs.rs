@@ -11,11 +11,12 @@ pub enum Bug {
     SkipDirectSync,
     /// A directly synced frame is acknowledged before a durable group commit records the sync.
     AckEarly,
-    /// Recovery accepts a group commit by position and checksum alone, and so replays a stale lap.
+    /// Recovery accepts a group commit by position and checksum alone, and so replays stale data
+    /// from before the journal wrapped around.
     StaleLap,
     /// A checkpoint leaves out replicas without new entries.
     ForgetIdle,
-    /// A conflict truncation goes on writing in the same file.
+    /// After conflicting entries are truncated, appends continue in the same segment.
     RewriteInPlace,
     /// Recovery counts intact bytes that no sync is known to cover, and does not sync them.
     CountUnsynced,
@@ -80,7 +81,7 @@ pub enum Bug {
     MapTellsResult,
     /// A compacted segment replaces its inputs without being synced.
     ExchangeUnsynced,
-    /// Replaced files are deleted although a snapshot holds them.
+    /// Replaced segments are deleted although a snapshot has pinned them.
     DeleteReplaced,
     /// A repair takes batches from a replica that has compacted less.
     RepairFromAny,

@@ -36,7 +36,7 @@ const EARLY_INTERVAL_FACTOR: u32 = 20;
 #[derive(Debug)]
 pub(crate) struct Checkpoints {
     pub(crate) generation: u64,
-    /// The slot written last.
+    /// Which of the two checkpoint table files was written last.
     pub(crate) slot: usize,
     pub(crate) slots: [Arc<dyn DiskFile>; 2],
     /// The journal position at which replay starts for the latest checkpoint table.
@@ -48,7 +48,7 @@ pub(crate) struct Checkpoints {
     pub(crate) last: (Instant, Instant),
     /// Segments of removed replicas. The next checkpoint schedules them for deletion.
     pub(crate) removed_segments: Vec<Arc<Segment>>,
-    /// Segments that only the older table may list. The next checkpoint deletes them.
+    /// Segments that only the older checkpoint table may list. The next checkpoint deletes them.
     pub(crate) pending_deletion: Vec<Arc<Segment>>,
     /// The rows last written, for the injected bug that omits idle replicas.
     pub(crate) last_rows: Vec<TableReplica>,
@@ -59,7 +59,7 @@ pub(crate) struct Checkpoints {
 pub struct Checkpoint {
     table: Table,
     covers_before: u64,
-    /// The sequence number of the capture.
+    /// The sequence number of this checkpoint's capture of the replica state.
     number: u64,
     unsynced: Vec<(Arc<Segment>, u64)>,
     deletable: Vec<Arc<Segment>>,
@@ -97,7 +97,8 @@ impl Store {
         (journal.head - journal.tail) * 2 > journal.ring.len()
     }
 
-    /// Captures all replicas. `None` while a checkpoint is under way or the directory is poisoned.
+    /// Starts a checkpoint by capturing the state of all replicas. Returns `None` while another
+    /// checkpoint runs or the directory is poisoned.
     pub fn begin_checkpoint(&self) -> Option<Checkpoint> {
         self.capture(false)
     }
@@ -228,7 +229,7 @@ impl Store {
         let shared = self.shared();
         debug_assert!(checkpoint.unsynced.is_empty());
         shared.fatal(shared.dirs.sync_all(shared))?;
-        // A concurrent failed sync may have lost bytes that this table covers.
+        // A concurrent failed sync may have lost bytes that this checkpoint covers.
         shared.check_poison()?;
         let slot = {
             let checkpoints = self.inner.checkpoints.lock();
@@ -260,8 +261,8 @@ impl Store {
             checkpoints.done += 1;
             checkpoints.last.1 = Instant::now();
             journal.tail = journal.tail.max(checkpoint.covers_before);
-            // Defer deletion: recovery from the older table needs these segments to rebuild
-            // producer state.
+            // Defer deletion: recovery from the older checkpoint table needs these segments to
+            // rebuild producer state.
             let due = std::mem::replace(&mut checkpoints.pending_deletion, checkpoint.deletable);
             (due, !checkpoints.pending_deletion.is_empty())
         };

@@ -3,7 +3,7 @@
 
 use uuid::Uuid;
 
-/// The bytes end before the structure does, or a value is impossible.
+/// A decoding error: the input is truncated or contains an invalid value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Malformed(pub(crate) &'static str);
 
@@ -26,7 +26,7 @@ pub(crate) trait Put {
     fn uuid(&mut self, value: Uuid) {
         self.raw(value.as_bytes());
     }
-    /// A length of 4 bytes, then the bytes.
+    /// Appends the bytes with a 4-byte length prefix.
     fn blob(&mut self, bytes: &[u8]) {
         self.u32(bytes.len() as u32);
         self.raw(bytes);

@@ -14,7 +14,7 @@ use crate::disk::{DiskFile, OpenMode};
 use crate::segment::Segment;
 use crate::shared::Shared;
 
-/// Segments that are synced and closed at a time.
+/// The number of segments that are synced and closed at a time.
 const CLOSED_AT_ONCE: usize = 16;
 /// How long opening a file waits for a descriptor. The calling shard or reader blocks, and retries
 /// after a timeout.
@@ -67,7 +67,7 @@ impl Shared {
         self.with_descriptor(OPEN_TIMEOUT, || self.disk.open(path, mode))
     }
 
-    /// Makes the entries of a directory durable, which takes a descriptor for a moment.
+    /// Makes a directory's entries durable. This briefly uses a file descriptor.
     pub(crate) fn sync_dir(&self, path: &Path) -> io::Result<()> {
         self.with_descriptor(SYNC_TIMEOUT, || self.disk.sync_dir(path))
     }

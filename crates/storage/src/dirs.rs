@@ -25,7 +25,7 @@ pub(crate) struct Dirs {
 }
 
 impl Dirs {
-    /// An entry of `dir` was created, removed or renamed.
+    /// Records that an entry of `dir` was created, removed or renamed.
     pub(crate) fn changed(&self, dir: &Path) {
         let mut changes = self.changes.lock();
         match changes.get_mut(dir) {

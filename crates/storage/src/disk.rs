@@ -61,7 +61,7 @@ pub struct DirEntry {
     pub len: u64,
 }
 
-/// An exclusive lock, held until dropped or until the process ends, however it ends.
+/// An exclusive lock that is released when dropped or when the process exits for any reason.
 pub struct DirLock {
     _held: Box<dyn Any + Send + Sync>,
     is_there: Box<dyn Fn() -> bool + Send + Sync>,
@@ -102,17 +102,17 @@ pub trait Disk: Send + Sync + Debug + 'static {
     /// Opening a directory fails with `IsADirectory`.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Removes the file's entry. Open handles and maps stay valid; the space is free when the last
-    /// is dropped.
+    /// Removes the file's directory entry. Open handles and memory maps stay valid, and the space
+    /// is freed once all of them are dropped.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
-    /// Renames within the file system, atomically, replacing a file of the target's name. Durable
-    /// only after [`Disk::sync_dir`] of both directories; a power loss before leaves the old name
-    /// or the new one. Between the syncs of two directories it may also leave both or neither: sync
-    /// the target's first.
+    /// Atomically renames a file within the file system, replacing any existing target. The rename
+    /// is durable only after [`Disk::sync_dir`] of both directories; an earlier power loss leaves
+    /// either the old or the new name. A power loss between the two syncs may also leave both names
+    /// or neither, so sync the target directory first.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Creates one level of directory; `Ok` when the directory exists already.
+    /// Creates a directory, but not its parents. Succeeds if the directory already exists.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
     /// Removes an empty directory (`DirectoryNotEmpty` otherwise).
@@ -183,9 +183,9 @@ pub trait DiskFile: Send + Sync + Debug {
     /// concurrently with writes past the current length.
     fn reserve(&self, from: u64, to: u64) -> io::Result<()>;
 
-    /// Maps `len` bytes from the start, also beyond the end of the file, which may grow underneath.
-    /// `OutOfMemory` where the address space is limited, `Unsupported` where the file system has no
-    /// maps.
+    /// Memory-maps the first `len` bytes. The map may extend past the end of the file, and the file
+    /// may grow while mapped. Fails with `OutOfMemory` if the address space is limited, or
+    /// `Unsupported` if the file system does not support memory maps.
     fn map(&self, len: u64) -> io::Result<Arc<dyn MappedFile>>;
 }
 
@@ -204,15 +204,17 @@ pub enum MapAdvice {
 
 /// A read-only view of a file, which outlives the handle and the file's name.
 pub trait MappedFile: Send + Sync + Debug {
-    /// The bytes `[from, from + len)`; the slice keeps the map alive. [`RealDisk`] does not copy.
+    /// Returns the bytes `[from, from + len)`; the slice keeps the map alive. [`RealDisk`] does not
+    /// copy.
     ///
-    /// The caller guarantees that the range lies within the file, has been written, is not written
-    /// again while the slice lives, and was verified by [`DiskFile::read_at`] if another process
-    /// wrote it: an unreadable sector kills the process here.
+    /// The caller guarantees that the range lies within the file, has been written, and is not
+    /// written again while the slice lives. If another process wrote the range, it must first be
+    /// verified with [`DiskFile::read_at`], because accessing an unreadable sector through the map
+    /// kills the process.
     ///
     /// # Panics
-    /// If the range exceeds the map: the caller counts positions, they are never taken from stored
-    /// bytes unchecked.
+    /// If the range exceeds the map. Callers compute positions themselves and never use unchecked
+    /// positions from stored data.
     fn bytes(self: Arc<Self>, from: u64, len: usize) -> Bytes;
 
     /// Length of the map in bytes, which may exceed the file's.
@@ -234,7 +236,8 @@ fn map_range(map_len: u64, from: u64, len: usize) -> std::ops::Range<usize> {
         end.is_some_and(|end| end <= map_len),
         "slice of {len} bytes at {from} exceeds the map of {map_len} bytes"
     );
-    // A map of `map_len` bytes exists in this address space, so positions within it fit.
+    // The map of `map_len` bytes exists in this address space, so positions within it fit in a
+    // `usize`.
     let from = from as usize;
     from..from + len
 }

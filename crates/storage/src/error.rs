@@ -87,12 +87,13 @@ pub enum Error {
     /// The entry is larger than a frame can be.
     #[error("an entry of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// Its size.
+        /// The entry's size in bytes.
         bytes: u64,
-        /// The limit.
+        /// The maximum size in bytes.
         limit: u64,
     },
-    /// The frame does not continue the log's last entry: it belongs to another history (INV-4).
+    /// The frame does not continue this log's last entry, because it comes from a divergent log
+    /// (INV-4).
     #[error(
         "entry {index} belongs to another history: its chain hash is {found:#018x}, expected {expected:#018x}"
     )]
@@ -159,7 +160,7 @@ impl Error {
         move |source| Error::Io { what, source }
     }
 
-    /// A damaged part of the directory.
+    /// Creates the error for a damaged part of the data directory.
     pub(crate) fn corrupt(what: impl Into<String>, why: impl Into<String>) -> Error {
         Error::Corrupt {
             what: what.into(),

@@ -18,7 +18,7 @@ use crate::store::Store;
 pub(crate) struct FailedWrites {
     /// Each log's first error since its last success.
     errors: Mutex<BTreeMap<ReplicaId, String>>,
-    /// Lets successful writes skip the lock.
+    /// Whether any error is recorded, so that successful writes can skip the lock.
     has_any: AtomicBool,
 }
 

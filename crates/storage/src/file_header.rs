@@ -12,7 +12,7 @@ use crate::position::LogPosition;
 pub const FIRST_FRAME: u64 = 512;
 const MAGIC: &[u8; 8] = b"TBLSEGMT";
 pub(crate) const VERSION: u32 = 1;
-/// Bytes of the encoded header.
+/// The size of the encoded header in bytes.
 pub(crate) const ENCODED_LEN: usize = 108;
 
 /// The header of a segment.
@@ -31,7 +31,7 @@ pub(crate) struct FileHeader {
 pub(crate) enum HeaderFault {
     /// The header is missing or corrupt.
     Bad,
-    /// A newer version.
+    /// The header was written in a newer format version.
     Version(u32),
 }
 

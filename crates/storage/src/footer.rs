@@ -13,7 +13,7 @@ use crate::membership::Membership;
 use crate::position::LogPosition;
 use crate::producers::{Producers, has_transactions};
 
-/// Bytes of the trailer.
+/// The size of the trailer in bytes.
 pub(crate) const TRAILER_LEN: usize = 32;
 /// Longest footer that is read, in bytes.
 pub(crate) const FOOTER_LEN_MAX: u64 = 64 << 20;

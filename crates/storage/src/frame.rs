@@ -13,9 +13,9 @@ use timberline_record::{BATCH_HEADER_LEN, BatchHeader};
 use uuid::Uuid;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Bytes of a frame's header.
+/// The size of a frame header in bytes.
 pub const FRAME_HEADER_LEN: usize = 64;
-/// Version of the frame format written here.
+/// The frame format version that this binary writes.
 pub(crate) const FRAME_VERSION: u8 = 1;
 /// Longest payload, in bytes.
 pub const PAYLOAD_LEN_MAX: usize = 128 << 20;
@@ -23,7 +23,7 @@ pub const PAYLOAD_LEN_MAX: usize = 128 << 20;
 /// The type of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EntryKind {
-    /// A record batch; takes offsets.
+    /// A record batch, which consumes offsets.
     Data,
     /// A new leader's first entry; takes no offset.
     Noop,
@@ -85,7 +85,7 @@ pub enum FrameFault {
     /// be skipped.
     #[error("unknown entry kind {0}")]
     Kind(u8),
-    /// Header values that no writer produces.
+    /// The header contains values that no writer produces.
     #[error("impossible length or count")]
     Shape,
     /// The payload's checksum does not match.
@@ -108,15 +108,16 @@ pub enum FrameFault {
 pub struct FrameHeader {
     /// The entry type.
     pub kind: EntryKind,
-    /// Bytes of the payload.
+    /// The payload size in bytes.
     pub payload_len: u32,
     /// The batch's own CRC-32C for a data entry, otherwise the CRC-32C of the whole payload.
     pub payload_crc: u32,
     /// Term of the leader that proposed the entry.
     pub term: u64,
-    /// Position in the sequence of entries, from 1.
+    /// The entry's log index, starting at 1.
     pub index: u64,
-    /// For data the offset of the first record; otherwise the next record's.
+    /// The offset of the first record of a data entry. For other entries, the offset of the next
+    /// record.
     pub base_offset: i64,
     /// The number of offsets that the batch spans, including gaps; 0 for other entries.
     pub record_count: u32,
@@ -127,7 +128,7 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Bytes of header, payload and padding together.
+    /// The total size of the header, payload and padding, in bytes.
     pub fn frame_len(&self) -> u64 {
         frame_len(self.payload_len as usize)
     }
@@ -185,7 +186,7 @@ impl FrameHeader {
         Ok(header)
     }
 
-    /// Whether length and count are within what a writer produces.
+    /// Checks that the payload length and record count are in their valid ranges.
     ///
     /// # Errors
     /// [`FrameFault::Shape`].
@@ -214,7 +215,8 @@ impl FrameHeader {
         xxh3_64_with_seed(&fields, previous)
     }
 
-    /// Whether this entry continues one with the given index, next offset and chain.
+    /// Checks that this entry directly follows an entry with the given index, next offset and chain
+    /// hash.
     ///
     /// # Errors
     /// [`FrameFault::Chain`].
@@ -270,7 +272,7 @@ impl FrameHeader {
     }
 }
 
-/// Bytes of a frame with a payload of this length.
+/// The size in bytes of a frame with the given payload length.
 pub fn frame_len(payload_len: usize) -> u64 {
     ((FRAME_HEADER_LEN + payload_len) as u64).next_multiple_of(8)
 }

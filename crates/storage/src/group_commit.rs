@@ -40,13 +40,14 @@ pub(crate) struct Journal {
     pub(crate) in_flight: bool,
     /// The last group commit that may contain replica removals.
     pub(crate) removal_seq: u64,
-    /// Whether the last group commit was a closing mark.
+    /// Whether the last group commit was a closing mark, which only proves that its predecessor was
+    /// synced.
     pub(crate) closed: bool,
     /// The number of direct syncs in progress.
     pub(crate) direct_running: usize,
     /// Bytes synced directly since the last checkpoint began.
     pub(crate) direct_bytes: u64,
-    /// Whether a prewrite ahead of the head has been requested.
+    /// Whether zero-filling ahead of the journal head has been requested.
     pub(crate) prewriting: bool,
     pub(crate) scratch: Vec<u8>,
 }
@@ -60,7 +61,7 @@ pub(crate) struct JournalCounters {
     pub(crate) synced_seq: AtomicU64,
     /// Group commits written since startup.
     pub(crate) group_commits: AtomicU64,
-    /// Direct syncs done since the start.
+    /// The number of direct syncs completed since startup.
     pub(crate) direct_syncs: AtomicU64,
 }
 
@@ -268,9 +269,9 @@ impl Store {
         Ok(())
     }
 
-    /// Writes zeros ahead of the head during the journal's first lap, because syncing a
-    /// never-written block is several times slower. Writes in chunks, since each one blocks group
-    /// commits.
+    /// Writes zeros ahead of the head until the journal first wraps around, because syncing a
+    /// never-written block is several times slower. The zeros are written in chunks, since each
+    /// write blocks group commits.
     ///
     /// # Errors
     /// Any error poisons the directory.
@@ -322,7 +323,7 @@ impl Store {
         updates
     }
 
-    /// Syncs one file and, if its entry is new, its directory. Blocking.
+    /// Syncs one segment, and also its directory if the directory entry is new. Blocking.
     ///
     /// # Errors
     /// Any error poisons the directory.

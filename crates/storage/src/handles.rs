@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 
 use crate::segment::Segment;
 
-/// Minimum list length for pruning deleted segments.
+/// Deleted segments are pruned from the list of open segments only once the list reaches this
+/// length.
 const PRUNED_FROM: usize = 128;
 
 /// Segments with an open handle, in the order in which they are considered for closing.
@@ -90,12 +91,12 @@ impl Handles {
         taken
     }
 
-    /// Registers a taken segment again because it is still open.
+    /// Registers an eviction candidate again because it is still open.
     pub(crate) fn put_back(&self, segment: &Arc<Segment>) {
         self.open.lock().push_back(Arc::downgrade(segment));
     }
 
-    /// Segments that are mapped now.
+    /// The number of segments that are currently memory-mapped.
     pub(crate) fn mapped(&self) -> usize {
         let open = self.open.lock();
         open.iter()

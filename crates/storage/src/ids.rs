@@ -15,7 +15,7 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// One segment file of a data directory. 0 is no file.
+/// Identifies a segment file within a data directory. 0 means no file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId(pub u64);
 
@@ -35,7 +35,7 @@ impl fmt::Display for FileId {
 /// Identifies a replica and its partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReplicaSpec {
-    /// The incarnation.
+    /// The ID of this incarnation of the replica.
     pub replica: ReplicaId,
     /// The topic ID. The nil ID denotes the cluster metadata.
     pub topic: Uuid,

@@ -31,9 +31,9 @@ impl IndexEntry {
 /// The payload properties that the index records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PayloadSummary {
-    /// Largest record timestamp; the smallest possible for one without records.
+    /// The largest record timestamp, or the minimum value if the entry has no records.
     pub(crate) max_timestamp: i64,
-    /// The frame is a marker that aborts records.
+    /// The aborted transaction, if the frame is a marker that aborts records.
     pub(crate) aborted: Option<Aborted>,
 }
 
@@ -50,7 +50,7 @@ impl Default for PayloadSummary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Aborted {
     pub(crate) producer_id: i64,
-    /// Offset of its first record in the partition.
+    /// The offset of the transaction's first record in the partition.
     pub(crate) first: i64,
     /// Offset of the marker.
     pub(crate) marker: i64,
@@ -110,13 +110,13 @@ impl SparseIndex {
         &self.aborted
     }
 
-    /// The last indexed frame whose first offset is at or before this.
+    /// The last indexed frame whose first offset is at or before `offset`.
     pub(crate) fn by_offset(&self, offset: i64) -> Option<IndexEntry> {
         let after = self.entries.partition_point(|e| e.offset <= offset);
         after.checked_sub(1).map(|i| self.entries[i])
     }
 
-    /// The last indexed frame whose entry index is at or before this.
+    /// The last indexed frame whose entry index is at or before `index`.
     pub(crate) fn by_index(&self, index: u64) -> Option<IndexEntry> {
         let after = self.entries.partition_point(|e| e.index <= index);
         after.checked_sub(1).map(|i| self.entries[i])

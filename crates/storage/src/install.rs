@@ -67,7 +67,8 @@ pub struct Install {
     /// The index and chain hash of the last committed entry when the transfer began. A snapshot
     /// that contains this entry must match.
     committed: (u64, u64),
-    /// The row file and checkpoint row, once finished.
+    /// The snapshot's checkpoint table row and the file that stores it. Set once the transfer is
+    /// finished.
     finished: Option<(Arc<Segment>, InstallRow)>,
     installed: bool,
 }
@@ -75,7 +76,7 @@ pub struct Install {
 /// The transfer state of one segment.
 #[derive(Debug, Default)]
 struct Stage {
-    /// Created when the first bytes arrive.
+    /// The staged file, created when the first bytes arrive.
     open: Option<Staged>,
     received: Ranges,
     /// Bytes written since the last sync.
@@ -87,14 +88,14 @@ struct Stage {
 struct Staged {
     id: FileId,
     path: PathBuf,
-    /// Closed after the final sync.
+    /// The file handle, closed after the final sync.
     file: Option<Arc<dyn DiskFile>>,
 }
 
 /// The state extracted from a verified segment's frames and footer.
 #[derive(Debug)]
 struct Checked {
-    /// First index and term of each run.
+    /// The first index and the term of each sequence of entries that share a term.
     terms: Vec<(u64, u64)>,
     /// The last config entry in the segment.
     config: Option<Membership>,
@@ -200,7 +201,8 @@ impl Install {
         }
     }
 
-    /// Segments that lack bytes, by index range; none when all are checked and synced.
+    /// Lists the incomplete segments with their index ranges. The list is empty once all segments
+    /// are verified and synced.
     pub fn missing(&self) -> Vec<Missing> {
         let segments = self.manifest.segments.iter().zip(&self.stages).enumerate();
         let lacking = segments.filter(|(_, (_, stage))| stage.checked.is_none());
@@ -418,7 +420,7 @@ impl Install {
             let stage = &self.stages[segment];
             let end = self.manifest.segments[segment].end();
             if stage.checked.is_none() && stage.received.end_at(FIRST_FRAME) >= end {
-                // There was no space for its footer.
+                // Retry a segment whose footer could not be written for lack of space.
                 self.complete(segment)?;
             }
         }
@@ -450,7 +452,7 @@ impl Install {
     fn row(&self) -> Result<InstallRow> {
         let manifest = &self.manifest;
         let mut files = Vec::with_capacity(self.stages.len());
-        // Where the entries begin.
+        // The log position at which the snapshot's Raft entries begin.
         let mut first = manifest.first();
         let mut terms = TermRuns::at(first.index, first.term);
         let mut config = None;

@@ -90,7 +90,7 @@ pub struct Log {
     high_watermark: AtomicI64,
     /// The last stable offset. Written after the high watermark and read before it.
     stable: AtomicI64,
-    /// Offset of the last committed marker that aborted records; -1 without one.
+    /// The offset of the last committed marker that aborted records, or -1 if there is none.
     last_abort: AtomicI64,
     log_start: AtomicI64,
     end_offset: AtomicI64,
@@ -100,7 +100,8 @@ pub struct Log {
     withheld_below: AtomicI64,
     /// Where the last calls of [`Log::frames`] ended.
     hints: frames::Hints,
-    /// Where the last replay ended: a state log is followed entry by entry.
+    /// The position at which the last replay ended. It is cached because state machines replay
+    /// their logs one entry at a time.
     replayed: Mutex<Option<(FileId, u64)>>,
     /// Whether a snapshot is being received.
     pub(crate) staging: AtomicBool,
@@ -125,7 +126,8 @@ pub(crate) struct LogState {
     pub(crate) tail: LogPosition,
     /// Whether the next append starts a new segment.
     pub(crate) tail_closed: bool,
-    /// Whether recovery closed the tail, and the check for reopening it is still pending.
+    /// Whether recovery closed the last segment, and the check for reopening that segment is still
+    /// pending.
     closed_at_start: bool,
     /// Entries after the commit index, oldest first.
     pub(crate) entries: VecDeque<Entry>,
@@ -170,7 +172,7 @@ pub(crate) struct LogState {
     pub(crate) pins: snapshot::Pins,
     /// The reference time for producer expiry, from the last age check.
     pub(crate) ages: Ages,
-    /// Append time of the first entry of the active file, ms.
+    /// The append time of the active segment's first entry, in ms.
     pub(crate) active_since_ms: Option<i64>,
     /// Set if damage makes the last index unknown. Appends are then rejected.
     pub(crate) broken: Option<String>,
@@ -360,7 +362,7 @@ impl Log {
         self.end_offset.load(Ordering::Acquire)
     }
 
-    /// Bytes in segment files.
+    /// The total size of the segments in bytes.
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes.load(Ordering::Relaxed)
     }

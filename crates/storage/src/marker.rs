@@ -33,7 +33,7 @@ pub struct Marker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoredMarker {
     pub(crate) marker: Marker,
-    /// Offset of the transaction's first record in this partition, if it has one here.
+    /// The offset of the transaction's first record in this partition, if any.
     pub(crate) first: Option<i64>,
     /// The last stable offset after the marker.
     pub(crate) stable: i64,

@@ -9,13 +9,13 @@ use bytes::Bytes;
 
 use crate::codec::{Malformed, Put, Reader};
 
-/// Longest payload of a config entry, bytes.
+/// Maximum payload size of a config entry, in bytes.
 pub const CONFIG_LEN_MAX: usize = 64 << 10;
-/// Config entries that may be uncommitted at a time. Raft has one, or a few after changes of the
-/// leader.
+/// Maximum number of uncommitted config entries. Raft normally has at most one, or a few after
+/// leader changes.
 pub(crate) const CONFIGS_UNCOMMITTED_MAX: usize = 1024;
 
-/// A config entry's index and payload; `(0, empty)` before any.
+/// A config entry's index and payload, or `(0, empty)` before the first config entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Membership {
     pub(crate) index: u64,
@@ -68,7 +68,7 @@ impl Memberships {
         self.uncommitted.len() < CONFIGS_UNCOMMITTED_MAX
     }
 
-    /// A config entry is appended.
+    /// Records an appended config entry.
     pub(crate) fn push(&mut self, index: u64, payload: Bytes) {
         self.uncommitted.push_back(Membership { index, payload });
     }

@@ -9,8 +9,8 @@ use crate::ids::ReplicaId;
 /// Settings of a data directory.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
-    /// Size of the journal ring, bytes. Fixed when the directory is made; an existing one keeps its
-    /// size.
+    /// The size of the journal ring in bytes. Applies only to a new data directory; an existing
+    /// journal keeps its size.
     pub journal_bytes: u64,
     /// A segment with at least this many new bytes in a group commit is synced directly instead of
     /// being copied into the journal.
@@ -18,8 +18,8 @@ pub struct StoreOptions {
     /// Write-back of a segment starts before the checkpoint once this many journaled bytes are
     /// dirty.
     pub write_back_bytes: u64,
-    /// A checkpoint is due after this many directly synced bytes (and after a quarter of the
-    /// journal).
+    /// A checkpoint is due after this many directly synced bytes, or after a quarter of the journal
+    /// has been written.
     pub checkpoint_bytes: u64,
     /// Maximum number of open and mapped segments, excluding those with unsynced bytes.
     pub open_files_max: usize,
@@ -116,7 +116,7 @@ impl std::fmt::Debug for Identify {
 /// Minimum journal size in bytes. It fits four maximum-size group commits and the reserve.
 pub const JOURNAL_BYTES_MIN: u64 = 256 << 10;
 
-/// Settings of one replica's log. They may change while it is open.
+/// The settings of one replica's log, which can be changed while the log is open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
     /// The size in bytes at which a segment is rolled.
@@ -157,7 +157,7 @@ impl Default for LogConfig {
 pub struct HardState {
     /// Latest term seen.
     pub term: u64,
-    /// Replica voted for in that term; 0 for none.
+    /// The replica that this replica voted for in `term`, or 0 if it has not voted.
     pub vote: u64,
     /// Latest index known to be committed.
     pub commit: u64,

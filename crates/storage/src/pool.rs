@@ -41,13 +41,14 @@ use crate::store::Store;
 
 /// Name of the pool's directory in the data directory.
 const DIR: &str = "pool";
-/// An unused file is freed after this time, because retention also promises deletion.
+/// A pooled file that is not reused within this time is deleted, because retention guarantees that
+/// expired records are removed.
 const READY_FOR: Duration = Duration::from_secs(300);
 /// The interval for checking file ages and free space.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a step, as a multiple of the step's duration.
+/// The pause after each step of the pool thread, as a multiple of the step's duration.
 const PAUSE_TIMES: u32 = 3;
-/// The maximum pause after a step.
+/// The maximum pause after a step of the pool thread.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The pooled files and the signal that wakes the pool thread.
@@ -66,7 +67,7 @@ struct Files {
     /// Files left by an earlier process.
     left_over: Vec<PoolFile>,
     arrived: VecDeque<Arrived>,
-    /// Oldest first.
+    /// The files that are ready for reuse, oldest first.
     ready: VecDeque<Ready>,
     shrinking: VecDeque<PoolFile>,
     stop: bool,
@@ -169,8 +170,8 @@ impl Shared {
         true
     }
 
-    /// Renames a ready file of about `bytes` to the segment with this header, and opens it. `None`:
-    /// the pool has none for it.
+    /// Reuses a pooled file of about `bytes` bytes for the segment with this header, by renaming
+    /// and opening the file. Returns `None` if the pool has no suitable file.
     pub(crate) fn take_from_pool(
         &self,
         header: &FileHeader,
@@ -310,7 +311,7 @@ impl Store {
         true
     }
 
-    /// Schedules files for freeing that have been unused for too long at `now`.
+    /// Schedules the deletion of pooled files that have been unused for too long as of `now`.
     pub fn expire_pool(&self, now: Instant) {
         self.shared().pool.files.lock().free_while(|ready| {
             let oldest = ready.front();

@@ -10,7 +10,7 @@ pub(crate) struct LogPosition {
     pub(crate) file: FileId,
     /// The byte position after the entry in that segment.
     pub(crate) pos: u64,
-    /// The entry's index; 0 before the first.
+    /// The entry's index, or 0 before the first entry.
     pub(crate) index: u64,
     /// The entry's term.
     pub(crate) term: u64,
@@ -18,7 +18,7 @@ pub(crate) struct LogPosition {
     pub(crate) chain: u64,
     /// Offset of the next record.
     pub(crate) next_offset: i64,
-    /// The entry's append time, ms.
+    /// The entry's append time, in ms.
     pub(crate) time_ms: i64,
 }
 

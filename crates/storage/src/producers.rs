@@ -23,7 +23,7 @@ use crate::marker;
 
 pub(crate) use self::saved::has_transactions;
 
-/// Batches remembered for each producer.
+/// The number of recent batches tracked per producer.
 pub const BATCHES_REMEMBERED: usize = 5;
 /// Maximum producers tracked per partition, and maximum open transactions. The longest-idle
 /// producer is evicted first.
@@ -68,7 +68,7 @@ pub struct TransactionState {
     pub open_epoch: Option<i16>,
     /// The number of the last completed transaction, or 0 if none is known.
     pub ended: i32,
-    /// The entry index of that transaction's marker.
+    /// The entry index of the last completed transaction's marker.
     pub ended_at: u64,
 }
 
@@ -122,7 +122,7 @@ struct Producer {
     /// Whether this epoch started at sequence 0, so that all earlier batches are known to be
     /// appended.
     started_at_zero: bool,
-    /// Oldest first; most producers write a single batch.
+    /// The producer's recent batches, oldest first. Most producers write a single batch.
     batches: Vec<BatchMetadata>,
     transactions: Option<Box<Transactions>>,
 }
@@ -183,7 +183,7 @@ impl Producer {
         }
     }
 
-    /// Whether this write was the last one.
+    /// Whether `write` is the producer's most recent write.
     fn is_as_of(&self, write: &ProducerWrite) -> bool {
         match write.kind {
             Write::Batch { mark, .. } => {
@@ -265,7 +265,7 @@ impl ProducerWrite {
     }
 }
 
-/// Sequences count from 0 to `i32::MAX` and start again.
+/// Advances a sequence number by `steps`, wrapping from `i32::MAX` to 0.
 fn sequence_after(sequence: i32, steps: i32) -> i32 {
     (i64::from(sequence) + i64::from(steps)).rem_euclid(1 << 31) as i32
 }
@@ -273,7 +273,7 @@ fn sequence_after(sequence: i32, steps: i32) -> i32 {
 /// The state of all producers of a partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Producers {
-    // Ordered, so that what is saved does not depend on a hasher.
+    // The producers by ID. The map is ordered so that its encoding is deterministic.
     map: BTreeMap<i64, Arc<Producer>>,
     /// Producers without an open transaction, longest idle first.
     idle: BTreeSet<(i64, i64)>,
@@ -451,7 +451,7 @@ impl Producers {
         self.open.first().map(|(first, _)| *first)
     }
 
-    /// Offset of the last marker that aborted records; `None`: there was never one.
+    /// The offset of the last marker that aborted records, if any.
     pub(crate) fn last_abort(&self) -> Option<i64> {
         self.last_abort
     }

@@ -78,13 +78,13 @@ pub struct RecoveryReport {
     pub foreign: Vec<String>,
 }
 
-/// Each boot has 2 to this power file IDs, more than a process can use.
+/// Each startup has a range of `1 << BOOT_SHIFT` file IDs, more than a process can use.
 const BOOT_SHIFT: u32 = 32;
 
 /// The directory's checkpoint table and journal as read at startup.
 struct DirectoryState {
     table: Table,
-    /// Whether the table was lost and rebuilt from the segments.
+    /// Whether the checkpoint table was lost and rebuilt from the segments.
     rebuilt: bool,
     slot: usize,
     slots: [Arc<dyn DiskFile>; 2],
@@ -105,14 +105,15 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
                 "the checkpoint tables belong to another directory than the logs; nothing was changed",
             ));
         }
-        // The tables match the logs, so the identity file is the one that is wrong.
+        // The checkpoint tables match the logs, so the identity file must be wrong.
         report.damage.push(
             "the identity file is missing or belongs to another directory; rewriting it".into(),
         );
         format::write_identity(&shared, found.table.directory)?;
     }
     let boot = found.scan.boot + 1;
-    // Assume that a lost table was the newer one, so stray bytes may follow any tail.
+    // Assume that a lost checkpoint table was the newer one, so stray bytes may follow the last
+    // entry of any log.
     report.clean = found.table.clean && found.scan.commits.is_empty() && !report.table_lost;
     let next_file = listing
         .max_id()
@@ -152,7 +153,8 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
     let recovered = replay.finish(&mut report)?;
     let (dead, dying) = (recovered.dead, recovered.dying);
     let store = assemble(shared, lock, found, boot, recovered.logs);
-    // Keep these files in case the new table is lost and replay starts from the previous one.
+    // Keep these files in case the new checkpoint table is lost and replay starts from the previous
+    // one.
     store.inner.checkpoints.lock().removed_segments = dying;
     conclude(&store, &mut report, dead)?;
     let logs = store.logs();
@@ -202,7 +204,7 @@ fn read_directory_state(
             continue;
         };
         tables.extend(Table::read(&*slot, from_cache)?.map(|table| (name, table)));
-        // The slot that will be overwritten next must not be the only durable one.
+        // The checkpoint table that will be overwritten next must not be the only durable one.
         slot.sync()
             .map_err(Error::io("syncing the checkpoint tables"))?;
     }
@@ -244,8 +246,8 @@ fn read_directory_state(
             // After a clean shutdown, the journal has nothing to replay.
             format::reserve_journal(shared, &*journal, table.journal_bytes)?;
         } else {
-            // Leave the journal short until the loss is checkpointed, so that another restart also
-            // detects it.
+            // Do not restore the journal's length until the loss is checkpointed, so that another
+            // restart also detects the loss.
             report
                 .damage
                 .push("the journal is missing or truncated".into());

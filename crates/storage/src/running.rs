@@ -21,7 +21,8 @@ use crate::group_commit::{DirectSync, WriteBack};
 use crate::shared::Listener;
 use crate::store::Store;
 
-/// How long the journal is idle before it writes a closing mark.
+/// How long the journal is idle before it writes a closing mark, which proves that the last group
+/// commit was synced.
 const CLOSING_AFTER: Duration = Duration::from_millis(300);
 /// Retry interval for seals that were blocked by a full disk or a reader.
 const SEAL_RETRY: Duration = Duration::from_secs(5);
@@ -174,7 +175,7 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
             shared.want_checkpoint();
         }
         for direct in work.direct {
-            // The pool lives as long as this sender.
+            // The send cannot fail, because the sync threads live as long as this sender.
             let _ = pool.send(Sync::Direct(direct));
         }
         for piece in work.write_back {
@@ -222,7 +223,7 @@ fn run_ahead(store: &Store, work: &Receiver<Ahead>) {
         match next {
             Ahead::WriteBack(piece) => store.run_write_back(&piece),
             Ahead::Prewrite => {
-                // An error has poisoned the directory.
+                // The result can be ignored, because any error has already poisoned the directory.
                 let _ = store.prewrite();
             }
         }
@@ -272,7 +273,7 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>) {
             std::mem::take(&mut queue.checkpoint_wanted)
         };
         if checkpoint {
-            // An error has poisoned the directory.
+            // The result can be ignored, because a fatal error has already poisoned the directory.
             let _ = run_checkpoint(store, pool);
         }
         if let Some(seal) = store.begin_seal() {

@@ -9,7 +9,7 @@ use crate::disk::DiskFile;
 use crate::error::{Error, Result};
 use crate::frame::{FRAME_HEADER_LEN, FrameFault, FrameHeader};
 
-/// Bytes read at a time.
+/// The size of each read, in bytes.
 const READ_AHEAD: usize = 1 << 20;
 /// The read size for files up to [`SMALL_FILE_BYTES`]. Startup reads many of them concurrently, and
 /// the allocator retains their buffer memory.
@@ -52,8 +52,8 @@ impl<'a> FrameScan<'a> {
         }
     }
 
-    /// The frame at a position, its payload checked. The inner error says what is wrong with the
-    /// bytes.
+    /// Reads the frame at `pos` and verifies its payload. The inner error describes an invalid
+    /// frame.
     pub(crate) fn frame(&mut self, pos: u64) -> Result<Result<(FrameHeader, &[u8]), FrameFault>> {
         let header = match self.header(pos)? {
             Ok(header) => header,

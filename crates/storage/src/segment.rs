@@ -29,7 +29,7 @@ use crate::trusted::TrustedFrom;
 
 /// The unit of early write-back in bytes. A partial page would be written twice.
 pub(crate) const PAGE: u64 = 4096;
-/// Padding for the rest of a page after a frame.
+/// Zeros that pad the rest of a memory page after a frame.
 static ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
 /// First extent reserved for a new segment, in bytes.
 const EXTENT_MIN: u64 = 16 << 10;
@@ -46,7 +46,7 @@ pub(crate) struct DamagedRange {
     pub(crate) what: String,
 }
 
-/// Open file and, once needed, its map.
+/// An open file and its memory map, which is created on demand.
 #[derive(Debug)]
 pub(crate) struct Handle {
     pub(crate) file: Arc<dyn DiskFile>,
@@ -66,14 +66,14 @@ struct Maps {
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) id: FileId,
-    /// The position that the first entry continues.
+    /// The log position just before the segment's first entry.
     pub(crate) first: LogPosition,
     pub(crate) path: PathBuf,
     /// The chain hash of the last frame, if the segment is compacted.
     pub(crate) compacted: Option<u64>,
     /// Whether the segment was replaced. Readers must then look up their offsets again.
     replaced: AtomicBool,
-    /// Length of the map, bytes; no frame lies beyond.
+    /// The length of the memory map in bytes. The map covers all frames.
     map_len: AtomicU64,
     /// The position after the last frame.
     end: AtomicU64,
@@ -93,7 +93,8 @@ pub(crate) struct Segment {
     reusable: AtomicBool,
     /// Whether the last batch was replicated from a leader.
     follows: AtomicBool,
-    /// This process wrote everything from here to `end`, and has not evicted those pages.
+    /// This process wrote all bytes from this position to `end`, and has not evicted them from the
+    /// page cache.
     own_from: TrustedFrom,
     verified: Mutex<Ranges>,
     damaged: Mutex<Vec<DamagedRange>>,
@@ -105,7 +106,7 @@ pub(crate) struct Segment {
     /// The age of the segment's records.
     pub(crate) age: FileAge,
     used: AtomicBool,
-    /// Counted in the registry of open handles.
+    /// Whether the segment is in the registry of open handles.
     pub(crate) listed: AtomicBool,
 }
 
@@ -179,7 +180,8 @@ impl Segment {
         let rest = rest_of_page(shared, 0, encoded.len() as u64);
         if let Err(e) = file.write_at(0, &[&encoded, rest]) {
             let _ = shared.disk.remove_file(&path);
-            // Nothing was reserved for a file of the pool, so this write may need space.
+            // No space was reserved for a file reused from the pool, so this write may find the
+            // disk full.
             return Err(full_or(e, PAGE, what()));
         }
         shared.dirs.changed(&dir);
@@ -400,7 +402,7 @@ impl Segment {
         shared.fatal(synced.map_err(|error| Error::io(format!("syncing {}", self.name()))(error)))
     }
 
-    /// Whether its file was used since the last call.
+    /// Whether the segment's file was used since the last call.
     pub(crate) fn take_used(&self) -> bool {
         self.used.swap(false, Ordering::Relaxed)
     }
@@ -432,7 +434,7 @@ impl Segment {
             .is_some_and(|h| h.map.get().is_some())
     }
 
-    /// Bytes of a range this process wrote or verified.
+    /// Returns the bytes of a range that this process wrote or verified.
     pub(crate) fn slice(self: &Arc<Self>, shared: &Shared, from: u64, len: usize) -> Result<Bytes> {
         let handle = self.handle(shared)?;
         let map = match handle.map.get() {
@@ -476,8 +478,8 @@ impl Segment {
         Ok(bytes.into())
     }
 
-    /// Returns up to `want` trusted bytes at `from`, possibly none. Excludes concurrently truncated
-    /// bytes.
+    /// Returns up to `want` bytes at `from` that this process wrote or verified, possibly none.
+    /// Excludes concurrently truncated bytes.
     pub(crate) fn window(self: &Arc<Self>, shared: &Shared, from: u64, want: u64) -> Result<Bytes> {
         loop {
             let until = self.trusted_until(from).min(from.saturating_add(want));
@@ -550,8 +552,8 @@ impl Segment {
             .write_at(pos, &bufs)
             .map_err(|error| Error::io(format!("writing {}", self.name()))(error))?;
         if pos + len > self.map_len.load(Ordering::Acquire) {
-            // A frame larger than a segment: the next map is long enough. Slices of the old one
-            // stay valid.
+            // The frame exceeds the segment size, so the next memory map must be longer. Slices of
+            // the old map stay valid.
             self.map_len.store(
                 (pos + len).next_multiple_of(u64::from(MAP_STEP)),
                 Ordering::Release,
@@ -628,7 +630,7 @@ impl Segment {
             .cloned()
     }
 
-    /// Whether the file as a whole is gone.
+    /// Whether the segment's file is missing.
     pub(crate) fn is_missing(&self) -> bool {
         self.damage_at(0).is_some_and(|d| d.pos.1 == u64::MAX)
     }
@@ -676,7 +678,7 @@ impl Segment {
     }
 }
 
-/// An empty file with its first extent.
+/// Creates an empty file and reserves its first extent.
 fn new_file(shared: &Shared, path: &Path, dir: &Path) -> Result<Arc<dyn DiskFile>> {
     let what = || Error::io(format!("creating {}", path.display()));
     let file = match shared.open(path, OpenMode::CreateNew) {

@@ -28,8 +28,8 @@ use crate::spare::{Need, Spare};
 /// Receives durability notifications on storage threads. Implementations must not block or call
 /// back into the log.
 pub trait Listener: Send + Sync {
-    /// Every entry of the replica up to the index is on stable storage. Also called, with the same
-    /// index again, when a hard state became durable: see [`Log::durability`].
+    /// Reports that each listed replica's entries are durable up to the given index. Also called
+    /// with an unchanged index when a hard state becomes durable; see [`Log::durability`].
     fn durable(&self, updates: &[(ReplicaId, u64)]);
     /// Reports a fatal error. Nothing becomes durable until a restart.
     fn poisoned(&self, reason: &str);
@@ -46,9 +46,9 @@ pub enum SyncKind {
     Journal,
     /// A direct sync of one segment, bypassing the journal.
     Direct,
-    /// One segment, for a checkpoint.
+    /// A sync of one segment during a checkpoint.
     Checkpoint,
-    /// The checkpoint table.
+    /// A sync of the checkpoint table.
     Table,
 }
 
@@ -82,13 +82,13 @@ pub(crate) struct Queue {
     pub(crate) deferred_seals: Vec<SealDue>,
     /// Sealed segments whose newest timestamp must be loaded from the footer.
     pub(crate) ages: VecDeque<Arc<Segment>>,
-    /// The reference time waiting to be saved.
+    /// The reference time for age calculations, waiting to be saved.
     pub(crate) save: Option<Ages>,
     /// Whether a checkpoint has been requested.
     pub(crate) checkpoint_wanted: bool,
     /// Pending liveness probes for the flusher.
     pub(crate) probes: Vec<Probe>,
-    /// The threads must end.
+    /// Whether the background threads must stop.
     pub(crate) stop: bool,
 }
 
@@ -113,7 +113,8 @@ pub(crate) struct Shared {
     pub(crate) compactors: Compactors,
     /// Held while a checkpoint captures the logs.
     pub(crate) capturing: Mutex<()>,
-    /// The number of captures started. `captured_durably` is the last one whose table is durable.
+    /// The number of checkpoints started. `captured_durably` is the number of the last durable
+    /// checkpoint.
     pub(crate) captures: AtomicU64,
     pub(crate) captured_durably: AtomicU64,
     /// The number of producers evicted before their expiry. `producer_dropped_ms` is the time of

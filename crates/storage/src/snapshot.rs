@@ -26,15 +26,15 @@ const SEGMENT_LEN_MAX: u64 = 1 << 40;
 /// The state of a log immediately after an entry, identical on all replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryPosition {
-    /// The entry's index; 0 before the first.
+    /// The entry's index, or 0 before the first entry.
     pub index: u64,
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
     /// The entry's chain hash.
     pub chain: u64,
     /// Offset of the next record.
     pub next_offset: i64,
-    /// Its append time, ms since the epoch.
+    /// The entry's append time, in ms since the Unix epoch.
     pub time_ms: i64,
 }
 
@@ -62,7 +62,7 @@ impl SegmentManifest {
         self.frames_end + self.footer_len
     }
 
-    /// Whether both hold the same entries, and so the same frames.
+    /// Whether both segments hold the same entries, and therefore the same frames.
     pub(crate) fn has_frames_of(&self, other: &SegmentManifest) -> bool {
         (self.first, self.last, self.frames_end) == (other.first, other.last, other.frames_end)
             && self.compacted == other.compacted
@@ -74,17 +74,17 @@ impl SegmentManifest {
 pub struct SnapshotManifest {
     /// The topic of the log.
     pub topic: Uuid,
-    /// Its partition.
+    /// The partition of the log.
     pub partition: u32,
     /// The log start offset, as of the last entry or later.
     pub log_start: i64,
     /// Index of the last config entry up to the snapshot's end.
     pub membership_index: u64,
-    /// That entry's payload.
+    /// The payload of the config entry at `membership_index`.
     pub membership: Bytes,
     /// One or more segments, in order.
     pub segments: Vec<SegmentManifest>,
-    /// The last compaction decision and a lower bound on the segments' progress.
+    /// The last compaction decision and a lower bound on how far the segments are compacted.
     pub compaction: CompactionState,
 }
 
@@ -99,7 +99,7 @@ impl SnapshotManifest {
         self.segments.last().map(|s| s.last).unwrap_or_default()
     }
 
-    /// Bytes to be shipped.
+    /// The total number of bytes to transfer.
     pub fn bytes(&self) -> u64 {
         let of = |s: &SegmentManifest| s.end().saturating_sub(FIRST_FRAME);
         self.segments.iter().map(of).sum()

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::disk::{Disk, OpenMode};
 use crate::error::Error;
 
-/// Name of the file.
+/// The name of the reserve file.
 const SPARE: &str = "spare";
 /// Minimum bytes to release at a time.
 const RELEASE_MIN: u64 = 64 << 10;

@@ -41,7 +41,7 @@ pub(crate) struct Inner {
     pub(crate) boot: u64,
     pub(crate) recovered_group_commit: u64,
     pub(crate) counters: JournalCounters,
-    /// Held until every part of the store is dropped.
+    /// The data directory lock, held until every part of the store is dropped.
     pub(crate) lock: DirLock,
 }
 
@@ -55,7 +55,7 @@ impl Drop for Inner {
 /// The result of [`Store::open`].
 #[derive(Debug)]
 pub struct Opened {
-    /// The directory.
+    /// The opened data directory.
     pub store: Store,
     /// The logs found, by replica ID.
     pub logs: Vec<Arc<Log>>,
@@ -66,11 +66,11 @@ pub struct Opened {
 /// Store statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Bytes in segments.
+    /// The total size of all segments in bytes.
     pub log_bytes: u64,
-    /// Segment files.
+    /// The number of segments.
     pub segments: usize,
-    /// Segments mapped now.
+    /// The number of segments that are currently memory-mapped.
     pub mapped_segments: usize,
     /// Bytes of deleted segments in the pool.
     pub pool_bytes: u64,
@@ -80,26 +80,27 @@ pub struct StoreStats {
     pub pending_bytes: u64,
     /// Group commits written since startup.
     pub group_commits: u64,
-    /// Total bytes ever written to the journal. Divide by the ring length for the number of laps.
+    /// Total bytes ever written to the journal. Dividing by the ring length gives the number of
+    /// wraparounds.
     pub journal_position: u64,
     /// Direct segment syncs since startup.
     pub direct_syncs: u64,
-    /// Checkpoints since the start.
+    /// The number of checkpoints since startup.
     pub checkpoints: u64,
-    /// Bytes that compaction has read and written since the start.
+    /// Bytes that compaction has read and written since startup.
     pub compaction_bytes: u64,
     /// Completed compaction passes.
     pub compaction_passes: u64,
-    /// Passes that failed.
+    /// The number of failed compaction passes.
     pub compaction_failures: u64,
-    /// Producers that leaders evicted since startup because a partition had too many. Their retried
-    /// batches could be duplicated.
+    /// The number of producers that leaders evicted since startup because a partition exceeded its
+    /// producer limit. An evicted producer's retries could be duplicated.
     pub producers_dropped: u64,
-    /// The time of the last eviction in Unix milliseconds, if any.
+    /// The time of the last producer eviction in Unix milliseconds, if any.
     pub producer_dropped_ms: Option<i64>,
     /// Free bytes in the data or logs directory, whichever is less, or `None` if the query fails.
     pub disk_free_bytes: Option<u64>,
-    /// Size of the file system, bytes.
+    /// The size of the file system in bytes.
     pub disk_total_bytes: Option<u64>,
 }
 
@@ -109,12 +110,12 @@ impl Store {
         self.shared().held_bytes.load(Ordering::Relaxed)
     }
 
-    /// Opens a data directory, makes one when it is empty or missing, and recovers what is in it.
-    /// Blocking. Nothing runs yet: see [`Store::start`].
+    /// Opens and recovers a data directory, or initializes it if it is empty or missing. Blocking.
+    /// No background threads run until [`Store::start`].
     ///
     /// # Errors
-    /// [`Error::Locked`], [`Error::NewerFormat`], [`Error::Corrupt`] (the directory is left as it
-    /// was), I/O errors.
+    /// [`Error::Locked`], [`Error::NewerFormat`], [`Error::Corrupt`] (the directory is left
+    /// unchanged), I/O errors.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: StoreOptions) -> Result<Opened> {
         create_all(&*disk, dir)?;
         loop {
@@ -316,7 +317,7 @@ impl Store {
     }
 }
 
-/// Creates a directory and those above it, durably.
+/// Durably creates a directory and its parents.
 fn create_all(disk: &dyn Disk, dir: &Path) -> Result<()> {
     let mut missing = Vec::new();
     let mut at = Some(dir);

@@ -21,12 +21,12 @@ use crate::segment::full_or;
 use crate::terms::TermRuns;
 
 const MAGIC: &[u8; 8] = b"TBLTABLE";
-/// The table version without transactions or compaction.
+/// The checkpoint table version without transactions or compaction.
 const PLAIN: u32 = 2;
-/// The table version with transactions but without compaction.
+/// The checkpoint table version with transactions but without compaction.
 const WITH_TRANSACTIONS: u32 = 3;
 const VERSION: u32 = 4;
-/// Magic, version, checksum, length.
+/// The size in bytes of the header, which holds the magic number, version, checksum and length.
 const HEAD_LEN: usize = 24;
 /// Maximum size of a checkpoint table in bytes, enough for a million replicas.
 const TABLE_BYTES_MAX: u64 = 1 << 30;
@@ -37,14 +37,14 @@ const BROKEN: u8 = 2;
 const UNVERIFIED: u8 = 4;
 /// Marks a segment as sealed and compacted.
 const COMPACTED: u8 = 2;
-/// Minimum space reserved for a table, in bytes.
+/// Minimum space reserved for a checkpoint table, in bytes.
 const SLOT_BYTES_MIN: u64 = 64 << 10;
 
-/// A segment as the table lists it.
+/// A segment's entry in the checkpoint table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TableFile {
     pub(crate) id: FileId,
-    /// The position that the first entry continues.
+    /// The log position just before the segment's first entry.
     pub(crate) first: LogPosition,
     /// The byte position after the last frame.
     pub(crate) end: u64,
@@ -65,7 +65,8 @@ pub(crate) struct TableReplica {
     pub(crate) broken: bool,
     /// Whether terms or config entries were lost to damage.
     pub(crate) unverified: bool,
-    /// The position after the last entry. All entries are durable once the table is.
+    /// The position after the last entry. All entries are durable once the checkpoint table is
+    /// durable.
     pub(crate) tail: LogPosition,
     /// The position after the last committed entry.
     pub(crate) committed: LogPosition,
@@ -81,7 +82,7 @@ pub(crate) struct TableReplica {
     pub(crate) compaction: CompactionState,
 }
 
-/// The checkpoint.
+/// The contents of a checkpoint table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Table {
     pub(crate) generation: u64,
@@ -91,11 +92,12 @@ pub(crate) struct Table {
     pub(crate) journal_from: u64,
     /// The sequence number of the last group commit before `journal_from`.
     pub(crate) journal_seq: u64,
-    /// Length of the journal ring, bytes.
+    /// The length of the journal ring in bytes.
     pub(crate) journal_bytes: u64,
     /// Files with a lower ID are obsolete unless a replica lists them.
     pub(crate) next_file: u64,
-    /// Whether a clean shutdown wrote the table, so that no bytes follow any tail.
+    /// Whether a clean shutdown wrote this checkpoint, so that no stray bytes follow the last entry
+    /// of any log.
     pub(crate) clean: bool,
     pub(crate) replicas: Vec<TableReplica>,
 }
@@ -153,22 +155,22 @@ impl Table {
         }
     }
 
-    /// Writes the table over a slot and syncs it.
+    /// Overwrites one of the two checkpoint files with this table and syncs the file.
     pub(crate) fn write(&self, slot: &dyn DiskFile) -> Result<()> {
         let bytes = self.encode();
         Self::reserve(slot, bytes.len() as u64)?;
         Self::put(slot, &bytes)
     }
 
-    /// Writes an encoded table over a slot that has the space, and syncs it. Any error is final.
+    /// Overwrites a checkpoint file with an encoded table and syncs the file. The space must
+    /// already be reserved. Errors cannot be retried.
     pub(crate) fn put(slot: &dyn DiskFile, bytes: &[u8]) -> Result<()> {
         let what = || Error::io("writing the checkpoint table");
         slot.write_at(0, &[bytes]).map_err(what())?;
         slot.sync().map_err(what())
     }
 
-    /// Makes sure that a table of this length can be written, and some larger ones if there is
-    /// space.
+    /// Reserves space for a checkpoint table of `len` bytes, plus room for growth if available.
     ///
     /// # Errors
     /// [`Error::StorageFull`] changes nothing.
@@ -181,7 +183,7 @@ impl Table {
         grown.map_err(|e| full_or(e, len, Error::io("reserving a checkpoint table")))
     }
 
-    /// Reads a slot from the device. Returns `None` if it holds no intact table.
+    /// Reads a checkpoint file from the device. Returns `None` if it holds no intact table.
     ///
     /// # Errors
     /// I/O errors, and [`Error::NewerFormat`].
@@ -207,7 +209,8 @@ pub(crate) struct InstallRow {
 const INSTALL_MAGIC: &[u8; 8] = b"TBLINSTL";
 
 impl TableReplica {
-    /// Encodes an install file: the file's ID and this row, in the table's format and version.
+    /// Encodes a snapshot install file, which holds its file ID and this row in the checkpoint
+    /// table's format and version.
     pub(crate) fn encode_install(&self, file: FileId) -> Vec<u8> {
         let mut body = Vec::with_capacity(1024);
         body.u64(file.0);

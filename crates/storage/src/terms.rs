@@ -9,13 +9,14 @@ use std::collections::VecDeque;
 use crate::codec::{Malformed, Put, Reader};
 use crate::position::LogPosition;
 
-/// Maximum runs per log. Beyond this, the oldest run is dropped and the base rises.
+/// Maximum number of term runs per log. Beyond this, the oldest run is dropped and its entries'
+/// term becomes unknown.
 pub(crate) const TERM_RUNS_MAX: usize = 1024;
 
-/// Entries of one term.
+/// Consecutive entries with the same term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Run {
-    /// Index of its first entry.
+    /// The index of the run's first entry.
     first: u64,
     term: u64,
 }

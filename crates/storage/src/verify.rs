@@ -31,7 +31,7 @@ use crate::table::{Table, TableFile, TableReplica};
 /// Maximum damaged ranges to list. The rest are counted in a note.
 const DAMAGE_LISTED_MAX: usize = 10_000;
 
-/// The directory's own files, see `docs/storage-format.md`.
+/// The names of the data directory's metadata files; see `docs/storage-format.md`.
 const IDENTITY: &str = "identity";
 const TABLES: [&str; 2] = ["table.0", "table.1"];
 const JOURNAL: &str = "journal";
@@ -48,7 +48,7 @@ pub struct VerifyReport {
     pub clean: bool,
     /// The number of group commits that the next startup will replay.
     pub journal_cycles: u64,
-    /// Every log of the table.
+    /// The results for every log in the checkpoint table.
     pub logs: Vec<VerifiedLog>,
     /// The damaged ranges.
     pub damage: Vec<VerifiedDamage>,
@@ -61,7 +61,7 @@ pub struct VerifyReport {
 pub struct VerifiedLog {
     /// The replica's identity.
     pub spec: ReplicaSpec,
-    /// Segment files.
+    /// The number of segments.
     pub files: u64,
     /// The number of intact frames.
     pub frames: u64,
@@ -71,7 +71,7 @@ pub struct VerifiedLog {
     pub bytes: u64,
     /// The log start offset.
     pub log_start: i64,
-    /// Offset of the next record, as far as the checked frames go.
+    /// The offset after the last record in the checked frames.
     pub next_offset: i64,
     /// Bytes after the checkpoint that do not continue the log. Journal replay may still recover
     /// them.
@@ -87,7 +87,7 @@ pub struct VerifiedDamage {
     pub position: u64,
     /// The number of unusable bytes.
     pub bytes: u64,
-    /// Offsets `[from, to)` that are lost with it, if that is known.
+    /// The offsets `[from, to)` lost to this damage, if known.
     pub offsets: Option<(i64, i64)>,
     /// A description of the problem.
     pub what: String,
@@ -177,7 +177,7 @@ impl Verifier<'_> {
         }
     }
 
-    /// Identity, tables and journal.
+    /// Verifies the identity file, the checkpoint tables and the journal.
     fn directory(&mut self, present: &Paths) -> Result<Table> {
         let mut lost = false;
         let mut tables = Vec::new();
@@ -355,7 +355,7 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Frames from the first to `end`, all of which the table covers.
+    /// Verifies a segment's frames up to `end`, all of which the checkpoint table covers.
     fn walk(
         &mut self,
         handle: &dyn DiskFile,
@@ -429,8 +429,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Checks files that the table does not list: obsolete ones, and those created since the
-    /// checkpoint.
+    /// Checks files that the checkpoint table does not list: obsolete files and files created since
+    /// the checkpoint.
     fn rest(&mut self, table: &Table, present: &Paths, live: &BTreeSet<FileId>) -> Result<()> {
         let (mut dead, mut unknown) = (0, 0);
         for (id, path) in present.iter().filter(|(id, _)| !live.contains(id)) {
@@ -498,7 +498,8 @@ impl Verifier<'_> {
         Ok(true)
     }
 
-    /// The log that a file continues although it names another replica of the partition.
+    /// Finds the log that a segment continues when the segment's header names another replica of
+    /// the same partition, as after a rename.
     fn renamed(&self, header: &FileHeader) -> Option<(usize, LogPosition)> {
         let mut tails = self.tails.values();
         let cut = &header.cut;
@@ -658,7 +659,8 @@ mod tests {
         }
     }
 
-    /// A store with one log of commands, and the directory's path of the segment.
+    /// Creates a store with one log of commands. Returns the store and the path of the log's
+    /// segment.
     fn filled(disk: &FaultDisk, entries: u64) -> (Store, Arc<Log>) {
         let options = StoreOptions {
             journal_bytes: 1 << 20,

@@ -13,7 +13,7 @@ use timberline_storage::{
 };
 use uuid::Uuid;
 
-/// Files that the process may open.
+/// Maximum number of files that the process may have open.
 const LIMIT: u64 = 96;
 const LOGS: u64 = 200;
 

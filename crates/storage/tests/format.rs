@@ -34,7 +34,7 @@ fn open(disk: &FaultDisk) -> Result<Opened, Error> {
     Store::open(disk, Path::new(DIR), StoreOptions::default())
 }
 
-/// A fault disk that holds the directory.
+/// Creates a fault disk that contains the files of `tree`.
 fn disk_with(tree: &Tree) -> FaultDisk {
     let disk = FaultDisk::new(1);
     tree.put(&disk, Path::new(DIR));
@@ -173,7 +173,7 @@ fn check_members(opened: &Opened) {
     assert_eq!(changing.last_membership(), (4, NEXT_MEMBERS.into()));
     if changing.commit_index() < 4 {
         let before = match changing.commit_index() {
-            // The commit index is known when something else was written after it.
+            // The commit index is persisted only along with a later write.
             0 => (0, Default::default()),
             _ => (1, FIRST_MEMBERS.into()),
         };
@@ -266,8 +266,8 @@ fn transactions_are_as_they_were() {
 #[test]
 fn an_install_is_replayed_and_what_it_replaced_is_dead() {
     let disk = disk_with(&Tree::load(INSTALLED));
-    // Repeat after losing the checkpoint table that recovery writes. The row remains until both
-    // tables list its segments.
+    // Repeat after losing the checkpoint table that recovery writes. The snapshot install file
+    // remains until both checkpoint tables list the snapshot's segments.
     for _ in 0..2 {
         let opened = open(&disk).unwrap();
         assert_eq!(opened.report.damage, Vec::<String>::new());
@@ -428,7 +428,8 @@ fn a_rotten_version_in_one_table_slot_loses_nothing() {
 
 #[test]
 fn newer_versions_are_rejected_and_left_unchanged() {
-    // The version's low byte: of the identity, and of both checkpoint tables.
+    // Change the low byte of the format version, first in the identity file and then in both
+    // checkpoint tables.
     for (files, known_here) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 4)] {
         let disk = disk_with(&Tree::load(CLOSED));
         for name in files {

@@ -10,10 +10,11 @@ use timberline_storage::{
     JOURNAL_BYTES_MIN, Listener, ReplicaId, Store, StoreOptions, free_memory,
 };
 
-/// Far longer than the test takes anywhere.
+/// Time after which the test is considered stalled. It is far longer than a normal run on any
+/// machine.
 const STALLED_AFTER: Duration = Duration::from_secs(120);
 
-/// The name of the thread, for each call.
+/// The name of the calling thread for each call of the hook.
 static CALLS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 struct Quiet;

@@ -20,7 +20,8 @@ use uuid::Uuid;
 const WRITERS: u64 = 3;
 const LOGS_EACH: u64 = 30;
 const ROUNDS: u64 = 120;
-/// Far longer than the test takes anywhere.
+/// Time after which the test is considered stalled. It is far longer than a normal run on any
+/// machine.
 const STALLED_AFTER: Duration = Duration::from_secs(120);
 
 struct Quiet;
@@ -65,7 +66,7 @@ fn batch(bytes: usize, fill: u8) -> Batch {
     builder.build(None).unwrap()
 }
 
-/// Waits for everything, commits it, and reads it back.
+/// Waits until all entries are durable, commits them, and reads them back.
 fn settle_and_read(log: &Arc<Log>) -> i64 {
     while log.durable_index() < log.last_index() {
         std::thread::sleep(Duration::from_millis(1));

@@ -23,7 +23,8 @@ use crate::{ClientTls, Error, provider};
 /// Whether the broker requests client certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientsShow {
-    /// No certificate is requested, so one from another CA causes no failure.
+    /// The broker requests no certificate, so clients with certificates from another CA can still
+    /// connect.
     No,
     /// Clients may authenticate with a certificate.
     May,
@@ -61,7 +62,7 @@ pub enum Purpose {
     Grpc,
     /// Kafka clients.
     Kafka,
-    /// Browsers, probes, Prometheus.
+    /// HTTP clients such as browsers, health probes and Prometheus.
     Http,
     /// Other brokers.
     Peer,
@@ -118,8 +119,8 @@ impl BrokerTls {
         })
     }
 
-    /// The error that peers with the same CAs would get, such as an expired certificate or wrong
-    /// host name.
+    /// Returns the error, if any, with which peers that trust the same CAs would reject this
+    /// broker's certificate, such as expiry or a wrong host name.
     pub fn objection(&self) -> Option<Error> {
         let loaded = self.loaded.load();
         let mut hosts = self.files.hosts.iter();
@@ -293,7 +294,7 @@ mod tests {
         }
     }
 
-    /// Loading such a certificate would make all new connections fail.
+    /// Loading an invalid certificate would make all new connections fail.
     #[test]
     fn an_invalid_certificate_does_not_replace_a_valid_one() {
         let dir = tempfile::tempdir().unwrap();

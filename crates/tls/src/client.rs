@@ -103,8 +103,8 @@ fn explained(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{TLS_FAILED}{}", cause(error)))
 }
 
-/// Explains an error after the handshake. In TLS 1.3, the server may reject a client certificate
-/// only then.
+/// Adds an explanation to an error that occurs after the handshake. In TLS 1.3, the server's
+/// rejection of a client certificate may arrive that late.
 pub(crate) fn after_handshake(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     match inner {

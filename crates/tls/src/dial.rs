@@ -20,7 +20,7 @@ use tokio::net::{TcpSocket, TcpStream, lookup_host};
 /// Delay before also trying the next address, or before using cached addresses during a slow
 /// lookup.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
-/// Maximum number of cached names.
+/// Maximum number of host names in the DNS cache.
 const KNOWN_MAX: usize = 1024;
 
 /// Each name's last resolved addresses.
@@ -217,7 +217,8 @@ mod tests {
         assert_eq!(tried(Some(any)), [other]);
         assert_eq!(tried(Some(bridge)), [other]);
         assert_eq!(tried(Some(beside)), [other, bridge]);
-        // A caller that can reach only itself learns that from the response.
+        // If all addresses lead to the caller's own listener, none is skipped. The response shows
+        // the caller that it reached itself.
         let own = ordered(vec![bridge, other], Some(any), |_| true);
         assert_eq!(own, [bridge, other]);
     }

@@ -110,7 +110,7 @@ pub(crate) fn validity_s(certificate: &CertificateDer<'_>) -> Option<Range<i64>>
 /// The identity in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CertificateIdentity {
-    /// The common name (CN), if it has exactly one.
+    /// The common name (CN), if the certificate has exactly one.
     pub(crate) name: Option<Arc<str>>,
     /// Whether the extended key usage includes serverAuth.
     pub(crate) is_server: bool,

@@ -115,7 +115,8 @@ impl Incoming {
                         false if takes.plain || is_over => Incoming::Plain(stream),
                         false => {
                             if takes.purpose != Purpose::Kafka {
-                                // Best effort, without blocking.
+                                // Try to send the error response without blocking, and ignore any
+                                // failure.
                                 let _ = stream.try_write(PLAIN);
                             }
                             let why = "the connection is plaintext, but this listener requires TLS";

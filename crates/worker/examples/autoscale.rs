@@ -38,13 +38,14 @@ struct Args {
     /// Parent directory for the workers' directories.
     #[arg(long)]
     directory: PathBuf,
-    /// Lag per worker. Keep it well above the checkpoint interval.
+    /// Run one worker for every this many milliseconds of lag. Keep the value well above the
+    /// checkpoint interval.
     #[arg(long, default_value_t = 30_000, value_parser = clap::value_parser!(u64).range(1..))]
     lag_ms: u64,
     /// Interval between lag checks.
     #[arg(long, default_value_t = 1_000)]
     step_ms: u64,
-    /// How long fewer workers must be enough before one is stopped.
+    /// How long there must be more workers than needed before one is stopped.
     #[arg(long, default_value_t = 600_000)]
     hold_ms: u64,
     /// Maximum number of workers. Also limited by the partition count.
@@ -82,7 +83,8 @@ impl Replica {
                 .status()
                 .await?;
         }
-        // A slower worker is killed on drop, and its partitions revert to their last checkpoints.
+        // A worker that does not exit in time is killed on drop, and its partitions revert to their
+        // last checkpoints.
         let _ = tokio::time::timeout(Duration::from_secs(60), self.process.wait()).await;
         Ok(())
     }

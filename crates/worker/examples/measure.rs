@@ -76,7 +76,7 @@ async fn fill(
     let producer = client.producer(ProducerOptions::default()).await?;
     let mut rng = SmallRng::from_rng(&mut rand::rng());
     for number in 0..random.unwrap_or(keys) {
-        // A prime above the number of keys makes this a permutation.
+        // Multiplying by a prime greater than the number of keys yields each key exactly once.
         let key = random.map_or(number * 2_654_435_761 % keys, |_| rng.random_range(0..keys));
         drop(
             producer

@@ -24,7 +24,7 @@ use timberline_worker::{BoxError, Checkpoint, Commit, Database, Event, Job, Json
 
 const QUIET_MS: i64 = 3_600_000;
 
-/// `swarms` has no unique key, so duplicates would be visible.
+/// The database schema. The `swarms` table has no unique key, so duplicate output would be visible.
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS swarms (network TEXT, first_ms INTEGER, last_ms INTEGER, events INTEGER);
     CREATE TABLE IF NOT EXISTS dead_letters (part INTEGER, offset INTEGER, kind TEXT, reason TEXT, value BLOB);

@@ -17,7 +17,8 @@ use crate::window::{Window, Windowed, Windows};
 
 /// Maximum size of an event's key.
 pub(crate) const KEY_BYTES_MAX: usize = 16 << 10;
-/// Event times and window sizes within this distance from 0 can be added without overflow.
+/// Maximum absolute value of an event time or window size, chosen so that adding them cannot
+/// overflow.
 pub(crate) const TIME_MS_MAX: i64 = 1 << 60;
 
 /// A parsed record: its key, event time and value.
@@ -42,7 +43,7 @@ impl<T> Event<T> {
         }
     }
 
-    /// Sets the time, milliseconds since the Unix epoch.
+    /// Sets the event time in milliseconds since the Unix epoch.
     #[must_use]
     pub fn at(self, time_ms: i64) -> Event<T> {
         Event { time_ms, ..self }
@@ -161,7 +162,7 @@ impl<T: 'static> Source<T> {
     }
 
     /// Folds the events of each key and window with `add`. When the watermark reaches a window's
-    /// end, what `close` returns is emitted and the state is deleted. An event whose windows are
+    /// end, the result of `close` is emitted and the state is deleted. An event whose windows are
     /// all closed becomes a dead letter.
     pub fn windows<S: State, O: 'static, I: IntoIterator<Item = O>>(
         self,

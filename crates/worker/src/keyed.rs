@@ -20,7 +20,7 @@ impl<'a, S: State, O> Keyed<'a, S, O> {
         self.key
     }
 
-    /// The time of the event or timer, milliseconds since the Unix epoch.
+    /// The time of the event or timer, in milliseconds since the Unix epoch.
     pub fn time_ms(&self) -> i64 {
         self.time_ms
     }
@@ -48,7 +48,7 @@ impl<'a, S: State, O> Keyed<'a, S, O> {
         self.state.take()
     }
 
-    /// Adds to the output of the next checkpoint.
+    /// Emits an output item, which is committed with the next checkpoint.
     pub fn emit(&mut self, output: O) {
         self.scope.emit(output);
     }

@@ -13,9 +13,9 @@ use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 pub struct PartitionMetrics {
     /// The input partition.
     pub partition: i32,
-    /// False during a restore and after a failure.
+    /// Whether the worker is consuming the partition. False during a restore and after a failure.
     pub is_reading: bool,
-    /// The last reported high watermark minus the position.
+    /// Lag in records: the last reported high watermark minus the consumer's position.
     pub lag_records: Option<u64>,
     /// The watermark in milliseconds since the Unix epoch; `None` before the first event.
     pub watermark_ms: Option<i64>,
@@ -25,25 +25,25 @@ pub struct PartitionMetrics {
     pub invalid_records: u64,
     /// Committed dead letters of the kind `late`.
     pub late_records: u64,
-    /// Events too far ahead of the worker's clock to move the watermark.
+    /// Number of events that were too far ahead of the worker's clock to advance the watermark.
     pub future_records: u64,
-    /// Rollbacks to the last checkpoint.
+    /// Number of rollbacks to the last checkpoint.
     pub failures: u64,
-    /// Committed snapshots.
+    /// Number of committed snapshots.
     pub snapshots: u64,
     /// Time since a checkpoint last committed or found no changes.
     pub snapshot_age: Duration,
-    /// Total size of the committed snapshot's runs.
+    /// Total size of the committed snapshot's data files.
     pub snapshot_bytes: u64,
     /// Size of the changes in the last checkpoint.
     pub snapshot_changed_bytes: u64,
     /// Duration of the last checkpoint: upload, commit and local write.
     pub snapshot_duration: Duration,
-    /// Bytes uploaded for changes and merged runs.
+    /// Bytes uploaded for state changes and merged snapshot files.
     pub uploaded_bytes: u64,
     /// Bytes downloaded to restore the local store.
     pub restored_bytes: u64,
-    /// Duration of the last claim and restore.
+    /// Time taken most recently to claim the partition and restore its state.
     pub restore_duration: Duration,
 }
 

@@ -37,8 +37,9 @@ pub struct Options {
     pub patience: Duration,
     /// Where a partition without a checkpoint starts. Default: at its first record.
     pub start: Position,
-    /// Resume from the newest snapshot if the checkpoint is lost. This is exact after a clean stop;
-    /// after a crash, one checkpoint's output may be missing. Default false.
+    /// Whether to resume from the newest snapshot if the checkpoint is lost. No output is lost or
+    /// duplicated after a clean stop; after a crash, one checkpoint's output may be missing.
+    /// Default false.
     pub adopt_snapshots: bool,
     /// Whether to continue after partitions were added. Keys that moved to another partition
     /// restart without state. Default false.
@@ -57,7 +58,7 @@ macro_rules! setters {
 }
 
 impl Options {
-    /// The defaults, with local stores in `directory`.
+    /// Creates the default options, with local stores in `directory`.
     pub fn new(directory: impl Into<PathBuf>, snapshots: SnapshotStore) -> Options {
         Options {
             directory: directory.into(),

@@ -14,9 +14,10 @@ use crate::output::{Member, Output};
 use crate::task::{Setup, Task};
 use crate::watermark::now_ms;
 
-/// The longest wait for records.
+/// Maximum time to wait for records in one poll.
 const TICK: Duration = Duration::from_millis(100);
-/// Interval between advances of an idle partition's watermark. Each queries the leader.
+/// Interval between advances of an idle partition's watermark. Each advance sends a request to the
+/// leader.
 const IDLE_STEP: Duration = Duration::from_millis(500);
 /// Records and timers processed between checks of the clock and the worker's commands.
 const STEPS_PER_CHECK: u32 = 16;
@@ -31,7 +32,7 @@ pub(crate) struct Shared<O> {
     pub(crate) output: Output<O>,
     pub(crate) member: Member,
     pub(crate) topic_id: TopicId,
-    /// Partitions that share the cache now.
+    /// Number of partitions that currently share the state cache.
     pub(crate) partitions: AtomicUsize,
 }
 
@@ -59,7 +60,8 @@ pub(crate) fn run<O>(shared: &Shared<O>, io: &Io, recorder: &Recorder) -> Result
             return Err(error);
         }
         tracing::warn!(partition = recorder.partition, %error, "rolling the partition back to its last checkpoint");
-        // With jitter, so that two would-be owners do not keep fencing each other.
+        // Add jitter so that two workers competing for the partition do not keep fencing each
+        // other.
         let pause = backoff.mul_f64(rand::random_range(0.5..1.0));
         if io.wait_running(tokio::time::sleep(pause)).is_err() {
             return Ok(());
@@ -79,8 +81,8 @@ struct Runner<'a, O> {
     steps: u32,
     /// Records processed since the last metrics update.
     records: u64,
-    /// Idle time, and the part not yet applied to the watermark. Counted in ticks, so that a
-    /// process pause adds nothing.
+    /// The partition's idle time, and the portion not yet applied to the watermark. Both are
+    /// counted in ticks, so that a process pause does not increase them.
     idle_time: Duration,
     unapplied_idle_time: Duration,
     /// Whether a checkpoint has committed progress or found no records left to read.
@@ -202,8 +204,8 @@ impl<'a, O> Runner<'a, O> {
             return Ok(());
         }
         let passed = std::mem::take(&mut self.unapplied_idle_time);
-        // Advancing past unread records, including those of open transactions, would make them
-        // late.
+        // Advancing the watermark while records are unread, including those of open transactions,
+        // would make those records late.
         let end = offset_of(
             &self.shared.member,
             self.recorder.partition,

@@ -13,7 +13,8 @@ pub(crate) struct Scope<O> {
     pub(crate) weigh: fn(&O) -> usize,
     /// The worker's clock when the current batch arrived.
     pub(crate) now_ms: i64,
-    /// Events too far ahead of the clock since the last metrics update.
+    /// Number of events since the last metrics update that were too far ahead of the worker's
+    /// clock.
     pub(crate) future_events: u64,
 }
 

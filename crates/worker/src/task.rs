@@ -33,10 +33,10 @@ pub(crate) struct Setup<O> {
 /// The snapshot reference stored with a checkpoint's offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pointer {
-    /// Chosen randomly at the first checkpoint, to detect local stores from an earlier incarnation
-    /// of the job.
+    /// A random ID chosen at the first checkpoint, used to detect local stores from an earlier
+    /// incarnation of the job.
     history: u64,
-    /// Increases with each claim.
+    /// The ownership epoch, which increases each time a worker claims the partition.
     epoch: u64,
     manifest: Option<FileId>,
 }
@@ -158,7 +158,7 @@ impl<O> Task<O> {
         self.scope.watermark.ms
     }
 
-    /// Processes a record. Timers that are due must have fired before.
+    /// Processes a record. The caller must first fire all timers that are due.
     pub(crate) fn record(&mut self, record: &Record, now_ms: i64) -> Result<()> {
         self.scope.now_ms = now_ms;
         self.setup.job.logic.record(record, &mut self.scope)?;
@@ -171,7 +171,7 @@ impl<O> Task<O> {
         self.offset = self.offset.max(offset);
     }
 
-    /// Fires the earliest timer that is due; false if none is.
+    /// Fires the earliest due timer. Returns false if no timer is due.
     pub(crate) fn fire_timer(&mut self) -> Result<bool> {
         let Some((time_ms, key)) = self.scope.store.pop_timer(self.scope.watermark.ms)? else {
             return Ok(false);
@@ -184,7 +184,7 @@ impl<O> Task<O> {
         self.scope.store.has_timers()
     }
 
-    /// Advances the watermark by idle time.
+    /// Advances the watermark by the time that the partition has been idle.
     pub(crate) fn advance_idle(&mut self, idle: Duration, now_ms: i64) {
         self.scope.watermark.advance_idle(idle, now_ms);
     }
@@ -262,7 +262,7 @@ impl<O> Task<O> {
     }
 }
 
-/// Claims the partition by committing only the next epoch.
+/// Claims the partition by committing a checkpoint that only increments the epoch.
 fn claim<O>(
     ledger: &mut dyn Ledger<O>,
     folder: &Folder,

@@ -49,7 +49,7 @@ impl Windows {
         format!("windows of {} ms every {} ms", self.size_ms, self.slide_ms)
     }
 
-    /// The starts of the windows that contain a time, the latest first.
+    /// Returns the start times of the windows that contain `time_ms`, latest first.
     fn starts(self, time_ms: i64) -> impl Iterator<Item = i64> {
         let latest = time_ms - time_ms.rem_euclid(self.slide_ms);
         let starts = std::iter::successors(Some(latest), move |start| Some(start - self.slide_ms));

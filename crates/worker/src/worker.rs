@@ -27,7 +27,7 @@ use crate::runner::{self, Shared};
 use crate::snapshot::Identity;
 use crate::task::Setup;
 
-/// Interval between checks of the assignment.
+/// Interval between checks of the worker's partition assignment.
 const TICK: Duration = Duration::from_millis(50);
 
 /// Runs the partitions that the job's group assigns to it.
@@ -244,7 +244,7 @@ impl<O: 'static> Supervisor<O> {
         Ok(())
     }
 
-    /// Checks a partition that was added after the start.
+    /// Checks a partition that was added to the topic after the worker started.
     async fn admit(&mut self, partition: i32) -> Result<()> {
         let partition = usize::try_from(partition).unwrap_or(0);
         if partition < self.identity.partitions {
@@ -288,8 +288,8 @@ impl<O: 'static> Supervisor<O> {
     }
 }
 
-/// Whether an error is fatal to the membership. Other errors lead to a rejoin, or concern one
-/// partition and also reach its thread.
+/// Whether an error permanently ends the group membership. Other errors either cause a rejoin or
+/// affect a single partition, whose thread also receives them.
 fn ends_membership(error: &timberline_client::Error) -> bool {
     let is_final = |reason| reason != Reason::PollTimeout && !error.is_retriable();
     error.reason().is_some_and(is_final) || *error == timberline_client::Error::Closed

@@ -119,7 +119,7 @@ pub struct Cluster {
 #[derive(Debug)]
 struct Member {
     spec: BrokerSpec,
-    /// `None` while the broker is down.
+    /// The broker's process, or `None` while the broker is down.
     process: Option<BrokerProcess>,
 }
 

@@ -32,9 +32,9 @@ pub const TOPIC: &str = "demo";
 pub const PARTITIONS: i32 = 6;
 /// Replication factor, if there are enough brokers.
 const REPLICAS: usize = 3;
-/// Sending is spread over this time so that it can be interrupted.
+/// The time over which the file is sent, long enough to kill a broker midway.
 const SEND_FOR: Duration = Duration::from_secs(3);
-/// How long brokers may take to start, to take over, and to catch up.
+/// Timeout for broker startup, leader failover and replica catch-up.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Percentage of chunks that must be acknowledged before the first kill.
 const KILL_FROM: usize = 30;
@@ -83,7 +83,7 @@ pub enum DemoEvent {
         brokers: Vec<DemoBroker>,
         /// Directory for logs and data.
         dir: PathBuf,
-        /// Elapsed time.
+        /// Time taken to start the cluster.
         took: Duration,
     },
     /// The file is being sent.
@@ -145,7 +145,7 @@ pub struct DemoReport {
     pub bytes: u64,
     /// Number of brokers.
     pub brokers: u64,
-    /// Times a broker was killed.
+    /// Number of times a broker was killed.
     pub kills: u64,
     /// Milliseconds from each kill until all partitions had leaders again.
     pub takeover_ms: Vec<f64>,

@@ -69,7 +69,7 @@ pub enum Error {
     /// A cluster operation did not complete.
     #[error("{what} is {state}: {message}")]
     Operation {
-        /// The operation.
+        /// A description of the cluster operation.
         what: String,
         /// The operation's state.
         state: &'static str,

@@ -27,7 +27,8 @@ pub struct WrittenTransaction {
     pub producer: u32,
     /// The transaction's records, in send order.
     pub records: Vec<(Partition, u64)>,
-    /// Offsets committed for the history's single consumer group. Each is the next offset to read.
+    /// Offsets that the transaction commits for the test's only consumer group. Each is the next
+    /// offset to read.
     pub offsets: Vec<(Partition, i64)>,
     /// When the producer began to commit, if it did.
     pub commit_began: Option<u64>,
@@ -72,8 +73,7 @@ pub enum Anomaly {
     Lost(Partition, u64),
     /// A record is duplicated.
     Doubled(Partition, u64),
-    /// A record precedes one that its producer sent earlier, or reached the live consumer out of
-    /// order.
+    /// A record is stored or was consumed in a different order than its producer sent it.
     Reordered(Partition, u64),
     /// No producer wrote this record to the partition.
     Unknown(Partition, u64),

@@ -73,7 +73,7 @@ impl ProcessIdentity {
                     // The main thread has exited, but other threads still hold the process's ports
                     // and files.
                     'Z' if stat.threads > 1 => ProcessState::Running,
-                    // Exited but not yet reaped.
+                    // The process has exited but has not been reaped yet.
                     'Z' | 'X' => ProcessState::Down,
                     _ => ProcessState::Running,
                 }

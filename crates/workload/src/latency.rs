@@ -1,4 +1,4 @@
-//! Latencies in a histogram, and their summary.
+//! Latency histograms and their percentile summaries.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ pub struct Latencies {
     micros: Histogram<u64>,
 }
 
-/// The percentiles of `bench -o json`, in milliseconds. All 0 when nothing was measured.
+/// The latency percentiles printed by `bench -o json`, in milliseconds. All are 0 if there are no
+/// samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LatencySummary {
     /// Median.
@@ -58,7 +59,7 @@ impl Latencies {
         self.micros.len()
     }
 
-    /// The percentiles.
+    /// Returns the latency percentiles.
     pub fn summary(&self) -> LatencySummary {
         if self.micros.is_empty() {
             return LatencySummary::default();

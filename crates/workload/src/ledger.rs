@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// A digest of a value, 128 bits.
+/// A 128-bit digest of a record value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Digest(u128);
 
@@ -19,7 +19,7 @@ impl Digest {
     }
 }
 
-/// The ledger entry for one record.
+/// The tracked state of one record.
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     digest: Digest,
@@ -39,7 +39,8 @@ pub struct Ledger {
     backwards: u64,
 }
 
-/// The result of the comparison. All fields except the first two must be 0.
+/// The result of comparing acknowledged and consumed records. All fields except the first two must
+/// be 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     /// Records acknowledged.
@@ -52,7 +53,7 @@ pub struct Verdict {
     pub duplicated: u64,
     /// Records whose contents differ from what was sent.
     pub altered: u64,
-    /// Records read at a different partition or offset than was acknowledged.
+    /// Number of records read at a partition or offset other than the one in their acknowledgement.
     pub misplaced: u64,
     /// Records that were read but never sent.
     pub unknown: u64,

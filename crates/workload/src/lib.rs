@@ -47,6 +47,6 @@ pub use ports::{BASE_PORT, BrokerAddresses};
 pub use process::{BrokerProcess, BrokerSpec, REMOVED_EXIT_CODE, administrator};
 pub use pump::{Ack, FAILURES_MAX, FailedRecord, Outcomes, Pump, PumpOptions, Tally};
 
-/// A callback for progress events. It is boxed, like the runs, so that they are compiled in this
-/// crate instead of in every caller.
+/// A callback for progress events. The callback and the workloads' futures are boxed so that the
+/// workloads are compiled in this crate instead of in every caller.
 pub type OnEvent<'a, Event> = Box<dyn FnMut(Event) + Send + 'a>;

@@ -23,7 +23,7 @@ const WINDOW_BYTES: usize = 4 << 20;
 const CHUNKS_IN_FLIGHT: usize = 1024;
 /// Maximum queueing delay, similar to a switch buffer.
 const QUEUE: Duration = Duration::from_millis(10);
-/// Timer lateness that a link compensates for.
+/// Maximum delay from a late timer that a simulated link compensates for.
 const LATE: Duration = Duration::from_millis(5);
 
 /// The bandwidth and latency of each broker's simulated link.
@@ -101,7 +101,8 @@ impl Links {
         })
     }
 
-    /// Returns when bytes sent now will have crossed both links. Clients have no link.
+    /// Returns the time at which bytes sent now will have crossed the sender's and the receiver's
+    /// links. Clients have no simulated link.
     fn carry(&self, bytes: usize, (from, to): (i32, i32)) -> Instant {
         let rate = self.shape.bytes_per_second;
         let mut at = Instant::now();
@@ -212,7 +213,7 @@ mod tests {
         let links = Links::new(shape, [1, 2, 3]);
         // Each direction crosses two links, each of which may compensate for a late timer.
         assert!(links.ping(1, 2).await + 4 * LATE >= shape.round_trip);
-        // Half of what broker 1 sends goes to each of the others.
+        // Broker 1 splits its traffic evenly between the other two brokers.
         let first = links.carry(500_000, (1, 2));
         let second = links.carry(500_000, (1, 3));
         let apart = second - first;

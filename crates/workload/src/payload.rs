@@ -18,7 +18,7 @@ pub struct Payloads {
 }
 
 impl Payloads {
-    /// Values of `size` bytes; the same seed gives the same values.
+    /// Creates a generator of `size`-byte values. The same seed gives the same values.
     pub fn new(size: usize, seed: u64) -> Payloads {
         let mut pool = vec![0; POOL_BYTES.max(size)];
         SmallRng::seed_from_u64(seed).fill_bytes(&mut pool);

@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 /// Range searched for free ports. Ephemeral ports start at 32,768, and tests use 24,000 and above
 /// for base ports.
 const PORTS: Range<u16> = 12_000..24_000;
-/// Ports tried before giving up.
+/// Maximum number of ports to try.
 const TRIES_MAX: usize = 12_000;
 /// The default first port of the first broker.
 pub const BASE_PORT: u16 = 7071;

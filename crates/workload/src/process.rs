@@ -112,7 +112,7 @@ impl BrokerSpec {
                 certificates: self.certificates.clone(),
             }),
             Err(error) => {
-                // Kill a process that cannot be identified.
+                // Kill the child if its process identity cannot be read.
                 let _ = child.kill();
                 let _ = child.wait();
                 Err(error)
@@ -124,7 +124,7 @@ impl BrokerSpec {
 /// A running broker that is killed on drop.
 #[derive(Debug)]
 pub struct BrokerProcess {
-    /// `None` once detached.
+    /// The child process, or `None` once detached.
     child: Option<Child>,
     identity: ProcessIdentity,
     log: PathBuf,

@@ -18,9 +18,10 @@ use crate::latency::Latencies;
 
 /// Number of records that share one clock reading.
 pub(crate) const CLOCK_EVERY: u32 = 16;
-/// Number of deliveries passed to a partition's task at a time.
+/// Number of pending deliveries passed to a partition's task at a time.
 const CHUNK: usize = 256;
-/// Maximum chunks queued for a partition's task. The sender blocks at this limit.
+/// Maximum number of chunks of pending deliveries queued for a partition's task. The sender blocks
+/// at this limit.
 const CHUNKS_WAITING: usize = 64;
 /// Maximum number of failures recorded individually.
 pub const FAILURES_MAX: usize = 16;
@@ -54,7 +55,7 @@ pub struct FailedRecord {
     pub error: Error,
 }
 
-/// Counters that other threads can read while the pump runs.
+/// Progress counters that other threads can read while records are being sent.
 #[derive(Debug, Default)]
 pub struct Tally {
     acknowledged: AtomicU64,
@@ -78,7 +79,7 @@ impl Tally {
         self.failed.load(Ordering::Relaxed)
     }
 
-    /// Counts acknowledged records, and bytes of their values.
+    /// Adds to the counts of acknowledged records and value bytes.
     pub fn acknowledge(&self, records: u64, bytes: u64) {
         self.acknowledged.fetch_add(records, Ordering::Relaxed);
         self.acknowledged_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -131,7 +132,7 @@ impl Outcomes {
         self.last_ack = self.last_ack.max(other.last_ack);
     }
 
-    /// Merges another pump's outcomes.
+    /// Merges the outcomes of another `Pump` into this result.
     pub fn add(&mut self, other: Outcomes) {
         self.merge(other);
     }
@@ -152,20 +153,21 @@ struct Lane {
     task: JoinHandle<Outcomes>,
 }
 
-/// Sends records from a thread that may block. Not for use inside of a task.
+/// Sends records from a thread that may block. Do not use it in an async task.
 pub struct Pump {
     producer: Producer,
     handle: Handle,
     options: PumpOptions,
     tally: Arc<Tally>,
-    /// Indexed by partition; each entry is created on the partition's first record.
+    /// Pending deliveries, indexed by partition. Each entry is created for the partition's first
+    /// record.
     lanes: Vec<Option<Lane>>,
     /// Indexes of the partitions with buffered deliveries.
     dirty: Vec<usize>,
     /// Set to true to make the partition tasks stop waiting.
     aborted: watch::Sender<bool>,
     now: Instant,
-    /// The wall clock, read together with `now`, ms since the Unix epoch.
+    /// The wall-clock time at which `now` was read, in ms since the Unix epoch.
     wall_ms: i64,
     until_clock: u32,
 }
@@ -199,7 +201,8 @@ impl Pump {
         Arc::clone(&self.tally)
     }
 
-    /// Returns a cached time that lags by at most 16 sends and is never ahead.
+    /// Returns the cached time, which is refreshed at least every 16 sends and is never ahead of
+    /// the clock.
     #[inline]
     pub fn now(&mut self) -> Instant {
         if self.until_clock == 0 {
@@ -211,7 +214,7 @@ impl Pump {
         self.now
     }
 
-    /// The wall clock at the last reading of [`Pump::now`], ms since the Unix epoch.
+    /// The wall-clock time at which [`Pump::now`] last read the clock, in ms since the Unix epoch.
     pub fn wall_ms(&self) -> i64 {
         self.wall_ms
     }
@@ -323,7 +326,7 @@ impl Lane {
     fn hand_over(&mut self) {
         let chunk = std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK));
         if !chunk.is_empty() {
-            // The task ends only after this sender is gone.
+            // Ignore the result, because the receiving task runs until this sender is dropped.
             let _ = self.sender.blocking_send(chunk);
         }
     }
@@ -350,7 +353,7 @@ impl Collector {
                         tokio::select! {
                             biased;
                             result = next.delivery => result,
-                            // Also triggers if the pump is dropped without finishing.
+                            // This branch also runs if the `Pump` is dropped without finishing.
                             _ = self.aborted.wait_for(|aborted| *aborted) => continue,
                         }
                     }

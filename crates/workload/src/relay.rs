@@ -25,9 +25,10 @@ const BUFFER_BYTES: usize = 64 << 10;
 const HELD_BYTES: u32 = 64 << 10;
 /// The listen backlog.
 const BACKLOG: u32 = 128;
-/// Attempts to find a connection's process, which may have just started.
+/// Maximum attempts to find the process that owns a connection. The process may have only just
+/// started.
 const LOOKUPS_MAX: u32 = 50;
-/// Interval between lookups.
+/// Interval between attempts to find a connection's process.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Whether each broker's outbound and inbound traffic is blocked.
@@ -121,7 +122,7 @@ struct Relay {
 impl Relay {
     async fn run(self, listener: TcpListener) {
         let relay = Arc::new(self);
-        // Dropped with the listener.
+        // The connection tasks are cancelled when the listener is dropped.
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
@@ -137,7 +138,8 @@ impl Relay {
         }
     }
 
-    /// Forwards until both sides close or one fails. A stopped broker appears to have just crashed.
+    /// Forwards data until both sides close or one fails. If the target broker is down, the
+    /// connection is accepted and then closed, as if the broker had just crashed.
     async fn connect(&self, near: TcpStream, from: SocketAddr) {
         let Ok(far) = TcpStream::connect(self.peer).await else {
             return;
@@ -191,7 +193,7 @@ async fn forward(
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let read = from.read(&mut buffer).await;
-        // A blocked direction also delays the close.
+        // While a direction is blocked, closing the connection is delayed too.
         if cuts
             .wait_for(|cuts| !is_cut(cuts, direction))
             .await
@@ -212,8 +214,7 @@ fn is_cut(cuts: &Cuts, (from, to): (i32, i32)) -> bool {
         && (cuts.get(&from).is_some_and(|cut| cut.0) || cuts.get(&to).is_some_and(|cut| cut.1))
 }
 
-/// The inode of the socket that is bound to this loopback address and connected, as `/proc` names
-/// it.
+/// Returns the inode, in `/proc` format, of the connected socket bound to this loopback address.
 fn socket_at(address: SocketAddr) -> Option<String> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
     let SocketAddr::V4(address) = address else {
@@ -222,7 +223,7 @@ fn socket_at(address: SocketAddr) -> Option<String> {
     let host = u32::from_ne_bytes(address.ip().octets());
     let local = format!("{host:08X}:{:04X}", address.port());
     let mut sockets = table.lines().map(|line| line.split_whitespace());
-    // Number, local address, remote address, state, …, inode.
+    // The fields of each line are: entry number, local address, remote address, state, …, inode.
     sockets.find_map(|mut fields| {
         (fields.nth(1)? == local)
             .then(|| fields.nth(7))

@@ -1,4 +1,4 @@
-//! One seed's history.
+//! One seeded run of the compaction simulation.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::replica::{DIR, Replica};
 
-/// Steps per history. Each step is one simulated millisecond.
+/// Number of steps per simulated run. Each step is one simulated millisecond.
 const STEPS: u64 = 2_500;
 const REPLICAS: usize = 3;
 const READERS: usize = 6;
@@ -48,7 +48,7 @@ impl From<String> for Failure {
 type Step = Result<(), Failure>;
 type Action = fn(&mut History, usize) -> Step;
 
-/// Actions with a lower weight are faults.
+/// Actions with a weight below this value are faults.
 const RARE: u64 = 10;
 /// The actions that a replica can perform, with their weights.
 const ACTIONS: [(&str, u64, Action); 17] = [
@@ -84,13 +84,14 @@ struct History {
     entries: Vec<(FrameHeader, Bytes)>,
     model: Model,
     readers: [Option<TableReader>; READERS],
-    /// The only replica that may be damaged, so that the others can repair it, and whether it was.
+    /// The index of the only replica that may be damaged, and whether it has been damaged. The
+    /// others stay intact as sources for repair.
     rotting: (usize, bool),
     older_copy: Option<(usize, FaultDisk)>,
     /// The index that each replica must reach before it serves readers.
     serves_from: [u64; REPLICAS],
-    /// Each replica's commit index when it lost both tables. In production it serves no reads until
-    /// it regains that index.
+    /// Each replica's commit index when it lost both checkpoint tables. In production, a replica
+    /// serves no reads until it regains that index.
     forgotten_commit: [u64; REPLICAS],
     met: BTreeMap<&'static str, u64>,
 }
@@ -108,8 +109,8 @@ pub(super) fn run(
             .append(1, EntryKind::Config, "members".into(), 0)?;
         all.commit(at, founded)
     })?;
-    // Each history omits some faults, because tombstones are removed only while all replicas make
-    // progress.
+    // Each simulated run omits some faults, because tombstones are removed only while all replicas
+    // make progress.
     let weights = ACTIONS.map(|(_, weight, _)| {
         if weight < RARE && history.rng.chance(40) {
             0
@@ -225,7 +226,7 @@ impl History {
             old.options.clone(),
             LogConfig::clone(&old.log.config()),
         );
-        // A process that dies cleans nothing up.
+        // Block further disk operations, because a crashed process performs no cleanup.
         disk.crash_after(0);
         drop(old);
         if self.rng.chance(70) {
@@ -239,8 +240,8 @@ impl History {
         Ok(())
     }
 
-    /// Whether the replica has all entries and may append. Its disk then does not crash before the
-    /// entry is shared.
+    /// Whether the replica has all entries and may append. If so, its disk will not crash before
+    /// the new entry is available to the other replicas.
     fn leads(&mut self, at: usize) -> Result<bool, Failure> {
         if self.rng.chance(50) {
             self.follow(at)?;
@@ -366,7 +367,8 @@ impl History {
             .collect();
         let log = &self.replicas[at].log;
         let now_ms = self.now as i64;
-        // Replicas measure ages by clocks that lag differently, as after outages.
+        // Each replica measures record ages with a clock that lags by a different amount, as
+        // happens after outages.
         let ages = Ages::at(now_ms - at as i64);
         let Some(decision) = log.plan_compaction(&self.policy, now_ms, &ages, &others) else {
             return Ok(());
@@ -424,8 +426,8 @@ impl History {
             self.replicas[at].log.clone(),
             self.rng.below(READERS as u64) as usize,
         );
-        // In production only in-sync replicas serve reads. Here any replica may, except a restored
-        // older copy.
+        // In production only in-sync replicas serve reads. In this test any replica may, unless it
+        // was restored from an older copy.
         if log.commit_index() < self.serves_from[at] {
             return Ok(());
         }
@@ -566,9 +568,10 @@ impl History {
     }
 
     fn lose_tables(&mut self, at: usize) -> Step {
-        // Without tables a damaged file is a second fault, and the log start is not known.
+        // Lose both checkpoint tables only if there is no damage or trimming: a damaged file would
+        // be a second fault, and the log start would be unknown.
         let both = self.rotting != (at, true) && !self.trims;
-        // Without tables, a torn tail is also indistinguishable from damage.
+        // Without checkpoint tables, a torn tail is also indistinguishable from damage.
         let both = both && self.leads(at)?;
         if both {
             let last = self.replicas[at].log.append(
@@ -626,8 +629,8 @@ impl History {
         Ok(())
     }
 
-    /// Without faults, all replicas must reach the last decision, with exactly the expected records
-    /// and no extra files.
+    /// Checks that, once faults stop, all replicas apply the last compaction decision and have
+    /// exactly the expected records and no extra files.
     fn converge(mut self) -> Result<BTreeMap<&'static str, u64>, String> {
         self.now = STEPS;
         self.replicas

@@ -18,7 +18,7 @@ use crate::env;
 
 /// The number of seeds in a default test run.
 const SEEDS: u64 = 40;
-/// The number of histories within which an injected bug must be detected.
+/// The number of simulated runs within which an injected bug must be detected.
 const FOUND_WITHIN: u64 = 400;
 
 #[test]
@@ -70,7 +70,7 @@ fn injected_bugs_are_detected() {
     let is_missed = |bug: &&Bug| {
         let found = (0..FOUND_WITHIN)
             .filter_map(|seed| Some((seed, history::run(seed, Some(**bug), false).err()?)))
-            // A failure counts only if the history passes without the bug.
+            // A failure counts only if the same seed passes without the bug.
             .find(|(seed, _)| history::run(*seed, None, false).is_ok());
         eprintln!("  {bug:?}: {found:?}");
         found.is_none()

@@ -24,7 +24,7 @@ pub(super) struct Replica {
     pub(super) log: Arc<Log>,
     pub(super) pass: Option<Pass>,
     pub(super) repair: Option<Repair>,
-    /// Held for another replica.
+    /// A snapshot held for another replica to install.
     pub(super) snapshot: Option<Snapshot>,
     pub(super) is_full: bool,
     checkpoint: Option<Checkpoint>,

@@ -1,4 +1,5 @@
-//! The Rust client in the reader matrix. `clients.py` describes the commands and the output.
+//! The Rust client for the cross-client consumer tests. `clients.py` describes the commands and the
+//! output.
 #![allow(clippy::print_stdout, reason = "the test reads the output")]
 
 use std::collections::HashMap;
@@ -10,9 +11,9 @@ use timberline_client::{Client, ClientOptions, ConsumerOptions, Isolation, Posit
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
 use tokio::time::timeout;
 
-/// How often the position is checked while no record arrives.
+/// How often the consumer's position is checked while no record arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The smallest value that the client accepts.
+/// The smallest prefetch size that the client accepts.
 const MIN_PREFETCH_BYTES: usize = 4 << 10;
 
 fn hex(bytes: Option<&[u8]>) -> String {

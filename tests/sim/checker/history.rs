@@ -1,4 +1,5 @@
-//! A group's committed entries, as first reported by any replica. All others must agree.
+//! A Raft group's committed entries, as first reported by any replica. All other replicas must
+//! agree.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -26,19 +27,20 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(crate) struct History {
     seed: u64,
-    /// From index 1.
+    /// The committed entries, starting at index 1.
     entries: Vec<Entry>,
     by_offset: BTreeMap<i64, u64>,
     stamps: BTreeMap<Stamp, u64>,
     /// The last sequence of each producer and epoch.
     sequences: BTreeMap<(i64, i16), i32>,
-    /// Log starts, by the index that set them.
+    /// Log start offsets, keyed by the index of the entry that set them.
     starts: BTreeMap<u64, i64>,
-    /// Acknowledged batches: index and offset.
+    /// The offset of each acknowledged batch, keyed by entry index.
     acked: BTreeMap<u64, i64>,
     /// Highest commit index reported in each term.
     reach: BTreeMap<u64, u64>,
-    /// For a compacted group, the model that determines which records reads may omit.
+    /// For a compacted partition, the model that determines which records may be missing from
+    /// reads.
     pub(crate) compacted: Option<Model>,
 }
 
@@ -97,7 +99,7 @@ impl History {
         self.stamps.contains_key(&stamp)
     }
 
-    /// Log start as of everything committed.
+    /// Returns the log start offset after applying all committed entries.
     pub(crate) fn log_start(&self) -> i64 {
         self.start_at(u64::MAX)
     }
@@ -119,7 +121,7 @@ impl History {
         Ok(())
     }
 
-    /// INV-4.
+    /// INV-4: checks that a replica's entry matches the committed entry at the same index.
     fn same(&self, node: NodeId, header: &FrameHeader, payload: &[u8]) -> Check {
         let known = &self.entries[header.index as usize - 1];
         ensure!(
@@ -197,7 +199,7 @@ impl History {
         Ok(())
     }
 
-    /// A leader's log has whatever leaders of earlier terms committed.
+    /// Checks that a leader's log contains all entries committed in earlier terms.
     pub(super) fn led(&self, seen: &Seen<'_>) -> Check {
         let earlier = self.reach.range(..seen.term);
         let Some(reach) = earlier.map(|(_, &index)| index).max() else {
@@ -251,7 +253,8 @@ impl History {
         Ok(())
     }
 
-    /// INV-1, INV-8: an acknowledged entry is committed and is the client's own.
+    /// INV-1, INV-8: checks that an acknowledged entry is committed and is the entry that the
+    /// client sent.
     pub(super) fn acked(&mut self, index: u64, term: Option<u64>, told: &Acknowledgment) -> Check {
         let Acknowledgment { stamp, crc, offset } = *told;
         let entry = index

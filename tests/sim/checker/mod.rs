@@ -23,7 +23,7 @@ use promises::Promises;
 /// The result of a check; the error says what was violated.
 pub(crate) type Check<T = ()> = Result<T, String>;
 
-/// Ends with a violation unless the condition holds.
+/// Returns an invariant violation unless the condition holds.
 macro_rules! ensure {
     ($condition:expr, $($why:tt)+) => {
         if !$condition {
@@ -47,11 +47,11 @@ impl Terms<'_> {
     }
 }
 
-/// A replica's state after an iteration.
+/// A replica's state after an iteration of the shard loop.
 pub(crate) struct Seen<'a> {
     pub(crate) group: usize,
     pub(crate) node: NodeId,
-    /// Distinguishes successive openings of a replica.
+    /// A number that changes each time the replica is reopened.
     pub(crate) life: u64,
     /// Whether this is the first observation since the replica was opened.
     pub(crate) fresh: bool,
@@ -61,7 +61,7 @@ pub(crate) struct Seen<'a> {
     pub(crate) committed: u64,
     pub(crate) high_watermark: i64,
     pub(crate) log_start: i64,
-    /// Members before and after.
+    /// The Raft membership before and after the iteration.
     pub(crate) members: [&'a Membership; 2],
     /// Newly committed entries.
     pub(crate) news: &'a [(FrameHeader, Bytes)],
@@ -84,13 +84,13 @@ pub(crate) struct Recovered<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Acknowledgment {
     pub(crate) stamp: Option<Stamp>,
-    /// The CRC, for a batch.
+    /// The CRC, if the entry is a batch.
     pub(crate) crc: Option<u32>,
-    /// The base offset, for a batch.
+    /// The base offset, if the entry is a batch.
     pub(crate) offset: Option<i64>,
 }
 
-/// All observations.
+/// Collects all observations of a simulated run and checks the invariants.
 #[derive(Debug, Default)]
 pub(crate) struct Checker {
     histories: BTreeMap<usize, History>,
@@ -111,7 +111,8 @@ impl Checker {
         self.promises.entry(node).or_default()
     }
 
-    /// Checks a replica after an iteration, before its messages are checked.
+    /// Checks a replica's state after an iteration of the shard loop, before its messages are
+    /// checked.
     pub(crate) fn seen(&mut self, seen: &Seen<'_>) -> Check {
         let node = seen.node;
         self.promises(node).truncated(&seen.terms);
@@ -205,7 +206,7 @@ impl Checker {
         Ok(())
     }
 
-    /// A sync ended: the log says that everything up to `index` is on stable storage.
+    /// Records that, after a sync, the log reports all entries up to `index` as durable.
     pub(crate) fn durable(&mut self, node: NodeId, index: u64, terms: &Terms<'_>) {
         self.promises(node).durable(index, terms);
     }
@@ -237,7 +238,8 @@ impl Checker {
         history.recovered(recovered)
     }
 
-    /// Checks that a replica missing after recovery had made no promises.
+    /// Checks that a replica that is missing after recovery had no state that it was required to
+    /// keep.
     pub(crate) fn missing(&mut self, node: NodeId) -> Check {
         let promises = self.promises(node);
         ensure!(

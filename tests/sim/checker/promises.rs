@@ -9,7 +9,7 @@ use super::{Check, Recovered, Terms, ensure};
 
 /// The number of terms whose votes are retained. Votes for older terms cannot be requested again.
 const VOTES_MAX: usize = 64;
-/// Stands for the term of an entry that was trimmed before it was seen on stable storage.
+/// Placeholder for the term of an entry that was trimmed before it was observed on stable storage.
 const TRIMMED: u64 = 0;
 
 #[derive(Debug, Default)]
@@ -47,13 +47,13 @@ impl Promises {
         }
     }
 
-    /// Drops promises for entries that a new leader truncated.
+    /// Stops expecting the replica to keep entries that a new leader truncated.
     pub(super) fn truncated(&mut self, terms: &Terms<'_>) {
         self.forget(|index, term| !terms.holds(index, term));
     }
 
-    /// Drops promises for entries that can never be committed. A snapshot may have replaced them
-    /// just before the broker crashed.
+    /// Stops expecting the replica to keep entries that can never be committed. A snapshot may have
+    /// replaced them just before the broker crashed.
     pub(super) fn overruled(&mut self, history: &History) {
         self.forget(|index, term| term != TRIMMED && history.overrules(index, term));
     }
@@ -88,7 +88,7 @@ impl Promises {
         self.term == 0 && self.votes.is_empty() && self.accepted.is_empty() && self.held.is_empty()
     }
 
-    /// Checks that all promised state was recovered.
+    /// Checks that the replica recovered its term, votes, and acknowledged and durable entries.
     pub(super) fn recovered(&mut self, found: &Recovered<'_>) -> Check {
         let who = format!("g{} n{}", found.group, found.node);
         ensure!(

@@ -52,8 +52,8 @@ fn topics() -> Arc<Topics> {
 }
 
 impl Remembered {
-    /// Starts the broker: replays the groups from their log, and discards sent batches that the
-    /// partition log lost.
+    /// Simulates broker startup: restores consumer groups from the coordinator's log, and stops
+    /// tracking batches that the partition log lost.
     pub(super) fn start(&mut self, log: &Log, now: Now) {
         self.sent.retain(|sent| sent.offset < log.end_offset());
         let mut replay = Replay::new(Arc::new(Settings::default()));

@@ -33,7 +33,7 @@ pub(super) struct Running {
 pub(super) struct Broker {
     pub(super) id: i32,
     pub(super) disk: FaultDisk,
-    /// Disks that it had before.
+    /// The broker's previous disks.
     pub(super) old_disks: Vec<FaultDisk>,
     pub(super) running: Option<Running>,
     /// The broker is paused until this time, as if stopped by a signal.
@@ -60,7 +60,7 @@ impl Broker {
         self.running.is_some() && self.hangs_until <= now
     }
 
-    /// Its data directory; `None` while it is down.
+    /// The ID of the broker's data directory, or `None` while the broker is down.
     pub(super) fn directory(&self) -> Option<Uuid> {
         let running = self.running.as_ref()?;
         Some(running.store.directory_id())
@@ -103,7 +103,7 @@ impl Broker {
 
     pub(super) fn end(&mut self, end: End) {
         if let Some(running) = self.running.take() {
-            // A process that dies cleans nothing up.
+            // Block further disk operations, because a crashed process performs no cleanup.
             self.disk.crash_after(0);
             drop(running);
         }
@@ -143,7 +143,8 @@ impl Running {
         }
     }
 
-    /// Runs one burst: messages, ticks, then each scheduled replica.
+    /// Runs one iteration of the shard loop: delivers messages, ticks, and then processes each
+    /// scheduled replica.
     pub(super) fn burst(&mut self, now: Now, messages: Vec<(i32, Envelope)>) -> Check {
         self.shard.begin(now);
         for (from, envelope) in messages {

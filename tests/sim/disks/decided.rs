@@ -1,4 +1,4 @@
-//! The committed metadata log and its resulting table.
+//! The committed metadata log and the resulting cluster metadata.
 
 use std::sync::Arc;
 

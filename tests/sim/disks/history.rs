@@ -27,9 +27,10 @@ const PARTITIONS: i32 = 3;
 const REPLICAS: usize = 3;
 /// The duration of a round of faults, in ticks.
 const FAULTS: u64 = 240;
-/// Ticks within which each partition has a leader, once all brokers are there: 2 s.
+/// Number of ticks (2 s) within which each partition must have a leader once all brokers are
+/// running.
 const LED_WITHIN: u64 = 80;
-/// Ticks within which everything is in sync again.
+/// Number of ticks within which all replicas must be back in sync.
 const WHOLE_WITHIN: u64 = 4_000;
 /// Ticks between reconciliation passes of leaders and the controller.
 const RECONCILE_TICKS: u64 = 4;
@@ -85,12 +86,12 @@ struct Leader {
 
 pub(super) struct History {
     rng: Rng,
-    /// In ticks.
+    /// The current simulated time in ticks.
     now: u64,
     epoch: Instant,
     decided: Decided,
     brokers: Vec<Broker>,
-    /// Messages by when they arrive.
+    /// Messages in transit, ordered by arrival time.
     network: BTreeMap<(u64, u64), (usize, usize, Envelope)>,
     sent: u64,
     disks: u128,
@@ -99,7 +100,7 @@ pub(super) struct History {
     records: u64,
     /// The data directory in which each replica was created.
     homes: BTreeMap<ReplicaId, Uuid>,
-    /// No faults, and nothing is written.
+    /// Whether fault injection and writes have stopped.
     calm: bool,
     pub(super) stats: Stats,
     speaks: bool,
@@ -203,7 +204,7 @@ impl History {
         Ok(())
     }
 
-    // Faults.
+    // Fault injection.
 
     fn fault(&mut self) {
         let at = self.pick_broker();
@@ -231,7 +232,7 @@ impl History {
         let broker = &mut self.brokers[at];
         broker.end(end);
         broker.down_until = until;
-        // Connections to a host that lost power are only reset when it returns.
+        // Connections to a host that lost power are not reset until the host restarts.
         if matches!(end, End::Kill) {
             self.disconnect(at);
         }
@@ -382,7 +383,7 @@ impl History {
         }
     }
 
-    /// Delivers metadata to a broker and applies it.
+    /// Delivers metadata entries to a broker, which applies them.
     fn follow(&mut self, at: usize) -> Check {
         if !self.brokers[at].is_awake(self.now) {
             return Ok(());
@@ -455,7 +456,7 @@ impl History {
                 Some((number, (*running.parts.get(&replica)?, offset)))
             });
             self.acked.extend(acked);
-            // Entries use a connection that is lossless while it stays open.
+            // Log entries are sent over a connection that loses no messages while it stays open.
             let entries = entries.into_iter().map(|(to, all)| (to, all, 100));
             let arriving = if self.calm { 100 } else { 98 };
             let messages = messages.into_iter().map(|(to, all)| (to, all, arriving));
@@ -640,7 +641,7 @@ impl History {
         Ok(())
     }
 
-    // Invariants.
+    // Invariant checks.
 
     /// With all brokers up, waits for leaders and then for all replicas to be in sync.
     fn converge(&mut self) -> Check {
@@ -695,7 +696,8 @@ impl History {
         self.unreached()
     }
 
-    /// Finds an active replica that requests cannot reach, and that could lead unnoticed.
+    /// Finds an active replica to which no requests are routed. Such a replica could become leader
+    /// unnoticed.
     fn unreached(&self) -> Option<String> {
         self.brokers.iter().find_map(|broker| {
             let running = broker.running.as_ref()?;

@@ -8,9 +8,9 @@ use timberline_storage::{ColdRead, ReplicaId};
 
 #[derive(Default)]
 pub(super) struct SimHost {
-    /// Whether the local metadata has been confirmed since startup.
+    /// Whether the broker has verified since startup that its metadata is up to date.
     pub(super) may_vote: bool,
-    /// Whether the local metadata was confirmed recently.
+    /// Whether the broker recently verified that its metadata is up to date.
     pub(super) is_current: bool,
     /// The replica, number and offset of each acknowledged record.
     pub(super) acked: Vec<(ReplicaId, u64, i64)>,
@@ -23,7 +23,7 @@ pub(super) struct SimHost {
 
 impl Host for SimHost {
     type Partition = ReplicaId;
-    /// Number of a record.
+    /// The sequence number of the record that awaits acknowledgement.
     type Waiter = u64;
 
     fn append_time_ms(&self, now_ms: i64, last_ms: i64) -> i64 {

@@ -28,7 +28,7 @@ use history::{History, Stats};
 
 /// The default number of seeds.
 const SEEDS: u64 = 40;
-/// Seeds within which an injected bug must be detected.
+/// The number of seeds within which an injected bug must be detected.
 const INJECTED_BUG_SEEDS: u64 = 40;
 
 /// Runs one seed. Returns its statistics and its failure, if any.
@@ -41,7 +41,7 @@ fn run(seed: u64, planted: Option<Bug>, verbose: bool) -> (Stats, Option<String>
     };
     let stats = history.stats;
     if failure.is_some() {
-        // Dropping a broken store may panic again.
+        // Leak the simulation state, because dropping a broken store may panic again.
         std::mem::forget(history);
     }
     (stats, failure)

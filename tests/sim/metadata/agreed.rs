@@ -1,5 +1,5 @@
-//! What the cluster has agreed on: the metadata log and its table after each entry, and the records
-//! of each partition.
+//! The cluster's committed state: the metadata log, the cluster metadata after each entry, and the
+//! records of each partition.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub(super) struct Records {
 pub(super) struct Agreed {
     /// Entries of the metadata log; the first has index 1.
     pub(super) entries: Vec<(EntryKind, Bytes)>,
-    /// The table after each number of entries.
+    /// The cluster metadata, indexed by the number of applied entries.
     pub(super) tables: Vec<Arc<Table>>,
     pub(super) records: BTreeMap<PartitionKey, Records>,
     brokers: i32,
@@ -129,7 +129,7 @@ impl Agreed {
         self.tables.push(Arc::new(table));
     }
 
-    /// Makes a random change. Returns false if it is not possible.
+    /// Makes a random metadata change. Returns false if the chosen change is not possible.
     pub(super) fn change(&mut self, rng: &mut Rng) -> bool {
         let table = Arc::clone(self.table());
         let topics: Vec<&Arc<Topic>> = {
@@ -218,7 +218,7 @@ impl Agreed {
         command.map(|command| self.decide(command)).is_ok()
     }
 
-    /// A batch is written to some partition.
+    /// Writes a batch to a random partition.
     pub(super) fn write(&mut self, rng: &mut Rng) {
         let places: Vec<PartitionKey> = {
             let partitions = self.table().partitions();

@@ -18,7 +18,7 @@ use crate::broker::DIR;
 use crate::checker::{Check, ensure};
 use crate::lifecycle::{End, settle};
 
-/// Small segments, so that snapshots allow deleting them.
+/// The metadata log's segment size, small enough that segments can be deleted after a snapshot.
 const METADATA_SEGMENT_BYTES: u64 = 4 << 10;
 
 pub(super) struct Running {
@@ -27,7 +27,7 @@ pub(super) struct Running {
     pub(super) follower: Follower,
     /// The active replicas.
     pub(super) parts: BTreeMap<ReplicaId, Box<LogGroup>>,
-    /// All metadata was applied at the last check.
+    /// Whether the broker had applied all metadata at the last check.
     pub(super) is_followed: bool,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct Broker {
     pub(super) running: Option<Running>,
     /// Whether the broker's data may be damaged.
     pub(super) damaged: bool,
-    /// Index of the last entry of each replica that was on stable storage.
+    /// The index of each replica's last durable entry.
     durable: BTreeMap<ReplicaId, u64>,
     injected_bug: Option<Bug>,
 }
@@ -115,7 +115,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Whether the replica has no committed tombstone.
+    /// Whether the replica has not been marked for deletion in the committed metadata.
     fn is_wanted(&self, agreed: &Agreed, replica: ReplicaId) -> bool {
         let mut partitions = agreed.table().partitions();
         partitions.any(|(_, _, partition)| partition.all().any(|one| one.id == replica.0))
@@ -123,7 +123,7 @@ impl Broker {
 
     pub(super) fn end(&mut self, end: End) {
         if let Some(running) = self.running.take() {
-            // A process that dies cleans nothing up.
+            // Block further disk operations, because a crashed process performs no cleanup.
             self.disk.crash_after(0);
             drop(running);
         }
@@ -223,7 +223,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Makes everything durable.
+    /// Makes all of the broker's pending writes durable.
     pub(super) fn sync(&mut self) -> Check {
         let Some(running) = &self.running else {
             return Ok(());
@@ -235,8 +235,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Whether a repair may be needed. A repair without a checkpoint is unverified again after a
-    /// restart.
+    /// Whether a log may need repair. Repaired data becomes unverified again if the broker restarts
+    /// before a checkpoint.
     pub(super) fn lacks_something(&self) -> bool {
         let logs = self.running.iter().flat_map(|running| running.store.logs());
         self.damaged || logs.into_iter().any(|log| log.unverified().is_some())

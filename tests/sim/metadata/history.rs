@@ -1,4 +1,4 @@
-//! One history of four brokers under faults.
+//! One simulated run of four brokers with injected faults.
 
 use std::sync::Arc;
 
@@ -14,9 +14,9 @@ use crate::checker::{Check, ensure};
 use crate::lifecycle::End;
 
 const BROKERS: i32 = 4;
-/// Steps in the fault phase.
+/// Number of steps in the fault phase.
 const STEPS: u64 = 600;
-/// Maximum passes to converge.
+/// Maximum number of passes for the brokers to converge after faults stop.
 const ROUNDS_MAX: usize = 20;
 
 /// Event counts.
@@ -32,7 +32,7 @@ pub(super) struct Stats {
     repaired: u64,
     /// How often metadata log segments were deleted.
     cut: u64,
-    /// Logs that came from another broker.
+    /// Number of metadata logs copied from another broker.
     shipped: u64,
     /// How often the tombstones of deleted replicas were removed.
     buried: u64,
@@ -171,7 +171,8 @@ impl History {
         self.follow(at)
     }
 
-    /// Simulates a majority confirming this broker's metadata, if it is up to date.
+    /// If this broker's metadata is up to date, simulates verifying that with a majority of the
+    /// metadata voters.
     fn confirm(&mut self, at: usize) {
         let is_current = self.applied(at) == self.agreed.last();
         if let Some(running) = self.brokers[at].running.as_mut().filter(|_| is_current) {
@@ -180,7 +181,7 @@ impl History {
         self.brokers[at].serve();
     }
 
-    /// A broker that may have been away gets the log of another one that is up to date.
+    /// Replaces a possibly lagging broker's metadata log with that of an up-to-date broker.
     fn ship(&mut self, at: usize) -> Check<bool> {
         let other = (at + 1) % self.brokers.len();
         self.brokers[other].receive_metadata(&self.agreed, u64::MAX >> 1)?;

@@ -60,7 +60,7 @@ pub(super) fn repair(store: &Store, log: &Arc<Log>, from: &Arc<Log>) -> Check<Op
             log.repair_gap(&mut gap, &frames, from.commit_index())
                 .map_err(failed)?;
         }
-        // A clean check clears the recorded damage.
+        // A file check that finds no errors clears the recorded damage.
         log.check_file(file, |_| {}).map_err(failed)?;
     }
     if log.unverified().is_some() && !log.verify_repaired().map_err(failed)? {

@@ -43,7 +43,8 @@ pub(super) fn ship(
                 let bytes = snapshot.read(missing.segment, at, len).map_err(failed)?;
                 ensure!(!bytes.is_empty(), "a snapshot ends too soon");
                 if let Err(error) = install.write(missing.segment, at, &bytes) {
-                    // The sender verifies its segment.
+                    // The write may have failed because the sender's segment is damaged, so verify
+                    // that segment.
                     return match snapshot.verify(missing.segment) {
                         Err(Error::Damaged { .. }) => Ok(false),
                         _ => Err(failed(error)),

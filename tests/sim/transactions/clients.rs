@@ -1,7 +1,7 @@
-//! Transactional clients. New ones, like the Rust and Kafka 4 clients, bump the epoch per
-//! transaction and add partitions implicitly. Old ones keep their epoch and add partitions
-//! explicitly; their requests are never delayed or duplicated, since no coordinator could detect
-//! that.
+//! Transactional clients. New-protocol clients, like the Rust and Kafka 4 clients, bump the epoch
+//! per transaction and add partitions implicitly. Old-protocol clients keep their epoch and add
+//! partitions explicitly; their requests are never delayed or duplicated, since no coordinator
+//! could detect that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,8 +23,8 @@ const PRODUCE_TIMEOUT_MS: u64 = 300;
 const COORDINATOR_TIMEOUT_MS: u64 = 1_300;
 /// The approximate number of records per transaction.
 const RECORDS: u64 = 4;
-/// One-in-N odds that a client abandons pending batches, crashes mid-transaction, or takes an ID in
-/// use.
+/// One-in-N odds that a client abandons pending batches, crashes mid-transaction, or takes over
+/// another client's transactional ID.
 const GIVES_UP: u64 = 150;
 const DIES: u64 = 500;
 const COMES_TOO: u64 = 150;
@@ -51,15 +51,15 @@ struct Unanswered {
 pub(super) struct Client {
     name: Arc<str>,
     pub(super) is_old: bool,
-    /// For an old client, the partitions added so far.
+    /// For an old-protocol client, the partitions added to the transaction so far.
     added: BTreeSet<usize>,
     adding: usize,
     phase: Phase,
     producer: Identity,
-    /// The current call. Responses to older calls are ignored.
+    /// The number of the current request. Responses to older requests are ignored.
     call: u64,
     requested_at: Option<u64>,
-    /// The index of the open transaction in the history.
+    /// The index of the open transaction in the list of recorded transactions.
     transaction: usize,
     sequences: BTreeMap<usize, i32>,
     batches: Vec<Unanswered>,
@@ -164,12 +164,14 @@ impl World {
                         producer,
                         commits,
                         raises: !is_old,
-                        // One old client and one new client do not wait for markers.
+                        // One old-protocol client and one new-protocol client do not wait for
+                        // transaction markers.
                         waits: !matches!(at, 2 | 3),
                     };
                     Step::Ask(caller, input)
                 });
-                // A process may crash and leave its transaction to the timeout or to its successor.
+                // A client may crash, leaving its transaction open until it times out or the next
+                // producer instance aborts it.
                 if self.transactions.rng.chance(2) {
                     self.transactions.clients[at].go_to(Phase::New);
                 }
@@ -195,8 +197,8 @@ impl World {
                 }
                 client.go_to(Phase::Ending(commits));
             }
-            // Abandon the transaction with batches in flight. An old client would not know the next
-            // sequence number.
+            // Abandon the transaction with batches in flight. An old-protocol client cannot do
+            // this, because it would not know the next sequence number.
             (true, false) if transactions.rng.below(GIVES_UP) == 0 => {
                 client.go_to(match client.is_old {
                     true => Phase::New,
@@ -217,7 +219,7 @@ impl World {
         let value = self.transactions.key();
         let transactions = &mut self.transactions;
         let client = &mut transactions.clients[at];
-        // Use few partitions per transaction: with more, one is more likely to have no leader.
+        // Use few partitions per transaction, to reduce the chance that one of them has no leader.
         let first = client.transaction as u64;
         let group = ((first + transactions.rng.below(2)) % groups) as usize;
         if client.batches.iter().any(|one| one.group == group) {

@@ -1,4 +1,5 @@
-//! The real coordinator on a modeled log. A batch in flight during a crash may be lost.
+//! Runs the real transaction coordinator on a simulated log. A batch in flight during a crash may
+//! be lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub(super) struct Coordinator {
     settings: Arc<Settings>,
     life: u64,
     runner: Option<Runner<CoreConfig>>,
-    /// Records.
+    /// The records in the coordinator's log.
     log: Vec<Vec<u8>>,
     flying: Option<Vec<Vec<u8>>>,
     callers: BTreeMap<Call, Caller>,

@@ -1,5 +1,5 @@
-//! Partition leaders: register with the coordinator before a transaction's first batch, and write
-//! markers.
+//! Simulated partition leaders, which register with the coordinator before a transaction's first
+//! batch and write transaction markers.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub(crate) struct Sent {
     pub(super) node: NodeId,
 }
 
-/// The end of a transaction on its way to a leader.
+/// A request to a partition leader to write a transaction marker.
 #[derive(Clone, Debug)]
 pub(crate) struct MarkerRequest {
     pub(super) name: Arc<str>,
@@ -58,7 +58,8 @@ impl World {
         part.is_leader().then_some((known.open_epoch, known.ended))
     }
 
-    /// `number` is set once the coordinator has admitted the batch.
+    /// Handles a transactional batch on the leader. The transaction number `number` is set once the
+    /// coordinator has admitted the batch.
     pub(super) fn take_batch(&mut self, sent: Sent, number: Option<i32>) -> Check {
         let at = &self.brokers[sent.broker];
         if at.life != sent.life {

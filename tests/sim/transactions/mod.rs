@@ -32,7 +32,7 @@ const IDS: usize = 5;
 /// The interval between client actions, in ms.
 const ACT_MS: u64 = 2;
 const READ_MS: u64 = 15;
-/// The minimum numbers of transactions per run.
+/// The minimum numbers of committed and aborted transactions per run.
 const COMMITTED_MIN: usize = 12;
 const ABORTED_MIN: usize = 2;
 
@@ -41,18 +41,18 @@ const ABORTED_MIN: usize = 2;
 pub(crate) enum Mistake {
     /// Responses are sent before their records are logged.
     AnswerEarly,
-    /// A leader takes the first batch of a transaction without asking the coordinator.
+    /// A leader accepts the first batch of a transaction without checking with the coordinator.
     SkipPermit,
-    /// A marker ends any open transaction, regardless of its number.
+    /// A marker ends any open transaction, even if their transaction numbers differ.
     ForgetNumber,
 }
 
 /// The sender of a request to the coordinator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Caller {
-    /// A client, and the number of its call.
+    /// A client's index and request number.
     Client(usize, u64),
-    /// The leader that holds this batch back.
+    /// A partition leader that is holding the batch with this key until the coordinator responds.
     Leader(u64),
     NoCaller,
 }
@@ -62,7 +62,8 @@ pub(crate) enum Caller {
 pub(crate) enum Step {
     Act,
     Read,
-    /// Coordinator events apply to one incarnation only.
+    /// A coordinator tick. Coordinator events are ignored if the coordinator has restarted since
+    /// they were scheduled.
     Wake(u64),
     Written(u64),
     Die,
@@ -73,7 +74,7 @@ pub(crate) enum Step {
     Response(Caller, TransactionResponse),
     /// A client's batch reaches a leader.
     Batch(Sent),
-    /// The end of a transaction reaches a leader.
+    /// A request to write a transaction marker reaches a leader.
     End(MarkerRequest),
 }
 
@@ -82,7 +83,7 @@ pub(crate) struct Transactions {
     rng: Rng,
     clients: Vec<Client>,
     coordinator: Coordinator,
-    /// Batches that wait at leaders for their permits.
+    /// Batches that leaders hold until the coordinator admits them.
     held: BTreeMap<u64, Sent>,
     /// Markers that leaders accepted but have not acknowledged.
     told: BTreeMap<u64, MarkerRequest>,
@@ -90,7 +91,7 @@ pub(crate) struct Transactions {
     history: History,
     /// The numbers of transactions that clients committed and aborted.
     pub(crate) ended: (usize, usize),
-    /// The offset of each group's reader.
+    /// The position of each partition's consumer.
     offsets: Vec<i64>,
 }
 

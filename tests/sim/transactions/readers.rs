@@ -1,5 +1,5 @@
-//! Read-committed consumers: one follows each group on any replica, and one reads everything at the
-//! end of the run.
+//! Read-committed consumers: one tails each partition on any replica, and one reads all records at
+//! the end of the run.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ fn values(batch: Bytes) -> Vec<u64> {
 }
 
 impl World {
-    /// Continues a group's reader on any replica that has reached its offset.
+    /// Has a partition's consumer continue on any replica that has reached the consumer's offset.
     pub(super) fn read_committed(&mut self) -> Check {
         let groups = self.groups.len() as u64;
         let group = self.transactions.rng.below(groups) as usize;
@@ -89,7 +89,7 @@ impl World {
         self.check_storage(broker)
     }
 
-    /// The values that every member of a group returns to read-committed consumers.
+    /// The values that every replica of a partition returns to read-committed consumers.
     pub(super) fn committed_at_all(&mut self, group: usize) -> Check<Vec<u64>> {
         let mut all: Option<Vec<u64>> = None;
         for member in self.groups[group].members.1.members() {

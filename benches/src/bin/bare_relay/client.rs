@@ -1,4 +1,4 @@
-//! The client: sends batches, and times each until its acknowledgement.
+//! The client, which sends batches and measures the time until each is acknowledged.
 
 use std::io::{BufReader, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -21,7 +21,7 @@ pub(crate) struct Load {
     pub(crate) batch_bytes: usize,
     /// Maximum number of batches.
     pub(crate) batches: u64,
-    /// Maximum duration.
+    /// Maximum duration of the run.
     pub(crate) longest: Duration,
     /// Maximum number of unacknowledged batches; at least 1.
     pub(crate) in_flight: usize,
@@ -40,7 +40,7 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    /// The latency that this portion of the batches does not exceed.
+    /// The latency at the quantile `portion`, such as 0.99.
     pub(crate) fn latency(&self, portion: f64) -> Duration {
         let last = self.latencies.len() - 1;
         self.latencies[(last as f64 * portion).round() as usize]
@@ -49,7 +49,7 @@ impl Outcome {
 
 /// An in-flight batch.
 struct Sent {
-    /// The position after its last byte.
+    /// The stream position after the batch's last byte.
     end: u64,
     /// When the batch was sent or scheduled to be sent.
     at: Instant,

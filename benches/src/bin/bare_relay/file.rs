@@ -22,11 +22,11 @@ const DIRECT_BYTES: usize = 1 << 20;
 /// The kind of disk blocks that a replica writes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Blocks {
-    /// Allocated and never written, as in a new segment.
+    /// Blocks that are allocated but were never written, as in a new segment.
     New,
-    /// Written before, as in a reused segment.
+    /// Previously written blocks, as in a reused segment.
     Written,
-    /// Previously written and still in the page cache.
+    /// Previously written blocks that are still in the page cache.
     Cached,
 }
 
@@ -41,7 +41,7 @@ pub(crate) enum Writes {
     Direct,
 }
 
-/// A file for one copy.
+/// The file that stores one replica's data.
 pub(crate) struct CopyFile {
     pub(crate) file: File,
     blocks: Blocks,

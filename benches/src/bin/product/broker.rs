@@ -110,7 +110,7 @@ impl Broker {
         done
     }
 
-    /// `kill -9`.
+    /// Kills the broker with SIGKILL.
     pub(crate) fn kill(mut self) -> anyhow::Result<()> {
         self.child.kill()?;
         self.child.wait()?;

@@ -82,7 +82,7 @@ impl Cluster {
         self.bootstrap.split(',').map(str::to_owned).collect()
     }
 
-    /// HTTP address and process of the first broker.
+    /// HTTP address and process ID of the first broker.
     pub(crate) fn http(&self) -> anyhow::Result<(String, u32)> {
         let pid = self.pids.first().copied();
         let pid = pid.ok_or_else(|| anyhow::anyhow!("no broker is running"))?;
@@ -107,7 +107,7 @@ impl Cluster {
         self.client(&[&["bench", "produce", topic][..], &load].concat())
     }
 
-    /// CPU of all brokers so far, by thread name.
+    /// CPU time used by all brokers so far, by thread name.
     fn cpu(&self) -> anyhow::Result<BTreeMap<String, Cpu>> {
         let mut all = BTreeMap::new();
         for &pid in &self.pids {

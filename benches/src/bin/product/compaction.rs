@@ -234,9 +234,9 @@ async fn steady(mut writer: Writer<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Compares p99 latency of 20 MB/s to another topic on a compacting and an idle broker. Runs
-/// alternate in ABBA order to cancel disk variation, with the compacting broker paused during the
-/// other's runs. A CPU-only thread provides a further baseline.
+/// Compares the p99 latency of a compacting broker and an idle broker while producing 20 MB/s to
+/// another topic. Runs alternate in ABBA order to cancel disk variation, and the compacting broker
+/// is paused during the idle broker's runs. A CPU-only thread provides a further baseline.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     let (dir, other_dir) = (bench_dir()?, bench_dir()?);

@@ -98,7 +98,7 @@ impl Seen {
     }
 }
 
-/// RssAnon of each broker, MiB.
+/// Anonymous resident memory (`RssAnon`) of each broker, in MiB.
 fn memory(cluster: &Cluster) -> anyhow::Result<Vec<f64>> {
     cluster
         .pids()

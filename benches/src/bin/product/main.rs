@@ -176,8 +176,8 @@ fn produce(records: u64, rounds: usize) -> anyhow::Result<()> {
     compare("produce", "MB/s", rounds, bare, ours).map(drop)
 }
 
-/// Compares latency with one synced copy without a broker, the lower bound set by disk and
-/// loopback.
+/// Compares the broker's latency with that of a minimal relay that syncs one copy. The relay gives
+/// the lower bound set by the disk and loopback.
 fn latency(seconds: u64, rounds: usize) -> anyhow::Result<()> {
     const RATE: u64 = 20_000_000 / 1024;
     let records = RATE * seconds;

@@ -31,10 +31,10 @@ pub(crate) fn run(program: &Path, args: &[&str]) -> anyhow::Result<Value> {
     Ok(serde_json::from_str(text.trim()).unwrap_or(Value::String(text)))
 }
 
-/// Seconds of CPU.
+/// CPU time in seconds.
 pub(crate) type Cpu = f64;
 
-/// CPU used so far by a process.
+/// CPU time used so far by a process.
 pub(crate) fn cpu_seconds(pid: u32) -> anyhow::Result<Cpu> {
     cpu_in(&format!("/proc/{pid}/stat"), [11, 12])
 }

@@ -27,7 +27,7 @@ use timberline_tls::BrokerTls;
 /// Interval between checks that every broker has a home partition.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until the broker drains.
+/// Runs the canary until the broker starts draining.
 pub(crate) async fn run(node: Arc<Node>, tls: Option<Arc<BrokerTls>>) {
     let config = node.config();
     let uses = match config.canary.kafka {

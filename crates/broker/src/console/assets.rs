@@ -15,7 +15,7 @@ macro_rules! files {
     };
 }
 
-/// Name, content type and content.
+/// The name, content type and content of each embedded file.
 const FILES: &[(&str, &str, &str)] = files! {
     "index.html": HTML,
     "style.css": CSS,

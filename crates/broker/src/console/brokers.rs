@@ -155,7 +155,7 @@ pub(super) struct BrokerPage {
     sample_ms: u64,
     broker: Card,
     charts: Charts,
-    /// Why roles and configuration are missing.
+    /// Why the broker's roles and configuration could not be fetched.
     #[serde(skip_serializing_if = "Option::is_none")]
     silent: Option<String>,
     roles: Vec<RoleRow>,

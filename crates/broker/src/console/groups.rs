@@ -99,7 +99,7 @@ pub(super) struct GroupPage {
     partitions_count: usize,
     lag_chart: Series<i64>,
     lag_ms_chart: Series<i64>,
-    /// Newest first.
+    /// The group's recent changes, newest first.
     changes: Vec<GroupChange>,
 }
 
@@ -183,7 +183,8 @@ pub(super) async fn details(
     let group = cluster.call(request).await?;
     let (lag, lag_ms) = lag_of(&group);
     let state = state_name(group.state());
-    // Lock order: resolving topic names locks the table, which must precede locking the history.
+    // Lock order: resolving topic names locks the cluster metadata, which must happen before the
+    // sample history is locked.
     let members = group.members.into_iter().map(|one| Member {
         assigned: assigned(cluster, &one.assigned),
         moving: one.assigned != one.target,

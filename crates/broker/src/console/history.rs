@@ -12,9 +12,9 @@ use timberline_node::{Position, now_ms};
 
 /// Interval between polls for other brokers' events.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Polls per sample of rates and lag.
+/// Number of event polls between two samples of rates and lag.
 pub(super) const POLLS_PER_SAMPLE: u64 = 4;
-/// The sampling interval reported to pages.
+/// The sampling interval reported to the browser.
 pub(super) const SAMPLE_MS: u64 = POLL_INTERVAL.as_millis() as u64 * POLLS_PER_SAMPLE;
 /// Samples retained per series.
 pub(super) const SAMPLES_MAX: usize = 120;
@@ -125,7 +125,7 @@ pub(super) fn state_name(state: GroupState) -> &'static str {
     }
 }
 
-/// A group as it was last described.
+/// A group's latest description and its lag samples.
 #[derive(Default)]
 pub(super) struct GroupHistory {
     pub(super) last: DescribeGroupResponse,
@@ -210,7 +210,7 @@ pub(super) struct BrokerHistory {
     pub(super) last: Option<pb::ConsoleStatusResponse>,
     pub(super) started_at_ms: i64,
     at: Option<Instant>,
-    /// Bytes per second.
+    /// Incoming bytes per second.
     pub(super) bytes_in: Series<f64>,
     pub(super) bytes_out: Series<f64>,
     /// 99th percentile of sync latency over the last minute.
@@ -221,7 +221,8 @@ pub(super) struct BrokerHistory {
 impl BrokerHistory {
     pub(super) fn add(&mut self, now: Instant, status: pb::ConsoleStatusResponse) {
         let started = now_ms() - status.uptime_ms;
-        // Estimates of the same start time vary with response latency.
+        // Estimates of the broker's start time vary with response latency, so ignore small
+        // differences.
         if (started - self.started_at_ms).abs() > 5000 {
             *self = BrokerHistory {
                 started_at_ms: started,

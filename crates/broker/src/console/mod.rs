@@ -51,7 +51,7 @@ use timeline::Timeline;
 use view::{PageCache, View};
 use watch::Watchers;
 
-/// The broker, once it has recovered.
+/// Holds the broker's node once recovery has finished.
 pub(crate) type Slot = Arc<ArcSwapOption<Node>>;
 
 /// Maximum concurrent record listings; further requests wait.

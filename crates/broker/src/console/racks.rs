@@ -62,7 +62,7 @@ struct Hosting {
     card: Card,
     leads: usize,
     replicas: usize,
-    /// Replicas that lag.
+    /// Number of lagging replicas.
     lagging: usize,
     topics: Vec<(String, Vec<Chip>)>,
 }

@@ -37,7 +37,8 @@ const BROWSE_WAIT: Duration = Duration::from_secs(10);
 struct List {
     records: Vec<Row>,
     partitions: Vec<PartitionRecords>,
-    /// Total number of partitions. A request that specifies none may read only some.
+    /// Number of partitions in the topic. A request that names no partition may read only some of
+    /// them.
     partitions_count: usize,
 }
 
@@ -226,8 +227,8 @@ impl List {
         }
     }
 
-    /// Sorts one partition by offset, and several by timestamp. A tail listing shows the newest
-    /// first.
+    /// Sorts records by offset if they come from one partition, and otherwise by timestamp. A tail
+    /// listing shows the newest first.
     fn order(&mut self, one: bool, tail: bool, limit: usize) {
         if one {
             self.records.sort_by_key(|row| row.offset);

@@ -217,7 +217,7 @@ fn denied(message: impl Into<String>) -> ApiError {
     error
 }
 
-/// Proof that a request may change something.
+/// A token showing that a request is allowed to make changes.
 pub(super) struct Write(());
 
 impl Write {

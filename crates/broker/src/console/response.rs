@@ -6,8 +6,8 @@ use serde::Serialize;
 use timberline_proto::error::ApiError;
 use tonic::Code;
 
-/// Allows only same-origin files and API calls. Forbids inline scripts and styles, and interpreting
-/// text as HTML or script.
+/// The content security policy. It allows only same-origin files and API calls, and forbids inline
+/// scripts, inline styles and the interpretation of text as HTML or script.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
@@ -46,7 +46,7 @@ pub(super) fn encoded(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).unwrap_or_default()
 }
 
-/// An error, as the pages show it.
+/// An error in the form that the console displays.
 #[derive(Serialize)]
 pub(super) struct Failure<'a> {
     reason: &'a str,

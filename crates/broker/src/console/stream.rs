@@ -32,16 +32,16 @@ struct Live {
     visitor: Session,
     view: View,
     slot: OpenStream,
-    /// Hash of the last page sent.
+    /// Hash of the JSON last sent to the browser.
     sent: Option<u64>,
     sent_at: Instant,
     greeted: bool,
 }
 
-/// Opens a stream.
+/// Opens a server-sent event stream.
 ///
 /// # Errors
-/// `OVERLOADED` when there are too many.
+/// `OVERLOADED` if too many streams are open.
 pub(super) fn open(
     console: &Arc<Console>,
     visitor: Session,

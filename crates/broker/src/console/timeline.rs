@@ -31,12 +31,12 @@ const UP: &str = "up";
 pub(super) struct Timeline {
     /// Each broker's start ID and last received sequence number.
     cursors: BTreeMap<i32, (String, u64)>,
-    /// Sorted by time.
+    /// The collected events, sorted by time.
     events: VecDeque<TimelineEvent>,
     polled_at: Option<Instant>,
 }
 
-/// An event as sent to pages.
+/// An event as sent to the browser.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct TimelineEvent {
     at_ms: i64,
@@ -50,7 +50,7 @@ pub(super) struct TimelineEvent {
 #[serde(tag = "kind", rename_all = "snake_case")]
 enum EventDetail {
     Elected {
-        /// Empty for the metadata log.
+        /// The topic name; empty for the metadata log.
         topic: String,
         partition: i32,
         leader: i32,
@@ -222,7 +222,7 @@ pub(super) struct Page {
     me: i32,
     /// Brokers and their racks.
     brokers: Vec<(i32, String)>,
-    /// Newest first.
+    /// The events to display, newest first.
     events: Vec<TimelineEvent>,
 }
 

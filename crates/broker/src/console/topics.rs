@@ -168,7 +168,7 @@ struct PartitionRow {
     end: Option<i64>,
     bytes: Option<u64>,
     segments: Option<i32>,
-    /// Set only for compacted topics.
+    /// Bytes awaiting compaction. Set only for compacted topics.
     dirty_bytes: Option<i64>,
     saved_bytes: Option<i64>,
     replicas: Vec<ReplicaCell>,

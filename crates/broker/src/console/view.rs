@@ -11,7 +11,7 @@ use super::response::encoded;
 use super::{Console, brokers, groups, not_found, racks, timeline, topics, transactions};
 use timberline_node::Overview;
 
-/// A page that can be watched.
+/// A console page that can receive live updates.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum View {
     Racks { filter: String },
@@ -111,8 +111,8 @@ impl View {
 #[derive(Default)]
 pub(super) struct PageCache(Mutex<Vec<(View, Instant, Vec<u8>)>>);
 
-/// Shorter than a stream's delay after a change, so that the stream never gets a page that predates
-/// the change.
+/// How long a console page stays cached. Shorter than a stream's delay after a change, so that a
+/// stream never sends data that predates the change.
 const CACHE_TTL: Duration = Duration::from_millis(50);
 
 /// Maximum number of cached pages.

@@ -252,8 +252,8 @@ impl Console {
             let mut history = self.history.lock();
             history.groups_count = count;
             history.group_errors = listed.errors.into_iter().map(|one| one.message).collect();
-            // The list omits the groups of unresponsive coordinators. Keep their history while
-            // within the limit.
+            // The list omits the groups of unresponsive coordinators. Keep those groups' samples
+            // unless too many groups are tracked.
             if history.group_errors.is_empty() || history.groups.len() > GROUPS_MAX {
                 history.groups.retain(|id, _| ids.binary_search(id).is_ok());
             }

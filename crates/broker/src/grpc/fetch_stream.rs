@@ -51,7 +51,8 @@ struct Assigned {
     reported: Option<Ends>,
 }
 
-/// The result of confirming possibly stale state before returning a permanent error.
+/// The result of checking that local state is up to date, which is done before returning a
+/// permanent error.
 enum Recheck {
     /// The topic or partition is not in the local metadata.
     Assign(FetchAssign, Result<(), ApiError>),
@@ -80,17 +81,18 @@ pub(super) struct FetchStream<I> {
     queue: VecDeque<Key>,
     /// Assignments that have data and are waiting for credit.
     parked: Vec<Key>,
-    /// Assignments waiting for a cold read slot.
+    /// Assignments waiting to read from disk because the limit on concurrent cold reads is reached.
     cold_queue: VecDeque<(Key, Cold)>,
     cold: FuturesUnordered<ColdFuture>,
-    /// At most one per assignment and one per entry of `unconfirmed`.
+    /// Pending checks for stale state: at most one per assignment and one per entry of
+    /// `unconfirmed`.
     rechecks: Rechecks,
-    /// Assignments awaiting metadata confirmation, by topic and partition. Bounded by the
-    /// assignment limit.
+    /// Assignments waiting for a check that the local metadata is up to date, by topic and
+    /// partition. Bounded by the assignment limit.
     unconfirmed: HashMap<(Bytes, i32), u64>,
     signal: Arc<Signal>,
     moved: Vec<Key>,
-    /// At most one per processed request.
+    /// Responses waiting to be sent; at most one per processed request.
     ready: VecDeque<FetchResponse>,
     /// Timer for the next follower check; `None` while all readers use the leader.
     follower_check: Option<Pin<Box<tokio::time::Sleep>>>,

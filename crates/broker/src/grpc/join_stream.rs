@@ -87,7 +87,7 @@ impl JoinStream {
     }
 }
 
-/// Receives the hello and joins the group.
+/// Receives the stream's first message and joins the group.
 async fn begin(
     session: &Session,
     inbound: &mut Streaming<JoinRequest>,

@@ -25,7 +25,7 @@ type JoinResult = (Key, Producer, Result<i32, ApiError>);
 #[derive(Default)]
 struct Held {
     batches: VecDeque<(BatchHeader, ProduceBatch)>,
-    /// The response, valid only for this producer's batches.
+    /// The coordinator's response, valid only for the given producer's batches.
     result: Option<(Producer, Result<i32, ApiError>)>,
 }
 
@@ -34,7 +34,7 @@ struct Held {
 pub(super) struct Joining {
     requests: FuturesUnordered<BoxFuture<'static, JoinResult>>,
     held: HashMap<Key, Held>,
-    /// Partitions whose response has arrived.
+    /// Partitions for which the coordinator has responded.
     resolved: VecDeque<Key>,
     /// The transaction that each partition was added to last.
     joined: HashMap<Key, (Producer, i32)>,

@@ -1,5 +1,5 @@
-//! Gives errors raised by the gRPC library a reason and matching status code, like all other
-//! errors.
+//! Adds an error reason and a matching status code to errors raised by tonic, so that they have the
+//! same form as the broker's own errors.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use http::HeaderMap;
 use timberline_proto::error::{ApiError, Reason};
 use tonic::{Code, Status};
 
-/// Deadlines fire this long before the library's own timer, which would return CANCELLED.
+/// Deadlines fire this long before tonic's own timer, which would return CANCELLED.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(2);
 
-/// Middleware that enforces the deadline and translates library errors.
+/// Middleware that enforces the deadline and translates tonic's errors.
 pub(super) async fn translate(request: Request, next: Next) -> Response {
     let deadline = deadline(request.headers());
     let answered = next.run(request);
@@ -37,7 +37,7 @@ pub(super) async fn translate(request: Request, next: Next) -> Response {
     }
 }
 
-/// Adds a reason to a status created by the library.
+/// Adds an error reason to a status created by tonic.
 fn explained(status: &Status) -> Option<ApiError> {
     let (reason, what) = match status.code() {
         Code::OutOfRange => (

@@ -34,7 +34,7 @@ const IN_FLIGHT_PER_PARTITION: i32 = 5;
 const MESSAGES_PER_POLL: usize = 32;
 
 enum Phase {
-    /// Only a hello is accepted.
+    /// The stream accepts only the initial hello message.
     Handshake,
     Open,
     /// Reading has stopped. The stream sends its pending responses and ends with this status.
@@ -42,7 +42,7 @@ enum Phase {
     Ended,
 }
 
-/// A batch waiting for the local metadata to be confirmed.
+/// A batch waiting for a check that the local metadata is up to date.
 struct Recheck {
     message: ProduceBatch,
     sending: ProduceMode,
@@ -55,7 +55,8 @@ pub(super) struct ProduceStream<I> {
     inbound: I,
     sink: Arc<AckSink>,
     phase: Phase,
-    /// Rejections are bounded by `MESSAGES_PER_POLL`, acknowledgements by the in-flight limit.
+    /// Responses waiting to be sent. Rejections are bounded by `MESSAGES_PER_POLL`, and
+    /// acknowledgements by the in-flight limit.
     ready: VecDeque<ProduceResponse>,
     responses: Vec<BatchAck>,
     in_flight: usize,
@@ -191,7 +192,8 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         }
     }
 
-    /// Submits a batch. The flag is true if the metadata was confirmed after the batch arrived.
+    /// Submits a batch. The flag is true if the metadata was verified to be up to date after the
+    /// batch arrived.
     fn submit(&mut self, message: ProduceBatch, sending: ProduceMode, confirmed: bool) {
         let bytes = message.batch.len() as u64;
         let answer = ReplyTo::Stream(&self.sink, message.correlation_id);
@@ -228,8 +230,8 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             })));
     }
 
-    /// Retries the batch that awaits metadata confirmation. Returns false while it is still
-    /// waiting.
+    /// Retries the batch that is waiting for up-to-date metadata. Returns false while the batch is
+    /// still waiting.
     fn poll_recheck(&mut self, context: &mut Context<'_>) -> bool {
         let Some(recheck) = &mut self.recheck else {
             return true;

@@ -27,7 +27,8 @@ const MESSAGE_OVERHEAD_BYTES: usize = 64 << 10;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// Idle time after which a peer is pinged. A peer that does not respond is disconnected.
 const KEEPALIVE: Duration = Duration::from_secs(30);
-/// Generous, because the ping response may be queued after megabytes of data on a slow link.
+/// Timeout for a ping response. It is long because the response may be queued after megabytes of
+/// data on a slow link.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Serves until the broker drains and the last stream has ended.

@@ -9,8 +9,8 @@ use tonic::transport::Server;
 
 use crate::waiting::WaitingStart;
 
-/// Rejects calls whenever startup is waiting. Dropped when startup ends, which closes the
-/// connections so that clients reconnect.
+/// Rejects calls while startup is waiting for other brokers. The future is dropped when startup
+/// ends, which closes the connections so that clients reconnect.
 pub(crate) async fn reject_while_waiting(start: WaitingStart, listener: &Listener) -> Infallible {
     loop {
         start.lifecycle.waits().await;

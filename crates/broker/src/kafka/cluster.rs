@@ -73,8 +73,8 @@ pub(super) fn uuid(bytes: &[u8]) -> Uuid {
 }
 
 impl Client {
-    /// Returns the metadata and whether it is confirmed. Falls back to the local copy, as Kafka
-    /// does, to avoid blocking later requests on the connection.
+    /// Returns the metadata and whether it is known to be up to date. Falls back to the local copy,
+    /// as Kafka does, to avoid blocking later requests on the connection.
     async fn load_metadata(
         &self,
         query: &GetMetadataRequest,
@@ -231,7 +231,8 @@ async fn wait_for_leaders(
     Ok(known)
 }
 
-/// Auto-creates topics requested by name, and returns the error codes of those that failed.
+/// Auto-creates topics requested by name, and returns an error code for each topic that could not
+/// be created.
 async fn create(client: &Client, unknown: &[TopicRef]) -> BTreeMap<String, Code> {
     let mut rejected = BTreeMap::new();
     for reference in unknown.iter().take(CREATED_MAX) {

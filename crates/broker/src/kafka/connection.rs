@@ -27,7 +27,7 @@ pub(super) const FIRST_BYTES: usize = 4;
 const PENDING_MAX: usize = 64;
 /// Size of the read-ahead buffer. Most requests fit in one read.
 const READ_AHEAD_BYTES: usize = 1024;
-/// Larger requests count against the shared receive budget.
+/// Requests larger than this count against the shared memory budget for receiving requests.
 const SMALL_REQUEST_BYTES: usize = 64 << 10;
 /// Upper bound on the buffer allocated before a request's body arrives.
 const INITIAL_BUFFER_BYTES: usize = 1 << 20;
@@ -103,7 +103,8 @@ async fn read(
         let (frame, permit) = match frames.next(&client.expects_raw_sasl_token).await {
             Ok(frame) => frame,
             Err(End::OtherProtocol(why, last)) => {
-                // Monitoring may probe the port all the time.
+                // Rate-limit this log message, because monitoring tools may probe the port
+                // continuously.
                 static LOGGED: LazyLock<LogLimiter<(String, String)>> =
                     LazyLock::new(LogLimiter::default);
                 if let Some(left_out) = LOGGED.due((client.host.clone(), why.to_owned())) {

@@ -53,7 +53,7 @@ pub(super) fn code(error: &ApiError) -> Code {
         Reason::OutOfOrderSequence | Reason::DuplicateSequence => Code::OutOfOrderSequenceNumber,
         Reason::ProducerFenced => Code::InvalidProducerEpoch,
         Reason::UnknownProducer => Code::OutOfOrderSequenceNumber,
-        // The transaction has just ended. A retry reveals its outcome.
+        // The transaction has just ended. The client learns the outcome when it retries.
         Reason::NotInTransaction => Code::NotEnoughReplicas,
         Reason::InvalidTransactionState => Code::InvalidTxnState,
         Reason::ConcurrentTransactions => Code::ConcurrentTransactions,
@@ -119,7 +119,7 @@ pub(super) fn list_code(error: &ApiError) -> i16 {
     }
 }
 
-/// The code for a client whose leader epoch, if it sent one, is not the current one.
+/// The error code for a request that specifies a leader epoch other than the current one.
 pub(super) fn of_leader_epoch(requested: i32, current: i32) -> Option<Code> {
     match requested {
         _ if requested < 0 || requested == current => None,
@@ -136,7 +136,7 @@ pub(super) fn number(error: &ApiError) -> i16 {
     }
 }
 
-/// As [`number`], with the message.
+/// Like [`number`], but also returns the error message.
 pub(super) fn code_and_message(error: &ApiError) -> (i16, Option<String>) {
     (number(error), Some(error.message.clone()))
 }

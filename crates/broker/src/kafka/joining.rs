@@ -1,5 +1,5 @@
 //! Adds partitions to a transaction on first write. Each Produce request makes one coordinator
-//! request for all its partitions, because each may cost a log write.
+//! request for all its partitions, because every coordinator request may cost a log write.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,9 @@ const ABORTABLE_VERSION: i16 = 11;
 /// The first version that adds partitions to a transaction implicitly.
 const IMPLICIT_ADD_VERSION: i16 = 12;
 
-/// A number that matches no transaction. The partition rejects such a batch with a retriable error
-/// and remembers it, so that the producer's later batches cannot overtake the retry.
+/// A transaction number that matches no transaction. The partition rejects a batch with this number
+/// with a retriable error and remembers the batch, so that the producer's later batches cannot
+/// overtake the retry.
 const UNVERIFIED: i32 = 0;
 
 /// A request to the transaction coordinator.
@@ -28,7 +29,7 @@ pub(super) struct Joining {
     partitions: BTreeSet<(Uuid, i32)>,
 }
 
-/// The request and its result.
+/// A request to the transaction coordinator, with its result.
 pub(super) struct Joined {
     request: Joining,
     /// The transaction number.
@@ -50,7 +51,8 @@ impl Joining {
         }
     }
 
-    /// Collects the partitions that must be added, for the first producer that has any.
+    /// Collects the partitions that must be added to a transaction. Only the first producer with
+    /// such partitions is considered.
     pub(super) fn all(session: &Session, id: &str, request: &produce::Request) -> Option<Joining> {
         let mut all: Option<Joining> = None;
         for topic in &request.topic_data {
@@ -102,7 +104,7 @@ impl Joining {
 }
 
 impl Joined {
-    /// The result, if the request covered this batch.
+    /// The coordinator's result, if the coordinator request covered this batch.
     pub(super) fn result_for(
         &self,
         header: &BatchHeader,

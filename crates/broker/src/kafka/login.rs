@@ -128,7 +128,7 @@ async fn step(client: &Client, received: &[u8]) -> Result<(String, i64), (Code, 
     reply.map_err(|cause| (Code::SaslAuthenticationFailed, cause.message))
 }
 
-/// `authzid \0 user \0 password` (RFC 4616).
+/// Authenticates a SASL/PLAIN message: `authzid \0 user \0 password` (RFC 4616).
 async fn plain(client: &Client, received: &[u8]) -> Result<String, ApiError> {
     let malformed = || {
         client
@@ -149,7 +149,7 @@ async fn plain(client: &Client, received: &[u8]) -> Result<String, ApiError> {
     Ok(String::new())
 }
 
-/// `n,,\x01auth=Bearer TOKEN\x01\x01` (RFC 7628).
+/// Authenticates a SASL/OAUTHBEARER message: `n,,\x01auth=Bearer TOKEN\x01\x01` (RFC 7628).
 async fn token(client: &Client, received: &[u8]) -> Result<i64, ApiError> {
     let text = std::str::from_utf8(received).ok();
     let mut parts = text.into_iter().flat_map(|text| text.split('\x01').skip(1));

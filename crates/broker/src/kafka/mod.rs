@@ -244,7 +244,7 @@ impl Client {
         self.name.get().map_or("", String::as_str)
     }
 
-    /// The client ID, shortened to what a group stores.
+    /// The client ID, truncated to the maximum length that a group stores.
     fn short_name(&self) -> &str {
         let name = self.name();
         let mut prefixes = (0..=name.len().min(TEXT_LEN_MAX)).rev();

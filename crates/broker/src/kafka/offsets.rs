@@ -202,7 +202,8 @@ pub(super) async fn delete_records(
             // -1 deletes all records.
             before_offset: (one.offset != -1).then_some(one.offset),
         });
-        // As in Kafka, a topic that is only compacted is protected. Other errors take precedence.
+        // As in Kafka, records cannot be deleted from a topic whose only cleanup policy is
+        // compaction. Other errors take precedence.
         let is_protected = client.session.is_compact_only(&topic.name);
         let trim = TrimTopicRequest {
             validate_only: is_protected,

@@ -275,14 +275,14 @@ impl BatchTarget<'_> {
                 session.confirm_if_stale(&cause).filter(|_| !confirmed),
                 cause.reason,
             ) {
-                // The error is final only once the metadata is confirmed.
+                // The error is final only once the metadata is known to be up to date.
                 (Some(doubt), _) => {
                     if let Err(unsure) = doubt.await {
                         return reject(session, unsure);
                     }
                     confirmed = true;
                 }
-                // Nothing more is read from this client meanwhile.
+                // No further requests are read from this client until the retry.
                 (None, Some(Reason::Overloaded)) if Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_OVERLOADED).await;
                 }

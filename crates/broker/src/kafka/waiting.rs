@@ -18,7 +18,8 @@ use crate::waiting::WaitingStart;
 /// Maximum request size. The requests served during startup are small.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// Responds whenever the startup of broker `me` is waiting. Dropped when startup ends.
+/// Responds to clients while broker `me` is waiting for other brokers during startup. The future is
+/// dropped when startup ends.
 pub(crate) async fn reject_while_waiting(
     start: WaitingStart,
     listeners: &OpenListeners,

@@ -161,7 +161,7 @@ fn warnings(health: &ClusterHealth) -> Vec<(i32, String)> {
     warnings
 }
 
-/// `cluster health -o json`.
+/// The JSON output of `cluster health`.
 pub(crate) fn value(health: &ClusterHealth) -> Value {
     let status = &health.status;
     let troubles = problems(health);

@@ -17,7 +17,8 @@ use crate::signals::{Signals, listen_while_writing};
 use crate::values::From;
 use crate::waiting::{Watch, leaderless};
 
-/// How often an idle member checks for end offsets and for partitions that cannot start.
+/// How often an idle member checks whether it has reached the end offsets or cannot start reading a
+/// partition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Result<(), Failure> {
@@ -134,7 +135,7 @@ struct Member<'a> {
     goal: Option<Goal>,
     /// When the last batch arrived.
     heard_at: Instant,
-    /// When some partitions first became unable to start.
+    /// Since when the member has been unable to start reading some of its partitions.
     starting_since: Option<Instant>,
     /// The topic, partition and first offset of the records being printed.
     in_hand: Option<(Arc<str>, i32, i64)>,
@@ -169,7 +170,7 @@ impl Member<'_> {
         }
     }
 
-    /// Waits for a batch. Returns `None` on a signal or at the end offsets.
+    /// Waits for a batch. Returns `None` if a signal arrives or the end offsets are reached.
     async fn wait(&mut self) -> Result<Option<Result<RecordBatch, Error>>, Failure> {
         let timeout = self.args.timeout.unwrap_or(Duration::MAX);
         let starved = tokio::time::sleep(timeout);

@@ -377,8 +377,8 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Skips damaged records if requested, and deleted records unless an explicit offset was
-    /// requested.
+    /// Skips damaged records if `--skip-damaged` is set. Skips deleted records unless an explicit
+    /// offset was requested.
     async fn step_over(&mut self, error: Error) -> Result<(), Failure> {
         if let Error::OffsetOutOfRange {
             topic,
@@ -423,7 +423,7 @@ impl Reading<'_> {
     }
 }
 
-/// Outages of brokers that are read from, each reported once.
+/// Tracks outages of the brokers being read from, so that each outage is reported once.
 struct Outages {
     updates: watch::Receiver<Option<Outage>>,
     /// Start time of the last reported outage.
@@ -485,7 +485,8 @@ impl Outages {
     }
 }
 
-/// The deadline for the given outages. It is extended while other brokers still deliver records.
+/// The time at which the given outages make the command fail. It is postponed while other brokers
+/// still deliver records.
 fn give_up_at(
     since: impl Iterator<Item = Instant>,
     heard_at: Instant,
@@ -510,7 +511,7 @@ fn warn(error: &Error) {
 enum Style<'a> {
     Raw(&'a [u8]),
     Template(&'a Template),
-    /// Separator of key and value.
+    /// The key and value, joined by this separator.
     Pair(&'a [u8]),
     Line,
     JsonLine,

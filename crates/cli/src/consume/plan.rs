@@ -47,10 +47,12 @@ pub(super) struct Planner {
 pub(super) type Missing = BTreeMap<i32, Error>;
 
 impl Planner {
-    /// The ranges that are known now, and the partitions whose leaders are missing.
+    /// Returns the offset ranges that can be resolved now, and the partitions that have no
+    /// reachable leader.
     pub(super) async fn plan(&self, partitions: BTreeSet<i32>) -> Result<(Ranges, Missing), Error> {
         let partitions: Vec<i32> = partitions.into_iter().collect();
-        // Fetch end offsets first, so that records produced in the meantime come after them.
+        // Fetch the end offsets first, so that records produced in the meantime lie beyond those
+        // offsets.
         let ends = self.offsets(&partitions, Position::Latest).await?;
         let position = match (self.tail, self.from) {
             (Some(_), _) | (None, From::Beginning) => Position::Earliest,
@@ -181,7 +183,7 @@ impl Late {
         &self.missing
     }
 
-    /// When the wait began, if any leader is still missing.
+    /// When the wait for leaders began, if any leader is still missing.
     pub(super) fn since(&self) -> Option<Instant> {
         (!self.missing.is_empty()).then_some(self.since)
     }

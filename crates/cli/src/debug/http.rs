@@ -10,7 +10,8 @@ use tokio::net::TcpStream;
 
 use super::archive::FILE_BYTES_MAX;
 
-/// Read limit. It exceeds the file size limit so that truncation can be reported.
+/// Maximum response size in bytes. It exceeds the bundle's file size limit so that truncation can
+/// be reported.
 const BYTES_MAX: u64 = 4 * FILE_BYTES_MAX as u64;
 
 /// Socket read timeout.
@@ -60,7 +61,7 @@ async fn fetch(address: &str, path: &str, options: &ClientOptions) -> io::Result
     Ok(response)
 }
 
-/// Includes credentials, which are sent only over TLS.
+/// Sends the request over TLS with credentials, which are never sent in plaintext.
 fn fetch_tls(
     tls: &ClientTls,
     (address, path, login): &(String, String, Option<Login>),

@@ -95,7 +95,7 @@ pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
     print_text(&text)
 }
 
-/// The error for a cluster that responded only to the second attempt.
+/// The error for a cluster that responded only to the second connection attempt.
 fn gone() -> Failure {
     Failure::failed("the cluster responded only intermittently: try again")
 }

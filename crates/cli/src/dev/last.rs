@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::state::read;
 
-/// Notes that the cluster in this directory was started.
+/// Records this directory as that of the most recently started cluster.
 pub(super) fn remember(dir: &Path) {
     let Some(path) = state_file() else { return };
     if let Some(parent) = path.parent() {
@@ -16,7 +16,8 @@ pub(super) fn remember(dir: &Path) {
     let _ = fs::write(path, dir.as_os_str().as_encoded_bytes());
 }
 
-/// Returns the default directory if it contains a cluster, otherwise the most recently started one.
+/// Returns the default directory if it contains a cluster, otherwise the directory of the most
+/// recently started cluster.
 pub(super) fn find(default: &Path) -> PathBuf {
     let held = |dir: &Path| matches!(read(dir), Ok(Some(_)));
     if held(default) {

@@ -35,7 +35,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between process state checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Refresh interval of the live table.
+/// Refresh interval of the live status display.
 const DRAW_EVERY: Duration = Duration::from_secs(1);
 
 /// Run a cluster on this machine: real broker processes on loopback, no containers.
@@ -312,7 +312,7 @@ async fn watch(dir: &Path, signals: &mut Signals) -> Result<(), Failure> {
                 "\n{}\nCtrl-C stops the cluster. In another terminal: `timberline dev kill|pause|resume|restart N`\n",
                 status::table(&state, view.as_ref())
             );
-            // Overwrite the previous table.
+            // Overwrite the previous status display.
             let mut out = io::stdout().lock();
             if drawn > 0 {
                 write!(out, "\u{1b}[{drawn}F\u{1b}[J")?;
@@ -429,7 +429,7 @@ async fn down(dir: &Path) -> Result<(), Failure> {
     ))
 }
 
-/// Sends SIGTERM, and resumes the process so that a paused broker handles it.
+/// Sends SIGTERM and resumes the process, so that a paused broker also handles the signal.
 fn stop(process: &timberline_workload::ProcessIdentity) -> Result<(), Failure> {
     process.terminate()?;
     process.resume()?;

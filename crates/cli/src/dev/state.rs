@@ -55,7 +55,7 @@ impl DevBroker {
         process.map_or(ProcessState::Down, ProcessIdentity::state)
     }
 
-    /// The process, unless it is down.
+    /// The broker's process, if it is still alive.
     pub(super) fn alive(&self) -> Option<&ProcessIdentity> {
         let process = self.process.as_ref();
         process.filter(|process| process.state() != ProcessState::Down)

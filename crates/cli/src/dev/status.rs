@@ -20,7 +20,7 @@ pub(super) struct ClusterView {
     controller: Option<i32>,
     brokers: BTreeMap<i32, Counts>,
     partitions: usize,
-    /// Partitions without a leader.
+    /// Number of partitions without a leader.
     leaderless: usize,
 }
 
@@ -29,7 +29,7 @@ pub(super) struct ClusterView {
 struct Counts {
     leads: usize,
     replicas: usize,
-    /// Replicas that are not up to date.
+    /// Number of replicas that are not up to date.
     lagging: usize,
 }
 

@@ -74,8 +74,8 @@ struct GroupArgs {
     /// Number of repetitions.
     #[arg(short = 'n', long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     times: u64,
-    /// Total records per second; at least 1 per partition. Timing resolution is partitions divided
-    /// by rate.
+    /// Total records per second; at least 1 per partition. The timing resolution is the partition
+    /// count divided by this rate.
     #[arg(short, long, default_value_t = 1000.0)]
     rate: f64,
     /// Size of each value.

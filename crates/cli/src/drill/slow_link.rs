@@ -37,7 +37,7 @@ pub(super) struct SlowLinkArgs {
     /// Bytes to write at full speed.
     #[arg(short, long, default_value = "400MB", value_parser = parse_size, value_name = "SIZE")]
     size: usize,
-    /// Partitions of the topic written at full speed.
+    /// Number of partitions in the topic that is written at full speed.
     #[arg(short, long, default_value_t = 6, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
     /// Size of each value.

@@ -46,8 +46,8 @@ pub(super) struct SoakArgs {
     /// Scale the daily workload to this percentage.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100), value_name = "PERCENT")]
     portion: u32,
-    /// Expiry time for producers and offsets. The cluster idles three times as long before being
-    /// measured.
+    /// Expiry time for producers and offsets. The cluster idles for three times this duration
+    /// before it is measured.
     #[arg(long, default_value = "1m", value_parser = parse_duration, value_name = "TIME")]
     expiry: Duration,
     #[command(flatten)]

@@ -28,7 +28,7 @@ pub(super) struct TransactionsArgs {
     /// Number of repetitions.
     #[arg(short = 'n', long, default_value_t = 10)]
     times: u64,
-    /// Partitions that each transaction writes to.
+    /// Number of partitions that each transaction writes to.
     #[arg(short, long, default_value_t = 10, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
     /// Number of transactional producers.

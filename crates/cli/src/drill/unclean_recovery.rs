@@ -25,7 +25,7 @@ Examples:
   timberline drill force-recover
   timberline drill force-recover --of cluster --at-rest -o json")]
 pub(super) struct ForceRecoverArgs {
-    /// Whether only partitions or also the metadata lose their majority.
+    /// What loses its majority: only partitions, or the cluster metadata as well.
     #[arg(long, value_enum, default_value_t)]
     of: Of,
     /// Number of partitions in the topic.

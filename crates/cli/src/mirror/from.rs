@@ -10,13 +10,13 @@ use crate::connect::variable;
 use crate::failure::Failure;
 use crate::values::first_line;
 
-/// Not flags, because flags are visible in the process list.
+/// Secrets are read from environment variables, because flags are visible in the process list.
 const PASSWORD: &str = "TIMBERLINE_FROM_PASSWORD";
 const TOKEN: &str = "TIMBERLINE_FROM_TOKEN";
 /// The value that selects the system's trusted CAs.
 const SYSTEM: &str = "system";
 
-/// The Kafka cluster.
+/// Connection options for the source Kafka cluster.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "The Kafka cluster")]
 pub(crate) struct FromArgs {

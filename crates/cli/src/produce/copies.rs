@@ -12,12 +12,11 @@ use tokio::runtime::Handle;
 pub(super) struct Copies {
     pub(super) client: Client,
     pub(super) topic: Arc<str>,
-    /// How many partitions the topic has.
+    /// The number of partitions in the target topic.
     pub(super) partitions: usize,
     /// Always keep the partition specified in the JSON.
     pub(super) keep: bool,
-    /// The topic that the last record was read from, and how many partitions it has, if that is
-    /// known.
+    /// The topic that the last record was read from, with that topic's partition count if known.
     source: Option<(String, Option<usize>)>,
     warned: bool,
 }
@@ -69,8 +68,8 @@ impl Copies {
         Ok(())
     }
 
-    /// Returns `None` if the count is unknown. A topic with the target's name may belong to another
-    /// cluster.
+    /// Returns the source topic's partition count, or `None` if it is unknown. A source topic with
+    /// the same name as the target may belong to another cluster.
     #[allow(clippy::result_large_err, reason = "as above")]
     fn partitions_of(&mut self, source: &str) -> Result<Option<usize>, Error> {
         if let Some((name, partitions)) = &self.source

@@ -24,9 +24,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// State shared between the reader thread and the signal handler.
 pub(super) struct Feeding {
     tally: Arc<Tally>,
-    /// Records handed to the producer.
+    /// Number of records passed to the producer.
     sent: AtomicU64,
-    /// The last line or chunk that was completely sent.
+    /// The number of the last line or chunk that was completely sent.
     done: AtomicU64,
     stopped: AtomicBool,
     /// More input follows the last record sent.
@@ -115,7 +115,8 @@ impl Feeding {
         (outcomes, Some(failure))
     }
 
-    /// Adds a resume hint after an early end of input aborted the open transaction.
+    /// Adds advice on how to resume, for when the input ended early and the open transaction was
+    /// aborted.
     pub(super) fn aborted(&self, failure: Failure, outcomes: &Outcomes, of_lines: bool) -> Failure {
         let open_since = self.abort.as_ref().and_then(|abort| abort.open_since());
         match (outcomes.acknowledged, of_lines) {

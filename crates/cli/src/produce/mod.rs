@@ -1,7 +1,7 @@
 //! `timberline produce`.
 //!
-//! A thread reads the input and feeds the pump (`feed`); the number of records acknowledged goes to
-//! standard output.
+//! A thread (`feed`) reads the input and passes records to the producer. The number of acknowledged
+//! records is printed to standard output.
 
 mod copies;
 mod feed;
@@ -188,7 +188,7 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
     let (outcomes, stopped) = tokio::select! {
         fed = fed => fed
             .map_err(|error| Failure::failed(format!("the reading thread ended early: {error}")))?,
-        // Do not wait for the thread, which may block on input indefinitely.
+        // Do not wait for the reader thread, which may block on input indefinitely.
         name = signals.next() => feeding.interrupt(name).await,
     };
     drop((progress, watch));
@@ -235,7 +235,7 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
     }
 }
 
-/// Creates the sink, and also returns the producer unless it is transactional.
+/// Creates the record sink. Also returns the producer if transactions are not used.
 async fn sink(
     client: &Client,
     args: &ProduceArgs,

@@ -21,7 +21,8 @@ pub(super) enum Sink {
 /// A record and its line or chunk number.
 type Line = (ProducerRecord, u64);
 
-/// Records are acknowledged when their transaction is committed.
+/// A sink that writes records in transactions. A record is acknowledged when its transaction
+/// commits.
 pub(super) struct Transactions {
     lines: mpsc::Sender<Line>,
     task: JoinHandle<Outcomes>,

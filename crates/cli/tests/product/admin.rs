@@ -1,4 +1,4 @@
-//! Topics, the cluster, bench, completions, explain.
+//! Tests of the `topic`, `cluster`, `bench`, `completions` and `explain` commands.
 
 use serde_json::{Value, json};
 

@@ -198,7 +198,7 @@ fn a_file_comes_back_byte_for_byte_whatever_happens_to_its_leaders() {
             let _ = enough.send(());
         }
     }
-    // Unblock the feeder in case the producer exited early.
+    // Unblock the thread that writes the input, in case the producer exited early.
     drop(enough);
     feeder.join().unwrap();
     let produced = finish_within(producer, Duration::from_secs(150)).ok();
@@ -311,7 +311,7 @@ fn what_is_written_while_segments_are_pulled_is_pulled_too_and_nothing_twice() {
     let (offers, terms) = (offered("index"), offered("term"));
     let taken = numbers(&log(rebuilt), "snapshot received", "index");
     let seen = format!("offered {offers:?} in terms {terms:?}, taken {taken:?}");
-    // Each leader makes one offer. A later leader's offer may arrive too late to be accepted.
+    // Each leader offers one snapshot. A later leader's offer may arrive too late to be accepted.
     let leaders: BTreeSet<_> = terms.iter().collect();
     assert_eq!(offers.len(), leaders.len(), "{seen}");
     assert!((1..=offers.len()).contains(&taken.len()), "{seen}");

@@ -14,7 +14,7 @@ use crate::harness::{Ran, binary, feed_through_two_kills, finish, rehearse, run,
 pub(crate) struct Brokers {
     pub(crate) cluster: Cluster,
     options: ClusterOptions,
-    // Dropped last.
+    // The temporary directory, which is dropped last.
     _dir: TempDir,
 }
 
@@ -149,7 +149,7 @@ fn a_leaders_death_costs_no_record_and_no_error() {
     let mut producer = brokers.produce("t");
     let stdin = producer.stdin.take().unwrap();
     let (all, text) = lines(0..6000);
-    // Twenty lines at a time.
+    // Write the input twenty lines at a time.
     let (piece, pause) = (20 * text.len() / all.len(), Duration::from_millis(10));
     let (dead, feeder) = feed_through_two_kills(stdin, text.into_bytes(), piece, pause);
     for _ in 0..2 {
@@ -359,7 +359,7 @@ fn a_rolling_restart_fails_no_record() {
             .all(|one| one["in_sync_ms"].as_f64() > Some(0.0))
     );
     assert!(ran.err.contains("restarted 3"), "{}", ran.err);
-    // Exceeding the gap limit is reported through the exit code.
+    // Exceeding `--gap-max` is reported through the exit code.
     let ran = rehearse([["drill", "roll", "--gap-max", "1ms"].as_slice(), &load].concat());
     ran.fails(3, &["without an acknowledgement for"]);
 }
@@ -410,7 +410,7 @@ fn every_broker_reports_cluster_wide_state() {
         let info = brokers.run(&["cluster", "info"]).out;
         (info.contains("AWAY") && info.contains("(*)")).then_some(())
     });
-    // With two of three brokers left, neither can stop.
+    // With two of three brokers left, neither can be stopped safely.
     let other = if dead == 1 { "2" } else { "1" };
     wait_for("the metadata need both", || {
         let refused = brokers.try_run(&["broker", "can-stop", other], b"");

@@ -28,7 +28,7 @@ const DESCRIBE: [&str; 5] = ["topic", "describe", "t", "-o", "json"];
 const READ: [&str; 5] = ["consume", "t", "-e", "-f", "%o %k\n"];
 const KEYS: u32 = 100;
 
-/// Records whose offset is their value.
+/// Builds input records whose values equal their offsets.
 fn records(offsets: Range<u32>) -> String {
     let mut lines = String::new();
     offsets.for_each(|offset| writeln!(lines, "k{}:{offset}", offset % KEYS).unwrap());
@@ -135,7 +135,7 @@ fn readers_come_to_the_end_of_a_log_whose_last_records_are_gone() {
 
 #[test]
 fn replicas_that_were_away_or_damaged_end_with_the_same_records() {
-    // The compaction memory fits 40 keys.
+    // The compaction memory limit has room for 40 keys.
     let environment = [
         ("LOG__HOUSEKEEPING_INTERVAL", "100ms"),
         ("COMPACTION__MEMORY", "1KiB"),

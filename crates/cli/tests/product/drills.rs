@@ -18,7 +18,8 @@ fn drill(args: &[&str]) -> Value {
 
 #[test]
 fn responses_stay_correct_while_brokers_are_killed_and_cut_off() {
-    // This seed kills two brokers, then one while inbound traffic to the others is blocked.
+    // With this seed, the drill first kills two brokers, and then kills one broker while inbound
+    // traffic to the others is blocked.
     let report = drill(&["metadata", "-n", "2", "--topics", "2", "--seed", "3"]);
     assert_eq!(report["rounds"], 2, "{report}");
     for nothing in ["untrue", "errors", "lost", "duplicated"] {

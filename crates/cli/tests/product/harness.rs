@@ -107,8 +107,8 @@ pub(crate) fn run(command: Command, input: &[u8]) -> Ran {
     ran
 }
 
-/// Writes chunks with pauses, holding back the last until two kills are reported, so that both
-/// occur during the transfer.
+/// Writes chunks with pauses. Holds back the last chunk until two broker kills are reported, so
+/// that both kills occur during the transfer.
 pub(crate) fn feed_through_two_kills(
     mut stdin: ChildStdin,
     bytes: Vec<u8>,
@@ -163,7 +163,7 @@ pub(crate) fn alone<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Ran {
     run(command, b"")
 }
 
-/// Runs a drill or the demo, which have brokers of their own.
+/// Runs a drill or the demo, each of which starts its own brokers.
 #[track_caller]
 pub(crate) fn rehearse<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Ran {
     let mut command = binary();

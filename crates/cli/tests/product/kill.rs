@@ -80,7 +80,7 @@ fn the_demo_loses_nothing() {
         .filter(|line| line.contains("kill -9   broker"))
         .collect();
     assert_eq!(kills.len(), 2, "{}", ran.err);
-    // `… with 512 of 1024 pieces acknowledged`
+    // Parse a line such as `… with 512 of 1024 pieces acknowledged`.
     let (_, counts) = kills[0].split_once("with ").unwrap();
     let counts: Vec<f64> = counts
         .split(' ')
@@ -113,7 +113,7 @@ fn a_demo_that_is_ended_takes_its_brokers_with_it() {
     while brokers.len() < 3 {
         let mut line = String::new();
         assert_ne!(story.read_line(&mut line).unwrap(), 0, "{brokers:?}");
-        // `broker 1 in rack a, process 4711, on 127.0.0.1:12000`
+        // Parse a line such as `broker 1 in rack a, process 4711, on 127.0.0.1:12000`.
         if let Some((_, process)) = line.split_once(", process ") {
             let (pid, _) = process.split_once(',').unwrap();
             brokers.push(pid.parse::<i32>().unwrap());

@@ -1,4 +1,5 @@
-//! Tests that commands continue with the available partitions when a third have no leader.
+//! Tests that commands continue with the available partitions when one third of the partitions have
+//! no leader.
 
 use crate::cluster::{Brokers, lines};
 use crate::harness::{run, wait_for};

@@ -1,4 +1,4 @@
-//! `timberline mirror`, from a broker that speaks Kafka's protocol.
+//! Tests `timberline mirror` with a source broker that uses the Kafka protocol.
 
 use std::fmt::Write;
 use std::process::Stdio;

@@ -70,8 +70,8 @@ fn a_reader_in_a_rack_reads_there_and_survives_what_happens_to_it() {
         next += EACH;
     };
 
-    // A replica that stalls for a moment is out of sync, and its readers go to the leader
-    // meanwhile.
+    // A replica that stalls briefly falls out of sync, and its consumers read from the leader until
+    // it catches up.
     wait_for("the near one to serve alone", || {
         let before = (bytes_out(&brokers, leader), bytes_out(&brokers, near));
         more(&brokers);

@@ -1,4 +1,4 @@
-//! Runs the commands in `docs/tour.md` and compares their output with the page.
+//! Runs the commands in `docs/tour.md` and compares their output with the documented output.
 //!
 //! Process IDs, times, durations, leaders, sizes and cross-partition order are ignored. The test
 //! substitutes its own ports and directory.
@@ -111,7 +111,7 @@ impl Tour {
         }
     }
 
-    /// The page with this run's ports and directory.
+    /// Substitutes this run's ports and directory into the tour's text.
     fn here(&self, page: &str) -> String {
         let mut page = page.replace("/home/you", self.home.to_str().unwrap());
         for at in (0..3).flat_map(|broker| (0..3).map(move |port| 10 * broker + port)) {

@@ -14,8 +14,8 @@ use crate::error::{Error, Result};
 
 /// How long brokers must report a previously seen topic as unknown before it counts as deleted.
 const NOT_FOUND_PERIOD: Duration = Duration::from_secs(5);
-/// How many such reports are needed. Each retry goes to another broker if possible, because any
-/// broker may be lagging.
+/// How many `UNKNOWN_TOPIC` responses are needed before a topic counts as deleted. Each retry goes
+/// to another broker if possible, because any broker may be lagging.
 const NOT_FOUND_COUNT_MIN: u32 = 3;
 
 /// A call's name and retry policy.
@@ -67,7 +67,8 @@ struct NotFoundReports {
 }
 
 impl NotFoundReports {
-    /// Records a report. Returns true once the topic counts as deleted.
+    /// Records that a broker reported the topic as unknown. Returns true once the topic counts as
+    /// deleted.
     fn add(&mut self) -> bool {
         self.count += 1;
         let since = *self.since.get_or_insert_with(Instant::now);
@@ -212,7 +213,7 @@ impl Client {
     }
 
     /// Whether an unknown-topic or unknown-partition error may come from a lagging broker and
-    /// should be confirmed with others.
+    /// should be checked with other brokers.
     fn needs_confirmation(
         &self,
         call: Call<'_>,

@@ -298,7 +298,8 @@ impl Client {
         self.find_offsets(topic, by, items, timeout, false).await
     }
 
-    /// Runs a lookup. If `all` is set, stops at the first permanent error and returns only that.
+    /// Runs an offset lookup. If `all` is set, stops at the first permanent error and returns only
+    /// that error.
     async fn find_offsets(
         &self,
         topic: &str,

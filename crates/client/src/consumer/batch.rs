@@ -20,11 +20,11 @@ pub struct ConsumedRecord {
     pub partition: i32,
     /// The record's offset.
     pub offset: i64,
-    /// Milliseconds since the Unix epoch.
+    /// The record's timestamp, in milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
-    /// `None` is a null key.
+    /// The key, or `None` for a null key.
     pub key: Option<Bytes>,
-    /// `None` is a null value.
+    /// The value, or `None` for a null value.
     pub value: Option<Bytes>,
     /// The headers in order. Keys may repeat. Invalid UTF-8 in keys is replaced;
     /// [`BatchRecord::headers`] returns the raw bytes.
@@ -81,11 +81,11 @@ pub struct RecordBatch {
 pub struct BatchRecord {
     /// The record's offset.
     pub offset: i64,
-    /// Milliseconds since the Unix epoch.
+    /// The record's timestamp, in milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
-    /// `None` is a null key.
+    /// The key, or `None` for a null key.
     pub key: Option<Bytes>,
-    /// `None` is a null value.
+    /// The value, or `None` for a null value.
     pub value: Option<Bytes>,
     headers: Vec<Header>,
 }

@@ -40,7 +40,8 @@ pub enum Position {
 /// How long [`Consumer::assign`] waits for a leader; longer than an election. Consecutive calls
 /// share one deadline.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// After this time, an expired deadline is assumed to belong to an earlier election.
+/// A deadline for finding a leader that expired this long ago is assumed to belong to an earlier
+/// election.
 const LEADER_DEADLINE_EXPIRY: Duration = Duration::from_secs(10);
 
 /// Reads manually assigned partitions. Dropping the consumer closes its streams.

@@ -24,7 +24,8 @@ pub(crate) struct PartitionStart {
     pub(crate) topic: Arc<str>,
     pub(crate) topic_id: [u8; 16],
     pub(crate) partition: i32,
-    /// A symbolic position is resolved once the partition has a leader.
+    /// The start position. Unless it is an explicit offset, it is resolved once the partition has a
+    /// leader.
     pub(crate) from: Position,
     /// Shared progress counters. Ignored if the partition is already assigned.
     pub(crate) progress: Arc<Progress>,
@@ -62,7 +63,7 @@ pub(crate) struct Reader {
     next_id: u64,
     /// The batch that is being consumed.
     current: Option<Current>,
-    /// The slot whose records the application is processing.
+    /// The index in `slots` of the partition whose records the application is processing.
     processing: Option<usize>,
 }
 
@@ -235,7 +236,7 @@ impl Reader {
         self.slot(topic, partition).map(|slot| slot.id.is_none())
     }
 
-    /// Ends a slot's fetch assignment.
+    /// Ends a partition's fetch assignment.
     fn stop(&mut self, at: usize) -> Option<u64> {
         let id = self.slots[at].id.take()?;
         self.by_id.remove(&id);
@@ -245,7 +246,7 @@ impl Reader {
         Some(id)
     }
 
-    /// Makes a new assignment for a slot that has none.
+    /// Creates a fetch assignment for a partition that has none.
     fn fetch(&mut self, at: usize) -> (u64, RequestedPartition) {
         let id = self.next_id;
         self.next_id += 1;
@@ -353,7 +354,8 @@ impl Reader {
         Ok(batch)
     }
 
-    /// Returns the next queued batch whose assignment is still active, and its slot.
+    /// Returns the next queued batch whose assignment is still active, with its partition's index
+    /// in `slots`.
     async fn next_batch(&mut self) -> Result<(usize, RecordBatch)> {
         loop {
             let item = self.items.recv().await.ok_or(Error::Closed)?;

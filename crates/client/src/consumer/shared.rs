@@ -64,7 +64,7 @@ pub(crate) enum Item {
     },
     /// The position was resolved, or changed by the reset policy.
     Moved { assignment: u64, offset: i64 },
-    /// The partition is paused.
+    /// Fetching failed, and the partition is paused.
     Failed { assignment: u64, error: Error },
 }
 

@@ -136,7 +136,8 @@ impl Commits {
         })
     }
 
-    /// Returns the next call deadline or, if `can_send`, retry time.
+    /// Returns the earliest call deadline, or the retry time if that is earlier and `can_send` is
+    /// set.
     pub(crate) fn next_wake(&self, can_send: bool) -> Option<Instant> {
         let deadline = self.calls.values().map(|call| call.deadline).min();
         let waits = can_send && self.in_flight.is_none() && !self.queued.is_empty();

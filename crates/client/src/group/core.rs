@@ -127,7 +127,7 @@ pub(crate) enum Action {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Phase {
-    /// Not a member and not trying to join.
+    /// The consumer is not a group member and is not trying to join.
     Ended,
     /// Finding the coordinator, or waiting to retry.
     Locating,
@@ -167,7 +167,7 @@ const UNKNOWN_TOPIC_GRACE: Duration = Duration::from_secs(5);
 pub(crate) struct Core {
     phase: Phase,
     backoff: Backoff,
-    /// Failures since the last heartbeat response.
+    /// The number of failures since the last heartbeat response.
     failures: u32,
     member: Option<String>,
     /// The epoch of the last applied assignment.
@@ -270,7 +270,7 @@ impl Core {
         }
     }
 
-    // Time.
+    // Timers.
 
     pub(crate) fn tick(&mut self, now: Instant) {
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
@@ -431,8 +431,8 @@ impl Core {
         if self.leaving.is_some() {
             return;
         }
-        // Start offsets of partitions still held are stale, because their final commit may be
-        // pending.
+        // The start offsets of partitions that the member still owns are stale, because the final
+        // commit for those partitions may be pending.
         pending.starts.retain(|tp, _| !self.held.contains(tp));
         let revoked = self.held.difference(&pending.partitions);
         let revoked = revoked.filter(|tp| !self.releasing.contains(tp));
@@ -473,8 +473,8 @@ impl Core {
         let start = |tp: &TopicIdPartition| match pending.starts.get(tp) {
             Some(Some(offset)) => (*tp, Committed::At(*offset)),
             Some(None) => (*tp, Committed::Nothing),
-            // The partition was reassigned to this member before the coordinator learned of its
-            // release.
+            // The partition was reassigned to this member before the coordinator learned that the
+            // member had released it.
             None => (*tp, Committed::Unknown),
         };
         let new: Vec<_> = new.map(start).collect();

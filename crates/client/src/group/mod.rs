@@ -164,10 +164,11 @@ impl GroupConsumer {
 
     // Records.
 
-    /// Waits for the next record from any assigned partition. Also waits while none is assigned.
+    /// Waits for the next record from any assigned partition. Also waits while no partition is
+    /// assigned.
     ///
-    /// Each call marks previously returned records as processed. A member that does not call it
-    /// within the maximum poll interval is removed from the group.
+    /// Each call marks previously returned records as processed. A member that does not call this
+    /// method within the maximum poll interval is removed from the group.
     ///
     /// Cancel-safe: no record is lost when the future is dropped.
     ///
@@ -289,7 +290,7 @@ impl GroupConsumer {
         }
     }
 
-    /// Waits for the reader. Returns `None` if the membership changes first.
+    /// Waits for the reader to return data. Returns `None` if the membership changes first.
     async fn wait<T>(
         &mut self,
         next: impl AsyncFnOnce(&mut Reader) -> Result<T>,

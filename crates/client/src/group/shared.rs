@@ -27,7 +27,8 @@ pub(crate) enum Command {
         topics: Vec<String>,
         pattern: Option<String>,
     },
-    /// Acknowledges the stops with this ticket.
+    /// Confirms that the consumer has stopped reading the partitions of the stop request with this
+    /// ID.
     Stopped(u64),
     /// Rejoin the group after the membership has ended.
     JoinAgain,
@@ -37,7 +38,8 @@ pub(crate) enum Command {
 
 pub(crate) type Commands = mpsc::UnboundedSender<Command>;
 
-/// A change to one partition. The stop is applied before the start.
+/// An assignment change for one partition. If it both stops and starts the partition, the stop is
+/// applied first.
 #[derive(Debug, Default)]
 pub(crate) struct Change {
     pub(crate) stop: Option<TopicPartition>,
@@ -54,11 +56,11 @@ pub(crate) enum Start {
     Undecided(PartitionStart, Error),
 }
 
-/// Pending changes, bounded by the number of partitions assigned to the member.
+/// Pending assignment changes, bounded by the number of partitions assigned to the member.
 #[derive(Debug, Default)]
 pub(crate) struct Mail {
     pub(crate) changes: BTreeMap<TopicIdPartition, Change>,
-    /// Tickets to acknowledge once the changes are applied.
+    /// IDs of the stop requests to acknowledge once the changes are applied.
     pub(crate) tickets: Vec<u64>,
     /// The error that ended the membership, if any.
     pub(crate) ended: Option<Error>,
@@ -92,7 +94,7 @@ impl Mailbox {
 /// Tracks the application's polls, for the maximum poll interval.
 #[derive(Debug, Default)]
 pub(crate) struct Polls {
-    /// Written by one task only.
+    /// The number of polls. Only one task writes this value.
     count: AtomicU64,
     waiting: AtomicBool,
 }

@@ -51,7 +51,7 @@ pub(crate) async fn partition_counts(
     for topic in topics {
         match client.fetch_topic(topic).await {
             Ok(view) => add(&view.info),
-            // If the error is real, the coordinator reports it too.
+            // If the error is not caused by a lagging broker, the coordinator reports it too.
             Err(error) if !error.is_retriable() => {}
             Err(error) => return Err(error),
         }
@@ -66,8 +66,8 @@ pub(crate) struct ResolvedStart {
     pub(crate) topic: Arc<str>,
     pub(crate) committed: Option<i64>,
     pub(crate) offset: Result<i64>,
-    /// The reset policy chose this offset. It must be committed, or the next owner would choose a
-    /// different one.
+    /// Whether the reset policy chose this offset. Such an offset must be committed, or the
+    /// partition's next owner would choose a different one.
     pub(crate) chosen: bool,
 }
 
@@ -285,7 +285,7 @@ fn committed(at: Committed) -> Option<i64> {
     }
 }
 
-/// Marks all these partitions as unresolvable.
+/// Reports that the start offsets of these partitions cannot be resolved.
 fn undecided(
     parts: Vec<(TopicIdPartition, Arc<str>, Committed)>,
     error: &Error,
@@ -300,8 +300,8 @@ fn undecided(
     parts.into_iter().map(beginning).collect()
 }
 
-/// When a topic or partition was first reported as unknown. The coordinator may assign it before
-/// other brokers learn of it.
+/// When a topic or partition was first reported as unknown. The coordinator may assign a partition
+/// before other brokers know that it exists.
 #[derive(Default)]
 struct NotFoundTimer(Option<Instant>);
 

@@ -131,7 +131,8 @@ pub struct Revocation {
 /// The future returned by a listener callback.
 pub type ListenerFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// Callbacks for assignment changes. Unaffected partitions are consumed while they run.
+/// Callbacks for assignment changes. Unaffected partitions continue to be consumed while a callback
+/// runs.
 ///
 /// Callbacks run sequentially on a background task, never inside `recv`, so use shared state to
 /// coordinate with the application. A callback that times out is cancelled.

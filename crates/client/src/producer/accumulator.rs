@@ -29,7 +29,7 @@ const INITIAL_CAPACITY: usize = 4 << 10;
 pub(crate) struct Topic {
     pub(crate) name: Arc<str>,
     pub(crate) topic_id: [u8; 16],
-    /// Grows when partitions are added.
+    /// The topic's partitions. The list grows when partitions are added.
     pub(crate) partitions: RwLock<Vec<Arc<Partition>>>,
     /// The current sticky partition for keyless records.
     sticky: AtomicUsize,
@@ -39,7 +39,7 @@ pub(crate) struct Topic {
     skipped_partition: AtomicBool,
 }
 
-/// One partition.
+/// The producer's batching state for one partition.
 #[derive(Debug)]
 pub(crate) struct Partition {
     pub(crate) topic_name: Arc<str>,
@@ -377,7 +377,8 @@ mod tests {
         let second = chosen();
         assert_ne!(second, first);
         assert!(topic.take_skipped() && !topic.take_skipped());
-        // After a full batch, skip the unreachable partition, and stay if there is no alternative.
+        // After a full batch, keyless records skip the unreachable partition, and stay in the
+        // current partition if there is no alternative.
         for _ in 0..8 {
             assert_ne!(topic.advance_sticky(chosen(), &partitions), first);
         }
@@ -404,7 +405,7 @@ mod tests {
             append(&partition, b"small"),
             Appended::Accepted(_, true)
         ));
-        // The driver sees an open batch and will return after the linger.
+        // The driver sees an open batch and will collect it after the linger time.
         assert!(partition.collect().open.is_some());
         let too_large = vec![0; MAX_BATCH_BYTES + 1];
         assert!(matches!(

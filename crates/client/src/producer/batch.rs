@@ -19,7 +19,8 @@ pub(crate) struct ClosedBatch {
     partition: Arc<Partition>,
     completion: Arc<Completion>,
     content: Content,
-    /// The range of the completion's records in this batch: all of them, unless it was split.
+    /// The range of the original batch's records that this batch holds: all of them, unless the
+    /// original was split.
     part: Part,
     /// Bytes of the producer's buffer reserved for this batch.
     reserved: usize,
@@ -169,7 +170,8 @@ impl Payload for ClosedBatch {
         let (kept, cut) = halves
             .inspect_err(|error| tracing::warn!(%error, "cannot split an oversized batch"))
             .ok()?;
-        // Divide the reservation proportionally; only the total has to be exact.
+        // Divide the reserved buffer bytes proportionally between the halves; only the total has to
+        // be exact.
         let share =
             u128::from(second.records) * self.reserved as u128 / u128::from(self.part.records);
         let reserved = share as usize;

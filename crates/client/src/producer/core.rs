@@ -54,11 +54,11 @@ use crate::producer::delivery::BatchAck;
 
 /// Index of a partition.
 pub(crate) type SlotId = u32;
-/// Index of a stream's broker.
+/// Index of a route, which is the stream to one broker.
 pub(crate) type RouteId = u32;
 
-/// With this many batches in flight on a route, partial batches wait for their slot's responses, to
-/// limit broker load.
+/// Once this many batches are in flight to a broker, partial batches wait for their partition's
+/// outstanding responses, to limit broker load.
 const PARTIAL_BATCH_THRESHOLD: usize = 16;
 
 /// The producer ID and epoch that scope sequence numbers.
@@ -78,7 +78,7 @@ pub(crate) trait Payload {
     fn bytes(&self) -> usize;
     /// Writes the producer ID, epoch and sequence number. Called again if they change.
     fn seal(&mut self, stamp: Option<ProducerStamp>) -> Result<()>;
-    /// The sealed bytes.
+    /// Returns the encoded batch, as prepared by `seal`.
     fn wire(&self) -> Self::Wire;
     /// Splits a sealed batch, keeping the first half and returning the second with the following
     /// sequence numbers. Returns `None` and changes nothing if that is impossible.
@@ -100,9 +100,9 @@ pub(crate) enum Action<B: Payload> {
     Complete { batch: B, outcome: Result<BatchAck> },
     /// Request a producer ID, or bump the epoch of the given one.
     InitProducer { bump: Option<Epoch> },
-    /// Connect this route, which has batches waiting.
+    /// Open the stream to this broker, because batches are waiting for it.
     Connect { route: RouteId },
-    /// The slot's leader is unknown or has moved.
+    /// Look up the partition's leader, which is unknown or has moved.
     Locate { slot: SlotId },
 }
 
@@ -123,9 +123,9 @@ struct Queued<B> {
 }
 
 enum BatchState {
-    /// Sent on this route and awaiting a response.
+    /// The batch was sent on this stream and awaits a response.
     Awaiting(RouteId),
-    /// To be resent after this error, or after a stream failure if `None`.
+    /// The batch must be resent after this error, or after a stream failure if `None`.
     Resend(Option<ApiError>),
 }
 
@@ -152,7 +152,7 @@ struct Slot<B> {
     last_error: String,
 }
 
-/// Totals of a route's batches that await a response.
+/// Totals for the batches that await a response on one stream.
 #[derive(Default)]
 struct Outstanding {
     batches: usize,
@@ -175,7 +175,7 @@ struct Route {
     up: bool,
     outstanding: Outstanding,
     max_bytes: usize,
-    /// Slots blocked by the in-flight byte limit, in arrival order.
+    /// Partitions blocked by the in-flight byte limit, in arrival order.
     throttled: Vec<SlotId>,
 }
 
@@ -255,7 +255,7 @@ impl<B: Payload> Core<B> {
         (self.routes.len() - 1) as RouteId
     }
 
-    /// Batches that have no outcome yet.
+    /// The number of batches that have no outcome yet.
     pub(crate) fn batch_count(&self) -> usize {
         self.batches
     }
@@ -268,14 +268,14 @@ impl<B: Payload> Core<B> {
         })
     }
 
-    /// Whether the slot has no queued or in-flight batches.
+    /// Whether the partition has no queued or in-flight batches.
     pub(crate) fn is_idle(&self, slot: SlotId) -> bool {
         let slot = &self.slots[slot as usize];
         slot.pending.is_empty() && slot.window.is_empty()
     }
 
-    /// Whether a partial batch may be pipelined: it can be sent immediately, cannot be reordered,
-    /// and the route has few batches in flight.
+    /// Whether a partial batch may be pipelined: it can be sent immediately, it cannot be
+    /// reordered, and its stream has few batches in flight.
     pub(crate) fn accepts_partial_batch(&self, slot: SlotId) -> bool {
         let slot = &self.slots[slot as usize];
         let Some(id) = slot.route else {
@@ -291,17 +291,17 @@ impl<B: Payload> Core<B> {
             && slot.window.iter().all(is_awaited)
     }
 
-    /// Returns the bytes awaiting a response on the route.
+    /// Returns the number of bytes awaiting a response on the stream.
     pub(crate) fn outstanding_bytes(&self, route: RouteId) -> usize {
         self.routes[route as usize].outstanding.bytes
     }
 
-    /// Whether the route has batches awaiting a response.
+    /// Whether the stream has batches awaiting a response.
     pub(crate) fn is_waiting(&self, route: RouteId) -> bool {
         self.outstanding_bytes(route) > 0
     }
 
-    /// Returns the slot's next deadline or retry time.
+    /// Returns the partition's next deadline or retry time.
     pub(crate) fn wake_at(&self, slot: SlotId, now: Instant) -> Option<Instant> {
         let slot = &self.slots[slot as usize];
         let window = slot
@@ -314,7 +314,7 @@ impl<B: Payload> Core<B> {
         Some(retry.map_or(deadline, |retry| retry.min(deadline)))
     }
 
-    // Events. After each, call `service` for the affected slots.
+    // Event handlers. After each event, call `service` for the affected partitions.
 
     /// Queues a closed batch, which must be acknowledged by `begun + timeout`.
     pub(crate) fn enqueue(&mut self, slot: SlotId, batch: B, begun: Instant, timeout: Duration) {
@@ -327,7 +327,7 @@ impl<B: Payload> Core<B> {
         self.slots[slot as usize].pending.push_back(queued);
     }
 
-    /// Sets the route to the slot's leader; `None` if the leader is unknown.
+    /// Sets the stream to the partition's leader; `None` if the leader is unknown.
     pub(crate) fn set_route(&mut self, slot: SlotId, route: Option<RouteId>) {
         self.slots[slot as usize].route = route;
     }
@@ -341,7 +341,7 @@ impl<B: Payload> Core<B> {
         self.slots[slot as usize].retry_at = None;
     }
 
-    /// Whether the slot has batches but its leader is unknown or unreachable.
+    /// Whether the partition has batches but its leader is unknown or unreachable.
     pub(crate) fn is_stranded(&self, slot: SlotId) -> bool {
         let slot = &self.slots[slot as usize];
         let reached = slot
@@ -351,7 +351,7 @@ impl<B: Payload> Core<B> {
         waits && !reached
     }
 
-    /// Whether batches may be sent on the route.
+    /// Whether batches may be sent on the stream.
     pub(crate) fn is_up(&self, route: RouteId) -> bool {
         self.routes[route as usize].up
     }
@@ -365,24 +365,25 @@ impl<B: Payload> Core<B> {
         );
     }
 
-    /// Marks the stream as ready. Affects all slots.
+    /// Marks the stream as ready. Affects all partitions.
     pub(crate) fn route_up(&mut self, route: RouteId, max_bytes: usize) {
         let route = &mut self.routes[route as usize];
         route.up = true;
         route.max_bytes = max_bytes;
     }
 
-    /// Takes the slots that were blocked by the route's limit. Call after receiving responses.
+    /// Takes the partitions that were blocked by the stream's in-flight limit. Call after receiving
+    /// responses.
     pub(crate) fn take_throttled(&mut self, route: RouteId) -> Vec<SlotId> {
         std::mem::take(&mut self.routes[route as usize].throttled)
     }
 
-    /// Stops sending on the route. Responses may still arrive.
+    /// Stops sending on the stream. Responses may still arrive.
     pub(crate) fn route_draining(&mut self, route: RouteId) {
         self.routes[route as usize].up = false;
     }
 
-    /// Handles a stream failure, which loses all outstanding responses. Affects all slots.
+    /// Handles a stream failure, which loses all outstanding responses. Affects all partitions.
     pub(crate) fn route_down(&mut self, route: RouteId, error: &str) {
         self.routes[route as usize].up = false;
         for slot in &mut self.slots {
@@ -394,14 +395,14 @@ impl<B: Payload> Core<B> {
         self.routes[route as usize].outstanding = Outstanding::default();
     }
 
-    /// Handles a successful `InitProducer` response. Affects all slots.
+    /// Handles a successful `InitProducer` response. Affects all partitions.
     pub(crate) fn epoch_granted(&mut self, epoch: Epoch) {
         self.init_pending = false;
         self.new_id = false;
         self.epoch = Some(epoch);
     }
 
-    /// Starts a transaction. Affects all slots.
+    /// Starts a transaction. Affects all partitions.
     pub(crate) fn begin_epoch(&mut self, epoch: Epoch, out: &mut Vec<Action<B>>) {
         for id in 0..self.slots.len() {
             while let Some(in_flight) = self.slots[id].window.pop_front() {
@@ -443,8 +444,8 @@ impl<B: Payload> Core<B> {
     ) {
         self.slots[slot as usize].topic_deleted = true;
         if self.slots[slot as usize].epoch.is_some() && !self.config.transactional {
-            // If the topic exists after all, it gets a new slot that restarts at sequence 0, which
-            // requires a fresh producer ID.
+            // If the topic exists after all, its partitions are registered again and restart at
+            // sequence 0, which requires a fresh producer ID.
             self.epoch = None;
         }
         let denied = |in_flight: &InFlight<B>| matches!(&in_flight.state, BatchState::Resend(Some(error)) if is_not_found(error));
@@ -459,14 +460,15 @@ impl<B: Payload> Core<B> {
         self.fail_pending(slot, error, out);
     }
 
-    /// Fails the slot's batches that have no sequence number yet.
+    /// Fails the partition's batches that have no sequence number yet.
     fn fail_pending(&mut self, slot: SlotId, error: &Error, out: &mut Vec<Action<B>>) {
         while let Some(queued) = self.slots[slot as usize].pending.pop_front() {
             self.complete(queued.batch, Err(error.clone()), out);
         }
     }
 
-    /// Handles a response. Returns the batch's slot, or `None` if the attempt is obsolete.
+    /// Handles a response. Returns the index of the batch's partition, or `None` if the attempt is
+    /// obsolete.
     pub(crate) fn on_response(
         &mut self,
         correlation_id: u64,
@@ -540,7 +542,7 @@ impl<B: Payload> Core<B> {
         Some(id)
     }
 
-    /// Performs all due work for one slot.
+    /// Performs all due work for one partition.
     pub(crate) fn service(&mut self, slot: SlotId, now: Instant, out: &mut Vec<Action<B>>) {
         self.expire(slot, now, out);
         self.handle_sequence_error(slot, now, out);
@@ -597,7 +599,8 @@ impl<B: Payload> Core<B> {
         }
     }
 
-    /// Abandons the window if its first batch was rejected with a sequence error (rule 7).
+    /// Abandons a partition's in-flight batches if the first was rejected with a sequence error
+    /// (rule 7).
     fn handle_sequence_error(&mut self, id: SlotId, now: Instant, out: &mut Vec<Action<B>>) {
         let slot = &mut self.slots[id as usize];
         let Some(BatchState::Resend(Some(error))) =
@@ -634,7 +637,7 @@ impl<B: Payload> Core<B> {
         }
     }
 
-    /// Moves a slot whose window is empty to a new epoch if necessary (rule 8).
+    /// Moves a partition with no in-flight batches to a new epoch if necessary (rule 8).
     fn renew_epoch(&mut self, id: SlotId, out: &mut Vec<Action<B>>) {
         let slot = &mut self.slots[id as usize];
         if !self.config.idempotent || !slot.window.is_empty() || slot.pending.is_empty() {
@@ -655,7 +658,7 @@ impl<B: Payload> Core<B> {
         }
     }
 
-    /// Sends and retries the slot's batches (rules 1 to 3).
+    /// Sends and retries the partition's batches (rules 1 to 3).
     fn send(&mut self, id: SlotId, now: Instant, out: &mut Vec<Action<B>>) {
         let slot = &mut self.slots[id as usize];
         let resend = slot
@@ -685,7 +688,8 @@ impl<B: Payload> Core<B> {
             u64::from(id) << 32 | u64::from(*attempts)
         };
         if resend {
-            // Splits can enlarge the window. The excess batches are sent after these get responses.
+            // Splitting batches can push the window over the in-flight limit. The excess batches
+            // are sent once the earlier ones get responses.
             for in_flight in slot.window.iter_mut().take(self.config.max_in_flight) {
                 in_flight.correlation_id = attempt(&mut self.attempts);
                 in_flight.state = BatchState::Awaiting(route);
@@ -784,8 +788,8 @@ impl<B: Payload> Slot<B> {
     }
 }
 
-/// Rule 2: marks the slot's batches in flight on the route for resending. Returns whether there
-/// were any.
+/// Marks the partition's in-flight batches on this stream for resending (rule 2). Returns whether
+/// there were any.
 fn mark_for_resend<B: Payload>(slot: &mut Slot<B>, route: &mut Route, id: RouteId) -> bool {
     let mut lost = false;
     for in_flight in &mut slot.window {

@@ -21,7 +21,7 @@ pub trait ProducerObserver: Send + Sync {
         let _ = (batch, took);
     }
 
-    /// All records of a batch have failed.
+    /// Called when all records of a batch have failed.
     fn batch_failed(&self, batch: &BatchInfo<'_>, error: &Error) {
         let _ = (batch, error);
     }

@@ -92,7 +92,8 @@ pub(crate) fn for_key(key: &[u8], partitions: usize) -> usize {
     (murmur2(key) & 0x7fff_ffff) as usize % partitions
 }
 
-/// Returns the cheapest partition other than `current`. Ties go to the first one after `current`.
+/// Returns the partition with the lowest `cost`, other than `current`. Ties go to the first one
+/// after `current`.
 pub(crate) fn next_sticky<C: Ord>(
     current: usize,
     partitions: usize,

@@ -13,13 +13,13 @@ pub struct ProducerRecord {
     pub topic: Arc<str>,
     /// The partition. If `None`, the producer's partitioner chooses it.
     pub partition: Option<i32>,
-    /// `None` is a null key, not an empty one.
+    /// The key. `None` is a null key, not an empty one.
     pub key: Option<Bytes>,
-    /// `None` is a null value (a tombstone in a compacted topic), not an empty one.
+    /// The value. `None` is a null value (a tombstone in a compacted topic), not an empty one.
     pub value: Option<Bytes>,
     /// The headers in order. Keys may repeat.
     pub headers: Vec<(String, Option<Bytes>)>,
-    /// Milliseconds since the Unix epoch, or `None` for the current time.
+    /// The timestamp in milliseconds since the Unix epoch, or `None` for the current time.
     pub timestamp_ms: Option<i64>,
     /// Overrides the producer's
     /// [`delivery_timeout`](crate::ProducerOptions#structfield.delivery_timeout). A record that

@@ -33,11 +33,11 @@ pub(crate) struct Shared {
     /// One permit per byte of the buffer.
     memory: Semaphore,
     topics: RwLock<HashMap<Arc<str>, Arc<Topic>>>,
-    /// All partitions ever used, by slot.
+    /// All partitions ever used, indexed by `SlotId`.
     pub(crate) slots: RwLock<Vec<Arc<Partition>>>,
-    /// Slots with pending work for the driver, without duplicates.
+    /// Partitions with pending work for the driver, without duplicates.
     ready: Mutex<Vec<SlotId>>,
-    /// Wakes the driver for `ready` and `closing`.
+    /// Wakes the driver when `ready` or `closing` changes.
     pub(crate) wake: Notify,
     closing: AtomicBool,
     finished: AtomicBool,
@@ -133,7 +133,8 @@ impl Shared {
         while partitions.len() < info.partitions.len() {
             let slot = slots.len() as SlotId;
             let partition = Arc::new(Partition::new(&topic, partitions.len() as i32, slot));
-            // The first record may arrive before the driver sets this.
+            // Set the reachability now, because the first record may arrive before the driver sets
+            // it.
             let leader = view.leaders.get(partitions.len());
             partition.set_reachable(leader.is_some_and(Option::is_some));
             if self.closing.load(Ordering::SeqCst) {
@@ -177,7 +178,7 @@ impl Shared {
 
     // Memory.
 
-    /// Bytes of the buffer that a record takes.
+    /// Returns the number of buffer bytes that a record occupies.
     pub(crate) fn size_of(&self, record: &ProducerRecord) -> Result<usize> {
         let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
         let headers = record
@@ -307,7 +308,7 @@ impl Shared {
         }
     }
 
-    /// Takes the slots that became ready since the last call.
+    /// Takes the partitions that became ready since the last call.
     pub(crate) fn take_ready(&self, into: &mut Vec<SlotId>) {
         into.append(&mut self.ready.lock());
     }

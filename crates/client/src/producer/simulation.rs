@@ -164,10 +164,11 @@ struct World {
     core: Core<TestBatch>,
     logs: Vec<Log>,
     streams: Vec<Stream>,
-    /// Messages of lost streams that still arrive.
+    /// Messages that still reach the broker after their stream has failed.
     zombies: Vec<VecDeque<(u64, TestBatch)>>,
     leader: Vec<usize>,
-    /// Each slot's next wakeup. As in the driver, only an event services a slot earlier.
+    /// Each partition's next wakeup. As in the driver, a partition is serviced earlier only after
+    /// an event.
     timers: Vec<Option<Instant>>,
     connecting: Vec<bool>,
     locating: Vec<bool>,
@@ -435,8 +436,8 @@ impl World {
         let from = self.leader[slot];
         self.leader[slot] = (from + 1) % ROUTES;
         if self.chance(50) {
-            // The move is announced on the stream. Batches that the old leader replicated may still
-            // be written.
+            // The leader change is announced on the stream. Batches that the old leader replicated
+            // may still be written.
             let kept = self.streams[from]
                 .requests
                 .iter()
@@ -497,7 +498,7 @@ impl World {
         }
     }
 
-    /// Without faults, all batches must complete and every slot must accept new ones.
+    /// Without faults, all batches must complete and every partition must accept new batches.
     fn heal(&mut self) {
         self.faults = false;
         let mut steps = 0;
@@ -586,7 +587,7 @@ fn run(seed: u64) -> HashMap<&'static str, u32> {
 }
 
 /// No value is duplicated, lost, reordered, or written after being reported as unwritten, and no
-/// slot stays blocked.
+/// partition stays blocked.
 #[test]
 fn random_faults_never_break_the_promises() {
     let mut met: HashMap<&str, u32> = HashMap::new();
@@ -627,7 +628,7 @@ fn sequences_start_over_after_the_largest() {
     assert_eq!(super::core::sequence_after(7, 3), 10);
 }
 
-/// Rule 5, step by step.
+/// Checks rule 5 of `core` step by step: a batch that expires in flight leads to a new epoch.
 #[test]
 fn a_missing_sequence_leads_to_a_new_epoch() {
     let mut world = World::new(0);

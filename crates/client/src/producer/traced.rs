@@ -16,7 +16,7 @@ use super::ProducerRecord;
 pub struct TraceSource(Option<Arc<dyn Fn() -> Option<TraceParent> + Send + Sync>>);
 
 impl TraceSource {
-    /// Wraps a hook. If the hook returns `None`, the record is unchanged.
+    /// Creates a trace source from a hook. If the hook returns `None`, the record is unchanged.
     pub fn new(current: impl Fn() -> Option<TraceParent> + Send + Sync + 'static) -> TraceSource {
         TraceSource(Some(Arc::new(current)))
     }

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 /// Timeout for every wait in these tests.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Longer than the session timeout.
+/// How long a process is suspended. This is longer than the session timeout.
 const PAUSE: Duration = Duration::from_millis(1_800);
 
 /// Polls until the closure returns a value.
@@ -123,7 +123,7 @@ impl Process {
         assert!(sent.unwrap().success());
     }
 
-    /// SIGKILL.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(mut self) {
         let ended = self.child.try_wait().unwrap();
         assert!(ended.is_none(), "ended ({ended:?}): {}", self.output());
@@ -142,7 +142,8 @@ impl Drop for Process {
     }
 }
 
-/// A broker over a temporary directory. A member that is killed holds its partitions for a second.
+/// A broker that stores its data in a temporary directory. A killed group member keeps its
+/// partitions for one second.
 pub(crate) struct Broker {
     process: Option<Process>,
     dir: TempDir,

@@ -32,8 +32,8 @@ impl Postgres {
     fn start(binaries: &Path) -> Postgres {
         let dir = TempDir::new().unwrap();
         let data = dir.path().join("data");
-        // Postgres does not run as root. In that case, run it as the package's user, which needs
-        // access to the directory.
+        // Postgres cannot run as root. If the test runs as root, run Postgres as the package's
+        // user, which needs access to the directory.
         let root = fs::metadata("/proc/self").unwrap().uid() == 0;
         let command = |binary: &str| {
             let binary = binaries.join(binary);

@@ -1,4 +1,4 @@
-//! Bootstrapping when some addresses do not respond.
+//! Tests of bootstrapping when some addresses do not respond.
 
 use std::net::SocketAddr;
 use std::time::Duration;

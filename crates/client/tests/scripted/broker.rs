@@ -28,12 +28,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) const TOPIC_ID: [u8; 16] = [7; 16];
 
-/// The faults to inject. Counters count down.
+/// The faults to inject. Each counter is decremented until its fault occurs.
 #[derive(Default)]
 pub(crate) struct Faults {
     /// Errors for the next batches.
     pub(crate) reject: VecDeque<ApiError>,
-    /// Larger batches are rejected, as with `max.message.bytes`.
+    /// Batches larger than this are rejected, as with `max.message.bytes`.
     pub(crate) max_message_bytes: Option<usize>,
     /// After this many more batches were written, the stream is lost before the acknowledgement.
     pub(crate) lose_stream_after: Option<usize>,
@@ -165,7 +165,7 @@ pub(crate) struct ScriptedBroker {
     pub(crate) assigned: Mutex<Vec<bool>>,
 }
 
-/// A running broker; its data outlives it.
+/// A running broker. Its data is preserved when the broker is killed.
 pub(crate) struct Broker {
     pub(crate) state: Arc<ScriptedBroker>,
     runtime: Option<tokio::runtime::Runtime>,

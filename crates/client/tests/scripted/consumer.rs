@@ -13,7 +13,7 @@ async fn consumer(broker: &Broker, options: ConsumerOptions) -> Consumer {
     client(broker).await.consumer(options).await.unwrap()
 }
 
-/// Batches of three records: `0`, `1`, `2` | `3`, `4`, `5` | …
+/// Fills a partition with batches of three records: `0`, `1`, `2` | `3`, `4`, `5` | …
 fn fill(broker: &Broker, partition: usize, batches: std::ops::Range<usize>) {
     for batch in batches {
         let values: Vec<_> = (batch * 3..batch * 3 + 3)
@@ -44,7 +44,7 @@ async fn reads_from_any_position_and_seeks() {
     assert_eq!(consumer.high_watermark("t", 0), Some(30));
     consumer.seek("t", 0, Position::Earliest).await.unwrap();
     expect(&mut consumer, 0..5).await;
-    // The rest of the batch, then whole ones.
+    // `recv_batch` returns the rest of the current batch, and then whole batches.
     let batch = soon(consumer.recv_batch()).await.unwrap();
     assert_eq!((batch.first_offset(), batch.next_offset()), (5, 6));
     assert_eq!(
@@ -182,7 +182,7 @@ async fn corruption_is_reported_and_can_be_skipped() {
     reader.seek("t", 0, Position::Offset(9)).await.unwrap();
     expect(&mut reader, 9..30).await;
 
-    // Quarantined by the broker.
+    // The broker reports that the records are quarantined.
     let error = ApiError::new(Reason::DataDamaged, "quarantined")
         .with("damaged_from", 3)
         .with("damaged_to", 12);
@@ -241,7 +241,7 @@ async fn a_transaction_marker_has_an_offset_but_no_record() {
     // `recv_batch` returns an empty batch, so the caller sees that it reached the end.
     let batch = soon(consumer.recv_batch()).await.unwrap();
     assert_eq!((batch.records().count(), batch.next_offset()), (0, 4));
-    // `recv` skips the marker.
+    // `recv` skips the transaction marker.
     consumer.seek("t", 0, Position::Offset(2)).await.unwrap();
     broker.fill(0, &[&["behind"]]);
     let offsets = [soon(consumer.recv()).await, soon(consumer.recv()).await];

@@ -11,7 +11,8 @@ use crate::broker::Broker;
 use crate::group::service::Received;
 use crate::{client, soon};
 
-/// Three partitions with two records each; the middle one has no leader.
+/// Starts a broker that has three partitions with two records each. The middle partition has no
+/// leader.
 async fn broker() -> Broker {
     let broker = Broker::start(3).await;
     for partition in 0..3 {

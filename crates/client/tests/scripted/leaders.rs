@@ -108,7 +108,7 @@ async fn a_broker_that_hangs_is_left_for_another() {
         .bootstrap([hung.state.address, well.state.address].map(|address| address.to_string()));
     let client = soon(Client::connect(both.clone())).await.unwrap();
     assert_eq!(soon(client.cluster()).await.unwrap().cluster_id, "test");
-    // The same for a broker that hangs after the client has connected.
+    // The client also queries another broker if a broker hangs after the client has connected.
     hung.faults(|faults| faults.hang = false);
     let client = soon(Client::connect(both)).await.unwrap();
     hung.faults(|faults| faults.hang = true);

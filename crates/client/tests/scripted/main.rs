@@ -1,5 +1,5 @@
-//! The client against a scripted broker: a real server on loopback whose faults are chosen by the
-//! test.
+//! Tests the client against a scripted broker: a real server on loopback whose faults are chosen by
+//! the test.
 
 // Clippy does not treat test helpers as tests.
 #![allow(clippy::unwrap_used)]

@@ -112,7 +112,8 @@ async fn keys_and_sticky_partitions() {
         .producer(options().batch_bytes(1024_usize))
         .await
         .unwrap();
-    // murmur2("21") = -973932308, as Kafka's own test says; its lower 31 bits mod 4 are 0.
+    // Kafka's own test gives murmur2("21") = -973932308. The lower 31 bits of that hash, modulo 4,
+    // are 0.
     let expected = (-973_932_308_i32 & 0x7fff_ffff) % 4;
     let delivery = producer
         .send(ProducerRecord::keyed("t", "21", "v"))
@@ -271,7 +272,7 @@ async fn only_the_oversized_record_of_a_batch_fails() {
             .codec(codec)
             .idempotent(idempotent);
         if !idempotent {
-            // Otherwise a rejected batch may be overtaken.
+            // With more than one batch in flight, a later batch may overtake a rejected batch.
             gathers = gathers.max_in_flight_per_partition(1_usize);
         }
         let producer = client(&broker).await.producer(gathers).await.unwrap();
@@ -638,7 +639,7 @@ async fn a_record_has_a_deadline_of_its_own() {
     for (number, delivery) in (1..).zip(patient.into_iter().chain(behind)) {
         match soon(delivery).await {
             Ok(_) => stored.push(value(number)),
-            // These batches were in flight after the one that may have left a sequence gap.
+            // These batches were in flight after the batch that may have left a sequence gap.
             Err(Error::OutcomeUnknown { .. }) if outcome_unknown => {}
             Err(error) => panic!("{error}"),
         }

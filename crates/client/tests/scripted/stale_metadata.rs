@@ -125,7 +125,7 @@ async fn connect_can_wait_for_brokers_to_start() {
         .bootstrap([broker.state.address.to_string()])
         .connect_patience(Duration::from_secs(30));
     let connecting = tokio::spawn(Client::connect(options));
-    // Usually long enough for one failed connection attempt.
+    // This delay is usually long enough for one connection attempt to fail.
     tokio::time::sleep(Duration::from_millis(50)).await;
     broker.restart().await;
     soon(connecting).await.unwrap().unwrap();

@@ -1,9 +1,10 @@
-//! Defers the no-op that starts a sole voter's term.
+//! Defers the no-op entry that starts a sole voter's term.
 //!
-//! A sole voter needs it only for the library's bookkeeping. Writing it immediately would cost each
-//! idle partition an entry per start, and a segment per crash. It is written with the next entry
-//! instead; losing it earlier is safe because no peer has seen it. New members are added by an
-//! entry, so they find it in the log. It is committed once durable.
+//! A sole voter needs the no-op only for the bookkeeping of raft-rs. Writing it immediately would
+//! cost each idle partition one entry per start and one segment per crash, so it is written with
+//! the next entry instead. Losing an unwritten no-op is safe because no peer has seen it. Adding a
+//! member writes an entry, so new members always find the no-op in the log. The no-op is committed
+//! once it is durable.
 
 use timberline_storage::{EntryKind, Error};
 
@@ -13,7 +14,7 @@ use crate::log_store::LogStore;
 impl<S: LogStore> Group<S> {
     /// Defers a no-op that follows the last entry, if allowed.
     pub(super) fn defer(&mut self, index: u64, term: u64) -> bool {
-        // No pending change may add members either.
+        // The no-op cannot be deferred if a pending membership change could add members.
         let stays_so = self.next_config(u64::MAX).is_none();
         let alone = self.is_sole_voter() && self.membership.learners.is_empty() && stays_so;
         let defers = alone && index == self.log().last_index() + 1;

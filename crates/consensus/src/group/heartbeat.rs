@@ -1,6 +1,7 @@
-//! Fast path for heartbeats of idle groups, which are nearly all of their traffic.
+//! Fast path for heartbeats, which are nearly all of an idle group's traffic.
 //!
-//! It bypasses the Raft library with the same result. Other messages go through [`Group::step`].
+//! The fast path bypasses raft-rs but produces the same result. Other messages go through
+//! [`Group::step`].
 
 use raft::{ProgressState, StateRole};
 
@@ -21,8 +22,9 @@ pub enum Pulse {
 }
 
 impl<S: LogStore> Group<S> {
-    /// Handles a message that only refreshes its sender's liveness, without an iteration. `number`
-    /// is the last tick, and `silent_for` the ticks since the sender's last shard heartbeat.
+    /// Handles a message that only shows that its sender is alive, without running a group
+    /// iteration. `number` is the last tick, and `silent_for` is the number of ticks since the
+    /// sender's last shard heartbeat.
     pub fn try_heartbeat(&mut self, envelope: &Envelope, number: u64, silent_for: u64) -> Pulse {
         let for_me = envelope.group == self.options.tag
             && envelope.to == self.options.node

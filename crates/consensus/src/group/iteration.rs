@@ -10,7 +10,8 @@ use crate::log_store::LogStore;
 use crate::membership::ConfigEntry;
 use crate::raft_storage::conf_state;
 
-/// Entry capacity the library retains between iterations. Catching up may need thousands.
+/// Capacity, in entries, that the raft-rs buffer retains between iterations. A replica that is
+/// catching up may need thousands.
 const RETAINED_ENTRY_CAPACITY: usize = 32;
 
 impl<S: LogStore> Group<S> {
@@ -49,7 +50,7 @@ impl<S: LogStore> Group<S> {
         self.committed > before
     }
 
-    /// Releases messages whose state is now durable.
+    /// Releases the messages that were waiting for state that is now durable.
     fn release_durable(&mut self, out: &mut Output) {
         if self.stages.is_empty() && self.term_waits.is_empty() {
             return;
@@ -69,7 +70,7 @@ impl<S: LogStore> Group<S> {
                 free.extend(stage.messages);
             }
         }
-        // Notify the library first, since a vote response may be sent below.
+        // Notify raft-rs of the sync first, since a vote response may be sent below.
         if number > 0 {
             self.raw.on_persist_ready(number);
         }
@@ -146,7 +147,7 @@ impl<S: LogStore> Group<S> {
             messages: waiting,
         });
         if let Some(last) = committed.last().map(|entry| entry.index) {
-            // On a slow disk, entries may be trimmed before they are applied, and the library then
+            // On a slow disk, entries may be trimmed before they are applied, and raft-rs then
             // omits them.
             while let Some(index) = self.next_config(last) {
                 self.apply(index)?;
@@ -165,7 +166,7 @@ impl<S: LogStore> Group<S> {
             && !message.reject
     }
 
-    /// Writes one entry, unless the log has it: a leader's proposals are written first.
+    /// Writes one entry unless it is already in the log, as a leader's own proposals are.
     fn write(&mut self, entry: &Entry, now_ms: i64) -> Result<(), String> {
         let (index, term) = (entry.index, entry.term);
         if self.resolve_deferred(index, term, now_ms)? {
@@ -201,8 +202,8 @@ impl<S: LogStore> Group<S> {
         Ok(())
     }
 
-    /// Records whether a failure is retriable. Nothing was written, since a partial write poisons
-    /// the directory.
+    /// Records whether a failed write can be retried. In that case nothing was written, because a
+    /// partial write makes the data directory unwritable.
     pub(super) fn note_space<T>(&mut self, written: Result<T, Error>) -> Result<T, Error> {
         let may_pass = |error: &Error| error.is_shortage() || matches!(error, Error::Io { .. });
         self.transient_failure = written.as_ref().is_err_and(may_pass);
@@ -243,14 +244,15 @@ impl<S: LogStore> Group<S> {
         configs.range(..=to).next().map(|(&index, _)| index)
     }
 
-    /// Applies a committed entry: only configurations concern the group itself.
+    /// Applies a committed entry. Only configuration entries affect the group itself.
     fn apply(&mut self, index: u64) -> Result<(), String> {
         let Some(payload) = self.raw.raft.mut_store().configs.remove(&index) else {
             return Ok(());
         };
         let entry = ConfigEntry::decode(&payload).map_err(|error| error.to_string())?;
         let applied = if entry.is_set() {
-            // Bootstrap or unclean recovery: the library requires these changes one at a time.
+            // In a bootstrap or an unclean recovery, raft-rs requires the membership changes to be
+            // applied one at a time.
             let mut last = Err(raft::Error::ProposalDropped);
             if self.membership.is_joint() {
                 last = self.raw.apply_conf_change(&conf_change(&[]));
@@ -280,13 +282,14 @@ impl<S: LogStore> Group<S> {
         self.membership = entry.result;
         self.revision = self.revision.max(entry.revision);
         self.broadcast_commit = true;
-        // Ranks have changed.
+        // The succession order has changed, so the election timeout must be recomputed.
         self.timeout = (0, 0, 0);
         Ok(())
     }
 
     /// Steps down if the leader is no longer a voter. The most up-to-date remaining voter campaigns
-    /// immediately, or members unaware of the commit might elect another departing replica.
+    /// immediately. Otherwise, members that are unaware of the commit might elect another replica
+    /// that is being removed.
     fn resign_if_removed(&mut self) {
         let node = self.options.node;
         if !self.is_leader() || self.membership.is_voter(node) {
@@ -307,8 +310,8 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Caps the commit index before a sole voter's unsynced no-op. The library counts it
-    /// immediately, but a power loss could undo it after a learner saw it.
+    /// Keeps the commit index below a sole voter's unsynced no-op. raft-rs treats the no-op as
+    /// committed immediately, but a power loss could remove it after a learner has received it.
     pub(super) fn confirmed_commit(&self, committed: u64) -> u64 {
         let deferred = self.raw.raft.raft_log.store.deferred.map(|(noop, _)| noop);
         let unsynced = self.noop_waits;
@@ -318,7 +321,7 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Advances the high watermark to the commit index, which may exceed the local synced index.
-    /// The log must already match the library.
+    /// The log must already match the state of raft-rs.
     fn note_commit(&mut self) {
         let mut committed = self.confirmed_commit(self.raw.raft.raft_log.committed);
         if self.noop_waits.is_some_and(|noop| committed >= noop) {
@@ -338,9 +341,9 @@ impl<S: LogStore> Group<S> {
 enum Promise {
     /// No durable state is required.
     Nothing,
-    /// The term of its sender.
+    /// The sender's term must be durable.
     Term,
-    /// Hard state and entries up to now.
+    /// The hard state and all entries written so far must be durable.
     All,
 }
 

@@ -26,7 +26,7 @@ impl<S: LogStore> Group<S> {
         self.wake();
         self.write_deferred(now_ms)?;
         let log = self.log();
-        // Log start changes use reserved space, because they free space.
+        // Entries that advance the log start may use reserved disk space, because they free space.
         if !matches!(proposal, Proposal::LogStart(_)) {
             log.reserve(proposal.len() as u64)?;
         }
@@ -58,7 +58,7 @@ impl<S: LogStore> Group<S> {
         Ok(())
     }
 
-    /// Passes an appended entry to the library without its payload.
+    /// Passes an appended entry, without its payload, to raft-rs.
     fn stub(
         &mut self,
         appended: Appended,
@@ -173,7 +173,7 @@ impl<S: LogStore> Group<S> {
     }
 }
 
-/// Converts membership changes to the Raft library's type.
+/// Converts membership changes to the raft-rs type.
 pub(super) fn conf_change(changes: &[Change]) -> ConfChangeV2 {
     let mut all = ConfChangeV2::default();
     if changes.len() > 1 {

@@ -21,7 +21,7 @@ use crate::message::{Body, Envelope, NodeId};
 /// Quiescence requests a leader sends before backing off.
 const QUIESCE_REQUESTS_MAX: u8 = 3;
 
-/// The quiescence state of a group.
+/// Maximum number of quiescence requests that a leader sends before backing off.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Quiet {
     /// The group is active.
@@ -30,7 +30,7 @@ pub(super) enum Quiet {
     Asked { times: u8, yes: Vec<NodeId> },
     /// The leader is quiescent until this tick.
     Leads { until: u64 },
-    /// The follower is quiescent and expects a renewal before this tick.
+    /// The follower is quiescent and expects the leader to renew quiescence before this tick.
     Follows { until: u64 },
 }
 
@@ -90,8 +90,8 @@ impl<S: LogStore> Group<S> {
                 }
                 let silent = self.silence(self.raw.raft.leader_id, silent_for);
                 let raft = &mut self.raw.raft;
-                // If the time of the failure is unknown, treat the timeout as just expired so that
-                // ranks apply.
+                // If the time of the leader's failure is unknown, treat the timeout as just
+                // expired, so that voters campaign in succession order.
                 if number >= until || silent >= timing.forget_ticks as u64 {
                     raft.election_elapsed = raft.election_elapsed.max(timing.election_ticks);
                     self.wake();
@@ -123,8 +123,8 @@ impl<S: LogStore> Group<S> {
             Quiet::Asked { times, yes } => {
                 let times = *times;
                 if self.others().all(|node| yes.contains(&node)) {
-                    // All leaders of a shard renew together, so requests are batched and wake peers
-                    // once.
+                    // All leaders on a shard renew quiescence together, so their requests are
+                    // batched and wake each peer only once.
                     let renew = timing.renew_ticks as u64;
                     let until = (number / renew + 1) * renew;
                     self.quiet = Quiet::Leads { until };
@@ -245,15 +245,16 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// The tick until which this follower may stay quiescent, if it may.
+    /// Returns the tick until which this follower may stay quiescent, or `None` if it must stay
+    /// active.
     pub(super) fn may_follow_quietly(&self, number: u64, silent_for: u64) -> Option<u64> {
         let timing = &self.options.timing;
         let may = silent_for < timing.silent_ticks as u64 && self.is_settled();
         may.then(|| number + timing.forget_ticks as u64)
     }
 
-    /// Wakes the leader. Unresponsive members are dated by their last shard heartbeat, and the
-    /// leader has one election timeout to reach a majority.
+    /// Wakes the leader, which then has one election timeout to reach a majority. For each
+    /// unresponsive member, the last shard heartbeat counts as its last response.
     fn note_silence(&mut self, silent_for: impl Fn(Member) -> u64) {
         for (node, silent) in self.others_silence(silent_for) {
             if silent < self.options.timing.silent_ticks as u64 {

@@ -1,4 +1,4 @@
-//! Converts the library's outgoing messages. Entries are sent by [`super::flow`].
+//! Converts the outgoing messages of raft-rs. Entries are sent by [`super::flow`].
 
 use raft::eraftpb::{Message, MessageType};
 

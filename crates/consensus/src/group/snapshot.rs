@@ -1,8 +1,8 @@
 //! Offering and installing snapshots.
 //!
 //! Segments are transferred and staged outside the group. Once they are complete and durable,
-//! [`Group::install`] replaces the log and updates the library in one step, so the two never
-//! disagree. As with an append, the response waits until the log is durable.
+//! [`Group::install`] replaces the log and updates raft-rs in one step, so the two never disagree.
+//! As with an append, the response waits until the log is durable.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, StateRole};
@@ -32,7 +32,7 @@ pub enum NotInstalled<T> {
 }
 
 impl<S: LogStore> Group<S> {
-    /// Converts the library's snapshot message into an offer.
+    /// Converts a raft-rs snapshot message into an offer.
     pub(super) fn offer(&mut self, message: &Message, out: &mut Output) {
         let metadata = message.get_snapshot().get_metadata();
         let mark = self.log().boundary();
@@ -49,8 +49,9 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Ends the snapshot at the commit index if commits have stalled. A closed segment becomes a
-    /// boundary only when fully committed, which may need the waiting follower itself.
+    /// Ends the snapshot at the commit index if commits have stalled. A snapshot can end at a
+    /// closed segment only once that segment is fully committed, and committing it may require the
+    /// follower that is waiting for the snapshot.
     pub(super) fn bound_if_stuck(&mut self) {
         let (now, committed) = (self.awake_ticks, self.committed);
         if committed == self.log().last_index() || self.has_bug(Bug::WaitForSeal) {
@@ -150,10 +151,11 @@ impl<S: LogStore> Group<S> {
         staged: S::Staged,
     ) -> Result<(), String> {
         let before = self.raw.raft.raft_log.committed;
-        // Step the library first, since it compares the snapshot with the old log.
+        // Pass the message to raft-rs first, because raft-rs compares the snapshot with the old
+        // log.
         self.raw.step(message).map_err(|error| error.to_string())?;
         if self.raw.raft.snap().is_none() {
-            // The log already has these entries, so the library has only raised its commit index.
+            // The log already has these entries, so raft-rs has only raised its commit index.
             return match self.raw.raft.raft_log.committed >= mark.index {
                 true => Ok(()),
                 false => Err("the Raft library rejected a validated snapshot".into()),

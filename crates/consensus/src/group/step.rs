@@ -1,4 +1,4 @@
-//! Validates incoming messages so that no peer can crash the Raft library.
+//! Validates incoming messages so that no peer can crash raft-rs.
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{INVALID_ID, StateRole};
@@ -10,7 +10,7 @@ use crate::log_store::LogStore;
 use crate::membership::ConfigEntry;
 use crate::message::{Append, AppendReply, Body, Candidacy, Envelope, NodeId, VoteReply};
 
-/// The library's context for a vote request caused by a leadership transfer.
+/// The context value with which raft-rs marks a vote request caused by a leadership transfer.
 const TRANSFER: &[u8] = b"CampaignTransfer";
 /// Maximum frames per message.
 pub const FRAMES_MAX: usize = 4096;
@@ -26,7 +26,7 @@ pub enum Dropped {
     /// The message is invalid.
     #[error("malformed: {0}")]
     Malformed(&'static str),
-    /// There is no space for its entries; the leader sends them again.
+    /// There is no disk space for the message's entries. The leader will resend them.
     #[error("no space for its entries")]
     NoSpace,
     /// The group has stopped.
@@ -122,8 +122,8 @@ impl<S: LogStore> Group<S> {
             && !log.is_up_to_date(candidacy.last_index, candidacy.last_term)
     }
 
-    /// Campaigns when there is no leader and a lagging voter requests votes. The two may form a
-    /// majority, and this replica's election slot may be seconds away.
+    /// Campaigns when there is no leader and a lagging voter requests votes. The two replicas may
+    /// form a majority, and this replica's own election timeout may be seconds away.
     fn campaign_instead(&mut self) {
         let raft = &self.raw.raft;
         let asks = matches!(raft.state, StateRole::Follower | StateRole::PreCandidate);
@@ -208,8 +208,8 @@ impl<S: LogStore> Group<S> {
             }
             Body::Append(append) => self.append_of(message, append)?,
             Body::AppendReply(reply) => {
-                // A late response may reach a former leader that lost its unsynced tail. It is not
-                // counted.
+                // A late response may reach a former leader that has lost its unsynced entries.
+                // Such a response is not counted.
                 let leads = self.is_leader() && message.term == self.term();
                 let sent = if leads { last } else { NUMBER_MAX };
                 append_reply_of(message, &reply, sent)?;
@@ -233,8 +233,8 @@ impl<S: LogStore> Group<S> {
                 message.commit = commit.min(last);
             }
             Body::TimeoutNow => message.set_msg_type(MessageType::MsgTimeoutNow),
-            // The snapshot's end is already committed, so the library just responds with its commit
-            // index.
+            // The snapshot's last entry is already committed, so raft-rs only responds with its
+            // commit index.
             Body::Snapshot(mark) if mark.index <= self.raw.raft.raft_log.committed => {
                 message.set_msg_type(MessageType::MsgSnapshot);
             }
@@ -257,8 +257,8 @@ impl<S: LogStore> Group<S> {
         if prev_index > NUMBER_MAX || prev_term > message.term || frames.len() > FRAMES_MAX {
             return Err(Dropped::Malformed("append"));
         }
-        // The library reports term 0 for any index outside the log, so this would match a missing
-        // entry.
+        // raft-rs reports term 0 for any index outside the log, so a previous term of 0 would match
+        // a missing entry.
         if prev_index > 0 && prev_term == 0 {
             return Err(Dropped::Malformed("an entry without a term"));
         }
@@ -288,8 +288,8 @@ impl<S: LogStore> Group<S> {
             }
             entries.push(entry);
         }
-        // Reserve space first, including for unwritten entries: the library cannot take an entry
-        // back.
+        // Reserve disk space first, including for unwritten entries, because raft-rs cannot undo
+        // accepting an entry.
         let waiting: usize = self.incoming.values().map(|f| f.payload.len()).sum();
         if new_bytes > 0 && self.log().reserve(new_bytes + waiting as u64).is_err() {
             return Err(Dropped::NoSpace);
@@ -306,9 +306,9 @@ impl<S: LogStore> Group<S> {
         Ok(())
     }
 
-    /// Uses the commit index of a vote rejection, which is valid in any term. The library drops
-    /// lower-term rejections, so candidates could otherwise keep requesting a removed replica's
-    /// vote forever.
+    /// Uses the commit index of a vote rejection, which is valid in any term. raft-rs drops
+    /// rejections from lower terms, so candidates could otherwise keep requesting a removed
+    /// replica's vote forever.
     fn learn_commit(&mut self, term: u64, reply: &VoteReply) {
         let raft = &self.raw.raft;
         let stands = matches!(raft.state, StateRole::Candidate | StateRole::PreCandidate);
@@ -326,8 +326,8 @@ impl<S: LogStore> Group<S> {
         });
     }
 
-    /// While probing, the library may set the next index at or below the matched index. Later
-    /// library versions do not.
+    /// While probing, raft-rs may set the next index at or below the matched index. Later versions
+    /// of raft-rs do not.
     fn guard_progress(&mut self, from: u64) {
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(from)
             && progress.next_idx <= progress.matched

@@ -38,20 +38,20 @@ pub struct PeerView {
     pub paused: bool,
 }
 
-/// A group at one moment.
+/// The state of a Raft group at one point in time.
 #[derive(Clone, Debug)]
 pub struct View {
     /// This replica's role.
     pub role: Role,
-    /// Its term.
+    /// This replica's current term.
     pub term: u64,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// Its commit index.
+    /// This replica's commit index.
     pub committed: u64,
-    /// Its last index.
+    /// The index of this replica's last entry.
     pub last_index: u64,
-    /// The members, as applied.
+    /// The most recently applied membership.
     pub membership: Membership,
     /// The metadata revision that requested this membership.
     pub revision: u64,
@@ -80,7 +80,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    /// Whether this replica leads.
+    /// Whether this replica is the leader.
     pub fn is_leader(&self) -> bool {
         self.stopped.is_none() && self.raw.raft.state == StateRole::Leader
     }
@@ -95,12 +95,12 @@ impl<S: LogStore> Group<S> {
         Some(self.raw.raft.leader_id).filter(|&node| node != 0)
     }
 
-    /// This replica.
+    /// This replica's Raft ID.
     pub fn node(&self) -> NodeId {
         self.options.node
     }
 
-    /// The tag of the group.
+    /// The group's tag, which is the seed of its hash chain.
     pub fn tag(&self) -> u64 {
         self.options.tag
     }
@@ -116,7 +116,7 @@ impl<S: LogStore> Group<S> {
         self.is_leader() && self.raw.raft.commit_to_current_term()
     }
 
-    /// The members, as applied.
+    /// The most recently applied membership.
     pub fn membership(&self) -> &Membership {
         &self.membership
     }
@@ -131,7 +131,7 @@ impl<S: LogStore> Group<S> {
         self.stopped.as_deref()
     }
 
-    /// Whether elections need ticks: a sole voter's do not.
+    /// Whether the group needs ticks for elections. A sole voter does not.
     pub fn needs_ticks(&self) -> bool {
         self.stopped.is_none()
             && !(self.is_sole_voter() && self.is_leader() && self.membership.learners.is_empty())
@@ -142,14 +142,14 @@ impl<S: LogStore> Group<S> {
         self.raw.raft.lead_transferee.is_some()
     }
 
-    /// Whether a member responded within the election timeout. The library's own flag is reset at
-    /// each quorum check.
+    /// Whether a member responded within the election timeout. The equivalent flag in raft-rs is
+    /// unsuitable because each quorum check resets it.
     pub(super) fn responded_recently(&self, node: NodeId) -> bool {
         let at = self.last_response.get(&node);
         at.is_some_and(|at| self.awake_ticks - at <= self.options.timing.election_ticks as u64)
     }
 
-    /// The members as this leader sees them; empty on others.
+    /// The members as this leader sees them. Empty if this replica is not the leader.
     pub fn peers(&self) -> Vec<PeerView> {
         if !self.is_leader() {
             return Vec::new();

@@ -36,7 +36,8 @@ fn bootstrap_leader_retries_until_peers_exist() {
     world.pass(3);
     assert_eq!(world.leader(), None);
     world.groups.extend(later.pop());
-    // This replica campaigns at ticks 0, 1, 2, 4 and 8. The others would campaign after 12.
+    // This replica campaigns at ticks 0, 1, 2, 4 and 8. The other replicas would campaign after 12
+    // ticks.
     world.pass(1);
     assert_eq!(world.leader(), Some(1));
 }
@@ -63,7 +64,7 @@ fn vote_is_sent_only_after_sync() {
     world.group(1).campaign();
     world.turn(1);
     world.settle();
-    // Both have voted, but may not respond yet (INV-5).
+    // Both followers have voted, but must not respond until their votes are durable (INV-5).
     assert_eq!(world.group(1).role(), Role::Candidate);
     assert!(world.seen.iter().any(|line| line == "1→2 t2 Vote"));
     assert!(
@@ -122,7 +123,8 @@ fn successors_stand_by_rank_and_the_first_one_wins() {
     world.elect(2);
     world.pass(1);
     world.groups.remove(&2);
-    // The first successor campaigns two ticks after the timeout, the next four ticks later.
+    // The first successor campaigns two ticks after the timeout. The second campaigns four ticks
+    // after the first.
     world.pass(12);
     assert_eq!(world.leader(), None);
     world.pass(2);
@@ -168,7 +170,8 @@ fn isolated_leader_steps_down() {
     world.cut_off.insert(1);
     world.pass(30);
     assert_eq!(world.group(1).role(), Role::Follower);
-    // The others have a leader in a later term, and the old leader rejoins without disrupting it.
+    // The other replicas have elected a leader in a later term, and the old leader rejoins without
+    // disrupting the new one.
     let term = world.groups[&world.leader().unwrap()].term();
     world.cut_off.clear();
     world.pass(30);
@@ -258,7 +261,7 @@ fn withheld_replica_votes_but_does_not_campaign() {
     world.groups.remove(&1);
     world.pass(40);
     assert_eq!(world.leader(), Some(3));
-    // It does not accept a leadership transfer either.
+    // A replica that is barred from campaigning does not accept a leadership transfer either.
     world.group(3).transfer(2);
     world.turn(3);
     world.pass(40);

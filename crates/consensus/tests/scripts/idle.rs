@@ -1,4 +1,4 @@
-//! An idle sole voter.
+//! Tests of an idle group that has only one voter.
 
 use timberline_consensus::{Change, Role};
 use timberline_storage::EntryKind;

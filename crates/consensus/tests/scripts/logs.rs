@@ -51,8 +51,8 @@ fn unreplicated_tail_is_truncated_when_the_old_leader_returns() {
 
 #[test]
 fn a_late_sync_of_a_truncated_entry_does_not_count_for_its_replacement() {
-    // ABA: index 3 is written twice at replica 2; the sync that began for the first must not
-    // acknowledge the second.
+    // An ABA problem: replica 2 writes index 3 twice. The sync that began for the first write must
+    // not acknowledge the second write.
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.settle();
@@ -78,7 +78,8 @@ fn a_late_sync_of_a_truncated_entry_does_not_count_for_its_replacement() {
     world.turn(2);
     world.settle();
     if world.leader() != Some(3) {
-        // "old" makes replica 2's log more complete, so it leads and nothing was truncated.
+        // The entry "old" makes replica 2's log more complete, so replica 2 became the leader and
+        // nothing was truncated.
         return;
     }
     world.propose(3, "new").unwrap();
@@ -283,7 +284,7 @@ fn entries_on_a_slow_link_are_sent_once_however_long_they_take() {
     }
     let held = hold_entries_to_3(&mut world, 400);
     assert_eq!(indexes(&held), Vec::from_iter(first..first + 10));
-    // Probes followed the entries, with backoff.
+    // The leader sent probes after the entries, with backoff.
     assert!(
         (2..9).contains(&(held.len() - 10)),
         "{} messages",

@@ -28,7 +28,7 @@ fn a_learner_is_added_follows_and_gets_a_vote() {
     world.pass(10);
     assert_eq!(world.committed(4), ["a"]);
     assert_eq!(voters(&world, 4), [1, 2, 3]);
-    // A learner does not count: two of three voters are needed.
+    // A learner does not count toward the quorum, which needs two of the three voters.
     world.slow.extend([2, 3]);
     world.propose(1, "b").unwrap();
     world.settle();

@@ -98,7 +98,7 @@ fn a_follower_that_starts_again_beside_a_silent_leader_finds_it() {
 #[test]
 fn follower_campaigns_without_renewal_despite_shard_heartbeats() {
     let mut world = quiet();
-    // The leader's group is gone, its shard is not.
+    // Remove the leader's replica while its shard stays alive.
     world.groups.remove(&1);
     world.pass(Timing::default().forget_ticks + 2 * Timing::default().election_ticks);
     assert_eq!(world.group(2).role(), Role::Leader);
@@ -137,7 +137,7 @@ fn after_a_broken_connection_a_group_falls_silent_again() {
 fn leader_isolated_during_renewal_steps_down() {
     let timing = Timing::default();
     let mut world = quiet();
-    // The renewal request is lost.
+    // The request to renew quiescence is lost.
     while world.group(1).is_quiescent() {
         world.pass(1);
         if world.seen.iter().any(|line| line.starts_with("1→2")) {

@@ -92,7 +92,7 @@ impl Node {
         self.group = open_group(node, &self.log);
     }
 
-    /// Works until nothing is left to do.
+    /// Runs the replica until it is idle, and returns its messages and snapshot offers.
     fn turn(&mut self) -> (Vec<Envelope>, Vec<SnapshotOffer>) {
         let (mut messages, mut offers) = (Vec::new(), Vec::new());
         for _ in 0..20 {

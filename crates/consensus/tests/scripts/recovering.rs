@@ -5,7 +5,7 @@ use timberline_storage::{EntryKind, HardState};
 
 use super::world::{World, member};
 
-/// Higher than any earlier term.
+/// A term that is higher than any earlier term.
 const TERM: u64 = 1 << 20;
 
 /// Recovers the log of `survivor` as the sole voter `heir`.

@@ -28,7 +28,7 @@ fn last(world: &World, node: u64) -> (u64, u64) {
     (group.view().last_index, group.commit_index())
 }
 
-/// Replica 3 was offline while leader 1 wrote and trimmed.
+/// Creates a group in which replica 3 was offline while leader 1 wrote and trimmed entries.
 fn lagging() -> World {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
@@ -71,8 +71,8 @@ fn a_follower_beyond_the_logs_start_gets_a_snapshot_and_the_tail_as_entries() {
 #[test]
 fn small_gaps_use_entries_and_large_gaps_use_segments() {
     const MIB: u64 = 1 << 20;
-    // Replica 3 lacks all of the second segment, which is larger than what is always sent as
-    // entries.
+    // Replica 3 is missing the whole second segment, which exceeds the minimum size for a segment
+    // transfer.
     for (first_bytes, segments) in [(300 * MIB, false), (50 * MIB, true)] {
         let mut world = World::of(&[1, 2, 3]);
         world.elect(1);
@@ -227,7 +227,7 @@ fn a_change_of_the_members_counts_though_it_is_trimmed_before_it_is_synced() {
     world.pass(8);
     assert_eq!(last(&world, 3).1, last(&world, 1).1);
     seal_and_trim(&world, 3, 1);
-    // Campaigning would make the library read deleted entries.
+    // Campaigning would make raft-rs read deleted entries.
     world.group(3).campaign();
     world.turn(3);
     assert_eq!(world.groups[&3].role(), Role::Follower);
@@ -237,7 +237,8 @@ fn a_change_of_the_members_counts_though_it_is_trimmed_before_it_is_synced() {
     assert_eq!(world.groups[&3].membership().learners, [member(4)]);
 }
 
-/// Replica 3 has installed the offered snapshot, but its leader has not been notified.
+/// Creates a group in which replica 3 has installed the offered snapshot, but the leader has not
+/// been notified.
 fn unheard() -> (World, SnapshotOffer) {
     let mut world = lagging();
     let (from, offer) = the_offer(&mut world);
@@ -382,7 +383,7 @@ fn the_follower_restarts_at_every_step() {
         // The leader received no response, but its transport reports the failure.
         world.group(1).snapshot_sent(3, false);
         world.pass(20);
-        // The snapshot is offered again, and a follower that already has it reports that.
+        // The snapshot is offered again, and the follower reports that it already has the snapshot.
         assert_eq!(world.offers.len(), 1);
         world.ship();
         world.pass(8);
@@ -434,7 +435,7 @@ fn a_snapshot_of_entries_that_are_there_commits_them() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     propose_all(&mut world, 1, 0..4);
-    // 3 has the entries and does not know that they are committed.
+    // Replica 3 has the entries but does not know that they are committed.
     world.propose(1, "4").unwrap();
     while world.groups[&3].view().last_index < last(&world, 1).0 {
         assert!(world.deliver());

@@ -88,7 +88,7 @@ impl Disk {
             })
     }
 
-    /// Seals what is committed.
+    /// Seals the committed entries into a segment.
     pub(crate) fn close(&mut self) {
         let index = self.committed;
         self.boundary = Some(SnapshotMark {
@@ -149,7 +149,7 @@ impl Disk {
     }
 }
 
-/// Any digest will do.
+/// A stand-in checksum. These tests do not depend on the algorithm.
 fn crc32c(bytes: &[u8]) -> u32 {
     let step = |sum: u32, &byte: &u8| sum.wrapping_mul(31).wrapping_add(u32::from(byte));
     bytes.iter().fold(7, step)
@@ -342,7 +342,7 @@ pub(crate) struct World {
     pub(crate) cut_off: BTreeSet<NodeId>,
     /// Replicas whose syncs never complete.
     pub(crate) slow: BTreeSet<NodeId>,
-    /// Snapshots that leaders want shipped.
+    /// Pending snapshot offers from leaders.
     pub(crate) offers: Vec<(NodeId, SnapshotOffer)>,
     /// Whether leaders' requests to close the active segment are carried out.
     pub(crate) closes: bool,
@@ -407,7 +407,7 @@ impl World {
         world
     }
 
-    /// An empty replica that others may add.
+    /// Creates an empty replica that can later be added to the group.
     pub(crate) fn add_empty(&mut self, node: NodeId) {
         self.logs.insert(node, MemLog::default());
         self.open(node);
@@ -420,7 +420,7 @@ impl World {
         self.turn(node);
     }
 
-    /// Power is lost: what was not synced is gone.
+    /// Simulates a power loss, which discards the replica's unsynced data.
     pub(crate) fn crash(&mut self, node: NodeId) {
         self.groups.remove(&node);
         let log = &self.logs[&node];
@@ -523,7 +523,7 @@ impl World {
         true
     }
 
-    /// Delivers until nothing is on the wire.
+    /// Delivers messages until none are in flight.
     pub(crate) fn settle(&mut self) {
         for _ in 0..10_000 {
             if !self.deliver() {
@@ -577,7 +577,7 @@ impl World {
 
     /// Lets `node` win an election.
     pub(crate) fn elect(&mut self, node: NodeId) {
-        // Leases run out first.
+        // Leader leases must expire first.
         self.groups.get_mut(&node).unwrap().campaign();
         self.turn(node);
         self.settle();

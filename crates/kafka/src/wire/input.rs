@@ -64,7 +64,7 @@ impl Input {
         Ok(array)
     }
 
-    /// An unsigned varint.
+    /// Reads an unsigned varint.
     ///
     /// # Errors
     /// [`Error::Short`], [`Error::Number`].

@@ -59,6 +59,6 @@ pub trait Nullable: Sized {
     /// [`Error`].
     fn read_option(input: &mut Input) -> Result<Option<Self>, Error>;
 
-    /// As [`Wire::write`].
+    /// Like [`Wire::write`], but encodes `None` as null.
     fn write_option(value: Option<&Self>, output: &mut Output);
 }

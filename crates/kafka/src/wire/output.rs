@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Smaller slices are copied, which is cheaper than a separate buffer.
+/// Slices smaller than this are copied, which is cheaper than keeping a separate buffer.
 const PIECE_MIN: usize = 1024;
 
 /// A message being encoded.
@@ -40,7 +40,7 @@ impl Output {
         self.flexible
     }
 
-    /// Appends a copy.
+    /// Appends a copy of `bytes`.
     pub fn put(&mut self, bytes: &[u8]) {
         self.open.put_slice(bytes);
     }
@@ -60,7 +60,7 @@ impl Output {
         }
     }
 
-    /// An unsigned varint.
+    /// Writes an unsigned varint.
     pub fn varint(&mut self, mut value: u32) {
         while value >= 0x80 {
             self.open.put_u8(value as u8 | 0x80);

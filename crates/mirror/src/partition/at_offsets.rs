@@ -17,9 +17,9 @@ use crate::Error;
 use crate::source::DecodedBatch;
 use crate::written::UncheckpointedRecords;
 
-/// The target batch size, unless a record is larger or the topic's limit is lower.
+/// The preferred batch size. A larger record or a lower topic limit overrides it.
 const BATCH_BYTES: usize = 256 << 10;
-/// The target request size, unless a single batch is larger.
+/// The preferred request size. A single larger batch may exceed it.
 const CALL_BYTES: usize = 1 << 20;
 const CALL_BATCHES_MAX: usize = 1024;
 /// The maximum offset span of a batch.
@@ -84,8 +84,8 @@ impl Batches {
 }
 
 impl Partition {
-    /// Copies fetched records once the previous write is acknowledged. Otherwise they are fetched
-    /// again.
+    /// Copies fetched records if the previous write has been acknowledged. Otherwise the records
+    /// are fetched again later.
     pub(super) async fn copy_at_offsets(
         &mut self,
         parts: Vec<DecodedBatch>,

@@ -21,8 +21,8 @@ const LENGTH_END: usize = 12;
 const CHECKED_FROM: usize = 16;
 /// The attribute bit for `LogAppendTime`.
 const LOG_APPEND_TIME: u8 = 8;
-/// LZ4 frame header: the magic number's length (the flags follow it), the content-size flag, and
-/// that field's length.
+/// Constants of the LZ4 frame header: the length of the magic number, which precedes the flags; the
+/// content-size flag; and the length of the content-size field.
 const FRAME_MAGIC_LEN: usize = 4;
 const FLAG_CONTENT_LEN: u8 = 8;
 const CONTENT_LEN: usize = 8;
@@ -144,7 +144,7 @@ fn decompress(codec: Codec, packed: &[u8]) -> io::Result<Vec<u8>> {
             let Some(mut blocks) = packed.strip_prefix(SNAPPY_MAGIC) else {
                 return snappy(packed, limit);
             };
-            // Two version numbers, then length-prefixed blocks.
+            // The stream contains two version numbers, followed by length-prefixed blocks.
             blocks = blocks.get(8..).unwrap_or_default();
             while let Some((length, rest)) = blocks.split_first_chunk() {
                 let length = u32::from_be_bytes(*length) as usize;

@@ -23,7 +23,7 @@ pub(crate) use connection::Connection;
 pub use login::{Access, Login};
 pub(crate) use records::{DecodedBatch, committed};
 
-/// Supported API versions. Kafka has supported the lowest of each since 2.1.
+/// Supported API versions. Kafka has supported the lowest version in each range since release 2.1.
 mod version {
     use std::ops::RangeInclusive;
 
@@ -35,7 +35,7 @@ mod version {
     pub(super) const FIND_COORDINATOR: RangeInclusive<i16> = 1..=3;
     pub(super) const OFFSET_FETCH: RangeInclusive<i16> = 5..=7;
     pub(super) const DESCRIBE_ACLS: RangeInclusive<i16> = 1..=3;
-    /// Quotas require Kafka 2.6, and users require 2.7.
+    /// Describing quotas requires Kafka 2.6, and describing users requires Kafka 2.7.
     pub(super) const DESCRIBE_QUOTAS: RangeInclusive<i16> = 0..=1;
     pub(super) const DESCRIBE_USERS: RangeInclusive<i16> = 0..=0;
 }

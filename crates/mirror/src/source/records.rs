@@ -13,7 +13,7 @@ const LENGTH_END: usize = 12;
 /// Byte positions of the magic byte and of the last offset delta.
 const MAGIC_AT: usize = 16;
 const LAST_DELTA_AT: usize = 23;
-/// In a corrupt batch, a larger offset delta is assumed to be corrupt too.
+/// In a corrupt batch, an offset delta larger than this is assumed to be corrupt too.
 const DELTA_MAX: i64 = 10_000_000;
 
 /// The records of one batch and the offset range that it covers.
@@ -24,7 +24,7 @@ pub(crate) struct DecodedBatch {
     pub(crate) records: Result<Vec<Record>, String>,
 }
 
-/// Records of one partition in order.
+/// Returns the committed records of one partition, in order.
 pub(crate) fn committed(mut data: PartitionData) -> Vec<DecodedBatch> {
     let mut aborted = data.aborted_transactions.take().unwrap_or_default();
     aborted.sort_by_key(|one| std::cmp::Reverse(one.first_offset));

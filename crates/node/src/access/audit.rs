@@ -18,15 +18,18 @@ use crate::{Error, clock};
 
 /// Maximum queued lines.
 const WAITING_MAX: usize = 4096;
-/// Maximum distinct denials in the broker's log per window. Each is logged once.
+/// Maximum number of distinct denials written to the broker's log per hour. Each denial is logged
+/// once.
 const LOGGED_MAX: usize = 1000;
 
 const LOG_WINDOW: Duration = Duration::from_secs(3600);
-/// Maximum failed user names logged per host, so that invented names cannot crowd out other events.
+/// Maximum number of user names logged per host for failed authentications, so that invented names
+/// cannot crowd out other events.
 const NAMES_OF_HOST_MAX: u32 = 20;
 /// Maximum unauthenticated connections logged per client name and host.
 const CONNECTIONS_OF_CLIENT_MAX: u32 = 5;
-/// Maximum logins tracked for deduplication. Beyond it, some are audited again.
+/// Maximum number of authentications tracked for deduplication. Above this limit, some
+/// authentications are audited more than once.
 const LOGINS_MAX: usize = 10_000;
 /// The action name of a login.
 pub(crate) const LOGIN: &str = "log in";
@@ -34,7 +37,7 @@ pub(crate) const LOGIN: &str = "log in";
 /// A request's origin, which helps to find applications that do not authenticate yet.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(crate) struct Source<'a> {
-    /// IP address.
+    /// The client's IP address.
     pub(crate) host: &'a str,
     /// The listener's configuration key.
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -42,7 +45,7 @@ pub(crate) struct Source<'a> {
     /// The client ID or user agent.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(crate) client: &'a str,
-    /// IP address and port.
+    /// The client's IP address and port.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(crate) connection: &'a str,
 }
@@ -173,7 +176,7 @@ impl Audit {
         }
     }
 
-    /// Logs a denial once per window. Returns true if it was logged.
+    /// Logs a denial at most once per one-hour window. Returns true if it was logged.
     pub(crate) fn log_once(&self, entry: &Entry<'_>) -> bool {
         let (user, source) = (entry.user, entry.source);
         let client = format!("{} {} {}", source.host, source.listener, source.client);

@@ -33,9 +33,9 @@ pub(crate) struct User {
 pub(crate) enum Validity {
     /// Valid for the lifetime of the connection.
     Connected,
-    /// While the user exists in the metadata. Used for passwords.
+    /// Valid while the user exists in the metadata. Used for passwords.
     Listed,
-    /// Until this time, in milliseconds since the Unix epoch. Used for tokens.
+    /// Valid until this time, in milliseconds since the Unix epoch. Used for tokens.
     Until(i64),
 }
 
@@ -59,8 +59,8 @@ pub(crate) struct AccessControl {
     metrics_users: Vec<String>,
     /// Recently verified passwords.
     pub(crate) password_cache: PasswordCache,
-    /// Limits concurrent password hashing (about 1 ms of CPU each), so that guessing cannot occupy
-    /// every core.
+    /// Limits concurrent password hashing (about 1 ms of CPU time per hash), so that password
+    /// guessing cannot occupy every core.
     pub(crate) hashes: Semaphore,
     pub(crate) audit: Audit,
     pub(crate) throttles: Throttles,
@@ -134,7 +134,7 @@ impl AccessControl {
     pub(crate) fn audit_unauthenticated(&self, source: Source<'_>) {
         let why = "the client does not log in";
         let entry = Entry::new("", source, LOGIN.to_owned(), "would be refused", why);
-        // Deduplicate, because this happens on every request.
+        // Deduplicate the entries, because an unauthenticated caller triggers one on every request.
         if self.audit.log_once(&entry) {
             self.audit.write(&entry);
         }

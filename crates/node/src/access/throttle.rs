@@ -1,4 +1,5 @@
-//! Token buckets for quotas. A request over the quota is accepted, and the next one is delayed.
+//! Token buckets for quotas. A request that exceeds the quota is accepted, and the next request is
+//! delayed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,19 +10,21 @@ use timberline_state::access::{Access, Entity, Flow, limit};
 
 /// Burst allowance after an idle period, in seconds of quota.
 const BURST_S: f64 = 1.0;
-/// Longest throttle time. Debt beyond it is dropped, since a request that is held longer times out.
-/// Fetches keep their debt: they can be completed without records.
+/// Maximum throttle time. Excess usage that would need a longer delay is ignored, because the
+/// delayed request would time out. Fetches are charged in full, because they can be completed
+/// without records.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Above this many buckets, those without debt are evicted.
+/// When there are more token buckets than this, those with a non-negative balance are evicted.
 const BUCKETS_MAX: usize = 10_000;
 
-/// A balance in bytes or microseconds. A negative balance is debt.
+/// A token bucket, whose balance is in bytes or microseconds. A negative balance means that the
+/// quota was exceeded.
 struct Bucket {
     amount: f64,
-    /// When the balance was last updated. It grows by `rate` per second.
+    /// When the balance was last updated. The balance grows by `rate` per second.
     at: Instant,
     rate: f64,
-    /// See [`WAIT_MAX`].
+    /// Whether excess usage is charged in full, even beyond [`WAIT_MAX`].
     keeps_debt: bool,
 }
 
@@ -116,7 +119,7 @@ mod tests {
         // Idle time earns at most one second of credit.
         assert_eq!(bucket.take(1000.0, 1000.0, at(60_000)), Duration::ZERO);
         assert_eq!(bucket.take(1000.0, 100_000.0, at(60_000)), WAIT_MAX);
-        // Waiting for the throttle time clears the debt.
+        // After the throttle time has passed, the balance is no longer negative.
         assert_eq!(bucket.take(1000.0, 0.0, at(90_000)), Duration::ZERO);
         bucket.keeps_debt = true;
         assert_eq!(bucket.take(1000.0, 100_000.0, at(90_000)), WAIT_MAX);

@@ -1,27 +1,28 @@
-//! Computes the cluster time. Pure: all clock readings are passed in.
+//! Computes the cluster time. This module is pure: all clock readings are passed in.
 //!
 //! A clock is represented by its *offset*: its wall time minus this broker's monotonic (steady)
 //! clock, which includes suspends. The offset is constant until the wall clock is set.
 //!
-//! - The cluster time is the median of the brokers' clocks once a majority is close to it. Until
-//!   then the local clock is used. If the majority is lost later, time advances with the monotonic
-//!   clock.
-//! - Small differences are corrected gradually. A jump is adopted after it has lasted several
+//! - The cluster time is the median of the brokers' clocks once a majority of them are close to
+//!   that median. Until then the local clock is used. If the majority is lost later, time advances
+//!   with the monotonic clock.
+//! - Small differences are corrected gradually. A clock jump is adopted after it has lasted several
 //!   minutes.
-//! - A jump never increases ages: they are counted from the jump. At startup a jump cannot be
-//!   distinguished from downtime, so the newest time in the logs is trusted for an hour.
+//! - A clock jump never increases the age of stored data: ages are counted from the jump. At
+//!   startup a jump cannot be distinguished from downtime, so the newest time in the logs is
+//!   trusted for an hour.
 
 use timberline_storage::Ages;
 
 /// A wall clock within this many ms of the cluster time is used unchanged.
 pub(crate) const NEAR_MS: i64 = 500;
-/// A difference of more than this many ms is a jump.
+/// A clock difference of more than this many ms counts as a clock jump.
 pub(crate) const JUMP_MS: i64 = 60_000;
 /// Gradual correction is limited to the elapsed time divided by this value.
 const CATCH_UP: i64 = 10;
-/// A jump is adopted after it has lasted this many ms.
+/// The cluster time follows a clock jump once the jump has lasted this many ms.
 const FOLLOW_AFTER_MS: i64 = 5 * 60_000;
-/// Downtime counts toward ages only this many ms after startup.
+/// Delay after startup, in ms, before the broker's downtime counts toward the age of stored data.
 const START_MS: i64 = 3_600_000;
 /// Without peers, the local clock overrides log timestamps after this many ms without a jump.
 const ALONE_MS: i64 = 24 * 3_600_000;
@@ -39,7 +40,7 @@ pub(crate) struct ClockReadings<'a> {
     pub(crate) brokers: usize,
 }
 
-/// The effect of an update.
+/// The effect of new clock readings on the cluster time.
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -55,17 +56,18 @@ pub enum Change {
 #[derive(Debug)]
 pub(crate) struct AgreedTime {
     offset_ms: i64,
-    /// A majority has agreed.
+    /// Whether a majority of the brokers has agreed on the time.
     settled: bool,
-    /// A majority that includes other brokers has agreed.
+    /// Whether a majority that includes other brokers has agreed on the time.
     compared: bool,
     updated_ms: i64,
     /// The offset of a pending jump, and when it was first seen.
     jump: Option<(i64, i64)>,
     jumped_ms: i64,
-    /// The monotonic time until which ages use a lower offset, and that offset.
+    /// A monotonic deadline, and the lower clock offset that is used to compute the age of stored
+    /// data until that deadline.
     start: Option<(i64, i64)>,
-    /// The offset for computing ages, unless `start` applies.
+    /// The clock offset for computing the age of stored data, unless `start` applies.
     ages_ms: i64,
     /// See [`Ages::since_ms`].
     since_ms: i64,
@@ -73,7 +75,8 @@ pub(crate) struct AgreedTime {
 }
 
 impl AgreedTime {
-    /// Starts from the local clock and the age reference time from before the restart.
+    /// Initializes the time from the local clock and from the reference time that was used for data
+    /// ages before the restart.
     pub(crate) fn new(steady_ms: i64, own_ms: i64, before: Option<Ages>) -> AgreedTime {
         let offset_ms = own_ms - steady_ms;
         AgreedTime {
@@ -96,18 +99,18 @@ impl AgreedTime {
         self.offset_ms
     }
 
-    /// Whether a majority has agreed.
+    /// Whether a majority of the brokers has agreed on the time.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled
     }
 
-    /// How far the local clock is ahead of the cluster time or, without agreement, of the most
-    /// distant clock.
+    /// How far the local clock is ahead of the cluster time. If the brokers do not agree, the
+    /// comparison is with the clock that differs most.
     pub(crate) fn off_ms(&self) -> i64 {
         self.off_ms
     }
 
-    /// The reference time for computing ages.
+    /// The reference time for computing the age of stored data.
     pub(crate) fn ages(&self, steady_ms: i64) -> Ages {
         let start = self.start.filter(|(until, _)| steady_ms < *until);
         let offset_ms = start.map_or(self.ages_ms, |(_, known)| known.min(self.ages_ms));
@@ -117,7 +120,7 @@ impl AgreedTime {
         }
     }
 
-    /// Whether this time is trusted over later timestamps in a log.
+    /// Whether the agreed time takes precedence over later timestamps in a log.
     pub(crate) fn is_sure(&self, steady_ms: i64) -> bool {
         self.compared || steady_ms - self.jumped_ms >= ALONE_MS
     }
@@ -222,7 +225,8 @@ mod tests {
     /// The correct wall-clock time when the monotonic clock is zero.
     const BEGAN: i64 = 56 * YEAR;
 
-    /// A broker that updates every second. The true time is `BEGAN` plus the monotonic clock.
+    /// A simulated broker that updates its time every second. The true time is `BEGAN` plus the
+    /// monotonic clock.
     struct World {
         agreed: AgreedTime,
         steady_ms: i64,
@@ -268,7 +272,7 @@ mod tests {
             self.agreed.offset_ms() - BEGAN
         }
 
-        /// Whether a record has expired whose timestamp is `stamped`, relative to `BEGAN`.
+        /// Whether a record with the timestamp `stamped`, relative to `BEGAN`, has expired.
         fn is_over(&self, stamped: i64, kept: i64) -> bool {
             let ages = self.agreed.ages(self.steady_ms);
             ages.is_over(BEGAN + stamped, kept as u64)

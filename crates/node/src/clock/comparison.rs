@@ -1,5 +1,6 @@
 //! Compares a broker's wall clock with those of its peers to derive the cluster time and the
-//! reference time for ages. Reads no clock, so that a simulator can control them all.
+//! reference time for the age of stored data. Reads no clock itself, so that a simulator can
+//! control every clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,9 +20,9 @@ pub(super) const SKEW_WARNING_MS: i64 = 5_000;
 #[cfg_attr(not(feature = "simulation"), allow(dead_code))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// Computes ages from the local clock alone.
+    /// Computes the age of stored data from the local clock alone.
     AgeByOwnClock,
-    /// Ignores the age reference time saved before a restart.
+    /// Ignores the reference time for data ages that was saved before a restart.
     ForgetAges,
 }
 
@@ -31,7 +32,7 @@ pub(super) fn newest_ms(logs: &[Arc<Log>]) -> Option<i64> {
     newest_ms.filter(|newest| *newest > 0)
 }
 
-/// The age reference time when the broker last stopped.
+/// The reference time for the age of stored data, as of the broker's last stop.
 pub fn ages_before(store: &Store, logs: &[Arc<Log>]) -> Option<Ages> {
     store.saved_ages().or(newest_ms(logs).map(Ages::at))
 }
@@ -39,8 +40,8 @@ pub fn ages_before(store: &Store, logs: &[Arc<Log>]) -> Option<Ages> {
 #[derive(Clone, Copy, Debug)]
 struct PeerReading {
     at_ms: i64,
-    /// The peer's wall clock minus the local monotonic clock. `None` if its version does not report
-    /// it.
+    /// The peer's wall clock minus the local monotonic clock. `None` if the peer is too old to
+    /// report its time.
     offset_ms: Option<i64>,
 }
 
@@ -93,7 +94,7 @@ impl Comparison {
         self.agreed.off_ms()
     }
 
-    /// The reference time for computing ages.
+    /// The reference time for computing the age of stored data.
     pub fn ages(&self, steady_ms: i64) -> Ages {
         match self.injected_bug {
             Some(Bug::AgeByOwnClock) => {
@@ -103,8 +104,8 @@ impl Comparison {
         }
     }
 
-    /// The append time of a record that follows one stamped `last_ms`. Never earlier than
-    /// `last_ms`, unless that came from a wrong clock.
+    /// Returns the append time of a new record, given the previous record's time `last_ms`. The
+    /// result is never earlier than `last_ms`, unless `last_ms` came from a wrong clock.
     pub fn append_time_ms(&self, steady_ms: i64, now_ms: i64, last_ms: i64) -> i64 {
         match last_ms - now_ms > JUMP_MS && self.agreed.is_sure(steady_ms) {
             true => now_ms,

@@ -85,13 +85,13 @@ impl Clock {
         }
     }
 
-    /// The reference time for computing ages.
+    /// The reference time for computing the age of stored data.
     pub(crate) fn ages(&self) -> Ages {
         self.state.lock().comparison.ages(self.steady_ms())
     }
 
-    /// The append time of a record that follows one stamped `last_ms`. Never earlier than
-    /// `last_ms`, unless that came from a wrong clock.
+    /// Returns the append time of a new record, given the previous record's time `last_ms`. The
+    /// result is never earlier than `last_ms`, unless `last_ms` came from a wrong clock.
     pub(crate) fn append_time_ms(&self, now_ms: i64, last_ms: i64) -> i64 {
         if last_ms <= now_ms {
             return now_ms;

@@ -25,20 +25,21 @@ use timberline_state::metadata::plan::directory_abandoned;
 
 /// Interval between polls of the seeds.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval for logging the reason for waiting. Not counted in polls, which take a second each if a
-/// firewall drops packets.
+/// Interval for logging why the broker is waiting. It is a duration rather than a number of polls,
+/// because each poll takes a second if a firewall drops packets.
 const LOGGED_EVERY: Duration = Duration::from_secs(3);
-/// Delay before reporting the wait, so that starting brokers in sequence stays quiet.
+/// Delay before reporting that the broker is waiting for seeds, so that starting brokers one after
+/// another produces no reports.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Delay and interval for reporting a wait for metadata. Longer than an election.
 const METADATA_REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a permanent rejection is retried. A broker with a new disk may return before the
-/// keepalive has detected that it left.
+/// How long the broker keeps retrying after a seed rejects it with a permanent error. A broker with
+/// a new disk may return before the keepalive has detected that it left.
 pub(super) const REFUSED_FOR: Duration = Duration::from_secs(5);
 /// Timeout for the seeds to report their cluster ID at startup.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
-/// A duplicate of this broker counts as running if seeds report it for this long. A stopped one
-/// disappears within a second.
+/// A duplicate of this broker counts as running if the seeds report it for this long. The seeds
+/// stop reporting a stopped broker within a second.
 const DUPLICATE_GRACE: Duration = Duration::from_secs(2);
 /// Number of voters in the metadata group.
 pub(super) const VOTERS: usize = 3;
@@ -177,8 +178,8 @@ fn bootstrap_blocker(responses: &[Option<pb::StatusResponse>], seeds: &[String])
             "all seeds must respond to bootstrap a cluster, and these do not: {silent}"
         ));
     }
-    // The original directories together recreate the same cluster. A new directory among them would
-    // create a different one.
+    // The original data directories together recreate the same cluster. If one directory were new,
+    // they would create a different cluster.
     let had_one =
         requests.filter(|(response, _)| response.as_ref().is_some_and(|a| a.has_lost_cluster));
     let had_one: Vec<&str> = had_one.map(|(_, seed)| seed.as_str()).collect();
@@ -407,7 +408,8 @@ async fn enter(
         };
         match peers.join(seed, request).await {
             Ok(joined) if joined.cluster_id == found.cluster_id => {
-                // Trust the brokers that will send the metadata before it lists them.
+                // Trust the brokers that will send the metadata, even though the local metadata
+                // does not list them yet.
                 known
                     .iter()
                     .for_each(|response| trust_responder(node, response));
@@ -575,7 +577,7 @@ mod tests {
         had_one(&mut responses[1]);
         let reason = bootstrap_blocker(&responses, &seeds).unwrap();
         assert!(reason.ends_with(": b:1"), "{reason}");
-        // Together they are the original initial brokers.
+        // Together, these seeds are the brokers that originally bootstrapped the cluster.
         responses.iter_mut().for_each(had_one);
         assert_eq!(bootstrap_blocker(&responses, &seeds), None);
         responses[0] = None;

@@ -22,7 +22,7 @@ const BURIED_AT_ONCE: usize = 20_000;
 /// Retry interval if the controller is too old to support the request.
 const UNKNOWN_FOR: Duration = Duration::from_secs(60);
 
-/// State kept between passes.
+/// State kept between cleanup passes.
 #[derive(Default)]
 pub(super) struct Cleanup {
     /// The earliest time to retry an unsupported request.
@@ -30,7 +30,7 @@ pub(super) struct Cleanup {
 }
 
 impl Cleanup {
-    /// Runs one pass. Called on every broker.
+    /// Runs one cleanup pass. Called on every broker.
     pub(super) async fn round(&mut self, core: &Arc<Core>) {
         let waits = self.not_before.is_some_and(|at| Instant::now() < at);
         if !waits && let Err(error) = report_deleted(core).await {

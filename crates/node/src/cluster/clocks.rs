@@ -13,7 +13,7 @@ use crate::peer::Peers;
 
 /// Interval between clock updates.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of updates per poll of the peers, once a majority has agreed.
+/// The number of clock updates between polls of the peers, once a majority has agreed on the time.
 const UPDATES_PER_POLL: u32 = 10;
 /// Bounds, in seconds, on how often the time is saved; the interval is derived from
 /// `log.housekeeping_interval`. After a restart, retention and compaction resume from the last

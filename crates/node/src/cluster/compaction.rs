@@ -1,9 +1,9 @@
-//! Coordinates compaction: replicas exchange their progress, leaders make decisions, and all
-//! replicas compare digests.
+//! Coordinates compaction: replicas exchange their progress, leaders decide what to compact, and
+//! all replicas compare digests.
 //!
-//! A pass runs with each retention check, on freshly confirmed metadata. No requests are sent for a
-//! partition whose replicas have all reached its last decision and been compared. Planning and
-//! compaction itself are in `timberline_storage`.
+//! A pass runs with each retention check, after the local metadata has been verified to be current.
+//! No requests are sent for a partition once all its replicas have carried out the last compaction
+//! decision and compared their digests. Planning and compaction itself are in `timberline_storage`.
 
 pub(crate) mod reports;
 
@@ -21,11 +21,12 @@ use crate::core::Core;
 use crate::partition::{Partition, TopicHandle};
 use crate::shard::Work;
 
-/// The reports received in this pass, by replica.
+/// The compaction progress reports received in this pass, by replica.
 type Reports = HashMap<u64, CompactionReport>;
 
 impl Core {
-    /// How a topic is compacted; `None` if it is not, or the cluster's feature level is too low.
+    /// Returns a topic's compaction policy, or `None` if the topic is not compacted or the
+    /// cluster's feature level is too low.
     pub(crate) fn compaction_policy(&self, config: &TopicConfig) -> Option<CompactionPolicy> {
         let settings = config.compaction?;
         (self.metadata.table().feature_level() >= COMPACTION_LEVEL).then_some(CompactionPolicy {
@@ -61,15 +62,16 @@ struct CompactedReplica {
     others: Vec<Member>,
 }
 
-/// State kept between passes.
+/// State kept between compaction passes.
 #[derive(Default)]
 pub(crate) struct CompactionPasses {
-    /// The last fully compared result of each local replica.
+    /// For each local replica, the last compaction result that was compared with all other
+    /// replicas.
     compared: HashMap<ReplicaId, Reached>,
 }
 
 impl CompactionPasses {
-    /// Runs one pass.
+    /// Runs one pass of compaction coordination.
     pub(crate) async fn run(&mut self, core: &Arc<Core>) {
         let replicas = compacted(core);
         let before = std::mem::take(&mut self.compared);
@@ -129,8 +131,8 @@ fn compacted(core: &Core) -> Vec<CompactedReplica> {
 }
 
 impl CompactedReplica {
-    /// Compares the digest with the other replicas'. A replica that differs from a majority counts
-    /// as damaged. Returns false if reports are still missing.
+    /// Compares this replica's digest with those of the other replicas. A replica that differs from
+    /// a majority counts as damaged. Returns false if reports are still missing.
     fn compare(&self, core: &Core, own: &CompactionReport, reports: &Reports) -> bool {
         let is_as_far =
             |other: &&CompactionReport| other.state.reached.goal.covers(&own.state.reached.goal);
@@ -160,7 +162,8 @@ impl CompactedReplica {
         is_final
     }
 
-    /// Proposes the next decision, if one is due and this replica is the leader. Blocking.
+    /// Proposes the next compaction decision, if one is due and this replica is the leader.
+    /// Blocking.
     fn decide(&self, core: &Core, reports: &Reports) {
         let (partition, lead) = (&self.partition, self.partition.lead());
         let policy = core.compaction_policy(&self.topic.config.load());

@@ -30,13 +30,13 @@ use crate::peer::internal_request;
 /// Internal RPC that requests a majority-confirmed metadata revision from the controller.
 pub(crate) const CONFIRM: &str = "internal.Confirm";
 
-/// Checks whether a data directory is still registered to its broker. Older brokers reject this
-/// request.
+/// Internal RPC that checks whether a data directory is still registered to its broker. Older
+/// brokers reject this request.
 pub(crate) const REGISTERED: &str = "internal.Registered";
 
-/// Interval between background confirmations.
+/// Interval between background checks that the local metadata is current.
 const RENEW_EVERY: Duration = Duration::from_secs(2);
-/// Timeout for the local table to reach the controller's revision.
+/// Timeout for the local metadata to reach the controller's revision.
 const TABLE_WAIT: Duration = Duration::from_secs(1);
 /// Timeout for peers to report this broker's registration status.
 const STANDING_WAIT: Duration = Duration::from_secs(1);
@@ -155,7 +155,8 @@ impl Core {
         terms::confirm_leadership(&self.cluster, partitions).await
     }
 
-    /// Confirms the metadata periodically, so that elections need not wait for a confirmation.
+    /// Periodically verifies that the local metadata is current, so that elections need not wait
+    /// for that check.
     pub(crate) async fn keep_current(self: Arc<Self>) {
         loop {
             let renewed = self
@@ -178,7 +179,7 @@ pub(crate) enum RegistrationStatus {
     Replaced(String),
     /// The broker was removed.
     Removed(String),
-    /// The status cannot be confirmed now.
+    /// The status cannot be checked against current metadata now.
     Unconfirmed,
     /// The peers do not support the request, or the local metadata lists no peers yet.
     Unavailable,
@@ -187,7 +188,8 @@ pub(crate) enum RegistrationStatus {
 const REPLACED: &str = "another data directory has taken this broker's place in the cluster";
 const REMOVED: &str = "this broker was removed from the cluster";
 
-/// Requests this data directory's status from all peers. The first confirmed response wins.
+/// Requests this data directory's status from all peers. Uses the first response that is based on
+/// metadata known to be current.
 pub(crate) async fn registration_status(core: &Core, me: &pb::PeerIdentity) -> RegistrationStatus {
     let Some(peers) = core.cluster.peers() else {
         return RegistrationStatus::Registered;
@@ -222,11 +224,11 @@ pub(crate) async fn registration_status(core: &Core, me: &pb::PeerIdentity) -> R
     }
 }
 
-/// Handles [`REGISTERED`] using freshly confirmed metadata. Returns the reason for rejection, or an
-/// empty string.
+/// Handles [`REGISTERED`] after verifying that the local metadata is current. Returns the reason
+/// for rejection, or an empty string.
 ///
 /// # Errors
-/// `NO_LEADER`: the metadata cannot be confirmed now.
+/// `NO_LEADER`: the metadata cannot be verified now.
 pub(crate) async fn handle_registered(
     core: &Core,
     asker: &pb::PeerIdentity,

@@ -32,9 +32,9 @@ use timberline_state::metadata::leadership::leaders;
 use timberline_state::metadata::moves;
 use timberline_state::metadata::table::{DEFAULTS, Table};
 
-/// Maximum interval between passes. A state change triggers an earlier pass.
+/// Maximum interval between reconciliation passes. A state change triggers an earlier pass.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
-/// Delay that lets one pass handle a burst of changes.
+/// Delay that lets one reconciliation pass handle several changes made in quick succession.
 const RECONCILE_DELAY: Duration = Duration::from_millis(100);
 /// Interval between leadership transfers to preferred leaders.
 const LEADERS_EVERY: Duration = Duration::from_secs(3);
@@ -47,7 +47,7 @@ const TRANSFER_WAIT: Duration = Duration::from_secs(3);
 /// Maximum concurrent leadership transfers.
 const TRANSFERS_AT_ONCE: usize = 16;
 
-/// Runs until the broker drains.
+/// Runs reconciliation passes until the broker drains.
 pub(crate) async fn run(core: Arc<Core>, node: Arc<Identity>) {
     let seeds = core.config.cluster.seeds.0.clone();
     let mut changes = core.cluster.changes();
@@ -167,9 +167,10 @@ impl Reconciler {
     }
 
     /// Handles a peer that does not recognize this broker or its data directory. Either side's
-    /// metadata may be stale, so only confirmed metadata decides.
+    /// metadata may be stale, so the decision uses only metadata verified to be current.
     async fn stop_or_rejoin(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
-        // If already admitted, the broker was hung or disconnected. Otherwise it was stopped.
+        // If this data directory was already accepted since startup, the broker was hung or
+        // disconnected. Otherwise the broker was stopped.
         let was_here = core.metadata.is_admitted();
         match confirm::registration_status(core, &node.identity()).await {
             RegistrationStatus::Registered => node.set_replaced(false),
@@ -184,8 +185,9 @@ impl Reconciler {
         }
     }
 
-    /// Rejoins after this broker ID was used with another data directory that is no longer running.
-    /// That directory's data is lost, and this one joins as if new. Peers ignore it until then.
+    /// Rejoins after this broker ID was used with another data directory that is no longer in use.
+    /// The other directory's data is lost, and the local directory joins as if it were new. Peers
+    /// ignore this broker until it has rejoined.
     async fn rejoin(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
         let me = node.without_start();
         // The local metadata may list no brokers yet.
@@ -280,7 +282,7 @@ impl Reconciler {
     }
 
     async fn act(&self, core: &Arc<Core>, action: &Action, now_ms: i64) {
-        // Plan again on the current table, which may have changed.
+        // Plan again on the current cluster metadata, which may have changed.
         let plan = |table: &Table| action.plan(table, now_ms).ok_or_else(idle);
         match core.metadata.change("", plan).await {
             Ok(_) => tracing::info!(?action, "controller"),
@@ -316,8 +318,8 @@ async fn register_self(core: &Arc<Core>, me: &pb::PeerIdentity) {
     if error.reason != Some(Reason::NoLeader) {
         return;
     }
-    // Older brokers do not learn a new address from a hello, so they cannot notify this broker of
-    // the controller. Register through them instead.
+    // Older brokers do not learn a new address from the peer handshake, so they cannot notify this
+    // broker of the controller. Register through them instead.
     let live = core.cluster.connected_brokers();
     let brokers = core.cluster.brokers();
     let others = brokers.iter().filter(|(id, _)| **id != me.broker_id);

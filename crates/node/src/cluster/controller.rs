@@ -16,10 +16,11 @@ use crate::peer::{KNOWS_KAFKA, internal_request};
 
 /// The feature levels that this version supports.
 const FEATURES: (u32, u32) = (FEATURE_LEVEL_MIN, FEATURE_LEVEL_MAX);
-/// The levels assumed for brokers newer than the first release that do not report any.
+/// The feature levels assumed for a broker that is newer than the first release but does not report
+/// its levels.
 const FEATURES_UNREPORTED: (u32, u32) = (FEATURE_LEVEL_MIN, KEPT_LEVEL);
 
-/// Registers a broker in the metadata.
+/// Internal RPC that registers a broker in the metadata.
 pub(crate) const REGISTER: &str = "internal.Register";
 
 /// The feature levels that a broker supports. Older brokers do not report them; the first release
@@ -78,7 +79,8 @@ pub(crate) async fn register(
     if registration.is_known(&core.metadata.table()) {
         return Ok(());
     }
-    // A broker whose earlier data directory was restored may already be connected with it.
+    // A broker whose earlier data directory was restored may already be connected using that
+    // directory.
     let peers = core.cluster.peers();
     let runs_on = peers.and_then(|peers| peers.directory_of(registration.id));
     let lives = core.cluster.live_brokers().contains(&registration.id)

@@ -16,7 +16,7 @@ use crate::peer::internal_request;
 use crate::refusals;
 use crate::shard::Work;
 
-/// Requests that the leader transfer leadership.
+/// Internal RPC that makes a leader transfer its leadership.
 pub(crate) const TRANSFER: &str = "internal.Transfer";
 
 /// Timeout for a leadership transfer.

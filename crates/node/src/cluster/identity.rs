@@ -21,13 +21,14 @@ use timberline_state::metadata::table::Boot;
 pub(crate) struct Identity {
     /// The reported identity. The cluster ID is added once known.
     identity: pb::PeerIdentity,
-    /// Identifies the current boot of the data directory.
+    /// Identifies the current broker start (boot) on this data directory.
     boot: Boot,
-    /// This broker's replica of the metadata group.
+    /// The Raft ID of this broker's metadata replica.
     metadata_node: AtomicU64,
     cluster: Arc<Cluster>,
     own_cluster: RwLock<Option<OwnCluster>>,
-    /// The data directory's cluster history. `None` until it has been read.
+    /// Whether the data directory has belonged to a cluster. `None` until the directory has been
+    /// read.
     past: watch::Sender<Option<DirectoryHistory>>,
     /// Whether a peer does not know this broker, or has a different data directory registered under
     /// its ID.
@@ -60,7 +61,7 @@ pub(crate) enum DirectoryHistory {
     New,
     /// The directory belongs to a known cluster.
     Known,
-    /// The directory belonged to a cluster, but damage hides which one.
+    /// The directory belonged to a cluster, but the cluster cannot be identified because of damage.
     Hidden,
 }
 
@@ -91,7 +92,7 @@ impl Identity {
         let _ = self.metadata.set(Arc::clone(log));
     }
 
-    /// This broker's replica of the metadata group.
+    /// The Raft ID of this broker's metadata replica.
     pub(crate) fn metadata_node(&self) -> NodeId {
         self.metadata_node.load(Ordering::Acquire)
     }
@@ -122,14 +123,14 @@ impl Identity {
         *self.own_cluster.write() = Some(found);
     }
 
-    /// Sets the directory's history, once. For a known cluster, call [`Identity::set_own_cluster`]
-    /// first.
+    /// Records, once, whether the directory has belonged to a cluster. For a known cluster, call
+    /// [`Identity::set_own_cluster`] first.
     pub(crate) fn set_past(&self, past: DirectoryHistory) {
         self.past.send_replace(Some(past));
     }
 
-    /// Waits until the directory's history has been read. Reporting "no cluster" earlier could let
-    /// other seeds bootstrap one.
+    /// Waits until it is known whether the directory has belonged to a cluster. Reporting "no
+    /// cluster" earlier could let other seeds bootstrap a new cluster.
     pub(crate) async fn past(&self) -> DirectoryHistory {
         let mut past = self.past.subscribe();
         let known = past.wait_for(Option::is_some).await;
@@ -166,8 +167,8 @@ impl Identity {
         trusted.insert(identity.broker_id, identity.clone());
     }
 
-    /// Stops trusting brokers that the metadata lists. From now on the metadata decides, including
-    /// about their removal.
+    /// Removes the brokers that the metadata lists from the provisionally trusted set. From then
+    /// on, only the metadata determines whether they are members.
     pub(crate) fn leave_to_metadata(&self, known: impl Fn(i32) -> bool) {
         self.trusted.write().retain(|broker, _| !known(*broker));
     }
@@ -182,7 +183,7 @@ impl Identity {
         std::mem::take(&mut *self.advertised.lock())
     }
 
-    /// Identifies the current boot of the data directory.
+    /// Identifies the current broker start (boot) on this data directory.
     pub(crate) fn boot(&self) -> Boot {
         self.boot
     }
@@ -193,8 +194,9 @@ impl Identity {
         versions.is_some_and(|versions| versions.common >= KNOWS_BOOTS)
     }
 
-    /// Like [`Identity::identity`], without the boot number. The registered boot must not be
-    /// overwritten before it has been checked, because it reveals an older copy of the directory.
+    /// Like [`Identity::identity`], without the boot number. The registered boot number must not be
+    /// overwritten before it has been checked, because the check detects an outdated copy of the
+    /// data directory.
     pub(crate) fn without_start(&self) -> pb::PeerIdentity {
         pb::PeerIdentity {
             boot: 0,

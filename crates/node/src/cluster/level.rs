@@ -16,9 +16,9 @@ use crate::core::Core;
 
 /// Internal RPC that makes the controller raise the feature level to [`KEPT_LEVEL`].
 pub(crate) const RAISE: &str = "internal.RaiseLevel";
-/// Timeout for raising the level.
+/// Timeout for raising the feature level.
 const RAISED_WITHIN: Duration = Duration::from_secs(2);
-/// Retry interval while some broker does not support the level.
+/// Retry interval while some broker does not support the feature level.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 fn is_compact_only(topic: &Topic) -> bool {
@@ -31,8 +31,8 @@ pub(crate) fn outdates_first_release(table: &Table) -> bool {
     table.feature_level() >= KEPT_LEVEL || table.topics().any(|topic| is_compact_only(topic))
 }
 
-/// The feature level of a new cluster: `wanted`, unless an initial broker is too old, or topics
-/// exist because only the bootstrap command was lost.
+/// Returns the feature level of a new cluster. This is `wanted`, except if an initial broker is too
+/// old or if topics already exist. Topics exist when only the bootstrap command was lost.
 pub(crate) fn at_bootstrap(table: &Table, wanted: u32) -> u32 {
     let is_new = table.topic_count() == 0 && plan::raise_feature_level(table, wanted).is_ok();
     if is_new { wanted } else { 0 }
@@ -69,8 +69,8 @@ impl Core {
         }
     }
 
-    /// Raises the level for a classic group. If that fails, members must rejoin after a coordinator
-    /// change.
+    /// Raises the feature level for a classic consumer group. If that fails, members must rejoin
+    /// after a coordinator change.
     pub(crate) async fn raise_level_for_groups(&self) {
         if self.excludes_first_release() {
             return;
@@ -97,7 +97,8 @@ impl Core {
         }
     }
 
-    /// Raises the level for topics created before that was possible. Runs on the controller.
+    /// Raises the feature level for compacted topics that were created before the level could be
+    /// raised. Runs on the controller.
     pub(crate) async fn raise_level_for_topics(&self) {
         let is_due = {
             let table = self.metadata.table();

@@ -24,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Links {
-    /// Each broker's advertised address and its registered address at that time. Valid until the
-    /// registered address changes.
+    /// For each broker, the address that it advertised and the address that was registered for it
+    /// at that time. An entry is valid until the registered address changes.
     found: BTreeMap<i32, (PeerInfo, String)>,
     /// Pending seed requests, in separate tasks so that a hung seed blocks nothing.
     status_requests: JoinSet<Option<pb::StatusResponse>>,
@@ -116,7 +116,7 @@ impl Links {
     }
 }
 
-/// Whether the broker's data directory was abandoned.
+/// Whether the broker's data directory was abandoned in an unclean recovery.
 fn is_abandoned(generation: &Generation, broker: &pb::PeerIdentity) -> bool {
     Uuid::from_slice(&broker.directory_id).is_ok_and(|directory| generation.is_abandoned(directory))
 }

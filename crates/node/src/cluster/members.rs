@@ -18,7 +18,7 @@ use timberline_state::metadata::table::{Broker, BrokerState};
 struct Seat {
     node: NodeId,
     rack: String,
-    /// The broker is being decommissioned, so another should take its vote.
+    /// The broker is being decommissioned, so another broker should replace it as a voter.
     leaves: bool,
 }
 
@@ -41,7 +41,7 @@ pub(super) async fn reconcile(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
     let voters = membership.voters.iter().chain(&membership.outgoing);
     let voters = match view.membership_kept {
         true => voters.map(|member| member.broker).collect(),
-        // Votes that were just removed may still be needed.
+        // Voters that were just removed may still be needed for a quorum.
         false => seats.keys().copied().collect(),
     };
     let changes = next_change(&view, &seats);

@@ -19,7 +19,7 @@ use crate::shard::Work;
 use timberline_state::metadata::control::Action;
 use timberline_state::metadata::table::{Partition, Replica, Table, id_bytes};
 
-/// Reports a finished reassignment.
+/// Internal RPC that reports a finished reassignment.
 pub(crate) const FINISH_REASSIGN: &str = "internal.FinishReassign";
 
 /// The error for a plan that is no longer needed.
@@ -293,8 +293,8 @@ mod tests {
         }
     }
 
-    /// The new replica's disk was lost after the group had removed the old replica, so the change
-    /// is reverted.
+    /// The new replica's disk was lost after the group had removed the old replica, so the
+    /// reassignment is reverted.
     #[test]
     fn a_change_ends_without_a_replica_that_was_lost() {
         let mut partition = to(&[1, 2, 3]);

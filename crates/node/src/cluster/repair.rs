@@ -40,13 +40,13 @@ use timberline_state::metadata::table::id_bytes;
 
 /// Internal RPC that fetches the entries missing from a damaged replica.
 pub(crate) const FRAMES: &str = "internal.Frames";
-/// Reports a broker's damaged replicas, which should not lead.
+/// Internal RPC that reports a broker's damaged replicas, which should not become leaders.
 pub(crate) const DAMAGED: &str = "internal.Damaged";
 /// Interval between checks for damaged replicas.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum concurrent repairs.
 const CONCURRENT_REPAIRS: usize = 4;
-/// Maximum bytes buffered for a gap until they can be verified.
+/// Maximum number of fetched bytes buffered for one gap in a log until they can be verified.
 const WHOLE_BYTES_MAX: usize = 64 << 20;
 /// Read rate of the segment scan after startup.
 const CHECKED_BYTES_PER_SECOND: f64 = (64 << 20) as f64;
@@ -201,7 +201,7 @@ fn still_damaged(what: &str) -> ApiError {
     ApiError::new(Reason::DataDamaged, what)
 }
 
-/// Returns how many bytes were missing.
+/// Repairs a log and returns the number of bytes that were missing.
 async fn repair_log(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
     let mut bytes = 0;
     if log.broken().is_some() {
@@ -352,8 +352,8 @@ fn source_of_end(core: &Core, log: &Log, others: &[i32]) -> Option<(i32, Option<
     let leader = leader.filter(|broker| *broker != core.cluster.me());
     match (leader, others) {
         (Some(leader), _) => Some((leader, Some(log.hard_state().term))),
-        // With two replicas, both have every committed entry, and no leader can be elected without
-        // this one.
+        // In a partition with two replicas, both have every committed entry, and no leader can be
+        // elected without the local replica.
         (None, [other]) if is_of_two(core, topic, number) => Some((*other, None)),
         _ => None,
     }
@@ -465,7 +465,7 @@ pub(crate) async fn check_all(core: Arc<Core>) {
     tokio::time::sleep(CHECKED_AFTER).await;
     for log in core.store.logs() {
         let replica = log.spec().replica;
-        // Newest first, because a crash is most likely to damage those.
+        // Scan the newest segments first, because a crash is most likely to damage them.
         for file in log.file_ids().into_iter().rev() {
             let log = Arc::clone(&log);
             let began = Instant::now();

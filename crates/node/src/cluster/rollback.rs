@@ -1,20 +1,22 @@
 //! Detects a data directory that was rolled back, for example restored from a backup or disk
 //! snapshot.
 //!
-//! Its replicas may lack acknowledged entries and must not vote until peers have supplied them
-//! (INV-6). The directory cannot detect this alone, but every boot is registered in the metadata,
-//! which therefore knows a boot that the copy does not.
+//! Its replicas may lack acknowledged entries and must not vote until peers have supplied those
+//! entries (INV-6). A rollback cannot be detected from the directory alone. However, every broker
+//! start (boot) is registered in the metadata, so the metadata contains a boot that the restored
+//! copy lacks.
 //!
 //! - Peers check the boot when this broker connects, and reject a copy before it can affect
 //!   anything.
-//! - This broker checks the boot against the first confirmed metadata. Only then do its topic
-//!   replicas vote, and only then is the boot registered.
+//! - This broker checks the boot as soon as its metadata has been verified to be current. Only then
+//!   do its topic replicas vote, and only then is the boot registered.
 //!
-//! A copy taken from a running broker knows the latest boot. Peers that were running at the time
-//! reject it by its journal (`peer::journals`).
+//! A copy taken from a running broker contains the latest boot. Peers that were running at the time
+//! reject it based on its journal position (`peer::journals`).
 //!
-//! Not detected: such a copy if none of those peers is still running, and a copy that was started
-//! more often than the original without meeting a broker that knows it.
+//! Two cases are not detected: a copy of a running broker when none of those peers is still
+//! running, and a copy that was started more often than the original without contacting a broker
+//! that knows the directory.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,7 +28,7 @@ use crate::partition::METADATA_REPLICA;
 use crate::peer::Peers;
 use crate::shard::Work;
 
-/// Logged once.
+/// The message for a rolled-back data directory. It is logged once.
 pub(crate) const OLDER_COPY: &str =
     "local replicas will rejoin after their lost entries are recovered from peers";
 
@@ -34,7 +36,7 @@ const REFUSED: &str =
     "the data directory is an older copy: another broker has seen a newer state of it";
 
 impl Core {
-    /// Checks this boot against freshly confirmed metadata, once.
+    /// Checks this broker start, once, against metadata that was just verified to be current.
     pub(crate) fn verify_boot(&self) {
         if self.boot_verified.load(Ordering::Relaxed) {
             return;
@@ -86,8 +88,8 @@ impl Core {
         }
     }
 
-    /// Allows replica creation if the freshly confirmed metadata registers this data directory to
-    /// this broker.
+    /// Allows replica creation if the metadata, just verified to be current, registers this data
+    /// directory to this broker.
     pub(crate) fn admit_directory(&self) {
         if self.is_registered_directory() {
             self.metadata.admit();

@@ -21,7 +21,8 @@ struct Seed<'a> {
     elsewhere: Vec<SocketAddr>,
 }
 
-/// The reason not to bootstrap, if a seed that leads to this broker may mean another one.
+/// Returns the reason not to bootstrap, if a seed name that resolves to this broker may refer to
+/// another broker.
 pub(super) async fn ambiguity(
     answers: &[Option<pb::StatusResponse>],
     seeds: &[String],

@@ -15,7 +15,7 @@ use crate::peer::internal_request;
 use timberline_state::metadata::plan::SurvivingReplica;
 use timberline_state::metadata::table::{Partition, id_bytes};
 
-/// Requests the state of a surviving replica.
+/// Internal RPC that requests the state of a surviving replica.
 pub(crate) const SURVIVOR: &str = "internal.Survivor";
 /// Time limit for verifying a log. The response reports how far the check got.
 const CHECK_TIME: Duration = Duration::from_secs(15);
@@ -97,7 +97,7 @@ fn describe(
 /// prefix.
 fn check(log: &Arc<Log>, last: u64) -> u64 {
     let began = Instant::now();
-    // Compacted segments contain no Raft entries and precede all of them.
+    // Compacted segments contain no Raft entries and precede all segments that do.
     for file in log
         .file_ids()
         .into_iter()

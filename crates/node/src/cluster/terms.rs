@@ -1,5 +1,5 @@
-//! Confirms leadership: while a majority of voters is in no later term, no other leader has
-//! committed anything.
+//! Verifies that this broker is still the leader. As long as a majority of voters has not moved to
+//! a later term, no other leader can have committed anything.
 //!
 //! A leader may have been replaced without knowing it, so end offsets and producer sequences are
 //! returned to clients only after this check.
@@ -94,7 +94,7 @@ pub(crate) fn handle_terms(cluster: &Cluster, asked: &pb::PartitionTerms) -> pb:
     }
 }
 
-/// A partition that this broker leads, and the voters that can confirm it.
+/// A partition that this broker leads, and the voters that can confirm its leadership.
 struct Poll {
     term: u64,
     /// The voters' broker IDs. Holds both the old and the new set during a membership change.
@@ -129,7 +129,8 @@ impl Poll {
         others.into_iter().filter(move |broker| *broker != me)
     }
 
-    /// `term_at` returns the replica's term on a broker that responded.
+    /// Whether a majority confirms this broker's leadership. `term_at` returns the replica's term
+    /// on a broker that responded.
     fn is_won<'a>(&self, partition: &Partition, term_at: impl Fn(i32) -> Option<&'a u64>) -> bool {
         let lead = partition.lead();
         let agrees = |broker: &&i32| {

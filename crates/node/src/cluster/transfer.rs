@@ -30,11 +30,11 @@ use timberline_state::metadata::table::id_bytes;
 const PIECE_BYTES: u64 = 256 << 10;
 /// Number of chunks that a follower requests concurrently.
 const PIECES_AHEAD: usize = 4;
-/// A pull without a request for this long is abandoned.
+/// A snapshot transfer is abandoned if the follower sends no request for this long.
 const SILENT_AFTER: Duration = Duration::from_secs(20);
-/// Interval for notifying the leader's shard that a pull is still active.
+/// Interval for notifying the leader's shard that a snapshot transfer is still active.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
-/// How much unused time the rate limiter may make up for.
+/// Maximum idle time that the rate limiter may compensate for by sending faster.
 const SLACK_MAX: Duration = Duration::from_millis(100);
 /// Up to this many bytes after a snapshot are replicated as entries.
 const FURTHER_FROM_BYTES: u64 = 8 << 20;
@@ -125,8 +125,8 @@ impl Pull {
         self.mark.index = manifest.last().index;
         let install = self.log.begin_install(manifest).map_err(storage)?;
         let mut install = self.fetch(&segments, install).await?;
-        // Fetch data written during the transfer the same way, while there is enough of it.
-        // Replicating entries costs the leader far more.
+        // While enough data was written during the transfer, fetch that data as segments too.
+        // Replicating it as entries costs the leader far more.
         for _ in 0..FURTHER_MAX {
             let further = segments.request(pb::SnapshotRequest {
                 further: Some(true),
@@ -304,7 +304,7 @@ impl Sends {
     ) -> Result<Arc<Snapshot>, ApiError> {
         {
             let mut under_way = self.in_progress.lock();
-            // A restarted transfer releases the old one first.
+            // When a transfer restarts, release the previous transfer first.
             under_way.remove(&key);
             if under_way.len() >= SENDS_MAX {
                 return Err(ApiError::new(
@@ -346,7 +346,7 @@ impl Sends {
         tokio::time::sleep(wait).await;
     }
 
-    /// Whether it is time to notify the leader's shard that this pull is still active.
+    /// Whether it is time to notify the leader's shard that this snapshot transfer is still active.
     pub(crate) fn should_notify(&self, group: u64, to: NodeId) -> bool {
         let mut under_way = self.in_progress.lock();
         let send = under_way.get_mut(&(group, to));
@@ -376,7 +376,8 @@ async fn further(log: &Arc<Log>, index: u64) -> Option<u64> {
     newest(log).await.filter(|boundary| *boundary > index)
 }
 
-/// A segment boundary at the commit index if one can be created in time, or else the latest one.
+/// Returns a segment boundary at the commit index if one can be created in time. Otherwise returns
+/// the latest existing boundary.
 async fn newest(log: &Arc<Log>) -> Option<u64> {
     let committed = log.commit_index();
     log.close_active(committed)
@@ -436,7 +437,7 @@ fn manifest_to(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
     }
 }
 
-/// The log validates the contents.
+/// Converts a snapshot manifest from its wire form. The log validates the contents.
 fn manifest_from(manifest: &pb::SnapshotManifest) -> Option<SnapshotManifest> {
     let segment = |segment: &pb::SnapshotSegment| {
         Some(SegmentManifest {

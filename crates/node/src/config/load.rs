@@ -25,7 +25,7 @@ pub enum ConfigError {
     /// The file is not TOML.
     #[error("{place}: {message}")]
     Syntax {
-        /// File and line.
+        /// The file and line of the syntax error.
         place: String,
         /// The parser's message.
         message: String,
@@ -35,9 +35,9 @@ pub enum ConfigError {
     UnknownKey {
         /// The key as written, with its section.
         key: String,
-        /// File and line, variable or flag.
+        /// Where the setting came from: a file and line, an environment variable or a flag.
         place: String,
-        /// The nearest valid key.
+        /// The most similar valid key.
         suggestion: Option<String>,
     },
     /// A value has the wrong type or is out of range.
@@ -45,7 +45,7 @@ pub enum ConfigError {
     Value {
         /// The key, with its section.
         key: String,
-        /// File and line, variable or flag.
+        /// Where the setting came from: a file and line, an environment variable or a flag.
         place: String,
         /// Why the value is invalid.
         message: String,
@@ -159,7 +159,8 @@ pub(super) fn apply_file(
     Ok(())
 }
 
-/// Converts a parsed value to an owned one. No key accepts a table, so tables keep only their type.
+/// Converts a parsed value to an owned value. No key accepts a TOML table, so a table's contents
+/// are dropped.
 fn plain_value(value: &DeValue<'_>) -> toml::Value {
     match value {
         DeValue::String(text) => toml::Value::String(text.to_string()),
@@ -221,8 +222,8 @@ fn apply_environment(
     Ok(())
 }
 
-/// Rejects a non-UTF-8 path, unless an earlier release, which replaced the invalid bytes, already
-/// created a directory under the resulting name.
+/// Rejects a non-UTF-8 path. Earlier releases replaced the invalid bytes instead, so the path is
+/// accepted if a directory with the resulting name already exists.
 fn data_dir_text(path: &Path) -> Result<String, ConfigError> {
     let text = path.to_string_lossy();
     if path.to_str().is_none() && !Path::new(&*text).is_dir() {

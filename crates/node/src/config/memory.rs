@@ -12,7 +12,7 @@ use super::{BrokerConfig, ByteSize};
 pub const MEMORY_MIN: u64 = 256 << 20;
 /// The memory used by an idle broker.
 const OWN: u64 = 64 << 20;
-/// The number of connections assumed to fill their windows at once.
+/// The number of connections assumed to fill their HTTP/2 receive windows at the same time.
 const BUSY_CONNECTIONS: u64 = 100;
 /// The smallest window advertised, which is the HTTP/2 default.
 const WINDOW_MIN: u64 = 64 << 10;

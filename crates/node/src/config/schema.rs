@@ -27,7 +27,7 @@ pub struct Key {
     pub documentation: String,
 }
 
-/// Keys with a preferred name, as (preferred, original). Both names are accepted.
+/// Keys that have an alias, as pairs of preferred name and original name. Both names are accepted.
 const ALIASES: &[(&str, &str)] = &[("bootstrap_level", "founding_level")];
 
 /// The original name of a key, which is also the name of its field.
@@ -46,7 +46,7 @@ impl Key {
         }
     }
 
-    /// `section.name`.
+    /// Returns the key's full name, `section.name`.
     pub fn path(&self) -> String {
         format!("{}.{}", self.section, self.name)
     }

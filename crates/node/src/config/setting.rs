@@ -12,10 +12,10 @@ pub trait Setting: Sized {
     /// The type's name in the reference, e.g. `size`.
     const TYPE: &'static str;
 
-    /// Reads the text of an environment variable or a flag.
+    /// Parses the text of an environment variable or a flag.
     ///
     /// # Errors
-    /// One sentence that says what is expected.
+    /// A sentence describing the expected value.
     fn from_text(text: &str) -> Result<Self, String>;
 
     /// Formats the value in TOML syntax.
@@ -281,15 +281,15 @@ impl Setting for HostPorts {
     }
 }
 
-/// A bound that may be absent, written `"none"`.
+/// An optional value. An absent value is written as `"none"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Maybe<T>(
-    /// The bound; `None` means unlimited.
+    /// The value. For a limit, `None` means unlimited.
     pub Option<T>,
 );
 
 impl<T: PartialOrd> PartialOrd for Maybe<T> {
-    /// Only bounds that are set are ordered, so that "none" is inside every range.
+    /// Only values that are set can be compared, so that "none" passes every range check.
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         self.0.as_ref()?.partial_cmp(other.0.as_ref()?)
     }

@@ -33,19 +33,20 @@ pub struct ByteSize(pub u64);
 /// A duration in whole milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(
-    /// Milliseconds.
+    /// The duration in milliseconds.
     pub u64,
 );
 
 impl ByteSize {
-    /// As `usize`; every size that the ranges allow fits on a 64-bit machine.
+    /// Returns the size as a `usize`. Every size that the configuration allows fits on a 64-bit
+    /// machine.
     pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
 }
 
 impl Span {
-    /// As a standard duration.
+    /// Converts the value to a standard `Duration`.
     pub fn duration(self) -> Duration {
         Duration::from_millis(self.0)
     }
@@ -94,7 +95,8 @@ impl FromStr for Span {
     }
 }
 
-/// Prints with the largest unit that leaves no remainder, so that printing and parsing are inverse.
+/// Formats a value with the largest unit that leaves no remainder, so that parsing the text returns
+/// the same value.
 fn print_with(
     value: u64,
     units: &[(&'static str, u64)],

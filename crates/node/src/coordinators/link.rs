@@ -1,5 +1,5 @@
-//! The message queue of a member's stream. An empty queue holds no buffer, because there may be ten
-//! thousand.
+//! The message queue of a group member's stream. An empty queue holds no buffer, because there may
+//! be ten thousand queues.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ struct Shared {
     waker: AtomicWaker,
 }
 
-/// The coordinator's end. Dropping it ends the stream after the queued messages.
+/// The sending half, held by the coordinator. Dropping it ends the stream after the queued
+/// messages.
 pub(crate) struct LinkSender(Arc<Shared>);
 
 /// The receiving half, held by the member's stream.

@@ -20,9 +20,9 @@ pub(crate) const GROUPS_TOPIC: MachineTopic = MachineTopic {
 /// The groups of one partition while its log is being read.
 pub(super) struct GroupReplay {
     pub(super) state: Replay,
-    /// Bytes of the records after the last snapshot.
+    /// Total size in bytes of the records after the last snapshot.
     pub(super) bytes: u64,
-    /// Bytes of that snapshot.
+    /// Size of the last snapshot in bytes.
     pub(super) snapshot_bytes: u64,
     partition: i32,
     partition_count: i32,

@@ -1,10 +1,11 @@
 //! Group coordinators: the tasks, queues and log that run the state machine in
 //! `timberline_state::groups`.
 //!
-//! This module locates coordinators. `task` runs one, `log` replays the internal topic, `link`
-//! queues messages for a member's stream, and `view` provides the topic metadata.
+//! This module locates coordinators. `task` runs one coordinator, `log` replays the internal topic,
+//! `link` queues messages for a member's stream, and `view` provides the topic metadata.
 //!
-//! All queues are bounded: the inboxes, the member queues and the runner's.
+//! All queues are bounded: the coordinators' inboxes, the member queues and the queues of the state
+//! machine runner.
 
 mod link;
 mod log;
@@ -30,7 +31,7 @@ use timberline_state::groups::core::api::GroupResponse;
 use timberline_state::groups::limits::Settings;
 use timberline_state::groups::topics::Topics;
 
-/// The destination of an input's result.
+/// Where the coordinator sends the result of processing an input.
 #[derive(Default)]
 pub(crate) enum Reply {
     /// The sender for a newly opened member stream.
@@ -62,7 +63,7 @@ pub(crate) struct Coordinators {
     pub(crate) running: Running<Groups>,
     view: View,
     creating: tokio::sync::Mutex<()>,
-    /// Groups awaiting repair, by partition. Partitions without any are absent.
+    /// Groups awaiting repair, by partition. Partitions with no such groups are omitted.
     damaged: Mutex<BTreeMap<i32, Vec<Arc<str>>>>,
 }
 
@@ -109,7 +110,7 @@ impl Coordinators {
         };
     }
 
-    /// The current topic view.
+    /// The current topic metadata, as the group state machine sees it.
     fn topics(&self) -> Arc<Topics> {
         let core = &self.core;
         let table = core.metadata.table();

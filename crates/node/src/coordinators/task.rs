@@ -1,4 +1,4 @@
-//! The group coordinator's part of the coordinator task.
+//! The parts of the coordinator task that are specific to consumer groups.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ fn log_inconsistencies(core: &Core, partition: i32, replay: &Replay) -> bool {
 pub(super) struct GroupService {
     coordinators: Arc<Coordinators>,
     topics: Arc<Topics>,
-    /// Streams of members.
+    /// The senders for the group members' open streams.
     links: HashMap<u64, LinkSender>,
     /// Pending calls.
     calls: HashMap<u64, oneshot::Sender<GroupResponse>>,
@@ -155,7 +155,7 @@ impl Service for GroupService {
                 }
             }
         }
-        // Disconnect members that do not read. Their sessions continue.
+        // Disconnect members that do not read their streams. Their sessions continue.
         for link in slow {
             if self.links.remove(&link).is_some() {
                 driver.input(Input::Broken { link });

@@ -1,4 +1,4 @@
-//! Builds the group state machine's view of topics from the metadata table.
+//! Builds the group state machine's view of topics from the cluster metadata.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use timberline_state::groups::topics::{Rack, TopicView, Topics};
 use timberline_state::metadata::table::Table;
 use timberline_state::topic::name::is_internal;
 
-/// The newest view, shared by all coordinators of a broker.
+/// The newest view of the topic metadata, shared by all coordinators of a broker.
 #[derive(Default)]
 pub(super) struct View(Mutex<Option<(u64, Arc<Topics>)>>);
 

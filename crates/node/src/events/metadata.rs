@@ -7,11 +7,12 @@ use uuid::Uuid;
 use super::{Events, Kind};
 use timberline_state::metadata::table::{BrokerState, Operation, OperationResult, Table};
 
-/// The table's state at the last check. The state at startup produces no events.
+/// The state of the cluster metadata at the last check. The state at startup produces no events.
 #[derive(Default)]
 pub(crate) struct Followed {
     states: BTreeMap<i32, BrokerState>,
-    /// Bounded by the number of operations in the metadata table.
+    /// The result of each operation, or `None` if it has not ended. Bounded by the number of
+    /// operations in the cluster metadata.
     operations: BTreeMap<Uuid, Option<OperationResult>>,
 }
 

@@ -115,7 +115,7 @@ impl Events {
         self.newest.send_replace(seq);
     }
 
-    /// Events with numbers above `seq`.
+    /// Returns the events with sequence numbers above `seq`.
     pub(crate) fn since(&self, seq: u64) -> Since {
         let ring = self.ring.lock();
         let next = *self.newest.borrow() + 1;

@@ -158,7 +158,7 @@ fn a_directory_is_inspected_and_recovered() {
     assert_eq!(voters, [metadata_node_of(directory(1), 1)]);
     assert_ne!(voters, [metadata_node(directory(1))]);
     assert_eq!((hard.term, hard.vote, hard.commit), (done.term, 0, 9));
-    // The broker is now the only voter, so there is nothing left to force.
+    // The broker is now the only voter, so there is no lost majority to recover from.
     let again = recover(&disk, &[4]);
     assert!(matches!(again, Err(Error::Refused(_))), "{again:?}");
 }

@@ -1,13 +1,13 @@
 //! Tracks which brokers are connected to each other.
 //!
-//! Two brokers may be disconnected while others reach both. Both still count as live, and the
-//! others relay their liveness and leadership.
+//! Two brokers may be disconnected from each other while other brokers reach both. The two still
+//! count as live, and the other brokers relay liveness and leadership updates between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// A broker connected only to other peers for this long counts as live. All peers detect a real
-/// failure sooner.
+/// A broker that has been connected to other peers, but not to this broker, for this long counts as
+/// live. All peers detect a real failure sooner.
 const LIVES_AFTER: Duration = Duration::from_secs(1);
 
 /// This broker's view of the connections between brokers.

@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use timberline_proto::error::ApiError;
 
-/// How long a confirmation stays valid. Longer than a controller failover.
+/// How long the local metadata counts as current after a check with the controller. Longer than a
+/// controller failover.
 const CURRENT_FOR: Duration = Duration::from_secs(5);
-/// Maximum age of a confirmation for destructive actions.
+/// A destructive action requires that the local metadata was verified to be current within this
+/// time.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
 /// Evidence that the local metadata included everything committed at `requested_at`. Created only
@@ -15,13 +17,13 @@ const FRESH_FOR: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Confirmed {
     requested_at: Instant,
-    /// The confirmed metadata revision.
+    /// The metadata revision that was verified to be current.
     pub(crate) revision: u64,
 }
 
 impl Confirmed {
-    /// Whether the confirmation is recent enough to justify a destructive action. The process may
-    /// have stalled since obtaining it.
+    /// Whether the metadata was verified recently enough to justify a destructive action. The
+    /// process may have stalled since the check.
     pub(crate) fn is_fresh(&self) -> bool {
         self.requested_at.elapsed() < FRESH_FOR
     }
@@ -31,12 +33,14 @@ impl Confirmed {
 #[derive(Default)]
 pub(crate) struct MetadataFreshness {
     confirmed: Mutex<Option<Confirmed>>,
-    /// Allows one request at a time. Callers that arrive meanwhile share the next one.
+    /// Allows one request at a time. Callers that arrive during a request share the result of the
+    /// next request.
     asking: tokio::sync::Mutex<Option<(Instant, Result<Confirmed, ApiError>)>>,
 }
 
 impl MetadataFreshness {
-    /// Whether local replicas may take over leadership.
+    /// Whether the local metadata is known to be current, so that local replicas may take over
+    /// leadership.
     pub(crate) fn is_current(&self) -> bool {
         let confirmed = *self.confirmed.lock();
         confirmed.is_some_and(|confirmed| confirmed.requested_at.elapsed() < CURRENT_FOR)

@@ -1,5 +1,5 @@
-//! Sends this broker's connections and leadership to peers, and relays leadership between
-//! disconnected peers.
+//! Sends this broker's connection list and leadership updates to peers, and relays leadership
+//! updates between peers that are disconnected from each other.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::partition::METADATA;
 
 /// Interval between checks of the controller and connections.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval for resending leadership and in-sync replicas.
+/// Interval for resending leadership updates, which include the in-sync replicas.
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Cluster {
@@ -35,8 +35,8 @@ impl Cluster {
         }
     }
 
-    /// Monitors the controller and periodically resends leadership, because updates can be lost
-    /// silently.
+    /// Monitors the controller and periodically resends leadership updates, because they can be
+    /// lost silently.
     pub(crate) async fn run_gossip(self: Arc<Self>) {
         let mut sent_at = Instant::now();
         let mut unknown = HashSet::new();
@@ -59,7 +59,8 @@ impl Cluster {
         }
     }
 
-    /// Relays leadership between brokers that became disconnected since the last check.
+    /// Relays leadership updates between brokers that became disconnected from each other since the
+    /// last check.
     fn check_connections(&self, before: &mut BTreeSet<(i32, i32)>) {
         let now = Instant::now();
         let changed = self.connections.write().refresh(now);
@@ -80,8 +81,8 @@ impl Cluster {
         }
     }
 
-    /// Drops claims for topics missing from the metadata in two consecutive checks. A lagging peer
-    /// may still report deleted topics.
+    /// Drops the leadership claims of topics that were missing from the metadata in two consecutive
+    /// checks. A lagging peer may still report deleted topics.
     fn forget_unknown(&self, before: &mut HashSet<Uuid>) {
         let mut claims = self.claims.write();
         let topics: HashSet<Uuid> = claims.keys().map(|(topic, _)| *topic).collect();

@@ -45,7 +45,7 @@ struct Claim {
     /// The leader, or `None` if no leader is known for the term.
     broker: Option<i32>,
     in_sync: Vec<i32>,
-    /// The last term in which this broker led, while no later leader is known.
+    /// The last term in which this broker was the leader. Set only while no later leader is known.
     led_in: Option<u64>,
 }
 
@@ -54,19 +54,19 @@ pub(crate) struct Cluster {
     me: i32,
     /// The registered brokers.
     brokers: ArcSwap<BTreeMap<i32, Broker>>,
-    /// Boots in metadata entries after the commit index known at startup.
+    /// Broker starts recorded in metadata entries that were not known to be committed at startup.
     later_starts: OnceLock<BTreeMap<i32, (Uuid, Boot)>>,
     claims: RwLock<HashMap<(Uuid, i32), Claim>>,
-    /// Incremented whenever a claim or a broker changes.
+    /// Incremented whenever a leadership claim or a broker changes.
     changes: watch::Sender<u64>,
     connections: RwLock<Connections>,
     /// When [`Cluster::run_gossip`] first noticed that no controller is known.
     controller_missed_at: Mutex<Option<Instant>>,
-    /// `None` for a standalone broker.
+    /// The connections to other brokers. `None` for a standalone broker.
     peers: Option<Peers>,
     directory: Arc<Directory>,
-    /// The local metadata replica. It has a permanent reader, so that its leader reports commits
-    /// immediately.
+    /// The local metadata replica. It is permanently marked as having a reader, so that the
+    /// metadata leader reports commits immediately.
     metadata: OnceLock<(Arc<Partition>, ReadHere)>,
     events: Arc<Events>,
     currency: MetadataFreshness,
@@ -153,7 +153,8 @@ impl Cluster {
         self.all_speak(KNOWS_KAFKA)
     }
 
-    /// Whether all connected brokers support consumer groups with members of both protocols.
+    /// Whether all connected brokers support consumer groups whose members use different group
+    /// protocols.
     pub(crate) fn knows_upgrades(&self) -> bool {
         self.all_speak(KNOWS_UPGRADES)
     }
@@ -173,7 +174,7 @@ impl Cluster {
         self.brokers.load_full()
     }
 
-    /// Called by the metadata backend.
+    /// Sets the registered brokers. Called by the metadata backend.
     pub(crate) fn set_brokers(&self, brokers: &BTreeMap<i32, Broker>) {
         if **self.brokers.load() != *brokers {
             self.brokers.store(Arc::new(brokers.clone()));
@@ -181,14 +182,14 @@ impl Cluster {
         }
     }
 
-    /// Stores the boots used to detect rolled-back directories until the metadata is current.
-    /// Called once.
+    /// Stores the recorded broker starts that are used to detect rolled-back data directories until
+    /// the metadata is current. Called once.
     pub(crate) fn set_later_starts(&self, starts: BTreeMap<i32, (Uuid, Boot)>) {
         let _ = self.later_starts.set(starts);
     }
 
-    /// Checks that a boot of a broker's data directory is a valid successor of the boots known to
-    /// this broker.
+    /// Checks that a peer's current start (boot) is a valid successor of the starts known for its
+    /// data directory.
     ///
     /// # Errors
     /// `DIRECTORY_IS_OLDER`.
@@ -244,8 +245,9 @@ impl Cluster {
         }
     }
 
-    /// Sends as many of a shard's entries as fit. `entries` returns them and whether more remain,
-    /// in which case the shard is notified when space frees up.
+    /// Sends as many of a shard's entries as fit in the send queue. The `entries` callback returns
+    /// the entries and whether more remain. If more remain, the shard is notified when the queue
+    /// has space.
     pub(crate) fn send_entries(
         &self,
         broker: i32,
@@ -287,7 +289,8 @@ impl Cluster {
         })
     }
 
-    /// Records a claim. If this broker thereby steps down, returns the term in which it led.
+    /// Records a leadership claim. If the claim makes this broker step down, returns the term in
+    /// which this broker was the leader.
     fn claim(
         &self,
         place: (Uuid, i32),
@@ -360,7 +363,8 @@ impl Cluster {
         self.changed();
     }
 
-    /// Applies a peer's claims and relays them to brokers that are disconnected from it.
+    /// Applies a peer's leadership claims and relays them to brokers that are disconnected from
+    /// that peer.
     pub(crate) fn receive_claims(&self, from: i32, leaderships: Vec<pb::Leadership>) {
         let cut_off = self.connections.read().cut_off_from(from, Instant::now());
         if let (Some(peers), false) = (&self.peers, cut_off.is_empty()) {
@@ -469,7 +473,7 @@ impl Cluster {
     }
 }
 
-/// Builds the wire form of a claim.
+/// Builds the wire form of a leadership claim.
 pub(crate) fn leadership(
     place: (Uuid, i32),
     term: u64,
@@ -493,7 +497,8 @@ impl Cluster {
     pub(crate) fn leader_of(&self, topic: Uuid, partition: i32) -> Option<(u64, i32)> {
         let claims = self.claims.read();
         let claim = claims.get(&(topic, partition))?;
-        // A claim outlives its broker, but a dead broker is not a leader.
+        // A leadership claim is kept after its broker fails, but a failed broker does not count as
+        // the leader.
         let broker = claim.broker.filter(|id| self.lives(*id))?;
         Some((claim.term, broker))
     }
@@ -533,7 +538,7 @@ impl Cluster {
         self.connections.read().live().contains(&broker)
     }
 
-    /// Brokers that this one can talk to, itself included.
+    /// The brokers that this broker is connected to, including itself.
     pub(crate) fn connected_brokers(&self) -> BTreeSet<i32> {
         self.connections.read().here().clone()
     }
@@ -543,8 +548,8 @@ impl Cluster {
         self.connections.read().cut(Instant::now()).collect()
     }
 
-    /// An in-sync metadata replica with more connections than this broker. Brokers that the
-    /// controller cannot reach receive no changes.
+    /// Returns a broker that has an in-sync metadata replica and more connections than this broker.
+    /// Brokers that the controller cannot reach receive no metadata changes.
     pub(crate) fn better_controller(&self) -> Option<i32> {
         let in_sync = self.in_sync(METADATA.0, METADATA.1);
         self.connections.read().best_connected(&in_sync)

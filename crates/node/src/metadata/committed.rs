@@ -1,4 +1,4 @@
-//! The committed table and its revision, shared by backend and frontend.
+//! The committed cluster metadata and its revision, shared by the metadata backend and frontend.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,22 +18,23 @@ use timberline_state::metadata::table::Table;
 
 /// State shared by the metadata backend and frontend.
 pub(crate) struct Committed {
-    /// The table as of `applied`.
+    /// The cluster metadata as of index `applied`.
     pub(crate) table: RwLock<Table>,
-    /// The table's ACLs, indexed for authorization checks.
+    /// The ACLs from the cluster metadata, indexed for authorization checks.
     pub(crate) rights: ArcSwap<AclIndex>,
     /// Index of the last entry applied; also the revision that clients see.
     pub(crate) applied: watch::Sender<u64>,
-    /// Replicas found on disk that are not (yet) in the metadata table. They are left untouched.
+    /// Replicas found on disk that are not (yet) in the cluster metadata. They are left untouched.
     pub(crate) quarantined: Mutex<HashSet<ReplicaId>>,
     /// The applied snapshots.
     pub(crate) snapshots: Mutex<Snapshots>,
-    /// Work to retry.
+    /// Metadata changes that failed locally and must be retried.
     pub(crate) waiting: Waiting,
-    /// Entries were permanently lost, so the table's retention settings may be wrong.
+    /// Whether entries were permanently lost, in which case the retention settings in the metadata
+    /// may be wrong.
     pub(super) lacks_entries: AtomicBool,
-    /// If set, missing replicas may have been lost, for this reason, and must not be treated as
-    /// new.
+    /// The reason why missing replicas may have been lost, if any. While it is set, missing
+    /// replicas must not be treated as new.
     possible_loss: Mutex<Option<Arc<str>>>,
     inbox: Mutex<Inbox>,
     filled: Condvar,
@@ -81,8 +82,8 @@ impl Committed {
         }
     }
 
-    /// Allows replica creation. Call after the table has been confirmed since startup and registers
-    /// this data directory, because a stale table lists stale replicas.
+    /// Allows replica creation. Call only after verifying, since startup, that the local metadata
+    /// is current and registers this data directory. Stale metadata would list obsolete replicas.
     pub(crate) fn admit(&self) {
         let mut inbox = self.inbox.lock();
         if !std::mem::replace(&mut inbox.admitted, true) {
@@ -96,7 +97,7 @@ impl Committed {
     }
 
     /// Records that the directory may have lost replicas with acknowledged entries. Call before
-    /// admission.
+    /// allowing replica creation.
     pub(crate) fn mark_possibly_stale(&self, why: Arc<str>) {
         self.possible_loss.lock().get_or_insert(why);
     }
@@ -105,7 +106,8 @@ impl Committed {
         self.possible_loss.lock().clone()
     }
 
-    /// Deletes obsolete replicas found at startup. Blocking. Requires confirmed metadata.
+    /// Deletes obsolete replicas found at startup. Blocking. The local metadata must have been
+    /// verified to be current.
     pub(crate) fn delete_obsolete(&self, store: &Store) {
         let mut due: Vec<ReplicaId> = self.quarantined.lock().iter().copied().collect();
         due.retain(|replica| self.may_delete(store, *replica));
@@ -114,8 +116,8 @@ impl Committed {
         }
     }
 
-    /// Whether a replica has a tombstone, or is both unknown and empty. The latter comes from stale
-    /// metadata about a topic whose tombstones have expired.
+    /// Whether a replica has a tombstone, or is both unknown and empty. An unknown, empty replica
+    /// results from stale metadata about a topic whose tombstones have expired.
     pub(super) fn may_delete(&self, store: &Store, replica: ReplicaId) -> bool {
         let table = self.table.read();
         if table.tombstones().contains_key(&replica.0) {
@@ -142,7 +144,8 @@ impl Committed {
         };
         dead.retain(|replica| store.log(ReplicaId(*replica)).is_none());
         dead.truncate(max);
-        // Otherwise a power loss could restore a replica whose tombstone is gone.
+        // Report only durable deletions. Otherwise a power loss could restore a replica whose
+        // tombstone is gone.
         match dead.is_empty() || store.are_removals_durable() {
             true => dead,
             false => Vec::new(),
@@ -155,7 +158,7 @@ impl Committed {
         self.filled.notify_one();
     }
 
-    /// Waits until entry `next` is committed, this directory is newly admitted, or `until` passes.
+    /// Waits until entry `next` is committed, replica creation becomes allowed, or `until` passes.
     /// Returns false on shutdown.
     pub(super) fn wait(&self, next: u64, was_admitted: bool, until: Option<Instant>) -> bool {
         let mut inbox = self.inbox.lock();

@@ -1,11 +1,11 @@
 //! Validates and proposes metadata changes, and responds once they are committed and applied
 //! locally.
 //!
-//! Changes are pipelined: each is validated against a table that includes all earlier proposals, so
-//! many callers share a sync. A rejected proposal may invalidate later ones, so that table is
-//! rebuilt from the committed one when the pipeline is empty. Snapshots are taken only at such
-//! times, from the committed table. A change's outcome is always looked up by request ID in the
-//! committed table.
+//! Changes are pipelined so that many callers share a sync: each change is validated against a
+//! speculative copy of the metadata that includes all earlier proposals. A rejected proposal may
+//! invalidate later proposals, so the copy is rebuilt from the committed metadata when the pipeline
+//! is empty. Snapshots are also taken only when the pipeline is empty, from the committed metadata.
+//! A change's outcome is always looked up by request ID in the committed metadata.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use timberline_state::metadata::plan::{self, Bounds, PRODUCER_IDS_RESERVED};
 use timberline_state::metadata::table::{INDEX_UNKNOWN, Table};
 
 /// Maximum number of concurrent changes; further changes wait. Well below `REQUESTS_REMEMBERED`,
-/// the size of the history from which their outcomes are read.
+/// the number of recent requests whose outcomes can be looked up.
 const CHANGES_MAX: usize = 1024;
 /// A change fails with TIMEOUT if its outcome is still unknown after this long.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,13 +63,14 @@ pub(crate) struct Frontend {
 }
 
 struct Pipeline {
-    /// The committed table with all pending proposals applied.
+    /// The speculative metadata: the committed metadata with all pending proposals applied.
     ahead: Table,
     in_progress: usize,
-    /// Set when a proposal was rejected: the table of pending proposals is invalid until rebuilt.
+    /// Set when a proposal was rejected, which invalidates the speculative metadata in `ahead`
+    /// until it is rebuilt.
     stale: bool,
-    /// The term in which the table of pending proposals was built. Other leaders may have proposed
-    /// changes since.
+    /// The term in which the speculative metadata in `ahead` was built. Other leaders may have
+    /// proposed changes since.
     term: u64,
 }
 
@@ -109,7 +110,7 @@ impl Frontend {
         self.committed.ping(turned);
     }
 
-    /// The committed table. Hold the guard only briefly.
+    /// The committed cluster metadata. Hold the guard only briefly.
     pub(crate) fn table(&self) -> parking_lot::RwLockReadGuard<'_, Table> {
         self.committed.table.read()
     }
@@ -119,7 +120,8 @@ impl Frontend {
         self.committed.admit();
     }
 
-    /// Whether this data directory has been confirmed as this broker's since startup.
+    /// Whether a check since startup has shown that this data directory is registered to this
+    /// broker.
     pub(crate) fn is_admitted(&self) -> bool {
         self.committed.is_admitted()
     }
@@ -134,7 +136,7 @@ impl Frontend {
         self.committed.rights.load_full()
     }
 
-    /// Subscribes to the revision of the committed table.
+    /// Subscribes to the revision of the committed metadata.
     pub(crate) fn revisions(&self) -> tokio::sync::watch::Receiver<u64> {
         self.committed.applied.subscribe()
     }
@@ -145,12 +147,12 @@ impl Frontend {
         lead.is_local && lead.committed_in_term
     }
 
-    /// Waits, up to a timeout, until the committed table reaches `revision`.
+    /// Waits, up to a timeout, until the committed metadata reaches `revision`.
     pub(crate) async fn wait_for_revision(&self, revision: u64) {
         self.reaches_revision_within(revision, SHOW_TIMEOUT).await;
     }
 
-    /// Returns whether the committed table reaches this revision within the timeout.
+    /// Returns whether the committed metadata reaches this revision within the timeout.
     pub(crate) async fn reaches_revision_within(&self, revision: u64, timeout: Duration) -> bool {
         let mut applied = self.committed.applied.subscribe();
         let wait = applied.wait_for(|index| *index >= revision);
@@ -205,7 +207,8 @@ impl Frontend {
         groups.map(|group| brokers(group)).collect()
     }
 
-    /// Counts the hosted partitions, and those among them that are missing acknowledged records.
+    /// Returns the number of hosted partitions, and how many of them are missing acknowledged
+    /// records.
     pub(crate) fn partition_counts(&self) -> (usize, usize) {
         let (mut hosted, mut damaged) = (0, 0);
         for topic in self.directory.topics() {
@@ -308,8 +311,8 @@ impl Frontend {
         }
     }
 
-    /// Applies the command to the table of pending proposals and submits it to the log, so that
-    /// both see commands in the same order.
+    /// Applies the command to the speculative copy of the metadata and submits it to the log, so
+    /// that both receive commands in the same order.
     fn propose(
         self: &Arc<Self>,
         pipeline: &mut Pipeline,
@@ -332,8 +335,8 @@ impl Frontend {
         Ok(self.submit(pipeline, &command))
     }
 
-    /// Takes a worthwhile snapshot while idle. Otherwise only a change would trigger one, and every
-    /// startup would replay the same commands.
+    /// Takes a snapshot while the controller is idle, if it is worthwhile. Otherwise only a
+    /// metadata change would trigger a snapshot, and every startup would replay the same commands.
     pub(crate) fn snapshot_if_idle(self: &Arc<Self>) {
         let lead = self.cluster.metadata_lead();
         let mut pipeline = self.pipeline.lock();
@@ -348,7 +351,7 @@ impl Frontend {
         }
     }
 
-    /// Proposes a snapshot of the committed table. The pipeline must be empty.
+    /// Proposes a snapshot of the committed metadata. No other proposals may be pending.
     fn propose_snapshot(self: &Arc<Self>, pipeline: &mut Pipeline) {
         self.committed.snapshots.lock().proposed();
         let snapshot = pb::MetadataImage {
@@ -359,7 +362,8 @@ impl Frontend {
             command: Some(Command::Image(snapshot)),
             request_id: String::new(),
         };
-        // The broker's own snapshot should apply. If not, the next change rebuilds the table.
+        // Applying the broker's own snapshot should succeed. If it fails, the next change rebuilds
+        // the speculative metadata.
         pipeline.stale |= pipeline.ahead.apply(INDEX_UNKNOWN, &snapshot).is_err();
         drop(self.submit(pipeline, &snapshot));
     }
@@ -397,7 +401,7 @@ impl Frontend {
         outcome
     }
 
-    /// Waits until the command is committed and applied to the table.
+    /// Waits until the command is committed and applied to the local metadata.
     async fn see_through(
         &self,
         committed: oneshot::Receiver<crate::partition::Outcome>,

@@ -10,8 +10,8 @@ use crate::Error;
 use crate::partition::METADATA_REPLICA;
 use timberline_replica::LogGroup;
 
-/// Writes the bootstrap entry to a log without members. It is identical on all initial replicas and
-/// a group is bootstrapped only once, so it is committed immediately.
+/// Writes the bootstrap entry to a log without members. The entry is committed immediately, because
+/// it is identical on all initial replicas and a group is bootstrapped only once.
 ///
 /// # Errors
 /// The append failed.
@@ -54,7 +54,8 @@ pub(crate) fn open_group(log: &Arc<Log>, node: u64, timing: Timing) -> Result<Lo
     let options = GroupOptions {
         node,
         tag,
-        // Voters have fixed election slots. Randomness only spreads out a broker's groups.
+        // Each voter campaigns in a fixed time slot. Randomness only staggers the elections of a
+        // broker's different groups.
         seed: tag,
         timing,
     };
@@ -79,8 +80,8 @@ pub(crate) fn metadata_spec() -> ReplicaSpec {
     }
 }
 
-/// The metadata log's settings. Retention does not apply, and it stays writable on a full disk so
-/// that space can be freed.
+/// The metadata log's settings. Retention does not apply, and the log stays writable on a full disk
+/// so that space can be freed.
 pub(crate) fn metadata_log_config() -> LogConfig {
     LogConfig {
         // Startup reads the newest segments in full to find the last snapshot.

@@ -1,11 +1,12 @@
-//! The local step of unclean recovery: a surviving log becomes the partition's next incarnation.
+//! The local step of unclean recovery: a surviving log becomes the log of the recovered partition.
 //!
 //! There are two idempotent writes, each in one group commit: the log is renamed to the new replica
 //! (`Store::rename_replica`), and a membership of only that replica is appended in an unused term.
-//! The table alone determines whether they are due.
+//! The cluster metadata alone determines whether these writes are needed.
 //!
-//! **Invariant.** The group is opened only after both. Before, the log lists retired voters;
-//! afterwards, one voter that cannot be part of their majority.
+//! **Invariant.** The Raft group is opened only after both writes. Before the writes, the log lists
+//! the retired voters. After the writes, it lists one voter that cannot be part of a majority of
+//! the retired voters.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,8 +40,8 @@ pub(crate) fn take_over(store: &Store, recovery: &Recovery) -> Result<Arc<Log>, 
     }
 }
 
-/// Appends the new incarnation's membership unless the log already has it. This commits all of the
-/// surviving replica's entries.
+/// Appends the recovered partition's membership unless the log already has it. This commits all of
+/// the surviving replica's entries.
 ///
 /// # Errors
 /// Any log error, or [`Error::Metadata`] if the log contains an unreadable membership.
@@ -50,10 +51,12 @@ pub(crate) fn begin(log: &Arc<Log>, recovery: &Recovery, broker: i32) -> Result<
         0 => ConfigEntry::bootstrap(Vec::new()),
         _ => ConfigEntry::decode(&payload).map_err(|error| Error::Metadata(error.to_string()))?,
     };
-    // Decide by term, which is far above any survivor's. Revisions can repeat after a metadata
-    // recovery, and this replica may have left the membership since.
+    // Detect a completed recovery by its term, which is far above that of any surviving replica.
+    // Revisions can repeat after a metadata recovery, and this replica may have left the membership
+    // since.
     if log.last_term() >= recovery.term {
-        // If a later change exists, this one is committed, and the group detects that itself.
+        // If a later membership change exists, the recovery's change is committed, and the Raft
+        // group detects that itself.
         if last.is_set_to(recovery.replica) {
             log.commit_to(index);
         }

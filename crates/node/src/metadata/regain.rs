@@ -19,7 +19,8 @@ use timberline_state::metadata::table::{Table, id_bytes};
 /// The log of the newest replica of each partition of a topic.
 type Logs = BTreeMap<i32, Arc<Log>>;
 
-/// A snapshot of the table plus the missing partitions. `None` if none are missing.
+/// Builds a snapshot of the cluster metadata with the missing partitions added. Returns `None` if
+/// no partitions are missing.
 pub(super) fn rebuild_snapshot(
     table: &Table,
     on_disk: &HashMap<ReplicaId, Arc<Log>>,
@@ -73,7 +74,7 @@ pub(super) fn rebuild_snapshot(
     Some(image)
 }
 
-/// Logs on disk that have neither a partition in the table nor a tombstone.
+/// Logs on disk that have neither a partition nor a tombstone in the cluster metadata.
 fn lost(table: &Table, on_disk: &HashMap<ReplicaId, Arc<Log>>) -> BTreeMap<Uuid, Logs> {
     let mut lost: BTreeMap<Uuid, Logs> = BTreeMap::new();
     for (replica, log) in on_disk {

@@ -1,4 +1,5 @@
-//! The backend without its thread. A simulator drives it and handles its requests to the shards.
+//! The metadata backend without its thread. A simulator drives the backend and handles its requests
+//! to the shards.
 
 use std::sync::Arc;
 
@@ -74,7 +75,7 @@ impl Hosts for Shards {
     }
 }
 
-/// One broker's backend.
+/// One simulated broker's metadata backend.
 pub struct Follower {
     backend: Backend,
     shards: Arc<Shards>,
@@ -131,8 +132,9 @@ impl Follower {
         self.backend.try_again();
     }
 
-    /// Handles confirmation of the local metadata: creates missing replicas if this data directory
-    /// is registered for the broker, and deletes tombstoned replicas found at startup.
+    /// Called when the local metadata is verified to be current. Creates missing replicas if this
+    /// data directory is registered for the broker, and deletes tombstoned replicas found at
+    /// startup.
     pub fn confirm(&mut self) {
         if self.backend.is_registered() {
             self.backend.committed.admit();
@@ -146,7 +148,7 @@ impl Follower {
         self.backend.cut();
     }
 
-    /// This broker's tombstones that can be removed from the metadata table.
+    /// This broker's tombstones that can be removed from the cluster metadata.
     pub fn buried(&self) -> Vec<u64> {
         let backend = &self.backend;
         let committed = &backend.committed;
@@ -163,7 +165,7 @@ impl Follower {
         *self.backend.committed.applied.borrow()
     }
 
-    /// The metadata table as of the last applied entry.
+    /// The cluster metadata as of the last applied entry.
     pub fn table(&self) -> Table {
         self.backend.committed.table.read().clone()
     }

@@ -15,17 +15,20 @@ use prost::Message;
 use timberline_proto::internal as pb;
 use timberline_storage::{EntryKind, EntryRef, Error as StorageError, Log};
 
-/// Bytes of commands after which a snapshot is due.
+/// A snapshot is due once this many bytes of commands follow the previous snapshot.
 const BETWEEN_BYTES: u64 = 2 << 20;
-/// Raises that threshold to the snapshot size divided by this value.
+/// For large snapshots, the `BETWEEN_BYTES` threshold rises to the snapshot size divided by this
+/// value.
 const BETWEEN_SHARE: u64 = 4;
-/// Commands after which an idle controller takes a snapshot, to shorten the next startup.
+/// Number of commands after which an idle controller takes a snapshot, to shorten the next startup.
 const AT_REST_COMMANDS: usize = 1_000;
-/// An idle snapshot is skipped if it is this many times larger than the commands.
+/// An idle controller skips a snapshot that is this many times larger than the commands it would
+/// replace.
 const AT_REST_SHARE: u64 = 4;
-/// The log is trimmed above this size.
+/// The metadata log is trimmed when it exceeds this size.
 const CUT_FROM_BYTES: u64 = 8 << 20;
-/// The log is also trimmed above this many segments. Each crash recovery adds one.
+/// The metadata log is also trimmed when it has more than this many segments. Each crash recovery
+/// adds a segment.
 const CUT_FROM_FILES: usize = 32;
 
 /// The applied snapshots and the commands since the last one.
@@ -87,8 +90,8 @@ pub(crate) fn is_long(log: &Log) -> bool {
     log.size_bytes() > CUT_FROM_BYTES || log.segments() > CUT_FROM_FILES
 }
 
-/// The index to replay from: the last committed snapshot, or else 1, which may be trimmed.
-/// Blocking; searches from the newest segment.
+/// Returns the index from which to replay: that of the last committed snapshot, or 1 if there is
+/// none. Entry 1 may have been trimmed. Blocks while searching backward from the newest segment.
 ///
 /// # Errors
 /// Read errors. Damaged entries are skipped.

@@ -14,7 +14,8 @@ use crate::Error;
 /// Retry interval.
 pub(super) const TRY_EVERY: Duration = Duration::from_secs(2);
 
-/// The errors of pending work. At most one entry per partition.
+/// The errors of metadata changes that are waiting to be retried, with at most one entry per
+/// partition.
 #[derive(Default)]
 pub(crate) struct Waiting {
     replicas: Mutex<BTreeMap<(Uuid, i32), String>>,

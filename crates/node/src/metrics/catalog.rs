@@ -83,7 +83,7 @@ macro_rules! metrics {
             help: $help,
         }; )*
 
-        /// All metrics, in page order.
+        /// All metrics, in the order in which they are listed in the output.
         pub(crate) const ALL: &[&Spec] = &[$( &$id, )*];
     };
 }
@@ -160,7 +160,7 @@ metrics! {
     COMPACTION_MISMATCHES: Counter "timberline_compaction_mismatches_total" [] Broker ("1")
         "Times that a replica on this broker differed from another replica after compaction.";
 
-    // Between brokers.
+    // Replication between brokers.
     REPLICATION_LAG: Gauge "timberline_replication_lag_records" ["broker"] Broker ("brokers")
         "Records not yet durable on a follower, summed over the partitions that this broker leads. Up to 0.2 s old.";
     LEARNER_GAP: Gauge "timberline_learner_gap_bytes" [] Broker ("1")
@@ -215,7 +215,7 @@ metrics! {
     TRANSACTIONS_HANGING: Counter "timberline_transactions_hanging_total" [] Broker ("1")
         "Hanging transactions, unknown to any coordinator, that this broker aborted as partition leader.";
 
-    // A client's view.
+    // Canary metrics, which show what a client experiences.
     CANARY_LATENCY: Histogram "timberline_canary_end_to_end_seconds" ["broker"] Broker ("brokers")
         "Time from the scheduled send of a canary record to the labeled broker's partition until it was read back. Requires canary.enabled.";
     CANARY_UNAVAILABLE: Counter "timberline_canary_unavailable_seconds_total" ["broker"] Broker ("brokers")
@@ -231,7 +231,7 @@ metrics! {
     MAX_FDS: Gauge "process_max_fds" [] Broker ("1") "Maximum number of open file descriptors.";
     THREADS: Gauge "process_threads" [] Broker ("1") "Threads.";
 
-    // By partition.
+    // Per-partition metrics.
     LOG_START: Gauge "timberline_partition_log_start_offset" ["topic", "partition"] Detailed ("replicas")
         "Log start offset.";
     HIGH_WATERMARK: Gauge "timberline_partition_high_watermark" ["topic", "partition"] Detailed ("replicas")

@@ -21,7 +21,8 @@ const LATENCY_SECONDS: &[f64] = &[
     0.0001, 0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1.0,
     2.5, 5.0, 10.0, 30.0,
 ];
-/// Buckets ranging from a leadership transfer to a manual intervention.
+/// Histogram buckets for partition downtime, ranging from the duration of a leadership transfer to
+/// that of a manual intervention.
 const UNAVAILABLE_SECONDS: &[f64] = &[
     0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.2, 0.3, 0.4, 0.6, 0.8, 1.0, 2.0, 5.0, 10.0, 30.0, 120.0,
     600.0,
@@ -96,7 +97,7 @@ impl Maker<'_> {
 
 impl Metrics {
     /// # Errors
-    /// Only if two metrics had the same name.
+    /// Fails only if two metrics have the same name.
     pub fn new() -> Result<Metrics, prometheus::Error> {
         let registry = Registry::new();
         let make = Maker(&registry);
@@ -253,7 +254,7 @@ impl Metrics {
         }
     }
 
-    /// Bytes and records in and out since the start.
+    /// Total bytes and records received and sent since startup.
     pub(crate) fn totals(&self) -> Totals {
         Totals {
             records_in: self.records_in.get(),

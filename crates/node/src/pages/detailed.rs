@@ -38,7 +38,7 @@ fn hosted(core: &Core) -> Vec<Hosted> {
     all
 }
 
-/// Renders the page. May block to read the log when followers are lagging significantly.
+/// Renders `/metrics/detailed`. May block to read the log when followers are lagging significantly.
 pub(super) fn detailed(pages: &Pages) -> String {
     let core = &*pages.core;
     let all = hosted(core);

@@ -22,9 +22,9 @@ use crate::lifecycle::Phase;
 use crate::positions::{PositionQuery, fetch_positions};
 use timberline_state::groups::core::api::{GroupResponse, Input, Measured};
 
-/// How long updates continue after a scrape.
+/// How long consumer lag updates continue after the last scrape.
 const WANTED_FOR: Duration = Duration::from_secs(120);
-/// Results expire once they are older than both of these limits.
+/// Consumer lag results expire once they are older than both of these limits.
 const STALE_INTERVALS: u32 = 3;
 const STALE_AFTER: Duration = Duration::from_secs(15);
 
@@ -69,18 +69,18 @@ impl GroupMetrics {
     }
 }
 
-/// One coordinator's results in a pass.
+/// The group metrics collected from one coordinator in one update.
 struct CoordinatorMetrics {
     term: u64,
     groups: Vec<GroupMetrics>,
     left_out: usize,
-    /// Omitted groups that have members.
+    /// The number of groups that have members but are omitted from the metrics.
     busy_left_out: usize,
 }
 
 struct LagSample {
     at: Instant,
-    /// Keyed by partition of the consumer groups topic.
+    /// Each coordinator's metrics, keyed by partition of the consumer groups topic.
     coordinators: HashMap<i32, CoordinatorMetrics>,
 }
 
@@ -111,7 +111,7 @@ impl CurrentSample {
         groups
     }
 
-    /// Counts the groups omitted from the metrics, and those among them that have members.
+    /// Returns the number of groups omitted from the metrics, and how many of them have members.
     pub(crate) fn left_out(&self) -> (usize, usize) {
         let all = self.coordinators().map(|one| one.left_out).sum();
         let busy = self.coordinators().map(|one| one.busy_left_out).sum();
@@ -119,7 +119,7 @@ impl CurrentSample {
     }
 }
 
-/// The background updater and its latest result.
+/// The background task that updates consumer lag, and its latest result.
 pub(crate) struct GroupLagMonitor {
     coordinators: Arc<Coordinators>,
     last: Mutex<Option<Arc<LagSample>>>,
@@ -138,7 +138,8 @@ impl GroupLagMonitor {
         })
     }
 
-    /// The latest result, unless it has expired. Keeps the updates running.
+    /// Returns the latest consumer lag result, unless it has expired. Each call keeps the
+    /// background updates running.
     pub(crate) fn latest(&self) -> Option<CurrentSample> {
         *self.wanted_at.lock() = Some(Instant::now());
         self.wanted.notify_one();
@@ -169,7 +170,7 @@ impl GroupLagMonitor {
         at.is_some_and(|at| at.elapsed() < WANTED_FOR)
     }
 
-    /// Runs updates until the broker stops.
+    /// Runs consumer lag updates until the broker stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let core = &self.coordinators.core;
         let stopped = core.lifecycle.reached(Phase::Stopped);
@@ -202,7 +203,7 @@ impl GroupLagMonitor {
     }
 }
 
-/// Runs one pass.
+/// Computes the lag of the locally coordinated groups once.
 async fn sample_lag(served: &Coordinators) -> LagSample {
     let core = &served.core;
     let config = &core.config.metrics;
@@ -230,7 +231,7 @@ async fn sample_lag(served: &Coordinators) -> LagSample {
             coordinators.insert(number, known);
         }
     }
-    // Each coordinator respects the limits, but their sum may not.
+    // Each coordinator's result is within the limits, but the combined results may exceed them.
     asked.sort_by(|a, b| a.1.rank().cmp(&b.1.rank()));
     let mut room = (config.groups_max, config.group_partitions_max);
     asked.retain(|(number, group)| {

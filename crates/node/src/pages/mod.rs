@@ -1,7 +1,7 @@
-//! Renders metrics pages, one at a time. All requests that arrived before a rendering began share
-//! its result.
+//! Renders the responses (pages) of the metrics endpoints, one at a time. All requests that arrived
+//! before a rendering began share its result.
 //!
-//! - `scrape`, `detailed`, `kafka`: the pages. `text`: the format. `process`: process metrics.
+//! - `scrape`, `detailed`, `kafka`: the endpoints. `text`: the format. `process`: process metrics.
 //!   `replicas`: follower lag.
 //! - `groups`: consumer lag, updated in the background.
 //!
@@ -26,10 +26,10 @@ use crate::transactions::Transactions;
 
 use groups::GroupLagMonitor;
 
-/// Renders a metrics page.
+/// A function that renders the response of a metrics endpoint.
 type Render = fn(&Pages) -> String;
 
-/// The rendered output of one metrics page.
+/// The rendered output of one metrics endpoint.
 #[derive(Default)]
 struct Slot {
     /// The number of renderings started.
@@ -38,7 +38,7 @@ struct Slot {
     last: Option<Bytes>,
 }
 
-/// A broker's metrics pages.
+/// A broker's metrics endpoints.
 pub(crate) struct Pages {
     core: Arc<Core>,
     coordinators: Arc<Coordinators>,
@@ -51,7 +51,7 @@ pub(crate) struct Pages {
 /// Serializes rendering and shares the results.
 #[derive(Default)]
 struct Renderer {
-    /// Held while any page is rendered, even if its request was cancelled.
+    /// A lock held while any metrics response is rendered, even if its request was cancelled.
     turn: Arc<tokio::sync::Mutex<()>>,
     slots: Arc<parking_lot::Mutex<[Slot; 4]>>,
 }
@@ -94,7 +94,8 @@ impl Pages {
         })
     }
 
-    /// A page rendered after this call began. `None` if the broker is stopping.
+    /// Returns a metrics endpoint's response, rendered after this call began. Returns `None` if the
+    /// broker is stopping.
     pub(crate) async fn get(self: &Arc<Self>, which: MetricsPage) -> Option<Bytes> {
         let (render, pages) = (which.render(), Arc::clone(self));
         let make = move || render(&pages);

@@ -54,7 +54,8 @@ fn lags_of(partition: &Partition, learner_gap_bytes: &mut u64) -> Vec<(i32, i64)
     lags.collect()
 }
 
-/// The number of records after an entry at the leader's last check, if known.
+/// The number of records that followed the given entry when the leader last checked replication
+/// progress, if known.
 fn records_after(log: &Arc<Log>, progress: &Progress, matched: u64) -> Option<i64> {
     if matched >= progress.last_index {
         return Some(0);

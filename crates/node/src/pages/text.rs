@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use crate::metrics::catalog::Spec;
 
-/// A metrics page being built.
+/// A metrics response being built in the Prometheus text format.
 #[derive(Default)]
 pub(super) struct Text {
     text: String,

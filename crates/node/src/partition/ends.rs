@@ -17,7 +17,7 @@ pub struct Ends {
 }
 
 impl Partition {
-    /// The current offsets. A follower's may lag the leader's.
+    /// The current start and end offsets. A follower's offsets may lag those of the leader.
     pub(crate) fn ends(&self) -> Ends {
         // Read in this order, so that the stable offset never exceeds the high watermark.
         let stable = self.log.stable_offset();

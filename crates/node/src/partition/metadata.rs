@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 /// The topic ID and partition number that identify the metadata log.
 pub(crate) const METADATA: (Uuid, i32) = (Uuid::nil(), 0);
 
-/// Maximum number of unclean metadata recoveries.
+/// Maximum number of unclean metadata recoveries in the life of a cluster.
 pub(crate) const GENERATIONS_MAX: u32 = 64;
 
 /// The metadata replica's ID, derived from the directory ID so that it needs no allocation.
@@ -33,7 +33,7 @@ pub(crate) fn is_node_of(directory: Uuid, node: NodeId) -> bool {
     generations.any(|generation| metadata_node_of(directory, generation) == node)
 }
 
-/// The tag of the metadata group.
+/// The metadata group's tag, which is the seed of its hash chain.
 pub(crate) fn metadata_tag() -> u64 {
     chain_seed(METADATA.0, METADATA.1 as u32)
 }

@@ -41,19 +41,22 @@ pub(crate) struct Partition {
     lead: Mutex<LeaderState>,
     /// Brokers whose replica has all committed entries. Empty unless this broker is the leader.
     in_sync: Mutex<Vec<i32>>,
-    /// `None` unless this broker is the leader and has followers.
+    /// The followers' replication progress. `None` unless this broker is the leader and has
+    /// followers.
     progress: Mutex<Option<Box<Progress>>>,
     /// Set when the topic is deleted. Remaining holders of the partition respond with
     /// UNKNOWN_TOPIC.
     closed: AtomicBool,
-    /// Why the partition is read-only: this replica is incomplete and the only copy.
+    /// The reason why the partition is read-only. Set if this replica is incomplete and is the only
+    /// copy.
     read_only: OnceLock<String>,
     waiters: Waiters,
     /// Number of local readers that do not require leadership.
     readers: AtomicUsize,
 }
 
-/// A guard that counts one reader of a local replica, leader or follower.
+/// A guard that counts one reader of a local replica, whether that replica is the leader or a
+/// follower.
 pub(crate) struct ReadHere(Arc<Partition>);
 
 impl Drop for ReadHere {
@@ -120,7 +123,7 @@ impl Partition {
         self.progress.lock().as_deref().cloned()
     }
 
-    /// Called by the shard.
+    /// Sets the replication progress. Called by the shard.
     pub(crate) fn set_progress(&self, progress: Option<Progress>) {
         let mut known = self.progress.lock();
         match (&mut *known, progress) {
@@ -202,7 +205,8 @@ fn overloaded(who: &str, bytes: u64) -> ApiError {
     .with_retry_after(RETRY_AFTER_OVERLOAD)
 }
 
-/// Retry delay for a rejected producer: a few group commits.
+/// Retry delay for a producer that was rejected because of overload. It is long enough for a few
+/// group commits.
 const RETRY_AFTER_OVERLOAD: std::time::Duration = std::time::Duration::from_millis(50);
 
 /// The per-partition and broker-wide limits on unacknowledged bytes.

@@ -18,7 +18,8 @@ const SWEEP_AT: usize = 16;
 /// Wakes a reader and collects the keys of the partitions that advanced.
 #[derive(Default)]
 pub struct Signal {
-    /// Bounded by the registrations, one for each partition of the reader.
+    /// The keys of the partitions that advanced. Bounded by the reader's registrations, of which
+    /// there is one per partition.
     moved: Mutex<Vec<u64>>,
     waker: AtomicWaker,
 }
@@ -55,7 +56,8 @@ impl Signal {
 /// The readers waiting for one partition.
 #[derive(Default)]
 pub(crate) struct Waiters {
-    /// Whether the list may be non-empty, so that a commit without waiters costs one load.
+    /// Whether the list may be non-empty, so that a commit without waiters costs only one atomic
+    /// load.
     any: AtomicBool,
     list: Mutex<Vec<(Weak<Signal>, u64)>>,
 }

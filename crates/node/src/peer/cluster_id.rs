@@ -1,6 +1,6 @@
-//! Restricts unary calls to one cluster. They have no handshake, and their address may now belong
-//! to a broker of another cluster, which would change its own cluster or report that the caller is
-//! not a member.
+//! Restricts unary calls to one cluster. These calls have no handshake, and the target address may
+//! now belong to a broker of another cluster. That broker would apply the change to its own
+//! cluster, or report that the caller is not a member.
 
 use timberline_proto::error::{ApiError, Reason};
 use tonic::Request;

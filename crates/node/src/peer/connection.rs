@@ -30,12 +30,13 @@ use super::limits::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Use {
     Priority,
-    /// Entries and unary calls.
+    /// Carries log entries and unary calls.
     Bulk,
 }
 
-/// The packet size used for a broker. If the path MTU is below the interface's, large packets can
-/// vanish silently, so the size alternates after each connection that times out.
+/// The packet size used for a broker. If the path MTU is below the interface MTU, large packets can
+/// be dropped silently. The size therefore alternates between normal and small after each
+/// connection timeout.
 #[derive(Debug, Default)]
 pub(super) struct PacketSize {
     is_small: AtomicBool,
@@ -137,7 +138,8 @@ impl Connection {
             socket.set_nodelay(true).map_err(|error| failed(&error))?;
             if purpose == Use::Bulk {
                 let socket = SockRef::from(&socket);
-                // Without these options, later messages only wait longer.
+                // Ignore errors. Without these socket options, the only effect is that later
+                // messages wait longer.
                 let _ = socket.set_tcp_notsent_lowat(BULK_UNSENT_BYTES);
                 let _ = socket.set_tcp_user_timeout(Some(BULK_SILENCE_MAX));
             }
@@ -185,8 +187,9 @@ impl Connection {
         let (packets, to) = (Arc::clone(packets), address.to_owned());
         let task = tokio::spawn(async move {
             if let Err(error) = driver.await {
-                // A hung broker loses its priority connection first, which closes the bulk one. A
-                // bulk timeout therefore means that only entries were lost.
+                // When a broker hangs, its priority connection fails first and closes the bulk
+                // connection. A timeout on the bulk connection therefore means that only entries
+                // were lost.
                 if is_timeout(&error) && packets.change() && purpose == Use::Bulk {
                     tracing::warn!(
                         address = to,

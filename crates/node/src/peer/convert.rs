@@ -37,7 +37,8 @@ pub(super) fn damaged() -> ApiError {
     malformed("a message was damaged in transit")
 }
 
-/// Returns `None` for heartbeats, which are packed together.
+/// Converts an envelope to a wire message. Returns `None` for heartbeats, which are packed together
+/// separately.
 fn message_to_wire(envelope: Envelope) -> Option<pb::RaftMessage> {
     let body = match envelope.body {
         Body::PreVote(candidacy) => Wire::PreVote(candidacy_to_wire(candidacy)),
@@ -116,8 +117,8 @@ impl ShardHeartbeats {
         }
     }
 
-    /// Whether this set supersedes `others`: it contains all their shards, or comes from a process
-    /// with another shard count.
+    /// Whether this set supersedes `others`, either because it contains every shard in `others` or
+    /// because it comes from a process with a different shard count.
     pub(crate) fn cover(&self, others: &ShardHeartbeats) -> bool {
         let mut bytes = self.alive.iter().zip(others.alive);
         self.shards != others.shards || bytes.all(|(here, there)| there & !here == 0)
@@ -427,7 +428,7 @@ fn count_and_sum(batch: &[u8]) -> Result<u32, ApiError> {
     let (mut checksum, mut summed) = (0, 0);
     let mut leave_out = |field, payload: &[u8]| {
         if field == FRAME_PAYLOAD {
-            // Fields are slices of the batch, in their order.
+            // The fields are slices of the batch and are visited in order.
             let at = payload.as_ptr().addr() - batch.as_ptr().addr();
             checksum = crc32c::crc32c_append(checksum, &batch[summed..at]);
             summed = at + payload.len();

@@ -343,7 +343,7 @@ fn forged_messages_are_refused() {
 
 #[test]
 fn counts_are_bounded_before_anything_is_made_of_them() {
-    // Each item takes two bytes but would decode to hundreds.
+    // Each item takes two bytes on the wire but would take hundreds of bytes when decoded.
     refused([0x0a, 0].repeat(1 << 20).into(), "more than 4096 messages");
     refused(
         [0x12, 0].repeat(1 << 20).into(),

@@ -17,8 +17,8 @@ use super::hello::Hello;
 /// of `send` holds.
 #[tonic::async_trait]
 pub(crate) trait PeerHandler: Send + Sync + 'static {
-    /// Admits a sender if it belongs to this cluster, is registered with its directory and has no
-    /// outdated boot (INV-6).
+    /// Admits a sender if it belongs to this cluster and its data directory is registered and has
+    /// not been rolled back (INV-6).
     ///
     /// # Errors
     /// `WRONG_CLUSTER`, `UNKNOWN_BROKER`, `DUPLICATE_BROKER`. The sender receives the error and
@@ -44,13 +44,14 @@ pub(crate) trait PeerHandler: Send + Sync + 'static {
     /// The priority connection to the broker is up.
     fn connected(&self, broker: i32);
 
-    /// The priority connection closed, and messages in flight may be lost. Called once more with
-    /// `refused` if reconnecting is refused, and then not before the next
-    /// [`PeerHandler::connected`]. The peer's process is then gone, so elections need not wait.
+    /// Called when the priority connection closes, so messages in flight may be lost. If
+    /// reconnecting is refused, it is called a second time with `refused` set, which means that the
+    /// peer's process is gone and elections need not wait. There are no further calls until the
+    /// next [`PeerHandler::connected`].
     fn lost(&self, broker: i32, refused: bool);
 
-    /// Messages to the broker were dropped or may have been lost, so probe before sending more.
-    /// Called once per episode.
+    /// Called when messages to the broker were dropped or may have been lost, so leaders should
+    /// probe before sending more. Called once per series of consecutive drops.
     fn unreachable(&self, broker: i32);
 
     /// Send capacity to some broker is now available for a shard that requested it. Called on any
@@ -60,7 +61,7 @@ pub(crate) trait PeerHandler: Send + Sync + 'static {
     /// Waits until the broker can accept more entries from peers.
     async fn takes_entries(&self) {}
 
-    /// A peer rejected this broker's hello. Called on every attempt.
+    /// Called each time a peer rejects this broker's handshake.
     fn refused(&self, _broker: i32, _error: &ApiError) {}
 
     /// Returns this broker's identity and cluster.

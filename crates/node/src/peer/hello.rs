@@ -17,16 +17,18 @@ pub(super) const VERSION_MIN: u32 = 3;
 /// - 6: one consumer group may have members of both protocols.
 /// - 7: each transaction of a producer may have its own epoch.
 pub(crate) const VERSION_MAX: u32 = 7;
-/// The first version whose controllers register boots.
+/// The first protocol version in which controllers register each broker start.
 pub(crate) const KNOWS_BOOTS: u32 = 4;
 /// The first version that supports the Kafka protocol.
 pub(crate) const KNOWS_KAFKA: u32 = 5;
-/// The first version that supports consumer groups with members of both protocols.
+/// The first protocol version that supports consumer groups whose members use different group
+/// protocols.
 pub(crate) const KNOWS_UPGRADES: u32 = 6;
 /// The first version that supports per-transaction epochs and the related client calls.
 pub(crate) const KNOWS_EPOCHS: u32 = 7;
 
-/// A seed's error for peers that bootstrapped just before it. Not logged as a warning.
+/// The error that a seed returns to peers that finished bootstrapping just before it did. Not
+/// logged as a warning.
 pub(crate) const NO_CLUSTER_YET: &str = "this broker has no cluster yet";
 
 /// Identifies one of a sender's streams.
@@ -47,9 +49,11 @@ pub(crate) struct Hello {
     pub(crate) broker_id: i32,
     /// The sender's data directory ID.
     pub(crate) directory: Uuid,
-    /// The directory's boot count. A lower value than before indicates a copy or rollback (INV-6).
+    /// The number of broker starts on the sender's data directory. A lower value than before
+    /// indicates a copy or rollback (INV-6).
     pub(crate) boot: u64,
-    /// Distinguishes this boot from a boot of a copy. 0 if not reported.
+    /// Distinguishes this broker start from a start on a copy of the data directory. 0 if not
+    /// reported.
     pub(crate) boot_id: u64,
     /// The last group commit found in the journal at startup. 0 if not reported.
     pub(crate) recovered_group_commit: u64,

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::Hello;
 
-/// The last position reported by one boot of a directory.
+/// The last journal position that a peer reported during one run on its data directory.
 struct Synced {
     directory: Uuid,
     boot: u64,
@@ -17,7 +17,7 @@ struct Synced {
     group_commit: u64,
 }
 
-/// The positions of admitted peers. In memory only.
+/// The journal positions of admitted peers, kept only in memory.
 #[derive(Default)]
 pub(crate) struct Journals(Mutex<BTreeMap<i32, Synced>>);
 
@@ -33,8 +33,8 @@ impl Journals {
         self.0.lock().insert(hello.broker_id, synced);
     }
 
-    /// Checks that a boot recovered everything that the previous boot had synced. Later boots are
-    /// not checked, because one in between may have begun a new journal.
+    /// Checks that a restarted peer recovered everything that it had synced in its previous run.
+    /// Later restarts are not checked, because an intermediate run may have begun a new journal.
     ///
     /// # Errors
     /// `DIRECTORY_IS_OLDER`.

@@ -31,7 +31,7 @@ use super::limits::{
 use super::send_window::SendWindow;
 use super::stats::Counters;
 
-/// The capacity of a priority lane.
+/// The capacity of a priority send queue.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
     pub(super) items: usize,
@@ -47,7 +47,7 @@ impl Bounds {
     };
 }
 
-/// Called on any thread when a bulk lane has space again. Must not block.
+/// Called on any thread when a bulk send queue has space again. Must not block.
 type CapacityCallback = Box<dyn Fn() + Send + Sync>;
 
 enum Kind {
@@ -66,10 +66,10 @@ struct Queue {
     envelopes: VecDeque<Envelope>,
     gossip: VecDeque<pb::Leadership>,
     shard_heartbeats: ShardHeartbeats,
-    /// This broker's connections, waiting to be sent.
+    /// The list of brokers that this broker is connected to, waiting to be sent.
     connected: Vec<i32>,
     bytes: usize,
-    /// The capacity of a bulk lane.
+    /// The capacity of a bulk send queue.
     window: SendWindow,
     /// Whether the last connection attempt failed, or the bulk connection is down.
     down: bool,
@@ -105,7 +105,7 @@ impl Cost {
 }
 
 impl Lane {
-    /// Creates a lane for latency-sensitive messages.
+    /// Creates a send queue for latency-sensitive messages.
     pub(super) fn priority(bounds: Bounds, counters: Arc<Counters>) -> Arc<Lane> {
         Lane::new(Kind::Priority(bounds), counters)
     }
@@ -144,7 +144,7 @@ impl Lane {
         }
     }
 
-    /// Requests a notification, possibly immediate, when the lane has space.
+    /// Requests a notification, possibly immediate, when the queue has space.
     pub(super) fn request_capacity(&self) {
         let mut queue = self.queue.lock();
         let queued = queue.bytes;
@@ -172,7 +172,8 @@ impl Lane {
         self.queue.lock().bytes
     }
 
-    /// Queues messages in order, without blocking. Returns true on the first drop of an episode.
+    /// Queues messages in order, without blocking. Returns true for the first in a series of
+    /// dropped messages.
     pub(super) fn offer(&self, messages: Vec<Envelope>) -> bool {
         let mut began = false;
         let mut queue = self.queue.lock();
@@ -236,7 +237,7 @@ impl Lane {
         wake(queue);
     }
 
-    /// Queues this broker's connections, replacing any queued list.
+    /// Queues the list of brokers that this broker is connected to, replacing any queued list.
     pub(super) fn offer_connected(&self, brokers: Vec<i32>) {
         let mut queue = self.queue.lock();
         if queue.down {
@@ -246,8 +247,8 @@ impl Lane {
         wake(queue);
     }
 
-    /// Creates the stream for a new connection and ends the previous stream. Sends the hello
-    /// immediately, and batches once `accepted` fires.
+    /// Creates the stream for a new connection and ends the previous stream. The new stream sends
+    /// the hello message immediately, and starts sending batches once `accepted` fires.
     pub(super) fn stream(
         self: &Arc<Self>,
         hello: pb::PeerHello,
@@ -265,7 +266,7 @@ impl Lane {
         }
     }
 
-    /// Marks the lane as connected. Returns whether messages were dropped before.
+    /// Marks the queue as connected. Returns whether messages were dropped before.
     pub(super) fn up(&self) -> bool {
         let mut queue = self.queue.lock();
         queue.down = false;

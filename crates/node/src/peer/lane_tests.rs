@@ -219,7 +219,7 @@ fn nothing_goes_before_the_hello_is_accepted_nor_by_an_old_stream() {
     assert!(matches!(poll(&mut refused), Poll::Ready(None)));
 }
 
-/// A bulk lane and its count of free-space notifications.
+/// Creates a bulk send queue and a counter of its free-space notifications.
 fn bulk() -> (Arc<Lane>, Arc<AtomicUsize>) {
     let told = Arc::new(AtomicUsize::new(0));
     let tell = Arc::clone(&told);

@@ -15,8 +15,8 @@ pub(super) const BATCH_LEADERSHIPS: usize = 8192;
 /// Maximum payload of an envelope: a full batch plus the largest frame. Larger envelopes are
 /// dropped.
 pub(super) const ENVELOPE_BYTES_MAX: usize = PAYLOAD_LEN_MAX + BATCH_BYTES;
-/// Maximum size of a received stream message: a nearly full batch plus the largest envelope and
-/// encoding overhead.
+/// Maximum size of a received stream message: the sum of a nearly full batch, the largest envelope
+/// and the encoding overhead.
 pub(super) const MESSAGE_BYTES_MAX: usize = ENVELOPE_BYTES_MAX + BATCH_BYTES + (4 << 20);
 /// Maximum response size on a stream.
 pub(super) const RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -27,21 +27,23 @@ pub(super) const CALL_BYTES_MAX: usize = 4 << 20;
 pub(super) const ENVELOPE_OVERHEAD_BYTES: usize = 128;
 /// Capacity of the priority queue to one broker.
 pub(super) const PRIORITY_QUEUE_ITEMS: usize = 65_536;
-/// See [`PRIORITY_QUEUE_ITEMS`].
+/// Capacity in bytes of the priority queue to one broker; see also [`PRIORITY_QUEUE_ITEMS`].
 pub(super) const PRIORITY_QUEUE_BYTES: usize = 16 << 20;
 /// Maximum queued leadership updates per broker: two for every partition.
 pub(super) const GOSSIP_QUEUE_ITEMS: usize = 200_000;
 /// Approximate payload of a batch of entries. Later entries wait until it is sent.
 pub(super) const BULK_BATCH_BYTES: usize = 256 << 10;
-/// Minimum capacity of a bulk lane, which otherwise holds what the connection sends in
-/// [`SEND_WINDOW_TIME`]. One message may exceed it.
+/// Minimum capacity of a bulk send queue. Above this minimum, the capacity is the amount that the
+/// connection sends in [`SEND_WINDOW_TIME`]. One message may exceed the capacity.
 pub(super) const SEND_WINDOW_BYTES_MIN: usize = 64 << 10;
 /// Upper bound of the send window; see [`SEND_WINDOW_BYTES_MIN`].
 pub(super) const SEND_WINDOW_BYTES_MAX: usize = 4 << 20;
-/// Long enough for a shard to refill the lane.
+/// A bulk send queue holds enough data to send for this long, which gives a shard time to refill
+/// the queue.
 pub(super) const SEND_WINDOW_TIME: Duration = Duration::from_millis(20);
 
-/// Bytes of entries allowed in the priority queue: few enough not to delay heartbeats.
+/// Maximum bytes of entries in the priority queue. The limit is low so that entries do not delay
+/// heartbeats.
 pub(super) const BESIDE_BYTES: usize = 64 << 10;
 
 /// HTTP/2 frame size, matching the batch size.
@@ -76,12 +78,12 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Idle time after which a priority connection is pinged.
 pub(super) const PRIORITY_KEEPALIVE: Duration = Duration::from_secs(1);
-/// Timeout for the ping's response.
+/// Timeout for the response to a keepalive ping on a priority connection.
 pub(super) const PRIORITY_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Like [`PRIORITY_KEEPALIVE`], for other outgoing connections and all incoming ones.
 pub(super) const BULK_KEEPALIVE: Duration = Duration::from_secs(5);
-/// Like [`PRIORITY_KEEPALIVE_TIMEOUT`], but long, because pings queue after megabytes of entries.
-/// The priority connection detects dead peers and closes this one too.
+/// Like [`PRIORITY_KEEPALIVE_TIMEOUT`], but longer, because pings may be queued after megabytes of
+/// entries. The priority connection detects dead peers and then closes the bulk connection too.
 pub(super) const BULK_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A bulk connection fails if sent data stays unacknowledged for this long.
 pub(super) const BULK_SILENCE_MAX: Duration = Duration::from_secs(5);

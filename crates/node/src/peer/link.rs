@@ -88,9 +88,9 @@ impl Link {
         }
     }
 
-    /// The priority lane.
+    /// The send queue of the priority connection.
     pub(super) fn priority_lane(&self) -> &Lane {
-        // A priority connection has exactly one lane.
+        // A priority connection has exactly one send queue.
         &self.priority.lanes[0].1
     }
 
@@ -126,7 +126,7 @@ pub(super) struct Line {
     /// Signaled to reconnect immediately.
     pub(super) kick: Notify,
     pub(super) connected: AtomicBool,
-    /// The last negotiated version, or 0.
+    /// The last negotiated protocol version, or 0 if there is none.
     pub(super) version: AtomicU32,
     /// The data directory that the peer reported on its latest connection, if any.
     pub(super) directory: Mutex<Option<Uuid>>,
@@ -373,7 +373,7 @@ async fn end_of(mut responses: Responses, address: &str) -> ApiError {
     }
 }
 
-/// Delay between attempts: zero at first, then exponential with jitter.
+/// Delay between connection attempts: zero at first, then exponential with jitter.
 #[derive(Default)]
 struct Backoff {
     pause: Duration,

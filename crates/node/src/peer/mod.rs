@@ -83,7 +83,7 @@ pub(crate) use limits::PEER_CONNECTIONS_MAX;
 pub(crate) use requests::internal_request;
 pub(crate) use stats::PeerStats;
 
-/// The capacity when there is no link.
+/// The send capacity reported for a broker to which there is no link.
 const NO_CAPACITY: SendCapacity = SendCapacity {
     bytes: 0,
     priority: 0,
@@ -98,9 +98,9 @@ pub(crate) struct PeerIdentity {
     pub(crate) rack: String,
     /// The broker's data directory ID.
     pub(crate) directory: Uuid,
-    /// The directory's boot count.
+    /// The number of broker starts on this data directory.
     pub(crate) boot: u64,
-    /// Distinguishes this boot from a boot of a copy of the directory.
+    /// Distinguishes this broker start from a start on a copy of the data directory.
     pub(crate) boot_id: u64,
     /// The last group commit found in the journal at startup.
     pub(crate) recovered_group_commit: u64,
@@ -121,10 +121,10 @@ pub(crate) struct Versions {
     pub(crate) newest: u32,
 }
 
-/// Another broker.
+/// The address and rack of another broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerInfo {
-    /// HOST:PORT of its peer listener.
+    /// HOST:PORT of the broker's peer listener.
     pub(crate) address: String,
     /// The broker's rack.
     pub(crate) rack: String,
@@ -180,7 +180,8 @@ struct Shared {
     tls: Option<Arc<BrokerTls>>,
     shards: u16,
     turning: ShardLiveness,
-    /// Empty until the cluster is bootstrapped or joined. No link connects before then.
+    /// The cluster ID. Empty until the cluster is bootstrapped or joined. No link connects before
+    /// then.
     cluster: watch::Sender<String>,
     /// Set by `start` and cleared by `close`, because the handler usually holds a `Peers`, forming
     /// a reference cycle.
@@ -259,8 +260,9 @@ impl Peers {
         self.shared.cluster.send_replace(cluster_id.to_owned());
     }
 
-    /// Sets the known brokers, ignoring this one. Links to other brokers close, and their streams
-    /// end once [`PeerHandler::hello`] rejects them. A changed address creates a new link.
+    /// Sets the known brokers, ignoring this broker. Links to unlisted brokers close, and the
+    /// streams from those brokers end once [`PeerHandler::hello`] rejects them. A changed address
+    /// creates a new link.
     pub(crate) fn set_known(&self, mut known: BTreeMap<i32, PeerInfo>) {
         known.remove(&self.shared.identity.broker_id);
         let before = std::mem::replace(&mut *self.shared.known.lock(), known.clone());
@@ -560,7 +562,7 @@ impl Peers {
         (version > 0).then_some(version)
     }
 
-    /// Totals since the start.
+    /// The peer transport's counters since startup.
     pub(crate) fn stats(&self) -> PeerStats {
         self.shared.counters.totals()
     }
@@ -571,9 +573,9 @@ impl Peers {
         links.values().map(|link| link.queued_bytes()).sum()
     }
 
-    /// Closes all connections, notifying peers, and stops the listener. Otherwise reconnecting
-    /// continues as long as the runtime. The handler receives only messages already being
-    /// delivered.
+    /// Closes all connections, notifying peers, and stops the listener. Without this call, links
+    /// keep reconnecting until the runtime stops. After it, the handler receives only messages that
+    /// were already being delivered.
     pub(crate) fn close(&self) {
         self.shared.closed.send_replace(true);
         *self.shared.started.write() = None;

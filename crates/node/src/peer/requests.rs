@@ -48,8 +48,8 @@ impl Peers {
     ) -> BoxFuture<'_, Result<Bytes, ApiError>> {
         Box::pin(async move {
             let link = self.link(broker)?;
-            // A peer that rejects this broker's streams still serves requests, including for the
-            // reason.
+            // A peer that rejects this broker's streams still serves requests, including the
+            // request for the reason for the rejection.
             let is_away = |state: PeerState| {
                 let refused = state
                     .last_error

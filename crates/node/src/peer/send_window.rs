@@ -1,4 +1,4 @@
-//! Sizes a bulk lane's queue to the connection's throughput, so that the connection never idles and
+//! Sizes a bulk connection's send queue to its throughput, so that the connection never idles and
 //! new entries do not wait long.
 
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use super::limits::{SEND_WINDOW_BYTES_MAX, SEND_WINDOW_BYTES_MIN, SEND_WINDOW_TI
 
 /// Throughput is measured for this long before the capacity is adjusted.
 const COUNTED_FOR: Duration = Duration::from_millis(20);
-/// The capacity is adjusted early after this many times its size has been sent.
+/// The capacity is adjusted early once the bytes sent reach this multiple of the capacity.
 const COUNTED_ROOMS: usize = 16;
 /// Maximum growth factor per adjustment.
 const GROWTH: usize = 2;
@@ -135,7 +135,8 @@ mod tests {
             room.on_send(SEND_WINDOW_BYTES_MIN, 0, now);
         }
         assert!(room.left(0) < large / 2);
-        // Small amounts wait for the scheduler, not for the connection.
+        // With little data, the send time measures scheduling delay rather than the connection's
+        // throughput.
         let before = room.left(0);
         for _ in 0..100 {
             room.on_enqueue(100, now);

@@ -56,7 +56,8 @@ pub(super) fn serve(
         .max_concurrent_streams(CONNECTION_STREAMS_MAX)
         .max_frame_size(FRAME_BYTES)
         .http2_max_header_list_size(HEADER_BYTES_MAX)
-        // The listener cannot distinguish the connection types. The dialing side monitors each.
+        // The listener cannot distinguish priority from bulk connections. The dialing broker
+        // monitors both.
         .http2_keepalive_interval(Some(BULK_KEEPALIVE))
         .http2_keepalive_timeout(Some(BULK_KEEPALIVE_TIMEOUT))
         .add_service(WithCheckedLengths(
@@ -206,7 +207,8 @@ impl Receiver {
                 biased;
                 () = &mut closed => break Some(goodbye("the broker is shutting down")),
                 () = self.session.replaced.notified() => break Some(goodbye("the stream was replaced by a newer one")),
-                // A broker removed while hung learns of it when its next hello is rejected.
+                // A broker that was removed while it hung learns of the removal when its next hello
+                // is rejected.
                 true = is_due => {
                     if let Err(error) = self.service.handler.hello(&self.hello) {
                         tracing::info!(broker = from, %error, "closing a peer stream");

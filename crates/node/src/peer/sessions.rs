@@ -28,7 +28,7 @@ pub(super) struct Sessions {
     brokers: Mutex<BTreeMap<i32, Incarnation>>,
 }
 
-/// The streams of one boot of one directory.
+/// The streams from one boot of a broker on one data directory.
 struct Incarnation {
     directory: Uuid,
     boot: u64,

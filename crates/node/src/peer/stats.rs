@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Totals since the start, over all brokers.
+/// Peer transport counters since startup, summed over all peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerStats {
     /// Messages written to a stream.
@@ -19,7 +19,7 @@ pub(crate) struct PeerStats {
     pub(crate) messages_received: u64,
     /// Streams ended because of a malformed message.
     pub(crate) malformed: u64,
-    /// Connections made, priority and bulk.
+    /// Number of priority and bulk connections established.
     pub(crate) connections: u64,
 }
 

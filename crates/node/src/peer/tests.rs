@@ -101,7 +101,7 @@ fn a_stalled_receiver_exhausts_send_capacity_without_delaying_priority_messages(
     b.seen.stall(true);
     a.seen.forget();
     let payload = 1 << 20;
-    // More than the send queue, flow-control windows and socket buffers can hold.
+    // This is more data than the send queue, flow-control windows and socket buffers can hold.
     let most = 20 * (SEND_WINDOW_BYTES_MAX + STREAM_WINDOW_BYTES as usize) / payload;
     let mut sent = 0;
     loop {

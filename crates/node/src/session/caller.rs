@@ -34,14 +34,14 @@ pub struct Caller {
     pub(super) is_broker: bool,
 }
 
-/// The kind of caller.
+/// This broker's console, which uses local metadata without confirming that it is current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Via {
     /// A client. Its calls count in the request metrics.
     Client,
     /// This broker's console, which uses local metadata without confirming it.
     Console,
-    /// Another broker forwarding a client's call, which must not be forwarded again.
+    /// Creates the caller identity of a client.
     Peer,
 }
 
@@ -64,12 +64,12 @@ impl Caller {
         }
     }
 
-    /// Whether the caller is connected to a Kafka listener.
+    /// Creates the caller identity of a console user.
     pub(super) fn is_kafka(&self) -> bool {
         self.listener.contains("kafka")
     }
 
-    /// A client.
+    /// Creates the caller identity that this broker uses to collect samples for the console.
     pub fn client(origin: Option<&Origin>) -> Caller {
         Caller::new(origin, Via::Client)
     }
@@ -140,7 +140,7 @@ impl Caller {
         self.handshake.is_encrypted()
     }
 
-    /// An address of this broker as the caller reaches it.
+    /// Converts an address of this broker to one that the caller can reach.
     pub(super) fn reaches(&self, reported: &str) -> String {
         as_reached(reported, self.reached)
     }

@@ -15,14 +15,18 @@ use timberline_proto::v1::{ListOffsetsItem, TopicRef, list_offsets_item::At};
 use super::{Operation, Session};
 use crate::core::Core;
 
-/// Confirmation timeout for calls. Shorter than client timeouts.
+/// How long a call waits for confirmation that the metadata is current. Shorter than client
+/// timeouts.
 const CALL_WAIT: Duration = Duration::from_secs(5);
-/// Confirmation timeout for streams, where waiting blocks later requests.
+/// How long a stream waits for confirmation that the metadata is current. Waiting blocks the
+/// stream's later requests.
 const STREAM_WAIT: Duration = Duration::from_secs(1);
-/// Confirmation timeout for calls that can fall back to local metadata.
+/// How long a call that can fall back to local metadata waits for confirmation that the metadata is
+/// current.
 const OVERVIEW_WAIT: Duration = Duration::from_millis(500);
 
-/// Resolves when the local state is confirmed, or to the error to return if it cannot be.
+/// A future that succeeds once the local state is confirmed to be current, or fails with the error
+/// for the client.
 pub type Confirmation = Pin<Box<dyn Future<Output = Result<(), ApiError>> + Send>>;
 
 /// Whether stale metadata could have caused the error.
@@ -43,8 +47,8 @@ pub(super) fn may_be_stale(error: &ApiError) -> bool {
 }
 
 impl Session {
-    /// Returns a confirmation if stale metadata could have caused the error. The caller awaits it,
-    /// retries once and treats that result as final.
+    /// If stale metadata could have caused the error, returns a future that resolves once the
+    /// metadata is current. The caller awaits it, retries once and treats that result as final.
     pub fn confirm_if_stale(&self, error: &ApiError) -> Option<Confirmation> {
         may_be_stale(error).then(|| {
             let core = Arc::clone(self.core());
@@ -65,11 +69,11 @@ impl Session {
         self.core().missing_controller().is_some()
     }
 
-    /// Waits for confirmed metadata before a listing. Only clients wait; the console uses local
-    /// state.
+    /// Before a listing, waits until the metadata is confirmed to be current. Only clients wait;
+    /// the console uses local state.
     ///
     /// # Errors
-    /// `NO_LEADER` if the metadata cannot be confirmed.
+    /// `NO_LEADER` if the confirmation fails.
     pub(super) async fn confirm_metadata(&self) -> Result<(), ApiError> {
         match self.is_of_client() {
             true => self.core().await_current_metadata().await,
@@ -77,9 +81,10 @@ impl Session {
         }
     }
 
-    /// Confirms leadership of the local partitions whose end offsets these items need, since a
-    /// leader may have been replaced unknowingly. Returns true for each unconfirmed item. Its
-    /// leader will soon step down or be confirmed.
+    /// Confirms that this broker still leads the partitions whose end offsets these items need,
+    /// since it may have been replaced without noticing. Returns true for each item whose
+    /// confirmation failed. The leader of that partition will soon either step down or be
+    /// confirmed.
     pub(super) async fn unconfirmed_ends(&self, items: &[ListOffsetsItem]) -> Vec<bool> {
         let led = items.iter().enumerate().filter_map(|(at, item)| {
             if matches!(item.at, Some(At::Earliest(_)) | None) {
@@ -103,10 +108,10 @@ impl Session {
 }
 
 impl Core {
-    /// Waits for confirmed metadata.
+    /// Waits until the local metadata is confirmed to be current.
     ///
     /// # Errors
-    /// `NO_LEADER` if the metadata cannot be confirmed.
+    /// `NO_LEADER` if the confirmation fails.
     pub(super) async fn await_current_metadata(&self) -> Result<(), ApiError> {
         self.confirm_for_call(CALL_WAIT).await
     }
@@ -133,8 +138,8 @@ impl Core {
         Err(ApiError::new(Reason::NoLeader, why).with_retry_after(OVERVIEW_WAIT))
     }
 
-    /// Briefly tries to confirm the metadata. Ignores failure, because overviews are most useful
-    /// during outages.
+    /// Briefly tries to confirm that the metadata is current. Ignores failure, because overviews
+    /// are most useful during outages.
     pub(super) async fn try_confirm_metadata(&self) {
         let _ = self.confirm_for_call(OVERVIEW_WAIT).await;
     }

@@ -77,8 +77,8 @@ impl Session {
         stored.filter_map(credential_of).collect()
     }
 
-    /// Authenticates with a password. The flag states whether a failure rejects the caller or is
-    /// only audited.
+    /// Authenticates with a password. If `required` is set, a failure rejects the caller; otherwise
+    /// it is only audited.
     ///
     /// # Errors
     /// `UNAUTHENTICATED`, after a delay.

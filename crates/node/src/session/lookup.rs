@@ -14,8 +14,8 @@ use super::{Operation, Resource, Session, blocking};
 use crate::refusals;
 
 impl Session {
-    /// The local, unconfirmed metadata, for clients that accept it while the cluster has no
-    /// majority.
+    /// Returns the local, possibly stale metadata, for clients that accept it while the cluster has
+    /// no majority.
     ///
     /// # Errors
     /// `UNAUTHENTICATED`, or an error if the response would be too large.
@@ -48,7 +48,7 @@ impl Session {
         self.caller.reaches(address)
     }
 
-    /// Notifies of leader and broker changes.
+    /// Subscribes to leader and broker changes.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.core().cluster.changes()
     }

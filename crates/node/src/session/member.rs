@@ -152,10 +152,11 @@ impl Session {
         })
     }
 
-    /// Confirms the metadata if a subscribed topic is unknown, before the coordinator rejects it.
+    /// If a subscribed topic is unknown, confirms that the metadata is current before the
+    /// coordinator rejects the subscription.
     ///
     /// # Errors
-    /// `NO_COORDINATOR` if the metadata cannot be confirmed.
+    /// `NO_COORDINATOR` if the confirmation fails.
     async fn confirm_topics(&self, subscription: &Subscription) -> Result<(), ApiError> {
         let core = self.core();
         let known = |name: &Arc<str>| core.directory.by_name(name).is_some();

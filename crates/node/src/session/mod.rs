@@ -146,7 +146,8 @@ impl Session {
             .take(rights.access(), who, flow, amount)
     }
 
-    /// The largest fetch response under the caller's quota: the bytes that it allows in a second.
+    /// Maximum size of a fetch response for this caller: the number of bytes that its quota allows
+    /// per second.
     pub fn fetch_bytes_max(&self, client_id: &str) -> usize {
         let rights = self.core().metadata.rights();
         let quotas = &rights.access().quotas;
@@ -237,7 +238,8 @@ impl Session {
             return self.forward_to_controller(&request).await;
         }
         match request.clone().answer(self).await {
-            // The error is final only on confirmed metadata. The call had no effect, so retry it.
+            // The error is final only if the metadata is known to be current. The call had no
+            // effect, so retry it.
             Err(error) if confirm::may_be_stale(&error) => {
                 match self.core().await_current_metadata().await {
                     Ok(()) => request.answer(self).await,

@@ -50,7 +50,7 @@ impl Overview {
         (&core.grpc_address, &core.http_address)
     }
 
-    /// The metadata table. Hold the lock only briefly.
+    /// The cluster metadata. Hold the lock only briefly.
     pub fn table(&self) -> RwLockReadGuard<'_, Table> {
         self.0.core().metadata.table()
     }
@@ -86,7 +86,7 @@ impl Overview {
         self.0.core().cluster.changes()
     }
 
-    /// Notifies of new events on this broker.
+    /// Subscribes to new events on this broker.
     pub fn events(&self) -> watch::Receiver<u64> {
         self.0.core().cluster.events().newest()
     }

@@ -176,7 +176,7 @@ impl Core {
         };
         let found = inspect(&batch, &self.batch_limits(config))
             .map_err(|error| refusals::from_record(&error))?;
-        // A copy keeps its source's records, even those without a key.
+        // A batch copied from another log keeps all its records, even those without a key.
         if found.null_keys > 0 && !is_copy && self.compaction_policy(config).is_some() {
             return Err(refusals::without_key());
         }

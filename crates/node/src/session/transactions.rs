@@ -449,7 +449,7 @@ impl Session {
             return Ok(Some(0));
         };
         let known = hosted.log.transaction_of(batch.producer_id);
-        // This number can continue an open transaction but cannot start one.
+        // This transaction number can continue an open transaction but cannot start one.
         let is_open = known.open_epoch == Some(batch.producer_epoch);
         Ok(is_open.then_some(known.ended))
     }

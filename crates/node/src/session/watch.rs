@@ -47,10 +47,11 @@ impl Session {
 }
 
 impl Watch {
-    /// The next changed metadata; `None` when the broker stops.
+    /// Waits for the next change and returns the metadata, or `None` when the broker stops.
     ///
     /// # Errors
-    /// The response is too large, or the metadata cannot be confirmed. An error ends the watch.
+    /// The response is too large, or the metadata cannot be confirmed to be current. An error ends
+    /// the watch.
     pub async fn next(&mut self) -> Option<Result<WatchMetadataResponse, ApiError>> {
         let core = self.session.core();
         loop {

@@ -1,4 +1,5 @@
-//! A shard's bounded inbox, filled by any thread and drained in bursts.
+//! A shard's bounded inbox. Any thread can add work, and each iteration of the shard loop takes the
+//! queued work.
 //!
 //! Work is processed in arrival order, except that independent work overtakes [large
 //! writes](super::large).
@@ -40,9 +41,9 @@ pub(super) struct Inbox {
 struct Queue {
     burst: Burst,
     large: LargeWrites,
-    /// The last burst included a portion of the large writes.
+    /// Whether the last iteration of the shard loop received some of the queued large writes.
     had_portion: bool,
-    /// Payload of other brokers' messages, in `burst` and `large`.
+    /// Payload bytes of the peer messages queued in `burst` and `large`.
     peer_bytes: usize,
     /// Payload bytes of the peer messages that the shard last dequeued and may still be processing.
     taken_bytes: usize,
@@ -61,7 +62,7 @@ impl Queue {
         }
     }
 
-    /// Moves about `bytes` of large writes into the next burst.
+    /// Adds about `bytes` of large writes to the work for the next iteration of the shard loop.
     fn release_large(&mut self, bytes: usize) {
         for write in self.large.take(bytes) {
             let began = self.burst.began.get_or_insert(write.arrived);
@@ -70,8 +71,8 @@ impl Queue {
         }
     }
 
-    /// Alternates bursts with and without large writes, so that other work waits for at most one
-    /// portion.
+    /// Releases a portion of the large writes on every other iteration of the shard loop, so that
+    /// other work waits for at most one portion.
     fn release_portion(&mut self) {
         let is_due = self.burst.is_empty() || !self.had_portion;
         self.had_portion = is_due && !self.large.is_empty();
@@ -92,28 +93,28 @@ pub(super) struct RejectedWork {
     pub(super) error: ApiError,
 }
 
-/// The work since the last burst, with a portion of the large writes, or all of them if other work
-/// must follow them.
+/// The work for one iteration of the shard loop. Includes a portion of the queued large writes, or
+/// all of them if other work must follow them.
 #[derive(Default)]
 pub(super) struct Burst {
     pub(super) work: Vec<Work>,
-    /// The number of peer heartbeats in the burst.
+    /// The number of peer heartbeats to process in this iteration of the shard loop.
     pub(super) heartbeats: usize,
     /// The highest durable index of each replica. Bounded by the number of replicas, even if the
     /// shard is slow.
     pub(super) durable: HashMap<ReplicaId, u64>,
     /// Shard heartbeats from peers, with arrival times. They do not wake the shard.
     pub(super) alive: BTreeMap<i32, Vec<(ShardHeartbeats, Instant)>>,
-    /// A previously full bulk lane has space again.
+    /// Whether a bulk connection's send queue has space again after being full.
     pub(super) has_capacity: bool,
     pub(super) poisoned: Option<String>,
     pub(super) stop: bool,
-    /// When the first item arrived. `None` if the burst is empty.
+    /// When the first work item arrived, or `None` if there is no work.
     pub(super) began: Option<Instant>,
 }
 
 impl Burst {
-    /// Payload bytes of the peer messages in this burst.
+    /// Payload bytes of the peer messages to process in this iteration of the shard loop.
     fn peer_bytes(&self) -> usize {
         let bytes = |work: &Work| match work {
             Work::Messages { bytes, .. } => *bytes,
@@ -258,8 +259,8 @@ impl Inbox {
         }
     }
 
-    /// Waits for work or until `deadline`, then swaps the pending burst with `empty` to reuse its
-    /// buffers.
+    /// Waits for work or until `deadline`, then swaps the pending work with `empty`, whose buffers
+    /// are reused.
     pub(super) fn take(&self, empty: &mut Burst, deadline: Instant) {
         debug_assert!(empty.is_empty());
         let mut state = self.state.lock();

@@ -94,7 +94,7 @@ impl Filled {
         self.items.push(item);
     }
 
-    /// The item numbers in the next burst.
+    /// Returns the numbers of the items that the shard would process in its next iteration.
     fn take(&self) -> Vec<usize> {
         let mut burst = Burst::default();
         self.inbox.take(&mut burst, Instant::now());
@@ -184,7 +184,7 @@ fn large_writes_count_against_the_bound() {
     assert!(filled.inbox.push(more()).is_ok());
 }
 
-/// Generates test steps. `None` means that the shard takes a burst.
+/// Generates test steps. `None` means that the shard takes the queued work from its inbox.
 fn steps() -> impl Strategy<Value = Vec<Option<Item>>> {
     let bytes = prop::sample::select(vec![
         0,

@@ -18,7 +18,8 @@ use crate::partition::Outcome;
 
 /// Writes of at least this size count as large.
 pub(super) const LARGE_BYTES: usize = 64 << 10;
-/// Bytes of large writes per burst, unless more has overtaken them. The last write may exceed this.
+/// Bytes of large writes released per iteration of the shard loop, unless a greater amount of other
+/// work has overtaken them. The last write may exceed this limit.
 pub(super) const PORTION_BYTES: usize = 256 << 10;
 /// The approximate fixed cost of a work item, expressed in bytes written.
 const ITEM_BYTES: usize = 4 << 10;
@@ -29,7 +30,7 @@ pub(super) struct LargeWrites {
     queue: VecDeque<QueuedWrite>,
     /// Number of queued items per replica.
     counts: HashMap<ReplicaId, usize>,
-    /// Bytes that have overtaken the queue since the last portion.
+    /// Bytes of work that have overtaken the queue since large writes were last released.
     passed_bytes: usize,
 }
 
@@ -43,7 +44,8 @@ pub(super) struct QueuedWrite {
 /// The earlier work that a work item must be ordered after.
 enum Follows<'a> {
     Nothing,
-    /// Earlier work for one replica. Also holds the bytes to write.
+    /// The item must follow earlier work for this replica. The second field is the number of bytes
+    /// to write.
     Replica(ReplicaId, usize),
     Replicas(&'a [(ReplicaId, oneshot::Sender<Outcome>)]),
     Everything,
@@ -121,8 +123,8 @@ impl LargeWrites {
         Some(work)
     }
 
-    /// Bytes to dequeue next. At least as many as have bypassed the queue, so that large writes get
-    /// half of a shard that is busy with small ones.
+    /// Returns the number of bytes to dequeue next. This is at least the number that bypassed the
+    /// queue, so that large writes get half the capacity of a shard that is busy with small ones.
     pub(super) fn next_portion(&mut self) -> usize {
         std::mem::take(&mut self.passed_bytes).max(PORTION_BYTES)
     }

@@ -1,10 +1,10 @@
 //! Shards: the threads that own the write side of partitions. Each partition belongs to one shard,
 //! so it needs no lock.
 //!
-//! Listener → inbox → sequence check → propose → local and remote syncs → commit → respond. A shard
-//! never waits for a disk or a peer, only for its inbox and, if it has replicated groups, the next
-//! tick. It processes a whole burst from the inbox before it ticks, sends messages or wakes other
-//! tasks.
+//! A write follows this path: listener → inbox → sequence check → propose → local and remote syncs
+//! → commit → respond. A shard never waits for a disk or a peer, only for its inbox and, if it has
+//! replicated groups, the next tick. Each iteration of the shard loop processes all work taken from
+//! the inbox before it ticks, sends messages or wakes other tasks.
 
 mod inbox;
 mod large;
@@ -34,7 +34,8 @@ use crate::peer::ShardHeartbeats;
 use inbox::Inbox;
 use outside::ShardContext;
 
-/// Receives a state log's commit index. Called on the shard; must not block.
+/// A callback that receives the commit index of a state machine's log. Called on the shard; must
+/// not block.
 pub(crate) type OnCommit = Arc<dyn Fn(u64) + Send + Sync>;
 
 /// The channel for a leader's immediate response.
@@ -55,8 +56,8 @@ pub(crate) enum Work {
         term: u64,
         decision: timberline_storage::Decision,
     },
-    /// Append a command to a state log, provided that the replica still leads in the term in which
-    /// it was planned.
+    /// Append a command to a state machine's log, provided that the replica still leads in the term
+    /// in which the command was planned.
     Command {
         replica: ReplicaId,
         term: u64,
@@ -78,7 +79,7 @@ pub(crate) enum Work {
     Adopt {
         group: Box<LogGroup>,
         partition: Arc<Partition>,
-        /// Receives the commit index of a state log.
+        /// Receives the commit index, if the log belongs to a state machine.
         on_commit: Option<OnCommit>,
     },
     /// Release a group, then run the callback after its last append.
@@ -119,7 +120,7 @@ pub(crate) enum Work {
     },
     /// Transfer leadership of all partitions.
     Resign,
-    /// Change the membership.
+    /// Change a Raft group's membership.
     ChangeMembers {
         replica: ReplicaId,
         revision: u64,
@@ -137,12 +138,13 @@ pub(crate) enum Work {
     PeerReturned(i32),
     /// Messages to a broker were dropped.
     PeerUnreachable(i32),
-    /// Check segment ages, and apply retention if the metadata is confirmed.
+    /// Check segment ages, and apply retention if the metadata is confirmed to be current.
     Housekeep(Option<Confirmed>),
     /// The data directory was rolled back. Holds the reason and whether the metadata replica is
     /// affected.
     LoseEnds(Arc<str>, bool),
-    /// The boot was checked against the metadata, so replicas may vote.
+    /// The broker has checked against the metadata that its data directory is not an older copy, so
+    /// replicas may vote.
     MayVote,
     /// Respond to a liveness ping.
     Ping(oneshot::Sender<()>),
@@ -255,7 +257,7 @@ impl Shards {
         }
     }
 
-    /// Notifies every shard of which of a peer's shards are live, without waking it.
+    /// Reports which of a peer's shards are live to all local shards, without waking them.
     pub(crate) fn note_alive(&self, from: i32, beats: &ShardHeartbeats) {
         for inbox in &self.inboxes {
             inbox.note_alive(from, beats);

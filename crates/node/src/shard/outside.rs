@@ -26,7 +26,7 @@ use crate::partition::{Outcome, Partition};
 /// A partition that a shard writes.
 pub(super) struct Hosted {
     pub(super) partition: Arc<Partition>,
-    /// Receives the commit index of a state log.
+    /// Receives the commit index, if the log belongs to a state machine.
     pub(super) on_commit: Option<OnCommit>,
 }
 
@@ -36,7 +36,8 @@ pub(super) enum Waiter {
     Call(oneshot::Sender<Outcome>),
 }
 
-/// A shard's handles to the broker, and the actions deferred to the end of a burst.
+/// A shard's handles to the broker, and the actions deferred to the end of the current iteration of
+/// the shard loop.
 pub(super) struct ShardContext {
     pub(super) number: u16,
     pub(super) metrics: Arc<Metrics>,
@@ -45,9 +46,10 @@ pub(super) struct ShardContext {
     pub(super) inbox: Arc<Inbox>,
     /// The runtime for asynchronous and blocking work.
     pub(super) runtime: Handle,
-    /// Whether this boot has been checked against the boots recorded in the metadata.
+    /// Whether the broker has checked its boot against the metadata, to rule out that the data
+    /// directory is an older copy.
     pub(super) may_vote: bool,
-    /// The metadata confirmation for the current housekeeping pass.
+    /// The confirmation that the metadata is current, for this housekeeping pass.
     pub(super) confirmed: Option<Confirmed>,
     /// Streams with new responses.
     pub(super) wakes: Wakes,

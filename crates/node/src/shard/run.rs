@@ -12,7 +12,7 @@ use super::outside::{Hosted, ShardContext, Waiter};
 use super::refused::refused;
 use super::{Reply, Work};
 
-/// Burst buffers larger than this are not reused.
+/// Work buffers larger than this are not reused by later iterations of the shard loop.
 const REUSED_BURST_MAX: usize = 4096;
 
 pub(super) struct Shard {
@@ -65,7 +65,7 @@ impl Shard {
             }
             burst.heartbeats = 0;
             burst.has_capacity = false;
-            // Tick only now, because the inbox may have held a heartbeat.
+            // Tick only after processing the inbox, which may have held a heartbeat.
             self.replicas.tick(Instant::now(), &mut self.outside);
             while let Some(replica) = self.replicas.next_scheduled() {
                 self.replicas.run_iteration(replica, &mut self.outside);

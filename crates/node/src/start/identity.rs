@@ -25,7 +25,7 @@ pub(super) fn known_cluster(
     }
     let mut cluster_id_found = None;
     let mut generation = 0;
-    // A snapshot contains both.
+    // A snapshot contains both the cluster ID and the generation.
     let from = snapshots::begin(log)?.max(log.first_stored_index());
     let replayed = log.replay_readable(from, |entry| {
         if entry.kind == EntryKind::Command {
@@ -39,7 +39,8 @@ pub(super) fn known_cluster(
     let is_whole = replayed.map_err(|error| Error::Metadata(error.to_string()))?;
     let founding = snapshots::bootstrap_entry(log)?;
     if cluster_id_found.is_none() && founding.is_none() && !is_whole {
-        // The seeds know the cluster, and initial brokers derive the same entry again.
+        // Startup can continue: the seeds know the cluster, and the initial brokers derive the same
+        // bootstrap entry again.
         tracing::warn!("the metadata log is damaged, and its cluster ID cannot be read");
     }
     let computed = founding
@@ -118,7 +119,7 @@ pub(super) fn check_identity(
             configured: me,
         });
     }
-    // The commit index may be unknown yet, but the log always has its membership.
+    // The commit index may not be known yet, but the log always has its membership.
     let (_, members) = log.last_membership();
     let members = ConfigEntry::decode(&members).map(|entry| entry.result.members());
     let mut members = members.unwrap_or_default().into_iter();

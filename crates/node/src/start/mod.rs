@@ -36,7 +36,7 @@ use crate::metrics::Metrics;
 use crate::node::{DISK_IS_FULL, Node};
 use crate::peer::PEER_CONNECTIONS_MAX;
 
-/// How long each retention pass waits for the metadata to be confirmed.
+/// How long each retention pass waits for confirmation that the metadata is current.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 /// Interval between checks that the data directory still exists.
 const DIRECTORY_EVERY: Duration = Duration::from_secs(1);

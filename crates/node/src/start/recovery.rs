@@ -54,11 +54,11 @@ const SPARE_BYTES: u64 = 4 << 20;
 const REGISTER_EVERY: Duration = Duration::from_millis(20);
 /// How long a standalone broker waits at startup for its partitions to elect leaders.
 const ALONE_WAIT: Duration = Duration::from_secs(2);
-/// How long startup waits for the metadata to be confirmed. Without a majority, the broker serves
-/// only what it knows to be correct.
+/// How long startup waits for confirmation that the metadata is current. Without a majority, the
+/// broker serves only what it knows to be correct.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 
-/// The reason why missing replicas may have existed.
+/// The reason recorded for a newly created log that may replace one lost to disk damage.
 const LOGS_LOST: &str = "the list of logs was lost to damage, and this log may have been lost too";
 
 /// The components created before the metadata is read.
@@ -461,7 +461,7 @@ impl Basis {
     }
 }
 
-/// Timeouts in ticks.
+/// Converts the configured Raft timeouts to ticks.
 fn timing(config: &BrokerConfig) -> Timing {
     let ticks = |span: Duration| span.as_millis().div_ceil(TICK.as_millis()).max(1) as usize;
     Timing::of(

@@ -137,7 +137,7 @@ impl<M: Coordinator> Queued<M> {
     }
 }
 
-/// A unique ID for a link or call.
+/// Returns a unique ID for a member connection or a call.
 pub(crate) fn fresh_id() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)

@@ -25,7 +25,7 @@ pub(crate) trait Replay: Send + 'static {
 /// Why a log cannot be read.
 pub(super) struct Unreadable {
     pub(super) message: String,
-    /// Another replica may have the records.
+    /// Whether the log is damaged, in which case another replica may have the records.
     pub(super) is_damage: bool,
 }
 

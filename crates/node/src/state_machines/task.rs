@@ -16,7 +16,7 @@ use crate::core::Core;
 use crate::lifecycle::Phase;
 use crate::partition::Partition;
 
-/// Requests that are applied between two batches.
+/// Maximum number of requests applied between two batch appends.
 const BURST_MAX: usize = 1024;
 /// Delay before a coordinator that could not append starts again.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
@@ -24,13 +24,13 @@ const RESTART_DELAY: Duration = Duration::from_millis(100);
 const STALL_MS: u64 = 1_000;
 /// Interval of the check for damage that was found while the coordinator runs.
 const DAMAGE_CHECK_MS: u64 = 30_000;
-/// First and longest delay before an unreadable log is read again.
+/// Initial and maximum delay before an unreadable log is read again.
 const REPLAY_BACKOFF: Duration = Duration::from_secs(1);
 const REPLAY_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Timeout of one attempt to catch up with the metadata.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The parts in which the group coordinator and the transaction coordinator differ.
+/// The behavior that differs between the group coordinator and the transaction coordinator.
 pub(crate) trait Service: Sized + Send + 'static {
     /// The state that all coordinators of this kind share on a broker.
     type Shared: Send + Sync + 'static;
@@ -181,7 +181,7 @@ async fn replace_damaged_segments<M: StateMachine>(driver: &mut Driver<M>) {
     }
 }
 
-/// Waits until the local metadata reach `revision`. Returns false if leadership ends first.
+/// Waits until the local metadata reaches `revision`. Returns false if leadership ends first.
 async fn await_metadata(core: &Core, partition: &Partition, term: u64, revision: u64) -> bool {
     while *core.metadata.revisions().borrow() < revision {
         if !should_run(core, partition, term) {

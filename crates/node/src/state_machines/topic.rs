@@ -12,7 +12,7 @@ use crate::core::Core;
 /// An internal topic whose partitions are state machine logs.
 pub(crate) struct MachineTopic {
     pub(crate) name: &'static str,
-    /// Must never change, because keys are placed by hash modulo this count.
+    /// The partition count. Must never change, because keys are placed by hash modulo this count.
     pub(crate) partitions: i32,
     pub(crate) config: fn() -> HashMap<String, String>,
     /// The controller call that creates the topic.

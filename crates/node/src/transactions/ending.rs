@@ -98,8 +98,8 @@ async fn try_once(
             by_leader.entry(leader).or_default().push(*part);
         }
     }
-    // Only confirmed metadata proves that a topic was deleted. A recreated topic has a different
-    // ID.
+    // Only metadata that is known to be current proves that a topic was deleted. A recreated topic
+    // has a different ID.
     let deleted = async {
         if unknown.is_empty() || core.confirm(CONFIRM_TIMEOUT).await.is_err() {
             return Vec::new();

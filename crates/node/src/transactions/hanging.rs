@@ -29,7 +29,7 @@ pub(crate) const OWNER: &str = "internal.OwnerOfTransaction";
 /// beyond that timeout.
 const TIMEOUT_DIVISOR: u32 = 10;
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// Divides the check interval after a coordinator has lost records.
+/// The check interval is divided by this after a coordinator has lost records.
 const RECHECK_DIVISOR: u32 = 128;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -54,8 +54,8 @@ async fn check_periodically(
 ) {
     let mut pause = every;
     loop {
-        // After a loss, check transactions of any age. Repeat that with growing pauses, because
-        // their partitions may have no leader yet.
+        // After a coordinator has lost records, check transactions of any age. Repeat the check at
+        // growing intervals, because their partitions may have no leader yet.
         if tokio::time::timeout(pause, records_lost.notified())
             .await
             .is_ok()

@@ -53,7 +53,7 @@ pub(crate) const REGISTER: &str = "internal.RegisterTransaction";
 
 /// Timeout for a leader's request to the coordinator. Batches wait meanwhile.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for confirming the metadata before treating a topic as missing.
+/// Timeout for confirming that the metadata is current before treating a topic as missing.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Rate limit for invalid-timeout warnings, because stream processors restart in a loop.
 const WARN_EVERY: Duration = Duration::from_secs(10);
@@ -67,7 +67,7 @@ impl Coordinator for CoreConfig {
 type Envelope = state_machines::Envelope<CoreConfig>;
 type Handle = state_machines::Handle<CoreConfig>;
 
-/// All coordinators of this broker.
+/// All transaction coordinators of this broker.
 pub(crate) struct Transactions {
     core: Arc<Core>,
     /// Group coordinators, which participate in transactions that commit offsets.
@@ -79,7 +79,8 @@ pub(crate) struct Transactions {
     busy: Mutex<BTreeMap<i32, (usize, Option<i64>)>>,
     creating: tokio::sync::Mutex<()>,
     warned_at: Mutex<Option<Instant>>,
-    /// A coordinator skipped part of its log, so partitions may have hanging transactions.
+    /// Signaled when a coordinator has skipped part of its log, so that partitions may have hanging
+    /// transactions.
     records_lost: Arc<Notify>,
 }
 
@@ -186,8 +187,8 @@ impl Transactions {
         }
     }
 
-    /// Logs the cause: Kafka's response has no message field, and its clients name a key that
-    /// Timberline lacks.
+    /// Logs why a transaction timeout was rejected. Kafka's response has no message field, and its
+    /// clients refer to a configuration key that Timberline lacks.
     fn warn_of_timeout(&self, name: &str) {
         let mut warned_at = self.warned_at.lock();
         if warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {

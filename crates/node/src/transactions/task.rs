@@ -15,8 +15,8 @@ use super::{Envelope, Handle, TRANSACTIONS_TOPIC, Transactions};
 use crate::core::Core;
 use crate::state_machines::{Driver, MachineTopic, Replay, Running, Service, now};
 
-/// Aborts whose markers are sent concurrently. Each commit has a waiting request, which bounds
-/// their number, but any number of transactions may time out together.
+/// Maximum number of aborts whose markers are sent concurrently. Commits are already bounded
+/// because each has a waiting request, but any number of transactions may time out together.
 const ABORTS_MAX: usize = 32;
 /// Transactional producer IDs lie above those of idempotent producers, which bump their own epochs.
 /// The low bits identify the coordinator. JSON readers may round IDs above 2^53.
@@ -60,7 +60,7 @@ impl Replay for TransactionReplay {
 
 pub(super) struct TransactionService {
     shared: Arc<Transactions>,
-    /// Background tasks report their results through this.
+    /// The handle through which background tasks report their results.
     handle: Handle,
     calls: HashMap<Call, oneshot::Sender<TransactionResponse>>,
     abort_permits: Arc<Semaphore>,

@@ -11,7 +11,7 @@ use crate::{Codec, Result};
 /// Initial estimate of the compression ratio. An underestimate costs a reallocation.
 const EXPECTED_RATIO: usize = 3;
 
-/// Appends to `out`.
+/// Compresses `plain` and appends the result to `out`.
 pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<()> {
     let failed = |error: std::io::Error| Codec::Gzip.failed(error);
     let mut encoder = GzEncoder::new(out, Compression::default());

@@ -17,18 +17,18 @@ use xxhash_rust::xxh32::xxh32;
 use crate::{Codec, Error, Result};
 
 const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
-/// Version 1, independent blocks, no checksums, no content size; blocks of 64 KiB: as Java writes
-/// it.
+/// The frame descriptor that this encoder writes, like the Java client: version 1, independent 64
+/// KiB blocks, no checksums and no content size.
 const OUR_DESCRIPTOR: [u8; 2] = [0x60, 0x40];
 const OUR_BLOCK_LEN: usize = 64 << 10;
-/// How far back a linked block may reach.
+/// Maximum distance, in bytes, at which a linked block may refer to earlier output.
 const WINDOW_LEN: usize = 64 << 10;
-/// The top bit of a block's length: its bytes are not compressed.
+/// The top bit of a block's length field, set if the block is not compressed.
 const STORED: u32 = 1 << 31;
 /// An upper bound on the LZ4 ratio: one match length byte encodes up to 255 bytes.
 const MAX_RATIO: usize = 256;
 
-/// Appends to `out`.
+/// Compresses `plain` and appends the result to `out`.
 pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<()> {
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&OUR_DESCRIPTOR);
@@ -39,7 +39,7 @@ pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<()> {
         out.resize(body + get_maximum_output_size(block.len()), 0);
         let compressed =
             compress_into(block, &mut out[body..]).map_err(|error| Codec::Lz4.failed(error))?;
-        // Neither exceeds 64 KiB.
+        // Neither the compressed nor the original length exceeds 64 KiB.
         let (len, flag) = if compressed < block.len() {
             (compressed, 0)
         } else {

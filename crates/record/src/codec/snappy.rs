@@ -8,7 +8,7 @@ use crate::{Codec, Error, Result};
 
 const MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 const FRAMING_HEADER_LEN: usize = 16;
-/// snappy-java's default block, before compression.
+/// The default block size of snappy-java, before compression.
 const BLOCK_LEN: usize = 32 << 10;
 /// An upper bound on the Snappy ratio: a 3-byte element expands to at most 64 bytes.
 const MAX_RATIO: usize = 22;
@@ -26,7 +26,8 @@ pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<()> {
         let len = encoder
             .compress(block, &mut out[at + 4..])
             .map_err(failed)?;
-        // A block is at most 32 KiB and its compressed form little more.
+        // The length fits a `u32`: a block is at most 32 KiB, and compression enlarges it only
+        // slightly.
         out[at..at + 4].copy_from_slice(&(len as u32).to_be_bytes());
         out.truncate(at + 4 + len);
     }
@@ -54,7 +55,7 @@ pub(super) fn decompress(data: &[u8], limit: usize) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// Decompresses bare Snappy to the end of `out`.
+/// Decompresses unframed Snappy data and appends the result to `out`.
 fn block(
     decoder: &mut snap::raw::Decoder,
     compressed: &[u8],

@@ -9,13 +9,13 @@ use zstd::zstd_safe::{self, CCtx, DCtx, ErrorCode};
 
 use crate::{Codec, Error, Result};
 
-/// Kafka's default level, and the library's.
+/// The default compression level of both Kafka and zstd.
 const LEVEL: i32 = 3;
 /// `-ZSTD_error_dstSize_tooSmall`, a stable error code in the zstd API.
 const OUTPUT_TOO_SMALL: ErrorCode = 70usize.wrapping_neg();
 /// Limits the initial output buffer to this multiple of the input or `MIN_OUTPUT_LEN`, whichever is
-/// larger. The buffer then doubles, so a decompression bomb costs twice the limit in work and once
-/// in memory.
+/// larger. The buffer then doubles as needed, so a decompression bomb causes work of twice the
+/// output limit, and memory use stays within that limit.
 const MAX_FIRST_RATIO: usize = 16;
 /// The estimated ratio for frames without a declared size, such as those from Java's streaming
 /// encoder.
@@ -27,7 +27,7 @@ thread_local! {
     static DECOMPRESSOR: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
 }
 
-/// Appends to `out`.
+/// Compresses `plain` and appends the result to `out`.
 pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<()> {
     out.reserve(zstd_safe::compress_bound(plain.len()));
     COMPRESSOR.with_borrow_mut(|slot| {

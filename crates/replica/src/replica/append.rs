@@ -193,7 +193,7 @@ impl<O: Host> Replica<O> {
         }
     }
 
-    /// Appends to a state log, only in `term`.
+    /// Appends a command to a state machine's log, provided that the replica still leads in `term`.
     pub(crate) fn command(
         &mut self,
         term: u64,

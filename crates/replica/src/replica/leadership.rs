@@ -29,7 +29,8 @@ impl<O: Host> Replica<O> {
             self.clear_leader_state(context.outside);
         }
         self.note_succession(before, lead, context);
-        // The term alone is not enough: the replica already had it as a candidate.
+        // Comparing terms does not detect a won election, because the replica already had this term
+        // as a candidate.
         if lead.is_local && !(before.is_local && before.term == lead.term) {
             self.led_from = self.log().last_index();
             self.missing.begin_leading(context.now.at);

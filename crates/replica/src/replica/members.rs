@@ -121,7 +121,8 @@ impl<O: Host> Replica<O> {
     }
 
     /// Updates and announces the in-sync set. Uses the previous check's commit index, since under
-    /// load some follower always lacks the latest. Returns whether an iteration is needed.
+    /// load some follower always lacks the latest entries. Returns whether the replica has work to
+    /// process.
     pub(crate) fn update_in_sync(&mut self, context: &mut BurstContext<'_, O>) -> bool {
         if !self.group.is_leader() {
             return false;
@@ -130,7 +131,7 @@ impl<O: Host> Replica<O> {
         self.expire_offers(context);
         let now = (self.group.term(), self.group.commit_index());
         let before = std::mem::replace(&mut self.last_in_sync_check, now);
-        // A new leader has nothing to compare with.
+        // A new leader has no commit index from a previous check in its term.
         let committed = if before.0 == now.0 { before.1 } else { now.1 };
         let node = self.group.node();
         let membership = self.group.membership();

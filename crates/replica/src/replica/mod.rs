@@ -40,15 +40,15 @@ const REVIVED_WITH_BYTES: u64 = 1 << 20;
 /// Maximum tracked non-member senders, such as leaders that a new replica does not know yet.
 const SENDERS_MAX: usize = 16;
 
-/// Output collected during a burst.
+/// Outgoing messages collected during one iteration of the shard loop.
 #[derive(Default)]
 pub(crate) struct Sends {
     pub(crate) output: Output,
-    /// By broker.
+    /// Outgoing messages, by destination broker.
     pub(crate) messages: BTreeMap<i32, Vec<Envelope>>,
 }
 
-/// The context passed to a replica during a burst.
+/// The context passed to a replica during one iteration of the shard loop.
 pub(crate) struct BurstContext<'a, O> {
     pub(crate) settings: &'a Settings,
     pub(crate) now: Now,
@@ -59,7 +59,7 @@ pub(crate) struct BurstContext<'a, O> {
 /// A replica of a partition. Uses little memory while idle, because a broker may host ten thousand.
 pub struct Replica<O: Host> {
     group: LogGroup,
-    /// The replica is scheduled in this burst.
+    /// Whether the replica is scheduled to run in this iteration of the shard loop.
     pub(crate) touched: bool,
     /// The replica is in the tick list.
     pub(crate) ticking: bool,
@@ -147,8 +147,8 @@ impl<O: Host> Replica<O> {
         host.failed(&self.partition, self.id(), fault);
     }
 
-    /// Has acknowledged entries that an older directory copy lacks repaired from peers, then
-    /// rejoins the group.
+    /// Has peers restore the acknowledged entries that are missing because the data directory is an
+    /// older copy, then rejoins the Raft group.
     fn repair_lost_tail(&mut self, host: &mut O) {
         let Some(reason) = self.group.lost_end() else {
             return;
@@ -162,7 +162,7 @@ impl<O: Host> Replica<O> {
         }
     }
 
-    /// Marks the log as an older copy.
+    /// Marks the log's tail as lost, because the data directory is an older copy.
     pub(crate) fn lose_end(&mut self, reason: &str) {
         self.group.lose_end(reason.to_owned());
     }
@@ -232,8 +232,8 @@ impl<O: Host> Replica<O> {
         }
     }
 
-    /// Processes a message if its broker hosts the sending replica. Returns whether an iteration is
-    /// needed.
+    /// Processes a message if it came from the broker that hosts the sending replica. Returns
+    /// whether this replica has further work to process.
     pub(crate) fn step(
         &mut self,
         from: i32,
@@ -341,7 +341,7 @@ impl<O: Host> Replica<O> {
         self.group.should_switch_to_priority(node)
     }
 
-    /// A log-end probe for a follower, if due.
+    /// Returns a message that probes where a follower's log ends, if one is due.
     pub(crate) fn probe_log_end(&mut self, node: NodeId) -> Option<Envelope> {
         self.group.probe_log_end(node)
     }
@@ -381,7 +381,7 @@ impl<O: Host> Replica<O> {
     }
 
     /// Rolls the segment by age, and proposes retention if the topic's configuration was recently
-    /// confirmed.
+    /// confirmed to be current.
     pub(crate) fn housekeep(&mut self, ages: &Ages, context: &mut BurstContext<'_, O>) {
         self.revive(context.outside);
         let log = self.log();

@@ -11,7 +11,7 @@ const RETAINED_PENDING_CAPACITY: usize = 64;
 
 pub(super) struct Pending<W> {
     acked: Acked,
-    /// `None` for a log start change that no request waits for.
+    /// The waiting request, or `None` for a log start change that no request waits for.
     waiter: Option<W>,
 }
 

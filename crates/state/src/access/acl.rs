@@ -130,7 +130,7 @@ impl Acl {
 }
 
 impl std::fmt::Display for Acl {
-    /// As a sentence: `alice may read topics that begin with orders-`.
+    /// Formats the ACL as a sentence, such as `alice may read topics that begin with orders-`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let who = match (self.deny, self.user.as_str()) {
             (false, ANY) => "everybody may".to_owned(),

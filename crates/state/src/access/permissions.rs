@@ -20,7 +20,7 @@ pub struct AccessRequest<'a> {
 }
 
 impl std::fmt::Display for AccessRequest<'_> {
-    /// `read topic orders`.
+    /// Formats the request as a phrase, such as `read topic orders`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let operation = word(self.operation.as_str_name());
         match self.resource {
@@ -150,7 +150,7 @@ impl AclIndex {
         of_kind
             .filter(|acl| acl.covers(operation, host))
             .any(|acl| {
-                // A deny ACL may cancel this one entirely.
+                // A deny ACL may entirely override this allow ACL.
                 let denied = self.decide(&AccessRequest {
                     user,
                     host,

@@ -7,7 +7,7 @@ use timberline_proto::v1;
 
 /// The default entity, used by any name without its own quota.
 const EACH: &str = "*";
-/// Longest name.
+/// Maximum length of a user name or client ID, in bytes.
 const NAME_BYTES_MAX: usize = 249;
 
 /// The subject of a quota: a user, a client ID, or both. `*` is the default.

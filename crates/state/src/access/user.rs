@@ -3,7 +3,7 @@
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::{ScramCredential, ScramMechanism};
 
-/// Longest name.
+/// Maximum length of a user name, in bytes.
 const NAME_BYTES_MAX: usize = 249;
 /// Allowed SCRAM iteration counts. The minimum is from RFC 7677.
 const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=16_384;

@@ -7,16 +7,17 @@ pub(crate) enum Bug {
     ForgetHeader,
     /// An incomplete classic generation is written into snapshots.
     ImageOfOpenRound,
-    /// A stale classic generation stays in the log when the broker starts assigning.
+    /// A stale classic generation stays in the log when the group switches to server-side
+    /// assignment.
     KeepStaleRound,
-    /// A broker-assigned member may reuse a classic member's ID.
+    /// A member that uses server-side assignment may reuse a classic member's ID.
     SameIdTwice,
     /// The records of one change are not written atomically.
     CutChanges,
 }
 
 impl Bug {
-    /// All of them.
+    /// All injectable bugs.
     #[cfg(test)]
     pub(crate) const ALL: &[Bug] = &[
         Bug::ForgetHeader,

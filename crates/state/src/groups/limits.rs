@@ -11,17 +11,17 @@ pub fn is_id(id: &str) -> bool {
 
 /// Maximum length of a member's client ID, address or rack.
 pub const TEXT_LEN_MAX: usize = 249;
-/// Longest pattern of a subscription, in bytes.
+/// Maximum length of a subscription pattern, in bytes.
 pub const PATTERN_LEN_MAX: usize = 1024;
 /// Maximum size in bytes of a compiled pattern, and of each of its caches.
 pub const PATTERN_SIZE_MAX: usize = 256 << 10;
-/// How deep a pattern may nest.
+/// Maximum nesting depth of a subscription pattern.
 pub const PATTERN_NEST_MAX: u32 = 32;
 /// Maximum number of distinct patterns in a group.
 pub const PATTERNS_MAX: usize = 64;
 /// Maximum number of topics named in a subscription.
 pub const TOPICS_NAMED_MAX: usize = 10_000;
-/// Longest metadata of a commit, in bytes.
+/// Maximum length of an offset commit's metadata, in bytes.
 pub const METADATA_LEN_MAX: usize = 4096;
 /// Maximum number of items in an offset commit, fetch, reset or deletion.
 pub const ITEMS_MAX: usize = 100_000;
@@ -34,21 +34,22 @@ pub const PARTITIONS_MAX: u32 = 1 << 20;
 pub const GENERATION_BYTES_MAX: usize = 12 << 20;
 /// Maximum protocols per classic member.
 pub const PROTOCOLS_MAX: usize = 64;
-/// Session timeouts that a member may ask for, ms.
+/// The range of session timeouts that a member may request, in ms.
 pub const SESSION_MS: std::ops::RangeInclusive<i64> = 500..=1_800_000;
-/// Rebalance timeouts that a member may ask for, ms. Kafka's clients send their
+/// The range of rebalance timeouts that a member may request, in ms. Kafka clients send their
 /// `max.poll.interval.ms`, which may be days.
 pub const REBALANCE_MS: std::ops::RangeInclusive<i64> = 1_000..=i32::MAX as i64;
-/// Maximum poll intervals that a member may ask for, ms.
+/// The range of maximum poll intervals that a member may request, in ms.
 pub const POLL_MS: std::ops::RangeInclusive<i64> = 1_000..=86_400_000;
 
 /// Minimum interval between a group's target assignments, in ms. Large groups wait longer.
 pub const RETARGET_MS: u64 = 20;
-/// That interval grows by 1 ms per this many members and partitions.
+/// The minimum interval between target assignments grows by 1 ms per this many members and
+/// partitions.
 pub const RETARGET_PER_MS: usize = 100;
 /// Interval between expiry scans, in ms.
 pub const EXPIRY_EVERY_MS: u64 = 60_000;
-/// Groups examined per step of a scan.
+/// Number of groups examined per step of an expiry scan.
 pub const EXPIRY_GROUPS: usize = 1_000;
 /// Maximum timer delay in ms, which bounds how long stale entries remain.
 pub const TIMER_MS_MAX: u64 = 60_000;
@@ -64,7 +65,7 @@ pub struct Settings {
     pub members_max: usize,
     /// Maximum number of groups per coordinator.
     pub groups_max: usize,
-    /// How long offsets are kept after their group has become empty, ms.
+    /// How long offsets are retained after their group becomes empty, in ms.
     pub offsets_retention_ms: i64,
     /// Default session timeout in ms.
     pub session_timeout_ms: i64,

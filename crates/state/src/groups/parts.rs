@@ -32,7 +32,7 @@ impl PartitionSet {
         numbers.is_some_and(|numbers| numbers.binary_search(&tp.partition).is_ok())
     }
 
-    /// Returns whether the partition was new. Fastest in ascending order.
+    /// Adds a partition and returns whether it was new. Inserting in ascending order is fastest.
     pub fn insert(&mut self, tp: Tp) -> bool {
         let numbers = self.0.entry(tp.topic).or_default();
         if numbers.last().is_none_or(|last| *last < tp.partition) {
@@ -48,7 +48,7 @@ impl PartitionSet {
         }
     }
 
-    /// In order of topic and number.
+    /// Iterates over the partitions, ordered by topic and partition number.
     pub fn iter(&self) -> impl Iterator<Item = Tp> + '_ {
         self.0.iter().flat_map(|(topic, numbers)| {
             numbers.iter().map(|partition| Tp {

@@ -13,10 +13,10 @@ use super::limits;
 use super::parts::TopicId;
 use super::topics::Topics;
 
-/// Topics by name, a pattern, or both.
+/// A member's subscription: topic names, a pattern, or both.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Subscription {
-    /// Sorted and without duplicates.
+    /// The subscribed topic names, sorted and without duplicates.
     pub topics: Vec<Arc<str>>,
     pub pattern: Option<Arc<str>>,
 }
@@ -73,7 +73,8 @@ fn compile(pattern: &str) -> Result<Regex, Error> {
                 Error::InvalidPattern(why)
             })
     };
-    // Compile it alone first, so that unbalanced parentheses cannot escape the wrapper.
+    // Compile the pattern alone first, so that unbalanced parentheses cannot escape the enclosing
+    // expression.
     build(pattern)?;
     build(&format!(r"\A(?:{pattern})\z"))
 }
@@ -81,7 +82,8 @@ fn compile(pattern: &str) -> Result<Regex, Error> {
 /// The patterns of one group's members, and what they match.
 #[derive(Debug, Default)]
 pub struct Patterns {
-    /// Bounded by [`limits::PATTERNS_MAX`].
+    /// The topics that each pattern matches. The number of patterns is bounded by
+    /// [`limits::PATTERNS_MAX`].
     matched: HashMap<Arc<str>, Arc<[TopicId]>>,
     /// The metadata revision at which the matches were computed.
     revision: Option<u64>,

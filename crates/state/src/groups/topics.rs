@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::parts::TopicId;
 
-/// The number that a view assigns to a rack.
+/// A numeric rack ID, valid within one view of the cluster's topics.
 pub type Rack = u16;
 
 /// One topic.
@@ -15,8 +15,8 @@ pub struct TopicView {
     pub name: Arc<str>,
     /// Internal topics cannot be subscribed to.
     pub internal: bool,
-    /// For each partition the racks of its replicas, the preferred leader's first. A broker without
-    /// a rack has none.
+    /// The racks of each partition's replicas, starting with the preferred leader's rack. Brokers
+    /// without a rack are omitted.
     pub racks: Vec<Box<[Rack]>>,
 }
 
@@ -44,7 +44,7 @@ impl Topics {
         }
     }
 
-    /// The number of a rack; those beyond 65,535 share one.
+    /// Returns a rack's numeric ID. Racks beyond the first 65,535 share one ID.
     pub fn rack(&mut self, name: &str) -> Rack {
         if let Some(rack) = self.racks.get(name) {
             return *rack;
@@ -54,7 +54,7 @@ impl Topics {
         rack
     }
 
-    /// The number of a rack that has a broker.
+    /// Returns a rack's numeric ID, if the rack has a broker.
     pub fn known_rack(&self, name: &str) -> Option<Rack> {
         self.racks.get(name).copied()
     }

@@ -33,7 +33,8 @@ pub trait StateMachine {
     /// Applies one input.
     fn input(&mut self, now: Now, input: Self::Input);
 
-    /// Runs due work. Called after every burst of inputs, and at [`StateMachine::deadline_ms`].
+    /// Runs due work. Called after each set of inputs is applied, and at
+    /// [`StateMachine::deadline_ms`].
     fn tick(&mut self, now: Now);
 
     /// When [`StateMachine::tick`] has something to do next, if nothing else happens.

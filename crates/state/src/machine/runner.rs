@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::{Now, Output, StateMachine};
 
-/// Bytes of records in one batch; a record may be larger.
+/// Maximum bytes of records in one batch. A single record may be larger.
 const BATCH_BYTES: usize = 256 << 10;
 /// Maximum size of a change that is kept in one batch for atomicity.
 const CHANGE_BYTES_MAX: usize = 8 << 20;
@@ -28,7 +28,7 @@ pub struct Runner<M: StateMachine> {
     /// Counts of records produced and committed.
     appended: u64,
     committed: u64,
-    /// Records in the in-flight batch.
+    /// Number of records in the in-flight batch.
     in_flight: u64,
     /// Effects, and how many records must be committed before each.
     held: VecDeque<(u64, M::Effect)>,

@@ -1,5 +1,6 @@
-//! Computes the controller's next actions from the table and soft state: repairs, moves, completed
-//! operations and leadership transfers.
+//! Computes the controller's next actions from the cluster metadata and soft state (leaders,
+//! in-sync replicas and live brokers): repairs, moves, completed operations and leadership
+//! transfers.
 //!
 //! Each action is planned again when proposed, and skipped if an earlier one made it obsolete. No
 //! state is kept between reconciliation passes.
@@ -15,7 +16,8 @@ use super::moves::{self, Move, MoveReason, View};
 use super::plan;
 use super::table::{OperationKind, Table};
 
-/// Soft state, as the controller knows it.
+/// The controller's view of the state that is not stored in the metadata log, such as in-sync
+/// replicas.
 pub struct SoftState<'a> {
     pub view: View<'a>,
     pub leaders: &'a HashMap<(Uuid, i32), i32>,
@@ -30,12 +32,12 @@ pub struct SoftState<'a> {
 pub enum Action {
     /// Roll back a reassignment that cannot complete.
     TurnBack { topic: Uuid, partition: i32 },
-    /// Replace a replica, as part of an operation if it belongs to one.
+    /// Replace a replica, optionally as part of a long-running operation.
     Replace {
         planned: Move,
         operation: Option<Uuid>,
     },
-    /// Give a partition of an internal topic further replicas.
+    /// Add replicas to a partition of an internal topic.
     Grow(Growth),
     /// A group left its joint configuration with these voters, as reported by its leader.
     Finish {
@@ -44,7 +46,7 @@ pub enum Action {
         voters: Vec<u64>,
         revision: u64,
     },
-    /// Give a partition another preferred leader; its replicas, by ID.
+    /// Change a partition's preferred leader. Holds the replica IDs in their new order.
     Prefer {
         topic: Uuid,
         partition: i32,
@@ -55,7 +57,8 @@ pub enum Action {
 }
 
 impl Action {
-    /// The command for this table, or `None` if the action is obsolete.
+    /// Returns the command that applies this action to the given cluster metadata, or `None` if the
+    /// action is obsolete.
     pub fn plan(&self, table: &Table, now_ms: i64) -> Option<Command> {
         match self {
             Action::TurnBack { topic, partition } => {

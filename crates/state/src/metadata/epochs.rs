@@ -8,7 +8,7 @@ use std::collections::{HashMap, VecDeque};
 /// Maximum tracked producer IDs; the oldest is evicted first.
 pub(crate) const EPOCHS_REMEMBERED: usize = 16_384;
 
-/// The highest epochs granted.
+/// The highest epoch granted to each producer ID.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Epochs {
     highest: HashMap<i64, i32>,
@@ -34,7 +34,7 @@ impl Epochs {
         }
     }
 
-    /// The lowest ID from which no grant has been evicted.
+    /// The producer ID below which granted epochs may have been evicted.
     pub fn forgotten_below(&self) -> i64 {
         self.forgotten_below
     }

@@ -1,5 +1,5 @@
-//! Plans additional replicas. Internal topics grow to three once there are three brokers, and
-//! partitions regain their replication factor after an unclean recovery.
+//! Plans additional replicas. Internal topics grow to three replicas once there are three brokers,
+//! and partitions regain their replication factor after an unclean recovery.
 
 use std::collections::BTreeSet;
 

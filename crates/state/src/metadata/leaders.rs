@@ -1,6 +1,6 @@
 //! Pure functions for leader balancing and for the impact of losing a broker or rack.
 //!
-//! Leadership is soft state and never enters the metadata log. The table stores only the
+//! Current leadership never enters the metadata log. The cluster metadata stores only the
 //! *preferred* leader.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -132,19 +132,19 @@ pub fn balance_preferred(table: &Table) -> Vec<(Uuid, i32, Vec<Replica>)> {
         .collect()
 }
 
-/// A partition that would be without a majority.
+/// A partition that would lose its majority if a broker stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AtRisk {
     pub topic: Uuid,
     pub partition: i32,
-    /// Voters that are in sync and would be left.
+    /// The number of in-sync voters that would remain.
     pub left: usize,
-    /// Voters that a majority needs.
+    /// The number of voters required for a majority.
     pub needed: usize,
 }
 
-/// Partitions with a replica on the broker that would have no majority in sync if it stopped now.
-/// Empty: it can stop.
+/// Returns the partitions with a replica on the broker that would have no in-sync majority if the
+/// broker stopped now. An empty result means that the broker can stop safely.
 pub fn can_stop(
     table: &Table,
     in_sync: impl Fn(Uuid, i32) -> Vec<i32>,
@@ -166,8 +166,9 @@ pub fn can_stop(
     at_risk.collect()
 }
 
-/// The same check for a non-topic group such as the metadata group, with two voter sets during a
-/// change. `None` if the broker can stop.
+/// Checks whether stopping the broker would leave a non-topic Raft group, such as the metadata
+/// group, without an in-sync majority. There are two voter sets during a membership change. Returns
+/// `None` if the broker can stop.
 pub fn group_at_risk(voters: &[Vec<i32>], in_sync: &[i32], broker: i32) -> Option<(usize, usize)> {
     let with_it = voters.iter().filter(|group| group.contains(&broker));
     let mut at_risk = with_it.filter_map(|group| {
@@ -212,12 +213,12 @@ pub struct Fragile {
     pub rack: String,
     /// One broker in the domain.
     pub broker: i32,
-    /// Partitions that would be without a majority.
+    /// The number of partitions that would lose their majority.
     pub partitions: usize,
 }
 
 /// Returns the racks whose loss would leave a partition without a majority. A broker without a rack
-/// counts as its own.
+/// counts as a separate rack.
 pub fn rack_loss_survivable(
     table: &Table,
     in_sync: impl Fn(Uuid, i32) -> Vec<i32>,

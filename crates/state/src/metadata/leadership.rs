@@ -8,12 +8,12 @@ use super::table::Table;
 
 /// What this broker knows of leaders and brokers.
 pub trait Leadership: Send + Sync {
-    /// Term and broker of the leader that is known with the highest term; `None` when none is known
-    /// now.
+    /// Returns the term and broker of the partition's latest known leader, or `None` if no leader
+    /// is currently known.
     fn leader_of(&self, topic: Uuid, partition: i32) -> Option<(u64, i32)>;
 
-    /// The in-sync brokers, including the leader. Only the leader until it reports; empty without a
-    /// leader.
+    /// Returns the in-sync brokers, including the leader. The list contains only the leader until
+    /// the leader reports its in-sync replicas, and is empty if there is no leader.
     fn in_sync(&self, topic: Uuid, partition: i32) -> Vec<i32>;
 
     /// Brokers that are connected, this one included.

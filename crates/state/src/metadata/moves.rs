@@ -37,11 +37,11 @@ pub enum MoveReason {
     Lost,
     /// The replica's broker has been offline for too long.
     Gone,
-    /// Its broker is being decommissioned.
+    /// The replica's broker is being decommissioned.
     Decommission,
     /// The failure domain holds more of the partition's replicas than necessary.
     Spread,
-    /// Its broker has more replicas than others.
+    /// The replica's broker hosts more replicas than other brokers.
     Balance,
 }
 
@@ -53,12 +53,12 @@ pub struct Move {
     /// The ID of the replica to remove.
     pub replica: u64,
     pub from: i32,
-    /// The same as `from` when only the disk was lost.
+    /// The destination broker. Equal to `from` if only the disk was lost.
     pub to: i32,
     pub reason: MoveReason,
 }
 
-/// A partition whose spread over domains could be better.
+/// A partition whose replicas could be spread more evenly across failure domains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub topic: Uuid,
@@ -107,8 +107,8 @@ fn rack_is_gone(table: &Table, view: View<'_>) -> bool {
     racks.any(|(brokers, lives)| *brokers > 1 && !lives)
 }
 
-/// Reassignments to roll back: cancelled, or with a target broker that is gone, leaving or has lost
-/// the replica.
+/// Returns the reassignments to roll back: those that were cancelled, and those whose target broker
+/// is gone, is leaving or has lost the replica.
 pub fn stuck(table: &Table, view: View<'_>) -> Vec<(Uuid, i32)> {
     let bad = |replica: &Replica| {
         replica.lost
@@ -154,7 +154,7 @@ pub fn healing(table: &Table, view: View<'_>) -> Vec<Move> {
     healing.moves
 }
 
-/// Domains of brokers that are not leaving.
+/// Counts the failure domains of the brokers that are not leaving the cluster.
 fn domains(table: &Table) -> usize {
     let stays = |_, broker: &Broker| broker.state != BrokerState::Decommissioning;
     Placement::new(table.brokers(), stays).open_domains()
@@ -164,7 +164,7 @@ struct Healing<'a> {
     table: &'a Table,
     view: View<'a>,
     placement: Placement,
-    /// Nothing is rebuilt elsewhere while a whole rack is gone.
+    /// Whether rebuilding replicas on other brokers is paused because a whole rack is offline.
     paused: bool,
     /// The number of failure domains, including offline ones.
     domains: usize,

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::table::{Broker, Table};
 
-/// Number of a failure domain, from 0.
+/// The zero-based index of a failure domain.
 pub type Domain = usize;
 
 /// Brokers and their replica load.
@@ -34,7 +34,7 @@ pub struct Placement {
 struct Seat {
     broker: i32,
     domain: Domain,
-    /// May get new replicas.
+    /// Whether the broker may receive new replicas.
     open: bool,
 }
 
@@ -108,8 +108,8 @@ impl Placement {
         }
     }
 
-    /// Like [`Placement::new`], but counts all replicas in the table as if ongoing reassignments
-    /// had completed.
+    /// Like [`Placement::new`], but counts all replicas in the cluster metadata as if ongoing
+    /// reassignments had completed.
     pub fn of(table: &Table, open: impl Fn(i32, &Broker) -> bool) -> Placement {
         let mut placement = Placement::new(table.brokers(), open);
         for (topic, _, partition) in table.partitions() {
@@ -134,7 +134,7 @@ impl Placement {
         self.racks.get(domain).map_or("", String::as_str)
     }
 
-    /// Domains that have a broker that may get new replicas.
+    /// The number of failure domains with a broker that may receive new replicas.
     pub fn open_domains(&self) -> usize {
         self.sizes.iter().filter(|size| **size > 0).count()
     }
@@ -145,19 +145,19 @@ impl Placement {
         open.map(|seat| seat.broker)
     }
 
-    /// Replicas that a broker has, of all topics.
+    /// The number of replicas on a broker, across all topics.
     pub fn replicas(&self, broker: i32) -> usize {
         self.seat(broker).map_or(0, |seat| self.all.replicas[seat])
     }
 
-    /// Replicas that a broker has of one topic.
+    /// The number of a topic's replicas on a broker.
     pub fn replicas_of(&self, topic: Uuid, broker: i32) -> usize {
         let load = self.topics.get(&topic);
         load.zip(self.seat(broker))
             .map_or(0, |(load, seat)| load.replicas[seat])
     }
 
-    /// Partitions of which a broker is the preferred leader.
+    /// The number of partitions whose preferred leader is the given broker.
     pub fn leaders(&self, broker: i32) -> usize {
         self.seat(broker).map_or(0, |seat| self.all.leaders[seat])
     }
@@ -180,21 +180,21 @@ impl Placement {
         load.count(seat, domain, leads, by);
     }
 
-    /// Counts a partition's replicas, the preferred leader first.
+    /// Adds a partition's replicas to the load counts. The first broker is the preferred leader.
     pub fn add(&mut self, topic: Uuid, brokers: impl Iterator<Item = i32>) {
         for (rank, broker) in brokers.enumerate() {
             self.count(topic, broker, rank == 0, 1);
         }
     }
 
-    /// Counts a replica at another broker; `leads` says whether it is its partition's preferred
-    /// leader.
+    /// Updates the load counts for a replica that moves to another broker. `leads` is true if the
+    /// replica is the preferred leader.
     pub fn shift(&mut self, topic: Uuid, from: i32, to: i32, leads: bool) {
         self.count(topic, from, leads, -1);
         self.count(topic, to, leads, 1);
     }
 
-    /// Counts another broker as a partition's preferred leader.
+    /// Updates the load counts for a change of a partition's preferred leader.
     pub fn lead(&mut self, topic: Uuid, from: i32, to: i32) {
         for (broker, leads, by) in [
             (from, true, -1),
@@ -206,7 +206,7 @@ impl Placement {
         }
     }
 
-    /// Replicas in each domain.
+    /// Counts how many of the given brokers are in each failure domain.
     pub fn spread(&self, brokers: &[i32]) -> Vec<usize> {
         let mut spread = vec![0; self.racks.len()];
         for domain in brokers.iter().filter_map(|&broker| self.domain(broker)) {
@@ -230,8 +230,8 @@ impl Placement {
         })
     }
 
-    /// The best broker for one more replica of a partition that has replicas at `held`; never one
-    /// of `held` or one that `allow` refuses.
+    /// Chooses the best broker for an additional replica of a partition. Excludes the brokers in
+    /// `held`, which already have a replica, and those that `allow` rejects.
     pub fn choose(
         &self,
         topic: Uuid,
@@ -259,8 +259,8 @@ impl Placement {
         best.map(|(_, seat)| seat.broker)
     }
 
-    /// Places one new partition and counts it: brokers, the preferred leader first. Fewer than
-    /// `factor` when there are not as many open brokers.
+    /// Places a new partition and updates the load counts. Returns its brokers, starting with the
+    /// preferred leader. Returns fewer than `factor` if too few brokers may receive replicas.
     pub fn place(&mut self, topic: Uuid, factor: usize) -> Vec<i32> {
         let mut brokers = Vec::with_capacity(factor.min(self.seats.len()));
         while brokers.len() < factor {
@@ -315,7 +315,7 @@ pub struct Overfull {
     pub fewest: usize,
 }
 
-/// A majority of `voters`.
+/// The number of votes that form a majority of `voters`.
 pub fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }

@@ -6,9 +6,9 @@ use timberline_proto::error::{ApiError, Reason};
 
 use crate::nearest;
 
-/// Longest value of a key, in bytes.
+/// Maximum length of a configuration value, in bytes.
 const VALUE_LEN_MAX: usize = 256;
-/// The same for the replica lists that Kafka's reassignment tool sets.
+/// Maximum length in bytes of the replica lists that Kafka's reassignment tool sets.
 const REPLICA_LIST_LEN_MAX: usize = 32_767;
 
 /// The policy under which only a newer record of the same key replaces a record.
@@ -17,8 +17,8 @@ const COMPACT: &str = "compact";
 const DIRTY_RATIO: f64 = 0.5;
 const TOMBSTONE_MS: u64 = 86_400_000;
 
-/// Whether this is `cleanup.policy=compact`, which older brokers would ignore by deleting old
-/// records.
+/// Whether the setting is `cleanup.policy=compact`. Older brokers would ignore that setting and
+/// delete old records.
 pub fn keeps_all(name: &str, value: &str) -> bool {
     name == "cleanup.policy" && value == COMPACT
 }
@@ -29,29 +29,29 @@ pub type Explicit = BTreeMap<String, String>;
 /// A topic's effective configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TopicConfig {
-    /// A segment file is closed when it would grow beyond this.
+    /// The size in bytes at which a segment is rolled.
     pub segment_bytes: u64,
     /// Maximum segment age in ms.
     pub segment_ms: u64,
-    /// `None` means unlimited, as for `retention_ms`.
+    /// The retention limit in bytes. `None` means unlimited, as for `retention_ms`.
     pub retention_bytes: Option<u64>,
     pub retention_ms: Option<u64>,
     /// Largest batch in bytes, as sent.
     pub max_message_bytes: usize,
     /// `message.timestamp.type=LogAppendTime`: the broker's clock replaces the producer's.
     pub log_append_time: bool,
-    /// `segment.reuse`: deleted segments may become new ones.
+    /// `segment.reuse`: whether the files of deleted segments may be reused for new segments.
     pub reuses_segments: bool,
     /// Set if `cleanup.policy` includes `compact`.
     pub compaction: Option<CompactionSettings>,
 }
 
-/// The keys of compaction.
+/// A topic's compaction settings.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CompactionSettings {
     pub dirty_ratio_min: f64,
     pub lag_ms_min: u64,
-    /// `None`: unlimited.
+    /// The maximum compaction lag in ms. `None` means unlimited.
     pub lag_ms_max: Option<u64>,
     /// `delete.retention.ms`
     pub tombstone_ms: u64,
@@ -65,7 +65,7 @@ pub struct Defaults {
     pub segment_bytes: u64,
     pub segment_ms: u64,
     pub max_message_bytes: u64,
-    /// Ceiling of max.message.bytes.
+    /// The highest allowed value of `max.message.bytes`.
     pub message_bytes_max: u64,
 }
 
@@ -406,10 +406,10 @@ fn shown(key: &str) -> String {
     key.chars().take(80).flat_map(char::escape_debug).collect()
 }
 
-/// The key with this name.
+/// Looks up a configuration key by name.
 ///
 /// # Errors
-/// `INVALID_CONFIG` with the nearest key, or saying that it is not served.
+/// `INVALID_CONFIG`, which suggests the closest valid key or reports that the key is unsupported.
 pub fn key(name: &str) -> Result<&'static Key, ApiError> {
     if let Some(key) = KEYS.iter().find(|key| key.name == name) {
         return Ok(key);
@@ -446,10 +446,10 @@ pub fn check_in_sync(name: &str, value: &str, replicas: usize) -> Result<(), Api
     ))
 }
 
-/// Checks one pair.
+/// Validates one configuration key and its value.
 ///
 /// # Errors
-/// `INVALID_CONFIG` that names the key and what is allowed.
+/// `INVALID_CONFIG`, which names the key and its allowed values.
 pub fn check(name: &str, value: &str, defaults: &Defaults) -> Result<(), ApiError> {
     let key = key(name)?;
     let len_max = match name.ends_with(".throttled.replicas") {
@@ -475,7 +475,7 @@ impl TopicConfig {
                 .filter(|value| check(name, value, defaults).is_ok())
         };
         let number = |name: &str| text(name).and_then(|value| value.parse::<i64>().ok());
-        // -1 is Kafka's "unlimited": set, and no bound.
+        // As in Kafka, -1 explicitly sets the limit to unlimited.
         let bound = |name: &str, default: Option<u64>| match number(name) {
             Some(value) => u64::try_from(value).ok(),
             None => default,

@@ -40,7 +40,7 @@ pub fn collision_key(name: &str) -> String {
     name.replace('.', "_")
 }
 
-/// The internal topic that is written like any other: its client is in the broker.
+/// The canary's internal topic. A client inside the broker writes to it as to a regular topic.
 pub const CANARY: &str = "__canary";
 
 /// Internal topics of Timberline, and names that Kafka tools treat as internal.

@@ -44,7 +44,7 @@ impl Settings {
     }
 }
 
-/// A producer, as partitions know it.
+/// A producer's ID and epoch, by which partitions identify it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Identity {
     pub id: i64,
@@ -73,9 +73,9 @@ impl Identity {
 /// A participant in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Participant {
-    /// Records of a partition.
+    /// A partition to which the transaction writes records.
     Records(Uuid, i32),
-    /// Offsets of groups, in this partition of their topic.
+    /// A partition of the offsets topic to which the transaction commits consumer group offsets.
     Offsets(i32),
 }
 
@@ -140,7 +140,8 @@ pub enum Input {
         call: Call,
         name: Arc<str>,
     },
-    /// Finds the ID whose open or ending transaction has this producer and participant.
+    /// Finds the transactional ID whose open or ending transaction has this producer and
+    /// participant.
     Owner {
         call: Call,
         producer: i64,
@@ -169,13 +170,13 @@ impl Input {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionRejection {
     UnknownId,
-    /// The transactional ID is another producer's.
+    /// The transactional ID belongs to another producer.
     OtherProducer,
     /// A newer epoch of the producer is known.
     Fenced,
     /// The transaction was aborted because it took too long.
     TimedOut,
-    /// The transaction does not have the partition.
+    /// The partition was not added to the transaction.
     NotRegistered,
     /// No transaction is open, or it ended with the opposite outcome.
     InvalidState,
@@ -185,7 +186,7 @@ pub enum TransactionRejection {
     Timeout,
     /// The transaction would have too many participants.
     TooManyParts,
-    /// The coordinator has too many IDs.
+    /// The coordinator has too many transactional IDs.
     TooManyIds,
     /// No producer ID is currently available.
     NoIds,

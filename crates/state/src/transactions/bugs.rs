@@ -6,7 +6,7 @@ pub enum Bug {
     /// A transaction can begin before the partitions have received the previous transaction's
     /// outcome.
     BeginWhileEnding,
-    /// Two producers of one ID have the same epoch.
+    /// Two producers with the same transactional ID receive the same epoch.
     ShareEpoch,
     /// A fenced producer's end request returns the next epoch.
     TellAnybody,
@@ -15,7 +15,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All of them.
+    /// All injectable bugs.
     pub const ALL: &[Bug] = &[
         Bug::BeginWhileEnding,
         Bug::ShareEpoch,

@@ -29,7 +29,7 @@ pub(super) struct TransactionalId {
     pub(super) parts: BTreeSet<Participant>,
     /// The open transaction ends under a newer epoch.
     pub(super) raises_epoch: bool,
-    /// The marker's producer identity, and whether it commits.
+    /// The producer identity to write in the marker, and whether the transaction commits.
     pub(super) ends_as: (Identity, bool),
     /// The producer and outcome of the last transaction, for recognizing retries.
     pub(super) ended_by: Option<(Identity, bool)>,
@@ -42,7 +42,7 @@ pub(super) struct TransactionalId {
     pub(super) used_at_ms: i64,
     /// Start time of the current transaction; 0 falls back to `used_at_ms`.
     pub(super) begun_at_ms: i64,
-    /// When an open transaction is aborted.
+    /// The time at which the open transaction times out and is aborted.
     pub(super) deadline_ms: u64,
     /// Requests waiting for the transaction to end, with their deadlines.
     pub(super) waiting: VecDeque<(u64, Input)>,
@@ -151,7 +151,7 @@ impl TransactionalId {
         }
     }
 
-    /// When the transaction that is open or ending began, ms since the epoch.
+    /// The start time of the open or ending transaction, in ms since the Unix epoch.
     pub(super) fn since_ms(&self) -> Option<i64> {
         let known = Some(self.begun_at_ms).filter(|at| *at > 0);
         (self.phase != Phase::Idle).then(|| known.unwrap_or(self.used_at_ms))

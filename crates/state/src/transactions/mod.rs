@@ -44,14 +44,15 @@ pub const IDS_MAX: usize = 1_000_000;
 const WAITING_MAX: usize = 64;
 /// Maximum wait per request. Short, because it delays later responses on the connection.
 const WAIT_MS: u64 = 1_000;
-/// Producer IDs that are kept ready.
+/// The number of producer IDs allocated in advance.
 const STOCK: usize = 16;
 /// Maximum delay before a completed transaction is logged. Nothing waits for this: a new
 /// coordinator simply resends the markers.
 const SETTLED_WITHIN_MS: u64 = 100;
-/// Maximum deadlines per tick, since the thread also carries broker heartbeats.
+/// Maximum number of expired deadlines handled per tick, because the same thread also handles
+/// broker heartbeats.
 const DUE_MAX: usize = 64;
-/// Interval between scans for unused IDs.
+/// Interval between scans for unused transactional IDs.
 const SWEEP_EVERY_MS: u64 = 600_000;
 
 /// The internal topic of transactions.
@@ -148,7 +149,8 @@ impl Transactions {
         self.all.len()
     }
 
-    /// Transactions that are open or ending, and when the oldest of them began, ms since the epoch.
+    /// Returns the number of open or ending transactions and the start time of the oldest, in ms
+    /// since the Unix epoch.
     pub fn busy(&self) -> (usize, Option<i64>) {
         let oldest = self.busy.first().map(|(since, _)| *since);
         (self.busy.len(), oldest)
@@ -495,7 +497,7 @@ impl Transactions {
         };
         let end = End {
             commits: false,
-            // Under the same epoch, the producer could commit the rest of the transaction.
+            // Without an epoch bump, the producer could commit the rest of the aborted transaction.
             raises: true,
             ended_by: Some(one.producer),
         };

@@ -1,4 +1,4 @@
-//! Transactional IDs as they are in the log.
+//! Encodes and decodes the log records that store the state of transactional IDs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -324,7 +324,7 @@ fn a_producer_that_returns_is_not_fenced_by_its_own_call() {
     let new = world.init(Some(old));
     assert_eq!(new.id, old.id);
     assert!(new.epoch > old.epoch);
-    // Another producer has fenced it by now.
+    // A new producer fences the original producer.
     world.init(None);
     let refused_again = world.call(|call| init(call, Some(new)));
     assert_eq!(refused_again, refused(TransactionRejection::Fenced));

@@ -36,7 +36,7 @@ impl Input {
         })
     }
 
-    /// Begins at the batch with this offset, or shortly before it.
+    /// Opens the segment for reading at, or shortly before, the batch that contains `offset`.
     pub(super) fn open_at(log: &Log, file: SegmentSpan, offset: i64) -> Result<Input> {
         let mut input = Input::open(log, file)?;
         let segment = &input.file.segment;

@@ -1,8 +1,8 @@
-//! The newest offset of each key, in a fixed amount of memory. A key is known by its XXH3 of 128
-//! bits.
+//! Maps each key to its newest offset, in a fixed amount of memory. Keys are identified by their
+//! 128-bit XXH3 hash.
 //!
-//! A general hash map would need twice as much: it rounds its size up to a power of two, and pads
-//! its entries.
+//! A general-purpose hash map would need twice the memory, because it rounds its size up to a power
+//! of two and pads its entries.
 
 use timberline_record::RecordRef;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
@@ -21,7 +21,7 @@ pub(super) struct Hashed {
     first_slot: usize,
 }
 
-/// Open addressing; nothing is ever removed.
+/// A hash map from record keys to offsets. It uses open addressing and never removes entries.
 pub(super) struct KeyMap {
     slots: Vec<Slot>,
     remaining_capacity: usize,

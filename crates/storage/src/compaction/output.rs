@@ -44,7 +44,8 @@ pub(super) struct Output {
     last: LogPosition,
     /// Total size of the replaced segments.
     pub(super) replaced_bytes: u64,
-    /// State as of the last entry read. Used only if both checkpoint tables are lost.
+    /// Producer state and membership as of the last entry read. Used only if both checkpoint tables
+    /// are lost.
     state: (Producers, Membership),
     /// The number and chain hash of the last frame written.
     frame: (u64, u64),

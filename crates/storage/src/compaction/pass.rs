@@ -24,7 +24,8 @@ const MERGED_SEGMENTS_MAX: u64 = 8;
 pub struct Pass {
     log: Arc<Log>,
     rule: Rule,
-    /// The rule's goal, if all keys fit.
+    /// The goal of the leader's compaction decision. The pass reaches this goal if all keys fit in
+    /// memory.
     decided: Goal,
     phase: Phase,
     /// The current phase has processed all segments up to this entry index.
@@ -38,8 +39,8 @@ pub struct Pass {
 enum Phase {
     /// Collects keys, starting at this offset.
     CollectKeys(i64),
-    /// Checks whether a compacted segment has records to remove. Holds the tally from before that
-    /// segment.
+    /// Checks whether a compacted segment has records to remove. Holds the summary of the records
+    /// retained before that segment.
     Probe(Tally),
     Rewrite,
     Done,
@@ -240,8 +241,8 @@ impl Pass {
     fn finish(&mut self) -> Result<()> {
         self.phase = Phase::Done;
         let (goal, tally) = (self.rule.goal, self.rule.tally);
-        // If the pass stopped short of the decision, segments that were repaired or recovered
-        // without tables may be compacted beyond the goal.
+        // If the pass stopped short of the decision, segments that were repaired, or recovered
+        // without checkpoint tables, may be compacted beyond the goal.
         let is_comparable = goal == self.decided && self.log.log_start() <= goal.start;
         self.claim.set_progress(Reached {
             goal,

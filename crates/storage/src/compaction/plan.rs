@@ -34,7 +34,7 @@ pub struct CompactionPolicy {
 pub struct OtherReplica {
     /// The replica's match index, or `None` while it is offline.
     pub matched: Option<u64>,
-    /// The replica's current report.
+    /// The replica's latest compaction report.
     pub report: Option<CompactionReport>,
 }
 

@@ -15,7 +15,7 @@ use crate::bugs::{Bug, is_injected};
 use crate::index::Aborted;
 use crate::options::StoreOptions;
 
-/// Aborted transactions: the first offset of each, by producer and marker.
+/// The first offset of each aborted transaction, keyed by producer ID and marker offset.
 #[derive(Default)]
 pub(super) struct AbortedRanges(BTreeMap<(i64, i64), i64>);
 

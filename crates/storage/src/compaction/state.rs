@@ -42,13 +42,13 @@ pub struct Decision {
     pub goal: Goal,
     /// The latest offset that all replicas have reached.
     pub cleaned: Cleaned,
-    /// An earlier `cleaned`, held until it is `delete.retention.ms` old. The latest value may
-    /// change too often to reach that age.
+    /// An earlier value of `cleaned`, held until it is `delete.retention.ms` old. The latest value
+    /// may change too often to reach that age.
     pub aging: Cleaned,
 }
 
 impl Decision {
-    /// Bytes of an entry's payload.
+    /// The size of an encoded decision, in bytes.
     pub const LEN: usize = 60;
 
     /// Encodes the decision as a log entry payload.
@@ -63,7 +63,8 @@ impl Decision {
         out.into()
     }
 
-    /// Reads a payload; `None` unless a leader of this version could have written it.
+    /// Decodes a decision from a log entry payload. Returns `None` if the payload is not valid for
+    /// this version.
     pub fn decode(payload: &[u8]) -> Option<Decision> {
         whole(payload, Decision::read)
     }
@@ -93,10 +94,11 @@ impl Decision {
     }
 }
 
-/// The result of a replica's last pass.
+/// The result of a replica's last compaction pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reached {
-    /// The decision's goal, or less if the keys did not fit in memory.
+    /// The goal that the pass reached. It is lower than the decision's goal if the keys did not fit
+    /// in memory.
     pub goal: Goal,
     /// A digest of the uncompressed records from `goal.start` to `goal.compact_below`. `None` if
     /// records were trimmed or repaired, or the pass stopped short of the decision.
@@ -108,7 +110,7 @@ pub struct Reached {
 /// The compaction state of one replica, stored in checkpoints and snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactionState {
-    /// Index of the last committed decision; 0 before any.
+    /// The log index of the last committed compaction decision, or 0 if there is none.
     pub index: u64,
     /// The last committed decision.
     pub decision: Decision,

@@ -27,8 +27,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 const SLICE: Duration = Duration::from_micros(500);
 /// A pause lasts as long as the preceding work, up to this limit. Longer work is mostly disk wait.
 const PAUSE_MAX: Duration = Duration::from_millis(1);
-/// A pass uses the full rate when log growth exceeds its I/O divided by this value. Each produced
-/// byte costs about four bytes of I/O.
+/// A pass uses the full rate when the bytes appended to the log exceed the pass's I/O bytes divided
+/// by this value. Each produced byte costs about four bytes of I/O.
 const GROWTH_PART_MAX: u64 = 8;
 /// A pass uses the full rate after this many seconds, because a long pass holds disk space and
 /// triggers the `CompactionStuck` alert.
@@ -68,7 +68,7 @@ impl Schedule {
 /// Work that is waiting for a pass to finish.
 #[derive(Clone, Copy, Debug, Default)]
 struct Backlog {
-    /// Whether another log is due, or this log is withholding records from readers.
+    /// Whether another log is due for compaction, or this log is withholding records from readers.
     others_wait: bool,
     /// Bytes that were appended to the log since the pass began, and bytes that the pass has read
     /// and written.

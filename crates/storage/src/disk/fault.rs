@@ -37,7 +37,7 @@ pub use self::world::{DiskStats, Fault, is_crashed};
 /// The maximum file length. Larger writes and lengths are rejected, as in the kernel.
 const MAX_FILE_LEN: u64 = i64::MAX as u64;
 
-/// The disk and its controls; clones are handles to the same disk.
+/// An in-memory disk with fault injection. Clones are handles to the same disk.
 #[derive(Clone, Debug)]
 pub struct FaultDisk {
     world: Arc<Mutex<World>>,
@@ -85,8 +85,8 @@ impl FaultDisk {
         }
     }
 
-    /// Holds the slices that are taken from maps during `read`. Other slices are copies that hold
-    /// nothing.
+    /// Runs `read` and retains the slices that it takes from memory maps. Slices taken at other
+    /// times are copies that do not keep a map alive.
     #[must_use]
     pub fn hold_slices(&self, read: impl FnOnce()) -> HeldSlices {
         *self.holding.lock() = Some(HeldSlices::default());
@@ -126,17 +126,18 @@ impl FaultDisk {
         self.world.lock().writeback(sectors);
     }
 
-    /// The kernel drops its clean pages: reads through the cache find what the device holds.
+    /// Simulates the kernel evicting clean pages from the page cache, so that later reads return
+    /// the device's content.
     pub fn evict_clean(&self) {
         let mut world = self.world.lock();
         world.tree.files_mut().for_each(|file| file.evict_clean());
     }
 
-    /// Plans a fault for a call on a path that contains `path_part`, after `skip` such calls have
-    /// passed unharmed. Happens once, and survives kill and power loss.
+    /// Schedules a fault for a call on a path that contains `path_part`, after skipping `skip`
+    /// matching calls. The fault triggers once and stays scheduled across a kill or power loss.
     ///
     /// # Panics
-    /// If 4,096 faults are planned and have not happened.
+    /// If 4,096 faults are already pending.
     pub fn inject(&self, fault: Fault, path_part: &str, skip: u64) {
         self.world.lock().plan(fault, path_part, skip);
     }
@@ -152,8 +153,8 @@ impl FaultDisk {
         self.inject(Fault::SyncError, path_part, 0);
     }
 
-    /// The next sync of such a path reports success and loses at least one sector, if any was
-    /// dirty.
+    /// Makes the next sync of a matching path report success but lose at least one sector, if any
+    /// was dirty.
     pub fn lose_next_sync(&self, path_part: &str) {
         self.inject(Fault::SyncLies, path_part, 0);
     }
@@ -192,7 +193,7 @@ impl FaultDisk {
         self.change(path, |file| file.set_len_durably(len))
     }
 
-    /// Another process overwrites bytes within the file, durably.
+    /// Simulates another process durably overwriting bytes within the file.
     pub fn overwrite_outside(&self, path: &Path, pos: u64, bytes: &[u8]) -> io::Result<()> {
         self.change(path, |file| {
             let keep = file.len().saturating_sub(pos).min(bytes.len() as u64) as usize;
@@ -200,7 +201,7 @@ impl FaultDisk {
         })
     }
 
-    /// Another process removes the file, durably.
+    /// Simulates another process durably removing the file.
     pub fn delete_outside(&self, path: &Path) -> io::Result<()> {
         let mut world = self.world.lock();
         let key = world.tree.parent(path)?;
@@ -239,7 +240,8 @@ impl FaultDisk {
         self.world.lock().stats.clone()
     }
 
-    /// A hash of the whole state, the generator's included: equal histories give equal hashes.
+    /// Hashes the disk's whole state, including the random number generator. Identical simulated
+    /// runs produce identical hashes.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
         self.world.lock().hash()
@@ -455,7 +457,7 @@ impl DiskFile for FaultFile {
     }
 }
 
-/// A map copies from the cache as it is at the time of the call.
+/// A simulated memory map. Each access copies the current content of the page cache.
 #[derive(Debug)]
 struct FaultMap {
     handle: Handle,

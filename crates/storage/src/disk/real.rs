@@ -21,11 +21,12 @@ use super::quota::Quota;
 use super::{DirEntry, DirLock, Disk, DiskFile, MapAdvice, MappedFile, OpenMode, map_range};
 use crate::system::mapping::{self, Mapping};
 
-/// Buffers per `pwritev`: Linux's IOV_MAX.
+/// Maximum number of buffers per `pwritev` call (Linux's IOV_MAX).
 const MAX_IOV: usize = 1024;
-/// Alignment of direct reads in memory and file: a page, which every block size in use divides.
+/// The buffer and file offset alignment for direct reads. One memory page is a multiple of every
+/// block size in use.
 const DIRECT_ALIGN: usize = 4096;
-/// Largest direct read at once, and so the bounce buffer's bound.
+/// Maximum size of one direct read in bytes, which also limits the size of the aligned buffer.
 const DIRECT_CHUNK: usize = 1 << 20;
 /// Files contain user data, so they are not world-accessible.
 const FILE_MODE: u32 = 0o640;
@@ -166,16 +167,17 @@ impl Disk for RealDisk {
     }
 }
 
-/// Whether a path is on tmpfs or ramfs, where a sync succeeds and keeps nothing.
+/// Whether a path is on tmpfs or ramfs, where a sync succeeds without persisting anything.
 pub fn is_in_memory(path: &Path) -> bool {
-    // From statfs(2).
+    // File system type numbers from statfs(2).
     const TMPFS: u32 = 0x0102_1994;
     const RAMFS: u32 = 0x8584_58f6;
     rustix::fs::statfs(path).is_ok_and(|stat| matches!(stat.f_type as u32, TMPFS | RAMFS))
 }
 
-/// An open file. The descriptor of direct reads is opened per call: only recovery and scrubbing use
-/// it, and a second descriptor per segment would halve the number of files the process can hold.
+/// An open file. Each direct read opens its own descriptor, because only recovery and scrubbing use
+/// direct reads, and a permanent second descriptor would halve the number of segments that can be
+/// open.
 #[derive(Debug)]
 struct RealFile {
     file: File,
@@ -239,7 +241,7 @@ impl RealFile {
                 "direct reads are unavailable: the file system does not support O_DIRECT (for example, ext4 with data=journal), /proc is not mounted, or statx is not allowed; after a failed sync, recovery cannot determine which data is on the device"
             );
         }
-        // Advice only: mapped and dirty pages stay.
+        // This is only a hint; mapped and dirty pages stay in the page cache.
         let _ = rustix::fs::fadvise(
             &self.file,
             pos,
@@ -389,14 +391,15 @@ impl MappedFile for Mapping {
     }
 }
 
-/// Memory for direct reads: a window of a vector that starts on the alignment.
+/// A buffer for direct reads: the part of a vector that starts at an aligned address.
 struct AlignedBuf {
     bytes: Vec<u8>,
     start: usize,
 }
 
 impl AlignedBuf {
-    /// Room for a read of `len` bytes at any position, at most [`DIRECT_CHUNK`].
+    /// Allocates a buffer for reading `len` bytes at any file position, limited to [`DIRECT_CHUNK`]
+    /// bytes.
     fn new(len: usize) -> Self {
         let room = len
             .saturating_add(2 * DIRECT_ALIGN)
@@ -406,7 +409,8 @@ impl AlignedBuf {
         Self { bytes, start }
     }
 
-    /// The first `len` bytes, or all there are; a multiple of the alignment if `len` is.
+    /// Returns the first `len` bytes, or the whole buffer if it is shorter. If `len` is aligned,
+    /// the returned length is too.
     fn first(&mut self, len: usize) -> &mut [u8] {
         let room = (self.bytes.len() - self.start) / DIRECT_ALIGN * DIRECT_ALIGN;
         &mut self.bytes[self.start..self.start + len.min(room)]

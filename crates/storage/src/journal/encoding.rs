@@ -26,14 +26,14 @@ pub(crate) struct GroupCommitHeader {
     pub(crate) seq: u64,
     /// The last sequence number that was synced when this group commit was written.
     pub(crate) synced_through: u64,
-    /// Bytes without the padding.
+    /// The size of the group commit in bytes, excluding padding.
     pub(crate) len: u64,
 }
 
 /// A record in a group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Record<'a> {
-    /// Bytes of a file: one frame.
+    /// A copy of one frame that was written to a segment.
     Frame {
         file: FileId,
         pos: u64,
@@ -72,9 +72,9 @@ const REMOVE: u8 = 6;
 const INSTALL: u8 = 7;
 const RENAME: u8 = 8;
 
-/// Bytes that a frame record adds to its frame.
+/// The journal overhead per frame, in bytes.
 pub(crate) const FRAME_OVERHEAD: u64 = 21;
-/// Bytes of the record of a removal.
+/// The size of a replica removal record, in bytes.
 pub(crate) const REMOVE_RECORD: u64 = 9;
 /// Maximum size of a replica's non-frame records in one group commit, for one segment.
 pub(crate) const SMALL_RECORDS: u64 =
@@ -102,7 +102,7 @@ impl GroupCommitBuilder {
         self.bytes.len() == COMMIT_HEADER_LEN
     }
 
-    /// A frame whose parts together are `len` bytes.
+    /// Adds a frame record. The parts must total `len` bytes.
     pub(crate) fn frame(&mut self, file: FileId, pos: u64, parts: &[&[u8]], len: u64) {
         self.bytes.u8(FRAME);
         self.bytes.u64(file.0);

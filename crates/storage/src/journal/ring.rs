@@ -22,12 +22,13 @@ pub(crate) const COMMIT_BYTES_MAX: u64 = 8 << 20;
 /// need one read each.
 const READ_BYTES: u64 = 1 << 20;
 
-/// The ring.
+/// The journal's ring file.
 #[derive(Debug)]
 pub(crate) struct Ring {
     file: Arc<dyn DiskFile>,
     len: u64,
-    /// Absolute position up to which the first lap was written.
+    /// The absolute position up to which the file was initialized before the ring first wrapped
+    /// around.
     prewritten: u64,
 }
 
@@ -35,7 +36,7 @@ pub(crate) struct Ring {
 struct Window<'a> {
     ring: &'a Ring,
     from_cache: bool,
-    /// Its absolute position.
+    /// The absolute journal position at which the window starts.
     at: u64,
     bytes: Vec<u8>,
 }
@@ -84,7 +85,7 @@ pub(crate) struct Scan {
 }
 
 impl Ring {
-    /// A ring over a file of this length whose head is at `head`.
+    /// Creates a ring of `len` bytes over the file, with its head at `head`.
     pub(crate) fn new(file: Arc<dyn DiskFile>, len: u64, head: u64) -> Ring {
         Ring {
             file,
@@ -305,7 +306,7 @@ pub(crate) struct ScanRules {
     pub(crate) from_cache: bool,
 }
 
-/// An unreadable sector is damage like any other: it fails the checksum.
+/// Treats an unreadable sector as empty, so that it fails the checksum like any other damage.
 pub(crate) fn unreadable_is_empty(error: std::io::Error) -> std::io::Result<usize> {
     if is_unreadable(&error) {
         Ok(0)
@@ -360,7 +361,7 @@ mod tests {
             assert_eq!(byte(&ring, at % ring.len()), 7);
             assert!(head >= ring.len() || ring.prewritten >= head);
         }
-        // Each range is zeroed once, and only in the first lap.
+        // Each range is zeroed once, and only before the ring first wraps around.
         assert!(pieces <= (ring.len() / ZEROS.len() as u64) + 64);
         assert!(
             (0..ring.len())

@@ -22,7 +22,7 @@ use crate::spare::Need;
 
 /// Bytes reserved after a segment's frames for the footer and one log start change.
 const SPARE: u64 = 8 << 10;
-/// Footer bytes that 64 KiB of frames may need.
+/// Maximum number of footer bytes needed per 64 KiB of frames.
 const FOOTER_PER_INDEXED: u64 = 48;
 
 /// The location of an appended entry.
@@ -30,9 +30,9 @@ const FOOTER_PER_INDEXED: u64 = 48;
 pub struct Appended {
     /// The entry's log index.
     pub index: u64,
-    /// Offset of its first record, or of the next one when it has none.
+    /// The offset of the entry's first record, or of the next record if the entry has none.
     pub base_offset: i64,
-    /// Bytes of its frame.
+    /// The size of the entry's frame in bytes.
     pub bytes: u64,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Draft<'a> {
     record_count: u32,
     payload_len: usize,
     payload_crc: u32,
-    /// For data: stamped once the offset is known.
+    /// The batch of a data entry. Its header is updated once the base offset is known.
     batch: Option<&'a Batch>,
     body: Bytes,
 }
@@ -89,8 +89,8 @@ impl Log {
         .map(|_| ())
     }
 
-    /// Appends a record batch: stamps base offset and leader epoch, keeps the body by reference.
-    /// The producer's sequence is not checked here, see [`Log::check_producer`].
+    /// Appends a record batch, setting its base offset and leader epoch without copying its body.
+    /// This does not check the producer's sequence; see [`Log::check_producer`].
     ///
     /// # Errors
     /// [`Error::StorageFull`] and [`Error::TooLarge`] leave the log unchanged; [`Error::Poisoned`].
@@ -103,10 +103,11 @@ impl Log {
         self.append_draft(Draft::of(term, batch, now_ms))
     }
 
-    /// Appends an entry that takes no offset.
+    /// Appends an entry that consumes no offset.
     ///
     /// # Errors
-    /// As [`Log::append_batch`]; [`Error::Refused`] for kinds that have a call of their own.
+    /// As [`Log::append_batch`]; [`Error::Refused`] for entry kinds that have a dedicated append
+    /// method.
     pub fn append(
         self: &Arc<Self>,
         term: u64,
@@ -141,12 +142,11 @@ impl Log {
         self.append_plain(term, EntryKind::LogStart, payload, now_ms)
     }
 
-    /// Appends what [`Log::plan_compaction`] has decided. Each replica acts on it once it is
-    /// committed.
+    /// Appends a compaction decision from [`Log::plan_compaction`]. Each replica applies the
+    /// decision once it is committed.
     ///
     /// # Errors
-    /// As [`Log::append_batch`]; [`Error::Refused`] for a decision on records that are not
-    /// committed.
+    /// As [`Log::append_batch`]; [`Error::Refused`] if the decision covers uncommitted records.
     pub fn append_decision(
         self: &Arc<Self>,
         term: u64,
@@ -199,7 +199,7 @@ impl Log {
         self.write(state, &segment, &header, parts)
     }
 
-    /// Whether an entry can be appended now, wherever it comes from.
+    /// Checks that a local or replicated entry can be appended now.
     pub(super) fn check_append(
         &self,
         state: &LogState,
@@ -383,8 +383,8 @@ impl Log {
         self.reopen_tail(state);
         let active = self.files.read().last().cloned();
         if let Some(active) = active.filter(|_| !state.tail_closed) {
-            // A change of the log start goes into the active file's spare space, however full it
-            // is.
+            // A log start change uses the active segment's reserved space, even if the segment is
+            // full.
             if active.end() + len <= limit || small {
                 let spare = if small {
                     0
@@ -460,7 +460,7 @@ impl Log {
     }
 }
 
-/// The frame's header, and the frame.
+/// Builds the header and the encoded frame for the entry that follows `tail`.
 fn stamp(draft: Draft<'_>, tail: &LogPosition) -> (FrameHeader, Parts) {
     let mut header = FrameHeader {
         kind: draft.kind,

@@ -65,7 +65,7 @@ pub(crate) fn validate_frame(header: &FrameHeader, payload: &[u8]) -> Result<(),
     }
 }
 
-/// Whether the frame is the next entry of this history.
+/// Checks that the frame directly follows this log's last entry.
 fn check_next(state: &LogState, header: &FrameHeader) -> Result<()> {
     let tail = &state.tail;
     if header.index != tail.index + 1 {
@@ -74,7 +74,7 @@ fn check_next(state: &LogState, header: &FrameHeader) -> Result<()> {
             header.index, tail.index
         )));
     }
-    // The hash chain covers offset and time, so a mismatch implies a divergent history.
+    // The hash chain covers offset and time, so a mismatch implies that the logs have diverged.
     let follows = header
         .check_follows(tail.index, tail.next_offset, tail.chain)
         .is_ok();

@@ -12,14 +12,15 @@ use crate::table::{TableFile, TableReplica};
 #[derive(Debug)]
 pub(crate) struct Capture {
     pub(crate) row: TableReplica,
-    /// Segments to sync before the table is written, with their end positions.
+    /// Segments to sync before the checkpoint table is written, with their end positions.
     pub(crate) unsynced: Vec<(Arc<Segment>, u64)>,
-    /// Segments that the row no longer lists, to be deleted after the table is durable.
+    /// Segments that the log's row no longer lists, to be deleted once the checkpoint table is
+    /// durable.
     pub(crate) deletable: Vec<Arc<Segment>>,
 }
 
 impl Log {
-    /// Captures the log's row and its deletable segments atomically.
+    /// Atomically captures the log's checkpoint table row and its deletable segments.
     pub(crate) fn capture(&self) -> Capture {
         let mut state = self.state.lock();
         let deletable = self.drop_below_log_start(&mut state);
@@ -59,8 +60,8 @@ impl Log {
             spec: self.spec,
             hard: state.hard,
             log_start: self.log_start(),
-            // A tail that may be reopened is recorded as open, or recovery would ignore journaled
-            // frames after its end.
+            // Record the last segment as open if it may be reopened. Otherwise recovery would
+            // ignore journaled frames after its end.
             tail_closed: state.tail_closed && !state.closed_at_start,
             broken: state.broken.is_some(),
             unverified: state.unverified.is_some(),
@@ -89,8 +90,8 @@ impl Log {
             .partition(is_held);
         state.dead = replaced;
         let mut files = self.files.write();
-        // A table written before a pending install record must list at least one of the installed
-        // segments.
+        // A checkpoint table written before a snapshot installation is journaled must list at least
+        // one of the installed segments.
         let may_go = match state.install {
             None => files.len(),
             Some(_) => 1,

@@ -58,7 +58,7 @@ impl Log {
         }
     }
 
-    /// Whether the batch's producer may append it now.
+    /// Checks the batch's producer epoch and sequence to decide whether the batch may be appended.
     pub fn check_producer(&self, batch: &BatchHeader) -> SequenceCheck {
         self.state.lock().producers.check(batch)
     }

@@ -61,9 +61,10 @@ impl SegmentSpan {
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
     state: CompactionState,
-    /// The first checkpoint that has `state.reached`, by [`crate::shared::Shared::captures`].
+    /// The number of the first checkpoint that includes `state.reached`, as counted by
+    /// [`crate::shared::Shared::captures`].
     durable_with: u64,
-    /// The compacted offset that survives a crash before that checkpoint.
+    /// The compacted offset that survives a crash before checkpoint `durable_with` completes.
     cleaned_before: i64,
     /// Counts installed snapshots.
     installs: u64,
@@ -221,8 +222,8 @@ impl Log {
         files.windows(2).map(SegmentSpan::of).chain(end).collect()
     }
 
-    /// Acquires the claim. Returns `None` if it is already held or an affected segment cannot be
-    /// replaced yet.
+    /// Acquires exclusive permission to swap segments. Returns `None` if the permission is already
+    /// held or an affected segment cannot be replaced yet.
     pub(crate) fn claim(self: &Arc<Self>) -> Option<(Claim, CompactionState)> {
         let state = self.state.lock();
         let files = self.files.read();
@@ -230,7 +231,8 @@ impl Log {
         let seen = compaction.state.decision.goal.compact_below;
         let concerned = files.partition_point(|file| file.first.next_offset < seen);
         let mut pairs = files.get(..=concerned)?.windows(2);
-        // A table written before an install record must list the last installed segment.
+        // A checkpoint table written before a snapshot installation is journaled must list the last
+        // installed segment.
         let is_settled = state.install.is_none() && pairs.all(|pair| state.is_replaceable(pair));
         if state.removed || !is_settled || std::mem::replace(&mut compaction.is_claimed, true) {
             return None;
@@ -275,7 +277,8 @@ impl Claim {
     /// false if retention has deleted them all.
     pub(crate) fn exchange(&self, compacted: Segment, last_index: u64) -> Result<bool> {
         let log = &self.log;
-        // A table that includes the swap must start after all journal records for the old segments.
+        // A checkpoint that includes the swap must start after all journal records for the old
+        // segments.
         let _no_capture = log.shared.capturing.lock();
         let mut state = log.state.lock();
         self.check_in(&state)?;

@@ -9,7 +9,7 @@ use crate::index::{Aborted, PayloadSummary};
 use crate::marker::StoredMarker;
 use crate::producers::ProducerWrite;
 
-/// A payload, whose batch may lie in two pieces.
+/// An entry payload. A batch's header and body may be in separate buffers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Payload<'a> {
     /// The whole payload, or only the batch header.
@@ -42,7 +42,7 @@ pub(crate) struct Effects {
 }
 
 impl Effects {
-    /// The effects of a checked frame.
+    /// Derives the state changes caused by a validated frame.
     pub(crate) fn of(header: &FrameHeader, payload: Payload<'_>) -> Effects {
         let mut effects = Effects::default();
         match header.kind {

@@ -29,7 +29,7 @@ const WINDOW_SPARE: u64 = 64 << 10;
 /// The result of [`Log::frames`].
 #[derive(Debug)]
 pub enum FramesOutcome {
-    /// Headers and payloads in order, without gaps, without copying.
+    /// The headers and zero-copy payloads of consecutive frames.
     Frames(Vec<(FrameHeader, Bytes)>),
     /// The range must be verified first. Run the task where blocking is allowed, then retry.
     Cold(ColdRead),
@@ -54,7 +54,7 @@ struct Hint {
 }
 
 impl Hints {
-    /// Removes the hints after `index`, whose entries may be replaced.
+    /// Removes the cached read positions after `index`, because those entries may be replaced.
     pub(super) fn invalidate_after(&self, index: u64) {
         let mut ring = self.0.lock();
         for hint in &mut ring.hints {
@@ -172,8 +172,8 @@ impl Log {
         Ok((segment.clone(), pos))
     }
 
-    /// A position at or shortly before the frame of a committed entry, confirmed by the frame
-    /// there.
+    /// Returns a position at or shortly before a committed entry's frame, after validating the
+    /// frame at that position.
     fn start_of_committed(&self, from: u64) -> Result<Start> {
         let segment = {
             let files = self.files.read();

@@ -27,7 +27,7 @@ pub(crate) struct GroupCommitShare {
     pub(crate) new_files: Vec<Arc<Segment>>,
     /// The number of included frames and snapshot installations.
     pub(crate) entries: usize,
-    /// Records in these frames.
+    /// The number of records in the included frames.
     pub(crate) records: usize,
     /// Direct syncs to start.
     pub(crate) direct: Vec<(Arc<Segment>, u64)>,
@@ -89,7 +89,7 @@ impl Log {
             builder.rename(old, self.spec.replica);
         }
         if let Some(install) = state.install.take() {
-            // Entries appended after the snapshot become durable only after it.
+            // Entries appended after a snapshot must not become durable before the snapshot does.
             builder.install(self.spec.replica, install.file, install.last_file);
             state.marks.push_front(Mark {
                 _held: Held::new(&self.shared.held_bytes, 0),
@@ -231,8 +231,8 @@ impl Log {
         moved.or(voted.map(|_| state.durable))
     }
 
-    /// Handles a completed direct sync. The next one may start with the group commit that records
-    /// this one.
+    /// Handles a completed direct sync. The next direct sync may start with the group commit that
+    /// records the completed sync.
     pub(crate) fn direct_synced(self: &Arc<Self>, synced_file: FileId, synced_to: u64) {
         let mut state = self.state.lock();
         for mark in state.marks.iter_mut() {

@@ -20,14 +20,14 @@ use crate::log::snapshot::Sealed;
 use crate::membership::Memberships;
 use crate::snapshot::EntryPosition;
 
-/// An install record waiting for a group commit.
+/// A snapshot installation's journal record, waiting for a group commit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InstallRecord {
     /// The file that holds the checkpoint row.
     pub(crate) file: FileId,
     /// The last installed segment.
     pub(crate) last_file: FileId,
-    /// The last entry.
+    /// The index of the snapshot's last entry.
     pub(crate) last_index: u64,
 }
 
@@ -65,7 +65,7 @@ impl Log {
             last_file: row.tail.file,
             last_index: row.tail.index,
         });
-        // Only committed entries are known to be common to both histories.
+        // Only committed entries are known to be in both the old log and the snapshot.
         state.durable = state.durable.min(state.committed.index);
         // Prevent a reader in an old segment from continuing into uncommitted entries.
         let committed = state.committed;

@@ -18,7 +18,7 @@ impl Log {
         for file in closed {
             let opened = self.shared.disk.open(&file.path, OpenMode::ReadOnly);
             let is_gone = opened.is_err_and(|error| error.kind() == ErrorKind::NotFound);
-            // The broker deletes a file only after it has left the log.
+            // The broker deletes only segments that are no longer part of the log.
             if !is_gone || !self.files.read().iter().any(|one| Arc::ptr_eq(one, &file)) {
                 continue;
             }

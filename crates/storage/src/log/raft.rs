@@ -14,14 +14,14 @@ use crate::options::HardState;
 pub struct Durability {
     /// The last durable index in the current log. Syncs of truncated entries do not count.
     pub index: u64,
-    /// Hard states up to this version, see [`Log::set_hard_state`].
+    /// The latest durable hard state version; see [`Log::set_hard_state`].
     pub hard_version: u64,
-    /// A restart finds at least this commit index.
+    /// The durable commit index. Recovery restores at least this value.
     pub commit: u64,
 }
 
 impl Log {
-    /// Term, vote and commit index as they were set last.
+    /// The most recently set term, vote and commit index.
     pub fn hard_state(&self) -> HardState {
         self.state.with_summary(|log| log.hard)
     }
@@ -84,15 +84,14 @@ impl Log {
         before.max(state.terms.base()) + 1
     }
 
-    /// The payload of the last committed config entry and the entry's index; `(0, empty)` before
-    /// any.
+    /// The index and payload of the last committed config entry, or `(0, empty)` if there is none.
     pub fn membership(&self) -> (u64, Bytes) {
         let membership = self.state.with_summary(|log| log.membership.clone());
         (membership.index, membership.payload)
     }
 
-    /// The payload of the newest config entry, committed or not, and the entry's index;
-    /// `(0, empty)` before any.
+    /// The index and payload of the newest config entry, committed or not, or `(0, empty)` if there
+    /// is none.
     pub fn last_membership(&self) -> (u64, Bytes) {
         let membership = self.state.with_summary(|log| log.last_membership.clone());
         (membership.index, membership.payload)
@@ -108,8 +107,9 @@ impl Log {
             .collect()
     }
 
-    /// Records that this log lost entries that other replicas know it acknowledged. Appends are
-    /// rejected until a peer restores them. The next checkpoint persists this status.
+    /// Records that this replica lost entries that, according to other replicas, it had
+    /// acknowledged. Appends are rejected until a peer restores the entries. The next checkpoint
+    /// persists this status.
     pub fn mark_tail_lost(&self, reason: String) {
         self.state.lock().broken.get_or_insert(reason);
         self.shared.want_checkpoint();

@@ -44,14 +44,14 @@ impl Cursor {
 /// The result of a read.
 #[derive(Debug)]
 pub enum ReadOutcome {
-    /// Stored batches in order, without copying. The first may begin before the cursor's offset;
-    /// none at the high watermark.
+    /// Zero-copy batches in offset order. The first batch may begin before the cursor's offset. The
+    /// list is empty at the high watermark.
     Batches(Vec<Bytes>),
     /// The range must be verified first.
     Cold(ColdRead),
 }
 
-/// Work that makes a range readable.
+/// A blocking task that verifies a range of a segment so that the range can be read.
 #[derive(Debug)]
 pub struct ColdRead {
     pub(super) log: Arc<Log>,
@@ -212,7 +212,8 @@ impl Log {
         Ok(self.frame_of(offset)?.map(|header| header.append_time_ms))
     }
 
-    /// The frame of the batch with this offset, or else of the next one. Blocking.
+    /// Finds the frame of the batch that contains `offset`, or of the next batch if none does.
+    /// Blocking.
     pub(super) fn frame_of(self: &Arc<Self>, offset: i64) -> Result<Option<FrameHeader>> {
         let mut cursor = self.cursor(offset.max(self.log_start()));
         loop {
@@ -249,7 +250,7 @@ impl Log {
         }
     }
 
-    /// The trusted position where the cursor's next frame lies.
+    /// Locates the cursor's next frame within a verified range.
     fn locate(&self, cursor: &mut Cursor) -> Result<Step> {
         cursor.at.take_if(|(segment, _)| segment.is_replaced());
         if cursor.at.is_none() {
@@ -434,7 +435,7 @@ impl Log {
         }
     }
 
-    /// Verifies frames from a position on.
+    /// Verifies the segment's frames, starting at `pos`.
     fn verify(&self, segment: &Arc<Segment>, pos: u64) -> Result<()> {
         let handle = segment.handle(&self.shared)?;
         // Read the end once, because the writer may append concurrently.
@@ -463,7 +464,8 @@ impl Log {
                 Err(fault) => fault,
             };
             let Some(last) = last else {
-                // Only the index may be wrong. A full scan rebuilds it and records any damage.
+                // The fault may be in the index alone. A full scan rebuilds the index and records
+                // any damage.
                 return self.rebuild_index(segment).map(|_| ());
             };
             let (from, index) = (last.next_offset(), last.index);
@@ -503,7 +505,8 @@ impl Log {
         next.map_or_else(|| self.end_offset(), |n| n.first.next_offset)
     }
 
-    /// The sparse index of a segment: from its footer, or by reading it through.
+    /// Loads a segment's sparse index from its footer, or rebuilds the index by scanning the
+    /// segment.
     pub(crate) fn load_index(&self, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
         if segment.is_sealed() {
             let handle = segment.handle(&self.shared)?;

@@ -40,8 +40,8 @@ impl Store {
 }
 
 impl Log {
-    /// Creates the log with the new ID. This log is marked as removed but keeps its row for a
-    /// running checkpoint.
+    /// Creates the log with the new ID. The old log is marked as removed, but still provides its
+    /// state to a checkpoint in progress.
     fn transfer_to(self: &Arc<Self>, new: ReplicaId) -> Result<Arc<Log>> {
         let mut state = self.state.lock();
         self.check_writable(&state)?;

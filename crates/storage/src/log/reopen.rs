@@ -64,7 +64,8 @@ impl Log {
         if !is_blank(&bytes) {
             return Ok(false);
         }
-        // After a failed sync the cache may show less than the device has, or more.
+        // After a failed sync, the page cache and the device may each hold data that the other
+        // lacks.
         handle.file.read_device_at(end, &mut bytes)?;
         Ok(is_blank(&bytes))
     }

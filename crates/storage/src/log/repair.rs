@@ -85,7 +85,7 @@ impl Gap {
         self.last
     }
 
-    /// Bytes that are missing.
+    /// The number of missing bytes.
     pub fn bytes(&self) -> u64 {
         self.pos.1 - self.pos.0
     }
@@ -197,7 +197,7 @@ impl Log {
             let known = scan.header(pos)?.ok();
             let known = known.filter(|header| before.is_continued_by(header));
             let (to, end, until) = if let Some(header) = known {
-                // Only its payload is lost.
+                // The frame's header is intact; only its payload is lost.
                 let end = Predecessor::of(&header);
                 (pos + header.frame_len(), end, GapEnd::Entry(end))
             } else if let Some((at, next)) = scan.next_intact(pos, before.index)? {

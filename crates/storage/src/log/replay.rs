@@ -13,10 +13,10 @@ use crate::frame::{EntryKind, FrameFault};
 use crate::scan::FrameScan;
 use crate::segment::Segment;
 
-/// One entry, verified.
+/// A verified log entry.
 #[derive(Clone, Debug)]
 pub struct EntryRef {
-    /// Position in the sequence of entries.
+    /// The entry's log index.
     pub index: u64,
     /// Term of the leader that proposed the entry.
     pub term: u64,
@@ -31,11 +31,12 @@ pub struct EntryRef {
 }
 
 impl Log {
-    /// Calls `each` with every committed entry from `from_index` on, in order, verified. Blocking.
+    /// Verifies every committed entry starting at `from_index`, and passes the entries to `each` in
+    /// order. Blocking.
     ///
     /// # Errors
-    /// [`Error::IndexOutOfRange`] when `from_index` is gone, [`Error::Damaged`], I/O errors, and
-    /// what `each` returns.
+    /// [`Error::IndexOutOfRange`] if `from_index` is no longer in the log, [`Error::Damaged`], I/O
+    /// errors, and errors from `each`.
     pub fn replay(
         self: &Arc<Self>,
         from_index: u64,
@@ -125,8 +126,8 @@ impl Log {
         Ok(whole)
     }
 
-    /// First index that [`Log::replay`] can give. The term of the entry before it need not be
-    /// known, so it may lie below [`Log::first_index`].
+    /// The first index that [`Log::replay`] can return. It may be below [`Log::first_index`],
+    /// because replay does not need the preceding entry's term.
     pub fn first_stored_index(&self) -> u64 {
         self.with_state(|state, files| {
             uncompacted(&files.read())

@@ -13,7 +13,8 @@ use crate::segment::Segment;
 use crate::spare::Need;
 use crate::store::Store;
 
-/// Lower bound in ms for rolling caused by a short retention. Each roll costs one or two syncs.
+/// Minimum segment age in ms before a short retention time causes a roll. Each roll costs one or
+/// two syncs.
 const ROLL_MS_MIN: u64 = 60_000;
 
 impl Log {

@@ -23,7 +23,7 @@ use crate::position::LogPosition;
 use crate::segment::Segment;
 use crate::snapshot::{EntryPosition, SegmentManifest, SnapshotManifest};
 
-/// Snapshots of one log that may be held at a time.
+/// Maximum number of snapshots of one log that can be held at a time.
 pub const SNAPSHOTS_MAX: usize = 8;
 /// Maximum bytes returned by one snapshot read.
 pub const SNAPSHOT_READ_MAX: usize = 4 << 20;
@@ -33,11 +33,11 @@ pub const SNAPSHOT_READ_MAX: usize = 4 << 20;
 pub struct Boundary {
     /// Index of the snapshot's last entry.
     pub index: u64,
-    /// That entry's term.
+    /// The term of the snapshot's last entry.
     pub term: u64,
     /// Index of the last config entry at or before the boundary.
     pub membership_index: u64,
-    /// That entry's payload.
+    /// The payload of the config entry at `membership_index`.
     pub membership: Bytes,
 }
 
@@ -81,7 +81,7 @@ impl Pins {
         Some(hold)
     }
 
-    /// Whether files from `first_index` on must stay.
+    /// Whether a snapshot pins the segments starting at `first_index`.
     pub(super) fn hold(&self, first_index: u64) -> bool {
         let mut alive = self.holds.iter().filter(|(_, h)| h.strong_count() > 0);
         alive.any(|(from, _)| *from <= first_index)

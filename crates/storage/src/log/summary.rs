@@ -13,7 +13,7 @@ use super::raft::Durability;
 use crate::membership::Membership;
 use crate::options::HardState;
 
-/// The state as of the last unlock.
+/// A summary of the log state as of the last release of its lock.
 #[derive(Clone, Debug)]
 pub(super) struct StateSummary {
     pub(super) last_index: u64,

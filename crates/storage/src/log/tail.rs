@@ -85,13 +85,13 @@ pub(crate) struct Pending {
 #[derive(Debug)]
 pub(crate) struct Mark {
     pub(crate) _held: Held,
-    /// The last entry it covers.
+    /// The index of the last entry that the sync covers.
     pub(crate) last_index: u64,
     pub(crate) kind: MarkKind,
     pub(crate) done: bool,
 }
 
-/// The kind of sync that a mark waits for.
+/// The kind of sync that pending entries are waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MarkKind {
     /// The group commit in flight.

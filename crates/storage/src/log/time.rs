@@ -122,7 +122,8 @@ impl Log {
         Ok(found.max(start))
     }
 
-    /// The position of an index entry if the log confirms it, otherwise the first one.
+    /// Returns the index entry's position if the frame there matches the entry, otherwise the
+    /// position of the segment's first frame.
     pub(crate) fn confirmed(
         &self,
         segment: &Arc<Segment>,

@@ -23,7 +23,7 @@ use crate::segment::Segment;
 pub struct AbortedTransaction {
     /// The producer ID.
     pub producer_id: i64,
-    /// Offset of its first record in the partition.
+    /// The offset of the transaction's first record in the partition.
     pub first: i64,
 }
 
@@ -124,11 +124,11 @@ impl Log {
         self.last_abort.load(Ordering::Acquire) >= from
     }
 
-    /// Aborted transactions with records from `from` on, up to `to`, which is no further than the
-    /// stable offset.
+    /// Returns the aborted transactions with records between `from` and `to`. `to` must not exceed
+    /// the last stable offset.
     ///
     /// # Errors
-    /// [`Error::Damaged`] where a marker may be missing.
+    /// [`Error::Damaged`] if a marker may be missing.
     pub fn aborted(self: &Arc<Self>, from: i64, to: i64) -> Result<AbortedOutcome> {
         let known = self.find_aborted(from, to, |file| Ok(file.index()))?;
         Ok(match known {

@@ -21,7 +21,7 @@ use crate::table::Table;
 pub(crate) const TABLES: [&str; 2] = ["table.0", "table.1"];
 /// The journal ring.
 pub(crate) const JOURNAL: &str = "journal";
-/// Format version and the directory's ID.
+/// The name of the file that holds the format version and the directory ID.
 pub(crate) const IDENTITY: &str = "identity";
 const MAGIC: &[u8; 8] = b"TBLDIRID";
 const VERSION: u32 = 1;

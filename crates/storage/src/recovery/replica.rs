@@ -35,18 +35,18 @@ struct ReplicaReplay<'a> {
     touched: bool,
 }
 
-/// The journal, sorted by replica.
+/// The journal records, grouped by replica.
 pub(crate) struct Replay<'a> {
     shared: &'a Arc<Shared>,
     listing: &'a Listing,
     clean: bool,
-    /// Whether the table describes the state at the end of the replayed records instead of the
-    /// start.
+    /// Whether the checkpoint table describes the state after the replayed records instead of
+    /// before them.
     pub(crate) table_is_later: bool,
     replicas: BTreeMap<ReplicaId, ReplicaReplay<'a>>,
     owners: BTreeMap<FileId, ReplicaId>,
-    /// Install files that the journal references. A replay from the other table may need them
-    /// again.
+    /// Snapshot install files that the journal references. A replay from the other checkpoint table
+    /// may need them again.
     referenced_installs: Vec<FileId>,
     damage: Vec<String>,
 }
@@ -103,8 +103,8 @@ impl<'a> Replay<'a> {
         self.replicas.insert(replayed.row.spec.replica, replayed);
     }
 
-    /// Applies one record. Records of unknown replicas or segments are ignored, because every live
-    /// one is in the table or has a creation record.
+    /// Applies one journal record. Records of unknown replicas or segments are ignored, because
+    /// every live replica and segment is in the checkpoint table or has a creation record.
     ///
     /// # Errors
     /// I/O errors, and [`Error::NewerFormat`].
@@ -162,7 +162,8 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Replaces the log with a snapshot, unless the table already reflects the installation.
+    /// Replaces the log with a snapshot, unless the checkpoint table already reflects the
+    /// installation.
     fn install(&mut self, replica: ReplicaId, file: FileId, last_file: FileId) -> Result<()> {
         self.referenced_installs.push(file);
         let Some(replayed) = self.replicas.get_mut(&replica) else {
@@ -196,7 +197,8 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Reassigns a log to a new replica ID, unless the table already reflects the rename.
+    /// Reassigns a log to a new replica ID, unless the checkpoint table already reflects the
+    /// rename.
     fn rename(&mut self, old: ReplicaId, new: ReplicaId) {
         if self.replicas.contains_key(&new) {
             return;
@@ -278,7 +280,8 @@ impl<'a> Replay<'a> {
 }
 
 impl<'a> ReplicaReplay<'a> {
-    /// Replaces the log with an installed row, keeping the term and vote.
+    /// Replaces the log's state with an installed snapshot's checkpoint row, keeping the term and
+    /// vote.
     fn replace(&mut self, row: TableReplica, keep_replaced: bool) {
         let before = std::mem::replace(&mut self.row, row);
         let installed = self.row.committed.index;
@@ -335,8 +338,9 @@ impl<'a> ReplicaReplay<'a> {
         Ok(parts)
     }
 
-    /// The live segments and their ends: those in the table, updated by the journal's new segments.
-    /// The latest truncation wins, even if it precedes the table's tail.
+    /// Returns the live segments and their end positions, from the checkpoint table and the
+    /// journal's new segments. The latest truncation wins, even if it precedes the checkpointed end
+    /// of the log.
     fn links(&self) -> Vec<Link> {
         let mut links: Vec<Link> = self.row.files.iter().map(Link::of_table).collect();
         if let Some(active) = links.last_mut().filter(|_| !self.row.tail_closed) {
@@ -467,7 +471,7 @@ impl<'a> ReplicaReplay<'a> {
         report.damage.push(format!("{} is missing", segment.name()));
     }
 
-    /// Builds an unchanged log directly from its table row.
+    /// Builds an unchanged log directly from its checkpoint table row.
     fn untouched(self, files: Vec<Arc<Segment>>, producers: Producers, clean: bool) -> LogParts {
         let row = self.row;
         let membership = row.membership;
@@ -564,8 +568,8 @@ impl<'a> ReplicaReplay<'a> {
 }
 
 /// The segment in which a repeated replay would accept further appends. If this startup's
-/// checkpoint is lost, the next replay starts from the same table and ignores data after any
-/// recorded segment end.
+/// checkpoint is lost, the next replay starts from the same checkpoint table as this replay, and
+/// ignores data after any recorded segment end.
 fn open_file(links: &[Link], segments: &[Arc<Segment>]) -> Option<FileId> {
     let (link, segment) = links.last().zip(segments.last())?;
     (link.end == u64::MAX && segment.damage().is_empty()).then_some(link.id)

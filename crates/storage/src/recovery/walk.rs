@@ -23,11 +23,11 @@ use crate::shared::Shared;
 use crate::table::{TableFile, TableReplica};
 use crate::terms::TermRuns;
 
-/// A live file and where it ends.
+/// A live segment and its end position.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Link {
     pub(crate) id: FileId,
-    /// The position that the first entry continues.
+    /// The log position just before the segment's first entry.
     pub(crate) first: LogPosition,
     /// The byte position from which the next segment continues; `u64::MAX` for the last segment.
     pub(crate) end: u64,
@@ -53,17 +53,17 @@ impl Link {
 /// The result of the scan.
 #[derive(Debug)]
 pub(crate) struct Outcome {
-    /// The entries after the table's commit position.
+    /// The entries after the checkpointed commit position.
     pub(crate) entries: VecDeque<Entry>,
     /// The position after the last entry.
     pub(crate) tail: LogPosition,
-    /// The terms of these entries and the known earlier terms.
+    /// The terms of the scanned entries and the known earlier terms.
     pub(crate) terms: TermRuns,
-    /// The table's membership and the later config entries.
+    /// The checkpointed membership and the later config entries.
     pub(crate) memberships: Memberships,
     /// Set if the last entry cannot be verified.
     pub(crate) broken: Option<String>,
-    /// Terms or config entries were lost.
+    /// Set if terms or config entries were lost.
     pub(crate) unverified: Option<String>,
 }
 
@@ -261,7 +261,7 @@ impl Walker<'_> {
                 )
                 .is_ok()
         {
-            // The entry is known, only its payload is lost.
+            // The entry's header is intact; only its payload is lost.
             if header.kind == EntryKind::Config {
                 self.unverified.get_or_insert_with(|| what.clone());
             }
@@ -281,7 +281,7 @@ impl Walker<'_> {
             && self.row.tail.pos > pos
             && self.row.tail.pos <= self.links[self.at].end
         {
-            // Use the table's tail, since no newer segment truncated it.
+            // Use the checkpointed end of the log, since no newer segment truncated it.
             self.jump(self.row.tail);
         } else if let Some(next) = self
             .links

@@ -109,9 +109,9 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for SplitAllocator<A> {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // SAFETY: the block stays with the inner allocator where both sizes belong to that.
-        // Otherwise: the caller promises that the new size makes a layout, both blocks are live and
-        // distinct and have the bytes that are copied, and after a failure the old one is
+        // SAFETY: if the inner allocator serves both sizes, it reallocates its own block.
+        // Otherwise, the caller guarantees that the new size forms a valid layout; both blocks are
+        // live, distinct and large enough for the copy; and a failure leaves the old block
         // untouched.
         unsafe {
             if !is_medium(layout.size()) && !is_medium(size) {
@@ -178,7 +178,7 @@ mod tests {
 
         unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
             assert_eq!(self.blocks.borrow_mut().remove(&block.addr()), Some(layout));
-            // SAFETY: it was allocated above, with this layout.
+            // SAFETY: the block was allocated above with this layout.
             unsafe { System.dealloc(block, layout) }
         }
     }

@@ -14,11 +14,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
-/// A map of the first bytes of a file, whatever the file's length.
+/// A memory map that starts at the beginning of a file. Its length is independent of the file's
+/// length.
 #[derive(Debug)]
 pub(crate) struct Mapping {
     raw: MmapRaw,
-    /// Mapped bytes; `raw` says 1 for an empty map on some systems.
+    /// The mapped length in bytes. Stored separately because `raw` reports 1 for an empty map on
+    /// some systems.
     len: usize,
 }
 
@@ -35,10 +37,10 @@ impl Mapping {
         self.len
     }
 
-    /// These bytes, which keep the map alive.
+    /// Returns the bytes in `range` as a slice that keeps the map alive.
     ///
     /// # Panics
-    /// If they are not within the map.
+    /// If the range exceeds the map.
     pub(crate) fn slice(self: Arc<Self>, range: Range<usize>) -> Bytes {
         if range.is_empty() {
             return Bytes::new();
@@ -61,13 +63,13 @@ impl Mapping {
     }
 }
 
-/// Starts the write-back of `[from, to)` without waiting, and without the commit of the file
-/// system's journal that a sync brings.
+/// Starts write-back of `[from, to)` without waiting. Unlike a sync, this does not commit the file
+/// system's journal.
 pub(crate) fn start_write_back(file: &File, from: u64, to: u64) {
     let (Ok(from), Ok(len)) = (i64::try_from(from), i64::try_from(to.saturating_sub(from))) else {
         return;
     };
-    // A length of 0 would mean: to the end.
+    // The system call would interpret a length of 0 as the rest of the file.
     if len > 0 {
         // SAFETY: the call takes no pointers, and the descriptor is open while `file` is borrowed.
         // A failure has no effect. Without the WAIT flags, the call does not consume a write-back
@@ -78,7 +80,7 @@ pub(crate) fn start_write_back(file: &File, from: u64, to: u64) {
     }
 }
 
-/// Owner behind a [`Bytes`]: the range and the reference that keeps its pages mapped.
+/// The backing owner of a [`Bytes`]: a byte range and a reference that keeps the range mapped.
 struct MapSlice {
     map: Arc<Mapping>,
     from: usize,
@@ -88,11 +90,11 @@ struct MapSlice {
 impl AsRef<[u8]> for MapSlice {
     fn as_ref(&self) -> &[u8] {
         // SAFETY: `Mapping::slice` checked `from + len <= map.len`, so the range lies in one
-        // mapping, which lives as long as `self.map` and so as long as the borrow of `self`. u8 has
-        // no alignment and no invalid value. The range is within the file and not written while
-        // slices of it live: that is the documented duty of the callers of `MappedFile::bytes`, and
-        // the log honours it: a written position of a live file never gets new content, and the
-        // pool takes only files of which no map is left.
+        // mapping, which `self.map` keeps alive while `self` is borrowed. `u8` has no alignment
+        // requirement and no invalid values. Callers of `MappedFile::bytes` must ensure that the
+        // range is within the file and is not written while slices of it exist. The log upholds
+        // this: it never overwrites a live segment, and the pool accepts only files with no
+        // remaining maps.
         unsafe { slice::from_raw_parts(self.map.raw.as_ptr().add(self.from), self.len) }
     }
 }

@@ -1,5 +1,5 @@
-//! Directories as text: each file a listing of its lines of 16 bytes, all-zero lines left out, so
-//! that a change of format is a change that a reviewer can read.
+//! Renders directories as text, so that format changes can be reviewed. Each file becomes a hex
+//! dump with 16 bytes per line, omitting all-zero lines.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -12,7 +12,7 @@ use crate::history;
 
 const LINE: usize = 16;
 
-/// The files of a directory by their path in it, `/` between the parts.
+/// A directory's files, keyed by relative path with `/` as the separator.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Tree {
     files: BTreeMap<String, Vec<u8>>,
@@ -132,7 +132,8 @@ impl Tree {
     }
 }
 
-/// `length N`, then a line for each 16 bytes that are not all zero: position, bytes, characters.
+/// Renders `length N`, followed by one line for every 16 bytes that are not all zero. Each line
+/// shows the position, the bytes and their characters.
 fn render(bytes: &[u8]) -> String {
     let mut out = format!("length {}\n", bytes.len());
     for (at, line) in bytes.chunks(LINE).enumerate() {

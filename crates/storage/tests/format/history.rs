@@ -27,7 +27,7 @@ pub(crate) const TRANSACTIONS_RUNNING: &str = "v3/running";
 pub(crate) const TRANSACTIONS_CLOSED: &str = "v3/closed";
 /// Fixture with a compacted segment and a pending decision.
 pub(crate) const COMPACTED: &str = "v4/closed";
-/// Name suffix of the file that holds the row of the snapshot installation.
+/// Name suffix of the file that holds a snapshot installation's checkpoint row.
 pub(crate) const INSTALL_ROW: &str = ".ins";
 /// The version 1 fixtures, without replica 5. They must stay readable and are never rewritten.
 pub(crate) const RUNNING_V1: &str = "v1/running";
@@ -37,7 +37,7 @@ pub(crate) const BORN_AFTER_TABLE: [&str; 2] = ["0004.seg", "0005.seg"];
 /// Memberships of replica 5.
 pub(crate) const FIRST_MEMBERS: &str = "voters: 1 2 5";
 pub(crate) const NEXT_MEMBERS: &str = "voters: 1 4 5";
-/// The slot with the newest table of `running`.
+/// The file that holds the newest checkpoint table of the `running` fixture.
 pub(crate) const NEWER_TABLE: &str = "table.1";
 
 pub(crate) fn options() -> StoreOptions {
@@ -73,7 +73,7 @@ fn batch(values: &[&str], timestamp: i64, producer: Option<ProducerStamp>) -> Ba
     builder.build(producer).unwrap()
 }
 
-/// One record of producer 77.
+/// Builds a batch with one record from producer 77.
 pub(crate) fn produced(value: &str, timestamp: i64, base_sequence: i32) -> Batch {
     let stamp = ProducerStamp {
         id: 77,
@@ -149,7 +149,8 @@ fn change_members(store: &Store) -> Arc<Log> {
     log
 }
 
-/// Writes the directory; returns it as it was while the store ran, and after a clean stop.
+/// Generates the data directory. Returns its contents while the store is running and after a clean
+/// shutdown.
 pub(crate) fn write() -> (Tree, Tree) {
     let fault = FaultDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(fault.clone());
@@ -183,7 +184,7 @@ pub(crate) fn write() -> (Tree, Tree) {
 
     store.checkpoint_now(false).unwrap();
 
-    // Replica 2: a state log. Replica 4 has no entry, so no file.
+    // Replica 2 holds state machine commands. Replica 4 has no entries and therefore no segment.
     let state = create(2);
     let empty = create(4);
     vote(&state, 7, 9);
@@ -302,7 +303,7 @@ pub(crate) fn write_renamed() -> Tree {
     Tree::take(&fault, Path::new(DIR))
 }
 
-/// One record of a producer's transaction.
+/// Builds a transactional batch with one record.
 fn in_transaction(value: &str, id: i64, base_sequence: i32) -> Batch {
     let mut builder = BatchBuilder::with_options(BatchOptions {
         transactional: true,
@@ -319,8 +320,9 @@ fn in_transaction(value: &str, id: i64, base_sequence: i32) -> Batch {
     builder.build(Some(stamp)).unwrap()
 }
 
-/// Producer 77 aborts a transaction and commits the next, producer 78 has one open; then the same
-/// in a sealed file and a clean stop.
+/// Producer 77 aborts one transaction and commits the next, while producer 78 leaves one open.
+/// Returns the directory at that point, and again after sealing the segment and shutting down
+/// cleanly.
 pub(crate) fn write_transactions() -> (Tree, Tree) {
     let fault = FaultDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(fault.clone());
@@ -361,8 +363,9 @@ pub(crate) fn write_transactions() -> (Tree, Tree) {
     (running, Tree::take(&fault, Path::new(DIR)))
 }
 
-/// Replica 8: offsets 0 to 2 in term 3 and 3 in term 4 have one key, 4 to 9 have no record. The
-/// first decision ends at 3, the second at 10.
+/// Generates the compacted log of replica 8. Offsets 0 to 2 (term 3) and offset 3 (term 4) share
+/// one key, and offsets 4 to 9 have no records. The two compaction decisions end at offsets 3
+/// and 10.
 pub(crate) fn write_compacted() -> Tree {
     let fault = FaultDisk::new(1);
     let store = Store::open(Arc::new(fault.clone()), Path::new(DIR), options())

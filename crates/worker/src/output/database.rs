@@ -46,8 +46,9 @@ pub trait Database: Send + Sync + 'static {
     /// [`checkpoint`](Self::checkpoint) says.
     fn commit(&self, commit: Commit<'_, Self::Row>) -> Result<bool, BoxError>;
 
-    /// The memory that a row takes, for [`output_bytes`](crate::Options#structfield.output_bytes).
-    /// The default allows 64 bytes on the heap.
+    /// Returns a row's memory size, which counts toward
+    /// [`output_bytes`](crate::Options#structfield.output_bytes). The default implementation
+    /// assumes 64 bytes of heap data.
     fn size_bytes(row: &Self::Row) -> usize {
         size_of_val(row) + 64
     }

@@ -22,7 +22,7 @@ pub enum DeadLetterKind {
 }
 
 impl DeadLetterKind {
-    /// `invalid` or `late`.
+    /// Returns the name of the kind: `invalid` or `late`.
     pub fn as_str(self) -> &'static str {
         match self {
             DeadLetterKind::Invalid => "invalid",
@@ -56,7 +56,7 @@ pub struct DeadLetter {
 impl DeadLetter {
     pub(crate) fn new(record: &Record, kind: DeadLetterKind, reason: String) -> DeadLetter {
         let (mut room, mut is_truncated) = (CONTENT_BYTES_MAX, false);
-        // Copies, because a slice would keep its whole batch in memory.
+        // Copy the bytes, because a slice would keep its whole batch in memory.
         let mut copy = |bytes: &[u8]| {
             let length = bytes.len().min(room);
             is_truncated |= length < bytes.len();

@@ -44,12 +44,13 @@ impl<O> Default for Pending<O> {
     }
 }
 
-/// A prospective owner's access to one partition's checkpoints.
+/// Reads and commits one partition's checkpoints for a worker that owns or is claiming the
+/// partition.
 pub(crate) trait Ledger<O> {
     fn read(&mut self) -> Result<Option<Checkpoint>>;
 
-    /// Commits atomically, unless another ledger has committed since this one read or wrote
-    /// `previous`. After an error the outcome is unknown.
+    /// Commits the output and checkpoint atomically, unless another worker has committed since
+    /// `previous` was read or written. After an error the outcome is unknown.
     fn commit(
         &mut self,
         previous: Option<&Checkpoint>,

@@ -32,7 +32,8 @@ pub(crate) struct Chain {
     pub(crate) uploaded_bytes: u64,
 }
 
-/// The highest epoch that has files, and the newest manifest; `None` without a manifest.
+/// Returns the highest epoch that has files and the newest manifest, or `None` if there is no
+/// manifest.
 pub(crate) fn newest_files(folder: &Folder) -> Result<Option<(u64, FileId)>> {
     let names = folder.list()?;
     let ids = names
@@ -52,7 +53,8 @@ impl Manifest {
 }
 
 impl Chain {
-    /// Creates the chain for an owner that has claimed `epoch` and found this manifest committed.
+    /// Creates the snapshot chain from the committed manifest, for an owner that has claimed
+    /// `epoch`.
     pub(crate) fn new(
         folder: Folder,
         epoch: u64,
@@ -85,7 +87,8 @@ impl Chain {
                 0,
             ));
         };
-        // A store older than the base may contain keys whose tombstones were merged away.
+        // A local store that predates the snapshot's oldest run may contain deleted keys whose
+        // tombstones a merge has removed.
         let fits = |label: Label| {
             label.history == history
                 && base.newest <= label.newest
@@ -116,7 +119,7 @@ impl Chain {
         self.last
     }
 
-    /// Whether a merge has finished whose run is not yet referenced by a checkpoint.
+    /// Whether a finished merge has produced a sorted run that no checkpoint references yet.
     pub(crate) fn has_merged(&self) -> bool {
         self.merge.as_ref().is_some_and(Merge::is_finished)
     }

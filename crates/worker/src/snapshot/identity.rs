@@ -9,7 +9,8 @@ use crate::error::{Error, Result};
 use crate::options::Options;
 
 const NAME: &str = "job.json";
-/// Workers that start together race to create the file.
+/// Maximum attempts to read or create `job.json`. Workers that start together race to create the
+/// file.
 const ATTEMPTS: usize = 3;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]

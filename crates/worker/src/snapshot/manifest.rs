@@ -50,7 +50,7 @@ pub(crate) struct Run {
     pub(super) bytes: u64,
 }
 
-/// A partition at one checkpoint; stored as JSON.
+/// Describes a partition's snapshot at one checkpoint. Stored as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) layout: String,

@@ -1,5 +1,5 @@
-//! Merges runs on a background thread, to limit their number and keep the snapshot close to the
-//! state's size.
+//! Merges a snapshot's sorted runs on a background thread, to limit their number and keep the
+//! snapshot's size close to that of the state.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use super::run;
 use super::store::Folder;
 use crate::error::{Error, Result};
 
-/// Minimum number of runs per merge.
+/// Minimum number of sorted runs per merge.
 const RUNS_MIN: usize = 4;
-/// The run count at which the newest runs are merged.
+/// The number of sorted runs at which the newest ones are merged.
 const RUNS_MANY: usize = 16;
-/// The run count at which a checkpoint waits for the merge.
+/// The number of sorted runs at which a checkpoint waits for the merge.
 pub(super) const RUNS_MAX: usize = 32;
 
 /// Returns the index of the first run to merge, if a merge is due.
@@ -39,7 +39,8 @@ pub(super) fn plan(runs: &[Run]) -> Option<usize> {
     Some(from)
 }
 
-/// A merge in progress. Dropping it stops the thread; the next owner deletes its output.
+/// A merge in progress. Dropping it stops the thread; the partition's next owner deletes the
+/// unfinished output.
 pub(super) struct Merge {
     /// The ID of the output run.
     pub(super) id: FileId,
@@ -128,7 +129,7 @@ mod tests {
             runs.push(run(changed, changed));
             uploaded += changed;
             if let Some(from) = plan(&runs) {
-                // The worst case: no key is in two deltas.
+                // Assume the worst case, in which the merged runs have no keys in common.
                 let merged = runs
                     .drain(from..)
                     .map(|run| run.bytes)

@@ -12,9 +12,11 @@ use crate::entry::Entry;
 use crate::error::Result;
 use crate::state::Put;
 
-/// A part ends with the entry that takes it to this size.
+/// Target size of each part file of a sorted run. A part ends with the entry that reaches this
+/// size.
 const PART_BYTES: usize = if cfg!(test) { 256 } else { 4 << 20 };
-/// Concurrent part transfers when writing a run or reading the oldest run. Other runs use one.
+/// Maximum concurrent file transfers when writing a sorted run or reading the oldest one. Other
+/// runs are read one file at a time.
 const IN_FLIGHT: usize = 4;
 
 fn join<T>(folder: &Folder, id: FileId, request: JoinHandle<Result<T>>) -> Result<T> {
@@ -71,7 +73,8 @@ pub(super) fn write(
 pub(super) fn read(folder: &Folder, runs: &[Run], put: Put<'_>) -> Result<()> {
     let cursor = |(age, run): (usize, &Run)| Cursor::new(folder, *run, age);
     let started: Vec<_> = runs.iter().enumerate().map(cursor).collect();
-    // Sorted so that the last one has the lowest key, and among equal keys the newest entry.
+    // The cursors are sorted so that the last has the lowest key and, among equal keys, the newest
+    // entry.
     let mut cursors = Vec::new();
     for cursor in started {
         requeue(&mut cursors, cursor)?;
@@ -133,7 +136,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// False at the end of the run.
+    /// Moves to the next entry. Returns false at the end of the sorted run.
     fn advance(&mut self) -> Result<bool> {
         if self.entry.end == self.part.len() {
             let Some(download) = self.downloads.pop_front() else {

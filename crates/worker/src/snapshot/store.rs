@@ -15,7 +15,8 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use crate::error::{BoxError, Error, Result};
 use crate::io::Io;
 
-/// A file ends with its format and the CRC-32C of its name, its content and that format.
+/// The file format version. Each file ends with this version and a CRC-32C over its name, content
+/// and version.
 const FORMAT: u8 = 1;
 const TRAILER_BYTES: usize = 5;
 

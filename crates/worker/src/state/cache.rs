@@ -87,7 +87,7 @@ impl Cache {
                 if let Ok(old) = old {
                     old.remove();
                 }
-                // A value that has grown tends to grow again.
+                // Reserve extra capacity, because a value that has grown tends to grow again.
                 self.insert(key, bytes, bytes.len() * 3 / 2, flags & STORED)
             }
             Some(Slot(at)) => {
@@ -134,8 +134,8 @@ impl Cache {
     pub(super) fn changes(&mut self, put: Put<'_>) -> Result<()> {
         self.sort();
         for &at in &self.changed {
-            // An entry with neither flag has moved, or was created and deleted since the last
-            // checkpoint.
+            // An entry with neither `PRESENT` nor `STORED` has moved, or was created and deleted
+            // since the last checkpoint.
             if self.entries[at as usize] & (PRESENT | STORED) != 0 {
                 put(key_at(&self.entries, at), self.value(Slot(at)))?;
             }

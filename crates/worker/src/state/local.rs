@@ -34,7 +34,7 @@ pub(crate) struct Label {
 
 pub(crate) struct LocalStore {
     path: PathBuf,
-    /// `None` while the store is empty.
+    /// The snapshot's label and rows, or `None` while the store is empty.
     content: Option<(Label, Rows)>,
     database: Database,
 }
@@ -161,7 +161,8 @@ impl LocalStore {
         label: Label,
         entries: impl FnOnce(Put<'_>) -> Result<()>,
     ) -> Result<()> {
-        // An open reader would keep the pages that this write replaces.
+        // Close the read transaction, which would prevent redb from freeing the pages that this
+        // write replaces.
         self.content = None;
         let path = &self.path;
         let mut transaction = self

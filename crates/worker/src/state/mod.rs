@@ -124,7 +124,8 @@ impl Store {
         self.timers.changes(put)
     }
 
-    /// Writes the changes to the local store, which then has the snapshot with this label.
+    /// Writes the changes to the local store and records `label` as the snapshot that the store now
+    /// contains.
     pub(crate) fn persist(&mut self, label: Label) -> Result<()> {
         self.local.write(label, |put| {
             self.cache.changes(put)?;

@@ -23,7 +23,7 @@ pub(super) fn verified(row: &[u8]) -> Result<&[u8]> {
     }
 }
 
-/// Merges entries, in the order of their keys, into the rows of a table.
+/// Merges entries in key order into the rows of a redb table.
 pub(super) struct RowWriter<'t> {
     table: Table<'t, &'static [u8], &'static [u8]>,
     open: Option<OpenRow>,
@@ -34,7 +34,7 @@ pub(super) struct RowWriter<'t> {
 /// The row that covers the keys being written.
 #[derive(Default)]
 struct OpenRow {
-    /// `None`: the table had no rows.
+    /// The row's key, or `None` if the redb table had no rows.
     key: Option<Vec<u8>>,
     /// Whether this is the last row, which also receives all greater keys.
     is_last: bool,
@@ -99,7 +99,7 @@ impl<'t> RowWriter<'t> {
         Ok(open)
     }
 
-    /// Writes what is left of the open row.
+    /// Writes the remaining entries of the open row.
     pub(super) fn close(&mut self) -> Result<()> {
         if let Some(row) = &self.open {
             self.merged.extend_from_slice(&row.entries[row.at..]);
@@ -120,7 +120,8 @@ impl<'t> RowWriter<'t> {
         Ok(())
     }
 
-    /// Writes a row of up to `bytes` of merged entries, and at least one entry.
+    /// Writes a row with up to `bytes` bytes of merged entries. The row always contains at least
+    /// one entry.
     fn write_row(&mut self, bytes: usize) -> Result<()> {
         let fitting = Entry::all(&self.merged)
             .take_while(|entry| entry.end <= bytes)

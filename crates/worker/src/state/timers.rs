@@ -15,7 +15,7 @@ const KEY_AT: usize = 9;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Change {
-    /// Set, and known not to be in the local store.
+    /// The timer was set and is known not to be in the local store.
     Added,
     Set,
     Removed,
@@ -23,7 +23,7 @@ enum Change {
 
 #[derive(Default)]
 pub(crate) struct Timers {
-    /// All timers that were set since the last checkpoint, and all others up to `read`.
+    /// The timers set since the last checkpoint, plus the stored timers up to the key `read`.
     queue: BTreeSet<Vec<u8>>,
     /// The last entry that was read from the local store; empty before the first.
     read: Vec<u8>,

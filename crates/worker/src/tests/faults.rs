@@ -135,7 +135,7 @@ impl ObjectStore for Objects {
 pub(super) struct Committed {
     pub(super) checkpoint: Option<Checkpoint>,
     pub(super) rows: Vec<String>,
-    /// Offset and kind.
+    /// The offset and kind of each dead letter.
     pub(super) dead_letters: Vec<(i64, &'static str)>,
 }
 

@@ -1,5 +1,5 @@
-//! Random histories of one partition with competing owners, kills, lost disks and failing stores.
-//! The committed output must match a failure-free model.
+//! Randomized simulations of one partition with competing owners, kills, lost disks and failing
+//! stores. The committed output must match a failure-free model.
 //!
 //! `WORKER_SEEDS=1000 cargo test -p timberline-worker --lib histories` runs more seeds. A seed
 //! determines the input and the owners' actions. Thread scheduling determines when merges finish
@@ -69,7 +69,7 @@ fn job(kind: Kind) -> Job<String> {
     }
 }
 
-/// Rows and dead letters, computed with maps.
+/// Computes the expected rows and dead letters with in-memory maps.
 fn model(kind: Kind, input: &[Record]) -> (Vec<String>, Vec<(i64, &'static str)>) {
     let (mut rows, mut letters, mut watermark) = (Vec::new(), Vec::new(), i64::MIN);
     let mut states: BTreeMap<String, Vec<u8>> = BTreeMap::new();
@@ -171,7 +171,7 @@ impl History {
     }
 }
 
-/// A ledger whose owner may be paused before and after each call.
+/// Wraps access to checkpoints so that the worker may be paused before and after each call.
 struct Paused(Rc<History>, Box<dyn Ledger<String>>);
 
 impl Ledger<String> for Paused {
@@ -208,7 +208,7 @@ fn input(rng: &mut SmallRng) -> Vec<Record> {
     (0..RECORDS).map(one).collect()
 }
 
-/// Runs one history and returns the number of times an owner was fenced.
+/// Runs one simulation and returns the number of times an owner was fenced.
 fn run(seed: u64, kind: Kind) -> u32 {
     println!("seed {seed}");
     let mut rng = SmallRng::seed_from_u64(seed);

@@ -30,7 +30,7 @@ fn add(task: &mut Task<String>, keys: Range<u32>) -> Result<()> {
     task.checkpoint(LARGE_CACHE_BYTES).map(drop)
 }
 
-/// Returns a world in which machine 0 has added 1 to each of `keys` keys.
+/// Returns a test environment in which machine 0 has added 1 to each of `keys` keys.
 fn world_with(keys: u32) -> World {
     let world = World::new(0);
     add(&mut world.open(0, sums()).unwrap(), 0..keys).unwrap();
@@ -74,7 +74,8 @@ fn files_stay_bounded() {
     let mut task = world.open(0, sums()).unwrap();
     for _ in 0..100 {
         add(&mut task, 0..2).unwrap();
-        // The maximum number of runs, plus a merge output and a manifest.
+        // The limit allows for the maximum number of sorted runs, one merge output and one
+        // manifest.
         assert!(world.files().len() <= 34, "{:?}", world.files());
     }
     drop(task);
@@ -106,7 +107,7 @@ fn a_store_that_is_full_or_hangs_commits_nothing_until_it_works() {
     ] {
         let mut task = loop {
             world.options.store_timeout = Duration::from_millis(200);
-            // A busy machine may exceed that limit without a fault.
+            // Retry, because a busy machine may exceed the timeout even without an injected fault.
             if let Ok(task) = world.open(0, sums()) {
                 break task;
             }
@@ -339,7 +340,7 @@ fn a_full_cache_is_emptied_by_a_checkpoint() {
     );
 }
 
-/// A change of these bytes needs a new format in `snapshot/store.rs`.
+/// Changing these bytes requires a new format version in `snapshot/store.rs`.
 #[test]
 fn the_files_have_format_1() {
     let world = world_with(1);

@@ -1,5 +1,4 @@
-//! The examples as processes, which are killed, paused, added and removed in the middle of their
-//! work.
+//! Runs the examples as processes and kills, pauses, adds and removes workers during processing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -171,7 +170,7 @@ async fn workers_grow_and_shrink_with_the_lag() {
     assert_exact(&broker, orders + 106).await;
 }
 
-/// Network, time, magnitude and type.
+/// Parses an earthquake's seismic network, time, magnitude and type from a line.
 fn quake(line: &str) -> (&str, i64, f64, &str) {
     let fields: Vec<&str> = line.split([':', ',']).collect();
     (

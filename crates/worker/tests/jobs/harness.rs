@@ -110,7 +110,7 @@ impl Process {
         assert!(sent.unwrap().success());
     }
 
-    /// SIGKILL.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(mut self) {
         self.signal("KILL");
     }
@@ -287,7 +287,7 @@ impl Broker {
             .sum()
     }
 
-    /// Waits until the group has committed its whole input.
+    /// Waits until the group's committed offsets reach the end of its input topic.
     pub(crate) async fn caught_up(&self, group: &str) {
         until("the group has no lag", async || {
             let partitions = self.group(group).await.partitions;
@@ -320,7 +320,7 @@ pub(crate) fn text(bytes: &Option<bytes::Bytes>) -> String {
     String::from_utf8_lossy(bytes.as_deref().unwrap_or_default()).into_owned()
 }
 
-/// `KEY:VALUE` of each record, sorted.
+/// Formats each record as `KEY:VALUE` and sorts the lines.
 pub(crate) fn lines(records: &[ConsumedRecord]) -> Vec<String> {
     let mut lines: Vec<String> = records
         .iter()
@@ -330,7 +330,7 @@ pub(crate) fn lines(records: &[ConsumedRecord]) -> Vec<String> {
     lines
 }
 
-/// A header that a dead letter got from the worker.
+/// Returns a header that the worker added to a dead letter.
 pub(crate) fn header(record: &ConsumedRecord, name: &str) -> Option<String> {
     let name = format!("dead-letter.{name}");
     record

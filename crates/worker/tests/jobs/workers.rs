@@ -85,7 +85,7 @@ impl Running {
     }
 }
 
-/// Writes a value, and runs the sums until it is committed.
+/// Writes a value and runs the summing job until the result is committed.
 async fn add(broker: &Broker, value: &str, options: Options) {
     broker.write([record(value)]).await;
     let worker = start(broker, sums(), options);
@@ -335,7 +335,7 @@ async fn an_idle_partition_closes_its_window_and_what_comes_then_is_late() {
                 )]
             },
         );
-    // The second is from a producer whose clock is centuries ahead.
+    // The second event is from a producer whose clock is centuries ahead.
     let events = [("1", 1_000), ("5", 1 << 44), ("2", 1_100)];
     broker
         .write(events.map(|(value, time_ms)| record(value).with_timestamp_ms(time_ms)))

@@ -212,7 +212,7 @@ impl Seen {
         }
     }
 
-    /// False when the number was seen before.
+    /// Marks a sequence number as read. Returns false if it was already marked.
     fn mark(&mut self, number: u64) -> bool {
         let Some(word) = self.bits.get_mut((number / 64) as usize) else {
             return false;

@@ -27,7 +27,7 @@ pub use produce::{ProduceLoad, produce};
 /// The result of a run, as printed by `bench -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct BenchReport {
-    /// Records acknowledged, or read.
+    /// Number of records acknowledged when producing, or read when consuming.
     pub records: u64,
     /// Total size of the record values in bytes.
     pub bytes: u64,
@@ -54,7 +54,7 @@ impl BenchReport {
         took: Duration,
         latencies: &Latencies,
     ) -> BenchReport {
-        // A single-record run may be shorter than the clock's resolution.
+        // A run with a single record may take less than one clock tick, so avoid dividing by zero.
         let seconds = took.as_secs_f64().max(1e-9);
         BenchReport {
             records,

@@ -39,14 +39,15 @@ pub struct ProduceLoad {
     pub partition: Option<i32>,
     /// Number of distinct keys, or 0 for records without keys.
     pub keys: u64,
-    /// Batching, linger, compression.
+    /// Producer options, such as batching, linger and compression.
     pub options: ProducerOptions,
     /// Seed for the random values.
     pub seed: u64,
 }
 
 impl ProduceLoad {
-    /// `records` values of `size` bytes at full speed from one producer.
+    /// Creates a workload in which one producer sends `records` values of `size` bytes at full
+    /// speed.
     pub fn new(topic: impl Into<String>, records: u64, size: usize) -> ProduceLoad {
         ProduceLoad {
             topic: topic.into(),
@@ -154,7 +155,8 @@ async fn run_unboxed(
     })
 }
 
-/// One producer's share: every `producers`th record, from `first` on.
+/// Sends one producer's share of the records, starting at index `first` with a stride of
+/// `producers`.
 struct Sender {
     topic: Arc<str>,
     payloads: Payloads,

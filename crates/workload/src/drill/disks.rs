@@ -83,7 +83,8 @@ struct Watch {
     brokers: usize,
     /// Brokers that are running with their data intact.
     there: BTreeSet<i32>,
-    /// Partitions that should be available but have not yet acknowledged a record.
+    /// Partitions that should be available but have not yet acknowledged a record, with the time at
+    /// which each wait began.
     waits: BTreeMap<usize, Instant>,
     longest: Duration,
 }
@@ -152,7 +153,7 @@ impl Harness<'_> {
             .iter()
             .flat_map(|fault| [(fault.from, true, fault), (fault.until, false, fault)]);
         let mut moments: Vec<(Duration, bool, &Fault)> = moments.collect();
-        // At equal times, a fault starts before it ends.
+        // When times are equal, sort the start of a fault before its end.
         moments.sort_by_key(|(at, begins, _)| (*at, !begins));
         for (at, begins, fault) in moments {
             self.watch_until(begun + at, &mut watch).await;

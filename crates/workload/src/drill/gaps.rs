@@ -28,7 +28,7 @@ pub(super) struct Gaps {
 struct Lane {
     /// Time of the last acknowledgement, or the start of monitoring.
     last: Instant,
-    /// The longest gap that ended in this repetition.
+    /// The longest gap between acknowledgements that ended in this repetition.
     longest: Duration,
     /// Scheduled send time of the newest acknowledged record.
     due: Option<Instant>,
@@ -46,10 +46,10 @@ impl Lane {
     }
 }
 
-/// The longest gaps of one repetition.
+/// The longest gaps between acknowledgements in one repetition of a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoundGaps {
-    /// The longest gap in any one partition.
+    /// The longest gap between acknowledgements in any one partition.
     pub worst: Duration,
     /// The partition with the longest gap.
     pub partition: i32,
@@ -114,7 +114,7 @@ impl Gaps {
         }
     }
 
-    /// The longest gaps of the repetition up to now.
+    /// Returns the longest gaps between acknowledgements so far in this repetition.
     pub(super) fn until(&self, now: Instant) -> RoundGaps {
         let lanes = self.lanes.iter().zip(0..);
         let longest = lanes.map(|(lane, partition)| (lock(lane).longest_until(now), partition));
@@ -138,8 +138,8 @@ impl Gaps {
         self.lanes.iter().filter(silent).count()
     }
 
-    /// The acknowledgement delay if every partition has had an acknowledgement after `since`, which
-    /// means that the client cannot keep up.
+    /// Returns how late acknowledgements are, provided that every partition has received one after
+    /// `since`. In that case the delay means that the client cannot keep up.
     pub(super) fn late_since(&self, since: Instant) -> Option<Duration> {
         let late = |lane: &Mutex<Lane>| {
             let lane = lock(lane);
@@ -155,7 +155,7 @@ impl Gaps {
     }
 }
 
-/// Ignores poisoning, because the state is consistent after every step.
+/// Locks the mutex, ignoring poisoning because the state is consistent after every step.
 fn lock<T>(lane: &Mutex<T>) -> MutexGuard<'_, T> {
     lane.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -220,7 +220,7 @@ mod tests {
         assert_eq!(gaps.until(t0 + ms(100)).worst, ms(0));
         gaps.acknowledged(0, t0, t0 + ms(400));
         assert_eq!(gaps.until(t0 + ms(400)).worst, ms(300));
-        // Partition 1 never comes back.
+        // Partition 1 never acknowledges another record.
         let round = gaps.until(t0 + ms(1000));
         assert_eq!((round.worst, round.partition), (ms(900), 1));
         assert_eq!(round.any, ms(600));

@@ -47,7 +47,7 @@ impl From<Producer> for Client {
     }
 }
 
-/// A running load.
+/// A running load generator.
 pub(super) struct Load {
     pub(super) gaps: Arc<Gaps>,
     stop: watch::Sender<bool>,
@@ -55,9 +55,9 @@ pub(super) struct Load {
     lanes: Vec<JoinHandle<Lane>>,
 }
 
-/// The result of a load.
+/// The results of a load generator.
 pub(super) struct Loaded {
-    /// The ledger of each partition.
+    /// Each partition's tracker of sent and acknowledged records.
     pub(super) books: Vec<Tracker>,
     /// Records that the producer failed to deliver.
     pub(super) failed: u64,
@@ -198,7 +198,7 @@ async fn send(
             }
         };
         let sent = Sent { fate, number, due };
-        // The partition's task runs until this sender is dropped.
+        // Sending cannot fail, because the partition's task runs until this sender is dropped.
         let _ = lanes[partition].send(sent).await;
         turn += 1;
     }

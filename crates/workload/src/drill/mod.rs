@@ -65,15 +65,15 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a graceful broker shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long replicas may take to be up to date again.
+/// Timeout for replicas to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a lost broker stays down.
 const LOST_FOR: Duration = Duration::from_secs(10);
 /// Interval between checks for acknowledgements.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
-/// How long an operation of the cluster may take.
+/// Timeout for a long-running cluster operation.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
-/// Interval between polls of an operation.
+/// Interval between polls of a cluster operation's status.
 const OPERATION_EVERY: Duration = Duration::from_millis(50);
 /// Every Nth repetition targets the controller.
 const CONTROLLER_EVERY: u64 = 3;
@@ -94,8 +94,9 @@ pub enum DrillKind {
     /// One broker restarts with an empty disk while others are killed, paused and restarted in
     /// random order.
     DiskLoss,
-    /// Two brokers join and receive replicas, then two are removed: first the controller and the
-    /// oldest other broker, next the newest. A consumer tails the topic throughout.
+    /// Two brokers join and receive replicas, then two are removed. Odd repetitions remove the
+    /// controller and the oldest other broker; even ones remove the newest brokers. A consumer
+    /// tails the topic throughout.
     Resize,
     /// Restarts each broker once, as soon as it is safe to stop.
     Roll,
@@ -178,7 +179,7 @@ pub enum DrillEvent {
         round: u64,
         /// The broker IDs.
         brokers: Vec<i32>,
-        /// Replicas that moved.
+        /// Number of replicas that moved.
         moves: usize,
         /// Time from starting the first new broker until the last replica had moved.
         took: Duration,
@@ -217,7 +218,7 @@ pub enum DrillEvent {
 /// The result of the drill, as printed by `drill -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DrillReport {
-    /// Completed repetitions.
+    /// Number of completed repetitions.
     pub times: u64,
     /// Records acknowledged.
     pub acknowledged: u64,
@@ -230,7 +231,7 @@ pub struct DrillReport {
     /// Failed, altered, misplaced, reordered and unknown records, plus 1 if the drill did not
     /// finish.
     pub errors: u64,
-    /// The errors that were delivery failures.
+    /// Number of delivery failures; included in `errors`.
     pub failed: u64,
     /// Distribution of each repetition's longest acknowledgement gap in one partition.
     pub worst_partition_gap_ms: GapSummary,
@@ -353,7 +354,7 @@ async fn run_unboxed(
         .rounds(options.times, &mut rounds, &mut notify)
         .await;
     if gone_through.is_err() {
-        // Include the open gap that ended the drill.
+        // Include the ongoing acknowledgement gap that caused the drill to stop.
         unfinished = Some(load.gaps.until(Instant::now()));
     }
     let Harness {
@@ -403,7 +404,7 @@ async fn finish_tail(client: &Client, tail: Tail, books: &mut [Tracker]) -> Resu
     Ok(())
 }
 
-/// Returns the rate to send at.
+/// Validates the options and returns the send rate in records per second.
 fn check(options: &DrillOptions) -> Result<f64> {
     let invalid = |what: String| Err(Error::Invalid(what));
     if options.times == 0 || options.partitions < 1 {
@@ -596,7 +597,7 @@ impl Harness<'_> {
     }
 }
 
-/// Waits until every partition has acknowledged a record that was due after `since`.
+/// Waits until every partition has acknowledged a record scheduled after `since`.
 async fn wait_acknowledged(cluster: &mut Cluster, load: &Load, since: Instant) -> Result<()> {
     loop {
         let silent = load.gaps.silent_since(since);
@@ -648,7 +649,7 @@ async fn wait_in_sync(
     }
 }
 
-/// Waits until an operation is done.
+/// Waits until a long-running cluster operation completes.
 async fn wait_done(client: &Client, what: &str, begun: Option<Operation>) -> Result<()> {
     let Some(mut operation) = begun else {
         return Ok(());

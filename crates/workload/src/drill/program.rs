@@ -37,7 +37,7 @@ impl PendingRecords {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns `None` if the client's output has closed.
+    /// Registers a pending record. Returns `None` if the client's output has closed.
     fn add(&self, partition: i32, number: u64) -> Option<oneshot::Receiver<Outcome>> {
         let (teller, fate) = oneshot::channel();
         self.lock().as_mut()?.insert((partition, number), teller);
@@ -70,7 +70,7 @@ pub(super) struct ClientProgram {
 }
 
 impl ClientProgram {
-    /// Starts `command`, which is to write to a topic of this cluster.
+    /// Starts `command` as a producer for a topic of this cluster.
     pub(super) fn start(command: &str, cluster: &Cluster, topic: &str) -> Result<ClientProgram> {
         let kafka: Vec<_> = cluster
             .specs()
@@ -110,7 +110,7 @@ impl ClientProgram {
         })
     }
 
-    /// Sends a record and returns a receiver for its outcome, which closes if the client exits
+    /// Sends a record and returns a channel for its outcome. The channel closes if the client exits
     /// first.
     pub(super) async fn send(
         &mut self,
@@ -134,7 +134,7 @@ impl ClientProgram {
         Err(ended(status.map_err(Error::io("the client program"))?))
     }
 
-    /// Closes the client's input and waits for it to exit.
+    /// Closes standard input and waits for the client to exit.
     pub(super) async fn finish(mut self) -> Result<()> {
         // Dropping the handle closes the client's input.
         self.input = None;

@@ -26,7 +26,7 @@ use crate::observer::{Observer, POLL_INTERVAL};
 
 /// The partition that is rebuilt.
 const PARTITION: i32 = 0;
-/// How long the rebuilding may take.
+/// Timeout for rebuilding the replica.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(900);
 /// How long the load runs before measurement starts.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -93,7 +93,7 @@ pub enum RebuildEvent {
     },
     /// The replica is in sync.
     Rebuilt {
-        /// Elapsed time.
+        /// Time taken to rebuild the replica.
         took: Duration,
         /// Produce latencies during the rebuild.
         during: LatencySummary,
@@ -108,11 +108,11 @@ pub enum RebuildEvent {
 /// The result of the drill, as printed by `drill rebuild -o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RebuildReport {
-    /// Bytes of the log that was rebuilt.
+    /// Size of the rebuilt log in bytes.
     pub bytes: u64,
     /// The log start offset.
     pub log_start: i64,
-    /// How long the rebuilding took.
+    /// Time taken to rebuild the replica, in seconds.
     pub rebuild_seconds: f64,
     /// Rebuild throughput in MB (10⁶ bytes) per second.
     pub rebuild_mb_s: f64,
@@ -120,9 +120,9 @@ pub struct RebuildReport {
     pub before_ms: LatencySummary,
     /// Produce latencies during the rebuild, in milliseconds.
     pub during_ms: LatencySummary,
-    /// Ratio of p99 latency during the rebuild to the baseline.
+    /// The p99 latency during the rebuild divided by the p99 latency before it.
     pub p99_ratio: f64,
-    /// Records of the load that were acknowledged.
+    /// Number of acknowledged records from the fixed-rate load.
     pub acknowledged: u64,
     /// Distinct records read from the new replica, including those from the initial fill.
     pub read: u64,
@@ -383,7 +383,7 @@ impl Harness {
         home.unwrap_or_default()
     }
 
-    /// Wipes a follower's disk. Returns its ID and the rebuild time.
+    /// Wipes a follower's disk. Returns the follower's broker ID and the rebuild time.
     async fn lose_disk(
         &mut self,
         load: &Load,
@@ -396,7 +396,7 @@ impl Harness {
             std::fs::remove_dir_all(&spec.data_dir)
                 .map_err(Error::io(format!("removing {}", spec.data_dir.display())))?;
         }
-        // Otherwise the old replica could be mistaken for the new one.
+        // Wait until the old replica is out of sync, so that it is not mistaken for the new one.
         self.wait_for(|topic| !in_sync(topic, victim)).await?;
         load.gaps.take_latencies();
         notify(victim);

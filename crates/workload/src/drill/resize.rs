@@ -1,5 +1,5 @@
-//! A cluster that grows and shrinks under load: two brokers join, replicas move onto them, and two
-//! leave for good.
+//! Resizes a cluster under load: two brokers join, replicas move onto them, and two brokers are
+//! removed.
 
 use std::time::{Duration, Instant};
 
@@ -15,8 +15,8 @@ const BROKERS: usize = 2;
 const GONE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Harness<'_> {
-    /// One repetition. Odd ones remove the controller and the oldest other broker, eventually
-    /// replacing all initial brokers; even ones remove the newest.
+    /// Runs one repetition. Odd repetitions remove the controller and the oldest other broker,
+    /// eventually replacing all initial brokers; even ones remove the newest brokers.
     pub(super) async fn resize(
         &mut self,
         round: u64,
@@ -56,7 +56,8 @@ impl Harness<'_> {
         });
         let left = Instant::now();
         if founders_leave {
-            // The seeds are gone, so a restarted broker must use the addresses that it has learned.
+            // The seed brokers have been removed, so a restarted broker must use the addresses that
+            // it has learned.
             for &id in &joined {
                 self.cluster.terminate(id, STOP_TIMEOUT).await?;
                 self.cluster.restart(id)?;

@@ -12,7 +12,8 @@ use super::{CATCH_UP_TIMEOUT, DrillEvent, Harness, Round, RoundGaps, START_TIMEO
 use crate::error::{Error, Result};
 use crate::observer::{POLL_INTERVAL, are_preferred};
 
-/// Best-effort wait for preferred leaders, which this drill does not verify.
+/// Maximum wait for leadership to return to the preferred replicas. A timeout does not fail the
+/// drill.
 const PREFERRED_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Measurements from one broker's restart.
@@ -34,7 +35,7 @@ pub struct RolledBroker {
     pub served_ms: f64,
     /// Time from restart until all replicas were in sync.
     pub in_sync_ms: f64,
-    /// The longest time between two acknowledgements that one partition saw.
+    /// The longest gap between consecutive acknowledgements in any one partition.
     pub worst_partition_gap_ms: f64,
     /// The partition with the longest gap.
     pub partition: i32,
@@ -120,7 +121,7 @@ impl Harness<'_> {
         }
     }
 
-    /// Waits for preferred leaders, or until the timeout.
+    /// Waits until the preferred replicas lead or the timeout expires.
     async fn wait_preferred(&self) {
         let until = Instant::now() + PREFERRED_TIMEOUT;
         while Instant::now() < until {

@@ -67,7 +67,8 @@ pub enum SlowLinkEvent {
         bootstrap: String,
         /// Directory for logs and data.
         dir: PathBuf,
-        /// Link capacity in MB/s of values, or `None` if unlimited.
+        /// Maximum throughput of record values that the links allow, in MB/s, or `None` if
+        /// unlimited.
         allowed: Option<f64>,
     },
 }
@@ -89,13 +90,14 @@ pub struct SlowLinkReport {
     pub small_latency_ms: LatencySummary,
     /// Inter-broker round-trip time under load.
     pub ping_ms: LatencySummary,
-    /// Inter-broker bytes sent per value byte per follower.
+    /// Replication overhead: bytes sent between brokers for each byte of record values replicated
+    /// to a follower.
     pub bytes_for_a_byte: f64,
-    /// Leaders elected under load.
+    /// Number of leader elections under load.
     pub elections: u64,
     /// Records acknowledged across both producers.
     pub acknowledged: u64,
-    /// Records in the topics.
+    /// Number of records stored in the topics.
     pub written: u64,
     /// Records that failed.
     pub errors: u64,
@@ -203,7 +205,8 @@ struct Distance {
 }
 
 impl Distance {
-    /// Makes brokers advertise the delayed links. Returns `None` without a delay.
+    /// Makes brokers advertise relay addresses that delay client traffic. Returns `None` if the
+    /// delay is zero.
     async fn between(round_trip: Duration, specs: &mut [BrokerSpec]) -> Result<Option<Distance>> {
         if round_trip.is_zero() {
             return Ok(None);

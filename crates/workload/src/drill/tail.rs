@@ -104,7 +104,8 @@ async fn consumer(client: &Client, topic: &str, partitions: usize) -> Result<Con
     Ok(consumer)
 }
 
-/// Reads up to the end offsets, which may be supplied later. No timeout applies until then.
+/// Reads up to the end offsets, which may be supplied later. No timeout applies until they are
+/// supplied.
 async fn read(
     consumer: &mut Consumer,
     partitions: usize,

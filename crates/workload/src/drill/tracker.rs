@@ -76,7 +76,7 @@ struct Bits {
 }
 
 impl Bits {
-    /// Sets a bit; false when it was set before.
+    /// Sets a bit. Returns false if it was already set.
     fn set(&mut self, at: u64) -> bool {
         let word = (at / 64) as usize;
         if self.words.len() <= word {
@@ -113,7 +113,8 @@ pub(super) struct Tracker {
     sent: u64,
     acknowledged: Bits,
     read: Bits,
-    /// Sums of position hashes for acknowledged records and for those also consumed.
+    /// Sums of the hashes of sequence number and offset: one over acknowledged records, and one
+    /// over those that were also consumed.
     acknowledged_position_sum: u64,
     read_position_sum: u64,
     again: u64,
@@ -214,7 +215,8 @@ impl Tracker {
             lost,
             duplicated: self.again,
             altered: self.altered,
-            // Lost records also make the sums differ.
+            // Compare the hash sums only if no records were lost, because losses also make the sums
+            // differ.
             misplaced: u64::from(
                 lost == 0 && self.acknowledged_position_sum != self.read_position_sum,
             ),

@@ -9,11 +9,11 @@ use crate::error::Result;
 
 /// Duration of a repetition.
 const LASTS: Duration = Duration::from_secs(10);
-/// Interval between transfers: 30 per second.
+/// Interval between leadership transfers, which gives 30 per second.
 const EVERY: Duration = Duration::from_millis(33);
 /// Delay before a broker is killed, if kills are enabled.
 const KILL_AFTER: Duration = Duration::from_secs(3);
-/// Maximum concurrent transfers.
+/// Maximum number of concurrent leadership transfers.
 const IN_FLIGHT_MAX: usize = 16;
 
 impl Harness<'_> {
@@ -61,7 +61,7 @@ impl Harness<'_> {
     }
 }
 
-/// Requests transfers continuously. Some fail because the target is down or out of sync.
+/// Requests leadership transfers continuously. Some fail because the target is down or out of sync.
 async fn transfer_continuously(client: Client, partitions: i32, brokers: Vec<i32>) {
     let until = Instant::now() + LASTS;
     let mut under_way = tokio::task::JoinSet::new();

@@ -33,12 +33,13 @@ use crate::observer::{Observer, POLL_INTERVAL};
 const LOST: usize = 2;
 /// How long the recovery may take.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long replicas may take to be in sync again.
+/// Timeout for all replicas to get back in sync.
 const HEAL_TIMEOUT: Duration = Duration::from_secs(180);
 /// Delivery timeout for the first load phase, whose pending records get no response after the
 /// brokers are killed.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Long enough for leaders to check and report their in-sync replicas several times.
+/// Idle time before brokers are killed, long enough for leaders to check and report their in-sync
+/// replicas several times.
 const REST: Duration = Duration::from_secs(1);
 /// Timeout for the cluster to reject a broker with a stale data directory.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -90,19 +91,19 @@ pub enum UncleanRecoveryEvent {
     Struck {
         /// The broker IDs.
         brokers: Vec<i32>,
-        /// Partitions that have no majority any more.
+        /// Number of partitions that lost a majority of their replicas.
         partitions: usize,
     },
     /// Every partition has a leader again.
     Recovered {
-        /// Elapsed time.
+        /// Time taken by the recovery.
         took: Duration,
     },
     /// Brokers joined, and all replicas are in sync.
     Healed {
         /// IDs of the new brokers.
         brokers: Vec<i32>,
-        /// Elapsed time.
+        /// Time until all replicas were in sync.
         took: Duration,
     },
     /// A lost broker restarted with its old data directory.
@@ -146,7 +147,7 @@ pub struct UncleanRecoveryReport {
     pub at_rest: bool,
     /// Total duration.
     pub seconds: f64,
-    /// The first produce error in the second load phase, reported separately from the figures.
+    /// The first produce error in the second load phase, reported separately from the measurements.
     #[serde(skip)]
     pub failure: Option<String>,
 }
@@ -189,15 +190,15 @@ async fn run_unboxed(
     let (before, struck) = match options.at_rest {
         true => {
             let before = load.finish().await?;
-            // In-sync status refers to the leader's previous check, so a replica may lack the
-            // newest records.
+            // Wait first: in-sync status reflects the leader's previous check, so an in-sync
+            // replica may lack the newest records.
             tokio::time::sleep(REST).await;
             harness.wait_in_sync(START_TIMEOUT).await?;
             (before, harness.strike().await?)
         }
         false => {
             let struck = harness.strike().await?;
-            // Pending records complete or time out.
+            // Wait for the pending records to complete or time out.
             (load.finish().await?, struck)
         }
     };
@@ -315,7 +316,7 @@ fn check(options: &UncleanRecoveryOptions) -> Result<()> {
 /// The killed brokers and the affected partitions.
 struct Struck {
     victims: Vec<i32>,
-    /// Partitions of the topic that have no majority any more.
+    /// The topic's partitions that lost a majority of their replicas.
     hit: Vec<i32>,
     racks: Vec<Option<String>>,
 }

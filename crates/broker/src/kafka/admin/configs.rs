@@ -360,7 +360,8 @@ async fn change(
     changes: Vec<ConfigChange>,
     validate_only: bool,
 ) -> (i16, Option<String>) {
-    // Tools delete broker throttles that they may have set; accept that.
+    // Kafka's tools delete any broker throttle settings that they may have set, so accept such
+    // deletions.
     let takes_back = kind == BROKER && changes.iter().all(|one| one.value.is_none());
     if changes.is_empty() || takes_back {
         return (0, None);

@@ -11,7 +11,7 @@ use timberline_proto::v1::{
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
-/// The gRPC enum uses Kafka's mechanism numbers.
+/// Converts a Kafka SCRAM mechanism number. The gRPC enum uses the same numbers.
 fn mechanism(number: i8) -> Result<(Mechanism, ScramMechanism), ApiError> {
     match ScramMechanism::try_from(i32::from(number)) {
         Ok(ScramMechanism::Sha256) => Ok((Mechanism::Sha256, ScramMechanism::Sha256)),

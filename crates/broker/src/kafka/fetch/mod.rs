@@ -127,8 +127,8 @@ async fn apply(
     partitions.refresh(client, rack).await;
 }
 
-/// Reads until the response is due, and returns its bytes of records. A client that is still over
-/// its quota by then gets no records.
+/// Reads until the response is due, and returns the size of its records in bytes. A client that is
+/// still over its quota by then gets no records.
 async fn collect(client: &Client, request: &fetch::Request, partitions: &mut Partitions) -> usize {
     let (session, started) = (&client.session, Instant::now());
     let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);

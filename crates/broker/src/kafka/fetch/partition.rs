@@ -20,10 +20,11 @@ use crate::kafka::{Client, error};
 const STORAGE_ERROR_VERSION: i16 = 6;
 /// The first version whose clients can read from followers.
 const FOLLOWER_FETCH_VERSION: i16 = 11;
-/// Consecutive reads without a record, after which the client is moved past the gap so far.
+/// Maximum number of consecutive reads that find no record. The client is then advanced past the
+/// offsets scanned so far.
 const EMPTY_READS_MAX: usize = 256;
 
-/// Identifies a partition to the signal. Never reused, so that a late wakeup is harmless.
+/// Identifies a partition in wakeup notifications. Never reused, so that a late wakeup is harmless.
 pub(super) type Key = u64;
 
 /// A partition as the request names it: by topic name or by topic ID.
@@ -50,7 +51,7 @@ pub(super) struct Budget {
     /// Bytes of records in the response.
     pub(super) used: usize,
     /// Bytes that count towards the request's `min_bytes`. As in Kafka, a partition with more data
-    /// than fits counts with its whole limit.
+    /// than fits contributes its full byte limit.
     pub(super) available: usize,
 }
 
@@ -102,7 +103,8 @@ impl FetchPartition {
         }
     }
 
-    /// Opens the reader. An error that depends on metadata is final only after they are confirmed.
+    /// Opens the reader. An error that depends on the metadata is final only once the metadata is
+    /// known to be up to date.
     pub(super) async fn open(
         &mut self,
         client: &Client,
@@ -150,7 +152,8 @@ impl FetchPartition {
         }
     }
 
-    /// Applies the parameters if the open reader can serve them, and returns whether it can.
+    /// Applies the fetch parameters to the open reader. Returns false if that reader cannot serve
+    /// them.
     pub(super) fn resume(&mut self, params: Params) -> bool {
         let can_resume = self.reader.as_ref().map(Reader::offset) == Some(params.offset)
             && self.params.read_committed == params.read_committed;
@@ -236,7 +239,7 @@ impl FetchPartition {
             Ok(Read::Records(batches)) => (batches, false),
             Ok(Read::Gap(batch)) if is_first_read => (vec![batch], true),
             Err(error) if is_first_read => return self.fail(error),
-            // The next request starts there.
+            // The next request resumes at the gap or error.
             Ok(Read::Gap(_)) | Err(_) => (Vec::new(), true),
         };
         let bytes: usize = batches.iter().map(Bytes::len).sum();
@@ -256,7 +259,8 @@ impl FetchPartition {
         }
     }
 
-    /// Takes this partition's part of the response: always if `always`, otherwise if it changed.
+    /// Takes this partition's part of the response. Unless `always` is set, returns `None` if
+    /// nothing changed.
     pub(super) fn take_data(&mut self, always: bool) -> Option<fetch::PartitionData> {
         let ends = self.reader.as_ref().map(Reader::ends);
         let has_changed = self.has_records() || self.is_urgent() || self.reported != ends;

@@ -32,7 +32,8 @@ pub(super) struct Partitions {
     /// Partitions whose reader was closed by the last response. They stay in the session, so the
     /// next request need not name them.
     closed: Vec<Key>,
-    /// The result of confirming the metadata, which is done at most once for each request.
+    /// The result of checking that the metadata is up to date. The check runs at most once per
+    /// request.
     confirmed: Option<Result<(), ApiError>>,
     signal: Arc<Signal>,
 }
@@ -96,7 +97,8 @@ impl Partitions {
         self.enqueue(key);
     }
 
-    /// Queues the partitions that need attention although the request does not name them.
+    /// Queues the partitions that must be read or checked again even though the request does not
+    /// list them.
     pub(super) async fn refresh(&mut self, client: &Client, rack: &str) {
         for key in std::mem::take(&mut self.closed) {
             if let Some(partition) = self.all.get(&key) {
@@ -113,7 +115,8 @@ impl Partitions {
             }
         }
         followers.into_iter().for_each(|key| self.enqueue(key));
-        // A request never waits while one partition has a backlog, but the others must be served.
+        // Collect pending wakeups: a request never waits while one partition has a backlog, so the
+        // other partitions would not be served.
         self.changed().now_or_never();
     }
 
@@ -156,7 +159,8 @@ impl Partitions {
         pass
     }
 
-    /// Builds the response from all partitions, or from those that changed since the last one.
+    /// Builds the response from all partitions, or only from those that changed since the previous
+    /// response.
     pub(super) fn take_response(&mut self, client: &Client, all: bool) -> fetch::Response {
         let mut response = fetch::Response::default();
         self.confirmed = None;
@@ -177,7 +181,7 @@ impl Partitions {
     }
 }
 
-/// Tells the client how to reach a leader that an error names.
+/// Adds to the response the endpoint of a leader named in an error.
 fn add_endpoint(client: &Client, leader: i32, response: &mut fetch::Response) {
     let endpoints = &mut response.node_endpoints;
     if leader >= 0 && endpoints.iter().all(|known| known.node_id != leader) {

@@ -1,8 +1,9 @@
-//! Classic members in a group with broker-side assignment, so that a group can migrate between
+//! Classic members in a group with server-side assignment, so that a group can migrate between
 //! protocols one member at a time (KIP-848).
 //!
-//! Each is backed by an ordinary membership. A new assignment makes the member rejoin. It then gets
-//! a new membership and lists the partitions it still owns, which releases all others.
+//! Each classic member is backed by an ordinary membership. A new assignment makes the member
+//! rejoin. The member then gets a new membership and lists the partitions it still owns, which
+//! releases its other partitions.
 
 use timberline_kafka::consumer;
 use timberline_kafka::messages::{consumer_group_heartbeat as beat, join_group, sync_group};

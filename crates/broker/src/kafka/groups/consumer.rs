@@ -55,7 +55,7 @@ pub(super) struct Consumer {
     /// coordinator.
     owned: Option<Vec<(bytes::Bytes, Vec<i32>)>>,
     instance: Option<String>,
-    /// The member uses the classic protocol, in a group that the broker assigns.
+    /// Whether the member uses the classic protocol in a group with server-side assignment.
     pub(super) is_classic: bool,
     /// The connection of the last heartbeat.
     connection: Weak<()>,
@@ -260,7 +260,8 @@ pub(super) async fn begin(
     Ok(())
 }
 
-/// Resumes a member from another coordinator, whose request contains only changes.
+/// Resumes a member that moved from another coordinator. The member's request contains only the
+/// fields that changed.
 async fn resume(
     client: &Client,
     request: &beat::Request,
@@ -394,8 +395,8 @@ impl Consumer {
         Ok(false)
     }
 
-    /// Sends a heartbeat, optionally acknowledging an assignment. Its response arrives after all
-    /// earlier messages.
+    /// Sends a heartbeat, optionally acknowledging an assignment. The heartbeat response arrives
+    /// after all earlier messages.
     pub(super) async fn heartbeat(&mut self, applied_epoch: Option<i64>) -> Result<(), ApiError> {
         self.last_heartbeat = Instant::now();
         let kind = join_request::Kind::Heartbeat(JoinHeartbeat {

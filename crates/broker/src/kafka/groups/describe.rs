@@ -111,7 +111,8 @@ pub(in crate::kafka) async fn classic(
             Ok(found) => {
                 let is_classic = found.classic_kind.is_some();
                 if !is_classic && !found.members.is_empty() {
-                    // Such a group is described by ConsumerGroupDescribe.
+                    // Clients must use ConsumerGroupDescribe for a group with server-side
+                    // assignment.
                     described.error_code = match version >= NOT_FOUND_VERSION {
                         true => Code::GroupIdNotFound.number(),
                         false => 0,
@@ -185,7 +186,7 @@ fn assignment(parts: Vec<TopicPartitions>) -> consumer_group_describe::Assignmen
     }
 }
 
-/// ConsumerGroupDescribe: describes groups with broker-side assignment.
+/// ConsumerGroupDescribe: describes groups with server-side assignment.
 pub(in crate::kafka) async fn assigned(
     client: &Client,
     request: consumer_group_describe::Request,

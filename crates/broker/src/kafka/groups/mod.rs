@@ -1,7 +1,7 @@
 //! The consumer group APIs.
 //!
 //! - `classic`: the classic protocol, with client-side assignment.
-//! - `consumer`: the consumer protocol (KIP-848), with broker-side assignment.
+//! - `consumer`: the consumer protocol (KIP-848), with server-side assignment.
 //! - `assigned`: classic members of a group that uses the consumer protocol.
 //! - `commit`, `offsets`: committed offsets. `describe`: listing, describing and deleting groups.
 

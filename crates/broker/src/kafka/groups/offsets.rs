@@ -238,7 +238,7 @@ pub(in crate::kafka) async fn delete(
         .map(|topic| rejected(&topic.name))
         .collect();
     let query = request.topics.iter().zip(&rejected);
-    // The session would take a topic without partitions to mean all of them.
+    // The session would interpret an empty partition list as all of the topic's partitions.
     let query =
         query.filter(|(topic, rejected)| rejected.is_none() && !topic.partitions.is_empty());
     let topics = query.map(|(topic, _)| FetchOffsetsTopic {

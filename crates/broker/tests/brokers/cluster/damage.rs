@@ -179,8 +179,8 @@ async fn a_replica_that_lost_its_end_gets_it_from_its_leader_and_counts_again() 
     assert_eq!(read[..2], [(0, "small".to_owned()), (1, large)]);
 }
 
-/// The copy is from a crashed broker and may predate its registration, which it learns from a
-/// majority.
+/// The data directory was copied from a crashed broker and may predate the broker's registration.
+/// The broker learns of the registration from a majority.
 #[tokio::test]
 async fn a_copy_that_knows_nothing_yet_does_not_vote_either() {
     let mut cluster = Cluster::start(5).await;
@@ -220,7 +220,7 @@ async fn a_copy_that_knows_nothing_yet_does_not_vote_either() {
     assert_eq!(cluster.read("t", 0).await, all);
 }
 
-/// No other replica can determine what the copy lacks.
+/// No other replica exists to determine which records the restored directory lacks.
 #[tokio::test]
 async fn an_older_copy_of_an_only_replica_is_read_and_not_written_to() {
     let mut cluster = Cluster::start(3).await;
@@ -252,7 +252,7 @@ async fn an_older_copy_of_an_only_replica_is_read_and_not_written_to() {
     assert_eq!(reason, Some(Reason::StoragePoisoned));
 }
 
-/// A machine was copied while its broker ran, and both run now.
+/// A machine was cloned while its broker was running, and now the original and the clone both run.
 #[tokio::test]
 async fn a_broker_does_not_start_while_another_runs_from_a_copy_of_its_directory() {
     let mut cluster = Cluster::start(3).await;
@@ -326,7 +326,8 @@ async fn vote_from_a_restored_directory_does_not_lose_acknowledged_records() {
     cluster.in_sync("t", 3).await;
 }
 
-/// The copy has the latest boot number, so only its journal reveals that it is older.
+/// The restored directory has the latest boot number, so only its journal reveals that it is out of
+/// date.
 #[tokio::test]
 async fn vote_from_a_restored_live_snapshot_does_not_lose_acknowledged_records() {
     let mut cluster = Cluster::start(5).await;
@@ -352,7 +353,7 @@ async fn vote_from_a_restored_live_snapshot_does_not_lose_acknowledged_records()
     for started in futures::future::join_all(two.map(Member::start)).await {
         started.unwrap();
     }
-    // Time for an election.
+    // Allow time for an election.
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.start_all().await;
     let all: Vec<(i64, String)> = (0..20).map(|n| (n as i64, value(n))).collect();

@@ -8,10 +8,10 @@ use timberline_proto::v1::*;
 
 use crate::cluster::support::*;
 
-/// A reader of partition 0 at one broker, from an offset on.
+/// Reads partition 0 from one broker, starting at a given offset.
 struct ReplicaReader {
     fetching: Fetching,
-    /// Values by offset.
+    /// The record values read so far, in offset order.
     read: Vec<String>,
     from: i64,
 }
@@ -166,7 +166,7 @@ async fn what_is_not_committed_is_read_nowhere() {
         !matches!(sent, Ok(Ok(_))),
         "acknowledged without a majority"
     );
-    // Without a leader, the reader stays briefly and receives no new records.
+    // Without a leader, the reader stays connected briefly and receives no new records.
     let refused = at_leader.refused().await;
     assert_eq!(refused.reason, Some(Reason::NoLeader), "{refused}");
     assert_eq!(at_leader.read, ["0"]);
@@ -208,7 +208,8 @@ async fn a_replica_that_is_out_of_sync_sends_its_readers_to_the_leader() {
     // The replica also rejects new readers.
     let mut late = ReplicaReader::open(cluster.at(lags), &topic, 0).await;
     assert_eq!(late.refused().await.reason, Some(Reason::NotLeader));
-    // The reader resumes at the leader, and returns once the replica is in sync.
+    // The reader resumes at the leader, and moves back to the follower once the follower is in
+    // sync.
     let mut goes_on =
         ReplicaReader::open(cluster.at(leader), &topic, reader.read.len() as i64).await;
     goes_on.reaches(1).await;

@@ -247,7 +247,7 @@ async fn isolated_follower_does_not_redirect_to_a_dead_leader() {
         (refused.reason == Some(Reason::NoLeader)).then_some(())
     })
     .await;
-    // The broker does not name itself either, even if it led briefly.
+    // The broker does not report itself as leader either, even if it led briefly.
     until("its metadata name none", async || {
         let leader = alone.sees_partition("t", 0).await?.leader_id;
         let controller = alone.sees_cluster().await?.controller_id;
@@ -313,7 +313,7 @@ async fn a_leader_with_a_full_disk_transfers_leadership() {
         .await;
     };
     fill().await;
-    // Return leadership, as a controller unaware of the full disk would.
+    // Transfer leadership back, as a controller unaware of the full disk would.
     disk.set_capacity(None);
     transfer(&cluster, "t", full).await;
     let again = tokio::time::timeout(TEST_TIMEOUT / 2, fill()).await;
@@ -404,8 +404,8 @@ async fn clients_of_a_leader_whose_write_fails_are_sent_to_the_next_one() {
     }
 }
 
-/// If mmap is unsupported, the broker copies. After any other error it cannot send entries, and its
-/// heartbeats must not keep it leader.
+/// If mmap is unsupported, the broker copies the data instead. After any other mmap error it cannot
+/// send entries, and must not remain leader merely by sending heartbeats.
 #[tokio::test]
 async fn all_partitions_take_records_while_one_broker_can_map_no_segment() {
     for (kind, leads_on) in [(ErrorKind::Unsupported, true), (ErrorKind::Other, false)] {

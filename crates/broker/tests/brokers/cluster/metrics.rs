@@ -21,7 +21,7 @@ struct Sample {
     value: f64,
 }
 
-/// A page as Prometheus would read it: types by name, and samples.
+/// A parsed metrics response: each metric's type by name, and the samples.
 #[derive(Clone, Debug, Default)]
 struct Scraped {
     types: BTreeMap<String, String>,
@@ -43,7 +43,7 @@ impl Scraped {
         scraped
     }
 
-    /// The sum over the samples of a name that have these labels; `None` if there is none.
+    /// The sum of the named metric's samples that have these labels; `None` if no sample matches.
     fn sum(&self, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
         let has = |sample: &&Sample| {
             let mut labels = labels.iter();
@@ -247,7 +247,7 @@ async fn a_failover_is_counted_once_with_its_reason_and_its_gap() {
     cluster.at_mut(before).crash(false).await;
     let after = cluster.leader("t", 0).await.leader_id.unwrap();
     assert_ne!(after, before);
-    // The metadata may have had an election as well, which another broker won.
+    // The metadata Raft group may also have held an election, which another broker won.
     until("the gap is told", async || {
         let scraped = scrape(cluster.at(after), "/metrics").await;
         let here = scraped.sum("timberline_partition_unavailable_seconds_sum", &[])?;

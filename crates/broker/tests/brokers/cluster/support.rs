@@ -17,7 +17,7 @@ pub(crate) use member::Member;
 pub(crate) use peer::{exchange, hello, status};
 pub(crate) use requests::{channel, create, ended, once, put, transfer};
 
-/// Long enough for a slow machine, short enough to see a hang.
+/// Timeout for test waits: long enough for a slow machine, but short enough to detect a hang.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

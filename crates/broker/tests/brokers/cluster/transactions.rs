@@ -1,5 +1,5 @@
-//! Transactions of the Rust client: records and offsets that are committed together, while brokers
-//! die.
+//! Tests that the Rust client's transactions commit records and offsets atomically while brokers
+//! crash.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

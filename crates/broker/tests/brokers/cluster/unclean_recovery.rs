@@ -54,7 +54,7 @@ async fn read(cluster: &Cluster, topic: &str) -> Vec<String> {
     read.map(|(_, value)| value).collect()
 }
 
-/// Brokers of a partition's replicas.
+/// The brokers that host a partition's replicas.
 async fn hosts(cluster: &Cluster, topic: &str) -> Vec<i32> {
     let any = cluster.up().next().unwrap();
     any.sees_partition(topic, 0).await.unwrap().replicas
@@ -242,7 +242,7 @@ async fn a_cluster_goes_on_with_one_broker_and_old_directories_are_refused() {
     // An old directory is rejected at startup by a broker that knows of the recovery.
     let refused = cluster.at_mut(2).start().await.unwrap_err();
     assert!(refused.to_string().contains("abandoned"), "{refused}");
-    // Broker 3 gets a new disk, two more join, and all is replicated again.
+    // Broker 3 gets a new disk, two more brokers join, and all data is replicated again.
     cluster.at_mut(3).lose_disk();
     cluster.at_mut(3).start().await.unwrap();
     cluster.join(4).await;

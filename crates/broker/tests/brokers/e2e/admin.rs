@@ -1,4 +1,4 @@
-//! Topics, configuration, metadata.
+//! Tests of topic administration, configuration and metadata.
 
 use timberline_proto::v1::*;
 

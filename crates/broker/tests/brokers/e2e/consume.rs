@@ -1,4 +1,5 @@
-//! Reading: credit, assignments, long polls, offsets by time.
+//! Tests of consuming: flow-control credit, assignments, long polling and offset lookup by
+//! timestamp.
 
 use std::time::{Duration, Instant};
 

@@ -67,7 +67,7 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers() {
     fetching.grant(1 << 30).await;
     fetching.assign(&topic, 0, 0, 1).await;
     assert_eq!(fetching.values(taken).await.len(), taken);
-    // Enough changes that the metadata log needs the reserved space.
+    // Make enough changes that the metadata log needs the reserved space.
     for n in 0..600 {
         let request = AlterConfigRequest {
             topic: Some(by_name("t")),
@@ -239,7 +239,7 @@ async fn damage_costs_a_lone_broker_what_is_damaged_and_nothing_else() {
             }
         }
         drop(producing);
-        // Restart again so that the journal no longer has a copy.
+        // Restart again so that the journal no longer has a copy of the records.
         let whole = disk.fork(harm + 100);
         whole.kill();
         broker.restart_on(Arc::new(whole.clone())).await;
@@ -289,7 +289,7 @@ async fn damage_costs_a_lone_broker_what_is_damaged_and_nothing_else() {
                 }
             };
         }
-        // A page holds six records or seven.
+        // A disk page holds six or seven records.
         let least = [40, 33, 11, 1][harm as usize];
         assert!(read >= least && read < 41, "{read} after harm {harm}");
         let mut admin = broker.admin();

@@ -164,7 +164,7 @@ async fn damage_on_the_disk_costs_a_lone_broker_no_coordinator() {
     for n in 0..200 {
         commit(&mut groups, &format!("a-group-with-a-long-name-{n}"), n).await;
     }
-    // Restart twice so that the journal no longer has a copy.
+    // Restart twice so that the journal no longer has a copy of the records.
     let whole = disk.fork(6);
     whole.kill();
     broker.restart_on(Arc::new(whole.clone())).await;

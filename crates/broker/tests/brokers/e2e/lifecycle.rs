@@ -1,4 +1,4 @@
-//! Start, restart, drain, probes, the lock.
+//! Tests of startup, restart, draining, health probes and the data directory lock.
 
 use std::time::Duration;
 

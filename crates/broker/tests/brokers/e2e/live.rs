@@ -13,7 +13,7 @@ use tonic_health::pb::health_client::HealthClient;
 use crate::e2e::stall::{Gate, StallDisk};
 use crate::e2e::support::*;
 
-/// Well above the stall threshold.
+/// Timeout for detecting a stall; well above the stall threshold.
 const NOTICED_WITHIN: Duration = Duration::from_secs(18);
 
 /// Probes until `status` is returned. Every probe must respond promptly.
@@ -100,8 +100,8 @@ async fn a_blocked_worker_is_reported() {
         begins.send(()).unwrap();
         held.recv()
     });
-    // A worker's most recently woken task cannot be stolen. An earlier probe could put the
-    // listener's task in that slot.
+    // Other tokio workers cannot steal a worker's most recently woken task. Probing any earlier
+    // could make that the listener's task.
     begun.await.unwrap();
     // The blocked worker may have been polling sockets and timers. Wake another worker to take
     // over.

@@ -1,4 +1,4 @@
-//! Writing: offsets, sequences, fencing, log append time.
+//! Tests of producing: offsets, sequence numbers, fencing and log append time.
 
 use timberline_proto::v1::*;
 
@@ -39,7 +39,8 @@ async fn a_repeated_batch_is_acknowledged_where_it_was() {
     let topic = broker.topic("t", 1, &[]).await;
     let id = new_producer(&broker).await;
     let mut producing = broker.produce().await;
-    // With both in flight, the duplicate is acknowledged when the original commits.
+    // If a batch and its duplicate are both in flight, the duplicate is acknowledged when the
+    // original commits.
     producing
         .send(&topic, 0, batch(&["a", "b"], Some((id, 0, 0))))
         .await;

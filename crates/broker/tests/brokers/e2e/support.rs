@@ -1,4 +1,4 @@
-//! A broker in a temporary directory, and the few client calls that the tests are made of.
+//! A test broker in a temporary directory, and client helpers for the tests.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Long enough for a slow machine, short enough to see a hang.
+/// Timeout for test waits: long enough for a slow machine, but short enough to detect a hang.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct TestBroker {
@@ -424,7 +424,7 @@ impl Fetching {
         }
     }
 
-    /// Values of `count` records, in order.
+    /// Reads `count` records and returns their values in order.
     pub(crate) async fn values(&mut self, count: usize) -> Vec<String> {
         let mut values = Vec::new();
         while values.len() < count {

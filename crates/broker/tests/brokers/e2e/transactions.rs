@@ -1,4 +1,4 @@
-//! Batches of transactions on a produce stream.
+//! Tests of transactional batches on a produce stream.
 
 use bytes::Bytes;
 use timberline_proto::v1::transaction_service_client::TransactionServiceClient;

@@ -351,7 +351,7 @@ async fn only_clients_over_quota_are_throttled() {
         let refused = root.call(&limit(key, value), 1).await;
         assert_ne!(refused.entries[0].error_code, 0, "{key}");
     }
-    // A microsecond in each second: less than one request takes.
+    // Set a quota of one microsecond per second, which is less than a single request takes.
     let set = root.call(&limit("request_percentage", 0.0001), 1).await;
     assert_eq!(set.entries[0].error_code, 0, "{set:?}");
     let asking = async {

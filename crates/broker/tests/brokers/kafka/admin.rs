@@ -108,7 +108,7 @@ async fn value(kafka: &mut Client, key: &str) -> Option<String> {
 async fn configurations_are_shown_and_changed_as_tools_expect() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 1, &[]).await;
-    // `kafka-topics --under-min-isr-partitions` relies on it.
+    // `kafka-topics --under-min-isr-partitions` relies on this setting.
     let least = value(&mut kafka, "min.insync.replicas").await;
     assert_eq!(least.as_deref(), Some("1"));
     let change = |kind, name: &str, key: &str, how, to: Option<&str>| {
@@ -144,7 +144,7 @@ async fn configurations_are_shown_and_changed_as_tools_expect() {
             Code::InvalidConfig,
             "delete",
         ),
-        // What `kafka-reassign-partitions --verify` does.
+        // `kafka-reassign-partitions --verify` sends this request.
         (
             change(4, "1", "leader.replication.throttled.rate", 1, None),
             Code::None,

@@ -42,7 +42,7 @@ async fn other_protocols_get_an_error_or_are_disconnected() {
         &[0, 0, 0, 10, 0, 12, 0, 77, 0, 0, 0, 1, 0, 0],
         // A truncated heartbeat that declares a 32,767-byte group ID.
         &[0, 0, 0, 12, 0, 12, 0, 0, 0, 0, 0, 1, 0, 0, 0x7f, 0xff],
-        // Metadata of two billion topics.
+        // A Metadata request that declares two billion topics.
         &[
             0, 0, 0, 14, 0, 3, 0, 1, 0, 0, 0, 1, 0, 0, 0x7f, 0xff, 0xff, 0xff,
         ],

@@ -73,7 +73,7 @@ impl Client {
         self.receive::<R>().await
     }
 
-    /// Metadata of one topic, which is created if it is not there.
+    /// Returns a topic's metadata, creating the topic if it does not exist.
     pub(super) async fn topic(&mut self, name: &str) -> metadata::MetadataResponseTopic {
         let request = metadata::Request {
             topics: Some(vec![metadata::MetadataRequestTopic {

@@ -374,8 +374,8 @@ async fn removed_replicas_are_neither_listed_nor_redirected_to() {
     .await;
 }
 
-/// First-release brokers would delete a compacted topic's records and lose classic group
-/// generations.
+/// Brokers running the first release would delete a compacted topic's records and lose classic
+/// group generations.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_compacted_topic_or_classic_group_raises_the_feature_level() {
     for is_group in [false, true] {
@@ -429,7 +429,7 @@ async fn a_broker_with_a_failed_disk_disconnects_on_unknown_topics() {
     assert_eq!(kafka.frame().await, None);
 }
 
-/// The broker cannot know whether the others are down or it is isolated.
+/// The broker cannot distinguish a failure of the other brokers from its own isolation.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_without_a_controller_names_all_brokers_and_hangs_up() {
     let mut cluster = Cluster::start(3).await;

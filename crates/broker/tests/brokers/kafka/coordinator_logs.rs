@@ -74,7 +74,7 @@ async fn damage_to_the_only_replica_never_commits_part_of_a_transaction() {
         let none_skipped = "\ntimberline_transaction_log_inconsistencies_total 0\n";
         assert!(!broker.http("/metrics").await.1.contains(none_skipped));
 
-        // The snapshot has replaced the damaged part.
+        // The coordinator snapshot has replaced the damaged part of the log.
         until("no damaged partition", async || {
             let info = broker.admin().cluster_info(ClusterInfoRequest {}).await;
             (info.unwrap().into_inner().brokers[0].damaged_partitions == Some(0)).then_some(())

@@ -61,7 +61,8 @@ async fn an_aborted_transaction_that_did_not_fit_is_listed_once() {
     write(&mut kafka, 1, "a").await;
     let mut session = FetchSession::default();
     session.fetch(&mut kafka, 100, &[(1, 1), (0, 2)]).await;
-    // Both partitions seek back, and only the first one fits.
+    // The client seeks back in both partitions, and only the first partition's data fits in the
+    // response.
     let full = session.fetch(&mut kafka, 100, &[(1, 0), (0, 0)]).await;
     assert_eq!(values(&full), ["a"]);
     let listed = |response: &fetch::Response| -> Vec<i64> {
@@ -113,7 +114,7 @@ async fn a_fetch_completes_as_soon_as_min_bytes_are_available() {
     kafka.send(&request, 12).await;
     write(&mut writer, 0, "b").await;
     assert_eq!(values(&kafka.receive::<fetch::Request>().await), ["a", "b"]);
-    // The second batch counts although it does not fit.
+    // The second batch counts towards `min_bytes` although it does not fit in the response.
     request.max_bytes = 100;
     assert_eq!(values(&kafka.call(&request, 12).await), ["a"]);
 }

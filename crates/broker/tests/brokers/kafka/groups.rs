@@ -357,7 +357,8 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
     let mut new = Client::connect(address).await;
     let mut response = new.call(&beat(0, Some("t")), 1).await;
     assert_eq!(response.error_code, 0, "{:?}", response.error_message);
-    // The classic member owned partition 0 and may commit it until it must rejoin.
+    // The classic member owned partition 0 and may commit offsets for that partition until required
+    // to rejoin.
     let commits = old.call(&commit("g", (&id, first), "t", 0), 8).await;
     assert_eq!(commits.topics[0].partitions[0].error_code, 0);
     let again = Code::RebalanceInProgress.number();
@@ -415,7 +416,7 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
     assert_eq!(parts.len(), 4, "the last one has all");
 }
 
-/// Two versions of an application start together, so broker-side assignment begins during the first
+/// Two versions of an application start together, so server-side assignment begins during the first
 /// classic rebalance.
 #[tokio::test]
 async fn a_new_group_with_members_of_both_protocols_outlives_its_coordinator() {

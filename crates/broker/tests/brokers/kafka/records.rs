@@ -1,4 +1,4 @@
-//! Writing and reading, also across both protocols.
+//! Tests of producing and consuming, including between the Kafka protocol and gRPC.
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
@@ -237,7 +237,8 @@ async fn offsets_are_found_by_time_and_by_epoch() {
     for (asked, end) in [
         (leader_epoch, (leader_epoch, 3)),
         (leader_epoch + 1, (-1, -1)),
-        // The whole epoch is gone, but records read in it remain valid.
+        // The log holds nothing from this leader epoch, but records that a client read in that
+        // epoch remain valid.
         (leader_epoch - 1, (leader_epoch - 1, 0)),
     ] {
         let request = offset_for_leader_epoch::Request {

@@ -244,7 +244,7 @@ async fn partitions_of_one_request_join_a_transaction_together() {
     }
     assert_eq!(kafka.add(producer, 0).await, 0);
     let unknown = Code::UnknownTopicOrPartition.number();
-    // Only the newer version adds partition 1 by itself.
+    // Only the newer Produce version adds partition 1 to the transaction implicitly.
     for (version, code) in [(11, Code::TransactionAbortable.number()), (12, 0)] {
         let response = kafka.call(&request, version).await;
         let response = response.responses[0].partition_responses.iter();
@@ -283,7 +283,8 @@ async fn fill_partition(disk: &FaultDisk, kafka: &mut Client) {
     while kafka.put("t", batch(&[""], None)).await.0 == 0 {}
 }
 
-/// Fills a coordinator's log likewise, using one of its transactional IDs.
+/// Fills the disk and a coordinator log's reserved space, using one of that coordinator's
+/// transactional IDs.
 async fn fill_coordinator(disk: &FaultDisk, kafka: &mut Client, id: &str) {
     disk.set_capacity(Some(0));
     while kafka.init(id, 60_000).await.error_code == 0 {}
@@ -363,7 +364,7 @@ async fn each_step_that_finds_the_disk_full_can_be_repeated() {
 
 #[tokio::test]
 async fn an_end_need_not_wait_for_its_markers() {
-    /// Half the time that a response waits for an unwritable marker.
+    /// Half of the time that a response is delayed when a transaction marker cannot be written.
     const NOT_HELD: Duration = Duration::from_millis(500);
     let disk = FaultDisk::new(1);
     let broker = TestBroker::on(Arc::new(disk.clone()), "/data".into(), None, |config| {

@@ -65,7 +65,7 @@ impl Driver {
         let stranded = |assignment: &Assignment| {
             let route = assignment.route.map(|route| &self.routes[route]);
             let reached = route.is_some_and(|route| route.requests.is_some());
-            // An untried route does not count as unreachable.
+            // A broker that has not been tried yet does not count as unreachable.
             let failed = route.is_none_or(|route| route.outage.is_some());
             assignment.state == FetchState::Unsent && !reached && failed
         };
@@ -187,7 +187,8 @@ impl Driver {
         self.publish_outage();
     }
 
-    /// Returns the route to a same-rack replica, if the assignment should use one.
+    /// Returns the index of the stream to a same-rack replica, if the assignment should use such a
+    /// replica.
     fn local_replica_route(&mut self, id: u64, reported: &LocalReplica) -> Option<usize> {
         let assignment = self.assignments.get_mut(&id)?;
         let now = Instant::now();

@@ -76,9 +76,9 @@ struct Assignment {
     leader_epoch: Option<i32>,
     /// The highest known leader epoch. Metadata with a lower epoch is stale.
     known_epoch: i32,
-    /// The route to the broker being fetched from.
+    /// The index of the stream to the broker being fetched from.
     route: Option<usize>,
-    /// The route to the last known leader.
+    /// The index of the stream to the last known leader.
     leader: Option<usize>,
     /// Set while the partition has no leader.
     leaderless: Option<Leaderless>,
@@ -101,15 +101,15 @@ struct Leaderless {
 
 #[derive(Clone, Copy, PartialEq)]
 enum FetchState {
-    /// The assignment will be sent when its route is ready.
+    /// The assignment will be sent when the stream to its broker is ready.
     Unsent,
-    /// Sent to the broker.
+    /// The assignment was sent to the broker.
     Sent,
-    /// Rejected; retry at this time.
+    /// The broker rejected the assignment, which is retried at this time.
     RetryAt(Instant),
     /// The assignment is waiting for an offset lookup.
     Seeking,
-    /// Failed and reported to the application.
+    /// The assignment failed, and the error was reported to the application.
     Paused,
 }
 

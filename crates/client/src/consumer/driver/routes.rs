@@ -135,8 +135,8 @@ impl Driver {
         }
     }
 
-    /// Fails a route's assignments after a permanent stream error, such as an unsupported version
-    /// or an oversized message.
+    /// Fails all assignments on a stream after a permanent stream error, such as an unsupported
+    /// version or an oversized message.
     fn fail_all_of(&mut self, route: usize, error: &Error) {
         let on_route = self.assignments.iter().filter(|(_, assignment)| {
             assignment.route == Some(route) && !assignment.uses_local_replica

@@ -3,8 +3,9 @@
 //! This module has the event loop and the coordinator connection, `reading` starts and releases
 //! partitions, and `committing` sends commits.
 //!
-//! A release has three steps: the application polls again or times out, the listener returns or
-//! times out, and the final commits complete. The driver then notifies the coordinator.
+//! Releasing partitions takes three steps: the application polls again or times out, the rebalance
+//! listener returns or times out, and the final commits complete. The driver then notifies the
+//! coordinator.
 
 mod committing;
 mod reading;
@@ -53,7 +54,7 @@ enum TaskResult {
 struct HeldPartition {
     topic: Arc<str>,
     progress: Arc<Progress>,
-    /// The ticket of the pending start-offset lookup. The partition is not read yet.
+    /// Identifies the pending start-offset lookup. The partition is not read while this is set.
     starting: Option<u64>,
 }
 
@@ -84,7 +85,8 @@ pub(crate) struct Driver {
     state: tokio::sync::watch::Sender<MemberState>,
     listening: Option<ListenerHandle>,
     core: Core,
-    /// The ID proposed for the next new join. Reused until a coordinator accepts or fences it.
+    /// The member ID to propose when next joining as a new member. Reused until a coordinator
+    /// accepts or fences it.
     new_member_id: String,
     commits: Commits,
     reading: BTreeMap<TopicIdPartition, HeldPartition>,
@@ -395,15 +397,16 @@ impl Driver {
             StreamEvent::Names(names) => {
                 let named = names.into_iter().filter(|(_, name)| !name.is_empty());
                 let named: HashMap<_, _> = named.collect();
-                // Keep the names of unassigned topics only while a partition is still held.
+                // Keep an unassigned topic's name only while the member still owns one of its
+                // partitions.
                 let reading = &self.reading;
                 self.names
                     .retain(|topic, _| reading.keys().any(|tp| tp.topic == *topic));
                 self.names.extend(named);
             }
             StreamEvent::Message(message) => {
-                // Keep the ID after other errors: that broker may not know of an earlier successful
-                // attempt.
+                // Keep the proposed member ID after errors other than fencing, because the
+                // responding broker may not know of an earlier successful join.
                 let is_used = match &message {
                     CoordinatorMessage::Welcome(_) => true,
                     CoordinatorMessage::Failure(error) => {

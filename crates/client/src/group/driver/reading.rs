@@ -44,7 +44,8 @@ impl Driver {
                 mail.changes.entry(*tp).or_default().start = Some(Start::Awaited(awaited));
             }
         });
-        // Without a listener, a committed offset needs no lookup.
+        // Without a rebalance listener, a partition with a committed offset can start without a
+        // lookup.
         let (ready, open): (Vec<_>, Vec<_>) = assigned
             .into_iter()
             .partition(|(_, _, at)| self.listening.is_none() && matches!(at, Committed::At(_)));
@@ -70,8 +71,8 @@ impl Driver {
             listening: self.listening.clone(),
         };
         let reply = self.task_result_sender.clone();
-        // Start each partition once it is resolved, so that a leaderless one does not delay the
-        // others.
+        // Start each partition as soon as its start offset is resolved, so that a leaderless
+        // partition does not delay the others.
         let (sender, mut receiver) = mpsc::channel(1);
         self.tasks.spawn(async move {
             let forward = async {
@@ -132,7 +133,8 @@ impl Driver {
         let ticket = self.next_ticket;
         let now = Instant::now();
         let left = until.saturating_duration_since(now);
-        // The listener gets the remaining time.
+        // The application gets three quarters of the time to stop, and the rebalance listener gets
+        // the rest.
         let stop_until = now + left * 3 / 4;
         let step = match self.closing {
             // The consumer is closing, so the application has already stopped.
@@ -218,7 +220,8 @@ impl Driver {
         }
     }
 
-    /// Completes one release whose commits have finished. Returns whether there was one.
+    /// Completes one release of partitions whose final commits have finished. Returns false if no
+    /// release was ready.
     pub(super) fn finish_releases(&mut self) -> bool {
         let commits = &self.commits;
         let is_done = |release: &Release| {

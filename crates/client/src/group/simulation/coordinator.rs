@@ -23,7 +23,7 @@ pub(super) struct Member {
     under_way: Option<PendingAssignment>,
     target: BTreeSet<TopicIdPartition>,
     needs_assignment: bool,
-    /// The member replaced another and has received no assignment yet.
+    /// Whether the member replaced another member and has received no assignment yet.
     idle: bool,
     ousted: bool,
 }
@@ -48,7 +48,7 @@ pub(super) struct Coordinator {
     holders: BTreeMap<TopicIdPartition, (String, i64)>,
     pub(super) committed: BTreeMap<TopicIdPartition, i64>,
     pub(super) outbox: Outbox,
-    /// Acknowledged releases: the member and its partitions.
+    /// Acknowledged partition releases, each with the member and the partitions that it released.
     pub(super) acked: Vec<(String, Vec<TopicIdPartition>)>,
 }
 

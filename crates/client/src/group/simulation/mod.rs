@@ -49,11 +49,11 @@ struct Stream {
     term: i64,
     up: VecDeque<Request>,
     down: VecDeque<CoordinatorMessage>,
-    /// Set when the coordinator's side has closed; true if gracefully.
+    /// Set when the coordinator has closed its side of the stream; true if it closed gracefully.
     ended: Option<bool>,
 }
 
-/// A release in progress in the application.
+/// A set of partitions that the application is in the process of releasing.
 struct Release {
     parts: Vec<TopicIdPartition>,
     stops_at: Instant,
@@ -79,7 +79,7 @@ struct World {
     random: SmallRng,
     now: Instant,
     coordinator: Coordinator,
-    /// Until when the coordinator is down, or hangs.
+    /// The time until which the coordinator is down or unresponsive.
     down_until: Option<Instant>,
     hangs_until: Option<Instant>,
     processes: Vec<Process>,
@@ -266,8 +266,8 @@ impl World {
                 break;
             };
             self.now = self.now.max(next);
-            // Members go first, so that a session never expires at the coordinator before it does
-            // at the member.
+            // Fire the members' timers first, so that a session never expires at the coordinator
+            // earlier than at the member.
             for at in 0..self.processes.len() {
                 self.fire_timers(at);
             }
@@ -317,7 +317,8 @@ impl World {
         self.act(at);
     }
 
-    /// Queues the coordinator's messages and checks the releases acknowledged to it.
+    /// Queues the coordinator's messages and checks the partition releases that members have
+    /// acknowledged.
     fn settle(&mut self) {
         for (id, parts) in std::mem::take(&mut self.coordinator.acked) {
             let who = self.processes.iter();
@@ -452,7 +453,7 @@ impl World {
         Some(taken)
     }
 
-    /// Advances the application's pending releases.
+    /// Advances the application's work on releasing revoked partitions.
     fn work_at_releases(&mut self, at: usize) {
         let now = self.now;
         let process = &mut self.processes[at];

@@ -14,7 +14,7 @@ const MAX_EPOCH: i16 = i16::MAX;
 
 impl Driver {
     pub(super) fn init_producer(&mut self, bump: Option<Epoch>, pause: Duration) {
-        // Retried indefinitely; waiting batches fail at their own deadlines.
+        // The request is retried indefinitely; waiting batches fail at their own deadlines.
         let bump = bump.filter(|epoch| epoch.epoch < MAX_EPOCH);
         let client = self.client.clone();
         let reply = self.to_self.clone();

@@ -149,8 +149,8 @@ impl Driver {
         self.serve_topic(&view.info.name);
     }
 
-    /// Sets a slot's leader (`None` if it has none), ignoring stale epochs. Batches in flight to
-    /// the old leader are resent to the new one.
+    /// Sets a partition's leader (`None` if it has none), ignoring stale epochs. Batches in flight
+    /// to the old leader are resent to the new one.
     pub(super) fn set_leader(&mut self, slot: SlotId, leader: Option<&str>, epoch: i32) {
         let known = self.slots[slot as usize].leader_epoch;
         let old = self.core.route_of(slot);
@@ -177,8 +177,8 @@ impl Driver {
         partition.enlarge_batches(route.map_or(0, |route| route.batch_bytes));
     }
 
-    /// Probes partitions that keyless records skip. They get no traffic, so their recovery would
-    /// otherwise go unnoticed.
+    /// Probes the partitions that keyless records skip. These partitions get no traffic, so their
+    /// recovery would otherwise go unnoticed.
     pub(super) fn probe_skipped_partitions(&mut self) {
         for topic in self.shared.take_skipped() {
             let mut unknown = false;
@@ -211,13 +211,13 @@ impl Driver {
             self.set_leader(slot, Some(&hint.address), hint.epoch);
             return true;
         }
-        // Later batches in the window carry the same hint.
+        // Responses to the partition's later in-flight batches carry the same leader hint.
         let now = self.core.route_of(slot).filter(|&now| now != rejected_by);
         hint.epoch == known
             && now.is_some_and(|now| *self.routes[now as usize].address == *hint.address)
     }
 
-    /// Refreshes the metadata of all topics on this route.
+    /// Refreshes the metadata of all topics that use this stream.
     pub(super) fn locate_all_of(&mut self, route: RouteId) {
         let on_route = |&slot: &usize| self.core.route_of(slot as SlotId) == Some(route);
         let mut topics: Vec<_> = (0..self.slots.len())

@@ -108,7 +108,7 @@ pub(crate) struct Driver {
     routes: Vec<Route>,
     by_address: HashMap<Arc<str>, RouteId>,
     lookups: HashMap<Arc<str>, Lookup>,
-    /// Scheduled wakeups of slots.
+    /// Scheduled wakeups of partitions.
     timers: BTreeSet<(Instant, SlotId)>,
     commands: mpsc::Receiver<Command>,
     to_self: mpsc::Sender<Command>,
@@ -249,8 +249,8 @@ impl Driver {
         self.set_timer(slot, closes.into_iter().chain(rules).min());
     }
 
-    /// Returns when to close an open batch if no response arrives first. This is at most its
-    /// deadline, so that unsendable batches still time out.
+    /// Returns when to close an open batch if no response arrives first. The time is no later than
+    /// the batch's deadline, so that unsendable batches still time out.
     fn closes_at(&self, slot: SlotId, (since, timeout): (Instant, Duration)) -> Instant {
         // A short delivery timeout shortens the linger.
         let linger = self.effective_linger(slot);

@@ -1,11 +1,12 @@
 //! Measures the bytes per second that a broker acknowledges. The rate is updated only when a
 //! response arrives.
 //!
-//! `ProducerOptions::batch_bytes_for` derives the batch size from it.
+//! `ProducerOptions::batch_bytes_for` derives the batch size from this rate.
 
 use std::time::{Duration, Instant};
 
-/// The measurement window; long enough that a burst does not overstate a slow link's rate.
+/// The measurement window; long enough that a brief spike in acknowledgements does not overstate a
+/// slow link's rate.
 const WINDOW: Duration = Duration::from_millis(100);
 
 /// The throughput of one stream.

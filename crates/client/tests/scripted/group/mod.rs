@@ -13,7 +13,7 @@ use crate::broker::Broker;
 use crate::{client, soon};
 use service::Received::{self, Applied, Commit, Hello, Leave};
 
-/// Batches of three records: `0`, `1`, `2` | `3`, `4`, `5` | …
+/// Fills a partition with batches of three records: `0`, `1`, `2` | `3`, `4`, `5` | …
 fn fill(broker: &Broker, partition: usize, records: std::ops::Range<usize>) {
     for first in records.step_by(3) {
         let values: Vec<_> = (first..first + 3)
@@ -28,7 +28,7 @@ fn options() -> GroupOptions {
     GroupOptions::new("g").topics(["t"])
 }
 
-/// Options that commit only explicitly or on release.
+/// Returns options that commit offsets only explicitly or when a partition is released.
 fn without_periodic_commits() -> GroupOptions {
     options().auto_commit(Duration::from_secs(3_600))
 }
@@ -40,7 +40,7 @@ async fn member(broker: &Broker, options: GroupOptions) -> GroupConsumer {
     consumer
 }
 
-/// A member that was given these partitions.
+/// Starts a group member and assigns it the given partitions.
 async fn member_of(broker: &Broker, options: GroupOptions, partitions: &[i32]) -> GroupConsumer {
     let consumer = member(broker, options).await;
     broker.state.groups.assign(1, partitions, partitions);

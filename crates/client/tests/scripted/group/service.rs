@@ -22,7 +22,7 @@ pub(crate) enum Received {
     /// A hello message with its member ID and partitions.
     Hello(Option<String>, Vec<i32>),
     Applied(i64),
-    /// Partition, offset, rewind.
+    /// An offset commit with its partition, offset and rewind flag.
     Commit(i32, i64, bool),
     Leave(bool),
 }

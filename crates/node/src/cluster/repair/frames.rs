@@ -138,7 +138,7 @@ pub(crate) async fn handle_request(
             return Err(elsewhere());
         }
     }
-    // A replica that lost its own tail cannot supply another's.
+    // A replica that lost the tail of its own log cannot supply that tail to another replica.
     if wanted.to == u64::MAX && hosted.log.broken().is_some() {
         return Err(elsewhere());
     }

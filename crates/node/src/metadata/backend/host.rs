@@ -1,4 +1,4 @@
-//! Creates, opens, configures and releases local replicas according to the table.
+//! Creates, opens, configures and releases local replicas according to the cluster metadata.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -40,7 +40,8 @@ impl Backend {
             if let Some(lost) = hosted.take_if(goes) {
                 self.leave(topic, number, lost.replica);
             }
-            // Use the newest: an older replica from a reverted reassignment is being removed.
+            // Use the newest replica. An older replica from a reverted reassignment is being
+            // removed.
             let mine = partition.hosted_on(self.broker_id).max_by_key(|one| one.id);
             let is_open = |id: u64| {
                 let is_it = hosted.as_ref().is_some_and(|hosted| hosted.replica.0 == id);
@@ -75,15 +76,16 @@ impl Backend {
         }
     }
 
-    /// A replica outside its Raft group. It can be inspected and is deleted with its topic.
+    /// Hosts a replica without joining its Raft group. The replica can be inspected and is deleted
+    /// with its topic.
     fn stand_by(&self, replica: ReplicaId, topic: Uuid, number: i32) -> Option<Arc<Partition>> {
         let log = self.store.log(replica)?;
         let is_it = (log.spec().topic, log.spec().partition) == (topic, number as u32);
         is_it.then(|| Partition::new(log))
     }
 
-    /// Whether no other broker could hold data that this broker lacks, or know of additional
-    /// members.
+    /// Whether this broker is alone: no other broker could hold data that it lacks or know of
+    /// additional members.
     pub(super) fn is_alone(&self) -> bool {
         let is_sole = || self.is_only_member() && self.committed.table.read().brokers().len() <= 1;
         !self.has_peers || is_sole()
@@ -211,7 +213,7 @@ impl Backend {
         is_sole || self.is_admitted && self.is_registered() || self.has(Bug::MakeUnconfirmed)
     }
 
-    /// Whether the metadata table lists this data directory for this broker.
+    /// Whether the cluster metadata lists this data directory for this broker.
     pub(in crate::metadata) fn is_registered(&self) -> bool {
         let table = self.committed.table.read();
         table.has_directory(self.broker_id, self.store.directory_id())
@@ -241,7 +243,7 @@ impl Backend {
         self.retire_replica(topic.id, number, replica);
     }
 
-    /// Retires a replica that is no longer in any topic handle.
+    /// Permanently stops a replica that is no longer in any topic handle, but keeps its files.
     pub(super) fn retire_replica(&self, topic: Uuid, number: i32, replica: ReplicaId) {
         // Wait until the replica can send no more messages. A stopping shard drops the callback,
         // which also ends the wait.
@@ -266,7 +268,8 @@ impl Backend {
         self.shards.release(replica, then);
     }
 
-    /// Retires hosted replicas that are not in the metadata table.
+    /// Permanently stops the hosted replicas that are not in the cluster metadata, but keeps their
+    /// files.
     pub(super) fn retire_unknown(&self) {
         for topic in self.topics() {
             let Some(handle) = self.directory.by_id(topic.id) else {

@@ -1,4 +1,4 @@
-//! Injected bugs that the simulator must find to show that it works. Never enabled in a real
+//! Injected bugs that test the simulator, which must detect each of them. Never enabled in a real
 //! broker.
 
 /// A plausible bug that the simulation can inject.
@@ -7,12 +7,12 @@
 pub enum Bug {
     /// Stops applying metadata after one unreadable entry, until a restart.
     GiveUp,
-    /// Deletes replicas that are missing from the table at startup.
+    /// Deletes replicas that are missing from the cluster metadata at startup.
     DeleteUnknown,
-    /// Creates replicas before the metadata is confirmed.
+    /// Creates replicas before the local metadata has been verified to be current.
     MakeUnconfirmed,
     /// Keeps running a replica that is marked as lost.
     KeepLost,
-    /// A topic's new configuration is not applied to its logs.
+    /// Does not apply a topic's new configuration to its logs.
     ForgetConfig,
 }

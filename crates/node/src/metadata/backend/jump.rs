@@ -1,7 +1,7 @@
 //! Skips trimmed or unreadable metadata entries by applying a later snapshot.
 //!
 //! A broker that was offline receives the leader's segments instead of trimmed entries. All local
-//! replicas are then reconciled with the new table. Each broker trims its own log.
+//! replicas are then reconciled with the new cluster metadata. Each broker trims its own log.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ impl Backend {
         replayed
     }
 
-    /// Reconciles local replicas with the metadata table, regardless of any skipped changes.
+    /// Reconciles local replicas with the cluster metadata, regardless of any skipped changes.
     pub(super) fn host_anew(&self) {
         let topics: HashMap<Uuid, Arc<Topic>> = {
             let table = self.committed.table.read();
@@ -94,8 +94,8 @@ impl Backend {
         }
     }
 
-    /// Deletes a replica that left the table, unless it was retired: then it has records and no
-    /// tombstone.
+    /// Deletes a replica that is no longer in the cluster metadata. A retired replica, which has
+    /// records but no tombstone, is kept.
     fn let_go(&self, topic: Uuid, number: i32, replica: ReplicaId) {
         match self.committed.may_delete(&self.store, replica) {
             true => self.delete_when_released(replica),

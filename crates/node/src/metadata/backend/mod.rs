@@ -1,4 +1,4 @@
-//! Applies committed metadata entries and reconciles the local logs with the table.
+//! Applies committed metadata entries and reconciles the local logs with the cluster metadata.
 //!
 //! Runs on one thread. Only the backend creates and deletes replicas.
 //!
@@ -41,7 +41,8 @@ pub(crate) trait Hosts: Send + Sync {
     /// Starts a replica. `on_commit` receives its commit index.
     fn adopt(&self, group: LogGroup, partition: &Arc<Partition>, on_commit: Option<OnCommit>);
 
-    /// Runs `then` after the replica's last append, or drops it if the broker is shutting down.
+    /// Stops a replica and runs `then` after its last append. Drops `then` if the broker is
+    /// shutting down.
     fn release(&self, replica: ReplicaId, then: Box<dyn FnOnce() + Send>);
 }
 
@@ -136,9 +137,9 @@ impl Backend {
         Ok(())
     }
 
-    /// Collects boots from entries not known to be committed. These boots happened regardless, so a
-    /// rolled-back directory can be rejected before its vote elects a leader that lacks the lost
-    /// entries.
+    /// Collects the broker starts recorded in entries that are not known to be committed. The
+    /// starts happened even if the entries never commit. They allow rejecting a rolled-back
+    /// directory before its vote elects a leader that lacks the lost entries.
     fn later_starts(&self) -> BTreeMap<i32, (Uuid, Boot)> {
         let mut table = self.committed.table.read().clone();
         let read = self.log.replay_uncommitted(|entry| {
@@ -159,7 +160,8 @@ impl Backend {
             .collect()
     }
 
-    /// Restores partitions that damage removed from the table, if no peer has the metadata.
+    /// Restores partitions that were lost from the cluster metadata through damage, if no peer has
+    /// the metadata.
     fn regain(&mut self, on_disk: &HashMap<ReplicaId, Arc<Log>>) -> Result<(), Error> {
         let image = {
             let table = self.committed.table.read();
@@ -190,8 +192,9 @@ impl Backend {
         self.replay(false)
     }
 
-    /// Quarantines replicas that no topic claims. The table may lag after a crash, so deletion and
-    /// reporting wait until it is confirmed ([`Committed::delete_obsolete`]).
+    /// Quarantines replicas that belong to no known topic. The local metadata may be stale after a
+    /// crash, so deletion and reporting wait until it is verified to be current
+    /// ([`Committed::delete_obsolete`]).
     fn settle_unknown(&self, on_disk: &HashMap<ReplicaId, Arc<Log>>) {
         for (replica, log) in on_disk {
             let spec = log.spec();
@@ -334,7 +337,7 @@ impl Backend {
         self.committed.applied.send_replace(self.next_index - 1);
     }
 
-    /// Applies committed entries to the metadata table. With `reconcile`, also updates the local
+    /// Applies committed entries to the cluster metadata. With `reconcile`, also updates the local
     /// logs to match.
     fn replay(&mut self, reconcile: bool) -> Result<(), Error> {
         let commit = self.log.commit_index();
@@ -400,7 +403,8 @@ impl Backend {
         if let Some(pb::metadata_command::Command::Image(image)) = &command.command {
             let lacks = match image.lacks_entries {
                 Some(lacks) => lacks,
-                // Snapshots from older versions lack this flag, so any damage counts.
+                // Snapshots from older versions lack this flag, so any damage to the log counts as
+                // lost entries.
                 None => self.is_alone() && !self.is_all_readable()?,
             };
             if lacks {

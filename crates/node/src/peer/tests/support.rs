@@ -151,7 +151,7 @@ impl Recorder {
         self.held.send_replace(held);
     }
 
-    /// Rejects this broker from now on.
+    /// Rejects the given broker from now on.
     pub(super) fn remove(&self, broker: i32) {
         self.removed.store(broker, Ordering::Relaxed);
     }

@@ -231,7 +231,7 @@ pub(super) fn name_of(table: &Table, topic: Uuid) -> String {
     known.map(|topic| topic.name.clone()).unwrap_or_default()
 }
 
-/// Computes cluster health from the metadata table and leadership state.
+/// Computes cluster health from the cluster metadata and leadership state.
 fn health(core: &Core, table: &Table) -> v1::ClusterInfoResponse {
     let mut leaderless = 0;
     let mut under_replicated = 0;

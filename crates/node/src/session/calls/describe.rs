@@ -103,7 +103,7 @@ pub(in crate::session) fn metadata(
     Ok(response)
 }
 
-/// Describes the cluster from the metadata table.
+/// Describes the cluster from the cluster metadata.
 pub(super) fn describe_cluster(session: &Session, table: &Table) -> ClusterInfo {
     let core = session.core();
     let live = core.cluster.live_brokers();
@@ -129,7 +129,7 @@ pub(super) fn describe_cluster(session: &Session, table: &Table) -> ClusterInfo 
     }
 }
 
-/// Describes a broker from the metadata table, or from live values for this broker.
+/// Describes a broker from the cluster metadata, or from live values if it is the local broker.
 fn broker_info(session: &Session, id: i32, broker: &Broker) -> BrokerInfo {
     let core = session.core();
     let known = |mine: &str, registered: &str| match id == core.config.broker.id {

@@ -20,7 +20,7 @@ use crate::session::{Flow, Operation, Session, blocking};
 const RECORDS_DEFAULT: usize = 1000;
 const RECORDS_MAX: usize = 1_000_000;
 const BYTES_DEFAULT: usize = 1 << 20;
-/// Fits gRPC's default 4 MiB receive limit, with room for framing.
+/// This size fits gRPC's default 4 MiB receive limit, with room for framing.
 const BYTES_MAX_DEFAULT_LIMIT: usize = 3 << 20;
 const BYTES_MAX: usize = 64 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -182,7 +182,7 @@ struct Page {
 }
 
 impl Page {
-    /// Adds batches to the page. Returns true when the page is full.
+    /// Adds batches to the response. Returns true when the response is full.
     fn take_all(&mut self, batches: Vec<Bytes>, wanted: &FetchBounds) -> Result<bool, ApiError> {
         for batch in batches {
             if self.take(batch, wanted)? {
@@ -192,7 +192,7 @@ impl Page {
         Ok(false)
     }
 
-    /// Adds a batch's records to the page. Returns true when the page is full.
+    /// Adds a batch's records to the response. Returns true when the response is full.
     fn take(&mut self, batch: Bytes, wanted: &FetchBounds) -> Result<bool, ApiError> {
         let batch = Batch::parse(batch).map_err(|error| refusals::from_record(&error))?;
         if batch.header().is_control() {

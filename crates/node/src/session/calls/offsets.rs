@@ -17,8 +17,8 @@ use crate::session::{Operation, Session, blocking};
 
 /// Maximum items per request.
 const LIST_ITEMS_MAX: usize = 100_000;
-/// Items in one blocking task. A lookup by time may read a segment, so a large request must release
-/// its thread in between, and stop when it is cancelled.
+/// Maximum number of items per blocking task. A lookup by time may read a segment, so a large
+/// request must release its thread between tasks and stop when it is cancelled.
 const ITEMS_PER_TASK: usize = 256;
 
 pub(super) async fn list(
@@ -33,7 +33,7 @@ pub(super) async fn list(
         ));
     }
     let known = |item: &ListOffsetsItem| core.knows(item.topic.as_ref(), Some(item.partition));
-    // Known partitions are served even if the metadata cannot be confirmed.
+    // Known partitions are served even if the broker cannot confirm that its metadata is current.
     let confirm_error = match request.items.iter().all(known) {
         true => None,
         false => core.await_current_metadata().await.err(),
@@ -105,7 +105,7 @@ async fn forward_to_leaders(
 }
 
 /// Looks up one item. Returns a retriable error if the result depends on leadership or metadata
-/// that could not be confirmed.
+/// that may be stale.
 fn list_one(
     session: &Session,
     item: ListOffsetsItem,

@@ -271,7 +271,7 @@ fn murmur2(key: &[u8]) -> u32 {
     hash ^ (hash >> 15)
 }
 
-/// Writes one partition's records of a call.
+/// Writes the records of a call that belong to one partition.
 struct Part<'a> {
     core: &'a Core,
     topic: &'a TopicHandle,
@@ -308,8 +308,8 @@ impl Part<'_> {
             match appended {
                 Ok(()) => indexes.push(at),
                 Err(error) if self.stamp.is_some() => {
-                    // All or nothing: the next sequence must not depend on which records were
-                    // taken.
+                    // Write all records or none, because the next sequence number must not depend
+                    // on which records were accepted.
                     indexes.push(at);
                     return fail(&indexes, &limit_error(&error, &config), self.results);
                 }
@@ -375,7 +375,7 @@ fn headers(headers: Vec<RecordHeader>) -> Vec<Header> {
 mod tests {
     use super::murmur2;
 
-    /// Values of Kafka's own `UtilsTest.testMurmur2`.
+    /// The expected hashes come from Kafka's `UtilsTest.testMurmur2`.
     #[test]
     fn keys_hash_as_in_kafka() {
         for (key, hash) in [

@@ -255,8 +255,8 @@ fn needs_retention_level<'a>(
     Err(ApiError::new(Reason::NotSupported, why))
 }
 
-/// Raises the feature level to exclude first-release brokers. If an offline one prevents that, it
-/// is still rejected until it is upgraded.
+/// Raises the feature level to exclude brokers that run the first release. If such a broker is
+/// offline and prevents the change, that broker is still rejected until it is upgraded.
 async fn raise_retention_level(core: &Core) {
     if let Err(error) = core.raise_level(KEPT_LEVEL).await {
         tracing::warn!(%error, "could not raise the feature level; brokers of the first release are still rejected");

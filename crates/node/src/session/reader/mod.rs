@@ -24,8 +24,8 @@ use crate::core::Core;
 use crate::partition::{Ends, Partition, Signal, TopicHandle};
 use crate::refusals;
 
-/// Consecutive empty reads below the high watermark before the reader fails. One can result from
-/// the log start moving during a read; repeated ones mean that data is missing.
+/// Number of consecutive empty reads below the high watermark after which the reader fails. One can
+/// result from the log start moving during a read; repeated ones mean that data is missing.
 const EMPTY_READS_MAX: u8 = 3;
 
 /// A reader's transaction isolation level.
@@ -62,7 +62,7 @@ pub enum Next {
     HeldBack,
     /// Run this disk read, then poll again.
     Cold(Cold),
-    /// The offset is past the local log end. Await the confirmation, call
+    /// The offset is past the local log end. Wait for a majority to confirm leadership, call
     /// [`Reader::end_is_confirmed`] and poll again. An error ends the reader.
     Unconfirmed(Confirmation),
     /// Poll again immediately.
@@ -412,7 +412,8 @@ impl Reader {
         std::mem::take(&mut self.waiting)
     }
 
-    /// See [`Next::Unconfirmed`].
+    /// Records that a majority has confirmed leadership, so the local log end is current. See
+    /// [`Next::Unconfirmed`].
     pub fn end_is_confirmed(&mut self) {
         self.end_confirmed = true;
     }
@@ -438,7 +439,8 @@ impl Reader {
 
     /// Converts a read error to the error for the client.
     pub fn client_error(&self, error: ApiError) -> ApiError {
-        // A follower's damage or lag is local, so redirect to the leader.
+        // Damage or lag on a follower affects only that replica, so redirect the client to the
+        // leader.
         let elsewhere = self.following.is_some() && !self.partition.lead().is_local;
         let final_anywhere = matches!(
             error.reason,

@@ -12,13 +12,13 @@ mod tests;
 
 use super::topics::Rack;
 
-/// No member.
+/// The member index that marks a partition as having no owner.
 pub const NONE: u32 = u32::MAX;
 
 /// A partition assignment strategy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Assignor {
-    /// Balanced, with as few moves as possible.
+    /// Balances partitions across members with as few moves as possible.
     #[default]
     Sticky,
     /// A contiguous range of each topic for each member, in the order of the members.
@@ -45,7 +45,7 @@ impl Assignor {
 
 /// The input of an assignor.
 pub struct AssignorInput<'a> {
-    /// Sorted by ID, so the order is stable.
+    /// The group's members, sorted by ID so that the order is stable.
     pub members: Vec<MemberSpec>,
     pub topics: Vec<TopicSpec<'a>>,
     /// The current owner of each partition, or [`NONE`].
@@ -63,7 +63,7 @@ pub struct MemberSpec {
 pub struct TopicSpec<'a> {
     /// Racks of each partition's replicas, the preferred leader's first.
     pub racks: &'a [Box<[Rack]>],
-    /// Number of its first partition.
+    /// The index of the topic's first partition in the numbering across all topics.
     pub base: u32,
 }
 
@@ -85,7 +85,7 @@ impl AssignorInput<'_> {
         topic_of
     }
 
-    /// For each topic its subscribers, in order.
+    /// Returns each topic's subscribers, in order.
     fn subscribers(&self) -> Vec<Vec<u32>> {
         let mut subscribers = vec![Vec::new(); self.topics.len()];
         for (member, spec) in self.members.iter().enumerate() {
@@ -96,8 +96,8 @@ impl AssignorInput<'_> {
         subscribers
     }
 
-    /// How near a member is to a partition: 2 in the rack of its preferred leader, 1 in that of
-    /// another replica.
+    /// Scores a member's locality to a partition: 2 if the member is in the preferred leader's
+    /// rack, 1 if it is in another replica's rack.
     fn nearness(&self, topic: u32, partition: u32, member: u32) -> u8 {
         let Some(rack) = self.members[member as usize].rack else {
             return 0;

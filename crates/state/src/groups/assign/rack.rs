@@ -21,7 +21,7 @@ pub(super) fn assign(input: &AssignorInput<'_>) -> Vec<u32> {
             .map(|(at, owner)| u64::from(input.nearness(topic_of[at], at as u32, *owner)))
             .sum()
     };
-    // With different subscriptions the balance may change, and it takes precedence.
+    // If subscriptions differ, the balance may change. Balance takes precedence over locality.
     let balance = |owners: &[u32]| -> u64 {
         let mut counts = vec![0_u64; input.members.len()];
         for owner in owners.iter().filter(|owner| **owner != NONE) {

@@ -123,7 +123,7 @@ impl<'a> Balance<'a> {
                 return Some(member);
             }
             heap.pop();
-            // A member whose count dropped has a separate entry.
+            // A member whose partition count dropped has a separate heap entry.
             if count < now {
                 heap.push(Reverse((now, member)));
             }
@@ -153,8 +153,8 @@ impl<'a> Balance<'a> {
         }
         let counts = self.counts.iter().enumerate();
         let mut most: BTreeSet<(u32, u32)> = counts.map(|(at, n)| (*n, at as u32)).collect();
-        // Each step narrows a gap of at least two, or sets a member aside until it receives a
-        // partition.
+        // Each step either narrows a difference of at least two partitions between members, or sets
+        // a member aside until it receives a partition.
         while let Some((count, giver)) = most.pop_last() {
             if count < 2 {
                 break;
@@ -209,8 +209,8 @@ impl<'a> Balance<'a> {
         best.map(|(_, topic, taker)| (topic, taker))
     }
 
-    /// Chooses the partition to move: preferably one not yet held, then the best locality gain,
-    /// then the last.
+    /// Chooses the partition to move. Prefers one that the member does not own yet, then the one
+    /// that gains the most locality, then the last one.
     fn choose(
         &self,
         has: &mut HashMap<u32, Vec<u32>>,
@@ -231,7 +231,7 @@ impl<'a> Balance<'a> {
             let free = self.demand.held[partition as usize] != giver;
             (free, gain)
         };
-        // Without racks, take the last, which prefers partitions that were just assigned.
+        // Without racks, take the last partition, which favors those that were just assigned.
         let at = match racks {
             false => partitions.len().checked_sub(1)?,
             true => (0..partitions.len()).max_by_key(|at| value(partitions[*at]))?,

@@ -30,11 +30,12 @@ pub struct Join {
     pub subscription: Subscription,
     /// Allows subscribing to topics that do not exist yet.
     pub waits: bool,
-    /// `None` uses the group's assignor.
+    /// The requested assignor. `None` selects the group's assignor.
     pub assignor: Option<Assignor>,
-    /// Treats the assignor as a vote. Otherwise one that differs from the group's is rejected.
+    /// Whether the requested assignor is only a vote. If not, a request that differs from the
+    /// group's assignor is rejected.
     pub votes: bool,
-    /// 0 selects the default.
+    /// The session timeout in ms. 0 selects the default.
     pub session_ms: i64,
     pub rebalance_ms: i64,
     pub poll_ms: i64,
@@ -53,7 +54,8 @@ pub struct Resume {
     /// Epoch of the last assignment received. `None` if the member only wants to leave.
     pub epoch: Option<i64>,
     pub address: Arc<str>,
-    /// Partitions still owned. `None` means all assigned up to that epoch.
+    /// The partitions that the member still owns. `None` means all partitions assigned to it up to
+    /// `epoch`.
     pub owned: Option<PartitionSet>,
 }
 
@@ -78,7 +80,8 @@ pub struct CommitItem {
 #[derive(Clone, Debug)]
 pub enum OffsetSelection {
     All,
-    /// In response order. `None` selects all committed partitions of the topic.
+    /// The selected topics and partitions, in response order. `None` selects all of a topic's
+    /// partitions that have a committed offset.
     These(Vec<(crate::groups::parts::TopicId, Option<Vec<u32>>)>),
 }
 
@@ -101,7 +104,7 @@ pub enum Input {
     Subscribe {
         link: Link,
         subscription: Subscription,
-        /// As in [`Join`].
+        /// Allows subscribing to topics that do not exist yet, as in [`Join`].
         waits: bool,
     },
     Leave {
@@ -115,7 +118,7 @@ pub enum Input {
     Commit {
         call: Call,
         group: Arc<str>,
-        /// Id and epoch.
+        /// The committing member's ID and epoch.
         member: Option<(Arc<str>, i64)>,
         items: Vec<CommitItem>,
     },
@@ -127,13 +130,13 @@ pub enum Input {
         of: InTransaction,
         items: Vec<CommitItem>,
     },
-    /// A transaction with offsets of groups ended.
+    /// A transaction that contains group offsets has ended.
     EndTransaction {
         call: Call,
         of: InTransaction,
         commits: bool,
     },
-    /// Which of the group's offsets are in transactions that are open.
+    /// Lists the partitions for which the group has offsets in open transactions.
     Pending {
         call: Call,
         group: Arc<str>,
@@ -143,7 +146,7 @@ pub enum Input {
         group: Arc<str>,
         which: OffsetSelection,
     },
-    /// Commits for a group without members.
+    /// Resets the offsets of a group without members.
     Reset {
         call: Call,
         group: Arc<str>,
@@ -226,11 +229,11 @@ impl Input {
     }
 }
 
-/// Where reading of a partition begins.
+/// The position from which a member starts consuming a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Start {
     pub tp: Tp,
-    /// Offset and leader epoch, if something is committed.
+    /// The committed offset and its leader epoch, if any.
     pub committed: Option<(i64, Option<i32>)>,
 }
 
@@ -269,7 +272,7 @@ pub enum GroupPhase {
     Damaged,
 }
 
-/// A group in a list.
+/// A summary of a group, for group listings.
 #[derive(Clone, Debug)]
 pub struct Summary {
     pub group: Arc<str>,
@@ -280,7 +283,7 @@ pub struct Summary {
     pub classic: Option<(Arc<str>, Arc<str>)>,
 }
 
-/// A member in a description.
+/// A member's details in a group description.
 #[derive(Clone, Debug)]
 pub struct MemberView {
     pub id: Arc<str>,
@@ -298,7 +301,7 @@ pub struct MemberView {
     pub classic: Option<(bytes::Bytes, bytes::Bytes)>,
 }
 
-/// A group, described.
+/// A detailed description of a group.
 #[derive(Clone, Debug)]
 pub struct Description {
     pub summary: Summary,
@@ -307,7 +310,7 @@ pub struct Description {
     pub offsets: Vec<(Tp, Committed)>,
 }
 
-/// A group as metrics show it.
+/// The metrics of one group.
 #[derive(Clone, Debug)]
 pub struct Measured {
     pub group: Arc<str>,
@@ -344,7 +347,7 @@ pub(super) fn rank(
 pub struct Repair {
     /// The number of unreadable records that are dropped; 0 if no repair was needed.
     pub unread: usize,
-    /// Committed offsets that are kept.
+    /// The number of committed offsets that the repair keeps.
     pub offsets: usize,
 }
 
@@ -357,7 +360,7 @@ pub enum GroupResponse {
     Groups(Vec<Summary>),
     Measured {
         groups: Vec<Measured>,
-        /// Groups omitted by the limits, and how many of them have members.
+        /// The number of groups omitted because of the limits, and how many of them have members.
         left_out: usize,
         busy_left_out: usize,
     },
@@ -378,7 +381,7 @@ pub enum Effect {
 /// The output of processing inputs.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// In order.
+    /// The records to append, in order.
     pub records: Vec<Record>,
     /// Positions in `records` at which an atomic change begins.
     pub changes: Vec<usize>,

@@ -1,4 +1,4 @@
-//! Views of groups, as they are in memory.
+//! Lists, describes and measures groups from their in-memory state.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

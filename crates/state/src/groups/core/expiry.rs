@@ -78,7 +78,7 @@ impl Group {
     /// group itself expired.
     fn expire(&mut self, context: &mut Context<'_>) -> bool {
         if self.damage.needs_repair() {
-            // Preserve the state for repair.
+            // Preserve a damaged group's state for repair.
             return false;
         }
         let now = context.now;

@@ -55,7 +55,7 @@ pub(super) struct Member {
     pub(super) held: PartitionSet,
     /// The target assignment.
     pub(super) target: PartitionSet,
-    /// A target was computed since the member joined.
+    /// Whether a target assignment has been computed since the member joined.
     pub(super) targeted: bool,
     // The remaining fields are not persisted.
     pub(super) address: Arc<str>,
@@ -152,13 +152,14 @@ impl Member {
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) id: Arc<str>,
-    /// Counts changes; the source of members' epochs.
+    /// The group epoch, which counts changes to the group. Member epochs are taken from it.
     pub(super) epoch: i64,
     pub(super) assignor: Assignor,
     /// When the group became empty, in ms since the Unix epoch.
     pub(super) empty_since_ms: Option<i64>,
     pub(super) members: BTreeMap<Slot, Member>,
-    /// Classic state, empty while there are broker-assigned members.
+    /// The classic protocol's state. Empty while the group has members that use server-side
+    /// assignment.
     pub(super) classic: Classic,
     pub(super) by_id: HashMap<Arc<str>, Slot>,
     pub(super) instances: HashMap<Arc<str>, Slot>,
@@ -172,11 +173,11 @@ pub(super) struct Group {
     pub(super) offset_count: usize,
     /// Offsets of open transactions, by producer, with the transaction's number.
     pub(super) pending: BTreeMap<i64, (i32, PendingOffsets)>,
-    /// Counts the offsets that came in transactions.
+    /// The number of offsets received in transactions so far.
     pub(super) pended: u64,
     /// Topics that gained their first offset or lost their last since the index was updated.
     pub(super) changed_topics: Vec<TopicId>,
-    /// A new target is due.
+    /// When the next target assignment is due, if one is scheduled.
     pub(super) retarget_at_ms: Option<u64>,
     /// The earliest time for the next target assignment.
     pub(super) retarget_after_ms: u64,
@@ -184,7 +185,7 @@ pub(super) struct Group {
     pub(super) rebalances: u64,
     /// The group has been persisted.
     pub(super) is_written: bool,
-    /// The index lists the group as broker-assigned.
+    /// Whether the index lists the group as using server-side assignment.
     pub(super) is_indexed: bool,
     /// The group had no members or offsets at the last expiry scan.
     pub(super) is_idle: bool,

@@ -9,7 +9,7 @@ use crate::groups::parts::TopicId;
 /// Groups indexed by their use of topics.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    /// Groups with broker-assigned members.
+    /// Groups with members that use server-side assignment.
     assigned: BTreeSet<Arc<str>>,
     /// Groups with committed offsets, by topic.
     committed: HashMap<TopicId, BTreeSet<Arc<str>>>,

@@ -1,4 +1,4 @@
-//! Joins, heartbeats and departures of broker-assigned members.
+//! Joins, heartbeats and departures of members that use server-side assignment.
 
 use std::sync::Arc;
 
@@ -170,7 +170,7 @@ impl Group {
         }
         check_topics(&join.subscription, join.waits, context.topics)?;
         if !self.classic.members.is_empty() {
-            // The first broker-assigned member chooses the assignor.
+            // The first member that uses server-side assignment chooses the assignor.
             self.assignor = join.assignor.unwrap_or(self.assignor);
             self.upgrade(context);
             if !injected(context.settings, Bug::SameIdTwice)
@@ -331,7 +331,7 @@ impl Group {
         if epoch > member.epoch {
             return Err(Error::Fenced("it has an epoch that it was never given"));
         }
-        // The member never received later grants.
+        // The member never learned of partitions that were granted after its epoch.
         let was_told = |tp| self.holder(tp).is_some_and(|holder| holder.epoch <= epoch);
         let owned = resume.owned.clone();
         let owned = owned.unwrap_or_else(|| member.held.filter(was_told));

@@ -4,15 +4,15 @@
 //! driver holds each effect until all records produced before or with it are committed, and
 //! discards the state if they are not.
 //!
-//! - `group`: state. `classic`: client-side assignment. `membership`, `reconcile`: broker-side
+//! - `group`: state. `classic`: client-side assignment. `membership`, `reconcile`: server-side
 //!   assignment.
 //! - `offsets`, `transactions`: offset commits. `describe`: views. `timers`, `expiry`: deadlines
 //!   and retention. `index`: groups by topic.
 //! - `replay`: log replay and snapshots. `repair`: groups with inconsistent records.
 //!
-//! **Invariants.** A partition has one owner, who is notified only after ownership is recorded. A
-//! commit lowers an offset only on request (INV-9). Epochs only increase. A group's record precedes
-//! its other records, and each change is written atomically.
+//! **Invariants.** A partition has one owner, which is notified only after ownership is recorded. A
+//! commit lowers an offset only on request (INV-9). Epochs only increase. The record that defines a
+//! group precedes the group's other records, and each change is written atomically.
 
 pub mod api;
 pub mod classic;
@@ -68,7 +68,7 @@ pub struct Groups {
     /// Groups that are due for a new target assignment.
     due: BTreeSet<(u64, Arc<str>)>,
     sweep: Sweep,
-    /// The highest revision that a record names.
+    /// The highest metadata revision that any record refers to.
     revision: u64,
     /// Classic generations are persisted, because all brokers can read such records.
     persists_generations: bool,
@@ -153,7 +153,8 @@ impl Groups {
         Ok(result)
     }
 
-    /// Like [`Groups::with`], for a connection's member, if it still has one.
+    /// Like [`Groups::with`], for the member on a connection. Does nothing if the connection no
+    /// longer has a member.
     fn with_link(
         &mut self,
         now: Now,
@@ -329,7 +330,7 @@ impl Groups {
         self.persists_generations = keeps;
     }
 
-    /// Whether members of both protocols may be in one group.
+    /// Sets whether a group may mix classic members with members that use server-side assignment.
     pub fn allow_upgrades(&mut self, allows: bool) {
         self.upgrades = allows;
     }

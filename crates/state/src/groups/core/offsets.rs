@@ -16,7 +16,7 @@ use crate::groups::topics::Topics;
 type Result<T> = std::result::Result<T, Error>;
 
 /// # Errors
-/// More items than one call may have.
+/// The request has more items than the limit allows.
 pub(super) fn check_count(count: usize) -> Result<()> {
     if count > ITEMS_MAX {
         let message = format!("a request can have at most {ITEMS_MAX} items");
@@ -254,8 +254,8 @@ impl Group {
         }
     }
 
-    /// A member may only commit a partition that it owns, with an epoch at which it owned it
-    /// (KIP-1251).
+    /// A member may commit an offset only for a partition that it owns, and only with an epoch in
+    /// which it owned that partition (KIP-1251).
     pub(super) fn check_holder(
         &self,
         item: &CommitItem,

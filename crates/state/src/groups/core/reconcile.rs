@@ -199,7 +199,8 @@ impl Group {
             self.set_holder(tp, Holder { slot, epoch });
         }
         let new = if idle { &assigned } else { &grants };
-        // The member fetches offsets in open transactions after those end.
+        // If a partition has offsets in an open transaction, the member fetches its offset after
+        // the transaction ends.
         let settled = new.iter().filter(|tp| !self.is_pending(*tp));
         let starts = settled.map(|tp| Start {
             tp,

@@ -93,7 +93,7 @@ impl Replay {
     /// Reports an unreadable record whose group is unknown.
     pub fn skip(&mut self, what: &'static str) {
         self.state.inconsistent.add(None, what);
-        // A snapshot replaces the state when it ends, and must not hide its own damage.
+        // A completed snapshot replaces the state, so record the damage in the snapshot too.
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.inconsistent.add(None, what);
         }

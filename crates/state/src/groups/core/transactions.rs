@@ -15,7 +15,8 @@ use crate::groups::parts::Tp;
 pub use crate::groups::record::InTransaction;
 use crate::groups::record::{Committed, Record};
 
-/// Bounds on remembered ended transactions, which keep a late request from reopening one.
+/// Limits on the retention of ended transactions. They are retained so that a late request cannot
+/// reopen one.
 const ENDED_MAX: usize = 100_000;
 const ENDED_FOR_MS: i64 = 86_400_000;
 
@@ -27,9 +28,10 @@ type Result<T> = std::result::Result<T, Error>;
 /// State of transactional producers.
 #[derive(Debug, Default)]
 pub(super) struct Producers {
-    /// Groups with offsets of an open transaction.
+    /// For each producer, the groups that have offsets in its open transaction.
     open: BTreeMap<i64, BTreeSet<Arc<str>>>,
-    /// The last transaction that ended, and when, ms since the epoch.
+    /// For each producer, the number of its last ended transaction and the end time in ms since the
+    /// Unix epoch.
     ended: BTreeMap<i64, (i32, i64)>,
 }
 

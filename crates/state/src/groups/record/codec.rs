@@ -14,7 +14,7 @@ use crate::groups::parts::{PartitionSet, TopicId, Tp};
 const VERSION: u8 = 1;
 /// A record kind that belongs to no group.
 const TRANSACTION_ENDED: u8 = 14;
-/// Kind flag for records in a snapshot.
+/// The flag in a record's kind byte that marks the record as part of a snapshot.
 const IN_SNAPSHOT: u8 = 0x80;
 
 /// A decoding error.

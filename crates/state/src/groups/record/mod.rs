@@ -19,7 +19,7 @@ use super::parts::{PartitionSet, TopicId, Tp};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InTransaction {
     pub producer: i64,
-    /// Counts the producer's transactions.
+    /// The transaction's sequence number among the producer's transactions.
     pub number: i32,
 }
 
@@ -30,7 +30,7 @@ pub struct Committed {
     pub offset: i64,
     /// The leader epoch of the last record read.
     pub leader_epoch: Option<i32>,
-    /// The coordinator's clock at the commit, ms since the epoch.
+    /// The commit time on the coordinator's clock, in ms since the Unix epoch.
     pub at_ms: i64,
     /// Client-defined metadata.
     pub metadata: Box<str>,
@@ -52,10 +52,10 @@ pub struct MemberRecord {
     pub epoch: i64,
 }
 
-/// One change.
+/// A log record that describes one change to the group state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// The group's epoch, assignor and, if empty, the time it became so.
+    /// The group's epoch and assignor and, for an empty group, the time at which it became empty.
     Group {
         group: Arc<str>,
         epoch: i64,
@@ -96,7 +96,7 @@ pub enum Record {
         commits: bool,
         at_ms: i64,
     },
-    /// Deletes a committed offset, or all of a topic's if no partition is given.
+    /// Deletes a committed offset, or all of a topic's offsets if no partition is given.
     OffsetGone {
         group: Arc<str>,
         topic: TopicId,
@@ -121,7 +121,7 @@ pub enum Record {
     ImageEnd,
 }
 
-/// The codes of assignors in records.
+/// Returns the number that identifies an assignor in log records.
 fn assignor_code(assignor: Assignor) -> u64 {
     match assignor {
         Assignor::Sticky => 0,

@@ -19,12 +19,12 @@ pub struct Registration {
     pub id: i32,
     pub rack: String,
     pub directory: Uuid,
-    /// HOST:PORT of each listener, as others reach it.
+    /// The advertised HOST:PORT of each listener.
     pub grpc: String,
     pub peer: String,
     pub http: String,
     pub version: String,
-    /// Lowest and highest feature level that it can run at.
+    /// The lowest and highest feature levels that the broker supports.
     pub features: (u32, u32),
     /// The current boot, omitted if some broker does not support the field.
     pub boot: Option<Boot>,
@@ -33,7 +33,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Whether the table already has this registration.
+    /// Whether the cluster metadata already contains this registration.
     pub fn is_known(&self, table: &Table) -> bool {
         let same = |known: &Broker| {
             known.rack == self.rack
@@ -188,8 +188,8 @@ fn wrong_state(id: i32, what: &str) -> ApiError {
     ApiError::new(Reason::BrokerState, format!("broker {id} {what}")).with("broker_id", id)
 }
 
-/// The command that makes a draining or decommissioning broker an active one again. What has moved
-/// stays where it is.
+/// Builds the command that reactivates a draining or decommissioning broker. Completed moves are
+/// not reverted.
 ///
 /// # Errors
 /// `UNKNOWN_BROKER`.
@@ -198,11 +198,12 @@ pub fn undrain(table: &Table, id: i32, now_ms: i64) -> Result<Command, ApiError>
     Ok(set_state(id, BrokerState::Active, now_ms, None))
 }
 
-/// The command that begins to decommission a broker: its replicas move away.
+/// Builds the command that starts decommissioning a broker, which moves its replicas to other
+/// brokers.
 ///
 /// # Errors
-/// `UNKNOWN_BROKER`; `NOT_ENOUGH_BROKERS` when a partition on it has more replicas than other
-/// brokers are active.
+/// `UNKNOWN_BROKER`; `NOT_ENOUGH_BROKERS` if the replica count of one of its partitions exceeds the
+/// number of other active brokers.
 pub fn begin_decommission(
     table: &Table,
     id: i32,
@@ -234,10 +235,11 @@ pub fn begin_decommission(
     Ok(set_state(id, state, now_ms, Some(&operation)))
 }
 
-/// The command that takes a decommissioned broker out of the cluster.
+/// Builds the command that removes a decommissioned broker from the cluster.
 ///
 /// # Errors
-/// `UNKNOWN_BROKER`; `BROKER_STATE` while it is not being decommissioned or hosts replicas.
+/// `UNKNOWN_BROKER`; `BROKER_STATE` if the broker is not being decommissioned or still hosts
+/// replicas.
 pub fn remove_broker(table: &Table, id: i32, now_ms: i64) -> Result<Command, ApiError> {
     if known_broker(table, id)?.state != BrokerState::Decommissioning {
         return Err(wrong_state(id, "is not being decommissioned"));
@@ -252,11 +254,11 @@ pub fn remove_broker(table: &Table, id: i32, now_ms: i64) -> Result<Command, Api
     }))
 }
 
-/// The command that raises the feature level.
+/// Builds the command that raises the feature level.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` when it would not rise; `UNSUPPORTED_VERSION` naming a broker that cannot run
-/// at it.
+/// `INVALID_ARGUMENT` if `level` is not above the current level; `UNSUPPORTED_VERSION`, naming a
+/// broker that does not support `level`.
 pub fn raise_feature_level(table: &Table, level: u32) -> Result<Command, ApiError> {
     let now = table.feature_level();
     if level <= now {

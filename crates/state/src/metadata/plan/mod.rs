@@ -1,5 +1,5 @@
-//! Pure functions that turn a request and the table into a command or an error. IDs and times are
-//! arguments.
+//! Pure functions that turn a request and the cluster metadata into a command or an error. IDs and
+//! times are passed as arguments.
 
 mod access;
 mod brokers;
@@ -45,11 +45,11 @@ pub use recover::{
     RecoverPartition, SurvivingReplica, TERM_STRIDE, compare, next_term, select_survivor,
 };
 
-/// Longest request ID, in bytes.
+/// Maximum length of a request ID, in bytes.
 pub const REQUEST_ID_LEN_MAX: usize = 64;
 /// Maximum number of configuration changes per request.
 pub const CONFIG_CHANGES_MAX: usize = 256;
-/// Producer IDs reserved at a time. A restart discards the unused ones.
+/// Number of producer IDs reserved at a time. A restart discards the unused ones.
 pub const PRODUCER_IDS_RESERVED: i64 = 1000;
 /// Highest epoch that a batch can carry.
 const PRODUCER_EPOCH_MAX: i32 = i16::MAX as i32;
@@ -66,7 +66,8 @@ pub struct Bounds {
 pub struct NewTopic<'a> {
     pub name: &'a str,
     pub partitions: i32,
-    /// 0: the cluster's default, one replica for each broker up to three.
+    /// The replication factor. 0 selects the cluster's default: one replica per broker, up to
+    /// three.
     pub replication_factor: i32,
     pub config: &'a HashMap<String, String>,
     /// Explicit replica assignments; empty for automatic placement.
@@ -292,13 +293,13 @@ fn staying_brokers(table: &Table) -> usize {
     }
 }
 
-/// Brokers that may get new replicas.
+/// The number of brokers that may receive new replicas.
 pub fn active_brokers(table: &Table) -> usize {
     let brokers = table.brokers().values();
     brokers.filter(|broker| broker.is_active()).count()
 }
 
-/// `INVALID_REPLICATION_FACTOR`.
+/// Builds the `INVALID_REPLICATION_FACTOR` error for a cluster with too few brokers.
 fn too_few_brokers(factor: i32, brokers: usize) -> ApiError {
     ApiError::new(
         Reason::InvalidReplicationFactor,
@@ -415,10 +416,10 @@ fn check_not_internal(topic: &Topic) -> Result<(), ApiError> {
     }
 }
 
-/// The command that deletes a topic.
+/// Builds the command that deletes a topic.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` for a topic that the broker keeps for itself.
+/// `INVALID_ARGUMENT` for an internal topic.
 pub fn delete_topic(topic: &Topic) -> Result<Command, ApiError> {
     check_not_internal(topic)?;
     Ok(Command::DeleteTopic(pb::DeleteTopic {
@@ -426,11 +427,12 @@ pub fn delete_topic(topic: &Topic) -> Result<Command, ApiError> {
     }))
 }
 
-/// The command that raises a topic's number of partitions to `total`.
+/// Builds the command that raises a topic's partition count to `total`.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` for an internal topic, when it would not grow or grows beyond the bounds,
-/// `INVALID_REPLICATION_FACTOR` when there are fewer brokers than it has replicas.
+/// `INVALID_ARGUMENT` if the topic is internal, or if `total` is not an increase or exceeds the
+/// limits; `INVALID_REPLICATION_FACTOR` if the topic's replication factor exceeds the number of
+/// brokers.
 pub fn add_partitions(
     table: &Table,
     topic: &Topic,

@@ -24,7 +24,7 @@ pub struct MovePartition<'a> {
     pub partition: i32,
     /// Where the replicas should be, the preferred leader first.
     pub brokers: &'a [i32],
-    /// Id of the operation that this begins.
+    /// The ID of the operation that this request starts.
     pub operation: Uuid,
     pub now_ms: i64,
 }
@@ -189,8 +189,8 @@ pub fn replace(table: &Table, planned: &Move, operation: Option<Uuid>) -> Option
     fits.then(|| command(topic.id, planned.partition, &target, operation, None))
 }
 
-/// Builds the command that adds replicas to a partition. Returns `None` if the table has changed
-/// and the plan no longer applies.
+/// Builds the command that adds replicas to a partition. Returns `None` if the cluster metadata has
+/// changed and the plan no longer applies.
 pub fn grow(table: &Table, growth: &Growth) -> Option<Command> {
     let topic = table.topic(growth.topic)?;
     let partition = topic.partition(growth.partition)?;
@@ -217,9 +217,9 @@ fn change(table: &Table, topic: Uuid, number: i32) -> Option<Vec<u64>> {
     Some(change.target.iter().map(|replica| replica.id).collect())
 }
 
-/// The command that completes a reassignment once the group has left its joint configuration with
-/// `voters`. `None` if they differ from the target. `revision` is checked when the command is
-/// applied.
+/// Builds the command that completes a reassignment once the Raft group has left its joint
+/// configuration. Returns `None` if the resulting `voters` differ from the target replicas.
+/// `revision` is checked when the command is applied.
 pub fn finish_reassign(
     table: &Table,
     topic: Uuid,
@@ -314,7 +314,7 @@ fn no_replica(topic: &Topic, number: i32, partition: &Partition, asked: Option<i
             let why = format!("broker {asked} does not have its replica of {place} yet");
             ApiError::new(Reason::NotInSync, why).with("broker_id", asked)
         }
-        // Waiting would not help.
+        // Retrying would not help, because the requested broker has no current or planned replica.
         Some(asked) if !brokers.is_empty() => {
             let brokers = brokers.join(", ");
             let why = format!(

@@ -37,7 +37,8 @@ impl SurvivingReplica {
         self.report.unproven.is_empty()
     }
 
-    /// Raft's log order, with less corruption breaking ties.
+    /// The sort key for choosing a survivor: the most up-to-date log by Raft's rules wins, then the
+    /// least corrupt.
     fn rank(&self) -> (u64, u64, i64) {
         let report = &self.report;
         let damaged = i64::from(report.damaged_ranges);
@@ -72,7 +73,8 @@ pub struct SelectedSurvivor {
 }
 
 impl SelectedSurvivor {
-    /// Builds the command against a table that may have changed since planning.
+    /// Builds the recovery command against the current cluster metadata, which may have changed
+    /// since planning.
     ///
     /// # Errors
     /// `REASSIGNMENT_IN_PROGRESS` if the partition has changed.

@@ -1,4 +1,5 @@
-//! A registered broker. Liveness is soft state and is not stored in the table.
+//! A registered broker. Liveness is tracked only in memory and is not stored in the cluster
+//! metadata.
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
@@ -16,21 +17,21 @@ pub const FEATURE_LEVEL_MAX: u32 = 5;
 pub struct Broker {
     /// The broker's failure domain. If empty, the broker forms its own domain.
     pub rack: String,
-    /// Id of the data directory that its replicas are in.
+    /// The ID of the data directory that holds the broker's replicas.
     pub directory: Uuid,
-    /// HOST:PORT of the clients' listener.
+    /// The HOST:PORT of the listener for gRPC clients.
     pub grpc: String,
-    /// HOST:PORT of the other brokers' listener.
+    /// The HOST:PORT of the inter-broker listener.
     pub peer: String,
-    /// HOST:PORT of probes and metrics.
+    /// The HOST:PORT of the HTTP listener for health probes and metrics.
     pub http: String,
     pub version: String,
-    /// Lowest and highest feature level it can run at.
+    /// The lowest and highest feature levels that the broker supports.
     pub features: (u32, u32),
     pub state: BrokerState,
-    /// Its latest start.
+    /// Identifies the broker's latest startup.
     pub boot: Boot,
-    /// Where it listens for Kafka's protocol.
+    /// The addresses of the broker's Kafka listeners.
     pub kafka: KafkaAddresses,
 }
 
@@ -59,20 +60,20 @@ impl From<KafkaAddresses> for pb::KafkaAddresses {
     }
 }
 
-/// One start of a data directory.
+/// Identifies one startup of a broker on a data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Boot {
-    /// Starts so far; 0: not known.
+    /// The number of startups so far, or 0 if unknown.
     pub number: u64,
     /// Distinguishes this boot from a boot of a copied directory.
     pub id: u64,
 }
 
 impl Boot {
-    /// Whether this start may follow `known`, or is the same.
+    /// Checks that this startup is either `known` itself or a valid successor.
     ///
     /// # Errors
-    /// `DIRECTORY_IS_OLDER`: this is a start of an older copy of the directory.
+    /// `DIRECTORY_IS_OLDER` if the broker started on an older copy of the directory.
     pub fn check(self, known: Boot) -> Result<(), ApiError> {
         if known.number == 0 || self == known || self.number > known.number {
             return Ok(());
@@ -92,12 +93,12 @@ pub enum BrokerState {
     Active,
     /// The broker keeps its replicas, but leads no partitions and receives no new replicas.
     Draining,
-    /// Its replicas move away; then it may be removed.
+    /// The broker's replicas are moving to other brokers, after which the broker can be removed.
     Decommissioning,
 }
 
 impl Broker {
-    /// Whether it may lead, and get new replicas.
+    /// Whether the broker may lead partitions and receive new replicas.
     pub fn is_active(&self) -> bool {
         self.state == BrokerState::Active
     }
@@ -107,7 +108,7 @@ impl Broker {
         self.state != BrokerState::Decommissioning
     }
 
-    /// Whether it can run at a feature level.
+    /// Whether the broker supports the given feature level.
     pub fn supports(&self, level: u32) -> bool {
         (self.features.0..=self.features.1).contains(&level)
     }
@@ -122,7 +123,7 @@ pub(super) fn state_from(state: pb::BrokerState) -> BrokerState {
     }
 }
 
-/// The state for a command.
+/// Encodes a broker state for a metadata command.
 pub fn state_to(state: BrokerState) -> pb::BrokerState {
     match state {
         BrokerState::Active => pb::BrokerState::Active,
@@ -131,7 +132,7 @@ pub fn state_to(state: BrokerState) -> pb::BrokerState {
     }
 }
 
-/// Builds a broker from its registration and the state that the table holds.
+/// Builds a broker from its registration and its state in the cluster metadata.
 pub(super) fn broker_from(
     register: &pb::RegisterBroker,
     state: BrokerState,

@@ -96,7 +96,8 @@ impl Table {
         Ok(Effect::Broker { id, lost })
     }
 
-    /// Replicas that name the broker, lost ones and ones in flight included.
+    /// Counts the replicas assigned to the broker, including lost replicas and those in an ongoing
+    /// reassignment.
     pub fn replicas_on(&self, broker: i32) -> usize {
         let on = |partition: &Partition| partition.all().filter(|one| one.broker == broker).count();
         self.partitions()

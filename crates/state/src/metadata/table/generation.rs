@@ -19,7 +19,8 @@ pub struct Generation {
     number: u32,
     /// Abandoned directories and their brokers.
     lost: BTreeMap<Uuid, i32>,
-    /// Directories whose metadata replica received a new ID, with that generation.
+    /// Maps each directory whose metadata replica received a new ID to the generation in which that
+    /// happened.
     renamed: BTreeMap<Uuid, u32>,
 }
 

@@ -54,7 +54,7 @@ pub const INDEX_UNKNOWN: u64 = 0;
 pub struct Cluster {
     pub id: String,
     pub founded_at_ms: i64,
-    /// Which defaults hold; see [`DEFAULTS`].
+    /// The version of the configuration defaults that this cluster uses; see [`DEFAULTS`].
     pub defaults: u32,
 }
 
@@ -69,7 +69,8 @@ impl Cluster {
     }
 }
 
-/// The whole state. Cheap enough to clone when it must be rebuilt: topics are shared.
+/// The complete cluster metadata. Clones share the topics, so cloning is cheap enough for
+/// rebuilding the state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Table {
     cluster: Option<Cluster>,
@@ -77,7 +78,7 @@ pub struct Table {
     brokers: BTreeMap<i32, Broker>,
     topics: HashMap<Uuid, Arc<Topic>>,
     names: BTreeMap<String, Uuid>,
-    /// By [`name::collision_key`].
+    /// Topic IDs, keyed by [`name::collision_key`].
     collisions: HashMap<String, Uuid>,
     partitions: usize,
     next_producer_id: i64,
@@ -94,16 +95,16 @@ pub struct Table {
 /// The change made by a command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Nothing that concerns local logs.
+    /// The command does not affect local logs.
     None,
     /// Replicas may have to be created: the topic is new or has more partitions.
     Grown(Arc<Topic>),
     /// The topic's configuration changed.
     Configured(Arc<Topic>),
-    /// The topic is gone; its replicas are tombstones.
+    /// The topic was deleted, and its replicas are marked for deletion with tombstones.
     Deleted(Arc<Topic>),
-    /// A broker registered, changed state or was removed. `lost` lists topics with replicas on its
-    /// previous directory, which `moves` replaces.
+    /// A broker registered, changed state or was removed. `lost` lists the topics that had replicas
+    /// in the broker's previous directory; `moves` plans replacements for those replicas.
     Broker { id: i32, lost: Vec<Arc<Topic>> },
     /// A reassignment started, rolled back or finished. Replicas in [`Partition::hosted_on`] may
     /// need creating, and `buried` are now tombstones.
@@ -243,7 +244,8 @@ impl Table {
         self.next_replica_id.max(1)
     }
 
-    /// The topic or operation ID of an applied request; nil if it had neither.
+    /// Returns the ID of the topic or operation that an applied request affected, or the nil ID if
+    /// it affected neither.
     pub fn applied_request(&self, request: &str) -> Option<Uuid> {
         self.requests.get(request)
     }
@@ -273,11 +275,11 @@ impl Table {
         &self.operations
     }
 
-    /// Applies one command, all or nothing. `index` is that of its entry, [`INDEX_UNKNOWN`] while
-    /// it is only proposed.
+    /// Applies one command atomically. `index` is the command's log index, or [`INDEX_UNKNOWN`]
+    /// while the command is only proposed.
     ///
     /// # Errors
-    /// [`Rejected`]; the table is as before.
+    /// [`Rejected`]; the cluster metadata is unchanged.
     pub fn apply(&mut self, index: u64, command: &pb::MetadataCommand) -> Result<Effect, Rejected> {
         let request = command.request_id.as_str();
         if !request.is_empty() && self.requests.get(request).is_some() {

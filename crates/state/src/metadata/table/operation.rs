@@ -6,7 +6,7 @@ use uuid::Uuid;
 use super::topic::optional_id;
 use super::{Rejected, id_bytes, topic_id};
 
-/// Operations that may be open at a time.
+/// Maximum number of operations in progress at a time.
 pub(crate) const OPERATIONS_OPEN_MAX: usize = 100;
 /// Maximum ended operations retained; the oldest is evicted first.
 pub(crate) const OPERATIONS_ENDED_MAX: usize = 100;
@@ -46,7 +46,7 @@ pub struct Operations {
 }
 
 impl Operations {
-    /// In the order in which they began.
+    /// Iterates over the operations in start order.
     pub fn iter(&self) -> impl Iterator<Item = &Operation> {
         self.list.iter()
     }

@@ -177,7 +177,7 @@ impl Table {
         self.operations.end(this, ended);
     }
 
-    /// Changes in flight that belong to an operation.
+    /// Counts the ongoing reassignments that belong to an operation.
     pub fn changes_of(&self, operation: Uuid) -> usize {
         let of = |partition: &Partition| {
             let change = partition.reassign.as_ref();
@@ -189,8 +189,8 @@ impl Table {
     }
 }
 
-/// The target of a change, and those of its replicas that are new. Replicas that stay are taken
-/// from the table.
+/// Returns a reassignment's target replicas and the subset that is new. Retained replicas are
+/// copied from the cluster metadata.
 fn target_of(
     partition: &Partition,
     target: &[pb::Replica],

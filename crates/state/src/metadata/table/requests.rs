@@ -13,7 +13,7 @@ pub const REQUESTS_REMEMBERED: usize = 4096;
 /// A request ID. Two values are equal exactly when their strings are equal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum RequestId {
-    /// The form that clients send. Stored inline to avoid heap fragmentation.
+    /// An ID in the UUID format that clients send. Stored inline to avoid heap fragmentation.
     Uuid(Uuid),
     Other(Arc<str>),
 }
@@ -42,7 +42,7 @@ impl fmt::Display for RequestId {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Requests {
     concerned: HashMap<RequestId, Uuid>,
-    /// Oldest first.
+    /// The request IDs, oldest first.
     order: VecDeque<RequestId>,
 }
 
@@ -62,7 +62,7 @@ impl Requests {
         self.concerned.insert(request, concerned);
     }
 
-    /// Oldest first.
+    /// Iterates over the applied requests, oldest first.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&RequestId, Uuid)> {
         let concerned = |request| self.concerned.get(request).copied().unwrap_or_default();
         self.order

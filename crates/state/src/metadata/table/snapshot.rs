@@ -1,4 +1,4 @@
-//! Converts the table to and from a metadata snapshot.
+//! Converts the cluster metadata to and from a snapshot.
 
 use timberline_proto::internal as pb;
 
@@ -10,7 +10,7 @@ use crate::access::{Acl, quota_to_proto};
 use crate::metadata::epochs::Epochs;
 
 impl Table {
-    /// The whole table as a command.
+    /// Encodes the complete cluster metadata as one snapshot command.
     pub fn snapshot(&self) -> pb::MetadataImage {
         pb::MetadataImage {
             cluster: self.cluster.as_ref().map(|cluster| pb::FoundCluster {
@@ -137,7 +137,7 @@ impl Table {
             partitions,
             created_at_ms: create.created_at_ms,
         };
-        // The counter must exceed every ID in use.
+        // The next replica ID must exceed every ID in use.
         let used = topic
             .partitions
             .iter()

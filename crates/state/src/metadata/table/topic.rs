@@ -8,14 +8,14 @@ use uuid::Uuid;
 use super::{Rejected, id_bytes, topic_id};
 use crate::topic::config::Explicit;
 
-/// A topic as the metadata log has it.
+/// A topic as recorded in the metadata log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Topic {
     pub id: Uuid,
     pub name: String,
     pub replication_factor: i32,
     pub config: Explicit,
-    /// Indexed by partition; dense.
+    /// The partitions, indexed by partition number without gaps.
     pub partitions: Vec<Partition>,
     pub created_at_ms: i64,
 }
@@ -35,14 +35,15 @@ pub struct Replica {
 pub struct Partition {
     /// The current voters. The first is the preferred leader.
     pub replicas: Box<[Replica]>,
-    /// The index of the last command that changed the current or target replicas. Configuration
-    /// entries carry it. It is 0 (unknown) in a table that is ahead of the log.
+    /// The log index of the last command that changed the current or target replicas, or 0
+    /// (unknown) while that command is only proposed. Raft configuration entries include this
+    /// revision.
     pub revision: u64,
     /// The reassignment in progress.
     pub reassign: Option<Reassign>,
     /// The replicas are the original ones in their original order, so they bootstrap the group.
     pub founding: bool,
-    /// The last unclean recovery, until the replicas change.
+    /// The last unclean recovery. Cleared when the replicas change.
     pub recovery: Option<Recovery>,
 }
 
@@ -55,7 +56,7 @@ pub struct Recovery {
     pub replica: u64,
     /// The first term after recovery.
     pub term: u64,
-    /// The partition's revision then.
+    /// The partition's revision at the time of the recovery.
     pub revision: u64,
 }
 
@@ -67,7 +68,7 @@ pub struct Reassign {
     pub target: Box<[Replica]>,
     /// Replicas added by a cancelled reassignment.
     pub abandoned: Box<[Replica]>,
-    /// The operation it belongs to.
+    /// The operation that this reassignment belongs to.
     pub operation: Option<Uuid>,
 }
 
@@ -79,7 +80,7 @@ impl Partition {
             .map_or(&self.replicas, |reassign| &reassign.target)
     }
 
-    /// Replicas that the change in flight adds.
+    /// The replicas that the ongoing reassignment adds.
     pub fn adding(&self) -> impl Iterator<Item = &Replica> {
         let target = self.reassign.iter().flat_map(|change| change.target.iter());
         target.filter(|new| self.replicas.iter().all(|old| old.id != new.id))
@@ -112,7 +113,7 @@ impl Partition {
             .filter(move |replica| replica.broker == broker && !replica.lost)
     }
 
-    /// Whether the change in flight has this target, in any order.
+    /// Whether the ongoing reassignment targets exactly these replica IDs, in any order.
     pub(super) fn becomes(&self, ids: &[u64]) -> bool {
         self.reassign.as_ref().is_some_and(|change| {
             change.target.len() == ids.len() && change.target.iter().all(|r| ids.contains(&r.id))
@@ -157,7 +158,7 @@ impl Topic {
     }
 }
 
-/// The partition with this number, to be changed.
+/// Returns a mutable reference to the partition with this number.
 pub(super) fn partition_mut(
     topic: &mut Arc<Topic>,
     number: i32,
@@ -251,7 +252,7 @@ fn partition_to(number: i32, partition: &Partition) -> pb::Partition {
     }
 }
 
-/// An ID that may be left out.
+/// Decodes an optional ID.
 pub(super) fn optional_id(bytes: &[u8]) -> Result<Option<Uuid>, Rejected> {
     if bytes.is_empty() {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! A test cluster that applies commands to a table as the metadata log would.
+//! A test cluster that applies commands to the cluster metadata as the metadata log would.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -16,7 +16,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Brokers from 1, one for each rack given.
+    /// Creates a cluster with one broker per entry in `racks`. Broker IDs start at 1.
     pub(super) fn new(racks: &[&str]) -> Cluster {
         let mut cluster = Cluster {
             table: Table::default(),
@@ -98,7 +98,7 @@ impl Cluster {
         replicas.map(|replica| replica.broker).collect()
     }
 
-    /// Finishes the change of a partition that is in flight.
+    /// Finishes the partition's ongoing reassignment.
     pub(super) fn finish(&mut self, topic: Uuid, number: i32) -> Result<Effect, Rejected> {
         let target = self.partition(topic, number).target().iter();
         let replica_ids = target.map(|replica| replica.id).collect();
@@ -111,7 +111,7 @@ impl Cluster {
         }))
     }
 
-    /// Asserts that a snapshot restores the same table.
+    /// Asserts that a snapshot restores the same cluster metadata.
     pub(super) fn check_snapshot(&self) {
         let mut restored = Table::default();
         let image = pb::MetadataCommand {

@@ -145,7 +145,7 @@ fn a_group_is_at_risk_by_its_voters() {
     assert_eq!(at_risk(&[&[1, 2, 3]], &[1, 2], 3), None);
     assert_eq!(at_risk(&[&[1, 2, 3]], &[1], 4), None);
     assert_eq!(at_risk(&[&[1, 2, 3]], &[], 1), Some((0, 2)));
-    // While voters change, both groups need a majority.
+    // During a membership change, both the old and the new voter set need a majority.
     assert_eq!(
         at_risk(&[&[1, 2, 3], &[1, 4]], &[1, 2, 3, 4], 4),
         Some((1, 2))

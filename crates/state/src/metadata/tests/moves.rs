@@ -301,7 +301,7 @@ fn moves_in_flight_are_bounded() {
     c.topic("t", 80, 3);
     c.set_state(1, BrokerState::Decommissioning);
     let all = c.all_live();
-    // Three brokers of the rack may take two each.
+    // Each of the rack's three brokers may receive two replicas.
     let first = c.due(&all);
     assert_eq!(first.len(), 3 * MOVES_PER_BROKER_MAX);
     for one in &first {

@@ -11,7 +11,7 @@ use crate::metadata::placement::{Placement, majority};
 use crate::metadata::plan::{self, NewTopic};
 use crate::metadata::table::{BrokerState, Table};
 
-/// Largest minus smallest.
+/// The difference between the largest and the smallest count.
 pub(super) fn width(counts: impl Iterator<Item = usize> + Clone) -> usize {
     counts.clone().max().unwrap_or(0) - counts.min().unwrap_or(0)
 }
@@ -28,7 +28,7 @@ pub(super) fn cluster(sizes: &[usize]) -> Cluster {
     Cluster::new(&racks.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-/// Replicas of each rack in each partition.
+/// Counts each partition's replicas per rack.
 pub(super) fn spreads(table: &Table) -> Vec<BTreeMap<String, usize>> {
     let partitions = table.partitions();
     let spread = partitions.map(|(_, _, partition)| {

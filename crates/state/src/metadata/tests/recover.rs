@@ -175,7 +175,7 @@ fn live_or_undeclared_replicas_are_not_abandoned() {
     leads.report.leads = true;
     assert_eq!(refused(&[second, third], &[leads]), Reason::MajorityAlive);
     assert_eq!(refused(&[first, second, third], &[]), Reason::NoSurvivor);
-    // A disk that is known to be lost need not be named.
+    // A broker whose disk is already known to be lost need not be declared lost.
     c.register(second, "b", 2);
     c.register(third, "c", 2);
     let taken = take(&c.table, topic, &[], &[one(0)], None);

@@ -128,7 +128,7 @@ fn another_order_is_in_force_at_once() {
     let revision = c.partition(t, 0).revision;
     c.apply(reassign(t, 0, &[(2, 2), (1, 1), (3, 3)])).unwrap();
     assert_eq!(c.brokers(t, 0), [2, 1, 3]);
-    // Nothing for the group to do, so its revision stays.
+    // The Raft group's members do not change, so the partition keeps its revision.
     assert_eq!(c.partition(t, 0).revision, revision);
     assert_eq!(c.partition(t, 0).reassign, None);
 }
@@ -181,7 +181,7 @@ fn a_broker_that_lost_its_disk_has_lost_its_replicas() {
     };
     c.apply(Command::DeleteTopic(delete)).unwrap();
     assert_eq!(c.table.tombstones().len(), 3);
-    // The same directory again: a restart.
+    // Registering the same directory again is treated as a restart.
     assert_eq!(
         c.register(2, "b", 1),
         Effect::Broker {

@@ -56,7 +56,7 @@ pub(super) enum View {
 pub(super) struct Lost {
     /// Dirty sectors that reverted to their old content.
     pub(super) sectors: u64,
-    /// 1 if the length is not the one the process saw last.
+    /// 1 if the power loss reverted the file length, otherwise 0.
     pub(super) lengths: u64,
 }
 
@@ -66,7 +66,7 @@ pub(super) struct Content {
     sectors: BTreeMap<u64, Sector>,
     dirty: BTreeSet<u64>,
     stale: BTreeSet<u64>,
-    /// Never empty: durable length first, current one last.
+    /// The successive file lengths, from the durable length to the current length. Never empty.
     lens: Vec<u64>,
     /// Sectors allocated on the device.
     pub(super) allocated: Ranges,
@@ -91,7 +91,7 @@ impl Content {
         self.lens.last().copied().unwrap_or(0)
     }
 
-    /// Dirty sectors.
+    /// The number of dirty sectors.
     pub(super) fn dirty_sectors(&self) -> usize {
         self.dirty.len()
     }
@@ -106,7 +106,8 @@ impl Content {
         self.allocated.insert(number, number + 1);
     }
 
-    /// Fills `buf` from `pos` on; zeros where nothing was written or the file ended before.
+    /// Fills `buf` starting at `pos`. Unwritten bytes and bytes past the end of the file read as
+    /// zeros.
     pub(super) fn read(&self, pos: u64, buf: &mut [u8], view: View) {
         buf.fill(0);
         let end = pos.saturating_add(buf.len() as u64).min(self.len());
@@ -201,8 +202,8 @@ impl Content {
         self.commit_length();
     }
 
-    /// A sync that the crash cuts short: some sectors and perhaps the length are durable, the rest
-    /// is still dirty.
+    /// Simulates a sync interrupted by a crash. Some sectors and possibly the length become
+    /// durable; the other sectors stay dirty.
     pub(super) fn sync_partly(&mut self, rng: &mut Rng) {
         for number in self.dirty.clone() {
             if rng.chance(5) {
@@ -214,8 +215,9 @@ impl Content {
         }
     }
 
-    /// A sync that loses sectors, at least one if any is dirty, and marks all of them clean: the
-    /// cache shows them, the device does not. Returns how many. The length stays pending.
+    /// Simulates a sync that marks all dirty sectors clean but fails to write at least one of them
+    /// to the device. Lost sectors remain in the cache, and the file length does not become
+    /// durable. Returns the number of lost sectors.
     pub(super) fn sync_losing(&mut self, rng: &mut Rng) -> u64 {
         let victim = rng.below(self.dirty.len() as u64) as usize;
         let mut lost = 0;
@@ -229,14 +231,15 @@ impl Content {
         lost
     }
 
-    /// Makes the current length durable, and the truncations before it.
+    /// Makes the current length and all earlier truncations durable.
     pub(super) fn commit_length(&mut self) {
         while self.lens.len() > 1 {
             self.commit_oldest_length();
         }
     }
 
-    /// The kernel drops clean pages: reads find what the device holds.
+    /// Simulates the kernel evicting clean pages from the page cache, so that later reads return
+    /// the device's content.
     pub(super) fn evict_clean(&mut self) {
         for (number, sector) in &mut self.sectors {
             if !self.dirty.contains(number) && !self.stale.contains(number) {
@@ -245,8 +248,8 @@ impl Content {
         }
     }
 
-    /// Power fails: every dirty sector is old or new, the length is any of those since the last
-    /// sync.
+    /// Simulates a power loss. Each dirty sector keeps either its old or its new content, and the
+    /// file takes any length that it has had since the last sync.
     pub(super) fn power_loss(&mut self, bias: u64, rng: &mut Rng) -> Lost {
         let mut lost = Lost::default();
         for number in std::mem::take(&mut self.dirty) {

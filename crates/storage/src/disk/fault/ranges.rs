@@ -1,5 +1,5 @@
-//! A set of sector numbers kept as ranges: a file's allocation, where 64 MiB reserved at once cost
-//! one entry.
+//! A set of sector numbers that tracks a file's allocation. It stores ranges, so a 64 MiB
+//! reservation needs only one entry.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ pub(super) struct Ranges {
 }
 
 impl Ranges {
-    /// Numbers in the set.
+    /// The number of sectors in the set.
     pub(super) fn total(&self) -> u64 {
         self.total
     }
 
-    /// Numbers of `[from, to)` that are not in the set.
+    /// The number of sectors in `[from, to)` that are not in the set.
     pub(super) fn missing(&self, from: u64, to: u64) -> u64 {
         if from >= to {
             return 0;
@@ -50,7 +50,7 @@ impl Ranges {
         self.total += to - from;
     }
 
-    /// Drops every number from `at` on.
+    /// Removes all sectors at or after `at`.
     pub(super) fn truncate(&mut self, at: u64) {
         while let Some((&start, &end)) = self.map.last_key_value() {
             if end <= at {

@@ -1,12 +1,13 @@
-//! The fault disk's generator: xorshift64*, our own so that a seed means the same history on every
-//! platform and with every version of every dependency.
+//! The fault disk's random number generator, xorshift64*. It is implemented in this crate so that a
+//! seed produces the same simulated run regardless of platform and dependency versions.
 
 /// A seeded random number generator. Not cryptographically secure.
 #[derive(Clone, Debug)]
 pub(super) struct Rng(u64);
 
 impl Rng {
-    /// Spreads the seed first, so that neighbouring seeds differ from the first draw on.
+    /// Creates a generator. The seed is scrambled, so that adjacent seeds already differ in their
+    /// first output.
     pub(super) fn new(seed: u64) -> Self {
         let mut z = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -14,7 +15,7 @@ impl Rng {
         Self((z ^ (z >> 31)).max(1))
     }
 
-    /// The next draw.
+    /// Returns the next random number.
     pub(super) fn next(&mut self) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -37,7 +38,7 @@ impl Rng {
         [0, 1, 5, 9, 10][self.below(5) as usize]
     }
 
-    /// The generator's position, for state hashes.
+    /// The generator's internal state, used to hash the disk's state.
     pub(super) fn state(&self) -> u64 {
         self.0
     }

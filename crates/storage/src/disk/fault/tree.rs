@@ -18,7 +18,7 @@ pub(super) const ROOT: Ino = 0;
 /// model stricter.
 const MAX_PENDING_RENAMES: usize = 4096;
 
-/// An entry: directory and name.
+/// Identifies a directory entry by its directory's inode and its name.
 type Key = (Ino, String);
 
 /// Entries of a directory.
@@ -115,7 +115,8 @@ impl Tree {
         }
     }
 
-    /// Every file, dead ones that are still on the device included, by inode.
+    /// Iterates over all files in inode order, including deleted files that are still on the
+    /// device.
     pub(super) fn files_mut(&mut self) -> impl Iterator<Item = &mut Content> {
         self.nodes.values_mut().filter_map(|node| match node {
             Node::File(file) => Some(&mut **file),
@@ -205,8 +206,8 @@ impl Tree {
         Ok(())
     }
 
-    /// The crash cuts a directory sync short: entries are durable at random, the rest stays
-    /// pending.
+    /// Simulates a directory sync interrupted by a crash. A random subset of entries becomes
+    /// durable, and the others stay pending.
     pub(super) fn sync_dir_partly(&mut self, ino: Ino, rng: &mut Rng) {
         for group in self.pending_groups() {
             if group.iter().any(|key| key.0 == ino) && rng.chance(5) {
@@ -215,8 +216,8 @@ impl Tree {
         }
     }
 
-    /// Power fails: pending entries are old or new, only the device's state is left. Returns how
-    /// many were lost.
+    /// Simulates a power loss: each unsynced entry is either kept or reverted, and the cache is
+    /// discarded. Returns the number of reverted entries.
     pub(super) fn power_loss(&mut self, rng: &mut Rng) -> u64 {
         let mut lost = 0;
         let mut biases: BTreeMap<Ino, u64> = BTreeMap::new();
@@ -246,7 +247,7 @@ impl Tree {
         *self.handles.entry(ino).or_insert(0) += 1;
     }
 
-    /// A handle or map of the inode is dropped.
+    /// Records that a handle or map of the inode was dropped.
     pub(super) fn closed(&mut self, ino: Ino) {
         if let Some(count) = self.handles.get_mut(&ino) {
             *count -= 1;
@@ -352,7 +353,7 @@ impl Tree {
 }
 
 impl Directory {
-    /// Names whose entry is not durable as the process sees it.
+    /// The names whose cached entry differs from the durable entry.
     fn pending(&self) -> BTreeSet<String> {
         self.cache
             .keys()
@@ -371,7 +372,7 @@ impl Directory {
     }
 }
 
-/// The names of a path from the root; relative paths start there too.
+/// Splits a path into its components. Relative paths are resolved from the root.
 fn names(path: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for component in path.components() {

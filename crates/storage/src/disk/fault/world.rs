@@ -14,9 +14,10 @@ use super::content::{Content, View, sector_of, sectors_for};
 use super::rng::Rng;
 use super::tree::{Directory, Ino, Node, Tree};
 
-/// Size of a disk without a limit: large, and safe to add to.
+/// The size reported for a disk without a capacity limit. It is small enough that additions do not
+/// overflow.
 const UNLIMITED: u64 = 1 << 50;
-/// Exclusive upper bound on the sectors that a hint writes back.
+/// Exclusive upper bound on the number of sectors written by one write-back hint.
 const HINTED_SECTORS_MAX: u64 = 16;
 /// Maximum number of pending injected faults.
 const MAX_PLANNED: usize = 4096;
@@ -61,14 +62,15 @@ pub struct DiskStats {
     pub set_lens: u64,
     pub failed_syncs: u64,
     pub lying_syncs: u64,
-    /// Dirty sectors that failed or lying syncs marked clean.
+    /// The number of dirty sectors marked clean by syncs that failed or falsely reported success.
     pub sectors_dropped: u64,
     pub write_errors: u64,
     pub read_errors: u64,
     /// Calls rejected with `StorageFull`.
     pub no_space: u64,
     pub rotten: u64,
-    /// Slices of maps over unreadable sectors: the real disk may kill the process there.
+    /// The number of mapped slices that covered unreadable sectors. On a real disk, such an access
+    /// may kill the process.
     pub mapped_bad_sectors: u64,
     pub crashes: u64,
     /// Crashes in the middle of a sync of a file or directory.
@@ -77,7 +79,7 @@ pub struct DiskStats {
     pub power_losses: u64,
     /// Dirty sectors reverted by power losses.
     pub sectors_lost: u64,
-    /// Files whose length a power loss set back.
+    /// The number of files whose length was reverted by a power loss.
     pub lengths_lost: u64,
     /// Directory entries reverted by power losses.
     pub entries_lost: u64,
@@ -109,7 +111,7 @@ struct Planned {
 pub(super) struct World {
     pub(super) tree: Tree,
     rng: Rng,
-    /// Operations until the crash.
+    /// The number of operations remaining until the scheduled crash.
     pub(super) ops_until_crash: Option<u64>,
     pub(super) crashed: bool,
     /// The current process number. Handles from earlier processes are invalid.
@@ -246,8 +248,8 @@ impl World {
         Ok(())
     }
 
-    /// The first of `faults` that is planned for this call. Each planned fault sees each matching
-    /// call once.
+    /// Returns the first of `faults` that is scheduled for this call. A matching call counts once
+    /// towards each scheduled fault.
     fn take_fault(&mut self, faults: &[Fault], path: &Path) -> Option<Fault> {
         if self.planned.is_empty() {
             return None;
@@ -469,7 +471,7 @@ impl World {
         let fault = self.take_fault(&[Fault::WriteError, Fault::WriteFull], path);
         let sectors = sectors_for(end) - sector_of(pos);
         let stop = fault.map_or(u64::MAX, |_| self.rng.below(sectors));
-        // Looked up once: nothing else allocates while the lock is held.
+        // Compute the free space once, because nothing else allocates while the lock is held.
         let mut free = self.capacity.map_or(u64::MAX, |_| self.free_bytes());
         let (mut done, mut written) = (0, 0);
         let outcome = loop {
@@ -559,7 +561,7 @@ impl World {
         Ok(())
     }
 
-    /// Bytes of sectors of `[from, to)` that are not allocated yet.
+    /// The total size in bytes of the unallocated sectors in `[from, to)`.
     fn missing_bytes(&self, ino: Ino, from: u64, to: u64) -> io::Result<u64> {
         let allocated = &self.tree.file(ino)?.allocated;
         Ok(allocated.missing(sector_of(from), sectors_for(to)) * SECTOR as u64)

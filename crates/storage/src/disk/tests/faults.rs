@@ -33,12 +33,12 @@ fn device(file: &dyn DiskFile) -> Vec<u8> {
     buf
 }
 
-/// `n` sectors of the byte.
+/// Returns `n` sectors filled with `byte`.
 fn sectors(n: usize, byte: u8) -> Vec<u8> {
     vec![byte; n * SECTOR]
 }
 
-/// The byte that each sector is filled with; panics if one is mixed.
+/// Returns the fill byte of each sector. Panics if a sector contains different bytes.
 fn fills(bytes: &[u8]) -> Vec<u8> {
     let fill = |sector: &[u8]| {
         assert!(sector.iter().all(|b| *b == sector[0]), "a torn sector");
@@ -499,7 +499,8 @@ fn reserved_space_costs_no_memory() {
     );
 }
 
-/// A random history over a few files, with crashes, kills and power losses; errors are part of it.
+/// Runs random operations on a few files, including crashes, kills and power losses. Errors are
+/// expected.
 fn history(seed: u64, steps: u64) -> FaultDisk {
     let disk = FaultDisk::new(seed);
     let mut x = seed.wrapping_mul(2).wrapping_add(1);
@@ -571,7 +572,7 @@ fn same_seed_gives_same_history() {
 
 #[test]
 fn synced_content_survives_any_history() {
-    // A synced file in a synced directory survives a power loss after any history.
+    // A synced file in a synced directory survives a power loss after any sequence of operations.
     for seed in 0..SEEDS {
         let disk = history(seed, 100);
         disk.kill();

@@ -45,7 +45,7 @@ fn finish(store: &Store, cycle: GroupCommit) -> Vec<(ReplicaId, u64)> {
     store.finish_group_commit(cycle)
 }
 
-/// Frames from an index to another, verified where needed.
+/// Reads the frames in an index range, verifying them first if necessary.
 pub(super) fn frames(
     log: &Arc<Log>,
     from: u64,

@@ -69,8 +69,8 @@ fn frames(log: &Arc<Log>, from: u64, to: u64) -> Vec<(FrameHeader, Bytes)> {
     all
 }
 
-/// Fills all gaps of a log, those in the committed part piece by piece. Returns how many there
-/// were.
+/// Repairs all damaged ranges of a log and returns their number. Committed ranges are repaired in
+/// several steps.
 fn repair_all(log: &Arc<Log>, whole: &Arc<Log>) -> usize {
     let mut gaps = 0;
     for file in log.file_ids() {
@@ -256,7 +256,8 @@ fn divergent_frames_are_rejected() {
 fn log_with_lost_tail_accepts_only_refills() {
     let (mine, other) = twins();
     let (_kept, whole) = reopen(&other);
-    // The last checkpoint precedes the tail, and the journal has no copy of it.
+    // The last entries were appended after the last checkpoint, and the journal has no copy of
+    // them.
     let (store, log) = reopen(&mine);
     let big = "y".repeat(100_000);
     let large = batch(&[&big], 1, None);

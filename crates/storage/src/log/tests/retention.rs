@@ -292,7 +292,7 @@ fn damage_before_the_read_range_is_ignored() {
     left.kill();
     let segment = left.files().into_iter().map(|(path, _)| path);
     let mut segments = segment.filter(|path| path.extension().is_some_and(|one| one == "seg"));
-    // In the fourth entry.
+    // A byte position inside the fourth entry.
     let at = 512 + 3 * 3_064 + 1_000;
     let path = segments.next().unwrap();
     left.overwrite_outside(&path, at, b"x").unwrap();

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{FIRST_FRAME, Install, Snapshot, SnapshotManifest, verify_directory};
 
-/// Voters as of the first entry, and after the change in the middle.
+/// The voters before and after the membership change in the middle of the log.
 const BEFORE: &str = "voters: 1 2";
 const AFTER: &str = "voters: 1 2 3";
 
@@ -423,7 +423,7 @@ fn transfer_resumes_with_another_sender() {
     let first = newest(&from);
     let (_store, log) = created(&here);
     let mut install = log.begin_install(first.manifest().clone()).unwrap();
-    // One whole segment, and half of the next.
+    // Transfer one whole segment and half of the next.
     install
         .write(0, FIRST_FRAME, &all_bytes(&first, 0))
         .unwrap();

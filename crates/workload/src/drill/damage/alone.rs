@@ -14,7 +14,8 @@ use super::{
 use crate::drill::gaps::GapSummary;
 use crate::error::{Error, Result};
 
-/// A changed byte destroys its whole batch; this allowance exceeds two batches.
+/// Allowed data loss in bytes beyond the damage itself, because one changed byte destroys a whole
+/// batch. This exceeds the size of two batches.
 const BATCHES_BYTES: u64 = 1 << 20;
 /// Timeout for an undamaged partition to acknowledge a record.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -32,7 +33,7 @@ impl Harness {
         };
         report.acknowledged = self.layout.fill_ends.iter().sum::<i64>() as u64;
         let dir = self.data_dir(broker)?;
-        // Save one directory after a kill and one after a clean shutdown.
+        // Save one copy of the data directory after a kill and another after a clean shutdown.
         self.cluster.kill(broker)?;
         let killed = keep(&dir, "killed")?;
         self.cluster.restart(broker)?;

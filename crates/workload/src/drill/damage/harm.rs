@@ -11,7 +11,7 @@ use timberline_client::TopicId;
 
 use crate::error::{Error, Result};
 
-/// Page size.
+/// Size of a disk page in bytes.
 const PAGE_BYTES: u64 = 4096;
 /// Chunk size when scanning for the end of the used data.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -37,15 +37,15 @@ pub(super) enum Target {
 pub(super) enum Harm {
     /// Flip one bit.
     Flip,
-    /// A page is overwritten with zeros.
+    /// Overwrite one 4 KiB page with zeros.
     Zero,
-    /// The file is truncated.
+    /// Truncate the file.
     Truncate,
     /// Delete the file.
     Remove,
 }
 
-/// One trial.
+/// The parameters of one attempt to damage a broker's files.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Trial {
     /// Index of the target broker.
@@ -100,7 +100,7 @@ impl Trial {
             .map_err(io())?;
         let used = used_bytes(&file).map_err(io())?;
         let from = match self.target {
-            // The last frames of an open segment, or the footer of a closed one.
+            // Target the last frames of an open segment, or the footer of a closed one.
             Target::Footer => used.saturating_sub(PAGE_BYTES),
             _ => 0,
         };

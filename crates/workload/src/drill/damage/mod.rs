@@ -35,7 +35,7 @@ use crate::error::{Error, Result};
 use crate::process::BrokerSpec;
 use crate::scrape::metric;
 
-/// Repair timeout per GiB of broker data, and its minimum.
+/// Repair timeout per GiB of broker data. This is also the minimum timeout.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks of repair progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -85,9 +85,9 @@ pub enum DamageDrillEvent {
     },
     /// A trial is over.
     Tried {
-        /// Sequence number, starting at 1.
+        /// The trial number, starting at 1.
         trial: u64,
-        /// The broker.
+        /// The ID of the damaged broker.
         broker: i32,
         /// A description of the injected damage.
         what: String,
@@ -107,16 +107,17 @@ pub struct DamageDrillReport {
     pub seed: u64,
     /// Number of completed trials.
     pub trials: u64,
-    /// Brokers that did not start.
+    /// Number of times a damaged broker failed to start.
     pub not_started: u64,
-    /// Trials in which the cluster did not repair itself.
+    /// Number of trials in which the cluster did not repair itself.
     pub not_whole: u64,
     /// Records read with the wrong contents or at the wrong position.
     pub wrong: u64,
-    /// Unreadable acknowledged records; with one broker, excludes damaged records.
+    /// Number of acknowledged records that could not be read. In a single-broker drill, damaged
+    /// records are excluded.
     pub lost: u64,
-    /// Client errors (with one broker, excluding those for damaged data), plus 1 if the drill did
-    /// not finish.
+    /// Number of client errors, plus 1 if the drill did not finish. In a single-broker drill,
+    /// errors for damaged data are excluded.
     pub errors: u64,
     /// Number of data directories still damaged at the end.
     pub damaged_after: u64,
@@ -231,7 +232,7 @@ struct Harness {
 impl Harness {
     async fn start(options: &DamageDrillOptions, seed: u64) -> Result<Harness> {
         let mut described = options.cluster.clone();
-        // Insert first, so that the caller's flags take precedence.
+        // Insert the drill's flags first, so that the caller's flags take precedence.
         described
             .flags
             .splice(0..0, ["--set".to_owned(), JOURNAL.to_owned()]);

@@ -13,7 +13,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum errors per scan. After each error the scan resumes at another offset.
 const ERRORS_MAX: usize = 10_000;
 
-/// The expected layout: the initial fill, followed by the load's records.
+/// The topic's expected contents: the records that initially filled it, followed by those of the
+/// background load.
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     pub(super) fill_run: u64,

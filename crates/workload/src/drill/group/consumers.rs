@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 
 /// Commit interval per member. Three members make about 100 commits per second.
 const COMMIT_EVERY: Duration = Duration::from_millis(25);
-/// How long a member may take to leave.
+/// Timeout for a member to leave the group.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn unix_ms() -> i64 {
@@ -27,7 +27,7 @@ pub(super) fn unix_ms() -> i64 {
     since.map_or(0, |since| since.as_millis() as i64)
 }
 
-/// A partition as the members see it.
+/// The group members' observations of one partition.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation {
     /// The member that last read the partition.
@@ -268,7 +268,8 @@ async fn run(
             _ = &mut closing => break,
         };
         watch.read(number, &batch)?;
-        // Commit only the current assignment; earlier partitions may have moved.
+        // Commit only the currently assigned partitions, because others may have moved to another
+        // member.
         if commits && committed_at.elapsed() >= COMMIT_EVERY {
             let commit = OffsetCommit::after_batch(&batch);
             consumer.commit_offsets([commit]).await?;

@@ -35,7 +35,7 @@ use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::observer::Observer;
 
-/// An unmoved partition that lags by more than this counts as stalled.
+/// A partition that was not reassigned counts as stalled if it lags by more than this.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Timeout for the group to resume consuming all partitions.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -52,7 +52,7 @@ const CONSUMERS_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupDrillKind {
-    /// Consumers join.
+    /// Consumers join the group.
     GroupJoin,
     /// Consumers are killed or leave gracefully.
     GroupKill,
@@ -125,12 +125,12 @@ pub enum GroupDrillEvent {
     Coordinated {
         /// The 1-based repetition number.
         round: u64,
-        /// The broker.
+        /// The ID of the killed coordinator.
         broker: i32,
         /// The longest time that a consumer went without a commit response.
         gap: Duration,
     },
-    /// The load has ended; the consumers read the rest.
+    /// The load has ended, and the consumers are reading the remaining records.
     Reading {
         /// Records acknowledged.
         acknowledged: u64,
@@ -398,7 +398,8 @@ impl<'a> Harness<'a> {
         let observer = Observer::connect(self.cluster.client_options(), TOPIC).await?;
         let replicas = REPLICAS.min(self.options.cluster.brokers);
         wait_in_sync(&mut self.cluster, &observer, replicas, CATCH_UP_TIMEOUT).await?;
-        // The internal groups topic is not monitored: its next leader needs an up-to-date majority.
+        // The drill does not monitor the internal groups topic, although electing that topic's next
+        // leader requires an up-to-date majority.
         let gap = self.watch.worst_commit_gap();
         self.check_offsets(figures).await?;
         figures.commit_gaps.push(gap);

@@ -10,7 +10,7 @@ use crate::drill::gaps::GapSummary;
 /// The JSON result of a group drill. Fields that the drill does not measure are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct GroupDrillReport {
-    /// Completed repetitions.
+    /// Number of completed repetitions.
     pub times: u64,
     /// Number of consumers in the group.
     pub consumers: usize,
@@ -35,10 +35,10 @@ pub struct GroupDrillReport {
     /// Time until other members were consuming all partitions of a departed consumer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub takeover_ms: Option<Takeovers>,
-    /// Acknowledged commits.
+    /// Number of acknowledged offset commits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commits: Option<u64>,
-    /// Acknowledged commits for which the stored offset was later lower.
+    /// Number of acknowledged commits after which the coordinator returned a lower offset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_commits: Option<u64>,
     /// Number of times that a committed offset decreased.
@@ -54,7 +54,7 @@ pub struct GroupDrillReport {
     pub acknowledged: u64,
     /// Records read by members, each counted once.
     pub read: u64,
-    /// Acknowledged records that no member read, and lost commits.
+    /// Number of acknowledged records that no member read, plus the number of lost offset commits.
     pub lost: u64,
     /// Number of redeliveries, which at-least-once delivery permits.
     pub duplicated: u64,

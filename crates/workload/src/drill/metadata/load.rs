@@ -20,7 +20,7 @@ const OPEN_MAX: usize = 1 << 14;
 /// Backoff after the producer rejects a record.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Partitions of one topic under load.
+/// Generates load on the partitions of one topic.
 pub(super) struct Load {
     notes: Arc<Notes>,
     topic: Arc<str>,
@@ -63,7 +63,8 @@ impl Load {
         }
     }
 
-    /// Stops producing, waits for every record's outcome and returns each partition's ledger.
+    /// Stops producing, waits for every record's outcome and returns each partition's record
+    /// tracker.
     pub(super) async fn finish(self) -> Vec<Tracker> {
         self.stop.send_replace(true);
         let mut books = Vec::with_capacity(self.tasks.len());
@@ -84,7 +85,7 @@ struct Sender {
     books: Tracker,
     /// A time at which the partition already existed.
     requested_at: Moment,
-    /// The last record failed; consecutive failures are counted but not reported.
+    /// Whether the last record failed. Further consecutive failures are counted but not reported.
     failing: bool,
 }
 

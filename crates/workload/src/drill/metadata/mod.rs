@@ -52,7 +52,7 @@ const HOUSEKEEPING: &str = "log.housekeeping_interval=500ms";
 pub struct MetadataDrillOptions {
     /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
-    /// Number of rounds.
+    /// Number of fault injection rounds.
     pub times: u64,
     /// Number of concurrent topics.
     pub topics: u64,
@@ -77,13 +77,13 @@ pub enum MetadataDrillEvent {
         /// The random seed.
         seed: u64,
     },
-    /// A round is over.
+    /// A round of fault injection has ended.
     Round {
-        /// Sequence number, starting at 1.
+        /// The round number, starting at 1.
         round: u64,
         /// The affected brokers and their faults.
         struck: Vec<(i32, &'static str)>,
-        /// The longest time between two acknowledgements that one partition saw.
+        /// The longest gap between consecutive acknowledgements in any one partition.
         gap: Duration,
         /// The partition with the longest gap.
         partition: String,
@@ -111,12 +111,12 @@ pub struct MetadataDrillReport {
     pub topics: u64,
     /// Number of acknowledged topic changes, including creations and deletions.
     pub changes: u64,
-    /// Requests checked.
+    /// Number of responses that were checked.
     pub answers: u64,
-    /// Responses that contradict the model.
+    /// Number of responses that contradict the expected topic state.
     pub untrue: u64,
-    /// Client errors and altered, misplaced or reordered records, plus 1 if the drill did not
-    /// finish.
+    /// Number of client errors and of altered, misplaced or reordered records, plus 1 if the drill
+    /// did not finish.
     pub errors: u64,
     /// Records acknowledged.
     pub acknowledged: u64,
@@ -324,7 +324,7 @@ struct Harness {
 impl Harness {
     async fn start(options: &MetadataDrillOptions) -> Result<Harness> {
         let mut described = options.cluster.clone();
-        // Insert first, so that the caller's flags take precedence.
+        // Insert the drill's flags first, so that the caller's flags take precedence.
         described
             .flags
             .splice(0..0, ["--set".to_owned(), HOUSEKEEPING.to_owned()]);

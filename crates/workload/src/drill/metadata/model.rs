@@ -11,7 +11,7 @@ use timberline_client::TopicId;
 /// A logical timestamp.
 pub(super) type Moment = u64;
 
-/// A requested change.
+/// A requested change to a topic.
 #[derive(Clone, Copy, Debug)]
 struct Change {
     begun: Moment,
@@ -147,7 +147,7 @@ impl Model {
         }
     }
 
-    /// Every name that a topic ever had.
+    /// Returns the names of all topics, including deleted ones.
     pub(super) fn names(&self) -> Vec<String> {
         self.topics.keys().cloned().collect()
     }
@@ -301,7 +301,7 @@ mod tests {
         assert_eq!(model.denied("a", during), Ok(()));
         assert_eq!(model.there("a", partitions(2), before), Ok(()));
         model.acknowledged(&ticket, Some(ID));
-        // The request started before the acknowledgement.
+        // The request started before the topic's creation was acknowledged.
         assert_eq!(model.denied("a", during), Ok(()));
         let after = model.now();
         assert!(model.denied("a", after).is_err());

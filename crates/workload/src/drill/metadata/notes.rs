@@ -60,13 +60,13 @@ struct Progress {
     response_latencies: Latencies,
     findings: Vec<String>,
     lanes: BTreeMap<Lane, Pulse>,
-    /// The longest gap between two acknowledgements of a partition that ended in this round.
+    /// The longest acknowledgement gap that ended in this round, and its partition.
     longest: (Duration, Option<Lane>),
     /// Acknowledged commits by group and partition. Each group is named after its topic.
     committed: BTreeMap<String, BTreeMap<i32, i64>>,
 }
 
-/// Shared by all tasks of a drill.
+/// State shared by all tasks of a drill.
 pub(super) struct Notes {
     pub(super) seed: u64,
     /// The client address of each broker.
@@ -96,7 +96,7 @@ impl Notes {
         addresses
     }
 
-    /// Creates a fresh client that contacts broker `first` first.
+    /// Creates a new client whose first bootstrap address is that of the broker at index `first`.
     pub(super) async fn client(&self, first: usize, timeout: Duration) -> Option<Client> {
         let options = ClientOptions::default()
             .bootstrap(self.addresses(first))
@@ -142,7 +142,7 @@ impl Notes {
         self.lock().response_latencies.summary()
     }
 
-    /// Records a finding.
+    /// Records a problem that the drill found.
     pub(super) fn found(&self, wrong: FindingKind, what: impl Into<String>) {
         let mut state = self.lock();
         match wrong {
@@ -162,7 +162,7 @@ impl Notes {
         self.found(FindingKind::Error, format!("{doing}: {error}"));
     }
 
-    /// Returns the findings after the first `seen`.
+    /// Returns the problems found, skipping the first `seen`.
     pub(super) fn findings(&self, seen: usize) -> Vec<String> {
         self.lock().findings.iter().skip(seen).cloned().collect()
     }
@@ -209,7 +209,7 @@ impl Notes {
         }
     }
 
-    // The load.
+    // Tracking of partitions under load.
 
     /// Starts tracking the load on a partition.
     pub(super) fn begin_lane(&self, lane: Lane) {
@@ -286,7 +286,7 @@ impl Notes {
         self.lock().lanes.contains_key(lane)
     }
 
-    // Groups.
+    // Tracking of consumer groups.
 
     /// Records an acknowledged commit.
     pub(super) fn committed(&self, group: &str, partition: i32, offset: i64) {

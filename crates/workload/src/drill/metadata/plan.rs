@@ -15,7 +15,7 @@ const AWAY_MS_MAX: u64 = 4_000;
 const PARTITIONS_MAX: i64 = 3;
 /// Maximum number of changes during a topic's lifetime.
 const STEPS_MAX: usize = 6;
-/// Maximum delay between changes.
+/// Maximum delay between changes to a topic, in ms.
 const STEP_MS_MAX: u64 = 2_500;
 /// Number of consecutive topics that reuse one name.
 const LIVES: u64 = 3;
@@ -23,9 +23,9 @@ const LIVES: u64 = 3;
 /// The kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FaultKind {
-    /// SIGKILL followed by a restart.
+    /// Kills the broker with SIGKILL, then restarts it.
     Kill,
-    /// SIGSTOP and SIGCONT.
+    /// Pauses the broker with SIGSTOP, then resumes it with SIGCONT.
     Pause,
     /// Blocks the broker's outbound traffic, inbound traffic, or both.
     Cut { from: bool, to: bool },
@@ -47,7 +47,7 @@ impl FaultKind {
     }
 }
 
-/// A fault of one broker in a round.
+/// A fault injected into one broker during a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
     pub(super) broker: i32,
@@ -88,16 +88,16 @@ pub(super) fn round(seed: u64, round: u64, brokers: &[i32], cuts: bool) -> Vec<F
     struck.into_iter().map(fault).collect()
 }
 
-/// A change of a topic.
+/// A change to a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Adds this many partitions.
     Grow(i64),
-    /// Change the topic's configuration.
+    /// Changes the topic's configuration.
     Configure,
 }
 
-/// A topic from its creation to its deletion.
+/// The plan for a topic from its creation to its deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TopicPlan {
     pub(super) name: String,

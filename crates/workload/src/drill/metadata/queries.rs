@@ -120,7 +120,7 @@ impl Query<'_> {
             }
         };
         let text = String::from_utf8_lossy(&output.stdout);
-        // Name, partitions, replicas.
+        // Each row contains the topic name, partition count and replication factor.
         let row = |line: &str| {
             let mut fields = line.split_whitespace();
             let name = fields.next()?.to_owned();
@@ -310,7 +310,7 @@ fn reported_details(info: &TopicInfo) -> ReportedTopic {
 
 fn retention_of(entries: &[ConfigEntry]) -> Option<i64> {
     let entry = entries.iter().find(|entry| entry.key == "retention.ms");
-    // A missing or non-numeric value is as incorrect as a stale one.
+    // Treat a missing or non-numeric value as incorrect, like a stale value.
     Some(
         entry
             .and_then(|entry| entry.value.parse().ok())

@@ -29,7 +29,7 @@ const RETENTION_MS: i64 = 604_800_000;
 /// Roll segments quickly so that retention has segments to delete.
 const SEGMENT_MS: &str = "1000";
 
-/// Creates successive topics in this slot until stopped.
+/// Creates and tests topics one after another until stopped.
 pub(super) async fn keep_making(
     notes: Arc<Notes>,
     place: u64,
@@ -170,14 +170,14 @@ impl Topic {
         self.notes.count(|counts| counts.changes += 1);
     }
 
-    /// Counts any error, because timeouts outlast the faults.
+    /// Reports any error as a failure, because client timeouts are longer than the injected faults.
     fn known<T>(&self, doing: &str, outcome: Result<T, ClientError>) -> Option<T> {
         let failed = |error: &ClientError| self.notes.failed(doing, error);
         outcome.inspect_err(failed).ok()
     }
 
-    /// Ends the load, reads everything from the beginning, and compares with what was acknowledged
-    /// and with what readers got.
+    /// Stops the load, reads the whole topic, and compares its records with those that were
+    /// acknowledged and those that the consumers received.
     async fn read_back(&self, load: Load, readers: Readers, run: u64) {
         let name = &self.plan.name;
         let mut books = load.finish().await;

@@ -19,7 +19,7 @@ use crate::drill::{CATCH_UP_TIMEOUT, REPLICAS, START_TIMEOUT, STOP_TIMEOUT, wait
 use crate::error::{Error, Result};
 use crate::observer::POLL_INTERVAL;
 
-// Counts per day.
+// Number of topics created per simulated day. The following counts are also per day.
 const TOPICS: usize = 22;
 const GROUPS: usize = 17;
 const PRODUCERS: usize = 66;
@@ -54,11 +54,11 @@ pub struct SoakCounts {
     pub groups: u64,
     /// Producers that each sent a single batch.
     pub producers: u64,
-    /// Batches that were sent again.
+    /// Number of batches that were resent.
     pub repeated: u64,
     /// Resent batches that were not deduplicated.
     pub written_twice: u64,
-    /// Changes of a topic's configuration.
+    /// Number of topic configuration changes.
     pub settings: u64,
     /// Offsets committed.
     pub commits: u64,
@@ -66,15 +66,15 @@ pub struct SoakCounts {
     pub connections: u64,
     /// Record streams opened.
     pub streams: u64,
-    /// Users, each with an ACL and a quota.
+    /// Number of users created, each with an ACL and a quota.
     pub users: u64,
-    /// Restarts of brokers.
+    /// Number of broker restarts.
     pub restarts: u64,
-    /// Brokers that joined and left.
+    /// Number of brokers that joined and left the cluster.
     pub brokers: u64,
 }
 
-/// Batches that were written.
+/// Written batches that are kept for resending.
 pub(super) struct Written {
     at: Instant,
     batches: Vec<Bytes>,
@@ -218,7 +218,7 @@ impl Harness<'_> {
         Ok(())
     }
 
-    /// The first batches of new producers.
+    /// Initializes `count` producers and returns the first batch of each.
     pub(super) async fn new_producers(&self, count: usize) -> Result<Vec<Bytes>> {
         self.leader_of_once().await?.new_producers(count).await
     }
@@ -339,7 +339,7 @@ impl Harness<'_> {
         Ok(producer.close().await?)
     }
 
-    /// Brokers that are restarted: all but the first one.
+    /// Returns the brokers that may be restarted, which are all but the first.
     pub(super) fn others(&self) -> Vec<i32> {
         self.cluster.specs().skip(1).map(|spec| spec.id).collect()
     }

@@ -44,13 +44,13 @@ const ONCE: &str = "once";
 const PARTITIONS: i32 = 6;
 /// Minimum number of days for timings to be distinguishable from noise.
 pub const TIMES_FROM_DAYS: u32 = 28;
-/// The three measurements need at least three days.
+/// Minimum number of simulated days, one for each of the three measurements.
 pub const DAYS_MIN: u32 = 3;
-/// The baseline day, by which bounded caches such as request IDs are full. Short runs use the first
-/// day.
+/// The day of the baseline measurement, by which bounded caches such as the request ID cache are
+/// full. Short runs use the first day.
 const FIRST_WEEK: u32 = 7;
-/// Idle time as a multiple of the expiry time: offsets expire first, then groups, which are checked
-/// once a minute.
+/// Idle time as a multiple of the expiry time. It allows offsets to expire first and then groups,
+/// whose expiry is checked once a minute.
 const REST: u32 = 3;
 /// Idle time before a measurement, so that preferred leaders are restored and free memory is
 /// released.

@@ -30,7 +30,8 @@ pub struct SoakFigures {
     pub first_batch_ms: f64,
     /// CPU time for a consumer to join a new group, read, commit and leave, in milliseconds.
     pub join_ms: f64,
-    /// Cost of a request that is independent of cluster state; indicates host noise.
+    /// CPU time for a request that does not depend on cluster state. Changes in this value indicate
+    /// measurement noise on the host.
     pub question_ms: f64,
 }
 
@@ -70,7 +71,8 @@ impl SoakRow {
 
 #[derive(Clone, Copy)]
 enum Limit {
-    /// A multiple of the baseline, and a noise allowance for short runs.
+    /// The limit is the baseline times the first value. Short runs add the second value to allow
+    /// for noise.
     Times(f64, f64),
     AtMost(f64),
 }
@@ -100,7 +102,8 @@ const fn time(what: &'static str, of: fn(&SoakFigures) -> f64) -> Rule {
     }
 }
 
-/// The metadata log may reach 32 MiB, which exceeds four snapshots of this small cluster.
+/// Size limit for the metadata log in MB. The log may reach 32 MiB, which is more than four times
+/// this small cluster's snapshot size.
 const METADATA_LOG_MB: f64 = 33.6;
 
 /// The default of `storage.pool_bytes`.

@@ -18,7 +18,7 @@ use crate::latency::Latencies;
 const SOURCE_EVERY: Duration = Duration::from_millis(5);
 /// Maximum number of records copied per transaction.
 const COPIED_MAX: usize = 50;
-/// In each run of this many transactions, the last is aborted and the previous one dropped.
+/// Out of every this many transactions, the last is aborted and the second to last is dropped.
 const ABORTED_EVERY: u64 = 8;
 
 /// The transactions and measurements recorded by one task.

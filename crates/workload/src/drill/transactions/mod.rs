@@ -54,11 +54,11 @@ pub struct TransactionsOptions {
     pub cluster: ClusterOptions,
     /// Number of repetitions.
     pub times: u64,
-    /// Partitions that each transaction writes to.
+    /// Number of partitions that each transaction writes to.
     pub partitions: i32,
     /// Number of transactional producers.
     pub writers: u32,
-    /// How long a transaction of a writer is kept open.
+    /// How long each producer keeps a transaction open.
     pub open_for: Duration,
     /// Duration of the fault-free phase in which commit latency is measured.
     pub quiet: Duration,
@@ -81,8 +81,8 @@ pub enum TransactionsEvent {
         round: u64,
         /// The broker ID.
         broker: i32,
-        /// True if the broker was chosen as a writer's coordinator, false if it led the most
-        /// partitions.
+        /// True if the broker was killed because it was a transaction coordinator, false if because
+        /// it led the most partitions.
         coordinated: bool,
         /// The longest time between two commits of one writer.
         pause: Duration,
@@ -92,13 +92,13 @@ pub enum TransactionsEvent {
 /// The result of the drill, as printed by `-o json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TransactionsReport {
-    /// Completed repetitions.
+    /// Number of completed repetitions.
     pub times: u64,
     /// Number of committed transactions, including those of the copier.
     pub committed: u64,
     /// Transactions aborted deliberately.
     pub aborted: u64,
-    /// Calls that failed despite sufficient timeouts.
+    /// Number of client calls that failed even though their timeouts were long enough for recovery.
     pub errors: u64,
     /// Source records copied exactly once and in order.
     pub copied: u64,
@@ -136,7 +136,7 @@ struct Shared {
     /// Whether commit latency is being measured.
     measures: AtomicBool,
     next_value: AtomicU64,
-    /// When each writer committed last, µs since the start.
+    /// The time of each writer's last commit, in µs since the drill started.
     committed_at: Vec<AtomicU64>,
     /// Each writer's longest gap between commits since the last collection, in µs.
     pauses: Vec<AtomicU64>,
@@ -412,7 +412,7 @@ impl Load {
         take(self.copier.await??);
         report.commit_ms = commits.summary();
         report.write_ms = self.probe.await?.summary();
-        // The last transactions may still be ending in some partitions.
+        // Some partitions may not have received the markers of the last transactions yet.
         let partitions = options.partitions;
         let ends = ends(client, WRITTEN, partitions).await?;
         self.ends.send_replace(Some(ends));
@@ -443,8 +443,8 @@ impl Load {
     }
 }
 
-/// A partition's index in the history. Topics are ordered: the writers' topic, the copy
-/// destination, the copy source.
+/// Returns a partition's index in the transaction history. The writers' topic comes first, then the
+/// copy destination, then the copy source.
 fn history_partition(topic: u32, partition: i32, partitions: i32) -> u32 {
     topic * partitions.unsigned_abs() + partition.unsigned_abs()
 }

@@ -70,7 +70,7 @@ pub(crate) fn wants(group: &str, topics: &[&str]) -> JoinHello {
     }
 }
 
-/// An open stream.
+/// An open group membership stream.
 pub(super) struct Link {
     pub(super) up: mpsc::Sender<JoinRequest>,
     pub(super) down: Streaming<JoinResponse>,

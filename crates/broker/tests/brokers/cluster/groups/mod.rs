@@ -272,7 +272,7 @@ async fn the_log_is_rewritten_and_everything_is_still_there() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 400, 1).await;
     let text = "m".repeat(1000);
-    // Some MiB of commits to one coordinator.
+    // Send several MiB of offset commits to one coordinator.
     for round in 0..12 {
         let items = (0..400).map(|number| CommitItem {
             metadata: format!("{text}{round}"),
@@ -347,8 +347,8 @@ async fn topics_that_come_grow_and_go_are_followed() {
 }
 
 #[allow(clippy::print_stdout, reason = "figures, for people")]
-/// Prints how long things take, for people: `GROUPS_TIMES=1 cargo test --release -p
-/// timberline-broker --test brokers -- --nocapture times`.
+/// Prints how long a group takes to react when members join, leave or crash. Run with
+/// `GROUPS_TIMES=1 cargo test --release -p timberline-broker --test brokers -- --nocapture times`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn times_of_joining_leaving_and_dying() {
     let large = std::env::var_os("GROUPS_TIMES").is_some();

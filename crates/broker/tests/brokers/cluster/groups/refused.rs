@@ -7,7 +7,8 @@ use super::consumer::*;
 use super::{commit, coordinator, describe, fetch, fill, item};
 use crate::cluster::support::*;
 
-/// The expected reason and field, and the change to the hello that causes the error.
+/// The expected error reason and field, and the change to the stream's first message that causes
+/// the error.
 type Case = (Reason, &'static str, Box<dyn Fn(&mut JoinHello)>);
 
 async fn refused(cluster: &Cluster, group: &str, hello: JoinHello) -> ApiError {

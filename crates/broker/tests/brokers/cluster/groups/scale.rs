@@ -1,5 +1,5 @@
-//! Many groups with many members, over few connections. `GROUPS_SCALE=1000` and `--nocapture` for a
-//! thousand groups, with figures.
+//! Tests many groups with many members over a few connections. Set `GROUPS_SCALE=1000` and pass
+//! `--nocapture` to run a thousand groups and print measurements.
 
 #![allow(clippy::print_stdout, reason = "figures, for people")]
 
@@ -15,7 +15,7 @@ use crate::cluster::support::*;
 
 const MEMBERS: usize = 10;
 const PARTITIONS: usize = 16;
-/// Connections to each broker: one carries no more than 1,024 streams.
+/// Number of connections to each broker. A connection carries at most 1,024 streams.
 const CONNECTIONS: usize = 6;
 
 fn resident_mib() -> usize {

@@ -28,7 +28,7 @@ fn should_retry(error: &ApiError) -> bool {
 /// A single-partition producer that retries indefinitely. Value n has sequence number n.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
-    /// Offsets by value.
+    /// The acknowledged offset of each record, indexed by record value.
     acked: Arc<Mutex<Vec<i64>>>,
     task: JoinHandle<Result<(), ApiError>>,
     topic: String,

@@ -21,7 +21,7 @@ use crate::e2e::stall::{Gate, StallDisk};
 
 use super::{TEST_TIMEOUT, by_name, until};
 
-/// A broker, up or down.
+/// A test broker, which may be running or stopped.
 pub(crate) struct Member {
     pub(crate) id: i32,
     pub(crate) config: BrokerConfig,
@@ -156,7 +156,7 @@ impl Member {
         self.disk = FaultDisk::new(self.forks * 77 + self.id as u64);
     }
 
-    /// Status and body of an HTTP request.
+    /// Sends an HTTP request and returns the response status and body.
     pub(crate) async fn http(&self, path: &str) -> (u16, String) {
         let address = self.up.as_ref().unwrap().broker.http_addr();
         let mut stream = TcpStream::connect(address).await.unwrap();
@@ -169,7 +169,7 @@ impl Member {
         (status, body.to_owned())
     }
 
-    /// The broker itself.
+    /// Returns the running broker.
     pub(crate) fn broker(&self) -> Arc<RunningBroker> {
         Arc::clone(&self.up.as_ref().unwrap().broker)
     }
@@ -218,7 +218,7 @@ impl Member {
         answer.unwrap().into_inner().producer_id
     }
 
-    /// The broker's metadata, once it can be confirmed.
+    /// Returns the broker's metadata, once the broker can verify that the metadata is up to date.
     pub(crate) async fn sees(&self) -> GetMetadataResponse {
         let look = async || {
             let all = GetMetadataRequest::default();

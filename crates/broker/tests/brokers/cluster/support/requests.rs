@@ -1,4 +1,4 @@
-//! Requests of clients and operators.
+//! Helpers that send client and admin requests.
 
 use timberline_proto::error::ApiError;
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;

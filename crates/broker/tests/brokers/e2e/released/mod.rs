@@ -38,7 +38,7 @@ fn change(n: usize) -> AlterConfigRequest {
     }
 }
 
-/// Bytes of the metadata log, and the name of its first file.
+/// Returns the metadata log's size in bytes and the name of its first file.
 fn metadata_log(dir: &Path) -> (u64, PathBuf) {
     let files = std::fs::read_dir(dir.join("logs").join("0".repeat(32))).unwrap();
     let mut files: Vec<_> = files.map(|file| file.unwrap()).collect();

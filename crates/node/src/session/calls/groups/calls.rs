@@ -78,7 +78,8 @@ pub(super) async fn fetch_offsets(
     let which = convert::selection(core, &request.topics)?;
     let group: Arc<str> = Arc::from(request.group_id.as_str());
     let pending = match request.settled {
-        // Check before reading the offsets. A transaction that ends in between only causes a retry.
+        // Check for pending offsets before reading the committed ones. A transaction that ends in
+        // between only causes a retry.
         true => pending(handle, &group).await?,
         false => BTreeSet::new(),
     };
@@ -228,7 +229,8 @@ pub(super) async fn list_here(
         let term = active.iter().find(|(one, _)| *one == number);
         let term = term.map_or(0, |(_, handle)| handle.term);
         match reply {
-            // Leadership is unconfirmed, so leave these groups to the new coordinator.
+            // A majority has not confirmed this broker's leadership, so leave these groups to the
+            // new coordinator.
             Ok(GroupResponse::Groups(_)) if !coordinators.is_confirmed(number, term).await => {}
             Ok(GroupResponse::Groups(groups)) => {
                 response.coordinators.push(number);

@@ -70,7 +70,7 @@ struct Committing {
     results: Vec<CommitResult>,
     /// The result indexes of the queued items.
     indexes: Vec<usize>,
-    /// `None` if no item was queued.
+    /// The request queued at the coordinator, or `None` if no item was queued.
     queued: Option<Queued<Groups>>,
 }
 

@@ -91,7 +91,7 @@ pub(super) async fn find_coordinator(
 }
 
 impl Session {
-    /// Whether the list includes every groups topic partition that this broker leads.
+    /// Whether the list includes every partition of the groups topic that this broker leads.
     pub fn are_all_coordinators_here(&self, answered: &[i32]) -> bool {
         let topic = self.core().directory.by_name(TOPIC);
         let hosted = topic.map_or_else(Vec::new, |topic| topic.hosted());

@@ -9,7 +9,7 @@ use crate::groups::parts::PartitionSet;
 /// A member's identity in a request.
 #[derive(Clone, Debug, Default)]
 pub struct MemberIdentity {
-    /// Empty for a new member.
+    /// The member ID, or empty for a new member.
     pub id: Arc<str>,
     pub instance: Option<Arc<str>>,
     /// The member's generation.
@@ -31,7 +31,7 @@ pub struct Join {
     pub rebalance_ms: i64,
     /// The protocol type, which all members must share.
     pub kind: Arc<str>,
-    /// In order of preference.
+    /// The protocols that the member supports, in order of preference.
     pub protocols: Vec<Protocol>,
     /// Subscribed topics, if known.
     pub topics: Vec<Arc<str>>,
@@ -78,9 +78,9 @@ pub struct JoinedMember {
 /// A classic-protocol response.
 #[derive(Clone, Debug)]
 pub enum Reply {
-    /// The group uses broker-side assignment; the member must join that way.
+    /// The group uses server-side assignment, so the member must join with that protocol.
     Assigned,
-    /// Rejoin with this ID.
+    /// The member must rejoin with this member ID.
     Promised(Arc<str>),
     /// A generation begins.
     Joined {

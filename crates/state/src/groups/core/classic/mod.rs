@@ -127,7 +127,7 @@ impl Member {
 }
 
 impl Group {
-    /// The number of members, across both protocols.
+    /// The number of members, whether they use the classic protocol or server-side assignment.
     pub(super) fn member_count(&self) -> usize {
         self.members.len() + self.classic.members.len()
     }
@@ -307,7 +307,7 @@ impl Classic {
         self.instances.clear();
     }
 
-    /// Whether an issued member ID has yet to join.
+    /// Whether a client has been issued a member ID but has not yet joined with it.
     pub(super) fn is_waited_for(&self) -> bool {
         !self.promised.is_empty()
     }
@@ -356,7 +356,8 @@ impl Classic {
         Some(member)
     }
 
-    /// Whether the session expired. It cannot while a request is pending.
+    /// Whether the member's session has expired. A session cannot expire while the member has a
+    /// pending request.
     fn is_over(&self, member: &Member, now_ms: u64) -> bool {
         self.member_until(member)
             .is_some_and(|until| until <= now_ms)
@@ -387,7 +388,7 @@ impl Classic {
         sessions.chain(promised).chain(phase).min()
     }
 
-    /// The members, as descriptions show them.
+    /// Returns the members' details for a group description.
     pub(super) fn views(&self) -> impl Iterator<Item = MemberView> + '_ {
         self.members.iter().map(|(id, member)| MemberView {
             id: Arc::clone(id),

@@ -1,4 +1,4 @@
-//! Live migration to broker-side assignment (KIP-848). Classic members keep their partitions, and
+//! Live migration to server-side assignment (KIP-848). Classic members keep their partitions, and
 //! the protocol layer asks them to rejoin.
 
 use std::sync::Arc;
@@ -50,7 +50,7 @@ impl Group {
         }
     }
 
-    /// Converts any classic members to broker-assigned members.
+    /// Converts any classic members to members that use server-side assignment.
     pub(in crate::groups::core) fn upgrade(&mut self, context: &mut Context<'_>) {
         if self.classic.members.is_empty() {
             return;
@@ -115,7 +115,7 @@ impl Group {
         self.retarget(context);
     }
 
-    /// Removes broker-assigned members, at their own or an administrator's request.
+    /// Removes members that use server-side assignment, at their own or an administrator's request.
     pub(super) fn evict_named(
         &mut self,
         members: &[MemberIdentity],

@@ -1,4 +1,4 @@
-//! Classic groups: examples, and convergence after random histories.
+//! Tests of classic groups: examples, and convergence after random simulated runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,7 +64,7 @@ impl World {
         self.question(ClassicRequest::Join(Box::new(join)))
     }
 
-    /// Takes a new member up to its pending join request.
+    /// Performs a new member's join steps and returns its pending join request.
     fn new_member(&mut self, id: &str) -> Call {
         let first = self.come(come("", id, None));
         assert!(matches!(self.reply(first), Some(Ok(Reply::Promised(told))) if *told == *id));
@@ -225,7 +225,7 @@ fn oversized_assignment_is_rejected() {
     );
 }
 
-/// Kafka's clients send their `max.poll.interval.ms`.
+/// Kafka clients send their `max.poll.interval.ms` as the rebalance timeout.
 #[test]
 fn a_member_may_take_days_for_its_records() {
     let mut world = world();

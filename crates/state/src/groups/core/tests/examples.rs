@@ -118,7 +118,7 @@ fn a_member_comes_back_after_a_failover_and_goes_on() {
 fn retried_join_keeps_the_member_id() {
     let mut world = world();
     world.join(join("g", "a", "t"));
-    // The response is lost twice: first with the stream, then with the coordinator.
+    // The response is lost twice: first when the stream breaks, then when the coordinator fails.
     world.join(join("g", "a", "t"));
     world.fail_over();
     let a = world.join(join("g", "a", "t"));
@@ -495,7 +495,7 @@ fn a_read_waits_for_a_commit_of_its_own() {
     assert_eq!(world.log.len(), before + 1);
 }
 
-/// This allows a group's assignor to be changed one member at a time.
+/// Voting allows a group's assignor to be changed one member at a time.
 #[test]
 fn the_assignor_that_most_members_want_is_taken() {
     let mut world = world();

@@ -225,7 +225,7 @@ fn others(world: &World, replay: Replay) -> BTreeMap<String, Record> {
     all
 }
 
-/// Two groups with members, offsets and changes of both.
+/// Simulates two groups whose members and offsets change.
 fn history(rng: &mut Rng) -> World {
     let mut world = World::new(topics(1, &[("t", 1, 4)]));
     let mut links = Vec::new();

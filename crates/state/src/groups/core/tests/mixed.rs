@@ -1,5 +1,6 @@
-//! Random requests to the same groups from broker-assigned members (gRPC and KIP-848), classic
-//! members and administrators. Half use arbitrary IDs, generations and epochs.
+//! Sends random requests to the same groups from members that use server-side assignment (gRPC and
+//! KIP-848), classic members and administrators. Half of the requests use arbitrary IDs,
+//! generations and epochs.
 //!
 //! After each request, the log must match the coordinator's state and be consistent at every
 //! possible crash point. Finally, every request must have a response and all state must expire.
@@ -26,7 +27,7 @@ const CALLS: usize = 500;
 /// The number of classic member IDs retained for later requests.
 const KNOWN: usize = 6;
 const DAY_MS: u64 = 86_400_000;
-/// Seeds within which an injected bug must be detected.
+/// Number of seeds within which an injected bug must be detected.
 const INJECTED_BUG_SEEDS: u64 = 200;
 
 /// A classic group member's view of its membership.
@@ -42,7 +43,7 @@ struct Mix {
     rng: Rng,
     world: World,
     links: Vec<Link>,
-    /// The epoch of the last assignment on each link.
+    /// The epoch of the last assignment on each member connection.
     epochs: BTreeMap<Link, i64>,
     /// The classic members that most recently received a response.
     classic: VecDeque<Known>,

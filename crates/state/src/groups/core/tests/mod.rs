@@ -1,4 +1,4 @@
-//! Coordinator tests: examples, random histories (`simulation`, `mixed`) and invalid logs
+//! Coordinator tests: examples, random simulated runs (`simulation`, `mixed`) and invalid logs
 //! (`inconsistent`).
 
 mod classic;

@@ -1,5 +1,5 @@
-//! Deterministic random histories with member failures, lost commits and responses, topic growth,
-//! coordinator crashes and partial snapshots.
+//! Deterministic simulated runs with random member failures, lost commits and responses, topic
+//! growth, coordinator crashes and partial snapshots.
 //!
 //! No two members may consume a partition at once, and no acknowledged offset may be lost. After
 //! faults stop, the group must become balanced and stable.
@@ -43,7 +43,7 @@ struct Client {
     positions: BTreeMap<Tp, i64>,
     /// An assignment received but not yet applied.
     received: Option<(i64, PartitionSet, Vec<Start>)>,
-    /// An epoch was applied on this link.
+    /// Whether the client has applied an assignment on this connection.
     applied: bool,
     reports_changes_only: bool,
     heartbeat_at: u64,
@@ -240,7 +240,8 @@ impl Sim {
         }
     }
 
-    /// Stops and commits revoked partitions, and starts new ones. Sometimes delays doing so.
+    /// Stops consuming revoked partitions, commits their offsets and starts consuming new
+    /// partitions. Sometimes delays doing so.
     fn apply(&mut self, at: usize, calm: bool) {
         let wait = !calm && !self.rng.one_in(3);
         let client = &mut self.clients[at];

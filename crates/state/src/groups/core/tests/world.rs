@@ -17,7 +17,7 @@ use crate::machine::{Output, StateMachine};
 
 /// The output of one step.
 pub(super) struct Appended {
-    /// Each record, and whether it belongs to the one before.
+    /// Each record, and whether it must be written atomically with the previous one.
     records: Vec<(Vec<u8>, bool)>,
     effects: Vec<Effect>,
 }
@@ -292,7 +292,7 @@ impl World {
         self.fail_over();
     }
 
-    /// Another coordinator takes over: it knows what is committed, and nothing else.
+    /// Fails over to a new coordinator, which knows only the committed records.
     pub(super) fn fail_over(&mut self) {
         self.pending.clear();
         self.delivered.clear();
