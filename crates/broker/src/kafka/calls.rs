@@ -288,6 +288,31 @@ pub(super) fn versions(head: &Head, epochs: bool) -> Vec<Bytes> {
 mod tests {
     use super::*;
 
+    /// Generates the API version documentation from a real ApiVersions response.
+    #[test]
+    fn the_api_version_page_is_current() {
+        let request = frame::request(&api_versions::Request::default(), 0, 1, "").concat();
+        let (head, _) = Head::read(Bytes::from(request).slice(4..), known).unwrap();
+        let response = Bytes::from(versions(&head, true).concat()).slice(4..);
+        let (_, response) = frame::read_response::<api_versions::Request>(response, 0).unwrap();
+        let mut page = String::from(
+            "<!-- Generated: UPDATE_DOCS=1 cargo test -p timberline-broker --lib -->\n\n\
+             # Kafka API versions\n\n\
+             Brokers advertise these versions. As in Kafka 4, Produce versions 0 to 2 are \
+             advertised but rejected:\nolder librdkafka releases disable compression without them.\n\n\
+             | Key | API | Lowest version | Highest version |\n|---|---|---|---|\n",
+        );
+        for api in response.api_keys {
+            let (key, min, max) = (api.api_key, api.min_version, api.max_version);
+            page += &format!("| {key} | {} | {min} | {max} |\n", known(key).unwrap().name);
+        }
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/kafka-apis.md");
+        if std::env::var_os("UPDATE_DOCS").is_some() {
+            std::fs::write(path, &page).unwrap();
+        }
+        assert_eq!(std::fs::read_to_string(path).unwrap(), page);
+    }
+
     #[test]
     fn every_advertised_version_has_a_schema() {
         for (api, from, to) in SERVED {
