@@ -53,7 +53,8 @@ async fn many_groups_converge() {
     let consumers: Vec<Vec<Consumer>> = (0..groups)
         .map(|group| {
             let mut hello = wants(&format!("g{group}"), &["t"]);
-            hello.session_timeout_ms = 30_000;
+            // A join whose response is lost leaves a member that must expire before the test does.
+            hello.session_timeout_ms = 15_000;
             let start = || Consumer::start_by(Arc::clone(&connect), brokers.clone(), hello.clone());
             std::iter::repeat_with(start).take(MEMBERS).collect()
         })
