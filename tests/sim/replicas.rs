@@ -195,8 +195,8 @@ impl World {
         self.drive(broker, node, |shard, outside| {
             shard.step(ReplicaId(node), from as i32, [envelope], outside);
         })?;
-        // Count these messages as heartbeat responses, because all other responses wait for the
-        // next iteration of the shard loop.
+        // These messages are heartbeat responses: only those are sent before the next iteration of
+        // the shard loop.
         self.stats.pulses += self.stats.messages - sent;
         self.check_storage(broker)
     }

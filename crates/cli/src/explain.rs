@@ -81,7 +81,7 @@ fn explain(name: &str) -> Option<String> {
 /// Describes a topic configuration key and the broker key that provides its default, if any.
 fn topic_key(name: &str) -> Option<String> {
     let (name, what) = config::topic_keys().find(|(key, _)| *key == name)?;
-    let prefix = format!("Default of {name}:");
+    let prefix = format!("Default for {name}");
     let keys = config::keys().into_iter();
     let default = keys
         .filter(|key| key.documentation.starts_with(&prefix))

@@ -152,7 +152,7 @@ impl Failure {
     /// A broker was removed from its cluster.
     pub(crate) fn removed(cause: impl Into<String>) -> Failure {
         Failure::new(REMOVED, cause).next(
-            "The data directory no longer belongs to a cluster. To use this broker again, start it with an empty one.",
+            "The data directory no longer belongs to a cluster. To use this broker again, start it with an empty directory.",
         )
     }
 

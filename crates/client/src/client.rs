@@ -327,7 +327,7 @@ impl Client {
             .await
             .map_err(|_| timed_out("GetMetadata", timeout))?;
         let response = response.map_err(|status| match status.code() {
-            // Every client listener implements this RPC.
+            // Every client listener implements this RPC, so this address is not one.
             tonic::Code::Unimplemented => Error::Transport {
                 address: connection.address().to_owned(),
                 message: NOT_FOR_CLIENTS.to_owned(),

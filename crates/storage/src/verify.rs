@@ -659,8 +659,7 @@ mod tests {
         }
     }
 
-    /// Creates a store with one log of commands. Returns the store and the path of the log's
-    /// segment.
+    /// Creates a store with one log of commands, and returns both.
     fn filled(disk: &FaultDisk, entries: u64) -> (Store, Arc<Log>) {
         let options = StoreOptions {
             journal_bytes: 1 << 20,

@@ -41,7 +41,7 @@ impl Windows {
         ensure(
             holds,
             "windows",
-            "the slide must be at least 1 ms, and the size 1 to 1,000 slides",
+            "the slide interval must be at least 1 ms, and the window size must be 1 to 1,000 times that",
         )
     }
 

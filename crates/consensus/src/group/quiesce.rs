@@ -21,7 +21,7 @@ use crate::message::{Body, Envelope, NodeId};
 /// Quiescence requests a leader sends before backing off.
 const QUIESCE_REQUESTS_MAX: u8 = 3;
 
-/// Maximum number of quiescence requests that a leader sends before backing off.
+/// The quiescence state of a group.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Quiet {
     /// The group is active.

@@ -44,8 +44,8 @@ mod version {
 const UNKNOWN_BROKER: i32 = -1;
 /// Kafka's configuration resource type for topics.
 const TOPIC: i8 = 2;
-/// Kafka's configuration sources for a topic override and the built-in default. Values in between
-/// are broker settings.
+/// Kafka's `ConfigSource` codes for a topic override and for the built-in default. The codes
+/// between them denote broker settings.
 const SET_ON_TOPIC: i8 = 1;
 const BUILT_IN_DEFAULT: i8 = 5;
 /// The wildcard in ACL filters.

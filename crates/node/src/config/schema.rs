@@ -373,7 +373,7 @@ sections! {
         retention_time: Maybe<Span> = Maybe(Some(Span(7 * DAY))), Maybe(Some(Span(1))) => Maybe(Some(Span(CENTURY)));
         /// Default for retention.bytes, per partition. "none" means unlimited.
         retention_bytes: Maybe<ByteSize> = Maybe(None), Maybe(Some(ByteSize(1))) => Maybe(Some(ByteSize(1 << 60)));
-        /// Default of segment.bytes: a new segment is started when the active one would exceed this
+        /// Default for segment.bytes: a new segment starts when the active one would exceed this
         /// size.
         segment_bytes: ByteSize = ByteSize(256 * MIB), ByteSize(MIB) => ByteSize(2 * GIB - 1);
         /// Default for segment.ms: a segment older than this is closed even if it is not full.

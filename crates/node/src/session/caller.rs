@@ -34,14 +34,14 @@ pub struct Caller {
     pub(super) is_broker: bool,
 }
 
-/// This broker's console, which uses local metadata without confirming that it is current.
+/// The kind of caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Via {
     /// A client. Its calls count in the request metrics.
     Client,
     /// This broker's console, which uses local metadata without confirming it.
     Console,
-    /// Creates the caller identity of a client.
+    /// Another broker forwarding a client's call, which must not be forwarded again.
     Peer,
 }
 
@@ -64,12 +64,12 @@ impl Caller {
         }
     }
 
-    /// Creates the caller identity of a console user.
+    /// Whether the caller is connected to a Kafka listener.
     pub(super) fn is_kafka(&self) -> bool {
         self.listener.contains("kafka")
     }
 
-    /// Creates the caller identity that this broker uses to collect samples for the console.
+    /// A client.
     pub fn client(origin: Option<&Origin>) -> Caller {
         Caller::new(origin, Via::Client)
     }

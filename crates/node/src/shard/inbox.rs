@@ -94,7 +94,7 @@ pub(super) struct RejectedWork {
 }
 
 /// The work for one iteration of the shard loop. Includes a portion of the queued large writes, or
-/// all of them if other work must follow them.
+/// all of them if a later request must not overtake them.
 #[derive(Default)]
 pub(super) struct Burst {
     pub(super) work: Vec<Work>,

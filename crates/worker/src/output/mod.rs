@@ -80,8 +80,8 @@ pub struct Output<O> {
 }
 
 impl Output<ProducerRecord> {
-    /// Transactionally writes each record to its own topic and dead letters to the topic
-    /// `dead_letters`. Checkpoints are stored as the offsets of the job's group. Partition 3 of the
+    /// Writes the output in transactions. Each record goes to the topic that it names, and dead
+    /// letters go to the topic `dead_letters`. Checkpoints are stored as the offsets of the job's group. Partition 3 of the
     /// job `billing` uses the transactional ID `billing/3`.
     pub fn topics(dead_letters: impl Into<Arc<str>>) -> Self {
         let dead_letters = dead_letters.into();

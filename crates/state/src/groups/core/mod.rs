@@ -62,7 +62,7 @@ pub struct Groups {
     topics: Arc<Topics>,
     groups: ById<Group>,
     index: Index,
-    /// The member of each connection.
+    /// Maps each connection to the group member that uses it.
     links: HashMap<Link, (Arc<str>, Slot)>,
     timers: Timers,
     /// Groups that are due for a new target assignment.

@@ -178,7 +178,9 @@ impl Harness<'_> {
                 let offsets: Vec<_> = (0..PARTITIONS).map(offset).collect();
                 let outcomes = admin.commit_group_offsets(group, &offsets).await?;
                 match outcomes.into_iter().find_map(|one| one.error) {
-                    Some(error) => Err(Error::Invalid(format!("a commit of {group}: {error}"))),
+                    Some(error) => Err(Error::Invalid(format!(
+                        "committing offsets of {group}: {error}"
+                    ))),
                     None => Ok(()),
                 }
             }

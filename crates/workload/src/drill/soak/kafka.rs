@@ -148,7 +148,7 @@ impl Kafka {
         for expected in 0..requests.len() as i32 {
             let length = self.stream.read_u32().await? as usize;
             if length > RESPONSE_BYTES_MAX {
-                return Err(invalid(format!("a response of {length} bytes")));
+                return Err(invalid(format!("invalid response size {length}")));
             }
             let mut answer = BytesMut::zeroed(length);
             self.stream.read_exact(&mut answer).await?;
