@@ -402,7 +402,7 @@ pub(super) fn read_batch(bytes: Bytes, checksum: Option<u32>) -> Result<Received
     let batch = pb::PeerBatch::decode(bytes).map_err(|error| malformed(error.to_string()))?;
     if let Some(odd) = batch.leaderships.iter().find(|l| l.topic_id.len() != 16) {
         let length = odd.topic_id.len();
-        return Err(malformed(format!("invalid topic id size {length}")));
+        return Err(malformed(format!("invalid topic ID: {length} bytes")));
     }
     if batch.connected.len() > PEER_CONNECTIONS_MAX {
         return Err(malformed("connections to too many brokers"));
