@@ -223,7 +223,7 @@ impl World {
                 let from = coordinator.next_id;
                 coordinator.next_id += count as i64;
                 let ids: Vec<i64> = (from..coordinator.next_id).collect();
-                let step = Step::Ask(Caller::NoCaller, Input::Ids(ids));
+                let step = Step::Ask(Caller::Internal, Input::Ids(ids));
                 self.after(5, Event::Transactions(step));
             }
             Effect::Decided { .. } => {}

@@ -125,7 +125,7 @@ impl World {
                 return self.receive_client_response(client, call, answer);
             }
             Caller::Leader(key) => key,
-            Caller::NoCaller => return Ok(()),
+            Caller::Internal => return Ok(()),
         };
         // Only the first response counts.
         let Some(sent) = self.transactions.held.remove(&key) else {
@@ -191,7 +191,7 @@ impl World {
                 number: told.marker.number,
                 parts: vec![told.part],
             };
-            Step::Ask(Caller::NoCaller, input)
+            Step::Ask(Caller::Internal, input)
         });
     }
 }

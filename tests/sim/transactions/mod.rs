@@ -54,7 +54,7 @@ pub(crate) enum Caller {
     Client(usize, u64),
     /// A partition leader that is holding the batch with this key until the coordinator responds.
     Leader(u64),
-    NoCaller,
+    Internal,
 }
 
 /// A scheduled event.
