@@ -55,7 +55,7 @@ strikes:
     cargo run --release --bin timberline -- drill damage --times 100 --brokers 1
 
 # Runs the soak test, which checks for leaks over a simulated year of use (about an hour).
-weeks DAYS="365":
+soak DAYS="365":
     cargo run --release --bin timberline -- drill soak --days {{DAYS}}
 
 # Checks exactly-once delivery to a database while consumers and brokers are killed.
@@ -104,3 +104,5 @@ ci:
 # Generates Rust code from the .proto files.
 proto:
     cargo run --manifest-path crates/proto/generate/Cargo.toml
+
+alias weeks := soak

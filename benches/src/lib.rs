@@ -80,12 +80,12 @@ pub fn compare(
     unit: &str,
     rounds: usize,
     (base_name, mut base): (&str, impl FnMut() -> anyhow::Result<f64>),
-    (name, mut ours): (&str, impl FnMut() -> anyhow::Result<f64>),
+    (name, mut candidate): (&str, impl FnMut() -> anyhow::Result<f64>),
 ) -> anyhow::Result<f64> {
     let (mut bases, mut owns) = (Vec::new(), Vec::new());
-    for is_ours in balanced(rounds) {
-        match is_ours {
-            true => owns.push(ours()?),
+    for is_candidate in balanced(rounds) {
+        match is_candidate {
+            true => owns.push(candidate()?),
             false => bases.push(base()?),
         }
     }
@@ -142,9 +142,9 @@ pub fn print_line(line: &str) {
 /// # Errors
 /// Returns the error from `work`.
 pub fn timed(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<Duration> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     work()?;
-    Ok(began.elapsed())
+    Ok(started_at.elapsed())
 }
 
 /// The topic ID used by the benchmarks.

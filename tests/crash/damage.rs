@@ -15,7 +15,7 @@ use crate::oracle::{Check, ensure};
 use crate::sim::{DIR, Sim};
 
 /// Maximum number of entries that overlap one sector, given that a frame has at least 64 bytes.
-const ENTRIES_OF_A_SECTOR: u64 = 10;
+const ENTRIES_PER_SECTOR_MAX: u64 = 10;
 
 /// The kind of damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl Sim {
             Some(at) => KINDS[at % KINDS.len()],
             None => self.rng.pick(KINDS),
         };
-        if !self.stop_for(kind)? || !self.inflict(kind)? {
+        if !self.stop_for(kind)? || !self.inject_damage(kind)? {
             return Ok(());
         }
         self.stats.damage_episodes += 1;
@@ -75,7 +75,7 @@ impl Sim {
         self.note(format!("{kind:?}: {lost} entries can't be served"));
         let one_sector = matches!(kind, Damage::SegmentRot | Damage::SegmentBadSector);
         let bound = if one_sector {
-            ENTRIES_OF_A_SECTOR
+            ENTRIES_PER_SECTOR_MAX
         } else if of_segment || self.ends_lost {
             // A lost group commit may have held the only copy of any number of entries.
             u64::MAX
@@ -83,7 +83,7 @@ impl Sim {
             0
         };
         ensure!(lost <= bound, "{kind:?} took {lost} entries");
-        self.live_on()
+        self.check_appends_after_damage()
     }
 
     /// Stops the store in a state where the damage amounts to a single fault.
@@ -96,7 +96,7 @@ impl Sim {
             }
         } else if kind == Damage::Table {
             // Make sure that both checkpoint tables are intact.
-            self.settle()?;
+            self.run_pending_work()?;
             for _ in 0..2 {
                 self.begin_checkpoint()?;
                 while self.checkpoint_runs() {
@@ -112,7 +112,7 @@ impl Sim {
     }
 
     /// Injects the damage. Returns false if there is no suitable target.
-    fn inflict(&mut self, kind: Damage) -> Check<bool> {
+    fn inject_damage(&mut self, kind: Damage) -> Check<bool> {
         let seed = self.rng.next();
         let path = match kind {
             Damage::Table => format!("{DIR}/table.{}", self.rng.below(2)).into(),
@@ -165,7 +165,7 @@ impl Sim {
                 Err(error) if self.write_failed() || self.disk.crashed() => {
                     self.note(format!("recovery: {error}"));
                     // This startup may already have persisted the journal loss.
-                    self.loss_was_met |= self.journal_damaged;
+                    self.loss_may_be_handled |= self.journal_damaged;
                     self.end_process();
                 }
                 Err(error) => return Err(format!("a damaged directory does not open: {error}")),
@@ -174,7 +174,7 @@ impl Sim {
     }
 
     /// After damage, appends must be either durable or rejected.
-    fn live_on(&mut self) -> Check {
+    fn check_appends_after_damage(&mut self) -> Check {
         // A drive remaps an unreadable sector when it is rewritten.
         let journal = PathBuf::from(format!("{DIR}/journal"));
         self.disk.heal(&journal).map_err(|e| e.to_string())?;
@@ -203,7 +203,7 @@ impl Sim {
                 }
             }
         }
-        self.settle()?;
+        self.run_pending_work()?;
         if self.store().poisoned().is_some() || self.disk.crashed() {
             return Ok(());
         }

@@ -16,7 +16,7 @@ const DISK: u64 = 8 << 20;
 fn bench(seed: u64) -> Bench {
     let mut bench = Bench::new(seed);
     bench.options.spare_bytes = SPARE;
-    bench.settle();
+    bench.run_pending_work();
     bench.stop(true);
     bench.open();
     bench
@@ -56,7 +56,7 @@ fn store_starts_on_a_full_disk_and_frees_space() {
     bench.append(1, 5);
     let other = bench.create(2);
     command(&other).expect("there is space");
-    bench.settle();
+    bench.run_pending_work();
     bench.disk.set_capacity(Some(DISK));
     bench.store().refill_spare();
     assert_eq!(spare(&bench), SPARE);
@@ -71,11 +71,11 @@ fn store_starts_on_a_full_disk_and_frees_space() {
     let other = other.expect("it was made");
     assert_eq!(deletions.last_index(), 5);
     // Appends succeed until the segment's preallocated space is used up.
-    let mut refused = command(&other);
-    while refused.is_ok() {
-        refused = command(&other);
+    let mut rejected = command(&other);
+    while rejected.is_ok() {
+        rejected = command(&other);
     }
-    assert!(matches!(refused, Err(Error::StorageFull { .. })));
+    assert!(matches!(rejected, Err(Error::StorageFull { .. })));
     other
         .append(1, EntryKind::Noop, Bytes::new(), 1)
         .expect("who leads may say so");
@@ -86,13 +86,13 @@ fn store_starts_on_a_full_disk_and_frees_space() {
     for _ in 0..100 {
         command(&deletions).expect("deletions have space of their own");
     }
-    bench.settle();
+    bench.run_pending_work();
     assert!(spare(&bench) < SPARE);
     bench
         .store()
         .remove_replica(ReplicaId(2))
         .expect("it is there");
-    bench.settle();
+    bench.run_pending_work();
     for _ in 0..2 {
         bench.checkpoint();
     }
@@ -111,7 +111,7 @@ fn recovery_uses_the_reserved_space() {
     bench.disk.set_capacity(Some(DISK));
     bench.store().refill_spare();
     bench.append(1, 5);
-    bench.settle();
+    bench.run_pending_work();
     fill(&bench);
     // The segment was never synced, so recovery recreates it from the journal.
     bench.stop(false);

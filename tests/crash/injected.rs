@@ -23,7 +23,7 @@ fn injected_bugs_are_detected() {
     let mut missed = Vec::new();
     for &bug in Bug::ALL {
         match find(bug) {
-            Some((seed, how)) => eprintln!("  {bug:?}: seed {seed}: {how:.160}"),
+            Some((seed, failure)) => eprintln!("  {bug:?}: seed {seed}: {failure:.160}"),
             None => missed.push(bug),
         }
     }

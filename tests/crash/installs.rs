@@ -76,7 +76,7 @@ impl Sim {
 
     /// Creates a sending store with this replica's committed entries and additional entries.
     fn sender(&mut self, id: u64) -> Check<(Store, Arc<Log>, Vec<Node>)> {
-        let fault = |what: &str, error: Error| format!("the sender, {what}: {error}");
+        let fault = |context: &str, error: Error| format!("the sender, {context}: {error}");
         let options = StoreOptions {
             directory_id: Some(Uuid::from_u128(2)),
             journal_bytes: 8 << 20,
@@ -89,22 +89,22 @@ impl Sim {
             .store;
         let mut config = self.log_config();
         config.segment_bytes = config.segment_bytes.max(16 << 10);
-        let here = &self.replicas[&id];
-        let mut future = Replica::new(here.spec);
+        let receiver = &self.replicas[&id];
+        let mut future = Replica::new(receiver.spec);
         let log = store
-            .create_replica(here.spec, config)
+            .create_replica(receiver.spec, config)
             .map_err(|e| fault("creating", e))?;
-        for index in 1..=here.committed {
-            let node = here.at(index);
+        for index in 1..=receiver.committed {
+            let node = receiver.at(index);
             log.append_frame(&header_of(node), node.stored.clone())
                 .map_err(|e| fault("appending", e))?;
             future.adopt_node(node);
             if index % 64 == 0 {
-                settle(&store)?;
+                run_pending_work(&store)?;
             }
         }
         let mut nodes = Vec::new();
-        let mut term = here.at(here.committed).term.max(1);
+        let mut term = receiver.at(receiver.committed).term.max(1);
         let config_at = self.rng.below(3);
         for n in 0..self.rng.within(3, 20) {
             term += u64::from(self.rng.chance(10));
@@ -136,11 +136,11 @@ impl Sim {
             vote: 0,
             commit: 0,
         });
-        settle(&store)?;
+        run_pending_work(&store)?;
         log.commit_to(log.last_index());
         log.close_active(log.last_index())
             .map_err(|e| fault("closing", e))?;
-        settle(&store)?;
+        run_pending_work(&store)?;
         while let Some(seal) = store.begin_seal() {
             store.run_seal(seal).map_err(|e| fault("sealing", e))?;
         }
@@ -192,10 +192,10 @@ impl Sim {
         let middle = range.start + self.rng.below(range.end - range.start);
         let from = self.rng.pick(&[range.start, range.start, middle]);
         let len = self.rng.pick(&[700, 9_000, 1 << 20]).min(range.end - from);
-        self.ship(id, pick.segment, from, len as usize)
+        self.transfer_chunk(id, pick.segment, from, len as usize)
     }
 
-    fn ship(&mut self, id: u64, segment: usize, from: u64, len: usize) -> Check {
+    fn transfer_chunk(&mut self, id: u64, segment: usize, from: u64, len: usize) -> Check {
         let Some(incoming) = self.installs.get_mut(&id) else {
             return Ok(());
         };
@@ -232,7 +232,7 @@ impl Sim {
         self.note(format!("r{id} installed up to {}", log.last_index()));
         self.stats.installs += 1;
         let replica = &self.replicas[&id];
-        replica.check_figures(&log)?;
+        replica.check_indexes_and_offsets(&log)?;
         replica.check_terms(&log)?;
         replica.check_membership(&log)
     }
@@ -259,7 +259,7 @@ impl Sim {
     }
 }
 
-fn settle(store: &Store) -> Check {
+fn run_pending_work(store: &Store) -> Check {
     let fault = |error: Error| format!("the sender: {error}");
     loop {
         let work = store.begin_group_commit(false);
@@ -273,9 +273,9 @@ fn settle(store: &Store) -> Check {
             store.run_direct(&direct).map_err(fault)?;
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.group_commit {
-            store.run_group_commit(&cycle).map_err(fault)?;
-            store.finish_group_commit(cycle);
+        if let Some(group_commit) = work.group_commit {
+            store.run_group_commit(&group_commit).map_err(fault)?;
+            store.finish_group_commit(group_commit);
         }
     }
 }

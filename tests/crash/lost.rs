@@ -27,17 +27,17 @@ fn bench(alone: bool, clean: bool) -> (Bench, (u64, u64, i64)) {
     let mut bench = Bench::new(11);
     bench.options.alone = alone;
     bench.append_data(1, 20);
-    bench.settle();
+    bench.run_pending_work();
     bench.log().commit_to(15);
     bench.seal_all();
     bench.checkpoint();
     bench.checkpoint();
     bench.append_data(2, 10);
-    bench.settle();
+    bench.run_pending_work();
     // Leave journal records for truncated segments.
     bench.log().truncate_after(22).expect("not committed");
     bench.append_data(3, 10);
-    bench.settle();
+    bench.run_pending_work();
     let log = bench.log();
     assert!(log.segments() > 2);
     let end = (log.last_index(), log.last_chain(), log.end_offset());
@@ -78,7 +78,7 @@ fn a_directory_opens_without_some_of_its_files() {
             if known || alone {
                 bench.take(opened);
                 bench.append(4, 2);
-                bench.settle();
+                bench.run_pending_work();
                 assert_eq!(bench.log().last_index(), end.0 + 2);
             }
         }

@@ -1,11 +1,11 @@
-//! Crash points: seeded histories of a store over a disk that loses power, fails, fills and rots,
-//! each checked against an oracle that forgets nothing.
+//! Crash tests: seeded runs of a store on a disk that loses power, fails, fills up and corrupts
+//! data. Each run is checked against a reference model that records every entry.
 //!
 //! ```text
 //! cargo test -p timberline-tests --test crash                                   a few thousand crash points
 //! CRASH_SEEDS=10000 cargo test --release -p timberline-tests --test crash -- --nocapture seeds
-//! CRASH_SEEDS=4000 CRASH_STEPS=300 CRASH_DAMAGE=3 …                  short histories that end with one kind of damage
-//! CRASH_SEED=17 cargo test -p timberline-tests --test crash -- --nocapture seeds     one seed, its trace printed
+//! CRASH_SEEDS=4000 CRASH_STEPS=300 CRASH_DAMAGE=3 …                  short runs that end with one kind of damage
+//! CRASH_SEED=17 cargo test -p timberline-tests --test crash -- --nocapture seeds     one seed, with its trace
 //! ```
 
 mod compaction;
@@ -49,22 +49,22 @@ fn seeds() {
             env("CRASH_SEEDS").unwrap_or(SEEDS),
         ),
     };
-    let began = Instant::now();
+    let started = Instant::now();
     let mut stats = Stats::default();
     for seed in from..from + count {
         let outcome = sim::run(seed, &settings);
         stats.add(&outcome.stats);
-        if let Some(why) = outcome.failure {
+        if let Some(reason) = outcome.failure {
             for line in &outcome.trace {
                 eprintln!("  {line}");
             }
-            panic!("seed {seed}: {why}");
+            panic!("seed {seed}: {reason}");
         }
     }
-    let took = began.elapsed().as_secs_f64();
+    let elapsed = started.elapsed().as_secs_f64();
     eprintln!(
-        "{count} seeds in {took:.1} s, {:.0} an hour",
-        count as f64 * 3600.0 / took
+        "{count} seeds in {elapsed:.1} s, {:.0} an hour",
+        count as f64 * 3600.0 / elapsed
     );
     for (name, value) in stats.lines() {
         eprintln!("  {name:20} {value}");

@@ -13,11 +13,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_record::{Batch, BatchHeader, ProducerStamp};
 use timberline_storage::{
-    BATCHES_REMEMBERED, EntryKind, Error, FrameHeader, FramesOutcome, HardState, Log, ReplicaSpec,
+    BATCHES_TRACKED, EntryKind, Error, FrameHeader, FramesOutcome, HardState, Log, ReplicaSpec,
     SequenceCheck, chain_seed, leader_epoch,
 };
 
-use crate::transactions::Part;
+use crate::transactions::TransactionRole;
 
 /// The result of a check. The error describes the violation.
 pub(crate) type Check<T = ()> = Result<T, String>;
@@ -34,7 +34,7 @@ pub(crate) use ensure;
 
 /// The data that recovery must preserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Promise {
+pub(crate) enum Guarantee {
     /// All acknowledged entries.
     All,
     /// Entries acknowledged before the last group commit, whose corruption looks like a torn write.
@@ -61,7 +61,7 @@ pub(crate) struct Node {
     pub(crate) stored: Bytes,
     pub(crate) producer: Option<(ProducerStamp, i32)>,
     /// The entry's role in its producer's transaction.
-    pub(crate) part: Option<Part>,
+    pub(crate) transaction_role: Option<TransactionRole>,
     pub(crate) log_start: Option<i64>,
     /// Timestamps of the entry's records.
     pub(crate) timestamps: Vec<i64>,
@@ -69,7 +69,7 @@ pub(crate) struct Node {
 
 /// The state retained for one producer batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct BatchMetadata {
     pub(crate) first: i32,
     pub(crate) last: i32,
     pub(crate) base_offset: i64,
@@ -78,7 +78,7 @@ pub(crate) struct Mark {
 
 /// Maps each producer ID to its epoch, its latest batches (oldest first), and the number of earlier
 /// batches.
-pub(crate) type Producers = BTreeMap<i64, (i16, VecDeque<Mark>, usize)>;
+pub(crate) type Producers = BTreeMap<i64, (i16, VecDeque<BatchMetadata>, usize)>;
 
 /// The expected state of one replica.
 #[derive(Debug)]
@@ -103,11 +103,11 @@ pub(crate) struct Replica {
     /// The highest log start offset that a completed recovery has made durable.
     pub(crate) log_start_floor: i64,
     /// Whether the replica must exist after a crash.
-    pub(crate) born: bool,
+    pub(crate) must_exist: bool,
     /// Whether removal of the replica has begun.
     pub(crate) removed: bool,
     /// Whether the replica must be absent after a crash.
-    pub(crate) gone: bool,
+    pub(crate) must_be_absent: bool,
     /// Whether damage was injected, so that entries may be unreadable.
     pub(crate) damaged: bool,
     /// Whether the log reported that its last entry cannot be verified.
@@ -128,7 +128,7 @@ impl Replica {
             time_ms: 0,
             stored: Bytes::new(),
             producer: None,
-            part: None,
+            transaction_role: None,
             log_start: None,
             timestamps: Vec::new(),
         };
@@ -144,9 +144,9 @@ impl Replica {
             hard_acked: 0,
             commit_acked: 0,
             log_start_floor: 0,
-            born: false,
+            must_exist: false,
             removed: false,
-            gone: false,
+            must_be_absent: false,
             damaged: false,
             broken: false,
             producers: Producers::new(),
@@ -217,7 +217,7 @@ impl Replica {
             time_ms: now_ms.max(tip.time_ms),
             stored: Bytes::new(),
             producer: None,
-            part: None,
+            transaction_role: None,
             log_start: None,
             timestamps: Vec::new(),
         };
@@ -232,7 +232,7 @@ impl Replica {
                 node.stored = stored.into();
                 node.next_offset += i64::from(header.record_count);
                 node.producer = header.producer().map(|p| (p, header.record_count));
-                node.part = Part::of(batch);
+                node.transaction_role = TransactionRole::of(batch);
                 node.timestamps = timestamps.clone();
                 crc = header.crc;
             }
@@ -300,9 +300,9 @@ impl Replica {
     /// Commits entries up to `to`. If they include a membership change, the log must write a new
     /// hard state.
     pub(crate) fn commit(&mut self, to: u64) {
-        let news = self.committed as usize + 1..to as usize + 1;
+        let newly_committed = self.committed as usize + 1..to as usize + 1;
         let is_config = |&id: &NodeId| self.nodes[id].kind == EntryKind::Config;
-        if self.path[news].iter().any(is_config) {
+        if self.path[newly_committed].iter().any(is_config) {
             self.hard_versions.push(self.hard());
         }
         self.committed = to;
@@ -328,7 +328,7 @@ impl Replica {
     }
 
     /// Records the recovered hard state as version 0.
-    fn hard_is_found(&mut self, log: &Log) {
+    fn record_recovered_hard_state(&mut self, log: &Log) {
         let HardState { term, vote, .. } = log.hard_state();
         self.hard_versions = vec![(term, vote)];
         self.hard_acked = 0;
@@ -342,12 +342,12 @@ impl Replica {
             self.spec.replica
         );
         self.acked = self.acked.max(index);
-        self.born = true;
+        self.must_exist = true;
         Ok(())
     }
 
     /// Records the log's reported durability. Returns the number of newly durable entries.
-    pub(crate) fn is_acked_by(&mut self, log: &Log) -> Check<u64> {
+    pub(crate) fn record_durability(&mut self, log: &Log) -> Check<u64> {
         let reported = log.durability();
         let durable = reported.index;
         ensure!(
@@ -377,7 +377,7 @@ impl Replica {
             self.committed
         );
         self.commit_acked = self.commit_acked.max(reported.commit);
-        self.born |= version > 0;
+        self.must_exist |= version > 0;
         Ok(more)
     }
 
@@ -398,7 +398,7 @@ impl Replica {
 
     /// Checks a recovered log against all guarantees (INV-1, 2, 4, 5), then updates the model to
     /// match its entries.
-    pub(crate) fn recovered(&mut self, log: &Arc<Log>, promise: Promise) -> Check {
+    pub(crate) fn recovered(&mut self, log: &Arc<Log>, guarantee: Guarantee) -> Check {
         let id = self.spec.replica;
         let (last, chain, term) = (log.last_index(), log.last_chain(), log.last_term());
         let Some(&node) = self.by_chain.get(&(last, chain)) else {
@@ -411,9 +411,9 @@ impl Replica {
             "{id}: broken, and at the next start not any more (INV-6)"
         );
         self.broken = log.broken().is_some();
-        let acked = match promise {
-            Promise::All if log.broken().is_none() => self.acked,
-            Promise::BeforeLastGroupCommit if log.broken().is_none() => self.before_last_commit,
+        let acked = match guarantee {
+            Guarantee::All if log.broken().is_none() => self.acked,
+            Guarantee::BeforeLastGroupCommit if log.broken().is_none() => self.before_last_commit,
             _ => 0,
         };
         let acked = self.path[acked as usize];
@@ -439,10 +439,10 @@ impl Replica {
         path.reverse();
         self.path = path;
         self.recount();
-        if promise == Promise::All {
+        if guarantee == Guarantee::All {
             self.check_hard(log)?;
         }
-        self.hard_is_found(log);
+        self.record_recovered_hard_state(log);
         let commit = log.hard_state().commit;
         ensure!(
             commit <= last && log.commit_index() == commit,
@@ -455,7 +455,7 @@ impl Replica {
             self.committed
         );
         ensure!(
-            commit >= self.commit_acked || promise != Promise::All || self.damaged,
+            commit >= self.commit_acked || guarantee != Guarantee::All || self.damaged,
             "{id}: recovered commit {commit}, {} was durable",
             self.commit_acked
         );
@@ -468,14 +468,14 @@ impl Replica {
             log.durable_index()
         );
         ensure!(
-            log.log_start() >= self.log_start_floor || promise != Promise::All || self.damaged,
+            log.log_start() >= self.log_start_floor || guarantee != Guarantee::All || self.damaged,
             "{id}: log start went back from {} to {}",
             self.log_start_floor,
             log.log_start()
         );
         self.log_start_floor = log.log_start();
-        self.born = true;
-        self.check_figures(log)?;
+        self.must_exist = true;
+        self.check_indexes_and_offsets(log)?;
         self.check_terms(log)?;
         self.check_membership(log)
     }
@@ -504,7 +504,7 @@ impl Replica {
     }
 
     /// Checks the log's reported indexes and offsets.
-    pub(crate) fn check_figures(&self, log: &Log) -> Check {
+    pub(crate) fn check_indexes_and_offsets(&self, log: &Log) -> Check {
         let id = self.spec.replica;
         let reported = (
             log.last_index(),
@@ -807,12 +807,12 @@ impl Replica {
         for (&producer, (epoch, marks, before)) in &self.producers {
             for mark in marks {
                 let header = probe(template, producer, *epoch, mark.first, mark.last);
-                let answer = log.check_producer(&header);
-                let right = matches!(answer, SequenceCheck::Duplicate { index, base_offset, .. }
+                let result = log.check_producer(&header);
+                let right = matches!(result, SequenceCheck::Duplicate { index, base_offset, .. }
                     if (index, base_offset) == (mark.index, mark.base_offset));
                 ensure!(
                     right,
-                    "{}: producer {producer} repeats {mark:?} and is answered {answer:?} (INV-8)",
+                    "{}: producer {producer} repeats {mark:?} and is answered {result:?} (INV-8)",
                     self.spec.replica
                 );
             }
@@ -830,10 +830,10 @@ impl Replica {
                 expect.push((0, SequenceCheck::TooOld));
             }
             for (first, want) in expect {
-                let answer = log.check_producer(&probe(template, producer, *epoch, first, first));
+                let result = log.check_producer(&probe(template, producer, *epoch, first, first));
                 ensure!(
-                    answer == want,
-                    "{}: producer {producer} sends {first} behind {newest}: {answer:?}, must be {want:?} (INV-8)",
+                    result == want,
+                    "{}: producer {producer} sends {first} behind {newest}: {result:?}, must be {want:?} (INV-8)",
                     self.spec.replica
                 );
             }
@@ -864,16 +864,16 @@ fn apply(producers: &mut Producers, node: &Node) {
     if state.0 != stamp.epoch {
         *state = (stamp.epoch, VecDeque::new(), 0);
     }
-    if matches!(node.part, Some(Part::End { .. })) {
+    if matches!(node.transaction_role, Some(TransactionRole::End { .. })) {
         return;
     }
-    state.1.push_back(Mark {
+    state.1.push_back(BatchMetadata {
         first: stamp.base_sequence,
         last: stamp.base_sequence + count - 1,
         base_offset: node.base_offset,
         index: node.index,
     });
-    if state.1.len() > BATCHES_REMEMBERED {
+    if state.1.len() > BATCHES_TRACKED {
         state.1.pop_front();
         state.2 += 1;
     }

@@ -69,7 +69,7 @@ impl Pooled {
     }
 
     fn commit(&self, log: &Arc<Log>) -> Result<()> {
-        while let Some(cycle) = {
+        while let Some(group_commit) = {
             let work = self.store.begin_group_commit(false);
             for direct in work.direct {
                 self.store.run_direct(&direct)?;
@@ -77,8 +77,8 @@ impl Pooled {
             }
             work.group_commit
         } {
-            self.store.run_group_commit(&cycle)?;
-            self.store.finish_group_commit(cycle);
+            self.store.run_group_commit(&group_commit)?;
+            self.store.finish_group_commit(group_commit);
         }
         self.store.checkpoint_now(false)?;
         log.commit_to(log.last_index());
@@ -127,7 +127,7 @@ fn files_in_pool(disk: &FaultDisk) -> usize {
 }
 
 #[test]
-fn a_log_at_its_retention_limit_writes_into_the_files_that_it_deleted() {
+fn log_at_its_retention_limit_reuses_deleted_segments() {
     let disk = FaultDisk::new(1);
     let pooled = Pooled::on(&disk, None);
     let log = pooled.create(1, 0);
@@ -141,7 +141,7 @@ fn a_log_at_its_retention_limit_writes_into_the_files_that_it_deleted() {
 }
 
 #[test]
-fn files_go_only_to_logs_of_their_topic_that_fill_files_and_allow_it() {
+fn reuse_requires_same_topic_full_segments_and_opt_in() {
     let disk = FaultDisk::new(2);
     let pooled = Pooled::on(&disk, None);
     let (gives, sibling, other) = (
@@ -224,7 +224,7 @@ fn startup_removes_leftover_pool_files() {
 }
 
 /// Uses the real disk, because only real memory mappings reflect later writes to the file.
-fn held_bytes_stay(bug: Option<Bug>) -> bool {
+fn held_bytes_are_unchanged(bug: Option<Bug>) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let pooled = Pooled::open(RealDisk::new(), dir.path(), bug).unwrap();
     let log = pooled.create(1, 0);
@@ -240,8 +240,11 @@ fn held_bytes_stay(bug: Option<Bug>) -> bool {
 
 #[test]
 fn a_file_that_a_reader_holds_is_not_reused() {
-    assert!(held_bytes_stay(None));
-    assert!(!held_bytes_stay(Some(Bug::ReuseHeld)), "a planted mistake");
+    assert!(held_bytes_are_unchanged(None));
+    assert!(
+        !held_bytes_are_unchanged(Some(Bug::ReuseHeld)),
+        "a planted mistake"
+    );
 }
 
 /// Starts a segment in a lagging log, then removes the files that record where logs end. Returns
@@ -249,13 +252,13 @@ fn a_file_that_a_reader_holds_is_not_reused() {
 fn after_the_ends_are_lost(records: u64, bug: Option<Bug>) -> (Result<Vec<u8>>, u64) {
     let disk = FaultDisk::new(records);
     let pooled = Pooled::on(&disk, bug);
-    let (ahead, behind) = (pooled.create(1, 0), pooled.create(1, 1));
+    let (ahead, lagging) = (pooled.create(1, 0), pooled.create(1, 1));
     pooled.write(&ahead, b'a', 6 * FULL).unwrap();
     pooled.trim(&ahead).unwrap();
-    pooled.write(&behind, b'b', records).unwrap();
-    let (reused, replica) = (pooled.reused(), behind.spec().replica);
+    pooled.write(&lagging, b'b', records).unwrap();
+    let (reused, replica) = (pooled.reused(), lagging.spec().replica);
     disk.kill();
-    drop((ahead, behind, pooled));
+    drop((ahead, lagging, pooled));
     for name in ["table.0", "table.1", "journal"] {
         disk.delete_outside(&Path::new(DIR).join(name)).unwrap();
     }

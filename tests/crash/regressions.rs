@@ -99,7 +99,7 @@ impl Bench {
         }
     }
 
-    pub(crate) fn settle(&self) {
+    pub(crate) fn run_pending_work(&self) {
         let store = self.store();
         loop {
             let work = store.begin_group_commit(false);
@@ -110,9 +110,11 @@ impl Bench {
                 store.run_direct(&direct).expect("the disk is whole");
                 store.finish_direct(direct);
             }
-            if let Some(cycle) = work.group_commit {
-                store.run_group_commit(&cycle).expect("the disk is whole");
-                store.finish_group_commit(cycle);
+            if let Some(group_commit) = work.group_commit {
+                store
+                    .run_group_commit(&group_commit)
+                    .expect("the disk is whole");
+                store.finish_group_commit(group_commit);
             }
         }
     }
@@ -150,10 +152,10 @@ impl Bench {
 fn entries_after_the_checkpoint_are_recovered() {
     let mut bench = Bench::new(1);
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.checkpoint();
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.stop(false);
     bench.open();
     assert_eq!(bench.log().last_index(), 6);
@@ -164,7 +166,7 @@ fn a_checkpoint_does_not_count_a_file_whose_sync_failed_elsewhere() {
     for seed in 0..20 {
         let mut bench = Bench::new(seed);
         bench.append(1, 20);
-        bench.settle();
+        bench.run_pending_work();
         let store = bench.store();
         let mut checkpoint = store.begin_checkpoint().expect("none is under way");
         let syncs = checkpoint.take_syncs();
@@ -192,34 +194,36 @@ fn a_checkpoint_does_not_count_a_file_whose_sync_failed_elsewhere() {
 fn vote_becomes_durable_despite_a_concurrent_commit() {
     let bench = Bench::new(2);
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     let (store, log) = (bench.store(), bench.log());
     log.set_hard_state(HardState {
         term: 5,
         vote: 2,
         commit: 0,
     });
-    let cycle = store
+    let group_commit = store
         .begin_group_commit(false)
         .group_commit
         .expect("a vote waits");
     log.commit_to(2);
-    store.run_group_commit(&cycle).expect("the disk is whole");
-    store.finish_group_commit(cycle);
+    store
+        .run_group_commit(&group_commit)
+        .expect("the disk is whole");
+    store.finish_group_commit(group_commit);
     assert!(log.is_hard_state_durable());
 }
 
 #[test]
-fn what_only_the_cache_showed_is_durable_after_recovery() {
+fn recovery_makes_cached_data_durable() {
     for seed in 0..40 {
         let mut bench = Bench::new(seed);
         bench.append(1, 3);
-        bench.settle();
+        bench.run_pending_work();
         // The segment, its directory and the data directory exist only in the page cache.
         bench.stop(true);
         bench.open();
         bench.append(2, 2);
-        bench.settle();
+        bench.run_pending_work();
         bench.stop(false);
         bench.open();
         assert_eq!(bench.log().last_index(), 5, "seed {seed}");
@@ -245,7 +249,7 @@ fn interrupted_initialization_is_recoverable() {
         bench.open();
         bench.create(1);
         bench.append(1, 1);
-        bench.settle();
+        bench.run_pending_work();
         bench.stop(false);
         bench.open();
         let last = bench.log.as_ref().map(|log| log.last_index());
@@ -254,10 +258,10 @@ fn interrupted_initialization_is_recoverable() {
 }
 
 #[test]
-fn a_footer_does_not_overwrite_cut_entries_before_the_cut_is_durable() {
+fn footer_is_written_only_after_truncation_is_durable() {
     let mut bench = Bench::new(3);
     bench.append(1, 10);
-    bench.settle();
+    bench.run_pending_work();
     let log = bench.log();
     log.commit_to(5);
     bench.checkpoint();
@@ -270,12 +274,12 @@ fn a_footer_does_not_overwrite_cut_entries_before_the_cut_is_durable() {
 }
 
 #[test]
-fn a_table_without_space_is_put_off_and_nothing_is_poisoned() {
+fn checkpoint_on_a_full_disk_is_deferred_without_poisoning() {
     let mut bench = Bench::new(4);
     for id in 2..400 {
         bench.create(id);
     }
-    bench.settle();
+    bench.run_pending_work();
     let dir = Path::new(DIR);
     let total = bench.disk.total_bytes(dir).expect("the directory is there");
     let free = bench.disk.free_bytes(dir).expect("the directory is there");
@@ -294,16 +298,16 @@ fn a_table_without_space_is_put_off_and_nothing_is_poisoned() {
 }
 
 #[test]
-fn a_started_file_without_entries_does_not_end_retention_for_ever() {
+fn empty_segment_does_not_block_retention() {
     let mut bench = Bench::new(5);
     bench.append_data(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.log().commit_to(3);
     bench
         .log()
         .maybe_roll(&Ages::at(i64::MAX))
         .expect("there is space");
-    bench.settle();
+    bench.run_pending_work();
     bench.seal_all();
     bench.checkpoint();
     let rolled_at = bench.log().end_offset();
@@ -315,9 +319,9 @@ fn a_started_file_without_entries_does_not_end_retention_for_ever() {
         ..LogConfig::default()
     });
     bench.append_data(2, 40);
-    bench.settle();
+    bench.run_pending_work();
     bench.log().commit_to(43);
-    bench.settle();
+    bench.run_pending_work();
     bench.seal_all();
     let target = bench.log().retention_target(&Ages::at(1));
     assert!(target > Some(rolled_at), "{target:?} beyond {rolled_at}");
@@ -328,7 +332,7 @@ fn losing_the_newer_table_loses_no_segment() {
     for slot in 0..2 {
         let mut bench = Bench::new(6);
         bench.append_data(1, 40);
-        bench.settle();
+        bench.run_pending_work();
         bench.log().commit_to(10);
         bench.seal_all();
         bench.checkpoint();
@@ -336,7 +340,7 @@ fn losing_the_newer_table_loses_no_segment() {
         let target = bench.log().high_watermark();
         let trimmed = bench.log().append_log_start(1, target, 100);
         trimmed.expect("there is space");
-        bench.settle();
+        bench.run_pending_work();
         bench.log().commit_to(41);
         let before = bench.log().segments();
         bench.checkpoint();
@@ -356,16 +360,16 @@ fn reopened_segment_survives_loss_of_the_newer_table() {
         for slot in 0..2 {
             let mut bench = Bench::new(7);
             bench.append(1, 3);
-            bench.settle();
+            bench.run_pending_work();
             // Journal an empty segment after the entries.
             bench.log().close_active(3).expect("there is space");
-            bench.settle();
+            bench.run_pending_work();
             for _ in 0..starts {
                 bench.stop(true);
                 bench.open();
             }
             bench.append(2, 3);
-            bench.settle();
+            bench.run_pending_work();
             bench.stop(true);
             let table = format!("{DIR}/table.{slot}");
             let rotten = bench.disk.rot(Path::new(&table), 0, 1);
@@ -381,10 +385,10 @@ fn reopened_segment_survives_loss_of_the_newer_table() {
 fn journaled_frames_of_a_missing_file_break_the_log_rather_than_vanish() {
     let mut bench = Bench::new(7);
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.checkpoint();
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.stop(false);
     for path in bench.segments() {
         bench.disk.delete_outside(&path).expect("it is there");
@@ -402,7 +406,7 @@ fn unreadable_journal_sector_hides_no_later_group_commit() {
     let before = bench.store().stats().journal_position;
     for _ in 0..3 {
         bench.append(1, 1);
-        bench.settle();
+        bench.run_pending_work();
     }
     bench.stop(false);
     let sector = before % JOURNAL_BYTES_MIN / 512;
@@ -416,15 +420,15 @@ fn unreadable_journal_sector_hides_no_later_group_commit() {
 }
 
 #[test]
-fn damage_does_not_lead_to_a_tail_that_was_cut_off() {
+fn damage_does_not_restore_a_truncated_tail() {
     let mut bench = Bench::new(9);
     bench.append(1, 10);
-    bench.settle();
+    bench.run_pending_work();
     bench.log().commit_to(3);
     bench.checkpoint();
     bench.log().truncate_after(8).expect("not committed");
     bench.append(2, 2);
-    bench.settle();
+    bench.run_pending_work();
     let chain = bench.log().last_chain();
     bench.stop(false);
     let frame = frame_len(200);
@@ -442,13 +446,13 @@ fn damage_does_not_lead_to_a_tail_that_was_cut_off() {
 fn a_missing_files_damage_ends_where_the_next_file_begins() {
     let mut bench = Bench::new(10);
     bench.append_data(1, 2);
-    bench.settle();
+    bench.run_pending_work();
     bench.checkpoint();
     let file = bench.segments().remove(0);
     bench.append_data(1, 30);
-    bench.settle();
+    bench.run_pending_work();
     bench.log().commit_to(32);
-    bench.settle();
+    bench.run_pending_work();
     let next = bench.segments();
     assert!(next.len() > 1, "the log went on in another file");
     bench.stop(true);
@@ -470,16 +474,16 @@ fn a_missing_files_damage_ends_where_the_next_file_begins() {
 fn a_missing_file_that_was_empty_at_the_table_breaks_the_log() {
     let mut bench = Bench::new(11);
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.log().commit_to(3);
     bench
         .log()
         .maybe_roll(&Ages::at(i64::MAX))
         .expect("there is space");
-    bench.settle();
+    bench.run_pending_work();
     bench.checkpoint();
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.stop(true);
     let file = bench.segments().remove(1);
     bench.disk.delete_outside(&file).expect("it is there");
@@ -491,18 +495,18 @@ fn a_missing_file_that_was_empty_at_the_table_breaks_the_log() {
 fn a_broken_log_stays_broken_over_restarts() {
     let mut bench = Bench::new(12);
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.checkpoint();
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.stop(false);
     let file = bench.segments().remove(0);
     bench.disk.delete_outside(&file).expect("it is there");
     for _ in 0..3 {
         let opened = bench.try_open().expect("the directory opens");
         assert!(opened.logs[0].broken().is_some());
-        let refused = opened.logs[0].reserve(100);
-        assert!(matches!(refused, Err(Error::Poisoned { .. })));
+        let rejected = opened.logs[0].reserve(100);
+        assert!(matches!(rejected, Err(Error::Poisoned { .. })));
         bench.disk.power_loss();
     }
 }
@@ -511,7 +515,7 @@ fn a_broken_log_stays_broken_over_restarts() {
 fn missing_active_segment_is_not_reopened() {
     let mut bench = Bench::new(13);
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.log().commit_to(3);
     bench
         .log()
@@ -524,7 +528,7 @@ fn missing_active_segment_is_not_reopened() {
     let opened = bench.try_open().expect("the directory opens");
     (bench.store, bench.log) = (Some(opened.store), opened.logs.first().cloned());
     bench.append(1, 1);
-    bench.settle();
+    bench.run_pending_work();
     assert_eq!(bench.log().durable_index(), 4);
 }
 
@@ -540,7 +544,7 @@ fn lost_membership_is_reported_until_repaired() {
     bench.log().commit_to(3);
     config("lost");
     bench.append(1, 2);
-    bench.settle();
+    bench.run_pending_work();
     bench.checkpoint();
     bench.stop(false);
     // Corrupt the fourth frame's payload and leave its header intact.
@@ -564,7 +568,7 @@ fn gap_after_the_checkpoint_discards_earlier_terms() {
     let mut bench = Bench::new(15);
     bench.log().set_config(LogConfig::default());
     bench.append(1, 3);
-    bench.settle();
+    bench.run_pending_work();
     bench.log().commit_to(3);
     bench.checkpoint();
     // These entries follow the checkpoint and are synced directly, so the journal has no copy.
@@ -573,7 +577,7 @@ fn gap_after_the_checkpoint_discards_earlier_terms() {
         let appended = bench.log().append(term, EntryKind::Command, payload, 1);
         appended.expect("there is space");
     }
-    bench.settle();
+    bench.run_pending_work();
     bench.stop(false);
     let file = bench.segments().remove(0);
     // Locate the headers of the fourth and fifth frames.

@@ -16,12 +16,12 @@ use timberline_storage::bugs::Bug;
 use timberline_storage::disk::{Disk, FaultDisk, fault::Fault};
 use timberline_storage::{
     Checkpoint, CheckpointSync, DirectSync, Error, GroupCommit, JOURNAL_BYTES_MIN, Log, Opened,
-    RecoveryReport, ReplicaId, SealDue, Store, StoreOptions, WriteBack,
+    PendingSeal, RecoveryReport, ReplicaId, Store, StoreOptions, WriteBack,
 };
 use uuid::Uuid;
 
 use crate::installs::Incoming;
-use crate::oracle::{Check, Promise, Replica, ensure};
+use crate::oracle::{Check, Guarantee, Replica, ensure};
 use crate::rng::Rng;
 use crate::workload;
 
@@ -34,7 +34,7 @@ const RECOVERY_CRASHES_MAX: u64 = 4;
 /// Size of the segment pool, which is enabled in half of the simulated runs.
 const POOL_BYTES: u64 = 256 << 10;
 /// Maximum steps for draining pending work. Exceeding it indicates a livelock.
-const SETTLE_STEPS_MAX: u32 = 10_000;
+const DRAIN_STEPS_MAX: u32 = 10_000;
 
 /// The settings of a run.
 #[derive(Clone, Copy, Debug)]
@@ -96,14 +96,14 @@ pub(crate) struct Outcome {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Profile {
     /// The probability of scheduling a crash, in percent.
-    fuse: u64,
+    scheduled_crash_percent: u64,
     /// The relative probability of an immediate crash.
     crash: u64,
     /// The relative probability of starting a checkpoint. A low value lets the journal fill up.
     checkpoint: u64,
     /// The relative probability of a checkpoint step. A low value lets the journal wrap around
     /// during a checkpoint.
-    linger: u64,
+    checkpoint_step: u64,
     /// The relative probability of a group commit step. A high value makes the journal wrap
     /// quickly.
     group_commits: u64,
@@ -114,10 +114,10 @@ pub(crate) struct Profile {
 impl Profile {
     fn of(rng: &mut Rng) -> Profile {
         Profile {
-            fuse: rng.pick(&[5, 20, 60]),
+            scheduled_crash_percent: rng.pick(&[5, 20, 60]),
             crash: rng.pick(&[0, 1, 4]),
             checkpoint: rng.pick(&[24, 24, 6, 1]),
-            linger: rng.pick(&[80, 80, 20, 5]),
+            checkpoint_step: rng.pick(&[80, 80, 20, 5]),
             group_commits: rng.pick(&[110, 110, 300]),
             sizes: rng.pick(&[[60, 28, 10, 2], [30, 60, 10, 0], [90, 10, 0, 0]]),
         }
@@ -141,11 +141,11 @@ pub(crate) struct Sim {
     /// Whether an optional journal prewrite is pending.
     prewrite: bool,
     checkpoint: Option<(Checkpoint, Vec<CheckpointSync>)>,
-    seals: Vec<SealDue>,
+    seals: Vec<PendingSeal>,
     /// Incoming snapshots, by replica.
     pub(crate) installs: BTreeMap<u64, Incoming>,
     /// Replicas that were already removed when the current checkpoint began.
-    going: BTreeSet<u64>,
+    removed_before_checkpoint: BTreeSet<u64>,
     pub(crate) now_ms: i64,
     pub(crate) next_replica: u64,
     pub(crate) template: BatchHeader,
@@ -157,7 +157,7 @@ pub(crate) struct Sim {
     /// Whether the last shutdown was clean.
     clean: bool,
     /// Whether the previous recovery attempt was interrupted.
-    recovery_cut: bool,
+    recovery_interrupted: bool,
     /// Whether damage was injected into the data directory.
     pub(crate) damaged: bool,
     /// Whether the journal was damaged. Damage to its last group commit looks like a torn write.
@@ -166,7 +166,7 @@ pub(crate) struct Sim {
     pub(crate) ends_lost: bool,
     /// Whether an interrupted recovery may have handled the journal loss, so that the next recovery
     /// need not report it.
-    pub(crate) loss_was_met: bool,
+    pub(crate) loss_may_be_handled: bool,
     pub(crate) stats: Stats,
     hasher: DefaultHasher,
     trace: VecDeque<String>,
@@ -178,7 +178,7 @@ pub(crate) fn run(seed: u64, settings: &Settings) -> Outcome {
     let result = catch_unwind(AssertUnwindSafe(|| sim.history(settings)));
     let failure = match result {
         Ok(Ok(())) => None,
-        Ok(Err(why)) => Some(why),
+        Ok(Err(reason)) => Some(reason),
         Err(panic) => Some(panic_text(&*panic)),
     };
     if failure.is_some() {
@@ -245,18 +245,18 @@ impl Sim {
             checkpoint: None,
             seals: Vec::new(),
             installs: BTreeMap::new(),
-            going: BTreeSet::new(),
+            removed_before_checkpoint: BTreeSet::new(),
             now_ms: 1_000_000,
             next_replica: 0,
             template: workload::template(),
             full: false,
             failures_before: 0,
             clean: false,
-            recovery_cut: false,
+            recovery_interrupted: false,
             damaged: false,
             journal_damaged: false,
             ends_lost: false,
-            loss_was_met: false,
+            loss_may_be_handled: false,
             stats: Stats::default(),
             hasher: DefaultHasher::new(),
             trace: VecDeque::new(),
@@ -288,7 +288,7 @@ impl Sim {
     }
 
     fn history(&mut self, settings: &Settings) -> Check {
-        self.maybe_arm_fuse();
+        self.maybe_schedule_crash();
         self.open()?;
         for _ in 0..settings.steps {
             self.stats.steps += 1;
@@ -298,8 +298,8 @@ impl Sim {
         self.damage_episode(settings.damage)
     }
 
-    fn maybe_arm_fuse(&mut self) {
-        if self.rng.chance(self.profile.fuse) {
+    fn maybe_schedule_crash(&mut self) {
+        if self.rng.chance(self.profile.scheduled_crash_percent) {
             let scale = self.rng.pick(&[10, 100, 1_000, 4_000]);
             let ops = self.rng.below(scale);
             self.note(format!("fuse {ops}"));
@@ -311,16 +311,32 @@ impl Sim {
         let Profile {
             crash,
             checkpoint,
-            linger,
-            group_commits: cycles,
+            checkpoint_step: linger,
+            group_commits,
             ..
         } = self.profile;
         let weights = [
-            480, cycles, cycles, cycles, 90, checkpoint, linger, 40, 20, 6, crash, 4, 4, 3, 3, 20,
-            5, 60,
+            480,
+            group_commits,
+            group_commits,
+            group_commits,
+            90,
+            checkpoint,
+            linger,
+            40,
+            20,
+            6,
+            crash,
+            4,
+            4,
+            3,
+            3,
+            20,
+            5,
+            60,
         ];
         match self.rng.weighted(&weights) {
-            0 => self.environment(),
+            0 => self.step_workload(),
             1 => self.begin_group_commit(),
             2 => self.run_group_commit(),
             3 => self.finish_group_commit(),
@@ -334,15 +350,15 @@ impl Sim {
                 Ok(())
             }
             9 => {
-                self.maybe_arm_fuse();
+                self.maybe_schedule_crash();
                 Ok(())
             }
             10 => self.crash(),
             11 => self.plan_failure(),
             12 => self.change_capacity(),
-            13 => self.settle(),
+            13 => self.run_pending_work(),
             14 => self.close(),
-            15 => self.step_ahead(),
+            15 => self.step_optional_task(),
             17 => self.step_install(),
             _ => self.check_all(false),
         }
@@ -353,14 +369,14 @@ impl Sim {
         if self.disk.crashed() {
             return self.crash();
         }
-        if let Some(why) = self.store().poisoned() {
-            ensure!(self.write_failed(), "poisoned without a fault: {why}");
+        if let Some(reason) = self.store().poisoned() {
+            ensure!(self.write_failed(), "poisoned without a fault: {reason}");
             self.stats.poisoned += 1;
             if self.rng.chance(25) {
                 return self.crash();
             }
         }
-        self.note_durable()
+        self.record_durable()
     }
 
     /// Whether a write or sync has failed since the store was opened.
@@ -374,22 +390,22 @@ impl Sim {
     }
 
     /// Checks that the injected faults explain the error.
-    pub(crate) fn check_error(&mut self, what: &str, error: Error) -> Check {
+    pub(crate) fn check_error(&mut self, operation: &str, error: Error) -> Check {
         let allowed = self.disk.crashed()
             || match &error {
                 Error::StorageFull { .. } => self.full || self.write_failed(),
                 Error::Poisoned { .. } => self.store().poisoned().is_some() || self.damaged,
                 _ => self.write_failed(),
             };
-        self.note(format!("{what}: {error}"));
-        ensure!(allowed, "{what}: {error}");
+        self.note(format!("{operation}: {error}"));
+        ensure!(allowed, "{operation}: {error}");
         Ok(())
     }
 
-    fn note_durable(&mut self) -> Check {
+    fn record_durable(&mut self) -> Check {
         for (id, log) in &self.logs {
             if let Some(replica) = self.replicas.get_mut(id) {
-                self.stats.acked += replica.is_acked_by(log)?;
+                self.stats.acked += replica.record_durability(log)?;
             }
         }
         Ok(())
@@ -413,22 +429,22 @@ impl Sim {
         for direct in work.direct {
             self.directs.push((direct, false));
         }
-        if let Some(cycle) = work.group_commit {
+        if let Some(group_commit) = work.group_commit {
             ensure!(self.group_commit.is_none(), "two cycles in flight");
-            self.group_commit = Some((cycle, false));
+            self.group_commit = Some((group_commit, false));
         }
         Ok(())
     }
 
     fn run_group_commit(&mut self) -> Check {
         let store = self.store();
-        let Some((cycle, ran)) = &mut self.group_commit else {
+        let Some((group_commit, ran)) = &mut self.group_commit else {
             return Ok(());
         };
         if *ran {
             return Ok(());
         }
-        match store.run_group_commit(cycle) {
+        match store.run_group_commit(group_commit) {
             Ok(()) => {
                 *ran = true;
                 self.note("ran cycle".into());
@@ -442,7 +458,7 @@ impl Sim {
     }
 
     fn finish_group_commit(&mut self) -> Check {
-        let Some((cycle, true)) = self.group_commit.take_if(|(_, ran)| *ran) else {
+        let Some((group_commit, true)) = self.group_commit.take_if(|(_, ran)| *ran) else {
             return Ok(());
         };
         let durable = |logs: &BTreeMap<u64, Arc<Log>>| -> Vec<_> {
@@ -450,7 +466,7 @@ impl Sim {
             logs.iter().map(of).collect()
         };
         let before = durable(&self.logs);
-        let updates = self.store().finish_group_commit(cycle);
+        let updates = self.store().finish_group_commit(group_commit);
         self.note(format!("finish cycle {updates:?}"));
         for (before, (id, after)) in before.iter().zip(durable(&self.logs)) {
             ensure!(
@@ -461,7 +477,7 @@ impl Sim {
         for replica in self.replicas.values_mut() {
             replica.before_last_commit = replica.acked;
         }
-        self.note_durable()?;
+        self.record_durable()?;
         for (replica, index) in updates {
             let known = self.replicas.get(&replica.0).filter(|r| !r.removed);
             ensure!(
@@ -473,7 +489,7 @@ impl Sim {
     }
 
     /// Runs optional write-back or prewriting.
-    fn step_ahead(&mut self) -> Check {
+    fn step_optional_task(&mut self) -> Check {
         if self.prewrite && self.rng.chance(50) {
             self.prewrite = false;
             return match self.store().prewrite() {
@@ -515,7 +531,7 @@ impl Sim {
         let (direct, _) = self.directs.swap_remove(at);
         store.finish_direct(direct);
         self.note("finish direct".into());
-        self.note_durable()
+        self.record_durable()
     }
 
     pub(crate) fn begin_checkpoint(&mut self) -> Check {
@@ -526,7 +542,7 @@ impl Sim {
             self.note(format!("begin {checkpoint} with {} syncs", syncs.len()));
             self.checkpoint = Some((checkpoint, syncs));
             let removed = self.replicas.iter().filter(|(_, r)| r.removed);
-            self.going = removed.map(|(&id, _)| id).collect();
+            self.removed_before_checkpoint = removed.map(|(&id, _)| id).collect();
         }
         Ok(())
     }
@@ -551,9 +567,9 @@ impl Sim {
         match store.finish_checkpoint(checkpoint) {
             Ok(()) => {
                 self.note("finish checkpoint".into());
-                for id in std::mem::take(&mut self.going) {
+                for id in std::mem::take(&mut self.removed_before_checkpoint) {
                     if let Some(replica) = self.replicas.get_mut(&id) {
-                        replica.gone = true;
+                        replica.must_be_absent = true;
                     }
                 }
                 Ok(())
@@ -627,9 +643,9 @@ impl Sim {
     }
 
     /// Runs all pending work, then checks that everything is durable.
-    pub(crate) fn settle(&mut self) -> Check {
+    pub(crate) fn run_pending_work(&mut self) -> Check {
         self.note("settle".into());
-        for _ in 0..SETTLE_STEPS_MAX {
+        for _ in 0..DRAIN_STEPS_MAX {
             if self.disk.crashed() || self.store().poisoned().is_some() {
                 return Ok(());
             }
@@ -654,7 +670,7 @@ impl Sim {
                 continue;
             }
             if work.is_empty() {
-                return self.check_settled();
+                return self.check_all_durable();
             }
             self.directs
                 .extend(work.direct.into_iter().map(|d| (d, false)));
@@ -663,8 +679,8 @@ impl Sim {
         Err("what waits never becomes durable".into())
     }
 
-    fn check_settled(&mut self) -> Check {
-        self.note_durable()?;
+    fn check_all_durable(&mut self) -> Check {
+        self.record_durable()?;
         for (id, log) in &self.logs {
             ensure!(
                 log.durable_index() == log.last_index() && log.is_hard_state_durable(),
@@ -686,7 +702,7 @@ impl Sim {
 
     /// Shuts down cleanly. Returns false if a fault interrupts the shutdown.
     pub(crate) fn try_close(&mut self) -> Check<bool> {
-        self.settle()?;
+        self.run_pending_work()?;
         if self.rng.chance(50) {
             self.store().retry_seals();
             while let Some(seal) = self.seals.pop().or_else(|| self.store().begin_seal()) {
@@ -714,7 +730,7 @@ impl Sim {
                 self.stats.clean_stops += 1;
                 self.clean = true;
                 for replica in self.replicas.values_mut() {
-                    replica.gone |= replica.removed;
+                    replica.must_be_absent |= replica.removed;
                 }
                 Ok(true)
             }
@@ -777,7 +793,7 @@ impl Sim {
     pub(crate) fn open(&mut self) -> Check {
         for attempt in 0.. {
             if attempt < RECOVERY_CRASHES_MAX {
-                self.maybe_arm_fuse();
+                self.maybe_schedule_crash();
             }
             if attempt == 0 && self.write_failed() && self.rng.chance(50) {
                 // Recovery from a failed sync must survive a crash during recovery.
@@ -790,7 +806,7 @@ impl Sim {
             if self.disk.crashed() || failed {
                 drop(outcome);
                 self.stats.crashes_in_recovery += 1;
-                self.recovery_cut = true;
+                self.recovery_interrupted = true;
                 self.end_process();
                 continue;
             }
@@ -824,8 +840,8 @@ impl Sim {
         self.stats.tables_lost += u64::from(report.table_lost);
         self.stats.files_deleted += report.files_deleted;
         let clean = std::mem::take(&mut self.clean);
-        let uncut = !std::mem::take(&mut self.recovery_cut);
-        self.ends_lost = report.ends_lost | std::mem::take(&mut self.loss_was_met);
+        let uncut = !std::mem::take(&mut self.recovery_interrupted);
+        self.ends_lost = report.ends_lost | std::mem::take(&mut self.loss_may_be_handled);
         if self.ends_lost {
             // Truncations recorded in the lost group commits are unknown.
             for replica in self.replicas.values_mut() {
@@ -894,11 +910,11 @@ impl Sim {
             );
         }
         let promise = if self.ends_lost {
-            Promise::Nothing
+            Guarantee::Nothing
         } else if self.journal_damaged {
-            Promise::BeforeLastGroupCommit
+            Guarantee::BeforeLastGroupCommit
         } else {
-            Promise::All
+            Guarantee::All
         };
         let damaged = self.damaged;
         let ids: Vec<u64> = self.replicas.keys().copied().collect();
@@ -907,9 +923,9 @@ impl Sim {
             let replica = self.replica(id);
             let Some(log) = log else {
                 let promised = match promise {
-                    Promise::All => replica.born,
-                    Promise::BeforeLastGroupCommit => replica.before_last_commit > 0,
-                    Promise::Nothing => false,
+                    Guarantee::All => replica.must_exist,
+                    Guarantee::BeforeLastGroupCommit => replica.before_last_commit > 0,
+                    Guarantee::Nothing => false,
                 };
                 let lost = promised && !replica.removed;
                 ensure!(!lost, "r{id} is lost");
@@ -917,7 +933,7 @@ impl Sim {
                 continue;
             };
             ensure!(
-                !replica.gone || promise == Promise::Nothing,
+                !replica.must_be_absent || promise == Guarantee::Nothing,
                 "r{id} was removed and came back"
             );
             replica.removed = false;
@@ -958,7 +974,7 @@ impl Sim {
             };
             let every = if self.damaged { 1 } else { 7 };
             let replica = &self.replicas[&id];
-            replica.check_figures(&log)?;
+            replica.check_indexes_and_offsets(&log)?;
             replica.check_seeks(&log, every)?;
             let skipped = replica.check_reads(&log, log.log_start(), max)?;
             replica.check_time(&log, time)?;

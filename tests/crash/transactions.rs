@@ -15,21 +15,21 @@ const PRODUCERS: u64 = 3;
 
 /// An entry's effect on its producer's transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum TransactionRole {
     Record,
     End { commits: bool },
 }
 
-impl Part {
-    pub(crate) fn of(batch: &Batch) -> Option<Part> {
+impl TransactionRole {
+    pub(crate) fn of(batch: &Batch) -> Option<TransactionRole> {
         let header = batch.header();
         let key = || batch.body().get(..9).map(<[u8]>::to_vec);
         match (header.is_transactional(), header.is_control()) {
             (false, _) => None,
-            (true, false) => Some(Part::Record),
+            (true, false) => Some(TransactionRole::Record),
             // Byte 8 is the marker type. It is the last byte of the key, which follows the record
             // length, attributes, two deltas and key length.
-            (true, true) => key().map(|bytes| Part::End {
+            (true, true) => key().map(|bytes| TransactionRole::End {
                 commits: bytes[8] == 1,
             }),
         }
@@ -48,12 +48,12 @@ struct Aborted {
 fn transactions<'a>(nodes: impl Iterator<Item = &'a Node>) -> (BTreeMap<i64, i64>, Vec<Aborted>) {
     let (mut open, mut aborted) = (BTreeMap::new(), Vec::new());
     for node in nodes {
-        let Some((part, (stamp, _))) = node.part.zip(node.producer) else {
+        let Some((part, (stamp, _))) = node.transaction_role.zip(node.producer) else {
             continue;
         };
         match part {
-            Part::Record => drop(open.entry(stamp.id).or_insert(node.base_offset)),
-            Part::End { commits } => {
+            TransactionRole::Record => drop(open.entry(stamp.id).or_insert(node.base_offset)),
+            TransactionRole::End { commits } => {
                 if let (Some(first), false) = (open.remove(&stamp.id), commits) {
                     aborted.push(Aborted {
                         producer: stamp.id,
@@ -101,21 +101,21 @@ impl Replica {
             return Ok(());
         }
         for (from, to) in [(start, stable), (start.midpoint(stable), stable)] {
-            let told = match log.may_have_aborted(from) {
+            let reported = match log.may_have_aborted(from) {
                 true => aborted_in(log, from, to).map_err(|error| format!("{id}: {error}"))?,
                 false => Vec::new(),
             };
-            let told: BTreeSet<_> = told
+            let reported: BTreeSet<_> = reported
                 .iter()
-                .map(|one| (one.producer_id, one.first))
+                .map(|item| (item.producer_id, item.first))
                 .collect();
             let want = aborted
                 .iter()
-                .filter(|one| one.marker >= from && one.first < to);
-            let want: BTreeSet<_> = want.map(|one| (one.producer, one.first)).collect();
+                .filter(|item| item.marker >= from && item.first < to);
+            let want: BTreeSet<_> = want.map(|item| (item.producer, item.first)).collect();
             ensure!(
-                told == want,
-                "{id}: void in {from}..{to} are {told:?}, must be {want:?}"
+                reported == want,
+                "{id}: void in {from}..{to} are {reported:?}, must be {want:?}"
             );
         }
         Ok(())
@@ -175,7 +175,7 @@ impl Sim {
             number: i32::from(epoch),
             commits: self.rng.chance(50),
         };
-        let others = open.iter().filter(|(one, _)| **one != producer);
+        let others = open.iter().filter(|(item, _)| **item != producer);
         let stable = others.map(|(_, first)| *first).min();
         let stable = stable.unwrap_or(self.replicas[&id].tip().next_offset + 1);
         let batch = marker_batch(&marker, open[&producer], stable, self.now_ms)?;

@@ -21,7 +21,7 @@ const REPLICAS_MAX: usize = 4;
 /// Number of producers that write to each replica.
 const PRODUCERS: u64 = 3;
 /// With a segment pool, the percentage of steps in which a log fills and deletes segments.
-const TURN_OVER: u64 = 2;
+const CHURN_PERCENT: u64 = 2;
 
 /// A batch of random records.
 pub(crate) fn batch(
@@ -58,7 +58,7 @@ pub(crate) fn template() -> BatchHeader {
 
 impl Sim {
     /// Runs one step of the simulated Raft and client workload.
-    pub(crate) fn environment(&mut self) -> Check {
+    pub(crate) fn step_workload(&mut self) -> Check {
         self.now_ms += self.rng.below(50) as i64;
         if self.replicas.is_empty() {
             return self.create_replica();
@@ -70,8 +70,8 @@ impl Sim {
         if self.replicas[&id].removed {
             return Ok(());
         }
-        if self.options.pool_bytes > 0 && self.rng.chance(TURN_OVER) {
-            return self.turn_over(id);
+        if self.options.pool_bytes > 0 && self.rng.chance(CHURN_PERCENT) {
+            return self.churn_segments(id);
         }
         match self
             .rng
@@ -95,11 +95,11 @@ impl Sim {
 
     /// Fills and deletes segments in one step, like a log at its retention limit. With separate
     /// steps, a crash would occur before any segment was reused.
-    fn turn_over(&mut self, id: u64) -> Check {
+    fn churn_segments(&mut self, id: u64) -> Check {
         type Step = fn(&mut Sim, u64) -> Check;
         let append: Step = Sim::append_batch;
         let commit: Step = |sim, id| sim.commit_up_to(id, sim.replicas[&id].acked);
-        let settle: Step = |sim, _| sim.settle();
+        let settle: Step = |sim, _| sim.run_pending_work();
         let seal: Step = |sim, _| sim.step_seal();
         let trim: Step = |sim, id| sim.trim(id, sim.replicas[&id].high_watermark());
         let begin: Step = |sim, _| sim.begin_checkpoint();
@@ -244,7 +244,7 @@ impl Sim {
         let log = self.log(id);
         let (header, node) = self.replicas[&id].next(term, kind, payload, self.now_ms);
         if self.rng.chance(10) {
-            self.send_wrong(id, &header, &node.stored)?;
+            self.send_invalid_frames(id, &header, &node.stored)?;
         }
         self.stats.sent += 1;
         Ok(log.append_frame(&header, node.stored))
@@ -252,17 +252,17 @@ impl Sim {
 
     /// Sends invalid frames, each of which must be rejected with its specific error and change
     /// nothing.
-    fn send_wrong(&mut self, id: u64, right: &FrameHeader, payload: &Bytes) -> Check {
+    fn send_invalid_frames(&mut self, id: u64, valid: &FrameHeader, payload: &Bytes) -> Check {
         let log = self.log(id);
         if log.broken().is_some() || self.store().poisoned().is_some() {
             return Ok(());
         }
-        let (mut header, mut payload) = (*right, payload.clone());
-        let what = self.rng.below(6);
-        match what {
+        let (mut header, mut payload) = (*valid, payload.clone());
+        let choice = self.rng.below(6);
+        match choice {
             0 => header.index += self.rng.within(1, 3),
-            1 if right.index > 1 => header.index -= 1,
-            2 if log.last_term() > 0 && right.kind != EntryKind::Data => {
+            1 if valid.index > 1 => header.index -= 1,
+            2 if log.last_term() > 0 && valid.kind != EntryKind::Data => {
                 header.term = log.last_term() - 1;
             }
             3 => header.chain ^= 1 << self.rng.below(64),
@@ -276,16 +276,16 @@ impl Sim {
             }
         }
         let outcome = log.append_frame(&header, payload);
-        let refused = match what {
-            0..=2 if header != *right => matches!(outcome, Err(Error::Refused(_))),
+        let rejected = match choice {
+            0..=2 if header != *valid => matches!(outcome, Err(Error::Refused(_))),
             3 | 4 => matches!(outcome, Err(Error::Diverged { .. })),
             _ => matches!(outcome, Err(Error::InvalidFrame { .. })),
         };
         ensure!(
-            refused || self.disk.crashed(),
-            "r{id}: a wrong frame ({what}) is answered {outcome:?}"
+            rejected || self.disk.crashed(),
+            "r{id}: a wrong frame ({choice}) is answered {outcome:?}"
         );
-        self.replicas[&id].check_figures(&log)
+        self.replicas[&id].check_indexes_and_offsets(&log)
     }
 
     fn append_log_start(&mut self, id: u64) -> Check {
@@ -337,13 +337,13 @@ impl Sim {
                     "r{id}: appended as {appended:?}, must be {want:?} (INV-2)"
                 );
                 self.stats.appends += 1;
-                self.replicas[&id].check_figures(&log)
+                self.replicas[&id].check_indexes_and_offsets(&log)
             }
             Err(error) => {
                 self.note(format!("r{id} append {kind:?} refused: {error}"));
                 if !self.disk.crashed() {
                     self.stats.refused += 1;
-                    self.replicas[&id].check_figures(&log)?;
+                    self.replicas[&id].check_indexes_and_offsets(&log)?;
                     if !self.replicas[&id].damaged {
                         let template = self.template;
                         self.replicas[&id].check_producers(&log, &template)?;
@@ -380,7 +380,7 @@ impl Sim {
         let log = self.log(id);
         log.commit_to(to);
         self.replica(id).commit(to);
-        self.replicas[&id].check_figures(&log)
+        self.replicas[&id].check_indexes_and_offsets(&log)
     }
 
     /// Returns a term that is valid for appends, setting the first term if necessary.
@@ -434,7 +434,7 @@ impl Sim {
         }
         self.replica(id).truncate(to);
         self.stats.truncations += 1;
-        self.replicas[&id].check_figures(&log)?;
+        self.replicas[&id].check_indexes_and_offsets(&log)?;
         if self.rng.chance(85) {
             self.set_term(id, 1)?;
             for _ in 0..self.rng.within(1, 3) {
@@ -458,7 +458,7 @@ impl Sim {
         }
         self.note(format!("r{id} roll at {}", self.now_ms));
         match log.maybe_roll(&Ages::at(self.now_ms)) {
-            Ok(()) => self.replicas[&id].check_figures(&log),
+            Ok(()) => self.replicas[&id].check_indexes_and_offsets(&log),
             Err(error) => self.check_error("rolling", error),
         }
     }

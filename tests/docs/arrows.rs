@@ -54,7 +54,7 @@ fn root() -> PathBuf {
 }
 
 #[test]
-fn crates_name_only_those_below_them() {
+fn crates_depend_only_on_lower_layers() {
     for (at, (name, allowed)) in CRATES.iter().enumerate() {
         let above: Vec<&str> = CRATES[..at].iter().map(|(name, _)| *name).collect();
         assert!(allowed.iter().all(|other| above.contains(other)), "{name}");
@@ -83,7 +83,7 @@ type ModulePath = Vec<String>;
 
 /// The paths that a file references through `crate`, `self` and `super`.
 #[derive(Default)]
-struct Names {
+struct References {
     paths: Vec<Vec<String>>,
     /// Re-exports, by final path segment.
     reexports: BTreeMap<String, Vec<String>>,
@@ -120,7 +120,7 @@ fn leaves(tree: &syn::UseTree, before: &[String], found: &mut Vec<(Vec<String>, 
     }
 }
 
-impl<'a> Visit<'a> for Names {
+impl<'a> Visit<'a> for References {
     fn visit_item_mod(&mut self, item: &'a syn::ItemMod) {
         if !is_test(&item.attrs) {
             visit::visit_item_mod(self, item);
@@ -150,22 +150,22 @@ impl<'a> Visit<'a> for Names {
 }
 
 /// Collects a crate's non-test modules, keyed by module path.
-fn modules(dir: &Path, place: &[String], all: &mut BTreeMap<ModulePath, Names>) {
+fn modules(dir: &Path, module: &[String], all: &mut BTreeMap<ModulePath, References>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();
         if name == "tests" || name.ends_with("_tests") {
             continue;
         }
-        let below = [place, std::slice::from_ref(&name)].concat();
+        let below = [module, std::slice::from_ref(&name)].concat();
         if path.is_dir() {
             modules(&path, &below, all);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let file = syn::parse_file(&std::fs::read_to_string(&path).unwrap()).unwrap();
-            let mut names = Names::default();
+            let mut names = References::default();
             names.visit_file(&file);
             let at = match name.as_str() {
-                "lib" | "mod" => place.to_vec(),
+                "lib" | "mod" => module.to_vec(),
                 _ => below,
             };
             all.insert(at, names);
@@ -175,7 +175,7 @@ fn modules(dir: &Path, place: &[String], all: &mut BTreeMap<ModulePath, Names>) 
 
 /// Resolves a path to a module, following re-exports.
 fn resolve(
-    all: &BTreeMap<ModulePath, Names>,
+    all: &BTreeMap<ModulePath, References>,
     from: &[String],
     path: &[String],
     depth: usize,
@@ -219,27 +219,27 @@ fn resolve(
 }
 
 /// Returns a module's transitive dependencies.
-fn reached<'a>(
+fn transitive_dependencies<'a>(
     arrows: &'a BTreeMap<ModulePath, BTreeSet<ModulePath>>,
     from: &ModulePath,
 ) -> BTreeSet<&'a ModulePath> {
     let mut seen = BTreeSet::new();
     let mut next: Vec<&ModulePath> = arrows[from].iter().collect();
-    while let Some(place) = next.pop() {
-        if seen.insert(place) {
-            next.extend(&arrows[place]);
+    while let Some(module) = next.pop() {
+        if seen.insert(module) {
+            next.extend(&arrows[module]);
         }
     }
     seen
 }
 
 #[test]
-fn modules_use_each_other_in_one_direction() {
+fn modules_have_no_cycles() {
     for name in ACYCLIC_CRATES {
         let mut all = BTreeMap::new();
         modules(&root().join("crates").join(name).join("src"), &[], &mut all);
         assert!(all.len() > 5, "{name}: only {} modules", all.len());
-        let to = |from: &ModulePath, names: &Names| -> BTreeSet<ModulePath> {
+        let to = |from: &ModulePath, names: &References| -> BTreeSet<ModulePath> {
             let paths = names.paths.iter().map(|path| resolve(&all, from, path, 5));
             paths.filter(|to| !to.is_empty() && to != from).collect()
         };
@@ -247,21 +247,23 @@ fn modules_use_each_other_in_one_direction() {
             .iter()
             .map(|(at, names)| (at.clone(), to(at, names)))
             .collect();
-        let reached: BTreeMap<&ModulePath, BTreeSet<&ModulePath>> =
-            arrows.keys().map(|at| (at, reached(&arrows, at))).collect();
-        for (at, there) in &reached {
-            let circle: BTreeSet<&ModulePath> = there
+        let reached: BTreeMap<&ModulePath, BTreeSet<&ModulePath>> = arrows
+            .keys()
+            .map(|at| (at, transitive_dependencies(&arrows, at)))
+            .collect();
+        for (at, dependencies) in &reached {
+            let cycle: BTreeSet<&ModulePath> = dependencies
                 .iter()
                 .copied()
                 .filter(|other| reached[other].contains(at))
                 .collect();
             // Cycles are allowed among a parent module and its descendants.
-            let parent = circle.iter().min_by_key(|place| place.len());
+            let parent = cycle.iter().min_by_key(|module| module.len());
             let is_family =
-                parent.is_none_or(|parent| circle.iter().all(|place| place.starts_with(parent)));
+                parent.is_none_or(|parent| cycle.iter().all(|module| module.starts_with(parent)));
             assert!(
                 is_family,
-                "{name}: modules use each other in a circle: {circle:?}"
+                "{name}: modules use each other in a circle: {cycle:?}"
             );
         }
     }

@@ -22,10 +22,10 @@ pub(crate) struct Watched {
     /// A sequence number assigned each time a replica is opened, unique across all replicas.
     pub(crate) opening: u64,
     /// The last commit index reported to the invariant checkers.
-    pub(crate) shown: u64,
+    pub(crate) reported_commit: u64,
     pub(crate) led: bool,
     pub(crate) is_stopped: bool,
-    pub(crate) is_quiet: bool,
+    pub(crate) is_quiescent: bool,
 }
 
 /// The replicas of one shard.
@@ -40,9 +40,9 @@ pub(crate) struct Running {
     pub(crate) store: Store,
     pub(crate) watched: BTreeMap<NodeId, Watched>,
     pub(crate) shards: Vec<Shard>,
-    pub(crate) outside: SimHost,
+    pub(crate) host: SimHost,
     /// The broker receives no metadata until this time.
-    pub(crate) deaf_until: u64,
+    pub(crate) no_metadata_until: u64,
     /// The group commit in flight, and whether it has run.
     pub(crate) group_commit: Option<(GroupCommit, bool)>,
     pub(crate) directs: BTreeMap<u64, (DirectSync, bool)>,
@@ -51,7 +51,7 @@ pub(crate) struct Running {
     /// Snapshot transfers in progress.
     pub(crate) transfers: Transfers,
     pub(crate) passes: BTreeMap<NodeId, Pass>,
-    pub(crate) turn_due: bool,
+    pub(crate) iteration_due: bool,
     /// The shards that have a send capacity check scheduled.
     pub(crate) capacity_check_due: [bool; SHARDS],
     pub(crate) flush_due: bool,
@@ -66,14 +66,14 @@ impl Running {
             store,
             watched: BTreeMap::new(),
             shards: shards.collect(),
-            outside: SimHost::default(),
-            deaf_until: 0,
+            host: SimHost::default(),
+            no_metadata_until: 0,
             group_commit: None,
             directs: BTreeMap::new(),
             checkpoint: None,
             transfers: Transfers::default(),
             passes: BTreeMap::new(),
-            turn_due: false,
+            iteration_due: false,
             capacity_check_due: [false; SHARDS],
             flush_due: false,
             poisoned: false,
@@ -101,7 +101,7 @@ pub(crate) struct Broker {
     pub(crate) disk: FaultDisk,
     pub(crate) options: StoreOptions,
     /// Number of times the broker has started, used to ignore events for its earlier processes.
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     pub(crate) running: Option<Running>,
     /// The broker is paused until this time, as if stopped by a signal.
     pub(crate) paused_until: u64,
@@ -121,7 +121,7 @@ impl Broker {
         Broker {
             disk,
             options,
-            life: 0,
+            incarnation: 0,
             running: None,
             paused_until: 0,
             slow_until: 0,

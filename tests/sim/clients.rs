@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use harness::compacted::append_keyed;
 use timberline_consensus::{NodeId, Role};
 use timberline_record::{Batch, BatchBuilder, Codec, ProducerStamp, TimestampType};
-use timberline_replica::WriteRules;
+use timberline_replica::WriteOptions;
 use timberline_storage::{ReadOutcome, ReplicaId};
 
 use crate::checker::{Check, ensure};
@@ -18,7 +18,7 @@ const OUTSTANDING_MAX: usize = 5;
 const REQUEST_TIMEOUT_MS: u64 = 400;
 
 /// A placeholder for requests whose response is ignored.
-const NOBODY: Waiting = Waiting {
+const NO_CLIENT: Waiting = Waiting {
     waiter: Waiter::NoClient,
     stamp: None,
     crc: None,
@@ -78,7 +78,7 @@ impl Producer {
         }
     }
 
-    fn room(&self, records: i32) -> bool {
+    fn has_capacity(&self, records: i32) -> bool {
         let oldest = self.outstanding.front();
         self.outstanding.len() < OUTSTANDING_MAX
             && oldest.is_none_or(|o| self.next - o.sequence < OUTSTANDING_MAX as i32)
@@ -88,12 +88,12 @@ impl Producer {
 
 impl World {
     /// Handles a request that will get no response.
-    pub(crate) fn unanswered(&mut self, node: NodeId, waiter: Waiter) {
-        let Some(place) = self.replicas.get(&node) else {
+    pub(crate) fn handle_lost_response(&mut self, node: NodeId, waiter: Waiter) {
+        let Some(location) = self.replicas.get(&node) else {
             return;
         };
-        if let Waiter::Ahead { at, number } = waiter {
-            self.refused_ahead(place.group, at, number);
+        if let Waiter::Pipelined { at, number } = waiter {
+            self.reject_pipelined(location.group, at, number);
         } else if let Waiter::Transactional { client, value } = waiter {
             self.handle_transactional_batch_response(client, value, false);
         } else if let Waiter::Marker(key) = waiter {
@@ -104,11 +104,11 @@ impl World {
             sequence,
         } = waiter
         {
-            let producer = &mut self.groups[place.group].producers[at];
+            let producer = &mut self.groups[location.group].producers[at];
             if producer.epoch == epoch {
                 let mut all = producer.outstanding.iter_mut();
-                if let Some(one) = all.find(|o| o.sequence == sequence) {
-                    one.sent = None;
+                if let Some(outstanding) = all.find(|o| o.sequence == sequence) {
+                    outstanding.sent = None;
                 }
             }
         }
@@ -119,10 +119,10 @@ impl World {
             return Ok(());
         }
         self.stats.operations += 1;
-        let delay = self.rng.within(1, self.profile.pace_ms * 2);
+        let delay = self.rng.within(1, self.profile.operation_interval_ms * 2);
         self.after(delay, Event::Client);
         let group = self.rng.below(self.groups.len() as u64) as usize;
-        let hand_overs = self.profile.hand_overs;
+        let hand_overs = self.profile.leadership_transfers;
         let weights = [400, 30, 40, 230, 40, 25, 30, hand_overs, 6, 150];
         match self.rng.weighted(&weights) {
             0 => self.produce(group),
@@ -134,19 +134,19 @@ impl World {
             6 => self.change_members(group),
             7 => self.transfer(group),
             8 => self.campaign(group),
-            _ => self.produce_ahead(group),
+            _ => self.produce_pipelined(group),
         }
     }
 
     /// Picks a replica that claims leadership, or any replica.
     pub(crate) fn leader(&mut self, group: usize) -> Option<(usize, NodeId)> {
         let mut leaders = Vec::new();
-        for (&node, place) in self.replicas.iter().filter(|(_, p)| p.group == group) {
-            let at = &self.brokers[place.broker];
+        for (&node, location) in self.replicas.iter().filter(|(_, p)| p.group == group) {
+            let at = &self.brokers[location.broker];
             let running = at.running.as_ref().filter(|r| !r.poisoned);
             let part = running.and_then(|r| r.group(node));
             if part.is_some_and(|part| part.is_leader()) && at.paused_until <= self.now {
-                leaders.push((place.broker, node));
+                leaders.push((location.broker, node));
             }
         }
         (!leaders.is_empty()).then(|| self.rng.pick(&leaders))
@@ -184,7 +184,7 @@ impl World {
             producer.next = 0;
             producer.last = None;
         }
-        if producer.room(1) {
+        if producer.has_capacity(1) {
             let stamp = ProducerStamp {
                 id: producer.id,
                 epoch: producer.epoch,
@@ -206,8 +206,10 @@ impl World {
     pub(crate) fn send_outstanding(&mut self, group: usize, at: usize) -> Check {
         let now = self.now;
         let producer = &mut self.groups[group].producers[at];
-        for one in &mut producer.outstanding {
-            one.sent.take_if(|sent| *sent + REQUEST_TIMEOUT_MS < now);
+        for outstanding in &mut producer.outstanding {
+            outstanding
+                .sent
+                .take_if(|sent| *sent + REQUEST_TIMEOUT_MS < now);
         }
         let waits = |o: &&Outstanding| o.sent.is_none();
         let mut due: Vec<(i32, Batch)> = producer
@@ -239,10 +241,10 @@ impl World {
             };
             let producer = &mut self.groups[group].producers[at];
             let mut all = producer.outstanding.iter_mut();
-            if let Some(one) = all.find(|o| o.sequence == sequence) {
-                one.sent = Some(now);
+            if let Some(outstanding) = all.find(|o| o.sequence == sequence) {
+                outstanding.sent = Some(now);
             }
-            self.write(broker, node, batch, WriteRules::default(), waiter)?;
+            self.write(broker, node, batch, WriteOptions::default(), waiter)?;
             // A rejected batch is retried along with those after it.
             let producer = &self.groups[group].producers[at];
             let mut all = producer.outstanding.iter();
@@ -259,7 +261,7 @@ impl World {
         broker: usize,
         node: NodeId,
         batch: Batch,
-        rules: WriteRules,
+        options: WriteOptions,
         waiter: Waiter,
     ) -> Check {
         let header = *batch.header();
@@ -274,7 +276,7 @@ impl World {
         });
         self.stats.proposals += 1;
         self.drive(broker, node, |shard, outside| {
-            let written = shard.write(ReplicaId(node), batch, rules, waiting, outside);
+            let written = shard.write(ReplicaId(node), batch, options, waiting, outside);
             ensure!(written.is_ok(), "n{node} leads and is not there");
             Ok(())
         })?
@@ -287,9 +289,13 @@ impl World {
         let now_ms = self.clock(0);
         let batch = self.build(None, now_ms);
         match self.leader(group) {
-            Some((broker, node)) => {
-                self.write(broker, node, batch, WriteRules::default(), Waiter::NoClient)
-            }
+            Some((broker, node)) => self.write(
+                broker,
+                node,
+                batch,
+                WriteOptions::default(),
+                Waiter::NoClient,
+            ),
             None => Ok(()),
         }
     }
@@ -304,7 +310,7 @@ impl World {
         let leads = running.and_then(|running| running.group(node));
         let term = leads.map_or(0, |group| group.term());
         self.drive(broker, node, |shard, outside| {
-            shard.command(ReplicaId(node), term, payload, NOBODY, outside);
+            shard.command(ReplicaId(node), term, payload, NO_CLIENT, outside);
         })?;
         self.check_storage(broker)
     }
@@ -312,13 +318,13 @@ impl World {
     /// Reads from a random replica. A follower serves up to its high watermark, and a poisoned
     /// broker still serves reads.
     fn read(&mut self, group: usize) -> Check {
-        let here: Vec<(NodeId, usize)> = self
+        let candidates: Vec<(NodeId, usize)> = self
             .replicas
             .iter()
             .filter(|(_, p)| p.group == group)
             .map(|(&node, p)| (node, p.broker))
             .collect();
-        let (node, broker) = self.rng.pick(&here);
+        let (node, broker) = self.rng.pick(&candidates);
         let at = &self.brokers[broker];
         let Some(running) = &at.running else {
             return Ok(());
@@ -370,15 +376,15 @@ impl World {
         };
         let running = self.brokers[broker].running.as_ref();
         let part = running.and_then(|r| r.group(node));
-        let most = part.map_or(0, |part| part.log().high_watermark());
+        let max = part.map_or(0, |part| part.log().high_watermark());
         let start = self.checker.history(group).log_start();
-        if most <= start {
+        if max <= start {
             return Ok(());
         }
-        let to = self.rng.within(start as u64, most as u64) as i64;
+        let to = self.rng.within(start as u64, max as u64) as i64;
         self.stats.trims += 1;
         self.drive(broker, node, |shard, outside| {
-            shard.trim(ReplicaId(node), Some(to), NOBODY, outside);
+            shard.trim(ReplicaId(node), Some(to), NO_CLIENT, outside);
         })?;
         self.check_storage(broker)
     }
@@ -417,13 +423,13 @@ impl World {
 
     /// Forces a replica to start an election.
     fn campaign(&mut self, group: usize) -> Check {
-        let here: Vec<(NodeId, usize)> = self
+        let candidates: Vec<(NodeId, usize)> = self
             .replicas
             .iter()
             .filter(|(_, p)| p.group == group)
             .map(|(&node, p)| (node, p.broker))
             .collect();
-        let (node, broker) = self.rng.pick(&here);
+        let (node, broker) = self.rng.pick(&candidates);
         self.drive(broker, node, |shard, _| {
             if let Some(replica) = shard.get_mut(ReplicaId(node))
                 && replica.group().role() == Role::Follower

@@ -31,7 +31,7 @@ use uuid::Uuid;
 use crate::broker::DIR;
 use crate::checker::{Check, ensure};
 use crate::lifecycle::settle;
-use expiry::Remembered;
+use expiry::ExpiryChecker;
 
 /// The default numbers of seeds, for runs that simulate days and weeks.
 const SEEDS: u64 = 60;
@@ -64,7 +64,7 @@ struct Calendar {
     /// restarted brokers to trust their computed data ages.
     calm: i64,
     /// Whether producer and group expiry are checked too.
-    remembers: bool,
+    checks_expiry: bool,
 }
 
 const DAYS: Calendar = Calendar {
@@ -78,7 +78,7 @@ const DAYS: Calendar = Calendar {
     },
     retention: 4 * HOUR,
     calm: 8 * HOUR,
-    remembers: false,
+    checks_expiry: false,
 };
 /// A segment is closed after a week and deleted after another week.
 const WEEKS: Calendar = Calendar {
@@ -88,7 +88,7 @@ const WEEKS: Calendar = Calendar {
     log: LogConfig::default,
     retention: 7 * DAY,
     calm: 15 * DAY,
-    remembers: true,
+    checks_expiry: true,
 };
 
 /// The maximum error of a record's timestamp when a majority of clocks agree.
@@ -101,9 +101,9 @@ struct Stats {
     /// Number of clock jumps that a broker eventually accepted.
     followed: u64,
     records: u64,
-    gone: u64,
+    deleted: u64,
     /// Number of producers and groups that expired on time.
-    forgotten: u64,
+    expired: u64,
 }
 
 struct Running {
@@ -118,16 +118,16 @@ struct Broker {
     disk: FaultDisk,
     running: Option<Running>,
     /// The error of the broker's wall clock.
-    off: i64,
+    skew: i64,
     /// When the clock is corrected.
     right_at: Option<i64>,
     /// How fast the broker's clocks run ahead, in parts per million.
-    fast: i64,
+    drift_ppm: i64,
     /// The broker is isolated until this time.
     alone_until: i64,
     /// The true write time of each record, by offset.
     written: Vec<i64>,
-    remembered: Remembered,
+    expiry: ExpiryChecker,
 }
 
 struct History {
@@ -137,7 +137,7 @@ struct History {
     brokers: Vec<Broker>,
     injected_bug: Option<Bug>,
     stats: Stats,
-    speaks: bool,
+    verbose: bool,
 }
 
 fn spec() -> ReplicaSpec {
@@ -151,15 +151,15 @@ fn spec() -> ReplicaSpec {
 impl Broker {
     fn steady(&self, now: i64) -> i64 {
         let since = self.running.as_ref().map_or(now, |running| running.since);
-        (now - since) + (now - since) * self.fast / 1_000_000
+        (now - since) + (now - since) * self.drift_ppm / 1_000_000
     }
 
     fn wall(&self, now: i64) -> i64 {
-        EPOCH + now + self.off + now * self.fast / 1_000_000
+        EPOCH + now + self.skew + now * self.drift_ppm / 1_000_000
     }
 
     fn is_right(&self) -> bool {
-        self.off == 0
+        self.skew == 0
     }
 
     /// The broker's view of the time.
@@ -175,34 +175,39 @@ impl Broker {
 }
 
 impl History {
-    fn new(calendar: &'static Calendar, seed: u64, planted: Option<Bug>, verbose: bool) -> History {
+    fn new(
+        calendar: &'static Calendar,
+        seed: u64,
+        injected_bug: Option<Bug>,
+        verbose: bool,
+    ) -> History {
         let mut rng = Rng::new(seed);
         let count = rng.pick(&[1, 3, 3, 5]);
         let brokers = (0..count).map(|at| Broker {
             disk: FaultDisk::new(seed.wrapping_mul(41) + at),
             running: None,
-            off: 0,
+            skew: 0,
             right_at: None,
-            fast: rng.below(61) as i64 - 30,
+            drift_ppm: rng.below(61) as i64 - 30,
             alone_until: 0,
             written: Vec::new(),
-            remembered: Remembered::default(),
+            expiry: ExpiryChecker::default(),
         });
         History {
             calendar,
             brokers: brokers.collect(),
             rng,
             now: 0,
-            injected_bug: planted,
+            injected_bug,
             stats: Stats::default(),
-            speaks: verbose,
+            verbose,
         }
     }
 
-    fn note(&self, what: impl FnOnce() -> String) {
-        if self.speaks {
+    fn note(&self, message: impl FnOnce() -> String) {
+        if self.verbose {
             let hours = self.now as f64 / HOUR as f64;
-            eprintln!("{hours:7.2} h  {}", what());
+            eprintln!("{hours:7.2} h  {}", message());
         }
     }
 
@@ -226,7 +231,7 @@ impl History {
             if self.now >= faults && !is_calm {
                 is_calm = true;
                 for broker in &mut self.brokers {
-                    (broker.off, broker.right_at, broker.alone_until) = (0, None, 0);
+                    (broker.skew, broker.right_at, broker.alone_until) = (0, None, 0);
                 }
             }
             for at in 0..self.brokers.len() {
@@ -245,9 +250,9 @@ impl History {
                 "b{at}: {old} records are too old and the log begins at {left}"
             );
             let time = broker.time(self.now);
-            if let (true, Some(running)) = (self.calendar.remembers, &broker.running) {
-                let forgotten = broker.remembered.has_forgotten(faults, &running.log, time);
-                self.stats.forgotten += forgotten.map_err(|why| format!("b{at}: {why}"))?;
+            if let (true, Some(running)) = (self.calendar.checks_expiry, &broker.running) {
+                let expired = broker.expiry.check_expired(faults, &running.log, time);
+                self.stats.expired += expired.map_err(|reason| format!("b{at}: {reason}"))?;
             }
         }
         Ok(())
@@ -297,7 +302,7 @@ impl History {
             .pick(&[MINUTE, 10 * MINUTE, 5 * HOUR, self.calendar.faults]);
         self.stats.jumps += 1;
         let broker = &mut self.brokers[at];
-        (broker.off, broker.right_at) = (off, Some(self.now + lasts));
+        (broker.skew, broker.right_at) = (off, Some(self.now + lasts));
         self.note(|| {
             format!(
                 "b{at}: its clock is {} s off, for {} s",
@@ -341,7 +346,7 @@ impl History {
     }
 
     fn start(&mut self, at: usize) -> Check {
-        let (now, planted, log_config) = (self.now, self.injected_bug, self.calendar.log);
+        let (now, injected_bug, log_config) = (self.now, self.injected_bug, self.calendar.log);
         let broker = &mut self.brokers[at];
         let disk = Arc::new(broker.disk.clone()) as Arc<dyn Disk>;
         let options = StoreOptions {
@@ -366,15 +371,15 @@ impl History {
         broker.running = Some(Running {
             store: opened.store,
             log,
-            clocks: match planted {
+            clocks: match injected_bug {
                 Some(bug) => Comparison::with_injected_bug(0, own, before, bug),
                 None => Comparison::new(0, own, before),
             },
             since: now,
         });
         let time = broker.time(now);
-        if let (true, Some(running)) = (self.calendar.remembers, &broker.running) {
-            broker.remembered.start(&running.log, time);
+        if let (true, Some(running)) = (self.calendar.checks_expiry, &broker.running) {
+            broker.expiry.start(&running.log, time);
         }
         Ok(())
     }
@@ -383,29 +388,29 @@ impl History {
     fn step(&mut self, at: usize) -> Check {
         let now = self.now;
         if self.brokers[at].right_at.is_some_and(|then| then <= now) {
-            (self.brokers[at].off, self.brokers[at].right_at) = (0, None);
+            (self.brokers[at].skew, self.brokers[at].right_at) = (0, None);
             self.note(|| format!("b{at}: its clock is set right"));
         }
         let is_alone = |broker: &Broker| broker.alone_until > now;
-        let mut heard = Vec::new();
+        let mut samples = Vec::new();
         if !is_alone(&self.brokers[at]) {
             for other in 0..self.brokers.len() {
                 if other != at && !is_alone(&self.brokers[other]) && self.rng.chance(90) {
-                    heard.push((other, self.brokers[other].wall(now), self.rng.below(400)));
+                    samples.push((other, self.brokers[other].wall(now), self.rng.below(400)));
                 }
             }
         }
         let count = self.brokers.len();
-        let leads = (heard.len() + 1) * 2 > count;
+        let leads = (samples.len() + 1) * 2 > count;
         let (steady, own) = (self.brokers[at].steady(now), self.brokers[at].wall(now));
         let Some(running) = &mut self.brokers[at].running else {
             return Ok(());
         };
-        for (other, wall, took) in heard {
-            let took = took as i64;
+        for (other, wall, elapsed) in samples {
+            let elapsed = elapsed as i64;
             running
                 .clocks
-                .record_peer_time(other as i32, wall, steady - took, steady);
+                .record_peer_time(other as i32, wall, steady - elapsed, steady);
         }
         let change = running.clocks.update(steady, own, count);
         let ages = running.clocks.ages(steady);
@@ -435,7 +440,7 @@ impl History {
         let last = running.log.last_append_time_ms();
         let agreed = steady + running.clocks.offset_ms();
         let stamp = running.clocks.append_time_ms(steady, agreed, last);
-        if of > 1 && running.clocks.is_settled() {
+        if of > 1 && running.clocks.has_majority() {
             let off = stamp - (EPOCH + now);
             ensure!(
                 off.abs() <= NEAR,
@@ -456,7 +461,7 @@ impl History {
             epoch: 0,
             base_sequence: 0,
         };
-        let producer = self.calendar.remembers.then(|| stamp_of(now));
+        let producer = self.calendar.checks_expiry.then(|| stamp_of(now));
         let batch = builder.build(producer);
         let batch = batch.map_err(|error| error.to_string())?;
         let appended = running.log.append_batch(1, &batch, stamp);
@@ -467,21 +472,21 @@ impl History {
         commit(&running.log);
         settle(&running.store)?;
         let time = broker.time(now);
-        match self.calendar.remembers {
-            true => broker.remembered.write(now, batch.header(), offset, time),
+        match self.calendar.checks_expiry {
+            true => broker.expiry.write(now, batch.header(), offset, time),
             false => Ok(()),
         }
     }
 
     fn retain(&mut self, at: usize) -> Check {
-        let (now, kept) = (self.now, self.calendar.retention);
+        let (now, retention) = (self.now, self.calendar.retention);
         let steady = self.brokers[at].steady(now);
         let broker = &mut self.brokers[at];
         let time = broker.time(now);
-        let looks = self.calendar.remembers && self.rng.chance(10);
-        if let (true, Some(running)) = (looks, &broker.running) {
-            let known = broker.remembered.check_expiry(now, &running.log, time);
-            known.map_err(|why| format!("b{at}: {why}"))?;
+        let checks_expiry = self.calendar.checks_expiry && self.rng.chance(10);
+        if let (true, Some(running)) = (checks_expiry, &broker.running) {
+            let known = broker.expiry.check_expiry(now, &running.log, time);
+            known.map_err(|reason| format!("b{at}: {reason}"))?;
         }
         let Some(running) = &broker.running else {
             return Ok(());
@@ -496,18 +501,18 @@ impl History {
         let Some(target) = log.retention_target(&ages) else {
             return Ok(());
         };
-        let gone = &broker.written[log.log_start() as usize..target as usize];
-        if let Some(young) = gone
+        let deleted = &broker.written[log.log_start() as usize..target as usize];
+        if let Some(young) = deleted
             .iter()
-            .find(|written| now - **written < kept - 2 * NEAR)
+            .find(|written| now - **written < retention - 2 * NEAR)
         {
             return Err(format!(
                 "b{at}: a record goes that is {} s old, of {} s",
                 (now - young) / SECOND,
-                kept / SECOND
+                retention / SECOND
             ));
         }
-        self.stats.gone += gone.len() as u64;
+        self.stats.deleted += deleted.len() as u64;
         let stamp = log.last_append_time_ms();
         let appended = log.append_log_start(1, target, stamp);
         appended.map_err(|error| format!("b{at}: {error}"))?;
@@ -529,10 +534,10 @@ fn commit(log: &Arc<Log>) {
 fn run(
     calendar: &'static Calendar,
     seed: u64,
-    planted: Option<Bug>,
+    injected_bug: Option<Bug>,
     verbose: bool,
 ) -> (Stats, Option<String>) {
-    let mut history = History::new(calendar, seed, planted, verbose);
+    let mut history = History::new(calendar, seed, injected_bug, verbose);
     let failure = history.run().err();
     (history.stats, failure)
 }
@@ -554,13 +559,19 @@ fn run_all(calendar: &'static Calendar, seeds: u64) -> Stats {
         all.restarts += stats.restarts;
         all.followed += stats.followed;
         all.records += stats.records;
-        all.gone += stats.gone;
-        all.forgotten += stats.forgotten;
-        failures.extend(failure.map(|why| (seed, why)));
+        all.deleted += stats.deleted;
+        all.expired += stats.expired;
+        failures.extend(failure.map(|reason| (seed, reason)));
     }
     eprintln!("{} histories: {all:?}", until - from);
     assert!(failures.is_empty(), "{failures:?}");
-    let met = [all.jumps, all.restarts, all.followed, all.records, all.gone];
+    let met = [
+        all.jumps,
+        all.restarts,
+        all.followed,
+        all.records,
+        all.deleted,
+    ];
     assert!(
         met.iter().all(|met| *met > 0) || until - from < seeds,
         "hollow: {all:?}"
@@ -576,7 +587,7 @@ fn seeds() {
 /// Uses default retention: a week for records and offsets, a day for producers.
 #[test]
 fn weeks() {
-    assert!(run_all(&WEEKS, SEEDS_OF_WEEKS).forgotten > 0);
+    assert!(run_all(&WEEKS, SEEDS_OF_WEEKS).expired > 0);
 }
 
 #[test]
@@ -585,8 +596,8 @@ fn injected_bugs_are_detected() {
         for (calendar, name) in [(&DAYS, "days"), (&WEEKS, "weeks")] {
             let failed = |seed| Some((seed, run(calendar, seed, Some(bug), false).1?));
             let found = (0..INJECTED_BUG_SEEDS).find_map(failed);
-            let (seed, how) = found.unwrap_or_else(|| panic!("{bug:?} is missed in {name}"));
-            eprintln!("  {bug:?} in {name}: seed {seed}: {how:.160}");
+            let (seed, failure) = found.unwrap_or_else(|| panic!("{bug:?} is missed in {name}"));
+            eprintln!("  {bug:?} in {name}: seed {seed}: {failure:.160}");
         }
     }
 }

@@ -33,12 +33,12 @@ const SEEDS: u64 = 20;
 #[derive(Default)]
 pub(crate) struct Compaction {
     readers: BTreeMap<usize, TableReader>,
-    pub(crate) met: BTreeMap<&'static str, u64>,
+    pub(crate) coverage: BTreeMap<&'static str, u64>,
 }
 
 impl Compaction {
-    fn count(&mut self, what: &'static str, times: u64) {
-        *self.met.entry(what).or_default() += times;
+    fn count(&mut self, event: &'static str, times: u64) {
+        *self.coverage.entry(event).or_default() += times;
     }
 }
 
@@ -149,7 +149,7 @@ impl World {
         };
         let node = log.spec().replica;
         match reader.read(log, model, self.rng.pick(&[1, 2_000, 40_000])) {
-            Ok(Err(why)) => return Err(format!("n{node}: {why}")),
+            Ok(Err(reason)) => return Err(format!("n{node}: {reason}")),
             Ok(Ok(true)) => self.compaction.count("tables that were read", 1),
             Ok(Ok(false)) | Err(Error::Uncleaned { .. }) => {
                 _ = self.compaction.readers.insert(group, reader)
@@ -180,8 +180,8 @@ impl World {
         for (log, next) in logs.iter().zip(logs.iter().cycle().skip(1)) {
             let node = log.spec().replica;
             let gone = model
-                .check_at_rest(log)
-                .map_err(|why| format!("n{node} at rest: {why}"))?;
+                .check_fully_compacted(log)
+                .map_err(|reason| format!("n{node} at rest: {reason}"))?;
             let agrees = log
                 .compaction_report()
                 .agrees_with(&next.compaction_report());
@@ -211,18 +211,18 @@ fn histories() {
         outcome
             .compaction
             .into_iter()
-            .for_each(|(what, times)| all.count(what, times));
+            .for_each(|(event, times)| all.count(event, times));
         all.count("snapshots", outcome.stats.snapshots_installed);
         failures.extend(
             outcome
                 .failure
-                .map(|why| format!("seed {seed}: {why:.600}")),
+                .map(|reason| format!("seed {seed}: {reason:.600}")),
         );
     }
-    eprintln!("{:#?}", all.met);
+    eprintln!("{:#?}", all.coverage);
     assert!(failures.is_empty(), "{failures:#?}");
     assert_eq!(
-        all.met.values().filter(|times| **times > 0).count(),
+        all.coverage.values().filter(|times| **times > 0).count(),
         8,
         "something was never met"
     );
@@ -248,7 +248,11 @@ fn a_follower_may_die_right_after_a_snapshot_has_replaced_entries() {
 
 #[test]
 fn injected_bugs_are_detected() {
-    for bug in [Bug::DropNewest, Bug::MapTellsResult, Bug::ExchangeUnsynced] {
+    for bug in [
+        Bug::DropNewest,
+        Bug::TrustMappedResult,
+        Bug::ExchangeUnsynced,
+    ] {
         let settings = Settings {
             compaction: true,
             injected_bug: Some(InjectedBug::Storage(bug)),

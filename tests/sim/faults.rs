@@ -33,7 +33,7 @@ impl World {
             0 => self.crash(broker, Some(End::Kill)),
             1 => self.crash(broker, Some(End::PowerLoss)),
             2 => self.all_lose_power(),
-            3 => self.cut_off(broker),
+            3 => self.isolate(broker),
             4 => self.cut_links(),
             5 => self.schedule_disk_crash(broker),
             6 => self.slow_disk(broker),
@@ -59,23 +59,23 @@ impl World {
     }
 
     /// Blocks a broker's inbound traffic, outbound traffic, or both.
-    fn cut_off(&mut self, broker: usize) -> Check {
-        let way = self.rng.below(3);
+    fn isolate(&mut self, broker: usize) -> Check {
+        let direction = self.rng.below(3);
         for other in 0..self.brokers.len() {
-            if way != 1 {
+            if direction != 1 {
                 self.network.block(broker, other);
             }
-            if way != 0 {
+            if direction != 0 {
                 self.network.block(other, broker);
             }
         }
-        match way {
+        match direction {
             2 => self.stats.partitions += 1,
             _ => self.stats.one_way_partitions += 1,
         }
         let now = self.now;
-        self.trace.note(now, ("cut off", broker, way), || {
-            format!("b{broker} is cut off, way {way}")
+        self.trace.note(now, ("cut off", broker, direction), || {
+            format!("b{broker} is cut off, way {direction}")
         });
         self.heal_later();
         Ok(())
@@ -102,7 +102,7 @@ impl World {
 
     /// Schedules a disk crash after a random number of operations.
     fn schedule_disk_crash(&mut self, broker: usize) -> Check {
-        if self.brokers[broker].running.is_some() && self.profile.fuse > 0 {
+        if self.brokers[broker].running.is_some() && self.profile.disk_failure_chance > 0 {
             let ops = self.rng.below(60);
             self.stats.fuses += 1;
             self.brokers[broker].disk.crash_after(ops);

@@ -13,7 +13,7 @@ const MAINTENANCE_MS: u64 = 60;
 /// may queue up.
 const SEALS: usize = 2;
 /// How long a broker may keep leading without metadata updates, in ms.
-const DEAF_MS: u64 = 4_500;
+const METADATA_OUTAGE_MS: u64 = 4_500;
 /// The maximum duration of a slow sync, in ms.
 const SLOW_MS: u64 = 900;
 
@@ -26,7 +26,7 @@ impl World {
         };
         if !running.flush_due && running.group_commit.is_none() {
             running.flush_due = true;
-            let life = at.life;
+            let life = at.incarnation;
             self.after(delay, Event::Flush(broker, life));
         }
     }
@@ -41,7 +41,7 @@ impl World {
     pub(crate) fn flush(&mut self, broker: usize) -> Check {
         let closing = self.rng.chance(10);
         let at = &mut self.brokers[broker];
-        let life = at.life;
+        let life = at.incarnation;
         let Some(running) = &mut at.running else {
             return Ok(());
         };
@@ -60,8 +60,8 @@ impl World {
                 .copied()
                 .zip(work.direct.into_iter().map(|d| (d, false))),
         );
-        let has_cycle = work.group_commit.is_some();
-        running.group_commit = work.group_commit.map(|cycle| (cycle, false));
+        let has_group_commit = work.group_commit.is_some();
+        running.group_commit = work.group_commit.map(|group_commit| (group_commit, false));
         for piece in write_back {
             if self.rng.chance(50)
                 && let Some(running) = &self.brokers[broker].running
@@ -82,7 +82,7 @@ impl World {
             let delay = self.sync_ms(broker);
             self.after(delay, Event::Direct(broker, life, id));
         }
-        if has_cycle {
+        if has_group_commit {
             let delay = self.sync_ms(broker);
             self.after(delay, Event::GroupCommit(broker, life));
         }
@@ -104,7 +104,7 @@ impl World {
     /// Runs or completes the group commit in flight.
     pub(crate) fn step_group_commit(&mut self, broker: usize) -> Check {
         let at = &mut self.brokers[broker];
-        let life = at.life;
+        let life = at.incarnation;
         let Some(running) = &mut at.running else {
             return Ok(());
         };
@@ -112,11 +112,11 @@ impl World {
             return Ok(());
         }
         let store = running.store.clone();
-        let Some((cycle, ran)) = &mut running.group_commit else {
+        let Some((group_commit, ran)) = &mut running.group_commit else {
             return Ok(());
         };
         if !*ran {
-            match store.run_group_commit(cycle) {
+            match store.run_group_commit(group_commit) {
                 Ok(()) => *ran = true,
                 Err(error) => {
                     running.group_commit = None;
@@ -128,24 +128,24 @@ impl World {
             self.after(delay, Event::GroupCommit(broker, life));
             return self.check_storage(broker);
         }
-        let Some((cycle, _)) = running.group_commit.take() else {
+        let Some((group_commit, _)) = running.group_commit.take() else {
             return Ok(());
         };
-        store.finish_group_commit(cycle);
+        store.finish_group_commit(group_commit);
         for node in running.nodes() {
             if let Some(running) = &mut self.brokers[broker].running {
                 running.touch(node);
             }
-            self.show_durable(broker, node);
+            self.report_durable(broker, node);
         }
-        self.turn_soon(broker);
+        self.schedule_iteration(broker);
         self.flush_soon(broker);
         self.check_storage(broker)
     }
 
     pub(crate) fn step_direct(&mut self, broker: usize, id: u64) -> Check {
         let at = &mut self.brokers[broker];
-        let life = at.life;
+        let life = at.incarnation;
         let Some(running) = &mut at.running else {
             return Ok(());
         };
@@ -173,7 +173,7 @@ impl World {
     pub(crate) fn begin_checkpoint(&mut self, broker: usize) {
         let delay = self.sync_ms(broker);
         let at = &mut self.brokers[broker];
-        let life = at.life;
+        let life = at.incarnation;
         let Some(running) = &mut at.running else {
             return;
         };
@@ -189,7 +189,7 @@ impl World {
     pub(crate) fn step_checkpoint(&mut self, broker: usize) -> Check {
         let delay = self.sync_ms(broker);
         let at = &mut self.brokers[broker];
-        let life = at.life;
+        let life = at.incarnation;
         let Some(running) = &mut at.running else {
             return Ok(());
         };
@@ -220,7 +220,7 @@ impl World {
     /// Runs maintenance: checkpoints, sealing, the file pool, rolling, writeback and deletions
     /// required by the metadata.
     pub(crate) fn maintenance(&mut self, broker: usize) -> Check {
-        let life = self.brokers[broker].life;
+        let life = self.brokers[broker].incarnation;
         self.after(MAINTENANCE_MS, Event::Maintenance(broker, life));
         if !self.brokers[broker].works() {
             return Ok(());
@@ -276,8 +276,8 @@ impl World {
         let Some(running) = &self.brokers[broker].running else {
             return Ok(());
         };
-        let here = self.replicas.iter();
-        let closed = here.filter(|(n, p)| p.broker == broker && !running.watched.contains_key(n));
+        let hosted = self.replicas.iter();
+        let closed = hosted.filter(|(n, p)| p.broker == broker && !running.watched.contains_key(n));
         let closed: Vec<u64> = closed.map(|(&node, _)| node).collect();
         for node in closed {
             self.stats.reopened += 1;
@@ -289,14 +289,17 @@ impl World {
     /// Occasionally refreshes the broker's view of the topics' retention settings.
     fn confirm(&mut self, broker: usize) {
         let now = self.now;
-        let goes_deaf = self.rng.chance(2).then(|| self.rng.below(DEAF_MS));
+        let outage = self
+            .rng
+            .chance(2)
+            .then(|| self.rng.below(METADATA_OUTAGE_MS));
         let hears = self.calm || self.rng.chance(40);
         if let Some(running) = &mut self.brokers[broker].running {
-            running.deaf_until = running.deaf_until.max(now + goes_deaf.unwrap_or(0));
-            if !hears || running.deaf_until > now && !self.calm {
+            running.no_metadata_until = running.no_metadata_until.max(now + outage.unwrap_or(0));
+            if !hears || running.no_metadata_until > now && !self.calm {
                 return;
             }
-            running.outside.confirmed_at = Some(now);
+            running.host.confirmed_at = Some(now);
             for (&node, watched) in &running.watched {
                 if let Some(log) = running.store.log(ReplicaId(node)) {
                     let retains = self.groups[watched.of].retains_at(now);
@@ -313,9 +316,7 @@ impl World {
         for shard in 0..SHARDS as u64 {
             // The shard number serves as the replica ID, because any ID that maps to the shard
             // selects it.
-            self.drive(broker, shard, |shard, outside| {
-                shard.housekeep(&ages, outside)
-            })?;
+            self.drive(broker, shard, |shard, host| shard.housekeep(&ages, host))?;
         }
         Ok(())
     }
@@ -324,7 +325,7 @@ impl World {
     /// detects stale leaders by the metadata revision.
     fn retire(&mut self, broker: usize) -> Check {
         let leaves = |world: &World, node: u64| {
-            let place = world.replicas[&node];
+            let location = world.replicas[&node];
             let mut others = world
                 .brokers
                 .iter()
@@ -333,11 +334,11 @@ impl World {
                     let nodes = running.watched.keys();
                     nodes.filter_map(|node| Some((*node, running.group(*node)?)))
                 });
-            place.broker == broker
-                && place.joined
+            location.broker == broker
+                && location.joined
                 && others.any(|(other, group)| {
-                    world.replicas[&other].group == place.group
-                        && group.log().membership().0 == world.groups[place.group].members.0
+                    world.replicas[&other].group == location.group
+                        && group.log().membership().0 == world.groups[location.group].members.0
                         && group.is_membership_durable()
                         && !names(group.membership(), node)
                 })
@@ -350,7 +351,7 @@ impl World {
             let Some(running) = &mut self.brokers[broker].running else {
                 return Ok(());
             };
-            running.transfers.forget(node);
+            running.transfers.remove_replica(node);
             running.passes.remove(&node);
             self.release(broker, node)?;
             let Some(running) = &mut self.brokers[broker].running else {

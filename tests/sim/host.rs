@@ -22,7 +22,7 @@ pub(crate) enum Waiter {
         sequence: i32,
     },
     /// A pipelining producer's request.
-    Ahead {
+    Pipelined {
         at: usize,
         number: u64,
     },
@@ -62,12 +62,12 @@ pub(crate) struct SimHost {
 impl SimHost {
     /// Takes the buffered output.
     pub(crate) fn take(&mut self) -> SimHost {
-        let kept = SimHost {
+        let retained = SimHost {
             now: self.now,
             confirmed_at: self.confirmed_at,
             ..SimHost::default()
         };
-        std::mem::replace(self, kept)
+        std::mem::replace(self, retained)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -103,7 +103,7 @@ impl Host for SimHost {
         self.is_confirmed_within(FRESH_MS).then_some(1)
     }
 
-    fn is_read_here(&self, _: &NodeId) -> bool {
+    fn serves_reads(&self, _: &NodeId) -> bool {
         false
     }
 

@@ -18,14 +18,14 @@ const RARE_SEEDS: u64 = 600;
 /// batch, and the next leader receiving the second batch before the retry.
 const RARE: &[InjectedBug] = &[
     InjectedBug::Consensus(ConsensusBug::AcceptAll),
-    InjectedBug::Consensus(ConsensusBug::TellCut),
+    InjectedBug::Consensus(ConsensusBug::ReportTruncated),
     InjectedBug::Consensus(ConsensusBug::ForgetProvenMembership),
     InjectedBug::Consensus(ConsensusBug::StandUnapplied),
     InjectedBug::Replica(ReplicaBug::BeginAnywhere),
 ];
 /// Storage bugs that the cluster simulation detects quickly without corrupting stored files.
 /// `tests/crash` detects the others.
-const OF_STORAGE: &[StorageBug] = &[
+const STORAGE_BUGS: &[StorageBug] = &[
     StorageBug::SkipJournalSync,
     StorageBug::SkipDirectSync,
     StorageBug::StaleLap,
@@ -45,15 +45,15 @@ const OF_STORAGE: &[StorageBug] = &[
 ];
 
 /// Returns the first seed that detects the bug, and the failure message.
-fn find(planted: InjectedBug) -> Option<(u64, String)> {
+fn find(injected_bug: InjectedBug) -> Option<(u64, String)> {
     let settings = Settings {
-        injected_bug: Some(planted),
+        injected_bug: Some(injected_bug),
         ..Settings::default()
     };
     let from = std::env::var("SIM_FROM").ok().and_then(|n| n.parse().ok());
     let from = from.unwrap_or(0);
     let finds = |seed| Some((seed, world::run(seed, &settings).failure?));
-    let seeds = match RARE.contains(&planted) {
+    let seeds = match RARE.contains(&injected_bug) {
         true => RARE_SEEDS,
         false => SEEDS,
     };
@@ -67,7 +67,7 @@ fn injected_bugs_are_detected() {
         .iter()
         .copied()
         .map(InjectedBug::Consensus);
-    let storage = OF_STORAGE.iter().copied().map(InjectedBug::Storage);
+    let storage = STORAGE_BUGS.iter().copied().map(InjectedBug::Storage);
     let replica = ReplicaBug::ALL.iter().copied().map(InjectedBug::Replica);
     let all: Vec<InjectedBug> = consensus.chain(storage).chain(replica).collect();
     let only = std::env::var("SIM_BUG").unwrap_or_default();
@@ -80,12 +80,17 @@ fn injected_bugs_are_detected() {
     std::thread::scope(|scope| {
         for _ in 0..crate::THREADS {
             scope.spawn(|| {
-                while let Some(&planted) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    match find(planted) {
-                        Some((seed, how)) => eprintln!("  {planted:?}: seed {seed}: {how:.160}"),
+                while let Some(&injected_bug) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    match find(injected_bug) {
+                        Some((seed, failure)) => {
+                            eprintln!("  {injected_bug:?}: seed {seed}: {failure:.160}")
+                        }
                         None => {
-                            eprintln!("  {planted:?}: missed");
-                            missed.lock().expect("no thread panics here").push(planted);
+                            eprintln!("  {injected_bug:?}: missed");
+                            missed
+                                .lock()
+                                .expect("no thread panics here")
+                                .push(injected_bug);
                         }
                     }
                 }

@@ -19,9 +19,9 @@ const RECOVERY_CRASHES_MAX: u64 = 3;
 /// Number of most recently committed entries that are verified after most recoveries.
 const COMPARED: u64 = 40;
 /// The maximum age of the metadata that a broker finds at startup, in ms.
-const KNOWN_MS: u64 = 6_000;
+const METADATA_AGE_MS_MAX: u64 = 6_000;
 /// The timeout for a follower to request a snapshot or its next chunk.
-const OFFERED_FOR: Duration = Duration::from_millis(1_200);
+const SNAPSHOT_OFFER_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Maximum number of group commits needed to make all pending writes durable.
 const SETTLE_MAX: u32 = 1_000;
 
@@ -69,9 +69,9 @@ impl World {
         }
         let nodes: Vec<NodeId> = self.replicas.keys().copied().collect();
         for node in nodes {
-            let place = self.replicas[&node];
-            self.show_durable(place.broker, node);
-            self.open_replica(place.broker, node)?;
+            let location = self.replicas[&node];
+            self.report_durable(location.broker, node);
+            self.open_replica(location.broker, node)?;
         }
         Ok(())
     }
@@ -128,10 +128,10 @@ impl World {
         let watched = Watched {
             of: group,
             opening: self.openings,
-            shown: 0,
+            reported_commit: 0,
             led: false,
             is_stopped: false,
-            is_quiet: false,
+            is_quiescent: false,
         };
         if let Some(running) = &mut self.brokers[broker].running {
             running.watched.insert(node, watched);
@@ -153,7 +153,7 @@ impl World {
 
     fn settings(&self, broker: usize) -> Settings {
         Settings {
-            offered_for: OFFERED_FOR,
+            snapshot_offer_timeout: SNAPSHOT_OFFER_TIMEOUT,
             bug: match self.settings.injected_bug {
                 Some(InjectedBug::Replica(bug)) => Some(bug),
                 _ => None,
@@ -163,7 +163,7 @@ impl World {
     }
 
     pub(crate) fn maybe_fuse(&mut self, broker: usize) {
-        if !self.calm && self.rng.chance(self.profile.fuse) {
+        if !self.calm && self.rng.chance(self.profile.disk_failure_chance) {
             let scale = self.rng.pick(&[10, 100, 1_000, 4_000]);
             let ops = self.rng.below(scale);
             self.stats.fuses += 1;
@@ -173,9 +173,9 @@ impl World {
 
     /// Starts a broker: runs recovery, which may itself crash, and opens all replicas.
     pub(crate) fn start(&mut self, broker: usize) -> Check {
-        let founding = self.replicas.is_empty();
+        let bootstrapping = self.replicas.is_empty();
         for attempt in 0.. {
-            if !founding && attempt < RECOVERY_CRASHES_MAX {
+            if !bootstrapping && attempt < RECOVERY_CRASHES_MAX {
                 self.maybe_fuse(broker);
             }
             let at = &mut self.brokers[broker];
@@ -204,13 +204,13 @@ impl World {
             "b{broker}: damage without a fault: {report:?}"
         );
         let at = &mut self.brokers[broker];
-        at.life += 1;
-        let life = at.life;
+        at.incarnation += 1;
+        let life = at.incarnation;
         let settings = self.settings(broker);
         let running = Running::new(opened.store.clone(), settings, self.time(broker));
         self.brokers[broker].running = Some(running);
         // The metadata on the broker's disk may be stale.
-        let known_at = self.now.saturating_sub(self.rng.below(KNOWN_MS));
+        let known_at = self.now.saturating_sub(self.rng.below(METADATA_AGE_MS_MAX));
         let now = self.now;
         self.trace.note(now, ("start", broker, life), || {
             format!("b{broker} starts, life {life}: {report:?}")
@@ -225,16 +225,16 @@ impl World {
             }
             let retains = self.groups[self.replicas[&node].group].retains_at(known_at);
             log.set_config(self.profile.log_config(retains));
-            self.show_recovered(broker, node, &log)?;
+            self.report_recovered(broker, node, &log)?;
         }
-        let here: Vec<NodeId> = self.replicas_of(broker);
-        for node in here {
+        let hosted: Vec<NodeId> = self.replicas_of(broker);
+        for node in hosted {
             if opened.store.log(ReplicaId(node)).is_none() {
                 self.checker.missing(node)?;
-                if let Err(why) = self.make(broker, node) {
+                if let Err(error) = self.make(broker, node) {
                     ensure!(
                         self.brokers[broker].disk.crashed() || self.brokers[broker].write_failed(),
-                        "{why}"
+                        "{error}"
                     );
                     continue;
                 }
@@ -254,18 +254,20 @@ impl World {
                 continue;
             }
             for shard in 0..SHARDS as u64 {
-                self.drive(other, shard, |shard, _| shard.returned(broker as i32))?;
+                self.drive(other, shard, |shard, _| {
+                    shard.broker_reconnected(broker as i32)
+                })?;
             }
         }
         Ok(())
     }
 
     fn replicas_of(&self, broker: usize) -> Vec<NodeId> {
-        let here = self.replicas.iter().filter(|(_, p)| p.broker == broker);
-        here.map(|(&node, _)| node).collect()
+        let hosted = self.replicas.iter().filter(|(_, p)| p.broker == broker);
+        hosted.map(|(&node, _)| node).collect()
     }
 
-    fn show_recovered(&mut self, broker: usize, node: NodeId, log: &Arc<Log>) -> Check {
+    fn report_recovered(&mut self, broker: usize, node: NodeId, log: &Arc<Log>) -> Check {
         let (first, last, committed) = (log.first_index(), log.last_index(), log.commit_index());
         let from = match self.rng.chance(25) {
             true => first,
@@ -328,7 +330,7 @@ impl World {
             false => self.rng.pick(&[20, 200, 1_500]),
         };
         let delay = self.rng.within(1, delay);
-        let life = self.brokers[broker].life;
+        let life = self.brokers[broker].incarnation;
         if !self.brokers[broker].kept_down {
             self.after(delay, Event::Start(broker, life));
         }
@@ -338,7 +340,7 @@ impl World {
     /// Ends the process. Pending requests get no response.
     fn end(&mut self, broker: usize) {
         let at = &mut self.brokers[broker];
-        at.life += 1;
+        at.incarnation += 1;
         at.paused_until = 0;
         let Some(mut running) = at.running.take() else {
             return;
@@ -349,23 +351,23 @@ impl World {
         self.stats.checkpoints += stats.checkpoints;
         self.stats.snapshots_interrupted += running.transfers.pulls_in_progress();
         for node in running.nodes() {
-            if let Some(place) = self.replicas.get_mut(&node)
+            if let Some(location) = self.replicas.get_mut(&node)
                 && let Some(group) = running.group(node)
             {
                 let log = group.log();
-                place.last = log.last_index();
-                self.stats.installs_unsynced += u64::from(place.installed > log.durable_index());
+                location.last = log.last_index();
+                self.stats.installs_unsynced += u64::from(location.installed > log.durable_index());
             }
         }
         for shard in &mut running.shards {
-            shard.reject_all(|| Rejection::Stopping, &mut running.outside);
+            shard.reject_all(|| Rejection::Stopping, &mut running.host);
         }
-        let waited = running.outside.take().responses;
+        let waited = running.host.take().responses;
         // Block further disk operations, because a crashed process performs no cleanup.
         at.disk.crash_after(0);
         drop(running);
         for (node, waiting, _) in waited {
-            self.unanswered(node, waiting.waiter);
+            self.handle_lost_response(node, waiting.waiter);
         }
     }
 
@@ -401,7 +403,7 @@ impl World {
                 continue;
             }
             for shard in 0..SHARDS as u64 {
-                self.drive(other, shard, |shard, _| shard.lost(dead as i32))?;
+                self.drive(other, shard, |shard, _| shard.broker_lost(dead as i32))?;
             }
         }
         Ok(())
@@ -436,22 +438,22 @@ impl World {
             return self.crash(broker, None);
         }
         if !running.poisoned
-            && let Some(why) = running.store.poisoned()
+            && let Some(error) = running.store.poisoned()
         {
             running.poisoned = true;
             for shard in &mut running.shards {
-                shard.step_down(&why, &mut running.outside);
+                shard.step_down(&error, &mut running.host);
             }
-            let waited = running.outside.take().responses;
+            let waited = running.host.take().responses;
             ensure!(
                 at.write_failed(),
-                "b{broker}: poisoned without a fault: {why}"
+                "b{broker}: poisoned without a fault: {error}"
             );
             self.stats.poisoned += 1;
-            let life = at.life;
+            let life = at.incarnation;
             let now = self.now;
             self.trace.note(now, (broker, "poisoned"), || {
-                format!("b{broker} is poisoned: {why}")
+                format!("b{broker} is poisoned: {error}")
             });
             let delay = match self.calm {
                 true => 10,
@@ -459,7 +461,7 @@ impl World {
             };
             self.after(delay, Event::Crash(broker, life));
             for (node, waiting, _) in waited {
-                self.unanswered(node, waiting.waiter);
+                self.handle_lost_response(node, waiting.waiter);
             }
         }
         Ok(())
@@ -491,9 +493,11 @@ pub(crate) fn settle(store: &Store) -> Check {
             store.run_direct(&direct).map_err(|e| e.to_string())?;
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.group_commit {
-            store.run_group_commit(&cycle).map_err(|e| e.to_string())?;
-            store.finish_group_commit(cycle);
+        if let Some(group_commit) = work.group_commit {
+            store
+                .run_group_commit(&group_commit)
+                .map_err(|e| e.to_string())?;
+            store.finish_group_commit(group_commit);
         }
         if work.ring_full
             && let Some(mut checkpoint) = store.begin_checkpoint()

@@ -24,7 +24,7 @@ use timberline_consensus::{
 };
 use timberline_record::{Batch, BatchBuilder, Codec, TimestampType};
 use timberline_replica::bugs::Bug as ReplicaBug;
-use timberline_replica::{Now, Replicas, Settings, TICK, WriteRules};
+use timberline_replica::{Now, Replicas, Settings, TICK, WriteOptions};
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{
     EntryKind, HardState, JOURNAL_BYTES_MIN, LogConfig, ReplicaId, ReplicaSpec, Store,
@@ -70,7 +70,7 @@ struct Plan {
     /// Whether the last broker's link has a tenth of the bandwidth.
     has_slow_follower: bool,
     /// Whether the priority connection has free send capacity.
-    has_priority_room: bool,
+    has_priority_capacity: bool,
 }
 
 impl Plan {
@@ -88,11 +88,11 @@ impl Plan {
             large,
             batch_bytes: each.max(8 << 10),
             has_slow_follower: rng.chance(30),
-            has_priority_room: rng.chance(50),
+            has_priority_capacity: rng.chance(50),
         }
     }
 
-    fn carries(&self, to: usize) -> u64 {
+    fn bandwidth(&self, to: usize) -> u64 {
         match self.has_slow_follower && to == BROKERS - 1 {
             true => self.bytes_per_ms / 10,
             false => self.bytes_per_ms,
@@ -103,7 +103,7 @@ impl Plan {
 struct Broker {
     store: Store,
     replicas: Replicas<SimHost>,
-    outside: SimHost,
+    host: SimHost,
     /// The time at which the current sync completes, in ms.
     synced_at: u64,
 }
@@ -113,7 +113,7 @@ struct History {
     now: u64,
     epoch: Instant,
     brokers: Vec<Broker>,
-    ways: BTreeMap<(usize, usize), BulkLink>,
+    links: BTreeMap<(usize, usize), BulkLink>,
     /// Messages in transit, by arrival time and sequence number.
     wire: BTreeMap<(u64, u64), (usize, usize, Envelope)>,
     sent: u64,
@@ -123,18 +123,18 @@ struct History {
     waiting: Vec<Vec<u64>>,
     batch: Batch,
     small: Batch,
-    figures: Figures,
+    measurements: Measurements,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Figures {
+struct Measurements {
     acked_bytes: u64,
     /// The low-rate producer's maximum latency in ms.
     longest_wait: u64,
     small_acked: u64,
     /// The number of entries sent, and how many of them were retransmissions.
     entries: u64,
-    again: u64,
+    retransmitted: u64,
 }
 
 fn node(group: usize, broker: usize) -> NodeId {
@@ -151,7 +151,7 @@ fn batch_of(bytes: usize) -> Batch {
 }
 
 impl History {
-    fn new(seed: u64, planted: InjectedBug) -> Result<History, String> {
+    fn new(seed: u64, injected_bug: InjectedBug) -> Result<History, String> {
         let mut rng = Rng::new(seed);
         let plan = Plan::of(&mut rng);
         let epoch = Instant::now();
@@ -160,14 +160,14 @@ impl History {
             now: 0,
             epoch,
             brokers: Vec::new(),
-            ways: BTreeMap::new(),
+            links: BTreeMap::new(),
             wire: BTreeMap::new(),
             sent: 0,
             highest: BTreeMap::new(),
             waiting: vec![Vec::new(); plan.large + 1],
             batch: batch_of(plan.batch_bytes),
             small: batch_of(200),
-            figures: Figures::default(),
+            measurements: Measurements::default(),
         };
         for broker in 0..BROKERS {
             let disk = Arc::new(FaultDisk::new(seed + broker as u64)) as Arc<dyn Disk>;
@@ -179,18 +179,18 @@ impl History {
             };
             let opened = Store::open(disk, Path::new(DIR), options).map_err(|e| e.to_string())?;
             let mut settings = Settings::new(broker as i32, Timing::default());
-            if let InjectedBug::Replica(bug) = planted {
+            if let InjectedBug::Replica(bug) = injected_bug {
                 settings.bug = Some(bug);
             }
             history.brokers.push(Broker {
                 store: opened.store,
                 replicas: Replicas::new(settings, history.time()),
-                outside: SimHost::default(),
+                host: SimHost::default(),
                 synced_at: 0,
             });
         }
         for group in 0..=plan.large {
-            history.found(group, planted)?;
+            history.bootstrap(group, injected_bug)?;
         }
         Ok(history)
     }
@@ -204,7 +204,7 @@ impl History {
         }
     }
 
-    fn found(&mut self, group: usize, planted: InjectedBug) -> Check {
+    fn bootstrap(&mut self, group: usize, injected_bug: InjectedBug) -> Check {
         let topic = Uuid::from_u128(7 + group as u128);
         let members = (0..BROKERS).map(|broker| Member {
             node: node(group, broker),
@@ -234,7 +234,7 @@ impl History {
                 seed: 1,
                 timing: Timing::default(),
             };
-            let opened = match planted {
+            let opened = match injected_bug {
                 InjectedBug::Consensus(bug) => Group::open_with_injected_bug(options, log, bug),
                 _ => Group::open(options, log),
             };
@@ -247,19 +247,19 @@ impl History {
         Ok(())
     }
 
-    fn run(&mut self) -> Result<Figures, String> {
+    fn run(&mut self) -> Result<Measurements, String> {
         let mut terms = Vec::new();
         while self.now < WARM_UP + MEASURED {
             if self.now == WARM_UP {
-                self.figures = Figures::default();
+                self.measurements = Measurements::default();
                 terms = self.terms()?;
             }
             self.step()?;
             self.now += 1;
         }
         ensure!(self.terms()? == terms, "somebody was elected under load");
-        self.judge()?;
-        Ok(self.figures)
+        self.check_measurements()?;
+        Ok(self.measurements)
     }
 
     /// Each partition's term on its leader.
@@ -288,14 +288,14 @@ impl History {
             let messages = [envelope];
             broker
                 .replicas
-                .step(replica, from as i32, messages, &mut broker.outside);
+                .step(replica, from as i32, messages, &mut broker.host);
         }
         self.write()?;
         for at in 0..BROKERS {
             let now = self.time();
             let broker = &mut self.brokers[at];
-            broker.outside.now = self.now;
-            broker.outside.confirmed_at = Some(self.now);
+            broker.host.now = self.now;
+            broker.host.confirmed_at = Some(self.now);
             broker.replicas.begin(now);
             if self.now >= broker.synced_at {
                 settle(&broker.store)?;
@@ -305,10 +305,10 @@ impl History {
                 }
             }
             if self.now.is_multiple_of(TICK.as_millis() as u64 / 5) {
-                broker.replicas.tick(now.at, &mut broker.outside);
+                broker.replicas.tick(now.at, &mut broker.host);
             }
             while let Some(replica) = broker.replicas.next_scheduled() {
-                broker.replicas.run_iteration(replica, &mut broker.outside);
+                broker.replicas.run_iteration(replica, &mut broker.host);
             }
             self.send(at);
             self.handle_responses(at)?;
@@ -322,29 +322,29 @@ impl History {
     }
 
     fn send(&mut self, from: usize) {
-        let lacking = self.brokers[from].replicas.lacking();
+        let lacking = self.brokers[from].replicas.brokers_with_backlog();
         for to in lacking.into_iter().map(|to| to as usize) {
-            let carries = self.plan.carries(to);
-            let way = self.ways.entry((from, to)).or_default();
-            let mut room = way.room(self.now, carries);
-            if !self.plan.has_priority_room {
-                room.priority = 0;
+            let bandwidth = self.plan.bandwidth(to);
+            let link = self.links.entry((from, to)).or_default();
+            let mut capacity = link.capacity(self.now, bandwidth);
+            if !self.plan.has_priority_capacity {
+                capacity.priority = 0;
             }
             let broker = &mut self.brokers[from];
             let entries = broker
                 .replicas
-                .take_entries(to as i32, room, &mut broker.outside);
+                .take_entries(to as i32, capacity, &mut broker.host);
             for envelope in entries {
                 let bytes = envelope.payload_bytes();
-                let way = self.ways.entry((from, to)).or_default();
-                let waits = way.take(self.now, bytes, carries);
+                let link = self.links.entry((from, to)).or_default();
+                let waits = link.take(self.now, bytes, bandwidth);
                 self.count(&envelope);
                 let at = self.now + waits + self.plan.latency;
                 self.put(at, from, to, envelope);
             }
         }
         let broker = &mut self.brokers[from];
-        let beats = broker.replicas.take_heartbeat();
+        let heartbeat_due = broker.replicas.take_heartbeat();
         for (to, messages) in broker.replicas.take_messages() {
             for envelope in messages {
                 self.count(&envelope);
@@ -352,7 +352,7 @@ impl History {
                 self.put(at, from, to as usize, envelope);
             }
         }
-        if beats {
+        if heartbeat_due {
             let at = self.time().at;
             for to in (0..BROKERS).filter(|to| *to != from) {
                 let others = &mut self.brokers[to].replicas;
@@ -367,8 +367,8 @@ impl History {
         };
         let highest = self.highest.entry(envelope.to).or_default();
         for frame in &append.frames {
-            self.figures.entries += 1;
-            self.figures.again += u64::from(frame.header.index <= *highest);
+            self.measurements.entries += 1;
+            self.measurements.retransmitted += u64::from(frame.header.index <= *highest);
             *highest = frame.header.index.max(*highest);
         }
     }
@@ -378,7 +378,7 @@ impl History {
         let now = self.time();
         for group in 0..=self.plan.large {
             let is_small = group == self.plan.large;
-            let (batch, most) = match is_small {
+            let (batch, limit) = match is_small {
                 true => (&self.small, 1_000),
                 false => (&self.batch, IN_FLIGHT_MAX),
             };
@@ -392,20 +392,20 @@ impl History {
             if !leads.is_some_and(|replica| replica.group().is_caught_up()) {
                 continue;
             }
-            while self.waiting[group].len() < most {
+            while self.waiting[group].len() < limit {
                 self.waiting[group].push(self.now);
                 let waiting = Waiting {
                     waiter: Waiter::NoClient,
                     stamp: None,
                     crc: None,
                 };
-                let rules = WriteRules::default();
+                let options = WriteOptions::default();
                 let written = broker.replicas.write(
                     replica,
                     batch.clone(),
-                    rules,
+                    options,
                     waiting,
-                    &mut broker.outside,
+                    &mut broker.host,
                 );
                 ensure!(written.is_ok(), "g{group} is not there");
                 if is_small {
@@ -418,33 +418,33 @@ impl History {
 
     /// Processes the output of a broker's replicas.
     fn handle_responses(&mut self, at: usize) -> Check {
-        let told = self.brokers[at].outside.take();
-        for (node, _, outcome) in told.responses {
+        let output = self.brokers[at].host.take();
+        for (node, _, outcome) in output.responses {
             let group = (node as usize - 1) / 10;
             outcome.map_err(|why| format!("g{group} refuses a batch: {why:?}"))?;
             let written = self.waiting[group].remove(0);
             if group == self.plan.large {
                 let waited = self.now - written;
-                self.figures.small_acked += 1;
-                self.figures.longest_wait = self.figures.longest_wait.max(waited);
+                self.measurements.small_acked += 1;
+                self.measurements.longest_wait = self.measurements.longest_wait.max(waited);
             } else {
-                self.figures.acked_bytes += self.plan.batch_bytes as u64;
+                self.measurements.acked_bytes += self.plan.batch_bytes as u64;
             }
         }
-        ensure!(told.faults.is_empty(), "b{at}: {:?}", told.faults);
-        for (node, follower, cold) in told.cold {
+        ensure!(output.faults.is_empty(), "b{at}: {:?}", output.faults);
+        for (node, follower, cold) in output.cold {
             cold.run().map_err(|error| error.to_string())?;
             let broker = &mut self.brokers[at];
             let replica = ReplicaId(node);
             broker
                 .replicas
-                .cold_done(replica, follower, &mut broker.outside);
+                .cold_done(replica, follower, &mut broker.host);
         }
         Ok(())
     }
 
-    fn judge(&self) -> Check {
-        let (plan, figures) = (&self.plan, &self.figures);
+    fn check_measurements(&self) -> Check {
+        let (plan, figures) = (&self.plan, &self.measurements);
         let carried = plan.bytes_per_ms * MEASURED;
         ensure!(
             figures.acked_bytes * 10 >= carried * 8,
@@ -452,9 +452,9 @@ impl History {
             figures.acked_bytes
         );
         ensure!(
-            figures.again * 50 <= figures.entries,
+            figures.retransmitted * 50 <= figures.entries,
             "{} of {} entries are sent again: {plan:?}",
-            figures.again,
+            figures.retransmitted,
             figures.entries
         );
         // The latency bound covers a round trip, a full send queue plus one excess message, and the
@@ -478,8 +478,8 @@ enum InjectedBug {
     Replica(ReplicaBug),
 }
 
-fn run(seed: u64, planted: InjectedBug) -> Result<(Plan, Figures), String> {
-    let mut history = History::new(seed, planted)?;
+fn run(seed: u64, injected_bug: InjectedBug) -> Result<(Plan, Measurements), String> {
+    let mut history = History::new(seed, injected_bug)?;
     let figures = history.run()?;
     Ok((history.plan, figures))
 }
@@ -493,7 +493,7 @@ fn seeds() {
     for seed in from..from + count {
         match run(seed, InjectedBug::Nothing) {
             Ok((plan, figures)) => eprintln!("seed {seed}: {plan:?} {figures:?}"),
-            Err(why) => failures.push(format!("seed {seed}: {why}")),
+            Err(error) => failures.push(format!("seed {seed}: {error}")),
         }
     }
     assert!(failures.is_empty(), "{failures:#?}");
@@ -507,12 +507,12 @@ fn injected_bugs_are_detected() {
         .copied()
         .map(InjectedBug::Consensus);
     let replica = ReplicaBug::SLOW.iter().copied().map(InjectedBug::Replica);
-    for planted in consensus.chain(replica) {
+    for injected_bug in consensus.chain(replica) {
         let found =
-            (0..INJECTED_BUG_SEEDS).find_map(|seed| Some((seed, run(seed, planted).err()?)));
-        let Some((seed, how)) = found else {
-            panic!("{planted:?}: missed");
+            (0..INJECTED_BUG_SEEDS).find_map(|seed| Some((seed, run(seed, injected_bug).err()?)));
+        let Some((seed, failure)) = found else {
+            panic!("{injected_bug:?}: missed");
         };
-        eprintln!("{planted:?}: seed {seed}: {how}");
+        eprintln!("{injected_bug:?}: seed {seed}: {failure}");
     }
 }

@@ -11,9 +11,9 @@ use crate::world::World;
 /// How long a minority of brokers is kept down, in ms.
 const MINORITY_MS: u64 = 8_000;
 /// The time allowed for the cluster to converge, in ms: about forty election timeouts.
-const REST_MS: u64 = 15_000;
+const CONVERGENCE_MS: u64 = 15_000;
 /// Time within which idle groups must quiesce, in ms.
-const SILENCE_MS: u64 = 5_000;
+const QUIESCENCE_MS: u64 = 5_000;
 /// Allowed heartbeat delay in ms.
 const SLACK_MS: u64 = 15;
 /// Polling interval in ms.
@@ -54,28 +54,28 @@ impl World {
             if self.brokers[kept].running.is_none() {
                 self.start(kept)?;
             }
-            self.live_until(self.now + REST_MS, None)?;
-            let until = self.now + SILENCE_MS;
+            self.live_until(self.now + CONVERGENCE_MS, None)?;
+            let until = self.now + QUIESCENCE_MS;
             while self.now < until {
                 self.step()?;
             }
-            self.check_silence()?;
+            self.check_quiescence()?;
             self.keep_down(kept)?;
         }
-        let began = self.now;
+        let started = self.now;
         if let Some(kept) = kept {
-            self.live_until(began + MINORITY_MS, Some(kept))?;
+            self.live_until(started + MINORITY_MS, Some(kept))?;
             self.brokers[kept].kept_down = false;
             self.start(kept)?;
         }
-        self.live_until(self.now + REST_MS, None)?;
-        self.stats.liveness_ticks += (self.now - began) / 25;
-        self.check_rest()?;
+        self.live_until(self.now + CONVERGENCE_MS, None)?;
+        self.stats.liveness_ticks += (self.now - started) / 25;
+        self.check_converged()?;
         self.check_transactions()
     }
 
     /// Checks that idle groups are quiescent, unless clock skew is large enough to miss heartbeats.
-    fn check_silence(&self) -> Check {
+    fn check_quiescence(&self) -> Check {
         let ticks = &self.profile.tick_ms;
         let (quick, slow) = (ticks.iter().min(), ticks.iter().max());
         if slow.map(|ms| 4 * ms + SLACK_MS) >= quick.map(|ms| 7 * ms) {
@@ -85,7 +85,7 @@ impl World {
             if table.members.1.members().len() < 2 {
                 continue;
             }
-            let leader = self.settled_leader(at).map(|(leader, _)| leader);
+            let leader = self.caught_up_leader(at).map(|(leader, _)| leader);
             for member in table.members.1.members() {
                 let running = self.brokers[member.broker as usize].running.as_ref();
                 let part = running.and_then(|running| running.group(member.node));
@@ -105,43 +105,43 @@ impl World {
     fn keep_down(&mut self, broker: usize) -> Check {
         self.brokers[broker].kept_down = true;
         self.crash(broker, None)?;
-        self.brokers[broker].life += 1;
+        self.brokers[broker].incarnation += 1;
         Ok(())
     }
 
     /// Advances simulated time until the cluster has converged, ignoring the broker `without`.
     fn live_until(&mut self, deadline: u64, without: Option<usize>) -> Check {
-        let mut look = self.now + POLL_MS;
+        let mut next_poll = self.now + POLL_MS;
         loop {
             self.step()?;
-            if self.now < look {
+            if self.now < next_poll {
                 continue;
             }
-            look = self.now + POLL_MS;
+            next_poll = self.now + POLL_MS;
             for group in 0..self.groups.len() {
                 for at in 0..self.groups[group].producers.len() {
                     self.send_outstanding(group, at)?;
                 }
-                for at in 0..self.groups[group].ahead.len() {
-                    self.send_ahead(group, at);
+                for at in 0..self.groups[group].pipelined.len() {
+                    self.send_pipelined(group, at);
                 }
             }
-            let mut waits = self.unrest(without);
+            let mut waits = self.unconverged(without);
             if without.is_none() && waits.is_none() {
                 waits = self.open_transactions();
             }
             match waits {
                 None => return Ok(()),
-                Some(why) => ensure!(
+                Some(reason) => ensure!(
                     self.now < deadline,
-                    "no rest after a long calm, without b{without:?}: {why}"
+                    "no rest after a long calm, without b{without:?}: {reason}"
                 ),
             }
         }
     }
 
     /// Describes what has not converged yet.
-    fn unrest(&self, without: Option<usize>) -> Option<String> {
+    fn unconverged(&self, without: Option<usize>) -> Option<String> {
         for group in 0..self.groups.len() {
             let members = &self.groups[group].members.1;
             let is_up = |broker: i32| Some(broker as usize) != without;
@@ -156,8 +156,8 @@ impl World {
             if !quorum || without.is_some() && !self.know_members(group) {
                 continue;
             }
-            if let Some(why) = self.unrest_of(group, without) {
-                return Some(format!("g{group}: {why}"));
+            if let Some(reason) = self.group_unconverged(group, without) {
+                return Some(format!("g{group}: {reason}"));
             }
         }
         None
@@ -173,8 +173,8 @@ impl World {
         members.all(|m| commit(m.node, m.broker).is_none_or(|c| c >= *index))
     }
 
-    fn unrest_of(&self, group: usize, without: Option<usize>) -> Option<String> {
-        let Some((leader, committed)) = self.settled_leader(group) else {
+    fn group_unconverged(&self, group: usize, without: Option<usize>) -> Option<String> {
+        let Some((leader, committed)) = self.caught_up_leader(group) else {
             return Some(format!("no leader; {}", self.describe(group)));
         };
         if self.groups[group].members.1.is_joint() {
@@ -190,7 +190,7 @@ impl World {
                 self.groups[group].producers[at].describe()
             ));
         }
-        if let Some(waits) = self.groups[group].ahead.iter().find(|p| !p.is_done()) {
+        if let Some(waits) = self.groups[group].pipelined.iter().find(|p| !p.is_done()) {
             return Some(format!("a producer waits: {}", waits.describe()));
         }
         for member in self.groups[group].members.1.members() {
@@ -219,11 +219,11 @@ impl World {
     }
 
     /// The leader of the highest term, if it is caught up.
-    fn settled_leader(&self, group: usize) -> Option<(NodeId, u64)> {
+    fn caught_up_leader(&self, group: usize) -> Option<(NodeId, u64)> {
         let nodes = self.replicas.iter().filter(|(_, p)| p.group == group);
         nodes
-            .filter_map(|(&node, place)| {
-                let running = self.brokers[place.broker].running.as_ref()?;
+            .filter_map(|(&node, location)| {
+                let running = self.brokers[location.broker].running.as_ref()?;
                 let group = running.group(node)?;
                 let found = (group.term(), node, group.log().commit_index());
                 group.is_caught_up().then_some(found)
@@ -234,17 +234,17 @@ impl World {
 
     fn describe(&self, group: usize) -> String {
         let nodes = self.replicas.iter().filter(|(_, p)| p.group == group);
-        let of = |(node, place): (&NodeId, &crate::world::ReplicaLocation)| {
-            let running = self.brokers[place.broker].running.as_ref();
+        let of = |(node, location): (&NodeId, &crate::world::ReplicaLocation)| {
+            let running = self.brokers[location.broker].running.as_ref();
             let part = running.and_then(|r| r.group(*node));
             let view = part.map(|part| (part.view(), part.stopped().map(str::to_owned)));
-            format!("b{} n{node}: {view:?}", place.broker)
+            format!("b{} n{node}: {view:?}", location.broker)
         };
         nodes.map(of).collect::<Vec<_>>().join("; ")
     }
 
     /// Checks that all acknowledged data is present and identical on every replica.
-    fn check_rest(&mut self) -> Check {
+    fn check_converged(&mut self) -> Check {
         for running in self.brokers.iter().filter_map(|b| b.running.as_ref()) {
             self.stats.checkpoints += running.store.stats().checkpoints;
         }

@@ -84,9 +84,9 @@ fn run_all(from: u64, count: u64) -> (Stats, Vec<(u64, String)>) {
                         .lock()
                         .expect("no thread panics while it holds the sums");
                     sums.0.add(&outcome.stats);
-                    if let Some(why) = outcome.failure.or(hollow) {
-                        eprintln!("seed {seed}: {why:.600}");
-                        sums.1.push((seed, why));
+                    if let Some(reason) = outcome.failure.or(hollow) {
+                        eprintln!("seed {seed}: {reason:.600}");
+                        sums.1.push((seed, reason));
                     }
                 }
             });
@@ -132,8 +132,8 @@ fn run_one(seed: u64, settings: Settings) {
     for (name, value) in outcome.stats.lines() {
         eprintln!("  {name:20} {value}");
     }
-    if let Some(why) = outcome.failure {
-        panic!("seed {seed}: {why}");
+    if let Some(reason) = outcome.failure {
+        panic!("seed {seed}: {reason}");
     }
 }
 
@@ -145,13 +145,13 @@ fn seeds() {
     let from = env("SIM_FROM").unwrap_or(0);
     let count = env("SIM_SEEDS").unwrap_or(SEEDS);
     std::panic::set_hook(Box::new(|_| {}));
-    let began = Instant::now();
+    let started = Instant::now();
     let (stats, failures) = run_all(from, count);
     let _ = std::panic::take_hook();
-    let took = began.elapsed().as_secs_f64();
+    let elapsed = started.elapsed().as_secs_f64();
     eprintln!(
-        "{count} seeds in {took:.1} s, {:.0} an hour",
-        count as f64 * 3600.0 / took
+        "{count} seeds in {elapsed:.1} s, {:.0} an hour",
+        count as f64 * 3600.0 / elapsed
     );
     for (name, value) in stats.lines() {
         eprintln!("  {name:20} {value}");

@@ -8,7 +8,7 @@ use crate::checker::{Check, ensure};
 use crate::world::World;
 
 /// A learner's maximum lag at promotion, in entries.
-const NEAR: u64 = 30;
+const PROMOTION_LAG_MAX: u64 = 30;
 /// Maximum number of voters.
 const VOTERS_MAX: usize = 5;
 
@@ -31,7 +31,11 @@ impl World {
         }
         let last = leader.view().last_index;
         let peers = leader.peers();
-        let near = |n: NodeId| peers.iter().any(|p| p.node == n && p.matched + NEAR > last);
+        let near = |n: NodeId| {
+            peers
+                .iter()
+                .any(|p| p.node == n && p.matched + PROMOTION_LAG_MAX > last)
+        };
         let ready: Vec<Member> = members
             .learners
             .iter()
@@ -56,7 +60,7 @@ impl World {
             });
         match outcome {
             Ok(_) => self.groups[group].revision = revision,
-            Err(why) => self.check_rejection(broker, node, why)?,
+            Err(error) => self.check_rejection(broker, node, error)?,
         }
         self.check_storage(broker)
     }
@@ -67,8 +71,8 @@ impl World {
         members: &Membership,
         ready: &[Member],
     ) -> Check<Option<Vec<Change>>> {
-        let founders = self.profile.groups[group].brokers.len();
-        let least = founders.clamp(1, 2);
+        let initial_voters = self.profile.groups[group].brokers.len();
+        let min = initial_voters.clamp(1, 2);
         let (voters, learners) = (&members.voters, &members.learners);
         let learner = (!ready.is_empty()).then(|| self.rng.pick(ready));
         let voter = self.rng.pick(voters);
@@ -86,11 +90,11 @@ impl World {
             2 if learners.len() < 2 => self
                 .newcomer(group, members)?
                 .map(|m| vec![Change::AddLearner(m)]),
-            3 if voters.len() > least => Some(vec![Change::AddLearner(voter)]),
-            4 if voters.len() > founders.max(least) => Some(vec![Change::Remove(voter.node)]),
+            3 if voters.len() > min => Some(vec![Change::AddLearner(voter)]),
+            4 if voters.len() > initial_voters.max(min) => Some(vec![Change::Remove(voter.node)]),
             5 if learners.len() > 1 => {
-                let gone = self.rng.pick(learners);
-                Some(vec![Change::Remove(gone.node)])
+                let removed = self.rng.pick(learners);
+                Some(vec![Change::Remove(removed.node)])
             }
             _ => None,
         })
@@ -104,13 +108,13 @@ impl World {
             broker: broker as i32,
         };
         // Reuse a replica that was created but never joined.
-        let waiting = self.replicas.iter().find(|(node, place)| {
-            place.group == group
-                && !place.joined
+        let waiting = self.replicas.iter().find(|(node, location)| {
+            location.group == group
+                && !location.joined
                 && !members.members().iter().any(|m| m.node == **node)
         });
-        if let Some((&node, place)) = waiting {
-            return Ok(Some(member(node, place.broker)));
+        if let Some((&node, location)) = waiting {
+            return Ok(Some(member(node, location.broker)));
         }
         let taken: Vec<usize> = self
             .replicas
@@ -126,9 +130,9 @@ impl World {
         }
         let broker = self.rng.pick(&free);
         let node = self.assign_replica(group, broker);
-        if let Err(why) = self.make(broker, node) {
+        if let Err(error) = self.make(broker, node) {
             let at = &self.brokers[broker];
-            ensure!(at.disk.crashed() || at.write_failed(), "{why}");
+            ensure!(at.disk.crashed() || at.write_failed(), "{error}");
             return Ok(None);
         }
         self.open_replica(broker, node)?;

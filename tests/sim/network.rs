@@ -28,7 +28,7 @@ pub(crate) struct BulkLink {
 
 impl BulkLink {
     /// The available capacity at `now` for the given bandwidth.
-    pub(crate) fn room(&self, now: u64, bytes_per_ms: u64) -> SendCapacity {
+    pub(crate) fn capacity(&self, now: u64, bytes_per_ms: u64) -> SendCapacity {
         let waits = self.free_at.saturating_sub(now * 1_000);
         let left = (QUEUE_MS * 1_000).saturating_sub(waits);
         SendCapacity {
@@ -51,7 +51,7 @@ pub(crate) struct Network {
     /// Blocked links, as (sender, receiver).
     blocked: BTreeSet<(usize, usize)>,
     /// The links that carry log entries, keyed by sender and receiver.
-    ways: BTreeMap<(usize, usize), BulkLink>,
+    bulk_links: BTreeMap<(usize, usize), BulkLink>,
     /// Whether fault injection has stopped.
     pub(crate) calm: bool,
 }
@@ -94,7 +94,7 @@ impl Network {
 
     /// The bulk link between two brokers.
     pub(crate) fn bulk_link(&mut self, from: usize, to: usize) -> &mut BulkLink {
-        self.ways.entry((from, to)).or_default()
+        self.bulk_links.entry((from, to)).or_default()
     }
 
     pub(crate) fn block(&mut self, from: usize, to: usize) {

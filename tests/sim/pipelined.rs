@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use timberline_consensus::NodeId;
 use timberline_record::{Batch, ProducerStamp};
-use timberline_replica::{Rejection, WriteRules};
+use timberline_replica::{Rejection, WriteOptions};
 use timberline_storage::SequenceCheck;
 
 use crate::checker::{Check, ensure};
@@ -30,14 +30,14 @@ type Request = (u64, u64);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Connection {
     broker: usize,
-    life: u64,
+    incarnation: u64,
     node: NodeId,
 }
 
 /// Identifies a request by group, producer and number.
-pub(crate) type Of = (usize, usize, u64);
+pub(crate) type RequestKey = (usize, usize, u64);
 
-struct Unanswered {
+struct PendingBatch {
     batch: Batch,
     sequence: i32,
     request: Option<Request>,
@@ -47,7 +47,7 @@ struct Unanswered {
 pub(crate) struct PipelinedProducer {
     id: i64,
     next: i32,
-    batches: VecDeque<Unanswered>,
+    batches: VecDeque<PendingBatch>,
     /// Sending is paused until all in-flight batches have a response.
     drains: bool,
     /// The presumed leader.
@@ -55,7 +55,7 @@ pub(crate) struct PipelinedProducer {
     /// Arrival time of the last request, used to deliver a connection's requests in order.
     arrives: u64,
     /// Requests in transit, by broker, incarnation and request number.
-    travelling: BTreeSet<(usize, u64, u64)>,
+    in_transit: BTreeSet<(usize, u64, u64)>,
 }
 
 impl PipelinedProducer {
@@ -67,7 +67,7 @@ impl PipelinedProducer {
             drains: false,
             leader: None,
             arrives: 0,
-            travelling: BTreeSet::new(),
+            in_transit: BTreeSet::new(),
         }
     }
 
@@ -76,7 +76,10 @@ impl PipelinedProducer {
     }
 
     pub(crate) fn describe(&self) -> String {
-        let waits = self.batches.iter().map(|one| (one.sequence, one.request));
+        let waits = self
+            .batches
+            .iter()
+            .map(|pending| (pending.sequence, pending.request));
         let waits: Vec<_> = waits.collect();
         format!(
             "id {} next {} drains {} to {:?}: {waits:?}",
@@ -85,12 +88,16 @@ impl PipelinedProducer {
     }
 
     fn at(&self, number: u64) -> Option<usize> {
-        let is_it = |one: &Unanswered| one.request.is_some_and(|(request, _)| request == number);
-        self.batches.iter().position(is_it)
+        let matches_request = |pending: &PendingBatch| {
+            pending
+                .request
+                .is_some_and(|(request, _)| request == number)
+        };
+        self.batches.iter().position(matches_request)
     }
 
     /// Marks a batch for retry after a rejection or disconnect.
-    fn comes_again(&mut self, number: u64) {
+    fn mark_for_retry(&mut self, number: u64) {
         if let Some(at) = self.at(number) {
             self.batches[at].request = None;
             self.drains = true;
@@ -100,18 +107,18 @@ impl PipelinedProducer {
 
 impl World {
     /// Produces a new batch regardless of pending ones.
-    pub(crate) fn produce_ahead(&mut self, group: usize) -> Check {
-        let at = self.rng.below(self.groups[group].ahead.len() as u64) as usize;
-        if self.groups[group].ahead[at].is_done() && self.rng.chance(20) {
+    pub(crate) fn produce_pipelined(&mut self, group: usize) -> Check {
+        let at = self.rng.below(self.groups[group].pipelined.len() as u64) as usize;
+        if self.groups[group].pipelined[at].is_done() && self.rng.chance(20) {
             // Simulate a new process, whose first batches are unknown to every broker.
-            let others = self.groups[group].ahead.len() as i64;
-            let producer = &mut self.groups[group].ahead[at];
+            let others = self.groups[group].pipelined.len() as i64;
+            let producer = &mut self.groups[group].pipelined[at];
             producer.id += others;
             producer.next = 0;
             producer.leader = None;
         }
         for _ in 0..self.rng.within(1, 3) {
-            let producer = &self.groups[group].ahead[at];
+            let producer = &self.groups[group].pipelined[at];
             if producer.batches.len() == IN_FLIGHT_MAX {
                 break;
             }
@@ -122,48 +129,60 @@ impl World {
             };
             let now_ms = self.clock(0);
             let batch = self.build(Some(stamp), now_ms);
-            let producer = &mut self.groups[group].ahead[at];
-            producer.batches.push_back(Unanswered {
+            let producer = &mut self.groups[group].pipelined[at];
+            producer.batches.push_back(PendingBatch {
                 batch,
                 sequence: stamp.base_sequence,
                 request: None,
             });
             producer.next += 1;
         }
-        self.send_ahead(group, at);
+        self.send_pipelined(group, at);
         Ok(())
     }
 
     /// Sends the batches that are not in flight, if allowed.
-    pub(crate) fn send_ahead(&mut self, group: usize, at: usize) {
+    pub(crate) fn send_pipelined(&mut self, group: usize, at: usize) {
         let now = self.now;
-        let producer = &mut self.groups[group].ahead[at];
-        let timed_out = |one: &Unanswered| {
-            let since = one.request.map(|(_, since)| since);
+        let producer = &mut self.groups[group].pipelined[at];
+        let timed_out = |pending: &PendingBatch| {
+            let since = pending.request.map(|(_, since)| since);
             since.is_some_and(|since| since + TIMEOUT_MS < now)
         };
         if producer.batches.iter().any(timed_out) {
             // Losing the connection loses all of its pending responses.
-            for one in &mut producer.batches {
-                one.request = None;
+            for pending in &mut producer.batches {
+                pending.request = None;
             }
             producer.drains = true;
         }
         if producer.drains {
-            if producer.batches.iter().any(|one| one.request.is_some()) {
+            if producer
+                .batches
+                .iter()
+                .any(|pending| pending.request.is_some())
+            {
                 return;
             }
             producer.drains = false;
             producer.leader = None;
         }
-        if producer.batches.iter().all(|one| one.request.is_some()) {
+        if producer
+            .batches
+            .iter()
+            .all(|pending| pending.request.is_some())
+        {
             return;
         }
         let known = producer.leader;
         let found = known.or_else(|| {
             let (broker, node) = self.leader(group)?;
-            let life = self.brokers[broker].life;
-            Some(Connection { broker, life, node })
+            let life = self.brokers[broker].incarnation;
+            Some(Connection {
+                broker,
+                incarnation: life,
+                node,
+            })
         });
         let Some(leader) = found else {
             return;
@@ -172,18 +191,18 @@ impl World {
             Some(_) => 0,
             None => self.rng.within(0, self.profile.latency_ms),
         };
-        let producer = &mut self.groups[group].ahead[at];
+        let producer = &mut self.groups[group].pipelined[at];
         producer.leader = Some(leader);
         producer.arrives = producer.arrives.max(now + travels);
         let arrives = producer.arrives;
         let mut requests = Vec::new();
-        for one in &mut producer.batches {
-            if one.request.is_none() {
+        for pending in &mut producer.batches {
+            if pending.request.is_none() {
                 self.requests += 1;
-                one.request = Some((self.requests, now));
-                let place = (leader.broker, leader.life, self.requests);
-                producer.travelling.insert(place);
-                requests.push((self.requests, one.batch.clone()));
+                pending.request = Some((self.requests, now));
+                let key = (leader.broker, leader.incarnation, self.requests);
+                producer.in_transit.insert(key);
+                requests.push((self.requests, pending.batch.clone()));
             }
         }
         for (number, batch) in requests {
@@ -195,11 +214,15 @@ impl World {
     pub(crate) fn arrive(
         &mut self,
         to: Connection,
-        (group, at, number): Of,
+        (group, at, number): RequestKey,
         batch: Batch,
     ) -> Check {
-        let Connection { broker, life, node } = to;
-        let travelling = &mut self.groups[group].ahead[at].travelling;
+        let Connection {
+            broker,
+            incarnation: life,
+            node,
+        } = to;
+        let travelling = &mut self.groups[group].pipelined[at].in_transit;
         let first = travelling.range((broker, life, 0)..).next();
         if first.is_some_and(|first| *first < (broker, life, number)) {
             // A request that waits for a paused broker blocks later requests.
@@ -207,61 +230,61 @@ impl World {
             return Ok(());
         }
         travelling.remove(&(broker, life, number));
-        let there = &self.brokers[broker];
+        let target = &self.brokers[broker];
         let hosts = |node| {
-            there
+            target
                 .running
                 .as_ref()
                 .is_some_and(|r| r.group(node).is_some())
         };
-        if there.life != life || !there.works() || !hosts(node) {
-            self.groups[group].ahead[at].comes_again(number);
+        if target.incarnation != life || !target.works() || !hosts(node) {
+            self.groups[group].pipelined[at].mark_for_retry(number);
             return Ok(());
         }
-        if there.paused_until > self.now {
-            let until = there.paused_until;
-            let travelling = &mut self.groups[group].ahead[at].travelling;
+        if target.paused_until > self.now {
+            let until = target.paused_until;
+            let travelling = &mut self.groups[group].pipelined[at].in_transit;
             travelling.insert((broker, life, number));
             self.at(until, Event::Request(to, (group, at, number), batch));
             return Ok(());
         }
-        let rules = WriteRules {
-            sends_ahead: true,
-            ..WriteRules::default()
+        let options = WriteOptions {
+            pipelined: true,
+            ..WriteOptions::default()
         };
-        let waiter = Waiter::Ahead { at, number };
-        self.write(broker, node, batch, rules, waiter)
+        let waiter = Waiter::Pipelined { at, number };
+        self.write(broker, node, batch, options, waiter)
     }
 
     /// Delivers a batch's acknowledgement to the client.
-    pub(crate) fn acked_ahead(&mut self, group: usize, at: usize, number: u64) {
-        let producer = &mut self.groups[group].ahead[at];
+    pub(crate) fn ack_pipelined(&mut self, group: usize, at: usize, number: u64) {
+        let producer = &mut self.groups[group].pipelined[at];
         if let Some(done) = producer.at(number) {
             producer.batches.remove(done);
         }
     }
 
     /// Schedules a rejection or connection loss for delivery to the client.
-    pub(crate) fn refused_ahead(&mut self, group: usize, at: usize, number: u64) {
+    pub(crate) fn reject_pipelined(&mut self, group: usize, at: usize, number: u64) {
         let travels = self.rng.within(0, 2 * self.profile.latency_ms);
-        self.after(travels, Event::Refused((group, at, number)));
+        self.after(travels, Event::Rejected((group, at, number)));
     }
 
     /// Delivers a rejection to the client.
-    pub(crate) fn receive_rejection(&mut self, (group, at, number): Of) {
-        self.groups[group].ahead[at].comes_again(number);
+    pub(crate) fn receive_rejection(&mut self, (group, at, number): RequestKey) {
+        self.groups[group].pipelined[at].mark_for_retry(number);
     }
 
     /// Checks a producer sequence error, which must be correct if a majority still follows the
     /// leader.
-    pub(crate) fn judge_sequence(
+    pub(crate) fn check_sequence_error(
         &mut self,
         (broker, node): (usize, NodeId),
-        (group, at, number): Of,
-        why: &Rejection,
+        (group, at, number): RequestKey,
+        rejection: &Rejection,
     ) -> Check {
-        self.stats.early += u64::from(matches!(why, Rejection::Early { .. }));
-        let Rejection::Sequence(header, check) = why else {
+        self.stats.early += u64::from(matches!(rejection, Rejection::Early { .. }));
+        let Rejection::Sequence(header, check) = rejection else {
             return Ok(());
         };
         if !self.is_still_led(broker, node) {
@@ -270,7 +293,7 @@ impl World {
         }
         let stamp = header.producer();
         let stamp = stamp.map(|p| (p.id, p.epoch, p.base_sequence));
-        if self.groups[group].ahead[at].at(number).is_none() {
+        if self.groups[group].pipelined[at].at(number).is_none() {
             // The request is stale, so no client receives the response.
             return Ok(());
         }
@@ -280,16 +303,16 @@ impl World {
             "n{node}: a client that sent everything in order is told {check:?} of {stamp:?}"
         );
         // The client treats a duplicate sequence error as an acknowledgement.
-        self.acked_ahead(group, at, number);
+        self.ack_pipelined(group, at, number);
         Ok(())
     }
 
     /// Whether a majority of the voters has not advanced beyond this leader's term.
     fn is_still_led(&self, broker: usize, node: NodeId) -> bool {
         let running = |broker: usize| {
-            let there = &self.brokers[broker];
-            let running = there.running.as_ref();
-            running.filter(|_| there.works() && there.paused_until <= self.now)
+            let target = &self.brokers[broker];
+            let running = target.running.as_ref();
+            running.filter(|_| target.works() && target.paused_until <= self.now)
         };
         let Some(group) = running(broker).and_then(|running| running.group(node)) else {
             return false;

@@ -28,19 +28,19 @@ pub(crate) struct Profile {
     pub(crate) bytes_per_ms: u64,
     pub(crate) sync_ms: u64,
     /// The approximate interval between client operations.
-    pub(crate) pace_ms: u64,
+    pub(crate) operation_interval_ms: u64,
     /// The approximate interval between faults.
     pub(crate) fault_ms: u64,
     /// Relative probabilities of the kinds of fault; see `faults`.
     pub(crate) faults: [u64; 11],
     /// The probability, in percent, that a starting broker's disk is set to fail.
-    pub(crate) fuse: u64,
+    pub(crate) disk_failure_chance: u64,
     pub(crate) checkpoints: u64,
     /// Relative probabilities of small, medium and large batches.
     pub(crate) sizes: [u64; 3],
     pub(crate) responses_lost: u64,
     /// The relative probability of leadership transfers among client operations.
-    pub(crate) hand_overs: u64,
+    pub(crate) leadership_transfers: u64,
     pub(crate) segment_bytes: u64,
     pub(crate) store: StoreOptions,
 }
@@ -75,7 +75,7 @@ impl Profile {
             bytes_per_ms: 1_000_000,
             stragglers: rng.pick(&[0, 1, 10]),
             sync_ms: rng.pick(&[1, 5, 20]),
-            pace_ms: rng.pick(&[4, 8, 12]),
+            operation_interval_ms: rng.pick(&[4, 8, 12]),
             fault_ms: rng.pick(&[200, 400, 900]),
             faults: [
                 crashes,
@@ -90,11 +90,11 @@ impl Profile {
                 rng.pick(&[0, 5, 10]),
                 rng.pick(&[0, 5, 10]),
             ],
-            fuse: rng.pick(&[0, 10, 40]),
+            disk_failure_chance: rng.pick(&[0, 10, 40]),
             checkpoints: rng.pick(&[5, 20, 50]),
             sizes: rng.pick(&[[80, 18, 2], [95, 5, 0], [40, 50, 10]]),
             responses_lost: rng.pick(&[0, 5, 20]),
-            hand_overs: rng.pick(&[20, 20, 200]),
+            leadership_transfers: rng.pick(&[20, 20, 200]),
             segment_bytes: rng.pick(&[4 << 10, 16 << 10, 48 << 10]),
             store: StoreOptions {
                 journal_bytes: JOURNAL_BYTES_MIN,

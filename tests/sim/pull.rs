@@ -8,7 +8,7 @@ use timberline_replica::OfferedSnapshot;
 use timberline_storage::{Error, Install, Log, ReplicaId, SnapshotManifest};
 
 use crate::checker::{Check, ensure};
-use crate::transfer::{Body, Parcel};
+use crate::transfer::{Body, TransferMessage};
 use crate::world::{Event, World};
 
 /// Request timeout in ms.
@@ -25,7 +25,7 @@ pub(crate) struct Pull {
     index: u64,
     install: Option<Install>,
     /// The number of the request that returned the snapshot manifest, or 0 if there is none.
-    of: u64,
+    manifest_request: u64,
     /// Identifies the response or disk operation that the snapshot transfer is waiting for. 0 means
     /// that the transfer was abandoned and may resume at the next offer.
     step: u64,
@@ -35,7 +35,7 @@ pub(crate) struct Pull {
     /// Whether the snapshot's files, checkpoint table row and directory are durable.
     finished: bool,
     /// Whether the follower requests a newer snapshot before installing this one.
-    asks_further: bool,
+    requests_newer: bool,
     went_further: bool,
 }
 
@@ -48,7 +48,7 @@ impl World {
     /// Handles a leader's snapshot offer. Only one is processed at a time.
     pub(crate) fn offered(&mut self, broker: usize, offered: OfferedSnapshot) -> Check {
         let (node, index) = (offered.node, offered.mark.index);
-        let (resumes, asks_further) = (self.rng.chance(70), self.rng.chance(30));
+        let (resumes, requests_newer) = (self.rng.chance(70), self.rng.chance(30));
         let Some(running) = &mut self.brokers[broker].running else {
             return Ok(());
         };
@@ -60,16 +60,16 @@ impl World {
             term: offered.term,
             index,
             install,
-            of: 0,
+            manifest_request: 0,
             step: 0,
             responded: false,
             timeouts: 0,
             finished: false,
-            asks_further,
+            requests_newer,
             went_further: false,
         };
         running.transfers.pulls.insert(node, pull);
-        self.go_on(broker, node)
+        self.advance_pull(broker, node)
     }
 
     /// Whether the installed snapshot ends after the offered one.
@@ -85,27 +85,27 @@ impl World {
         };
         if !pull.responded {
             pull.timeouts += 1;
-            if pull.asks_further && pull.is_whole() {
+            if pull.requests_newer && pull.is_whole() {
                 // Continue without a newer snapshot.
-                pull.asks_further = false;
+                pull.requests_newer = false;
             } else if pull.timeouts > TIMEOUTS_MAX {
-                return self.give_up(broker, node, "nobody answers");
+                return self.abandon_pull(broker, node, "nobody answers");
             }
         }
-        self.go_on(broker, node)
+        self.advance_pull(broker, node)
     }
 
     /// Performs the next step of an incoming snapshot transfer.
-    fn go_on(&mut self, broker: usize, node: NodeId) -> Check {
+    fn advance_pull(&mut self, broker: usize, node: NodeId) -> Check {
         let (any, any_range) = (self.rng.below(1 << 20), self.rng.below(1 << 20));
         let len = self.rng.pick(&[700, 9_000, 64 << 10]);
         let Some(pull) = self.pull(broker, node) else {
             return Ok(());
         };
         let index = pull.index;
-        let Some(install) = pull.install.as_ref().filter(|_| pull.of > 0) else {
+        let Some(install) = pull.install.as_ref().filter(|_| pull.manifest_request > 0) else {
             let further = false;
-            return self.ask(broker, node, Body::What { index, further });
+            return self.send_pull_request(broker, node, Body::GetManifest { index, further });
         };
         let missing: Vec<_> = install
             .missing()
@@ -116,29 +116,29 @@ impl World {
             let (segment, range) = &missing[any as usize % missing.len()];
             let middle = range.start + any_range % (range.end - range.start);
             let from = if any % 8 == 0 { middle } else { range.start };
-            let piece = Body::Piece {
-                of: pull.of,
+            let piece = Body::GetChunk {
+                of: pull.manifest_request,
                 segment: *segment,
                 from,
                 len: len.min((range.end - from) as usize),
             };
-            return self.ask(broker, node, piece);
+            return self.send_pull_request(broker, node, piece);
         }
-        if pull.asks_further {
+        if pull.requests_newer {
             let further = true;
-            return self.ask(broker, node, Body::What { index, further });
+            return self.send_pull_request(broker, node, Body::GetManifest { index, further });
         }
         self.finish(broker, node)
     }
 
-    fn ask(&mut self, broker: usize, node: NodeId, body: Body) -> Check {
+    fn send_pull_request(&mut self, broker: usize, node: NodeId, body: Body) -> Check {
         let request = self.wait_for(broker, node, false, REQUEST_TIMEOUT_MS);
         if let Some(pull) = self.pull(broker, node) {
             let to = pull.from;
-            self.ship(Parcel {
+            self.ship(TransferMessage {
                 from: node,
                 to,
-                question: request,
+                request,
                 body,
             });
         }
@@ -146,23 +146,23 @@ impl World {
     }
 
     /// Makes the snapshot transfer wait `ms` for a response or a local disk operation.
-    fn wait_for(&mut self, broker: usize, node: NodeId, answered: bool, ms: u64) -> u64 {
+    fn wait_for(&mut self, broker: usize, node: NodeId, responded: bool, ms: u64) -> u64 {
         self.steps += 1;
         let step = self.steps;
         if let Some(pull) = self.pull(broker, node) {
-            (pull.step, pull.responded) = (step, answered);
+            (pull.step, pull.responded) = (step, responded);
         }
-        let life = self.brokers[broker].life;
+        let life = self.brokers[broker].incarnation;
         self.after(ms, Event::Pull(broker, life, node, step));
         step
     }
 
     /// Abandons an incoming snapshot transfer. Staged data is deleted or kept for the next offer.
-    fn give_up(&mut self, broker: usize, node: NodeId, why: &str) -> Check {
+    fn abandon_pull(&mut self, broker: usize, node: NodeId, reason: &str) -> Check {
         self.stats.snapshots_interrupted += 1;
         let now = self.now;
         self.trace.note(now, ("gives up", node), || {
-            format!("  n{node} gives its snapshot up: {why}")
+            format!("  n{node} gives its snapshot up: {reason}")
         });
         let keeps = self.rng.chance(50);
         if let Some(running) = &mut self.brokers[broker].running {
@@ -178,19 +178,25 @@ impl World {
     }
 
     /// Abandons the transfer if the receiver had a disk error or the snapshot is obsolete.
-    fn judge(&mut self, broker: usize, node: NodeId, what: &str, error: &Error) -> Check {
+    fn handle_pull_error(
+        &mut self,
+        broker: usize,
+        node: NodeId,
+        operation: &str,
+        error: &Error,
+    ) -> Check {
         let at = &self.brokers[broker];
         ensure!(
             at.may_fail(error) || matches!(error, Error::Refused(_)),
-            "b{broker} n{node}: {what} a snapshot: {error}"
+            "b{broker} n{node}: {operation} a snapshot: {error}"
         );
-        self.give_up(broker, node, &error.to_string())?;
+        self.abandon_pull(broker, node, &error.to_string())?;
         self.check_storage(broker)
     }
 
     /// Finalizes a fully staged snapshot and installs it as the log. The disk may fail at any step.
     fn finish(&mut self, broker: usize, node: NodeId) -> Check {
-        if !self.calm && self.rng.chance(self.profile.fuse) {
+        if !self.calm && self.rng.chance(self.profile.disk_failure_chance) {
             let ops = self.rng.below(40);
             self.stats.fuses += 1;
             self.brokers[broker].disk.crash_after(ops);
@@ -207,7 +213,7 @@ impl World {
                 return Ok(());
             };
             if let Err(error) = install.finish() {
-                return self.judge(broker, node, "finishing", &error);
+                return self.handle_pull_error(broker, node, "finishing", &error);
             }
             pull.finished = true;
             self.wait_for(broker, node, true, delay);
@@ -239,17 +245,17 @@ impl World {
         });
         if installed {
             self.stats.snapshots_installed += 1;
-            if let Some(place) = self.replicas.get_mut(&node) {
-                place.installed = end;
+            if let Some(location) = self.replicas.get_mut(&node) {
+                location.installed = end;
             }
         }
         if let Some(running) = &mut self.brokers[broker].running {
             running.transfers.pulls.remove(&node);
         }
-        self.ship(Parcel {
+        self.ship(TransferMessage {
             from: node,
             to: from,
-            question: 0,
+            request: 0,
             body: Body::Installed,
         });
         self.check_storage(broker)
@@ -257,8 +263,8 @@ impl World {
 
     /// Handles a response from the snapshot's sender. Late responses are usable if they match the
     /// manifest.
-    pub(crate) fn take(&mut self, broker: usize, parcel: Parcel) -> Check {
-        let (node, request, delay) = (parcel.to, parcel.question, self.sync_ms(broker));
+    pub(crate) fn take(&mut self, broker: usize, parcel: TransferMessage) -> Check {
+        let (node, request, delay) = (parcel.to, parcel.request, self.sync_ms(broker));
         let Some(running) = &mut self.brokers[broker].running else {
             return Ok(());
         };
@@ -279,21 +285,21 @@ impl World {
                 segment,
                 from,
                 bytes,
-            } if pull.of == of => match &mut pull.install {
+            } if pull.manifest_request == of => match &mut pull.install {
                 Some(install) => install.write(segment, from, &bytes),
                 None => Ok(()),
             },
-            Body::Gone if is_awaited && pull.asks_further && pull.is_whole() => {
-                pull.asks_further = false;
+            Body::Unavailable if is_awaited && pull.requests_newer && pull.is_whole() => {
+                pull.requests_newer = false;
                 Ok(())
             }
-            Body::Gone if is_awaited => {
-                return self.give_up(broker, node, "it is gone");
+            Body::Unavailable if is_awaited => {
+                return self.abandon_pull(broker, node, "it is gone");
             }
             _ => return Ok(()),
         };
         if let Err(error) = taken {
-            return self.judge(broker, node, "taking in", &error);
+            return self.handle_pull_error(broker, node, "taking in", &error);
         }
         if is_awaited {
             self.wait_for(broker, node, true, delay);
@@ -308,7 +314,7 @@ impl Pull {
     }
 
     fn is_whole(&self) -> bool {
-        let install = self.install.as_ref().filter(|_| self.of > 0);
+        let install = self.install.as_ref().filter(|_| self.manifest_request > 0);
         install.is_some_and(|install| install.missing().is_empty())
     }
 
@@ -322,7 +328,7 @@ impl Pull {
     ) -> Result<(), Error> {
         let end = manifest.last().index;
         if self.is_whole() {
-            self.asks_further = false;
+            self.requests_newer = false;
             self.went_further |= end > self.index;
         }
         let install = match self.install.take() {
@@ -330,7 +336,7 @@ impl Pull {
             None => log.begin_install(manifest),
         };
         self.install = Some(install?);
-        (self.index, self.of, self.finished) = (end, request, false);
+        (self.index, self.manifest_request, self.finished) = (end, request, false);
         Ok(())
     }
 }

@@ -39,12 +39,12 @@ fn a_leader_deposed_before_its_first_entry_is_written() {
 }
 
 #[test]
-fn a_sole_voter_speaks_before_its_term_is_synced() {
+fn sole_voter_sends_before_its_term_is_synced() {
     holds(313);
 }
 
 #[test]
-fn an_acceptance_and_the_cut_of_its_entry_in_one_turn() {
+fn entry_is_acknowledged_and_truncated_in_one_iteration() {
     holds(313);
 }
 
@@ -59,7 +59,7 @@ fn a_leaders_tail_waits_for_the_follower_that_waits_for_a_snapshot_of_it() {
 }
 
 #[test]
-fn a_replica_stands_before_its_trimmed_entries_are_applied() {
+fn replica_campaigns_before_its_trimmed_entries_are_applied() {
     holds(97);
 }
 
@@ -85,7 +85,7 @@ fn a_sole_voter_starts_with_a_learner_that_does_not_count_yet() {
 
 /// Simulator bug: sealing stayed slow after faults ended.
 #[test]
-fn a_new_replicas_snapshot_waits_behind_hundreds_of_seals() {
+fn new_replica_snapshot_waits_for_hundreds_of_seals() {
     holds(2664);
 }
 
@@ -105,7 +105,7 @@ fn a_trim_that_a_power_loss_takes_back_shows_its_entries_again() {
 /// A checker bug: a replica truncated its log, had no space for the following entries, and lost
 /// power.
 #[test]
-fn a_replica_that_stops_for_want_of_space_has_cut_its_log_before() {
+fn replica_truncates_its_log_before_stopping_on_a_full_disk() {
     holds(7898);
     holds(9838);
 }

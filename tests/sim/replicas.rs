@@ -12,7 +12,7 @@ use timberline_replica::{Acked, Fault, Now, Rejection, TICK};
 use timberline_storage::{EntryKind, Error, FrameHeader, FramesOutcome, Log, ReplicaId};
 
 use crate::broker::{SHARDS, Shard};
-use crate::checker::{Acknowledgment, Check, Seen, Terms, ensure};
+use crate::checker::{Acknowledgment, Check, Observation, Terms, ensure};
 use crate::host::{FRESH_MS, SimHost, Waiter, Waiting};
 use crate::network::line;
 use crate::stats::Stats;
@@ -78,25 +78,25 @@ impl World {
             return Ok(None);
         };
         let shard = shard_for_replica(node, SHARDS);
-        running.outside.now = self.now;
+        running.host.now = self.now;
         running.shards[shard].begin(now);
-        let done = work(&mut running.shards[shard], &mut running.outside);
+        let done = work(&mut running.shards[shard], &mut running.host);
         self.post(broker, shard)?;
         self.handle_shard_output(broker)?;
-        self.turn_soon(broker);
+        self.schedule_iteration(broker);
         Ok(Some(done))
     }
 
-    pub(crate) fn turn_soon(&mut self, broker: usize) {
+    pub(crate) fn schedule_iteration(&mut self, broker: usize) {
         let delay = self.rng.below(3);
         let at = &mut self.brokers[broker];
         let Some(running) = &mut at.running else {
             return;
         };
-        if !running.turn_due {
-            running.turn_due = true;
-            let life = at.life;
-            self.after(delay, Event::Turn(broker, life));
+        if !running.iteration_due {
+            running.iteration_due = true;
+            let life = at.incarnation;
+            self.after(delay, Event::Iteration(broker, life));
         }
     }
 
@@ -106,7 +106,7 @@ impl World {
         let Some(running) = at.running.as_mut().filter(|_| !at.disk.crashed()) else {
             return Ok(());
         };
-        for to in running.shards[shard].lacking() {
+        for to in running.shards[shard].brokers_with_backlog() {
             self.post_entries(broker, shard, to as usize)?;
         }
         let messages = match &mut self.brokers[broker].running {
@@ -123,42 +123,42 @@ impl World {
 
     fn post_entries(&mut self, broker: usize, shard: usize, to: usize) -> Check {
         let (now, rate) = (self.now, self.profile.bytes_per_ms);
-        let room = self.network.bulk_link(broker, to).room(now, rate);
+        let capacity = self.network.bulk_link(broker, to).capacity(now, rate);
         let at = &mut self.brokers[broker];
-        let life = at.life;
+        let life = at.incarnation;
         let Some(running) = &mut at.running else {
             return Ok(());
         };
         let replicas = &mut running.shards[shard];
-        let entries = replicas.take_entries(to as i32, room, &mut running.outside);
-        let looks = replicas.is_lacking(to as i32) && !running.capacity_check_due[shard];
-        running.capacity_check_due[shard] |= looks;
+        let entries = replicas.take_entries(to as i32, capacity, &mut running.host);
+        let needs_check = replicas.has_backlog(to as i32) && !running.capacity_check_due[shard];
+        running.capacity_check_due[shard] |= needs_check;
         for envelope in entries {
-            self.show_sent(broker, &envelope)?;
+            self.report_sent(broker, &envelope)?;
             let bytes = envelope.payload_bytes();
             let waits = self.network.bulk_link(broker, to).take(now, bytes, rate);
             for delay in self.delays(broker, to) {
                 self.after(waits + delay, Event::Deliver(broker, to, envelope.clone()));
             }
         }
-        if looks {
+        if needs_check {
             self.after(1, Event::SendCapacity(broker, life, shard));
         }
         Ok(())
     }
 
-    pub(crate) fn has_room(&mut self, broker: usize, shard: usize) -> Check {
+    pub(crate) fn on_send_capacity(&mut self, broker: usize, shard: usize) -> Check {
         if let Some(running) = &mut self.brokers[broker].running {
             running.capacity_check_due[shard] = false;
         }
         self.post(broker, shard)?;
         self.handle_shard_output(broker)?;
-        self.turn_soon(broker);
+        self.schedule_iteration(broker);
         Ok(())
     }
 
     /// Reports an append message to the checkers.
-    fn show_sent(&mut self, broker: usize, envelope: &Envelope) -> Check {
+    fn report_sent(&mut self, broker: usize, envelope: &Envelope) -> Check {
         let Some(running) = &self.brokers[broker].running else {
             return Ok(());
         };
@@ -192,8 +192,8 @@ impl World {
         self.trace.note(now, key, || line(&envelope));
         let node = envelope.to;
         let sent = self.stats.messages;
-        self.drive(broker, node, |shard, outside| {
-            shard.step(ReplicaId(node), from as i32, [envelope], outside);
+        self.drive(broker, node, |shard, host| {
+            shard.step(ReplicaId(node), from as i32, [envelope], host);
         })?;
         // These messages are heartbeat responses: only those are sent before the next iteration of
         // the shard loop.
@@ -203,36 +203,36 @@ impl World {
 
     pub(crate) fn tick(&mut self, broker: usize, shard: usize) -> Check {
         // Process the inbox before ticking.
-        self.turns(broker)?;
-        let (now, life) = (self.time(broker), self.brokers[broker].life);
+        self.run_scheduled(broker)?;
+        let (now, life) = (self.time(broker), self.brokers[broker].incarnation);
         let Some(running) = &mut self.brokers[broker].running else {
             return Ok(());
         };
         if running.poisoned {
             return Ok(());
         }
-        running.outside.now = self.now;
+        running.host.now = self.now;
         let replicas = &mut running.shards[shard];
         replicas.begin(now);
         // The broker's clock is rounded: a tick may seem to come a little early.
         let due = replicas.next_tick().unwrap_or(now.at);
         if due < now.at + TICK / 2 {
-            replicas.tick(due.max(now.at), &mut running.outside);
+            replicas.tick(due.max(now.at), &mut running.host);
         }
-        let beats = replicas.take_heartbeat();
+        let heartbeat_due = replicas.take_heartbeat();
         for (&node, watched) in &mut running.watched {
             let replica = running.shards[shard].get(ReplicaId(node));
             let Some(replica) = replica else { continue };
             let is_quiet = replica.group().is_quiescent();
-            self.stats.quiesced += u64::from(is_quiet && !watched.is_quiet);
-            watched.is_quiet = is_quiet;
+            self.stats.quiesced += u64::from(is_quiet && !watched.is_quiescent);
+            watched.is_quiescent = is_quiet;
         }
         self.post(broker, shard)?;
-        if beats {
+        if heartbeat_due {
             self.send_shard_heartbeat(broker, shard);
         }
         self.handle_shard_output(broker)?;
-        self.turns(broker)?;
+        self.run_scheduled(broker)?;
         let period = self.profile.tick_ms[broker];
         self.after(period, Event::Tick(broker, life, shard));
         Ok(())
@@ -261,16 +261,16 @@ impl World {
     }
 
     /// Runs all scheduled replicas.
-    pub(crate) fn turns(&mut self, broker: usize) -> Check {
+    pub(crate) fn run_scheduled(&mut self, broker: usize) -> Check {
         let Some(running) = &mut self.brokers[broker].running else {
             return Ok(());
         };
-        running.turn_due = false;
-        let life = self.brokers[broker].life;
-        while let Some((shard, node)) = self.next_turn(broker) {
-            self.turn(broker, shard, node)?;
+        running.iteration_due = false;
+        let life = self.brokers[broker].incarnation;
+        while let Some((shard, node)) = self.next_scheduled(broker) {
+            self.run_iteration(broker, shard, node)?;
             self.check_storage(broker)?;
-            if self.brokers[broker].life != life || !self.brokers[broker].works() {
+            if self.brokers[broker].incarnation != life || !self.brokers[broker].works() {
                 return Ok(());
             }
         }
@@ -278,7 +278,7 @@ impl World {
         Ok(())
     }
 
-    fn next_turn(&mut self, broker: usize) -> Option<(usize, NodeId)> {
+    fn next_scheduled(&mut self, broker: usize) -> Option<(usize, NodeId)> {
         let running = self.brokers[broker].running.as_mut();
         let running = running.filter(|running| !running.poisoned)?;
         let mut shards = running.shards.iter_mut().enumerate();
@@ -286,7 +286,7 @@ impl World {
     }
 
     /// Processes one replica in an iteration of the shard loop.
-    fn turn(&mut self, broker: usize, shard: usize, node: NodeId) -> Check {
+    fn run_iteration(&mut self, broker: usize, shard: usize, node: NodeId) -> Check {
         let now = self.time(broker);
         let at = &mut self.brokers[broker];
         let Some(running) = &mut at.running else {
@@ -303,20 +303,26 @@ impl World {
             last_term: log.term_at(last),
             log,
         };
-        running.outside.now = self.now;
+        running.host.now = self.now;
         running.shards[shard].begin(now);
-        running.shards[shard].run_iteration(ReplicaId(node), &mut running.outside);
+        running.shards[shard].run_iteration(ReplicaId(node), &mut running.host);
         if at.disk.crashed() {
             return Ok(());
         }
-        self.show_turn(broker, shard, node, &before)?;
+        self.report_iteration(broker, shard, node, &before)?;
         self.post(broker, shard)?;
         self.handle_shard_output(broker)
     }
 
     /// Reports a replica's changes during one iteration of the shard loop to the invariant
     /// checkers.
-    fn show_turn(&mut self, broker: usize, shard: usize, node: NodeId, before: &Before) -> Check {
+    fn report_iteration(
+        &mut self,
+        broker: usize,
+        shard: usize,
+        node: NodeId,
+        before: &Before,
+    ) -> Check {
         let at = &mut self.brokers[broker];
         let write_failed = at.write_failed();
         let Some(running) = &mut at.running else {
@@ -335,14 +341,14 @@ impl World {
             last: log.last_index(),
             at: &|index| log.term_at(index),
         };
-        if let Some(why) = group.stopped() {
+        if let Some(reason) = group.stopped() {
             if std::mem::replace(&mut watched.is_stopped, true) {
                 return Ok(());
             }
-            let full = at.full && why.contains("no space left");
+            let full = at.full && reason.contains("no space left");
             ensure!(
                 full || write_failed,
-                "b{broker} n{node}: the group stops: {why}"
+                "b{broker} n{node}: the group stops: {reason}"
             );
             self.stats.stopped_for_space += u64::from(full);
             // The replica may have truncated its log and then run out of space for the following
@@ -353,25 +359,25 @@ impl World {
         if std::mem::take(&mut watched.is_stopped) {
             // The replica was reopened.
             self.openings += 1;
-            (watched.opening, watched.shown) = (self.openings, 0);
+            (watched.opening, watched.reported_commit) = (self.openings, 0);
             self.stats.reopened += 1;
         }
         let was_cut = terms.first <= before.last && log.term_at(before.last) != before.last_term;
         self.stats.truncations += u64::from(terms.last < before.last || was_cut);
         let committed = log.commit_index();
-        let from = (watched.shown + 1).max(terms.first);
-        let news = match from <= committed {
+        let from = (watched.reported_commit + 1).max(terms.first);
+        let newly_committed = match from <= committed {
             true => read_frames(log, from, committed, &mut self.stats),
             false => Ok(Vec::new()),
         };
-        let news = match news {
-            Ok(news) => news,
+        let newly_committed = match newly_committed {
+            Ok(newly_committed) => newly_committed,
             Err(_) if at.disk.crashed() || write_failed => return Ok(()),
             Err(error) => return Err(format!("b{broker} n{node}: committed entries: {error}")),
         };
-        let fresh = watched.shown == 0;
-        watched.shown = watched.shown.max(committed);
-        self.stats.commits += news.len() as u64;
+        let fresh = watched.reported_commit == 0;
+        watched.reported_commit = watched.reported_commit.max(committed);
+        self.stats.commits += newly_committed.len() as u64;
         let (leads, term) = (group.role() == Role::Leader, group.term());
         self.stats.elections += u64::from(leads && !watched.led);
         watched.led = leads;
@@ -384,10 +390,10 @@ impl World {
                 log.durability()
             )
         });
-        self.checker.seen(&Seen {
+        self.checker.observe(&Observation {
             group: of,
             node,
-            life: watched.opening,
+            incarnation: watched.opening,
             fresh,
             leads,
             caught_up: group.is_caught_up(),
@@ -396,7 +402,7 @@ impl World {
             high_watermark: log.high_watermark(),
             log_start: log.log_start(),
             members: [&before.members, group.membership()],
-            news: &news,
+            newly_committed: &newly_committed,
             terms: Terms { ..terms },
         })?;
         let opening = watched.opening;
@@ -405,12 +411,12 @@ impl World {
             self.stats.snapshots_offered += u64::from(offers);
             self.checker.sent(of, opening, envelope, &terms)?;
         }
-        self.note_members(of, &news)
+        self.note_members(of, &newly_committed)
     }
 
     /// Records the newest committed membership in the simulated cluster metadata.
-    fn note_members(&mut self, of: usize, news: &[(FrameHeader, Bytes)]) -> Check {
-        for (header, payload) in news {
+    fn note_members(&mut self, of: usize, newly_committed: &[(FrameHeader, Bytes)]) -> Check {
+        for (header, payload) in newly_committed {
             if header.kind != EntryKind::Config {
                 continue;
             }
@@ -420,8 +426,8 @@ impl World {
                 self.stats.membership_changes += u64::from(header.index > 1);
                 self.stats.joint_changes += u64::from(entry.result.is_joint());
                 for member in entry.result.members() {
-                    if let Some(place) = self.replicas.get_mut(&member.node) {
-                        place.joined = true;
+                    if let Some(location) = self.replicas.get_mut(&member.node) {
+                        location.joined = true;
                     }
                 }
                 table.members = (header.index, entry.result);
@@ -437,34 +443,34 @@ impl World {
             let Some(running) = &mut at.running else {
                 return Ok(());
             };
-            let told = running.outside.take();
-            if at.disk.crashed() || told.is_empty() {
+            let output = running.host.take();
+            if at.disk.crashed() || output.is_empty() {
                 // A crashed process sends no responses.
-                for (node, waiting, _) in told.responses {
-                    self.unanswered(node, waiting.waiter);
+                for (node, waiting, _) in output.responses {
+                    self.handle_lost_response(node, waiting.waiter);
                 }
                 return Ok(());
             }
-            for (node, fault) in told.faults {
-                self.judge_fault(broker, node, fault)?;
+            for (node, fault) in output.faults {
+                self.check_fault(broker, node, fault)?;
             }
-            for (node, from) in told.retained {
-                self.judge_retention(node, from)?;
+            for (node, from) in output.retained {
+                self.check_retention(node, from)?;
             }
-            for (node, waiting, outcome) in told.responses {
+            for (node, waiting, outcome) in output.responses {
                 match outcome {
                     Ok(acked) => self.handle_response(node, waiting, &acked)?,
-                    Err(why) => {
+                    Err(reason) => {
                         let now = self.now;
                         self.trace.note(now, ("refused", node), || {
-                            format!("  n{node} refuses {:?}: {why:?}", waiting.waiter)
+                            format!("  n{node} refuses {:?}: {reason:?}", waiting.waiter)
                         });
-                        self.judge_ahead(broker, node, &waiting, &why)?;
-                        self.unanswered(node, waiting.waiter);
-                        let is_judged = match why {
+                        self.check_pipelined(broker, node, &waiting, &reason)?;
+                        self.handle_lost_response(node, waiting.waiter);
+                        let is_judged = match reason {
                             Rejection::Sequence(..) => matches!(
                                 waiting.waiter,
-                                Waiter::Ahead { .. } | Waiter::Transactional { .. }
+                                Waiter::Pipelined { .. } | Waiter::Transactional { .. }
                             ),
                             Rejection::Transaction(..) => {
                                 matches!(waiting.waiter, Waiter::Transactional { .. })
@@ -472,12 +478,12 @@ impl World {
                             _ => false,
                         };
                         if !is_judged {
-                            self.check_rejection(broker, node, why)?;
+                            self.check_rejection(broker, node, reason)?;
                         }
                     }
                 }
             }
-            for (node, follower, cold) in told.cold {
+            for (node, follower, cold) in output.cold {
                 self.stats.cold_reads += 1;
                 let at = &mut self.brokers[broker];
                 if let Err(error) = cold.run() {
@@ -485,10 +491,10 @@ impl World {
                 }
                 if let Some(running) = &mut at.running {
                     let shard = &mut running.shards[shard_for_replica(node, SHARDS)];
-                    shard.cold_done(ReplicaId(node), follower, &mut running.outside);
+                    shard.cold_done(ReplicaId(node), follower, &mut running.host);
                 }
             }
-            for offered in told.offered {
+            for offered in output.offered {
                 self.offered(broker, offered)?;
             }
         }
@@ -496,7 +502,7 @@ impl World {
 
     /// Handles an acknowledgment.
     fn handle_response(&mut self, node: NodeId, waiting: Waiting, acked: &Acked) -> Check {
-        let Some(of) = self.replicas.get(&node).map(|place| place.group) else {
+        let Some(of) = self.replicas.get(&node).map(|location| location.group) else {
             return Ok(());
         };
         if acked.index == 0 {
@@ -509,21 +515,21 @@ impl World {
         // A duplicate batch may have been first written in any term.
         let is_new = !acked.duplicate && !is_marker;
         let term = is_new.then_some(acked.leader_epoch as u64);
-        let told = Acknowledgment {
+        let output = Acknowledgment {
             stamp: waiting.stamp,
             crc: waiting.crc,
             offset: waiting.crc.map(|_| acked.base_offset),
         };
         let now = self.now;
         self.trace.note(now, ("ack", of, acked.index), || {
-            format!("  g{of} acknowledges {} {told:?}", acked.index)
+            format!("  g{of} acknowledges {} {output:?}", acked.index)
         });
         let lost = self.rng.chance(self.profile.responses_lost) && !self.calm;
         if lost {
             // The acknowledgment is lost, but the entry must still be durable.
-            self.unanswered(node, waiting.waiter);
-        } else if let Waiter::Ahead { at, number } = waiting.waiter {
-            self.acked_ahead(of, at, number);
+            self.handle_lost_response(node, waiting.waiter);
+        } else if let Waiter::Pipelined { at, number } = waiting.waiter {
+            self.ack_pipelined(of, at, number);
         } else if let Waiter::Transactional { client, value } = waiting.waiter {
             self.handle_transactional_batch_response(client, value, true);
         } else if let Waiter::Marker(key) = waiting.waiter {
@@ -536,34 +542,39 @@ impl World {
         {
             self.groups[of].producers[at].acked(epoch, sequence);
         }
-        self.checker.acked(of, acked.index, term, &told)
+        self.checker.acked(of, acked.index, term, &output)
     }
 
-    fn judge_ahead(
+    fn check_pipelined(
         &mut self,
         broker: usize,
         node: NodeId,
         waiting: &Waiting,
-        why: &Rejection,
+        reason: &Rejection,
     ) -> Check {
-        let place = self.replicas.get(&node).copied();
-        match (waiting.waiter, place) {
-            (Waiter::Ahead { at, number }, Some(place)) => {
-                self.judge_sequence((broker, node), (place.group, at, number), why)
+        let location = self.replicas.get(&node).copied();
+        match (waiting.waiter, location) {
+            (Waiter::Pipelined { at, number }, Some(location)) => {
+                self.check_sequence_error((broker, node), (location.group, at, number), reason)
             }
             _ => Ok(()),
         }
     }
 
-    pub(crate) fn check_rejection(&mut self, broker: usize, node: NodeId, why: Rejection) -> Check {
-        match why {
+    pub(crate) fn check_rejection(
+        &mut self,
+        broker: usize,
+        node: NodeId,
+        reason: Rejection,
+    ) -> Check {
+        match reason {
             Rejection::NotLeader(_)
             | Rejection::Early { .. }
             | Rejection::Released
             | Rejection::Stopping
             | Rejection::Poisoned(_)
             | Rejection::NoSuccessor => Ok(()),
-            Rejection::Group(why) => self.refused(broker, node, why),
+            Rejection::Group(reason) => self.rejected(broker, node, reason),
             Rejection::Sequence(header, check) => {
                 let now = self.now;
                 self.trace.note(now, ("refuse", node), || {
@@ -581,16 +592,21 @@ impl World {
                 );
                 Ok(())
             }
-            why @ (Rejection::Record(_)
+            reason @ (Rejection::Record(_)
             | Rejection::OutOfRange { .. }
             | Rejection::OffsetMismatch { .. }
-            | Rejection::Transaction(..)) => Err(format!("n{node}: refuses: {why:?}")),
+            | Rejection::Transaction(..)) => Err(format!("n{node}: refuses: {reason:?}")),
         }
     }
 
-    pub(crate) fn refused(&mut self, broker: usize, node: NodeId, why: ProposalRejection) -> Check {
+    pub(crate) fn rejected(
+        &mut self,
+        broker: usize,
+        node: NodeId,
+        reason: ProposalRejection,
+    ) -> Check {
         let at = &self.brokers[broker];
-        match why {
+        match reason {
             ProposalRejection::Storage(error) => {
                 ensure!(
                     at.may_fail(&error) || matches!(error, Error::Refused(_)),
@@ -599,21 +615,21 @@ impl World {
                 self.stats.refused_for_space +=
                     u64::from(matches!(error, Error::StorageFull { .. }));
             }
-            ProposalRejection::Stopped(why) => {
+            ProposalRejection::Stopped(reason) => {
                 // A replica that stopped on a full disk resumes some time after space becomes
                 // available.
                 let running = at.running.as_ref();
                 let watched = running.and_then(|running| running.watched.get(&node));
                 let was_judged = watched.is_some_and(|watched| watched.is_stopped);
                 let excused = at.disk.crashed() || at.write_failed() || at.full || was_judged;
-                ensure!(excused, "n{node} stops: {why}");
+                ensure!(excused, "n{node} stops: {reason}");
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn judge_fault(&mut self, broker: usize, node: NodeId, fault: Fault) -> Check {
+    fn check_fault(&mut self, broker: usize, node: NodeId, fault: Fault) -> Check {
         let at = &self.brokers[broker];
         let excused = at.full || at.disk.crashed() || at.write_failed();
         match fault {
@@ -622,8 +638,10 @@ impl World {
                 ensure!(excused, "n{node}: a message is dropped for want of space");
                 self.stats.refused_for_space += 1;
             }
-            Fault::Message(from, why) => {
-                return Err(format!("n{node}: a message of n{from} is dropped: {why}"));
+            Fault::Message(from, reason) => {
+                return Err(format!(
+                    "n{node}: a message of n{from} is dropped: {reason}"
+                ));
             }
             Fault::WrongBroker(from, broker, other) => {
                 return Err(format!(
@@ -634,29 +652,29 @@ impl World {
                 excused || matches!(error, Error::Refused(_)),
                 "n{node}: closing a file for a snapshot: {error}"
             ),
-            Fault::Install(why) => {
+            Fault::Install(reason) => {
                 ensure!(
-                    !matches!(*why, NotInstalled::Foreign) || self.went_further(broker, node),
+                    !matches!(*reason, NotInstalled::Foreign) || self.went_further(broker, node),
                     "n{node}: is offered a snapshot that does not name it"
                 );
                 self.stats.snapshots_in_vain += 1;
             }
             Fault::Roll(error) => ensure!(at.may_fail(&error), "n{node}: rolling: {error}"),
             Fault::Reopen(error) => ensure!(excused, "n{node}: opening again: {error}"),
-            Fault::Retain(why) | Fault::Compact(why) => {
-                return self.check_rejection(broker, node, why);
+            Fault::Retain(reason) | Fault::Compact(reason) => {
+                return self.check_rejection(broker, node, reason);
             }
         }
         Ok(())
     }
 
     /// Checks that retention uses only a configuration that was recently in effect.
-    fn judge_retention(&mut self, node: NodeId, from: i64) -> Check {
+    fn check_retention(&mut self, node: NodeId, from: i64) -> Check {
         self.stats.retentions += 1;
-        let Some(place) = self.replicas.get(&node) else {
+        let Some(location) = self.replicas.get(&node) else {
             return Ok(());
         };
-        let table = &self.groups[place.group];
+        let table = &self.groups[location.group];
         let since = self.now.saturating_sub(FRESH_MS);
         ensure!(
             table.retains_since(since),
@@ -666,7 +684,7 @@ impl World {
     }
 
     /// Reports a log's durable index to the checkers.
-    pub(crate) fn show_durable(&mut self, broker: usize, node: NodeId) {
+    pub(crate) fn report_durable(&mut self, broker: usize, node: NodeId) {
         let Some(running) = &self.brokers[broker].running else {
             return;
         };

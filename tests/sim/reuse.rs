@@ -26,7 +26,7 @@ const READ_EVERY_MS: u64 = 3_000;
 /// The state tracked for one broker incarnation.
 #[derive(Default)]
 pub(crate) struct ReuseWatch {
-    life: u64,
+    incarnation: u64,
     /// The data that slow readers hold, with the time of each read, oldest first.
     held: VecDeque<(u64, HeldSlices)>,
     /// The number of reused files and the end of each log at the last check.
@@ -50,9 +50,9 @@ impl World {
     pub(crate) fn watch_reuse(&mut self, broker: usize) -> Check {
         let at = &self.brokers[broker];
         let watch = self.reuse.entry(broker).or_default();
-        if watch.life != at.life {
+        if watch.incarnation != at.incarnation {
             *watch = ReuseWatch {
-                life: at.life,
+                incarnation: at.incarnation,
                 ..ReuseWatch::default()
             };
         }
@@ -135,7 +135,7 @@ fn histories() {
     for (seed, outcome) in crate::on_all_threads(seeds, run) {
         reused += outcome.stats.reused_segments;
         let failure = outcome.failure;
-        failures.extend(failure.map(|why| format!("seed {seed}: {why:.600}")));
+        failures.extend(failure.map(|reason| format!("seed {seed}: {reason:.600}")));
     }
     eprintln!("{reused} files were reused");
     assert!(failures.is_empty(), "{failures:#?}");
@@ -150,8 +150,11 @@ fn injected_bugs_are_detected() {
     ] {
         let fails = |seed| Some((seed, world::run(seed, &settings(Some(bug))).failure?));
         let found = (0..SEEDS).find_map(fails);
-        let (seed, how) = found.unwrap_or_else(|| panic!("{bug:?} is missed"));
-        eprintln!("  {bug:?}: seed {seed}: {how:.160}");
-        assert!(how.contains(shows_as), "{bug:?}: seed {seed}: {how}");
+        let (seed, failure) = found.unwrap_or_else(|| panic!("{bug:?} is missed"));
+        eprintln!("  {bug:?}: seed {seed}: {failure:.160}");
+        assert!(
+            failure.contains(shows_as),
+            "{bug:?}: seed {seed}: {failure}"
+        );
     }
 }

@@ -20,15 +20,15 @@ use crate::pull::Pull;
 use crate::world::{Event, World};
 
 /// Idle time after which a snapshot transfer is abandoned, in ms.
-const SILENT_MS: u64 = 1_200;
+const IDLE_TIMEOUT_MS: u64 = 1_200;
 
 /// A snapshot transfer message: a follower's request or the leader's response.
 #[derive(Clone, Debug)]
-pub(crate) struct Parcel {
+pub(crate) struct TransferMessage {
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     /// The request number.
-    pub(crate) question: u64,
+    pub(crate) request: u64,
     pub(crate) body: Body,
 }
 
@@ -36,12 +36,12 @@ pub(crate) struct Parcel {
 pub(crate) enum Body {
     /// Requests the manifest of the snapshot that ends at this entry, or of a newer snapshot if
     /// `further` is set.
-    What {
+    GetManifest {
         index: u64,
         further: bool,
     },
     /// Requests bytes of a segment in the manifest that was returned for request `of`.
-    Piece {
+    GetChunk {
         of: u64,
         segment: usize,
         from: u64,
@@ -57,13 +57,13 @@ pub(crate) enum Body {
         bytes: Bytes,
     },
     /// The requested snapshot does not exist or is no longer available.
-    Gone,
+    Unavailable,
 }
 
 /// A snapshot that a local leader is sending.
 #[derive(Debug)]
 struct Send {
-    question: u64,
+    request: u64,
     snapshot: Snapshot,
     used: u64,
 }
@@ -86,24 +86,28 @@ impl Transfers {
     }
 
     /// Drops the snapshot transfers of a removed replica.
-    pub(crate) fn forget(&mut self, node: NodeId) {
+    pub(crate) fn remove_replica(&mut self, node: NodeId) {
         self.pulls.remove(&node);
         self.sends.retain(|(from, _), _| *from != node);
     }
 }
 
 impl World {
-    pub(crate) fn ship(&mut self, parcel: Parcel) {
-        let place = |node| self.replicas.get(node).map(|place| place.broker);
-        if let (Some(from), Some(to)) = (place(&parcel.from), place(&parcel.to)) {
+    pub(crate) fn ship(&mut self, message: TransferMessage) {
+        let location = |node| self.replicas.get(node).map(|location| location.broker);
+        if let (Some(from), Some(to)) = (location(&message.from), location(&message.to)) {
             for delay in self.delays(from, to) {
-                self.after(delay, Event::Ship(parcel.clone()));
+                self.after(delay, Event::Ship(message.clone()));
             }
         }
     }
 
-    pub(crate) fn unpack(&mut self, parcel: Parcel) -> Check {
-        let Some(broker) = self.replicas.get(&parcel.to).map(|place| place.broker) else {
+    pub(crate) fn unpack(&mut self, message: TransferMessage) -> Check {
+        let Some(broker) = self
+            .replicas
+            .get(&message.to)
+            .map(|location| location.broker)
+        else {
             return Ok(());
         };
         let at = &self.brokers[broker];
@@ -112,19 +116,19 @@ impl World {
         }
         if at.paused_until > self.now {
             let until = at.paused_until;
-            self.at(until, Event::Ship(parcel));
+            self.at(until, Event::Ship(message));
             return Ok(());
         }
         let now = self.now;
-        let key = (parcel.from, parcel.to, parcel.question);
-        self.trace.note(now, key, || parcel.line());
-        match parcel.body {
-            Body::What { .. } | Body::Piece { .. } => {
-                let body = self.respond_to_pull(broker, &parcel)?;
-                self.ship(Parcel {
-                    from: parcel.to,
-                    to: parcel.from,
-                    question: parcel.question,
+        let key = (message.from, message.to, message.request);
+        self.trace.note(now, key, || message.line());
+        match message.body {
+            Body::GetManifest { .. } | Body::GetChunk { .. } => {
+                let body = self.respond_to_pull(broker, &message)?;
+                self.ship(TransferMessage {
+                    from: message.to,
+                    to: message.from,
+                    request: message.request,
                     body,
                 });
                 self.check_storage(broker)
@@ -132,37 +136,39 @@ impl World {
             Body::Installed => {
                 if let Some(running) = &mut self.brokers[broker].running {
                     let sends = &mut running.transfers.sends;
-                    sends.remove(&(parcel.to, parcel.from));
+                    sends.remove(&(message.to, message.from));
                 }
                 Ok(())
             }
-            Body::Manifest(_) | Body::Bytes { .. } | Body::Gone => self.take(broker, parcel),
+            Body::Manifest(_) | Body::Bytes { .. } | Body::Unavailable => {
+                self.take(broker, message)
+            }
         }
     }
 
     /// Handles a follower's snapshot request on the leader.
-    fn respond_to_pull(&mut self, broker: usize, parcel: &Parcel) -> Check<Body> {
-        let (leader, follower, now) = (parcel.to, parcel.from, self.now);
+    fn respond_to_pull(&mut self, broker: usize, message: &TransferMessage) -> Check<Body> {
+        let (leader, follower, now) = (message.to, message.from, self.now);
         self.drive(broker, leader, |shard, _| {
             shard.snapshot_progressed(ReplicaId(leader), follower);
         })?;
         let at = &mut self.brokers[broker];
         let Some(running) = &mut at.running else {
-            return Ok(Body::Gone);
+            return Ok(Body::Unavailable);
         };
-        let answer = match parcel.body {
-            Body::What { index, further } => {
-                running.begin_send((leader, follower), parcel.question, index, further, now)
+        let response = match message.body {
+            Body::GetManifest { index, further } => {
+                running.begin_send((leader, follower), message.request, index, further, now)
             }
-            Body::Piece {
+            Body::GetChunk {
                 of,
                 segment,
                 from,
                 len,
             } => {
                 let send = running.transfers.sends.get_mut(&(leader, follower));
-                match send.filter(|send| send.question == of) {
-                    None => Ok(Body::Gone),
+                match send.filter(|send| send.request == of) {
+                    None => Ok(Body::Unavailable),
                     Some(send) => {
                         send.used = now;
                         let read = send.snapshot.read(segment, from, len);
@@ -175,17 +181,17 @@ impl World {
                     }
                 }
             }
-            _ => Ok(Body::Gone),
+            _ => Ok(Body::Unavailable),
         };
-        match answer {
+        match response {
             Ok(body) => Ok(body),
-            Err(Error::Released { .. } | Error::Refused(_)) => Ok(Body::Gone),
+            Err(Error::Released { .. } | Error::Refused(_)) => Ok(Body::Unavailable),
             Err(error) => {
                 ensure!(
                     at.may_fail(&error),
                     "b{broker} n{leader}: sending a snapshot: {error}"
                 );
-                Ok(Body::Gone)
+                Ok(Body::Unavailable)
             }
         }
     }
@@ -199,7 +205,7 @@ impl World {
         let sends = &mut running.transfers.sends;
         let silent = sends
             .iter()
-            .filter(|(_, send)| send.used + SILENT_MS <= now);
+            .filter(|(_, send)| send.used + IDLE_TIMEOUT_MS <= now);
         let silent: Vec<_> = silent.map(|(key, _)| *key).collect();
         sends.retain(|key, _| !silent.contains(key));
         for (leader, follower) in silent {
@@ -216,21 +222,21 @@ impl Running {
     fn begin_send(
         &mut self,
         key: (NodeId, NodeId),
-        question: u64,
+        request: u64,
         index: u64,
         further: bool,
         now: u64,
     ) -> Result<Body, Error> {
         let sends = &mut self.transfers.sends;
         match sends.get(&key) {
-            Some(send) if send.question == question => {
+            Some(send) if send.request == request => {
                 return Ok(Body::Manifest(send.snapshot.manifest().clone()));
             }
-            Some(send) if send.question > question => return Ok(Body::Gone),
+            Some(send) if send.request > request => return Ok(Body::Unavailable),
             _ => {}
         }
         let Some(log) = self.store.log(ReplicaId(key.0)) else {
-            return Ok(Body::Gone);
+            return Ok(Body::Unavailable);
         };
         let index = match further {
             true => log
@@ -242,11 +248,11 @@ impl Running {
         // A restarted transfer first releases the old snapshot.
         sends.remove(&key);
         let Some(snapshot) = log.snapshot(index)? else {
-            return Ok(Body::Gone);
+            return Ok(Body::Unavailable);
         };
         let manifest = snapshot.manifest().clone();
         let send = Send {
-            question,
+            request,
             snapshot,
             used: now,
         };
@@ -255,7 +261,7 @@ impl Running {
     }
 }
 
-impl Parcel {
+impl TransferMessage {
     /// Formats the message for the trace.
     fn line(&self) -> String {
         let text = match &self.body {
@@ -268,6 +274,6 @@ impl Parcel {
             } => format!("Bytes of {segment} from {from}, {}", bytes.len()),
             other => format!("{other:?}"),
         };
-        format!("n{}→n{} q{} {text}", self.from, self.to, self.question)
+        format!("n{}→n{} q{} {text}", self.from, self.to, self.request)
     }
 }

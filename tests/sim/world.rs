@@ -25,8 +25,8 @@ use crate::pipelined::{self, PipelinedProducer};
 use crate::profile::Profile;
 use crate::reuse::ReuseWatches;
 use crate::stats::{Stats, Trace};
-use crate::transactions::{Mistake, Step, Transactions};
-use crate::transfer::Parcel;
+use crate::transactions::{DriverBug, Step, Transactions};
+use crate::transfer::TransferMessage;
 
 /// The number of client operations per run.
 pub(crate) const OPERATIONS: u64 = 2_000;
@@ -44,7 +44,7 @@ pub(crate) enum InjectedBug {
     Consensus(ConsensusBug),
     Replica(ReplicaBug),
     Transactions(TransactionsBug),
-    Calls(Mistake),
+    Calls(DriverBug),
 }
 
 /// Options for a run.
@@ -80,13 +80,13 @@ pub(crate) enum Event {
     /// A message from the first broker to the second.
     Deliver(usize, usize, Envelope),
     /// A snapshot chunk, or a request for one.
-    Ship(Parcel),
+    Ship(TransferMessage),
     /// A shard heartbeat. The fields are the sending broker, the shard and the receiving broker.
     ShardHeartbeat(usize, usize, usize),
     /// A shard's tick. Broker events are ignored if the broker has restarted since they were
     /// scheduled.
     Tick(usize, u64, usize),
-    Turn(usize, u64),
+    Iteration(usize, u64),
     /// A shard has capacity to send entries.
     SendCapacity(usize, u64, usize),
     Flush(usize, u64),
@@ -100,9 +100,9 @@ pub(crate) enum Event {
     Start(usize, u64),
     Client,
     /// A producer's request reaches the replica that the producer considered the leader.
-    Request(pipelined::Connection, pipelined::Of, Batch),
+    Request(pipelined::Connection, pipelined::RequestKey, Batch),
     /// A rejection reaches the producer.
-    Refused(pipelined::Of),
+    Rejected(pipelined::RequestKey),
     Fault,
     Heal,
     Free(usize),
@@ -118,7 +118,7 @@ pub(crate) struct Table {
     pub(crate) revision: u64,
     pub(crate) producers: Vec<Producer>,
     /// Pipelining producers.
-    pub(crate) ahead: Vec<PipelinedProducer>,
+    pub(crate) pipelined: Vec<PipelinedProducer>,
     /// The times at which retention was enabled (true) or disabled (false).
     pub(crate) retentions: Vec<(u64, bool)>,
 }
@@ -186,7 +186,7 @@ pub(crate) fn run(seed: u64, settings: &Settings) -> Outcome {
     let result = catch_unwind(AssertUnwindSafe(|| world.history()));
     let failure = match result {
         Ok(Ok(())) => None,
-        Ok(Err(why)) => Some(why),
+        Ok(Err(reason)) => Some(reason),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
@@ -198,7 +198,7 @@ pub(crate) fn run(seed: u64, settings: &Settings) -> Outcome {
         hash: world.trace.hash(),
         failure,
         transactions: world.transactions.ended,
-        compaction: world.compaction.met.clone(),
+        compaction: world.compaction.coverage.clone(),
         trace: world.trace.lines(),
     };
     if outcome.failure.is_some() {
@@ -273,7 +273,7 @@ impl World {
             let topic = if self.settings.reuse { 0 } else { at };
             let spec = (Uuid::from_u128(7 + topic as u128), at as u32);
             let tag = chain_seed(spec.0, spec.1);
-            self.checker.found(at, tag);
+            self.checker.bootstrap(at, tag);
             self.checker.history(at).compacted = self.settings.compaction.then(Default::default);
             let producers = self.profile.groups[at].producers;
             self.groups.push(Table {
@@ -282,7 +282,7 @@ impl World {
                 members: (0, Membership::default()),
                 revision: 0,
                 producers: (0..producers).map(|n| Producer::new(n as i64)).collect(),
-                ahead: (0..2).map(PipelinedProducer::new).collect(),
+                pipelined: (0..2).map(PipelinedProducer::new).collect(),
                 retentions: vec![(0, self.profile.groups[at].trims)],
             });
         }
@@ -309,9 +309,9 @@ impl World {
             return Err(format!("{EVENTS_MAX} events and no end"));
         }
         self.now = self.now.max(at);
-        if let Some((broker, life)) = of_broker(&event) {
+        if let Some((broker, incarnation)) = of_broker(&event) {
             let broker = &self.brokers[broker];
-            if broker.life != life || broker.running.is_none() {
+            if broker.incarnation != incarnation || broker.running.is_none() {
                 return Ok(());
             }
             if broker.paused_until > self.now && !matches!(event, Event::Crash(..)) {
@@ -327,8 +327,8 @@ impl World {
                 Ok(())
             }
             Event::Tick(broker, _, shard) => self.tick(broker, shard),
-            Event::Turn(broker, _) => self.turns(broker),
-            Event::SendCapacity(broker, _, shard) => self.has_room(broker, shard),
+            Event::Iteration(broker, _) => self.run_scheduled(broker),
+            Event::SendCapacity(broker, _, shard) => self.on_send_capacity(broker, shard),
             Event::Flush(broker, _) => self.flush(broker),
             Event::GroupCommit(broker, _) => self.step_group_commit(broker),
             Event::Direct(broker, _, id) => self.step_direct(broker, id),
@@ -336,13 +336,15 @@ impl World {
             Event::Maintenance(broker, _) => self.maintenance(broker),
             Event::Pull(broker, _, node, step) => self.step_pull(broker, node, step),
             Event::Crash(broker, _) => self.crash(broker, None),
-            Event::Start(broker, life) => match self.brokers[broker].life == life {
-                true => self.start(broker),
-                false => Ok(()),
-            },
+            Event::Start(broker, incarnation) => {
+                match self.brokers[broker].incarnation == incarnation {
+                    true => self.start(broker),
+                    false => Ok(()),
+                }
+            }
             Event::Client => self.client(),
             Event::Request(to, request, batch) => self.arrive(to, request, batch),
-            Event::Refused(request) => {
+            Event::Rejected(request) => {
                 self.receive_rejection(request);
                 Ok(())
             }
@@ -415,16 +417,16 @@ impl World {
 
 fn of_broker(event: &Event) -> Option<(usize, u64)> {
     match *event {
-        Event::Tick(broker, life, _)
-        | Event::Turn(broker, life)
-        | Event::SendCapacity(broker, life, _)
-        | Event::Flush(broker, life)
-        | Event::GroupCommit(broker, life)
-        | Event::Direct(broker, life, _)
-        | Event::Checkpoint(broker, life)
-        | Event::Maintenance(broker, life)
-        | Event::Pull(broker, life, ..)
-        | Event::Crash(broker, life) => Some((broker, life)),
+        Event::Tick(broker, incarnation, _)
+        | Event::Iteration(broker, incarnation)
+        | Event::SendCapacity(broker, incarnation, _)
+        | Event::Flush(broker, incarnation)
+        | Event::GroupCommit(broker, incarnation)
+        | Event::Direct(broker, incarnation, _)
+        | Event::Checkpoint(broker, incarnation)
+        | Event::Maintenance(broker, incarnation)
+        | Event::Pull(broker, incarnation, ..)
+        | Event::Crash(broker, incarnation) => Some((broker, incarnation)),
         _ => None,
     }
 }

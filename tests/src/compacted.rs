@@ -95,8 +95,8 @@ impl Model {
                 };
                 self.records
                     .iter_mut()
-                    .filter(|one| one.1 == open)
-                    .for_each(|one| one.1 = end);
+                    .filter(|entry| entry.1 == open)
+                    .for_each(|entry| entry.1 = end);
                 status = Status::Marker;
             }
             if let Some(key) = &record.key {
@@ -166,8 +166,8 @@ impl Model {
 
     /// Checks that a fully compacted log contains exactly the retained records. Returns the number
     /// removed.
-    pub fn check_at_rest(&self, log: &Arc<Log>) -> Result<u64, String> {
-        let (mut cursor, mut gone) = (log.cursor(log.log_start()), 0);
+    pub fn check_fully_compacted(&self, log: &Arc<Log>) -> Result<u64, String> {
+        let (mut cursor, mut removed) = (log.cursor(log.log_start()), 0);
         while cursor.offset() < self.records.len() as i64 {
             let from = cursor.offset();
             let batches = log
@@ -183,9 +183,9 @@ impl Model {
                     self.goal
                 ));
             }
-            gone += (cursor.offset() - from) as u64 - found.len() as u64;
+            removed += (cursor.offset() - from) as u64 - found.len() as u64;
         }
-        Ok(gone)
+        Ok(removed)
     }
 }
 
@@ -274,8 +274,8 @@ impl TableReader {
         }
         let mut wanted = BTreeMap::new();
         let read = model.records[self.start as usize..self.offset as usize].iter();
-        read.filter(|one| one.1 == Status::Committed)
-            .for_each(|one| put(&mut wanted, &one.0));
+        read.filter(|entry| entry.1 == Status::Committed)
+            .for_each(|entry| put(&mut wanted, &entry.0));
         let mut keys = wanted.keys().chain(self.table.keys());
         match keys.find(|key| wanted.get(*key) != self.table.get(*key)) {
             None => Ok(true),

@@ -28,14 +28,14 @@ fn main() -> anyhow::Result<()> {
         let dir = bench_dir()?;
         let file = File::create_new(dir.path().join("file"))?;
         let piece = random_bytes(PIECE, round);
-        let took = timed(|| {
+        let elapsed = timed(|| {
             for n in 0..args.mib {
                 file.write_all_at(&piece, n * PIECE as u64)?;
                 file.sync_data()?;
             }
             Ok(())
         })?;
-        rates.push(args.mib as f64 * PIECE as f64 / MB / took.as_secs_f64());
+        rates.push(args.mib as f64 * PIECE as f64 / MB / elapsed.as_secs_f64());
     }
     print_line(&format!(
         "1 MiB into new extents, synced: {} MB/s",

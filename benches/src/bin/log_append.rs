@@ -49,7 +49,7 @@ fn main() -> anyhow::Result<()> {
 fn plain(batches: &[Batch], bytes: usize) -> anyhow::Result<f64> {
     let dir = bench_dir()?;
     let file = File::create_new(dir.path().join("file"))?;
-    let took = timed(|| {
+    let elapsed = timed(|| {
         let mut at = 0;
         for _ in 0..SYNCS {
             for batch in batches {
@@ -60,7 +60,7 @@ fn plain(batches: &[Batch], bytes: usize) -> anyhow::Result<f64> {
         }
         Ok(())
     })?;
-    Ok(bytes as f64 / MB / took.as_secs_f64())
+    Ok(bytes as f64 / MB / elapsed.as_secs_f64())
 }
 
 fn log(batches: &[Batch], bytes: usize) -> anyhow::Result<f64> {
@@ -70,15 +70,15 @@ fn log(batches: &[Batch], bytes: usize) -> anyhow::Result<f64> {
         dir.path(),
         StoreOptions::default(),
     )?;
-    let (tell, updates) = channel();
-    let running = opened.store.start(Arc::new(DurableListener(tell)))?;
+    let (sender, updates) = channel();
+    let running = opened.store.start(Arc::new(DurableListener(sender)))?;
     let spec = ReplicaSpec {
         replica: ReplicaId(1),
         topic: timberline_benches::topic(),
         partition: 0,
     };
     let log = opened.store.create_replica(spec, LogConfig::default())?;
-    let took = timed(|| {
+    let elapsed = timed(|| {
         let mut durable = 0;
         for n in 0..SYNCS {
             for batch in batches {
@@ -95,5 +95,5 @@ fn log(batches: &[Batch], bytes: usize) -> anyhow::Result<f64> {
         Ok(())
     })?;
     running.stop()?;
-    Ok(bytes as f64 / MB / took.as_secs_f64())
+    Ok(bytes as f64 / MB / elapsed.as_secs_f64())
 }

@@ -41,8 +41,8 @@ fn run(partitions: u64) -> anyhow::Result<f64> {
         dir.path(),
         StoreOptions::default(),
     )?;
-    let (tell, updates) = channel();
-    let running = opened.store.start(Arc::new(DurableListener(tell)))?;
+    let (sender, updates) = channel();
+    let running = opened.store.start(Arc::new(DurableListener(sender)))?;
     let batch = random_batch(1024, 900, 1)?;
     let mut logs: HashMap<ReplicaId, (Arc<Log>, u64)> = HashMap::new();
     for n in 1..=partitions {
@@ -59,9 +59,9 @@ fn run(partitions: u64) -> anyhow::Result<f64> {
             log.append_batch(1, &batch, now_ms())?;
         }
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut done = 0u64;
-    while began.elapsed() < RUN {
+    while started_at.elapsed() < RUN {
         for (replica, index) in updates.recv()? {
             let Some((log, seen)) = logs.get_mut(&replica) else {
                 continue;
@@ -74,7 +74,7 @@ fn run(partitions: u64) -> anyhow::Result<f64> {
             }
         }
     }
-    let rate = done as f64 / began.elapsed().as_secs_f64();
+    let rate = done as f64 / started_at.elapsed().as_secs_f64();
     running.stop()?;
     Ok(rate)
 }

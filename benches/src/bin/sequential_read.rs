@@ -51,8 +51,8 @@ fn main() -> anyhow::Result<()> {
 
 fn fill(dir: &Path, options: &StoreOptions) -> anyhow::Result<()> {
     let opened = Store::open(Arc::new(RealDisk::new()), dir, options.clone())?;
-    let (tell, updates) = channel();
-    let running = opened.store.start(Arc::new(DurableListener(tell)))?;
+    let (sender, updates) = channel();
+    let running = opened.store.start(Arc::new(DurableListener(sender)))?;
     let spec = ReplicaSpec {
         replica: ReplicaId(1),
         topic: topic(),
@@ -72,7 +72,7 @@ fn fill(dir: &Path, options: &StoreOptions) -> anyhow::Result<()> {
 }
 
 fn read(log: &Arc<Log>) -> anyhow::Result<f64> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut cursor = log.cursor(log.log_start());
     let mut bytes = 0;
     loop {
@@ -88,7 +88,7 @@ fn read(log: &Arc<Log>) -> anyhow::Result<f64> {
             bytes += batch.len();
         }
     }
-    Ok(bytes as f64 / MB / began.elapsed().as_secs_f64())
+    Ok(bytes as f64 / MB / started_at.elapsed().as_secs_f64())
 }
 
 fn map(dir: &Path) -> anyhow::Result<Vec<Bytes>> {
@@ -104,7 +104,7 @@ fn map(dir: &Path) -> anyhow::Result<Vec<Bytes>> {
 }
 
 fn mapped(maps: &[Bytes]) -> anyhow::Result<f64> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut bytes = 0;
     for map in maps {
         let mut at = FIRST_FRAME as usize;
@@ -118,5 +118,5 @@ fn mapped(maps: &[Bytes]) -> anyhow::Result<f64> {
             at += header.frame_len() as usize;
         }
     }
-    Ok(bytes as f64 / MB / began.elapsed().as_secs_f64())
+    Ok(bytes as f64 / MB / started_at.elapsed().as_secs_f64())
 }

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use timberline_node::{
     Descriptors, Error, Lifecycle, Listener, Metrics, Node, OwnHost, Phase, RunningNode, Start,
-    takes,
+    listener_tls,
 };
 use timberline_storage::disk::{Disk, RealDisk};
 use timberline_tls::Purpose;
@@ -40,12 +40,12 @@ pub struct RunningBroker {
     http_addr: SocketAddr,
     kafka_addr: Option<SocketAddr>,
     health: grpc::Health,
-    parts: Mutex<Option<Parts>>,
+    components: Mutex<Option<Components>>,
     stopped: Arc<Notify>,
 }
 
 /// The broker's components, in shutdown order.
-struct Parts {
+struct Components {
     grpc: JoinHandle<Result<(), tonic::transport::Error>>,
     running: RunningNode,
     /// The Kafka listeners, the canary, the health reporter, and the host and certificate monitors.
@@ -76,7 +76,7 @@ impl Broker {
     }
 
     async fn open(mut config: BrokerConfig, disk: Arc<dyn Disk>) -> Result<RunningBroker, Error> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let lifecycle = Lifecycle::new();
         host::fit_into_memory(&mut config, &lifecycle.warnings);
         host::check_limits(&lifecycle.warnings);
@@ -97,22 +97,23 @@ impl Broker {
             let opened = Listener::open(address, max, handshake, connections, &lifecycle);
             async {
                 let (listener, bound) = opened.await?;
-                let most = listen.address_connections_max;
-                Ok::<_, Error>((listener.with_address_max(most), bound))
+                let connections_max = listen.address_connections_max;
+                Ok::<_, Error>((listener.with_address_max(connections_max), bound))
             }
         };
         let grpc = open((listen.grpc, "listen.grpc"), listen.connections_max, "grpc");
         let (grpc_listener, grpc_addr) = grpc.await?;
         let grpc_listener = grpc_listener
             .with_descriptors_below(descriptors.for_clients())
-            .with_tls(takes(&tls, Purpose::Grpc, config.tls.grpc));
+            .with_tls(listener_tls(&tls, Purpose::Grpc, config.tls.grpc));
         let http = open(
             (listen.http, "listen.http"),
             listen.http_connections_max,
             "http",
         );
         let (http_listener, http_addr) = http.await?;
-        let http_listener = http_listener.with_tls(takes(&tls, Purpose::Http, config.tls.http));
+        let http_listener =
+            http_listener.with_tls(listener_tls(&tls, Purpose::Http, config.tls.http));
         let kafka = kafka::open(&config, &tls, &metrics, &lifecycle, own_host).await?;
         // Health probes are served during log recovery.
         let http_slot = Slot::default();
@@ -132,7 +133,7 @@ impl Broker {
             disk,
             lifecycle: Arc::clone(&lifecycle),
             metrics,
-            began,
+            started: started_at,
         };
         let started = tokio::select! {
             started = Box::pin(RunningNode::start(start)) => started,
@@ -156,9 +157,9 @@ impl Broker {
         http_slot.store(Some(Arc::clone(&node)));
         lifecycle.enter(Phase::Serving);
         health.update().await;
-        tracing::info!(%grpc_addr, %http_addr, ?kafka_addr, took = ?began.elapsed(), "serving");
+        tracing::info!(%grpc_addr, %http_addr, ?kafka_addr, took = ?started_at.elapsed(), "serving");
         let mut tasks = vec![
-            tokio::spawn(health.clone().follow()),
+            tokio::spawn(health.clone().update_periodically()),
             tokio::spawn(canary::run(Arc::clone(&node), tls.clone())),
             tokio::spawn(host::watch_threads(Arc::clone(&lifecycle)).map(drop)),
         ];
@@ -171,7 +172,7 @@ impl Broker {
             http_addr,
             kafka_addr,
             health,
-            parts: Mutex::new(Some(Parts {
+            components: Mutex::new(Some(Components {
                 grpc,
                 running,
                 tasks,
@@ -219,38 +220,38 @@ impl RunningBroker {
     }
 
     async fn stop(&self) -> Result<(), Error> {
-        let Some(parts) = self.parts.lock().take() else {
+        let Some(components) = self.components.lock().take() else {
             self.ended().await;
             return Ok(());
         };
         let lifecycle = self.node.lifecycle();
         lifecycle.enter(Phase::HandingOver);
         self.health.update().await;
-        parts.running.resign().await;
+        components.running.resign().await;
         lifecycle.enter(Phase::Draining);
         let grace = self.node.config().shutdown.drain_timeout.duration();
         if tokio::time::timeout(grace, lifecycle.idle()).await.is_err() {
             tracing::warn!("streams are still open, closing them");
         }
         // Idle connections close on HTTP/2 GOAWAY; the rest are closed forcibly.
-        let mut grpc = parts.grpc;
+        let mut grpc = components.grpc;
         if tokio::time::timeout(CLOSE_GRACE_PERIOD, &mut grpc)
             .await
             .is_err()
         {
-            lifecycle.hang_up.notify_waiters();
+            lifecycle.close_connections.notify_waiters();
             grpc.abort();
             let _ = grpc.await;
         }
-        let stopped = parts.running.stop().await;
-        parts.tasks.iter().for_each(JoinHandle::abort);
-        parts.http_slot.store(None);
+        let stopped = components.running.stop().await;
+        components.tasks.iter().for_each(JoinHandle::abort);
+        components.http_slot.store(None);
         lifecycle.enter(Phase::Stopped);
-        lifecycle.hang_up.notify_waiters();
-        parts.http.abort();
+        lifecycle.close_connections.notify_waiters();
+        components.http.abort();
         // The ports are released only when these tasks have ended.
-        let _ = parts.http.await;
-        futures::future::join_all(parts.tasks).await;
+        let _ = components.http.await;
+        futures::future::join_all(components.tasks).await;
         self.stopped.notify_waiters();
         stopped
     }
@@ -259,7 +260,7 @@ impl RunningBroker {
     pub async fn wait(&self) {
         tokio::select! {
             () = self.ended() => {}
-            () = self.node.lifecycle().gave_up() => {}
+            () = self.node.lifecycle().failed() => {}
         }
     }
 
@@ -273,7 +274,7 @@ impl RunningBroker {
 
     /// The fatal error that made the broker stop serving permanently, if any.
     pub fn given_up(&self) -> Option<String> {
-        self.node.lifecycle().abandonment_reason()
+        self.node.lifecycle().fatal_error()
     }
 
     async fn ended(&self) {
@@ -288,14 +289,14 @@ impl RunningBroker {
 impl Drop for RunningBroker {
     /// Dropping the broker is equivalent to a crash unless it was shut down first.
     fn drop(&mut self) {
-        let Some(parts) = self.parts.lock().take() else {
+        let Some(components) = self.components.lock().take() else {
             return;
         };
-        parts.grpc.abort();
-        parts.http.abort();
-        parts.tasks.iter().for_each(JoinHandle::abort);
-        parts.http_slot.store(None);
-        parts.running.crash();
+        components.grpc.abort();
+        components.http.abort();
+        components.tasks.iter().for_each(JoinHandle::abort);
+        components.http_slot.store(None);
+        components.running.crash();
         self.stopped.notify_waiters();
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use timberline_node::config::{AccessMode, BrokerConfig, TlsUse};
 use timberline_node::{Error, Lifecycle, OwnHost, WarningSubject, now_ms};
-use timberline_tls::{BrokerFiles, BrokerTls, ClientsShow};
+use timberline_tls::{BrokerFiles, BrokerTls, ClientAuth};
 
 /// Interval between checks for changed files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,7 +22,7 @@ pub(crate) fn load(
     let (Some(certificate), Some(key)) = (&tls.certificate_file.0, &tls.key_file.0) else {
         return Ok(None);
     };
-    if uses.iter().all(|one| *one == TlsUse::Off) {
+    if uses.iter().all(|tls_use| *tls_use == TlsUse::Off) {
         return Ok(None);
     }
     let loaded = BrokerTls::load(BrokerFiles {
@@ -30,14 +30,14 @@ pub(crate) fn load(
         key: key.clone(),
         ca: tls.ca_file.0.clone(),
         clients: match tls.client_certificates {
-            true => ClientsShow::Must,
-            false if config.access.mode != AccessMode::Off => ClientsShow::May,
-            false => ClientsShow::No,
+            true => ClientAuth::Must,
+            false if config.access.mode != AccessMode::Off => ClientAuth::May,
+            false => ClientAuth::No,
         },
         hosts: hosts(config, own_host),
     });
     let loaded = loaded?;
-    if let Some(why) = loaded.objection() {
+    if let Some(why) = loaded.rejection_reason() {
         tracing::warn!(%why, "clients and other brokers may refuse this broker's certificate");
     }
     Ok(Some(Arc::new(loaded)))

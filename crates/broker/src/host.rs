@@ -20,8 +20,8 @@ pub(crate) fn fit_into_memory(config: &mut BrokerConfig, warnings: &Warnings) {
         tracing::info!(key, %value, memory = %ByteSize(memory), "lowered a setting to fit into the memory of this container");
     }
     let text = (memory < MEMORY_MIN).then(|| {
-        let (memory, least) = (ByteSize(memory), ByteSize(MEMORY_MIN));
-        format!("this container has less memory than a broker needs, {memory} instead of {least}: the broker may be killed under load")
+        let (memory, required) = (ByteSize(memory), ByteSize(MEMORY_MIN));
+        format!("this container has less memory than a broker needs, {memory} instead of {required}: the broker may be killed under load")
     });
     warnings.set(WarningSubject::Memory, text);
 }

@@ -49,11 +49,11 @@ pub(crate) fn serve(
             METRICS,
             get(async |slot: State<Slot>, request: Request| {
                 let session = request.extensions().get::<Session>();
-                let which = match session.is_some_and(Session::sees_group_metrics) {
+                let metrics_page = match session.is_some_and(Session::may_read_group_metrics) {
                     true => MetricsPage::Broker,
-                    false => MetricsPage::Nameless,
+                    false => MetricsPage::WithoutGroupNames,
                 };
-                page(slot, which).await
+                page(slot, metrics_page).await
             }),
         )
         .route(
@@ -70,7 +70,7 @@ pub(crate) fn serve(
         .route("/debug/replicas", get(replicas))
         .layer(from_fn_with_state(
             (Arc::clone(slot), access.clone()),
-            identify,
+            authenticate,
         ))
         .with_state(Arc::clone(slot))
         .into_make_service_with_connect_info::<Origin>();
@@ -85,7 +85,7 @@ pub(crate) fn serve(
 /// Middleware that attaches a session to each request. Probes need no authentication, nor does
 /// `/metrics` with `access.open_metrics`. A scraper that sends credentials anyway gets group
 /// metrics too, or an authentication error.
-async fn identify(
+async fn authenticate(
     State((slot, access)): State<(Slot, AccessSection)>,
     ConnectInfo(origin): ConnectInfo<Origin>,
     mut request: Request,
@@ -97,7 +97,7 @@ async fn identify(
     if let Some(node) = &node {
         let session = Session::new(node, Caller::console(Some(&origin)));
         let headers = request.headers();
-        session.name_caller(login::software(headers));
+        session.set_client_name(login::user_agent(headers));
         let logs_in = path == METRICS
             && headers.contains_key(header::AUTHORIZATION)
             && session.hides_groups();
@@ -123,14 +123,14 @@ async fn identify(
     next.run(request).await
 }
 
-fn unavailable(why: &str) -> Response {
-    (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response()
+fn unavailable(reason: &str) -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response()
 }
 
 fn live(stuck: Option<String>) -> Response {
     match stuck {
         None => "ok\n".into_response(),
-        Some(why) => unavailable(&why),
+        Some(reason) => unavailable(&reason),
     }
 }
 
@@ -138,7 +138,7 @@ async fn ready(State(slot): State<Slot>, start: &WaitingStart) -> Response {
     match slot.load_full() {
         None => unavailable(start.reason().as_deref().unwrap_or("starting")),
         Some(node) => match node.not_ready() {
-            Some(why) => unavailable(&why),
+            Some(reason) => unavailable(&reason),
             // A broker with a full disk still serves reads.
             None if node.is_full() => format!("ok, but {DISK_IS_FULL}\n").into_response(),
             None => "ok\n".into_response(),
@@ -153,11 +153,11 @@ async fn started(State(slot): State<Slot>) -> Response {
     }
 }
 
-async fn page(State(slot): State<Slot>, which: MetricsPage) -> Response {
+async fn page(State(slot): State<Slot>, metrics_page: MetricsPage) -> Response {
     let Some(node) = slot.load_full() else {
         return unavailable("starting");
     };
-    match node.page(which).await {
+    match node.page(metrics_page).await {
         Some(body) => ([(header::CONTENT_TYPE, METRICS_TYPE)], body).into_response(),
         None => unavailable("stopping"),
     }

@@ -24,7 +24,7 @@ fn bearer(value: &[u8]) -> Option<&str> {
 }
 
 /// The caller's user agent.
-pub(crate) fn software(headers: &HeaderMap) -> &str {
+pub(crate) fn user_agent(headers: &HeaderMap) -> &str {
     let agent = headers.get(header::USER_AGENT);
     agent
         .and_then(|agent| agent.to_str().ok())
@@ -41,7 +41,7 @@ pub(crate) async fn log_in(session: &Session, headers: &HeaderMap) -> Result<(),
         return match session.must_log_in() {
             true => Err(session.reject_login("authentication is required")),
             false => {
-                session.note_caller();
+                session.audit_login_once();
                 Ok(())
             }
         };

@@ -12,7 +12,7 @@ use crate::config::AccessMode;
 #[derive(Clone)]
 pub(crate) struct WaitingStart {
     pub(crate) lifecycle: Arc<Lifecycle>,
-    is_open: bool,
+    shows_details: bool,
 }
 
 impl WaitingStart {
@@ -20,14 +20,14 @@ impl WaitingStart {
         WaitingStart {
             lifecycle: Arc::clone(lifecycle),
             // Callers cannot be authenticated before the cluster exists.
-            is_open: access != AccessMode::Enforce,
+            shows_details: access != AccessMode::Enforce,
         }
     }
 
     /// Describes what startup is waiting for; `None` if it is not waiting for other brokers.
     pub(crate) fn reason(&self) -> Option<String> {
-        let why = self.lifecycle.waits_for()?;
-        Some(match self.is_open {
+        let why = self.lifecycle.wait_reason()?;
+        Some(match self.shows_details {
             true => format!("this broker waits for other brokers: {why}"),
             false => {
                 "this broker waits for other brokers; its log says what it waits for".to_owned()
@@ -38,14 +38,14 @@ impl WaitingStart {
     /// The error returned to callers.
     pub(crate) fn rejection(&self) -> ApiError {
         match self.reason() {
-            Some(why) => ApiError::new(Reason::NoCluster, why),
+            Some(reason) => ApiError::new(Reason::NoCluster, reason),
             None => ApiError::new(Reason::Draining, "this broker is starting"),
         }
     }
 
     /// Resolves when startup stops waiting for other brokers.
-    pub(crate) fn over(&self) -> impl Future<Output = ()> + Send + 'static {
+    pub(crate) fn wait_ended(&self) -> impl Future<Output = ()> + Send + 'static {
         let lifecycle = Arc::clone(&self.lifecycle);
-        async move { lifecycle.waits_no_more().await }
+        async move { lifecycle.startup_unblocked().await }
     }
 }

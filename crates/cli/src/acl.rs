@@ -98,7 +98,10 @@ struct ResourcePattern {
 
 fn parse_operation(text: &str) -> Result<AclOperation, String> {
     AclOperation::parse(text).ok_or_else(|| {
-        let names: Vec<&str> = AclOperation::ALL.iter().map(|one| one.as_str()).collect();
+        let names: Vec<&str> = AclOperation::ALL
+            .iter()
+            .map(|operation| operation.as_str())
+            .collect();
         format!("expected one of {}", names.join(", "))
     })
 }
@@ -218,13 +221,13 @@ async fn change(args: &ChangeArgs, adds: bool) -> Result<(), Failure> {
         false => {
             let existing = admin.list_acls().await?;
             if let Some(missing) = acls.iter().find(|acl| !existing.contains(acl)) {
-                let what = format!(
+                let message = format!(
                     "{} {} {}",
                     missing.user,
                     missing.operation.as_str(),
                     resource_pattern(missing)
                 );
-                return Err(Failure::failed(format!("no such ACL: {what}"))
+                return Err(Failure::failed(format!("no such ACL: {message}"))
                     .next("List ACLs with `timberline acl list`."));
             }
             (&[], &acls)
@@ -275,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resources_are_read_as_they_are_shown() {
+    fn resource_patterns_round_trip() {
         for text in [
             "topic:orders",
             "topic:logs-*",

@@ -15,7 +15,7 @@ use timberline_workload::{Error as WorkloadError, Tally};
 use crate::complete::topics;
 use crate::connect::{ClientArgs, RackArgs};
 use crate::failure::Failure;
-use crate::output::{Format, facts, print};
+use crate::output::{Format, key_values, print};
 use crate::progress::{Progress, Unit};
 use crate::signals::Signals;
 use crate::values::{parse_codec, parse_duration, parse_size};
@@ -217,7 +217,7 @@ async fn run_consume(args: ConsumeArgs) -> Result<(), Failure> {
         group: args.group,
         one_by_one: args.one_by_one,
         options,
-        starved_after: args.timeout,
+        idle_timeout: args.timeout,
         ..ConsumeLoad::new(&args.common.topic, args.records)
     };
     let read = Arc::new(AtomicU64::new(0));
@@ -281,7 +281,7 @@ fn show(format: Format, latency: &str, report: &BenchReport) -> Result<(), Failu
         .map_err(|error| Failure::failed(format!("writing the result: {error}")))?;
     print(format, &value, || {
         let ms = &report.latency_ms;
-        facts(&[
+        key_values(&[
             ("records", report.records.to_string()),
             ("errors", report.errors.to_string()),
             ("took", format!("{:.3} s", report.seconds)),
@@ -305,11 +305,11 @@ fn show(format: Format, latency: &str, report: &BenchReport) -> Result<(), Failu
         return Ok(());
     }
     if let Some(error) = &report.first_error {
-        let what = format!(
+        let message = format!(
             "{} records succeeded, {} failed",
             report.records, report.errors
         );
-        return Err(Failure::from(error.clone()).while_doing(&what));
+        return Err(Failure::from(error.clone()).while_doing(&message));
     }
     Err(Failure::failed(format!("{} records failed", report.errors))
         .next("See the broker's log, and `timberline cluster info`."))

@@ -9,7 +9,7 @@ use timberline_client::{Admin, Operation, OperationState, PartitionAtRisk};
 use crate::cluster::{BrokersArgs, brokers};
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{Format, columns, facts, print};
+use crate::output::{Format, columns, key_values, print};
 use crate::values::{count, parse_duration};
 
 /// Interval between polls of an operation's status.
@@ -32,7 +32,7 @@ enum BrokerCommand {
     /// Transfer leadership away from a broker. It keeps its replicas but receives no new ones.
     Drain(OperationArgs),
     /// Reactivate a drained or decommissioning broker.
-    Undrain(OneArgs),
+    Undrain(BrokerIdArgs),
     CanStop(CanStopArgs),
     Decommission(DecommissionArgs),
     /// List running and recently finished operations.
@@ -42,7 +42,7 @@ enum BrokerCommand {
 }
 
 #[derive(Debug, Args)]
-struct OneArgs {
+struct BrokerIdArgs {
     /// The broker ID.
     #[arg(value_name = "BROKER")]
     broker: i32,
@@ -73,7 +73,7 @@ struct OperationArgs {
     #[arg(value_name = "BROKER")]
     broker: i32,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitArgs,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -91,7 +91,7 @@ struct DecommissionArgs {
     #[arg(long, conflicts_with = "dry_run")]
     remove: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitArgs,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -115,7 +115,7 @@ struct CancelArgs {
 
 /// Options for waiting until an operation finishes.
 #[derive(Debug, Args)]
-pub(crate) struct Waiting {
+pub(crate) struct WaitArgs {
     /// Wait until the operation finishes.
     #[arg(long)]
     wait: bool,
@@ -124,7 +124,7 @@ pub(crate) struct Waiting {
     wait_timeout: Duration,
 }
 
-impl Waiting {
+impl WaitArgs {
     /// Returns the operation's final state, or its current state without `--wait`.
     pub(crate) async fn wait(
         &self,
@@ -186,7 +186,7 @@ pub(crate) fn operation_value(operation: &Operation) -> Value {
 }
 
 fn text(operation: &Operation) -> String {
-    facts(&[
+    key_values(&[
         ("operation", operation.operation_id.clone()),
         ("kind", operation.kind.as_str().to_owned()),
         ("state", operation.state.as_str().to_owned()),
@@ -199,7 +199,7 @@ fn text(operation: &Operation) -> String {
 pub(crate) async fn show_operation(
     admin: &Admin,
     begun: Option<Operation>,
-    waiting: &Waiting,
+    waiting: &WaitArgs,
     output: Format,
 ) -> Result<(), Failure> {
     let Some(begun) = begun else {
@@ -221,7 +221,7 @@ pub(crate) async fn show_operation(
     }
 }
 
-async fn undrain(args: OneArgs) -> Result<(), Failure> {
+async fn undrain(args: BrokerIdArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let broker = admin.undrain_broker(args.broker).await?;
     let value = json!({"id": args.broker, "state": broker.state.as_str()});
@@ -285,13 +285,13 @@ async fn can_stop(args: CanStopArgs) -> Result<(), Failure> {
         .filter(|risk| risk.topic.starts_with('('));
     let metadata = metadata.count() as i32;
     let partitions = count(response.at_risk_count - metadata, "partition");
-    let what = match (metadata, response.at_risk_count - metadata) {
+    let affected = match (metadata, response.at_risk_count - metadata) {
         (0, _) => partitions,
         (_, 0) => "the cluster's metadata".to_owned(),
         _ => format!("the cluster's metadata and {partitions}"),
     };
     Err(Failure::unhealthy(format!(
-        "without broker {} there is no majority in sync for {what}",
+        "without broker {} there is no majority in sync for {affected}",
         args.broker
     ))
     .next("Wait until all brokers are online and in sync: `timberline cluster brokers`, `timberline partition list --unhealthy`."))

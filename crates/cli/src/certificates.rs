@@ -15,7 +15,7 @@ use crate::failure::Failure;
 /// Validity in years of the CA certificate and of the certificates that it signs.
 const CA_YEARS: i32 = 10;
 const YEARS: i32 = 2;
-const SECONDS_OF_YEAR: u64 = 31_556_952;
+const SECONDS_PER_YEAR: u64 = 31_556_952;
 
 const CA: &str = "ca";
 const BROKER: &str = "broker";
@@ -41,7 +41,7 @@ fn failed(what: impl std::fmt::Display) -> Failure {
 
 fn params(name: &str, years: i32) -> CertificateParams {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let year = 1970 + since.map_or(0, |since| since.as_secs() / SECONDS_OF_YEAR) as i32;
+    let year = 1970 + since.map_or(0, |since| since.as_secs() / SECONDS_PER_YEAR) as i32;
     let mut params = CertificateParams::default();
     let mut names = DistinguishedName::new();
     names.push(DnType::CommonName, name);
@@ -163,29 +163,29 @@ impl CertificateSpec<'_> {
     /// directory.
     fn separate_ca(&self, output: &mut String) -> Result<(), Failure> {
         let Some(apart) = self.ca else { return Ok(()) };
-        let (mine, theirs) = (apart.join("ca.pem"), self.dir.join("ca.pem"));
+        let (ca_path, output_path) = (apart.join("ca.pem"), self.dir.join("ca.pem"));
         let key = self.dir.join("ca.key");
         if key.exists() && !apart.join("ca.key").exists() {
             let pair = KeyPair::from_pem(&read(&key)?).map_err(failed)?;
-            write(apart, CA, &read(&theirs)?, &pair, output)?;
+            write(apart, CA, &read(&output_path)?, &pair, output)?;
             let removed = fs::remove_file(&key);
             removed.map_err(|error| failed(format!("{}: {error}", key.display())))?;
         }
-        if !mine.exists() || theirs.exists() && read(&theirs)? == read(&mine)? {
+        if !ca_path.exists() || output_path.exists() && read(&output_path)? == read(&ca_path)? {
             return Ok(());
         }
-        if theirs.exists() && self.existing != Existing::Replace {
+        if output_path.exists() && self.existing != Existing::Replace {
             let message = format!(
                 "{} belongs to a different CA; nothing was written",
-                theirs.display()
+                output_path.display()
             );
             return Err(
                 failed(message).next("Choose another --output, or replace it with --force.")
             );
         }
-        let written = fs::write(&theirs, read(&mine)?);
-        written.map_err(|error| failed(format!("{}: {error}", theirs.display())))?;
-        output.push_str(&format!("{}\n", theirs.display()));
+        let written = fs::write(&output_path, read(&ca_path)?);
+        written.map_err(|error| failed(format!("{}: {error}", output_path.display())))?;
+        output.push_str(&format!("{}\n", output_path.display()));
         Ok(())
     }
 }
@@ -207,8 +207,8 @@ pub(crate) fn generate(wanted: &CertificateSpec<'_>) -> Result<String, Failure> 
             format!("`{host}` is not a valid host name or address; do not include a port");
         return Err(Failure::usage(message));
     }
-    let refused = |name: &&&str| wanted.has(name) && wanted.existing != Existing::Replace;
-    if let Some(name) = names.iter().find(refused) {
+    let rejected = |name: &&&str| wanted.has(name) && wanted.existing != Existing::Replace;
+    if let Some(name) = names.iter().find(rejected) {
         let what = dir.join(name);
         return Err(failed(format!(
             "{}.key already exists; nothing was written",

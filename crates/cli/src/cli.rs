@@ -82,7 +82,7 @@ pub(crate) enum Command {
 }
 
 /// Reserved commands that are not implemented.
-const NOT_BUILT: &[&[&str]] = &[
+const UNIMPLEMENTED: &[&[&str]] = &[
     &["profile"],
     &["man"],
     &["verify", "replicas"],
@@ -95,7 +95,7 @@ pub(crate) fn reject_unimplemented(
     arguments: impl IntoIterator<Item = String>,
 ) -> Result<(), Failure> {
     let words: Vec<String> = arguments.into_iter().skip(1).take(2).collect();
-    let found = NOT_BUILT.iter().find(|path| {
+    let found = UNIMPLEMENTED.iter().find(|path| {
         path.len() <= words.len() && path.iter().zip(&words).all(|(known, word)| known == word)
     });
     match found {
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tree_is_sound() {
+    fn command_tree_is_valid() {
         Cli::command().debug_assert();
     }
 
@@ -127,7 +127,7 @@ mod tests {
     }
 
     /// Checks that the command and its flags exist, ignoring placeholders.
-    fn check_advised(line: &str) -> Result<(), String> {
+    fn check_suggested_command(line: &str) -> Result<(), String> {
         let tree = Cli::command();
         let mut command = &tree;
         for word in line.split_whitespace().skip(1) {
@@ -136,7 +136,7 @@ mod tests {
                 Some("help" | "version") => true,
                 Some(flag) => command
                     .get_arguments()
-                    .any(|one| one.get_long() == Some(flag)),
+                    .any(|arg| arg.get_long() == Some(flag)),
                 None if command.has_subcommands() => match command.find_subcommand(word) {
                     Some(inner) => {
                         command = inner;
@@ -164,12 +164,12 @@ mod tests {
         for text in advice {
             let quoted = text.split('`').skip(1).step_by(2);
             for line in quoted.filter(|quoted| quoted.starts_with("timberline ")) {
-                check_advised(line).unwrap();
+                check_suggested_command(line).unwrap();
                 checked += 1;
             }
         }
         assert!(checked > 20, "{checked}");
-        assert!(check_advised("timberline cluster operations").is_err());
-        assert!(check_advised("timberline topic list --nonsense").is_err());
+        assert!(check_suggested_command("timberline cluster operations").is_err());
+        assert!(check_suggested_command("timberline topic list --nonsense").is_err());
     }
 }

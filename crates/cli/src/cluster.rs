@@ -11,7 +11,7 @@ use timberline_client::{BrokerInfo, BrokerState, BrokerStatus, ClusterStatus};
 
 use crate::connect::{AdminArgs, ClientArgs};
 use crate::failure::Failure;
-use crate::output::{Format, columns, facts, print};
+use crate::output::{Format, columns, key_values, print};
 use crate::unclean_recovery;
 use crate::values::show_size;
 
@@ -254,7 +254,7 @@ fn protocol(status: &ClusterStatus) -> String {
 
 fn table(status: &ClusterStatus) -> String {
     let controller = status.cluster.controller_id;
-    let head = facts(&[
+    let head = key_values(&[
         ("cluster", status.cluster.cluster_id.clone()),
         (
             "controller",

@@ -91,9 +91,9 @@ pub(crate) fn transactional_ids() -> Vec<CompletionCandidate> {
     let listed = query(async |admin| admin.list_transactions("", None).await.ok());
     let all = listed.map(|listed| listed.transactions).unwrap_or_default();
     all.into_iter()
-        .map(|one| {
-            let phase = one.phase.as_str();
-            CompletionCandidate::new(one.transactional_id).help(Some(phase.into()))
+        .map(|entry| {
+            let phase = entry.phase.as_str();
+            CompletionCandidate::new(entry.transactional_id).help(Some(phase.into()))
         })
         .collect()
 }
@@ -103,7 +103,7 @@ fn query<T>(request: impl AsyncFnOnce(Admin) -> Option<T>) -> Option<T> {
         let bootstrap = variable("TIMBERLINE_BOOTSTRAP").unwrap_or("127.0.0.1:7071".to_owned());
         let options = ClientOptions::default()
             .bootstrap([bootstrap])
-            .tls(TlsArgs::of_environment());
+            .tls(TlsArgs::from_environment());
         let client = Client::connect(options).await.ok()?;
         request(client.admin()).await
     };

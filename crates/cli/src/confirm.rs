@@ -6,9 +6,9 @@ use crate::failure::Failure;
 
 /// Prompts for a name on standard error and reads it from standard input, which need not be a
 /// terminal. `noun` describes the expected input, e.g. `topic's name`.
-pub(crate) fn confirm(noun: &str, name: &str, what: &str) -> Result<(), Failure> {
+pub(crate) fn confirm(noun: &str, name: &str, action: &str) -> Result<(), Failure> {
     let mut errors = io::stderr();
-    let _ = write!(errors, "Type the {noun} to {what} ({name}): ");
+    let _ = write!(errors, "Type the {noun} to {action} ({name}): ");
     let _ = errors.flush();
     let mut line = String::new();
     let read = io::stdin().read_line(&mut line);

@@ -158,15 +158,15 @@ impl TlsArgs {
     }
 
     /// Reads TLS settings from the environment, for commands without TLS flags.
-    pub(crate) fn of_environment() -> Option<ClientTls> {
+    pub(crate) fn from_environment() -> Option<ClientTls> {
         #[derive(Parser)]
-        struct Alone {
+        struct TlsOnly {
             #[command(flatten)]
             tls: TlsArgs,
         }
-        let command = without_empty_variables(Alone::command());
+        let command = without_empty_variables(TlsOnly::command());
         let read = command.try_get_matches_from(["timberline"]).ok()?;
-        let alone = Alone::from_arg_matches(&read).ok()?;
+        let alone = TlsOnly::from_arg_matches(&read).ok()?;
         alone.tls.load().ok()?
     }
 }
@@ -243,7 +243,7 @@ impl ClientArgs {
 }
 
 /// Fetches a topic's metadata, suggesting a similar name if the topic does not exist.
-pub(crate) async fn topic_of(client: &Client, name: &str) -> Result<TopicInfo, Failure> {
+pub(crate) async fn fetch_topic(client: &Client, name: &str) -> Result<TopicInfo, Failure> {
     let error = match client.metadata(name).await {
         Err(error) if error.reason() == Some(Reason::UnknownTopic) => error,
         response => return Ok(response?),

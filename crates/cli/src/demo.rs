@@ -53,7 +53,7 @@ pub(crate) async fn run(args: DemoArgs) -> Result<(), Failure> {
     let options = DemoOptions {
         file: args.file.unwrap_or_else(|| program.clone()),
         program,
-        piece_bytes: args.chunk,
+        chunk_bytes: args.chunk,
         bytes_max: FILE_BYTES_MAX,
         racks: args.racks,
     };
@@ -88,11 +88,15 @@ const INTRODUCTION: &str = "Timberline is a replicated log broker: producers app
 
 fn format_event(event: &DemoEvent) -> String {
     match event {
-        DemoEvent::Started { brokers, dir, took } => {
+        DemoEvent::Started {
+            brokers,
+            dir,
+            elapsed,
+        } => {
             let mut text = format!(
                 "  started   {} brokers in {} ms, data in {}\n",
                 brokers.len(),
-                took.as_millis(),
+                elapsed.as_millis(),
                 dir.display()
             );
             for broker in brokers {
@@ -122,18 +126,18 @@ fn format_event(event: &DemoEvent) -> String {
             "  kill -9   broker {}, process {}, which led {leads} of {PARTITIONS} partitions, with {acknowledged} of {pieces} pieces acknowledged\n",
             broker.id, broker.pid
         ),
-        DemoEvent::TakenOver { took } => format!(
+        DemoEvent::FailedOver { elapsed } => format!(
             "  election  the remaining brokers lead all partitions after {} ms\n",
-            took.as_millis()
+            elapsed.as_millis()
         ),
-        DemoEvent::Returned {
+        DemoEvent::Restarted {
             broker,
-            took,
+            elapsed,
             caught_up,
         } => format!(
             "  restart   broker {} was ready after {} ms and caught up {} ms later\n",
             broker.id,
-            took.as_millis(),
+            elapsed.as_millis(),
             caught_up.as_millis()
         ),
         DemoEvent::Sent { acknowledged } => format!(

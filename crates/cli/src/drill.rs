@@ -23,7 +23,7 @@ use timberline_workload::drill::{
 use timberline_workload::{ClusterOptions, LatencySummary};
 
 use crate::failure::Failure;
-use crate::output::{Format, facts, print};
+use crate::output::{Format, key_values, print};
 use crate::signals::until_signal;
 use crate::values::{parse_duration, parse_size};
 
@@ -103,13 +103,13 @@ struct RebuildArgs {
     before: Duration,
     /// The cause of the rebuild.
     #[arg(long, value_enum, default_value_t)]
-    by: By,
+    by: RebuildCause,
     #[command(flatten)]
     place: CommonArgs,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum By {
+enum RebuildCause {
     /// A broker restarts with an empty disk.
     #[default]
     LostDisk,
@@ -305,7 +305,7 @@ async fn run_drill(kind: DrillKind, args: LoadArgs, extra: ExtraOptions) -> Resu
     if report.is_clean() {
         let gap = report.worst_partition_gap_ms.max;
         return match extra.gap_max {
-            Some(most) if gap > most.as_secs_f64() * 1e3 => {
+            Some(limit) if gap > limit.as_secs_f64() * 1e3 => {
                 let cause = format!("a partition was without an acknowledgement for {gap:.0} ms");
                 Err(drill_dir.keep_for(Failure::unhealthy(cause)))
             }
@@ -324,9 +324,9 @@ async fn rebuild(args: RebuildArgs) -> Result<(), Failure> {
     let output = args.place.output;
     let options = RebuildOptions {
         cluster: args.place.cluster(drill_dir.path())?,
-        way: match args.by {
-            By::LostDisk => RebuildScenario::LostDisk,
-            By::NewBroker => RebuildScenario::NewBroker,
+        scenario: match args.by {
+            RebuildCause::LostDisk => RebuildScenario::LostDisk,
+            RebuildCause::NewBroker => RebuildScenario::NewBroker,
         },
         size: args.size as u64,
         trimmed: args.trimmed as u64,
@@ -426,7 +426,7 @@ fn format_event(kind: DrillKind, event: &DrillEvent) -> String {
             "brokers at {bootstrap}, logs in {}; {rate:.0} records a second\n",
             dir.display()
         ),
-        DrillEvent::Struck {
+        DrillEvent::FaultInjected {
             round,
             brokers,
             controller,
@@ -437,7 +437,10 @@ fn format_event(kind: DrillKind, event: &DrillEvent) -> String {
                 role(*controller)
             )
         }
-        DrillEvent::DiskLost { round, struck } => {
+        DrillEvent::DiskLost {
+            round,
+            faults: struck,
+        } => {
             let struck: Vec<_> = struck
                 .iter()
                 .map(|(id, extra)| format!("{id} {extra}"))
@@ -448,22 +451,22 @@ fn format_event(kind: DrillKind, event: &DrillEvent) -> String {
             round,
             brokers,
             moves,
-            took,
+            elapsed,
         } => format!(
             "{round:>4}  {} joined, {moves} replicas moved in {:.0} ms",
             listed(brokers),
-            ms(*took)
+            ms(*elapsed)
         ),
         DrillEvent::Shrunk {
             brokers,
             controller,
-            took,
+            elapsed,
             ..
         } => format!(
             "; {}{} left in {:.0}",
             listed(brokers),
             role(*controller),
-            ms(*took)
+            ms(*elapsed)
         ),
         DrillEvent::Rolled(rolled) => {
             let RolledBroker { round, broker, .. } = rolled;
@@ -498,11 +501,13 @@ fn format_event(kind: DrillKind, event: &DrillEvent) -> String {
             caught_up,
             ..
         } => {
-            let what = match kind {
+            let action = match kind {
                 DrillKind::DiskLoss => "writes resumed after",
                 _ => "failover completed after",
             };
-            let led = last_leader.map_or(String::new(), |took| format!(", {what} {:.0}", ms(took)));
+            let led = last_leader.map_or(String::new(), |elapsed| {
+                format!(", {action} {:.0}", ms(elapsed))
+            });
             format!(
                 ": gap {:.0} ms (partition {}), any {:.0}{led}, caught up in {:.0}\n",
                 ms(gaps.worst),
@@ -537,23 +542,23 @@ fn format_rebuild_event(event: &RebuildEvent) -> String {
             dir,
             log_start,
             bytes,
-            took,
+            elapsed,
         } => format!(
             "brokers at {bootstrap}, logs in {}; {:.0} MB from offset {log_start} on, written in {:.1} s\n",
             dir.display(),
             *bytes as f64 / 1e6,
-            took.as_secs_f64()
+            elapsed.as_secs_f64()
         ),
-        RebuildEvent::Begun { broker, before } => {
+        RebuildEvent::Started { broker, before } => {
             format!(
                 "before: {}\nbroker {broker} is rebuilding its replica\n",
                 latencies(before)
             )
         }
-        RebuildEvent::Rebuilt { took, during } => format!(
+        RebuildEvent::Rebuilt { elapsed, during } => format!(
             "during: {}\nin sync after {:.1} s\n",
             latencies(during),
-            took.as_secs_f64()
+            elapsed.as_secs_f64()
         ),
         RebuildEvent::Reading { broker } => format!("reading the log back from broker {broker}\n"),
         _ => String::new(),
@@ -568,7 +573,7 @@ fn latencies(of: &LatencySummary) -> String {
 }
 
 fn rebuild_summary(report: &RebuildReport) -> String {
-    facts(&[
+    key_values(&[
         ("rebuilt", format!("{:.0} MB", report.bytes as f64 / 1e6)),
         ("took", format!("{:.1} s", report.rebuild_seconds)),
         ("rate", format!("{:.1} MB/s", report.rebuild_mb_s)),
@@ -590,7 +595,7 @@ fn summary(kind: DrillKind, report: &DrillReport) -> String {
             gaps.p50, gaps.p99, gaps.max
         )
     };
-    facts(&[
+    key_values(&[
         ("drill", format!("{} × {}", kind.as_str(), report.times)),
         (
             "worst partition's gap",
@@ -614,7 +619,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_with_something_in_it_is_refused() {
+    fn non_empty_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         assert!(DrillDir::new(Some(dir.path().join("new"))).is_ok());
         // The previous call created a subdirectory.

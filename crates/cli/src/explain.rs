@@ -27,11 +27,11 @@ pub(crate) struct ExplainArgs {
 
 pub(crate) fn run(args: &ExplainArgs) -> Result<(), Failure> {
     match &args.name {
-        None => print_text(&everything()),
+        None => print_text(&list_all()),
         Some(name) => match explain(name) {
             Some(text) => print_text(&text),
             None => {
-                let near = near(name).map(|near| format!("; did you mean `{near}`?"));
+                let near = similar_name(name).map(|near| format!("; did you mean `{near}`?"));
                 Err(Failure::failed(format!(
                     "`{name}` is neither a reason code nor a configuration key nor an alert{}",
                     near.unwrap_or_default()
@@ -43,7 +43,7 @@ pub(crate) fn run(args: &ExplainArgs) -> Result<(), Failure> {
 }
 
 /// Returns the most similar known name.
-fn near(name: &str) -> Option<String> {
+fn similar_name(name: &str) -> Option<String> {
     let of_brokers = Reason::ALL.iter().map(|reason| reason.as_str());
     let reasons = of_brokers.chain(LOCAL_REASONS.iter().map(|(name, ..)| *name));
     let topic_keys = config::topic_keys().map(|(key, _)| key);
@@ -68,9 +68,10 @@ fn explain(name: &str) -> Option<String> {
             reason.code(),
         ));
     }
-    if let Some((name, what, next)) = LOCAL_REASONS.iter().find(|(name, ..)| *name == upper) {
+    if let Some((name, description, next)) = LOCAL_REASONS.iter().find(|(name, ..)| *name == upper)
+    {
         return Some(format!(
-            "{name}\n  {what}.\n  {next}\n\n  given by     the timberline command, not a broker\n"
+            "{name}\n  {description}.\n  {next}\n\n  given by     the timberline command, not a broker\n"
         ));
     }
     config::explain(name)
@@ -80,7 +81,7 @@ fn explain(name: &str) -> Option<String> {
 
 /// Describes a topic configuration key and the broker key that provides its default, if any.
 fn topic_key(name: &str) -> Option<String> {
-    let (name, what) = config::topic_keys().find(|(key, _)| *key == name)?;
+    let (name, description) = config::topic_keys().find(|(key, _)| *key == name)?;
     let prefix = format!("Default for {name}");
     let keys = config::keys().into_iter();
     let default = keys
@@ -93,17 +94,19 @@ fn topic_key(name: &str) -> Option<String> {
             )
         });
     Some(format!(
-        "{name}\n  {what}\n\n  set it with  timberline topic config TOPIC --set {name}=VALUE\n{}",
+        "{name}\n  {description}\n\n  set it with  timberline topic config TOPIC --set {name}=VALUE\n{}",
         default.collect::<String>()
     ))
 }
 
-fn everything() -> String {
+fn list_all() -> String {
     let mut rows: Vec<_> = Reason::ALL
         .iter()
         .map(|reason| vec![reason.as_str().to_owned(), reason.advice().to_owned()])
         .collect();
-    let local = |(name, what, _): &(&str, &str, &str)| vec![(*name).to_owned(), format!("{what}.")];
+    let local = |(name, description, _): &(&str, &str, &str)| {
+        vec![(*name).to_owned(), format!("{description}.")]
+    };
     rows.extend(LOCAL_REASONS.iter().map(local));
     let mut text = columns(&["REASON", "WHAT TO DO"], &[], rows);
     let keys = config::keys().into_iter();
@@ -116,7 +119,7 @@ fn everything() -> String {
         columns(&["KEY", "DEFAULT", "WHAT IT DOES"], &[], rows)
     );
     let rows = config::topic_keys();
-    let rows = rows.map(|(key, what)| vec![key.to_owned(), what.to_owned()]);
+    let rows = rows.map(|(key, description)| vec![key.to_owned(), description.to_owned()]);
     let _ = write!(
         text,
         "\n{}",
@@ -148,13 +151,13 @@ mod tests {
                 .unwrap()
                 .contains("log.retention_time")
         );
-        for (key, what) in config::topic_keys() {
-            assert!(explain(key).unwrap().contains(what), "{key}");
+        for (key, description) in config::topic_keys() {
+            assert!(explain(key).unwrap().contains(description), "{key}");
         }
         assert!(explain("not-leader").unwrap().starts_with("NOT_LEADER"));
         assert!(explain("NoController").unwrap().contains("## Resolution"));
         assert!(explain("nonsense").is_none());
-        assert!(everything().contains("retention.ms"));
+        assert!(list_all().contains("retention.ms"));
     }
 
     #[test]
@@ -166,7 +169,7 @@ mod tests {
             ("log.segment_byte", "log.segment_bytes"),
             ("Leaderles", "Leaderless"),
         ] {
-            assert_eq!(near(name).as_deref(), Some(meant));
+            assert_eq!(similar_name(name).as_deref(), Some(meant));
         }
     }
 }

@@ -186,8 +186,8 @@ impl Failure {
     }
 
     /// Prefixes the cause with the operation that failed.
-    pub(crate) fn while_doing(mut self, what: &str) -> Failure {
-        self.cause = format!("{what}: {}", self.cause);
+    pub(crate) fn while_doing(mut self, description: &str) -> Failure {
+        self.cause = format!("{description}: {}", self.cause);
         self
     }
 
@@ -242,8 +242,8 @@ impl From<ClientError> for Failure {
                     false => UNREACHABLE,
                 })
             }
-            ClientError::Timeout { what, after } => {
-                Failure::timed_out(format!("{what} got no response within {after:?}"))
+            ClientError::Timeout { what: description, after } => {
+                Failure::timed_out(format!("{description} got no response within {after:?}"))
             }
             ClientError::DeliveryTimeout {
                 outcome_unknown, ..
@@ -283,7 +283,7 @@ impl From<WorkloadError> for Failure {
     fn from(error: WorkloadError) -> Failure {
         match error {
             WorkloadError::Client(error) => error.into(),
-            WorkloadError::Invalid(what) => Failure::usage(what),
+            WorkloadError::Invalid(description) => Failure::usage(description),
             WorkloadError::Starved { .. } => Failure::timed_out(error.to_string()).next(
                 "Reduce --records, or produce more: `timberline bench produce TOPIC --records N`.",
             ),

@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     /// Files in `deploy/` that are not embedded.
-    const ELSEWHERE: [&str; 6] = [
+    const NOT_EMBEDDED: [&str; 6] = [
         "README.md",
         "timberline.service",
         "grafana/dashboards.py",
@@ -258,12 +258,12 @@ mod tests {
     /// Packaging files, which are not embedded.
     const PACKAGE: &str = "package/";
 
-    fn below(dir: &Path, at: &str, found: &mut BTreeMap<String, String>) {
+    fn files_under(dir: &Path, at: &str, found: &mut BTreeMap<String, String>) {
         for entry in fs::read_dir(dir.join(at)).unwrap() {
             let entry = entry.unwrap();
             let name = format!("{at}{}", entry.file_name().into_string().unwrap());
             match entry.path().is_dir() {
-                true => below(dir, &format!("{name}/"), found),
+                true => files_under(dir, &format!("{name}/"), found),
                 false => {
                     found.insert(name, fs::read_to_string(entry.path()).unwrap());
                 }
@@ -272,30 +272,30 @@ mod tests {
     }
 
     #[test]
-    fn what_is_generated_is_what_is_in_deploy() {
+    fn generated_files_match_deploy_directory() {
         let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy");
         let mut expected = BTreeMap::new();
-        below(&deploy, "", &mut expected);
+        files_under(&deploy, "", &mut expected);
         expected.retain(|name, _| !name.starts_with(PACKAGE));
-        for name in ELSEWHERE {
+        for name in NOT_EMBEDDED {
             assert!(expected.remove(name).is_some(), "{name} is not there");
         }
         let dir = tempfile::tempdir().unwrap();
-        for what in Target::value_variants() {
-            let files = what.files().into_iter();
+        for target in Target::value_variants() {
+            let files = target.files().into_iter();
             let files: Vec<_> = files.map(|(path, text)| (path, text.to_owned())).collect();
             let output = write(dir.path(), &files, false).unwrap();
             assert_eq!(output.lines().count(), files.len());
         }
         let mut written = BTreeMap::new();
-        below(dir.path(), "", &mut written);
+        files_under(dir.path(), "", &mut written);
         let names = |of: &BTreeMap<String, String>| of.keys().cloned().collect::<Vec<_>>();
         assert_eq!(names(&written), names(&expected));
         assert_eq!(written, expected);
     }
 
     #[test]
-    fn a_file_that_differs_stops_all_of_them() {
+    fn nothing_is_written_if_an_existing_file_differs() {
         let dir = tempfile::tempdir().unwrap();
         let files = [("a", "1".to_owned()), ("b/c", "2".to_owned())];
         fs::create_dir(dir.path().join("b")).unwrap();

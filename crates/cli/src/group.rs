@@ -17,7 +17,7 @@ use crate::complete::{groups, topics};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, facts, print};
+use crate::output::{columns, key_values, print};
 use crate::signals::Signals;
 use crate::values::{From, count, parse_duration, parse_from, show_time};
 
@@ -197,20 +197,20 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
     }
 }
 
-fn partition_value(one: &GroupPartition) -> Value {
+fn partition_value(entry: &GroupPartition) -> Value {
     let mut value = json!({
-        "topic": one.topic,
-        "partition": one.partition,
-        "member": one.member_id,
-        "committed": one.committed,
-        "committed_at_ms": one.committed_at_ms,
-        "metadata": one.metadata,
-        "log_start": one.log_start,
-        "end": one.end,
-        "lag": one.lag,
-        "lag_ms": one.lag_time.map(|time| time.as_millis() as u64),
+        "topic": entry.topic,
+        "partition": entry.partition,
+        "member": entry.member_id,
+        "committed": entry.committed,
+        "committed_at_ms": entry.committed_at_ms,
+        "metadata": entry.metadata,
+        "log_start": entry.log_start,
+        "end": entry.end,
+        "lag": entry.lag,
+        "lag_ms": entry.lag_time.map(|time| time.as_millis() as u64),
     });
-    if let Some(error) = &one.error {
+    if let Some(error) = &entry.error {
         value["error"] = error.message.as_str().into();
         value["reason"] = error.reason.map(|reason| reason.as_str()).into();
     }
@@ -219,8 +219,11 @@ fn partition_value(one: &GroupPartition) -> Value {
 
 fn by_topic(parts: &[TopicPartition]) -> BTreeMap<&str, Vec<i32>> {
     let mut topics: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
-    for one in parts {
-        topics.entry(&one.topic).or_default().push(one.partition);
+    for entry in parts {
+        topics
+            .entry(&entry.topic)
+            .or_default()
+            .push(entry.partition);
     }
     topics
 }
@@ -285,8 +288,8 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
 }
 
 fn group_text(group: &GroupDescription, wide: bool) -> String {
-    let lag: i64 = group.partitions.iter().filter_map(|one| one.lag).sum();
-    let mut text = facts(&[
+    let lag: i64 = group.partitions.iter().filter_map(|entry| entry.lag).sum();
+    let mut text = key_values(&[
         ("group", group.group.clone()),
         ("state", group.state.as_str().to_owned()),
         ("assignor", group.assignor.clone()),
@@ -333,30 +336,30 @@ fn group_text(group: &GroupDescription, wide: bool) -> String {
 
 fn lag_table(partitions: &[&GroupPartition]) -> String {
     let number = |number: Option<i64>| number.map_or("-".to_owned(), |number| number.to_string());
-    let row = |one: &&GroupPartition| {
-        let age = one.lag_time.map(|time| {
+    let row = |entry: &&GroupPartition| {
+        let age = entry.lag_time.map(|time| {
             // Show milliseconds only for ages below one second.
-            let shown = match time.as_secs() {
+            let displayed = match time.as_secs() {
                 0 => Duration::from_millis(time.as_millis() as u64),
                 seconds => Duration::from_secs(seconds),
             };
-            humantime::format_duration(shown).to_string()
+            humantime::format_duration(displayed).to_string()
         });
         vec![
-            one.topic.clone(),
-            one.partition.to_string(),
-            number(one.committed),
-            number(one.end),
-            match &one.error {
+            entry.topic.clone(),
+            entry.partition.to_string(),
+            number(entry.committed),
+            number(entry.end),
+            match &entry.error {
                 Some(error) => error
                     .reason
                     .map_or("error", |reason| reason.as_str())
                     .to_owned(),
-                None => number(one.lag),
+                None => number(entry.lag),
             },
             age.unwrap_or_else(|| "-".to_owned()),
-            one.committed_at_ms.map_or("-".to_owned(), show_time),
-            one.member_id.clone().unwrap_or_else(|| "-".to_owned()),
+            entry.committed_at_ms.map_or("-".to_owned(), show_time),
+            entry.member_id.clone().unwrap_or_else(|| "-".to_owned()),
         ]
     };
     let headers = [
@@ -397,35 +400,41 @@ async fn watch_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
 
 async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
     let group = admin.describe_group(&args.group, true).await?;
-    let wanted = |one: &&GroupPartition| {
-        let topic = args.topic.as_ref().is_none_or(|topic| one.topic == *topic);
-        topic && (!args.behind || one.lag != Some(0))
+    let wanted = |entry: &&GroupPartition| {
+        let topic = args
+            .topic
+            .as_ref()
+            .is_none_or(|topic| entry.topic == *topic);
+        topic && (!args.behind || entry.lag != Some(0))
     };
     if let Some(topic) = &args.topic
-        && !group.partitions.iter().any(|one| one.topic == *topic)
+        && !group.partitions.iter().any(|entry| entry.topic == *topic)
     {
-        let why = format!(
+        let message = format!(
             "group {} neither reads {topic} nor has committed offsets for it",
             args.group
         );
-        return Err(Failure::failed(why).next(format!(
+        return Err(Failure::failed(message).next(format!(
             "List the group's topics with `timberline group lag {}`.",
             args.group
         )));
     }
-    let shown: Vec<&GroupPartition> = group.partitions.iter().filter(wanted).collect();
-    let values = shown.iter().map(|one| partition_value(one)).collect();
+    let displayed: Vec<&GroupPartition> = group.partitions.iter().filter(wanted).collect();
+    let values = displayed
+        .iter()
+        .map(|entry| partition_value(entry))
+        .collect();
     print(args.common.output, &values, || {
-        let lag: i64 = shown.iter().filter_map(|one| one.lag).sum();
+        let lag: i64 = displayed.iter().filter_map(|entry| entry.lag).sum();
         let end = match args.watch {
             true => "\n",
             false => "",
         };
         format!(
             "{}{} behind in {}, group {}\n{end}",
-            lag_table(&shown),
+            lag_table(&displayed),
             count(lag, "record"),
-            count(shown.len(), "partition"),
+            count(displayed.len(), "partition"),
             group.state.as_str(),
         )
     })
@@ -445,15 +454,15 @@ async fn seek(args: SeekArgs) -> Result<(), Failure> {
     let outcomes = admin
         .reset_group_offsets(&args.group, &targets, args.dry_run)
         .await?;
-    let value = |one: &ResetOutcome| {
+    let value = |entry: &ResetOutcome| {
         let mut value = json!({
-            "topic": one.topic,
-            "partition": one.partition,
-            "before": one.before,
-            "offset": one.result.as_ref().ok(),
-            "changed": one.result.is_ok() && !args.dry_run,
+            "topic": entry.topic,
+            "partition": entry.partition,
+            "before": entry.before,
+            "offset": entry.result.as_ref().ok(),
+            "changed": entry.result.is_ok() && !args.dry_run,
         });
-        if let Err(error) = &one.result {
+        if let Err(error) = &entry.result {
             value["error"] = error.message.as_str().into();
             value["reason"] = error.reason.map(|reason| reason.as_str()).into();
         }
@@ -462,18 +471,19 @@ async fn seek(args: SeekArgs) -> Result<(), Failure> {
     let values = outcomes.iter().map(value).collect();
     print(args.common.output, &values, || {
         // If all partitions failed with the same error, report it only once, below.
-        let error = |one: &ResetOutcome| one.result.as_ref().err().map(|e| e.message.clone());
+        let error = |entry: &ResetOutcome| entry.result.as_ref().err().map(|e| e.message.clone());
         let first = outcomes.first().and_then(error);
-        if first.is_some() && outcomes.iter().all(|one| error(one) == first) {
+        if first.is_some() && outcomes.iter().all(|entry| error(entry) == first) {
             return String::new();
         }
-        let row = |one: &ResetOutcome| {
+        let row = |entry: &ResetOutcome| {
             vec![
-                one.topic.clone(),
-                one.partition.to_string(),
-                one.before
+                entry.topic.clone(),
+                entry.partition.to_string(),
+                entry
+                    .before
                     .map_or("-".to_owned(), |offset| offset.to_string()),
-                match &one.result {
+                match &entry.result {
                     Ok(offset) => offset.to_string(),
                     Err(error) => error
                         .reason
@@ -486,7 +496,7 @@ async fn seek(args: SeekArgs) -> Result<(), Failure> {
         let headers = ["TOPIC", "PARTITION", "BEFORE", after];
         columns(&headers, &headers[1..], outcomes.iter().map(row).collect())
     })?;
-    let failed = outcomes.into_iter().find_map(|one| one.result.err());
+    let failed = outcomes.into_iter().find_map(|entry| entry.result.err());
     failed.map_or(Ok(()), |error| Err(failure_of(error)))
 }
 
@@ -506,11 +516,14 @@ async fn targets(admin: &Admin, args: &SeekArgs, to: ResetTo) -> Result<Vec<Rese
     }
     let committed = match admin.group_offsets(&args.group, &[]).await {
         Err(error) if error.reason() == Some(Reason::UnknownGroup) => Vec::new(),
-        answer => answer?,
+        response => response?,
     };
     let mut topics: BTreeMap<String, Vec<i32>> = BTreeMap::new();
-    for one in committed.into_iter().filter(|one| !one.topic.is_empty()) {
-        topics.entry(one.topic).or_default().push(one.partition);
+    for entry in committed
+        .into_iter()
+        .filter(|entry| !entry.topic.is_empty())
+    {
+        topics.entry(entry.topic).or_default().push(entry.partition);
     }
     if topics.is_empty() {
         return Err(Failure::failed(format!(
@@ -568,8 +581,8 @@ async fn delete_offsets(
     topic: &str,
 ) -> Result<(), Failure> {
     let committed = group.partitions.iter();
-    let committed = committed.filter(|one| one.topic == topic && one.committed.is_some());
-    let mut forgotten: Vec<i32> = committed.map(|one| one.partition).collect();
+    let committed = committed.filter(|entry| entry.topic == topic && entry.committed.is_some());
+    let mut forgotten: Vec<i32> = committed.map(|entry| entry.partition).collect();
     if !args.dry_run {
         if !args.yes {
             confirm(
@@ -580,10 +593,10 @@ async fn delete_offsets(
         }
         let selection = [TopicSelection::all(topic)];
         let outcomes = admin.delete_group_offsets(&args.group, &selection).await?;
-        if let Some(error) = outcomes.iter().find_map(|one| one.error.clone()) {
+        if let Some(error) = outcomes.iter().find_map(|entry| entry.error.clone()) {
             return Err(failure_of(error));
         }
-        forgotten = outcomes.iter().map(|one| one.partition).collect();
+        forgotten = outcomes.iter().map(|entry| entry.partition).collect();
     }
     let value = json!({
         "group": args.group,
@@ -603,10 +616,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_in_short() {
+    fn partitions_are_formatted_as_ranges() {
         let parts = |topic: &str, numbers: &[i32]| {
-            let one = |number: &i32| TopicPartition::new(topic, *number);
-            numbers.iter().map(one).collect::<Vec<_>>()
+            let entry = |number: &i32| TopicPartition::new(topic, *number);
+            numbers.iter().map(entry).collect::<Vec<_>>()
         };
         let mut all = parts("orders", &[7, 0, 1, 2, 9, 8]);
         all.extend(parts("audit", &[4]));
@@ -616,7 +629,7 @@ mod tests {
 
     #[test]
     fn a_partition_in_json() {
-        let one = GroupPartition {
+        let entry = GroupPartition {
             topic: "orders".to_owned(),
             partition: 3,
             committed: Some(5),
@@ -625,7 +638,7 @@ mod tests {
             lag_time: Some(Duration::from_millis(1500)),
             ..GroupPartition::default()
         };
-        let value = partition_value(&one);
+        let value = partition_value(&entry);
         assert_eq!((&value["lag"], &value["lag_ms"]), (&4.into(), &1500.into()));
         assert_eq!(value["member"], Value::Null);
         assert!(value.get("error").is_none());

@@ -50,7 +50,7 @@ pub(crate) enum ParseError {
     /// The input ends in the middle of the record.
     Unfinished,
     /// The input is not a valid record.
-    Wrong {
+    Invalid {
         /// The 1-based line number.
         line: usize,
         reason: String,
@@ -58,7 +58,7 @@ pub(crate) enum ParseError {
 }
 
 impl ParseError {
-    fn wrong(text: &[u8], error: &serde_json::Error) -> ParseError {
+    fn invalid(text: &[u8], error: &serde_json::Error) -> ParseError {
         let (line, column) = (error.line(), error.column());
         let message = error.to_string();
         let location = format!(" at line {line} column {column}");
@@ -77,7 +77,7 @@ impl ParseError {
                 text[bad]
             );
         }
-        ParseError::Wrong { line, reason: why }
+        ParseError::Invalid { line, reason: why }
     }
 }
 
@@ -115,7 +115,7 @@ impl<'de> Deserialize<'de> for Field {
 }
 
 /// Encodes bytes as a pair of text and base64 fields.
-fn written(bytes: Option<&[u8]>) -> (Field, Option<String>) {
+fn encode_field(bytes: Option<&[u8]>) -> (Field, Option<String>) {
     match bytes {
         None => (Field::Null, None),
         Some(bytes) => match std::str::from_utf8(bytes) {
@@ -126,7 +126,7 @@ fn written(bytes: Option<&[u8]>) -> (Field, Option<String>) {
 }
 
 /// Decodes a pair of text and base64 fields.
-fn read(name: &str, text: Field, base64: Option<String>) -> Result<Option<Bytes>, String> {
+fn decode_field(name: &str, text: Field, base64: Option<String>) -> Result<Option<Bytes>, String> {
     match (text, base64) {
         (Field::Text(_), Some(_)) => Err(format!("both `{name}` and `{name}_base64` are given")),
         (Field::Text(text), None) => Ok(Some(text.into())),
@@ -144,26 +144,26 @@ impl RecordJson {
     pub(crate) fn parse(text: &[u8]) -> Result<(RecordJson, usize), ParseError> {
         // Serde would also accept an array of unnamed fields.
         if !text.starts_with(b"{") {
-            let why = "a record must be a JSON object, {\"value\": …}".to_owned();
-            return Err(ParseError::Wrong {
+            let message = "a record must be a JSON object, {\"value\": …}".to_owned();
+            return Err(ParseError::Invalid {
                 line: 1,
-                reason: why,
+                reason: message,
             });
         }
         let mut records = serde_json::Deserializer::from_slice(text).into_iter();
         match records.next() {
             Some(Ok(record)) => Ok((record, records.byte_offset())),
-            Some(Err(error)) if !error.is_eof() => Err(ParseError::wrong(text, &error)),
+            Some(Err(error)) if !error.is_eof() => Err(ParseError::invalid(text, &error)),
             _ => Err(ParseError::Unfinished),
         }
     }
 
     /// Converts a consumed record.
     pub(crate) fn of(topic: &str, partition: i32, record: &BatchRecord) -> RecordJson {
-        let (key, key_base64) = written(record.key.as_deref());
-        let (value, value_base64) = written(record.value.as_deref());
+        let (key, key_base64) = encode_field(record.key.as_deref());
+        let (value, value_base64) = encode_field(record.value.as_deref());
         let header = |(key, bytes): (&[u8], Option<&[u8]>)| {
-            let (value, value_base64) = written(bytes);
+            let (value, value_base64) = encode_field(bytes);
             HeaderJson {
                 key: String::from_utf8_lossy(key).into_owned(),
                 value,
@@ -195,10 +195,10 @@ impl RecordJson {
         let mut record = ProducerRecord::new(topic);
         record.partition = self.partition;
         record.timestamp_ms = self.timestamp_ms;
-        record.key = read("key", self.key, self.key_base64)?;
-        record.value = read("value", self.value, self.value_base64)?;
+        record.key = decode_field("key", self.key, self.key_base64)?;
+        record.value = decode_field("value", self.value, self.value_base64)?;
         for header in self.headers {
-            let value = read("value", header.value, header.value_base64)?;
+            let value = decode_field("value", header.value, header.value_base64)?;
             record.headers.push((header.key, value));
         }
         Ok(record)
@@ -215,10 +215,10 @@ mod tests {
                 assert_eq!(bytes, text.len());
                 json.into_record("t".into())
             }
-            Err(ParseError::Wrong {
+            Err(ParseError::Invalid {
                 line: 1,
-                reason: why,
-            }) => Err(why),
+                reason: message,
+            }) => Err(message),
             Err(other) => panic!("{other:?}"),
         }
     }
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn parse_errors_are_descriptive() {
         for (text, part) in [
             (r#"{"vlaue":"x"}"#, "vlaue"),
             (r#"{"value":"x","value_base64":"AA=="}"#, "both"),

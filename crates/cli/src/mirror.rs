@@ -27,7 +27,7 @@ use crate::values::count;
 )]
 pub(crate) struct MirrorArgs {
     #[command(flatten)]
-    from: from::FromArgs,
+    from: from::SourceArgs,
     /// Copy only this topic or `*` pattern; repeatable [default: all non-internal topics].
     #[arg(long = "topic", value_name = "TOPIC")]
     topics: Vec<String>,
@@ -69,14 +69,14 @@ pub(crate) async fn run(args: MirrorArgs) -> Result<(), Failure> {
     }
     if args.with_users {
         let notes = mirror.copy_access(true).await?;
-        notes.iter().for_each(|one| note(one));
+        notes.iter().for_each(|entry| note(entry));
     }
     let is_table = args.common.output.is_table();
     let mut last = String::new();
-    let copying = mirror.run(|news| {
-        let progress = match news {
-            MirrorEvent::Note(what) => {
-                note(what);
+    let copying = mirror.run(|event| {
+        let progress = match event {
+            MirrorEvent::Note(message) => {
+                note(message);
                 return;
             }
             MirrorEvent::Progress(progress) => progress,
@@ -101,8 +101,8 @@ pub(crate) async fn run(args: MirrorArgs) -> Result<(), Failure> {
     }
 }
 
-fn note(what: &str) {
-    let _ = writeln!(stderr(), "note: {what}");
+fn note(message: &str) {
+    let _ = writeln!(stderr(), "note: {message}");
 }
 
 fn plan_text(plan: &Plan) -> String {
@@ -116,8 +116,8 @@ fn plan_text(plan: &Plan) -> String {
     if plan.differences.is_empty() {
         text += "the target will not differ from the source\n";
     }
-    for one in &plan.differences {
-        text += &format!("  {one}\n");
+    for entry in &plan.differences {
+        text += &format!("  {entry}\n");
     }
     text
 }
@@ -138,14 +138,14 @@ fn line(progress: &Progress) -> String {
         count(progress.topics, "topic"),
         count(progress.partitions, "partition"),
         count(progress.copied, "record"),
-        progress.behind,
+        progress.lag,
         count(progress.groups, "group"),
     );
     if progress.missed > 0 {
         line += &format!("; {} were deleted before being copied", progress.missed);
     }
-    if progress.left_out > 0 {
-        line += &format!("; {} cannot be copied", progress.left_out);
+    if progress.skipped > 0 {
+        line += &format!("; {} cannot be copied", progress.skipped);
     }
     line
 }
@@ -155,9 +155,9 @@ fn json_line(progress: &Progress) -> String {
         "topics": progress.topics,
         "partitions": progress.partitions,
         "copied": progress.copied,
-        "behind": progress.behind,
+        "behind": progress.lag,
         "missed": progress.missed,
-        "left_out": progress.left_out,
+        "left_out": progress.skipped,
         "groups": progress.groups,
     })
     .to_string()
@@ -167,10 +167,10 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let next = match &error {
             Error::Target(error) => return error.clone().into(),
-            Error::Unreachable { .. } | Error::Unreadable { .. } => {
+            Error::Unreachable { .. } | Error::InvalidResponse { .. } => {
                 "Check --from: it takes Kafka listener addresses, usually port 9092. Use --from-tls-ca if the source requires TLS, and --from-user if it requires authentication."
             }
-            Error::Login(_) => {
+            Error::Authentication(_) => {
                 "Check --from-user and TIMBERLINE_FROM_PASSWORD, or TIMBERLINE_FROM_TOKEN."
             }
             Error::SameCluster => "Specify a different cluster with --from or --bootstrap.",

@@ -53,7 +53,7 @@ pub(crate) fn print(
                 let _ = writeln!(text, "{item}");
                 text
             }),
-            one => format!("{one}\n"),
+            single => format!("{single}\n"),
         },
         Format::Yaml => yaml(value),
     };
@@ -96,7 +96,7 @@ pub(crate) fn columns(headers: &[&str], right: &[&str], rows: Vec<Vec<String>>) 
 }
 
 /// Formats name-value pairs, one per line.
-pub(crate) fn facts(pairs: &[(&str, String)]) -> String {
+pub(crate) fn key_values(pairs: &[(&str, String)]) -> String {
     let width = pairs.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     pairs.iter().fold(String::new(), |mut text, (name, value)| {
         let _ = writeln!(text, "{name:width$}  {value}");

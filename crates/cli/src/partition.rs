@@ -5,7 +5,7 @@ use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
 use timberline_client::{Admin, PartitionInfo, Reason};
 
-use crate::broker::{Waiting, operation_value, show_operation};
+use crate::broker::{WaitArgs, operation_value, show_operation};
 use crate::complete::topics;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
@@ -76,7 +76,7 @@ struct MoveArgs {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitArgs,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -94,7 +94,7 @@ struct BalanceArgs {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitArgs,
     #[command(flatten)]
     common: AdminArgs,
 }

@@ -70,8 +70,8 @@ impl Probe {
 }
 
 pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
-    let unreachable = |why: &str| {
-        Failure::failed(format!("no response from {}: {why}", args.http))
+    let unreachable = |reason: &str| {
+        Failure::failed(format!("no response from {}: {reason}", args.http))
             .reason(UNREACHABLE)
             .next("Start the broker, or specify its HTTP listener with --http HOST:PORT.")
     };
@@ -81,7 +81,7 @@ pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
         .http
         .to_socket_addrs()
         .map_err(|error| unreachable(&error.to_string()))?;
-    let mut why = "the hostname does not resolve to an address".to_owned();
+    let mut reason = "the hostname does not resolve to an address".to_owned();
     for address in addresses {
         match request(
             address,
@@ -91,14 +91,14 @@ pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
         ) {
             Ok((200, text)) => return print_text(&text),
             Ok((400, text)) if tls.is_none() && text.contains("TLS") => {
-                let why = format!("{} takes TLS only", args.http);
-                return Err(Failure::failed(why).next(USE_TLS).reason(TLS_REFUSED));
+                let reason = format!("{} takes TLS only", args.http);
+                return Err(Failure::failed(reason).next(USE_TLS).reason(TLS_REFUSED));
             }
             Ok((_, text)) => return Err(Failure::unhealthy(text.trim_end())),
-            Err(error) => why = error.to_string(),
+            Err(error) => reason = error.to_string(),
         }
     }
-    Err(unreachable(&why))
+    Err(unreachable(&reason))
 }
 
 /// Returns the response status and body.

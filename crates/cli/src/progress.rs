@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::task::JoinHandle;
 
 /// The redraw interval.
-const EVERY: Duration = Duration::from_millis(100);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A progress line that is redrawn until this value is dropped.
 pub(crate) struct Progress {
@@ -26,7 +26,7 @@ impl Progress {
     /// Starts displaying `count()`, and `total` if known, provided that standard error is a
     /// terminal.
     pub(crate) fn start(
-        what: &str,
+        label: &str,
         unit: Unit,
         total: Option<u64>,
         count: impl Fn() -> u64 + Send + 'static,
@@ -51,12 +51,12 @@ impl Progress {
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style);
         }
-        bar.set_prefix(what.to_owned());
+        bar.set_prefix(label.to_owned());
         let drawn = bar.clone();
         let task = tokio::spawn(async move {
             loop {
                 drawn.set_position(count());
-                tokio::time::sleep(EVERY).await;
+                tokio::time::sleep(REDRAW_INTERVAL).await;
             }
         });
         Progress {

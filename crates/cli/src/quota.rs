@@ -33,7 +33,7 @@ enum QuotaCommand {
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
-struct OfArgs {
+struct EntityArgs {
     /// The user, or `*` for the per-user default.
     #[arg(long, value_name = "USER")]
     of_user: Option<String>,
@@ -46,7 +46,7 @@ struct OfArgs {
 #[command(group = clap::ArgGroup::new("limit").required(true).multiple(true))]
 struct SetArgs {
     #[command(flatten)]
-    of: OfArgs,
+    of: EntityArgs,
     /// Produce quota in bytes per second.
     #[arg(long, value_parser = parse_size, value_name = "SIZE", group = "limit")]
     produce: Option<usize>,
@@ -63,7 +63,7 @@ struct SetArgs {
 #[derive(Debug, Args)]
 struct RemoveArgs {
     #[command(flatten)]
-    of: OfArgs,
+    of: EntityArgs,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -74,7 +74,7 @@ struct ListArgs {
     common: AdminArgs,
 }
 
-impl OfArgs {
+impl EntityArgs {
     fn quota(self) -> Quota {
         Quota {
             user: self.of_user,
@@ -141,7 +141,7 @@ pub(crate) async fn run(args: QuotaArgs) -> Result<(), Failure> {
         // Keep quotas that were not specified.
         let quota = &mut limits.quota;
         let mut known = admin.list_usage_limits().await?.into_iter();
-        if let Some(known) = known.find(|one| one.is_of(quota)) {
+        if let Some(known) = known.find(|entry| entry.is_of(quota)) {
             quota.produce_bytes = quota.produce_bytes.or(known.quota.produce_bytes);
             quota.consume_bytes = quota.consume_bytes.or(known.quota.consume_bytes);
             limits.request_time = limits.request_time.or(known.request_time);

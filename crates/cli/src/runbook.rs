@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn every_page_of_the_folder_is_listed_and_carried() {
+    fn every_page_is_indexed_and_embedded() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/runbook");
         let mut files: BTreeSet<String> = std::fs::read_dir(folder)
             .unwrap()
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn links_between_pages_lead_somewhere() {
+    fn links_between_pages_resolve() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/runbook");
         for (name, page) in PAGES {
             for link in page.split("](").skip(1) {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_on_the_pages_are_commands() {
+    fn commands_in_pages_exist() {
         let mut commands = 0;
         for (name, page) in PAGES {
             let blocks = page.split("```sh\n").skip(1);

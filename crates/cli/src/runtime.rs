@@ -22,7 +22,7 @@ const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(500);
 /// awaited, because an interrupted load would retry against stopped brokers for minutes.
 pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
     // A forced collection would also release memory that a busy process is about to reuse.
-    free_memory::return_by(|| mimalloc::collect(false));
+    free_memory::set_release_hook(|| mimalloc::collect(false));
     let mut trimmer = Trimmer::before_threads();
     let no_thread = |error| {
         Failure::failed(format!("cannot start a thread: {error}"))
@@ -36,15 +36,17 @@ pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
-        .on_thread_park(free_memory::return_if_due)
+        .on_thread_park(free_memory::release_if_due)
         .build()
         .map_err(|error| Failure::failed(format!("starting threads: {error}")))?;
     let outcome = runtime.block_on(async {
         loop {
-            if let Ok(outcome) = tokio::time::timeout(free_memory::RETURN_EVERY, &mut work).await {
+            if let Ok(outcome) =
+                tokio::time::timeout(free_memory::RELEASE_INTERVAL, &mut work).await
+            {
                 return outcome;
             }
-            free_memory::return_if_due();
+            free_memory::release_if_due();
             trimmer.trim_if_due();
             // Spawning a task wakes parked runtime threads.
             tokio::spawn(async {});

@@ -16,7 +16,7 @@ use crate::failure::{
     ADDRESS_IN_USE, ADDRESS_UNUSABLE, CONFIG_INVALID, DATA_DIR_DAMAGED, DATA_DIR_IN_USE,
     DATA_DIR_UNUSABLE, Failure,
 };
-use crate::signals::{Signals, outlive_hangup};
+use crate::signals::{Signals, ignore_sighup};
 use crate::telemetry::{self, Spans};
 use crate::values::parse_pair;
 
@@ -183,8 +183,8 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
         None => {}
     }
     telemetry::start_logging(&config)?;
-    for (name, meant) in misspelt_variables(environment.into_iter().map(|(name, _)| name)) {
-        tracing::warn!("the environment variable {name} has no effect; did you mean {meant}?");
+    for (name, suggestion) in misspelt_variables(environment.into_iter().map(|(name, _)| name)) {
+        tracing::warn!("the environment variable {name} has no effect; did you mean {suggestion}?");
     }
     let outcome = crate::runtime::run(Box::pin(serve(config)));
     telemetry::finish_logging();
@@ -194,7 +194,7 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
 async fn serve(config: BrokerConfig) -> Result<(), Failure> {
     let _held = crate::runtime::hold_blocking_thread();
     let mut signals = Signals::listen()?;
-    outlive_hangup()?;
+    ignore_sighup()?;
     let spans = Spans::start(&config)?;
     while let Stopped::ForNewAddress = serve_once(&config, &mut signals).await? {}
     spans.stop().await;
@@ -245,7 +245,7 @@ async fn shut_down(broker: &RunningBroker) -> Result<(), Failure> {
     stopped.map_err(|error| Failure::failed(format!("stopping: {error}")))?;
     broker
         .given_up()
-        .map_or(Ok(()), |why| Err(Failure::removed(why)))
+        .map_or(Ok(()), |cause| Err(Failure::removed(cause)))
 }
 
 /// Prints the listener addresses and data directory, ignoring output errors.
@@ -281,8 +281,8 @@ fn start_failure(error: Error) -> Failure {
     match error {
         Error::Config(error) => config_failure(error),
         Error::Removed { .. } => Failure::removed(error.to_string()),
-        Error::NotLetIn(why) => match why.reason {
-            Some(reason) => Failure::failed(format!("starting: {}", why.message))
+        Error::NotLetIn(cause) => match cause.reason {
+            Some(reason) => Failure::failed(format!("starting: {}", cause.message))
                 .next(reason.advice())
                 .reason(reason.as_str()),
             None => failure,

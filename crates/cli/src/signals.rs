@@ -11,7 +11,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::failure::{FAILED, Failure};
 
 /// Shutdown deadline when output is blocked, including the time to leave a consumer group.
-const END_WITHIN: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Signals received within this interval count as one shutdown request.
 const DEBOUNCE: Duration = Duration::from_millis(500);
 
@@ -58,7 +58,7 @@ pub(crate) fn listen_while_writing() -> Result<Signals, Failure> {
     let mut beside = Signals::listen()?;
     tokio::spawn(async move {
         let name = beside.next().await;
-        tokio::time::sleep(END_WITHIN).await;
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
         let _ = writeln!(
             io::stderr(),
             "error: interrupted by {name} while the output was blocked"
@@ -70,7 +70,7 @@ pub(crate) fn listen_while_writing() -> Result<Signals, Failure> {
 
 /// Ignores SIGHUP, which operators send to request a reload. On a terminal, SIGHUP still ends the
 /// process.
-pub(crate) fn outlive_hangup() -> Result<(), Failure> {
+pub(crate) fn ignore_sighup() -> Result<(), Failure> {
     if !io::stderr().is_terminal() {
         let mut hangup = listen(SignalKind::hangup())?;
         tokio::spawn(async move {

@@ -27,15 +27,16 @@ pub(crate) fn start_logging(config: &BrokerConfig) -> Result<(), Failure> {
                 .next("Use a filter such as `info` or `info,timberline=debug`.")
         })?;
     for (directive, level) in misspelt_levels(&config.logging.filter) {
-        let what = format!("log filter: `{directive}` is not a log level; did you mean `{level}`?");
-        let _ = writeln!(io::stderr(), "warning: {what}");
+        let message =
+            format!("log filter: `{directive}` is not a log level; did you mean `{level}`?");
+        let _ = writeln!(io::stderr(), "warning: {message}");
     }
     // Drop log lines instead of blocking the broker on a stalled or closed reader.
     let (stderr, writer) = NonBlockingBuilder::default()
         .buffered_lines_limit(LINES_MAX)
         .finish(io::stderr());
-    if let Ok(mut kept) = WRITER.lock() {
-        *kept = Some(writer);
+    if let Ok(mut slot) = WRITER.lock() {
+        *slot = Some(writer);
     }
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -50,8 +51,8 @@ pub(crate) fn start_logging(config: &BrokerConfig) -> Result<(), Failure> {
 
 /// Flushes buffered log lines.
 pub(crate) fn finish_logging() {
-    if let Ok(mut kept) = WRITER.lock() {
-        kept.take();
+    if let Ok(mut slot) = WRITER.lock() {
+        slot.take();
     }
 }
 
@@ -59,10 +60,14 @@ pub(crate) fn finish_logging() {
 fn misspelt_levels(filter: &str) -> Vec<(&str, &'static str)> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let directives = filter.split(',').map(str::trim);
-    let bare = directives.filter(|one| !one.contains(['=', '[', ':']));
-    let unknown = bare.filter(|one| !LEVELS.iter().any(|level| level.eq_ignore_ascii_case(one)));
+    let bare = directives.filter(|directive| !directive.contains(['=', '[', ':']));
+    let unknown = bare.filter(|directive| {
+        !LEVELS
+            .iter()
+            .any(|level| level.eq_ignore_ascii_case(directive))
+    });
     unknown
-        .filter_map(|one| Some((one, nearest(one, LEVELS.into_iter())?)))
+        .filter_map(|directive| Some((directive, nearest(directive, LEVELS.into_iter())?)))
         .collect()
 }
 
@@ -116,7 +121,7 @@ impl Spans {
         let exporter = opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
             .with_endpoint(endpoint)
-            .with_timeout(SEND_WITHIN)
+            .with_timeout(EXPORT_TIMEOUT)
             .build()
             .map_err(|error| Failure::usage(format!("telemetry.otlp_endpoint: {error}")))?;
         let resource = Resource::builder()
@@ -150,7 +155,7 @@ impl Spans {
             return;
         };
         let stopped =
-            tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(SEND_WITHIN));
+            tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(EXPORT_TIMEOUT));
         if let Ok(Err(error)) = stopped.await {
             tracing::warn!(%error, "failed to export the remaining trace spans");
         }
@@ -159,7 +164,7 @@ impl Spans {
 
 /// Timeout for each export, including the final flush.
 #[cfg(feature = "otlp")]
-const SEND_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
+const EXPORT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
@@ -172,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_for_the_broker_holds_for_the_crates_it_is_made_of() {
+    fn broker_log_filter_also_applies_to_its_component_crates() {
         for (written, read) in [
             ("info", "info"),
             (

@@ -14,7 +14,7 @@ use crate::complete::topics;
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, facts, print};
+use crate::output::{columns, key_values, print};
 use crate::values::{count, parse_pair, show_size};
 
 /// Create, inspect, configure and delete topics.
@@ -322,7 +322,7 @@ fn description_table(
     let silent = partitions.len() - reported().count();
     let sum = |text: String| match silent {
         0 => text,
-        some => format!("{text} without {}", count(some, "partition")),
+        missing => format!("{text} without {}", count(missing, "partition")),
     };
     let mut head = vec![
         ("topic", topic.topic.name.clone()),
@@ -341,7 +341,7 @@ fn description_table(
     if !compaction.is_empty() {
         head.push(("compaction", compaction_text(compaction, size)));
     }
-    let head = facts(&head);
+    let head = key_values(&head);
     let rows = partitions
         .iter()
         .map(|(state, info)| {
@@ -406,7 +406,7 @@ fn compaction_text(partitions: &[CompactionStatus], size: i64) -> String {
     );
     match partitions.iter().filter(|status| status.pending).count() {
         0 => text,
-        pending => format!("{text}, under way in {}", count(pending, "partition")),
+        pending => format!("{text}, in progress in {}", count(pending, "partition")),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::complete::transactional_ids;
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, facts, print};
+use crate::output::{columns, key_values, print};
 use crate::values::{count, parse_duration};
 
 /// Inspect and abort transactions. Read-committed consumers wait for the oldest open transaction.
@@ -82,22 +82,22 @@ pub(crate) async fn run(args: TransactionArgs) -> Result<(), Failure> {
     }
 }
 
-fn value(one: &TransactionSummary) -> Value {
-    let topics: Map<String, Value> = one
+fn value(entry: &TransactionSummary) -> Value {
+    let topics: Map<String, Value> = entry
         .topics
         .iter()
         .map(|(topic, partitions)| (topic.clone(), json!(partitions)))
         .collect();
     json!({
-        "transactional_id": one.transactional_id,
-        "phase": one.phase.as_str(),
-        "age_ms": one.age.as_millis() as u64,
-        "timeout_ms": one.timeout.as_millis() as u64,
-        "producer_id": one.producer.0,
-        "producer_epoch": one.producer.1,
+        "transactional_id": entry.transactional_id,
+        "phase": entry.phase.as_str(),
+        "age_ms": entry.age.as_millis() as u64,
+        "timeout_ms": entry.timeout.as_millis() as u64,
+        "producer_id": entry.producer.0,
+        "producer_epoch": entry.producer.1,
         "topics": topics,
-        "has_offsets": one.has_offsets,
-        "coordinator": one.coordinator_id,
+        "has_offsets": entry.has_offsets,
+        "coordinator": entry.coordinator_id,
     })
 }
 
@@ -111,8 +111,9 @@ fn age(age: Duration) -> String {
     humantime::format_duration(unit * u32::try_from(parts).unwrap_or(u32::MAX)).to_string()
 }
 
-fn partitions(one: &TransactionSummary) -> usize {
-    one.topics
+fn partitions(entry: &TransactionSummary) -> usize {
+    entry
+        .topics
         .iter()
         .map(|(_, partitions)| partitions.len())
         .sum()
@@ -125,13 +126,13 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
         .await?;
     let values = listed.transactions.iter().map(value).collect();
     print(args.common.output, &values, || {
-        let row = |one: &TransactionSummary| {
+        let row = |entry: &TransactionSummary| {
             vec![
-                one.transactional_id.clone(),
-                one.phase.as_str().to_owned(),
-                age(one.age),
-                partitions(one).to_string(),
-                one.coordinator_id.to_string(),
+                entry.transactional_id.clone(),
+                entry.phase.as_str().to_owned(),
+                age(entry.age),
+                partitions(entry).to_string(),
+                entry.coordinator_id.to_string(),
             ]
         };
         let headers = ["ID", "PHASE", "FOR", "PARTITIONS", "COORDINATOR"];
@@ -161,32 +162,32 @@ async fn look_up(admin: &Admin, id: &str) -> Result<TransactionSummary, Failure>
 
 async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let one = look_up(&admin, &args.id).await?;
-    print(args.common.output, &value(&one), || {
-        let (id, epoch) = one.producer;
-        let since = match one.phase {
+    let entry = look_up(&admin, &args.id).await?;
+    print(args.common.output, &value(&entry), || {
+        let (id, epoch) = entry.producer;
+        let since = match entry.phase {
             TransactionPhase::Idle => "idle for",
             _ => "open for",
         };
-        let mut text = facts(&[
-            ("id", one.transactional_id.clone()),
-            ("phase", one.phase.as_str().to_owned()),
-            (since, age(one.age)),
-            ("aborted after", age(one.timeout)),
+        let mut text = key_values(&[
+            ("id", entry.transactional_id.clone()),
+            ("phase", entry.phase.as_str().to_owned()),
+            (since, age(entry.age)),
+            ("aborted after", age(entry.timeout)),
             ("producer", format!("{id}, epoch {epoch}")),
-            ("coordinator", format!("broker {}", one.coordinator_id)),
+            ("coordinator", format!("broker {}", entry.coordinator_id)),
             (
                 "group offsets",
-                if one.has_offsets { "yes" } else { "no" }.to_owned(),
+                if entry.has_offsets { "yes" } else { "no" }.to_owned(),
             ),
         ]);
-        if !one.topics.is_empty() {
+        if !entry.topics.is_empty() {
             let row = |(topic, partitions): &(String, Vec<i32>)| {
                 let numbers = partitions.iter().map(i32::to_string);
                 vec![topic.clone(), numbers.collect::<Vec<_>>().join(",")]
             };
             text.push('\n');
-            let rows = one.topics.iter().map(row).collect();
+            let rows = entry.topics.iter().map(row).collect();
             text.push_str(&columns(&["READERS WAIT IN", "PARTITIONS"], &[], rows));
         }
         text
@@ -195,8 +196,8 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
 
 async fn abort(args: AbortArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let one = look_up(&admin, &args.id).await?;
-    if one.phase == TransactionPhase::Idle {
+    let entry = look_up(&admin, &args.id).await?;
+    if entry.phase == TransactionPhase::Idle {
         return Err(
             Failure::failed(format!("{} has no open transaction", args.id))
                 .next("See `timberline transaction list`.")
@@ -204,13 +205,13 @@ async fn abort(args: AbortArgs) -> Result<(), Failure> {
         );
     }
     if !args.yes {
-        let what = format!(
+        let action = format!(
             "abort its transaction, {} for {}, with records in {}",
-            one.phase.as_str(),
-            age(one.age),
-            count(partitions(&one), "partition")
+            entry.phase.as_str(),
+            age(entry.age),
+            count(partitions(&entry), "partition")
         );
-        confirm("transactional ID", &args.id, &what)?;
+        confirm("transactional ID", &args.id, &action)?;
     }
     admin.abort_transaction(&args.id).await?;
     let value = json!({ "transactional_id": args.id, "aborted": true });

@@ -16,7 +16,7 @@ use crate::complete::topics;
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::{DATA_DIR_DAMAGED, DATA_DIR_IN_USE, Failure};
-use crate::output::{Format, columns, facts, print};
+use crate::output::{Format, columns, key_values, print};
 use crate::values::{count, show_size};
 
 /// Recover a partition from one replica after its majority is permanently lost. May lose data.
@@ -117,12 +117,12 @@ pub(crate) async fn partition(args: PartitionArgs) -> Result<(), Failure> {
         });
     }
     if !args.all
-        && let Some(only) = planned.pop_if(|one| one.result.is_err())
+        && let Some(only) = planned.pop_if(|entry| entry.result.is_err())
         && let Err(error) = only.result
     {
         return Err(error.into());
     }
-    let possible = planned.iter().filter(|one| one.result.is_ok()).count();
+    let possible = planned.iter().filter(|entry| entry.result.is_ok()).count();
     if args.dry_run || possible == 0 {
         return show(args.common.output, &planned, false);
     }
@@ -137,11 +137,16 @@ pub(crate) async fn partition(args: PartitionArgs) -> Result<(), Failure> {
         };
         confirm(noun, &name, "accept possible data loss")?;
     }
-    for one in &mut planned {
-        let Ok(plan) = &one.result else { continue };
-        let recover =
-            admin.force_recover_partition(&one.topic, one.partition, &args.lost, args.take, false);
-        one.result = match recover.await {
+    for entry in &mut planned {
+        let Ok(plan) = &entry.result else { continue };
+        let recover = admin.force_recover_partition(
+            &entry.topic,
+            entry.partition,
+            &args.lost,
+            args.take,
+            false,
+        );
+        entry.result = match recover.await {
             // The response to a retry of a completed recovery does not list the surviving replicas.
             Ok(done) if done.survivors.is_empty() => Ok(plan.clone()),
             other => other,
@@ -167,10 +172,13 @@ async fn targets(admin: &Admin, args: &PartitionArgs) -> Result<Vec<(String, i32
 fn show(output: Format, outcomes: &[Outcome], done: bool) -> Result<(), Failure> {
     let value: Vec<Value> = outcomes
         .iter()
-        .map(|one| outcome_value(one, done))
+        .map(|entry| outcome_value(entry, done))
         .collect();
     print(output, &value.into(), || text(outcomes, done))?;
-    let failed = outcomes.iter().filter(|one| one.result.is_err()).count();
+    let failed = outcomes
+        .iter()
+        .filter(|entry| entry.result.is_err())
+        .count();
     match failed {
         0 => Ok(()),
         _ => Err(Failure::unhealthy(format!(
@@ -181,11 +189,11 @@ fn show(output: Format, outcomes: &[Outcome], done: bool) -> Result<(), Failure>
     }
 }
 
-fn outcome_value(one: &Outcome, done: bool) -> Value {
-    match &one.result {
+fn outcome_value(entry: &Outcome, done: bool) -> Value {
+    match &entry.result {
         Ok(recovery) => json!({
-            "topic": one.topic,
-            "partition": one.partition,
+            "topic": entry.topic,
+            "partition": entry.partition,
             "recovered": done,
             "taken": recovery.taken_broker_id,
             "leader_epoch": recovery.leader_epoch,
@@ -201,8 +209,8 @@ fn outcome_value(one: &Outcome, done: bool) -> Value {
                 _ => None,
             };
             json!({
-                "topic": one.topic,
-                "partition": one.partition,
+                "topic": entry.topic,
+                "partition": entry.partition,
                 "recovered": false,
                 "error": error.to_string(),
                 "reason": reason,
@@ -212,21 +220,21 @@ fn outcome_value(one: &Outcome, done: bool) -> Value {
 }
 
 fn survivors_value(recovery: &ForcedRecovery) -> Value {
-    let survivors = recovery.survivors.iter().map(|one| {
+    let survivors = recovery.survivors.iter().map(|entry| {
         json!({
-            "broker": one.broker_id,
-            "replica": one.replica_id,
-            "last_index": one.last_index,
-            "last_term": one.last_term,
-            "commit_index": one.commit_index,
-            "log_start": one.log_start,
-            "high_watermark": one.high_watermark,
-            "end_offset": one.end_offset,
-            "bytes": one.bytes,
-            "chain": format!("{:016x}", one.chain),
-            "unproven": one.unproven,
-            "damaged_ranges": one.damaged_ranges,
-            "checked_index": one.checked_index,
+            "broker": entry.broker_id,
+            "replica": entry.replica_id,
+            "last_index": entry.last_index,
+            "last_term": entry.last_term,
+            "commit_index": entry.commit_index,
+            "log_start": entry.log_start,
+            "high_watermark": entry.high_watermark,
+            "end_offset": entry.end_offset,
+            "bytes": entry.bytes,
+            "chain": format!("{:016x}", entry.chain),
+            "unproven": entry.unproven,
+            "damaged_ranges": entry.damaged_ranges,
+            "checked_index": entry.checked_index,
         })
     });
     survivors.collect()
@@ -236,11 +244,11 @@ fn text(outcomes: &[Outcome], done: bool) -> String {
     if outcomes.is_empty() {
         return "every partition has a leader\n".to_owned();
     }
-    let one = |one: &Outcome| match &one.result {
-        Ok(recovery) => recovery_text(&one.name(), recovery, done),
-        Err(error) => format!("{}: {error}\n", one.name()),
+    let entry = |entry: &Outcome| match &entry.result {
+        Ok(recovery) => recovery_text(&entry.name(), recovery, done),
+        Err(error) => format!("{}: {error}\n", entry.name()),
     };
-    outcomes.iter().map(one).collect::<Vec<_>>().join("\n")
+    outcomes.iter().map(entry).collect::<Vec<_>>().join("\n")
 }
 
 fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
@@ -251,27 +259,27 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
         known_committed,
         ..
     } = recovery;
-    let rows = recovery.survivors.iter().map(|one| {
-        let checked = match one.checked_index == one.last_index {
+    let rows = recovery.survivors.iter().map(|entry| {
+        let checked = match entry.checked_index == entry.last_index {
             true => "all".to_owned(),
-            false => format!("to {}", one.checked_index),
+            false => format!("to {}", entry.checked_index),
         };
-        let fate = match (one.broker_id == *taken, one.unproven.as_str()) {
+        let fate = match (entry.broker_id == *taken, entry.unproven.as_str()) {
             (true, _) => "goes on",
             (false, "") => "retired",
-            (false, why) => why,
+            (false, reason) => reason,
         };
         vec![
-            one.broker_id.to_string(),
-            one.replica_id.to_string(),
-            one.last_term.to_string(),
-            one.last_index.to_string(),
-            one.log_start.to_string(),
-            one.high_watermark.to_string(),
-            one.end_offset.to_string(),
-            show_size(one.bytes.max(0)),
+            entry.broker_id.to_string(),
+            entry.replica_id.to_string(),
+            entry.last_term.to_string(),
+            entry.last_index.to_string(),
+            entry.log_start.to_string(),
+            entry.high_watermark.to_string(),
+            entry.end_offset.to_string(),
+            show_size(entry.bytes.max(0)),
             checked,
-            one.damaged_ranges.to_string(),
+            entry.damaged_ranges.to_string(),
             fate.to_owned(),
         ]
     });
@@ -289,7 +297,7 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
         "FATE",
     ];
     let table = columns(&headers, &headers[..8], rows.collect());
-    let goes_on = if done {
+    let verb = if done {
         "was recovered"
     } else {
         "would be recovered"
@@ -306,7 +314,7 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
             "acknowledged records after the end offset; this replica was not in sync, or its state is unknown"
         }
     };
-    let facts = facts(&[
+    let facts = key_values(&[
         ("from leader epoch", leader_epoch.to_string()),
         ("given up, brokers", lost.join(", ")),
         ("known committed", format!("up to offset {known_committed}")),
@@ -316,7 +324,7 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
         ),
         ("may be lost", may_be_lost.to_owned()),
     ]);
-    format!("{name} {goes_on} from broker {taken}\n\n{table}\n{facts}")
+    format!("{name} {verb} from broker {taken}\n\n{table}\n{facts}")
 }
 
 pub(crate) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
@@ -367,29 +375,30 @@ fn list(args: &ClusterArgs) -> Result<(), Failure> {
         let replica = last_resort::inspect(Arc::new(RealDisk::new()), dir).map_err(failure)?;
         found.push((dir, replica));
     }
-    found.sort_by_key(|(_, one)| std::cmp::Reverse((one.last_term, one.last_index)));
+    found.sort_by_key(|(_, entry)| std::cmp::Reverse((entry.last_term, entry.last_index)));
     let value = found.iter().map(|(dir, replica)| {
         let mut value = replica_value(replica);
         value["data_dir"] = json!(dir.display().to_string());
         value
     });
     print(args.output, &value.collect(), || {
-        let row = |(dir, one): &(&PathBuf, MetadataReplica)| {
+        let row = |(dir, entry): &(&PathBuf, MetadataReplica)| {
             vec![
-                one.broker_id
+                entry
+                    .broker_id
                     .map_or("unknown".to_owned(), |id| id.to_string()),
-                one.generation.to_string(),
-                one.last_term.to_string(),
-                one.last_index.to_string(),
-                one.commit_index.to_string(),
-                format!("{:016x}", one.chain),
-                one.partitions.to_string(),
-                ids(one
+                entry.generation.to_string(),
+                entry.last_term.to_string(),
+                entry.last_index.to_string(),
+                entry.commit_index.to_string(),
+                format!("{:016x}", entry.chain),
+                entry.partitions.to_string(),
+                ids(entry
                     .brokers
                     .iter()
                     .filter(|known| known.votes)
                     .map(|known| known.id)),
-                ids(one.brokers.iter().map(|known| known.id)),
+                ids(entry.brokers.iter().map(|known| known.id)),
                 dir.display().to_string(),
             ]
         };
@@ -417,7 +426,7 @@ fn ids(ids: impl Iterator<Item = i32>) -> String {
     }
 }
 
-fn replica_value(one: &MetadataReplica) -> Value {
+fn replica_value(entry: &MetadataReplica) -> Value {
     let broker = |known: &last_resort::KnownBroker| {
         json!({
             "id": known.id,
@@ -428,19 +437,19 @@ fn replica_value(one: &MetadataReplica) -> Value {
         })
     };
     json!({
-        "cluster_id": one.cluster_id,
-        "broker": one.broker_id,
-        "directory_id": one.directory.to_string(),
-        "generation": one.generation,
-        "last_index": one.last_index,
-        "last_term": one.last_term,
-        "term": one.term,
-        "commit_index": one.commit_index,
-        "chain": format!("{:016x}", one.chain),
-        "unproven": one.unproven,
-        "topics": one.topics,
-        "partitions": one.partitions,
-        "brokers": one.brokers.iter().map(broker).collect::<Vec<_>>(),
+        "cluster_id": entry.cluster_id,
+        "broker": entry.broker_id,
+        "directory_id": entry.directory.to_string(),
+        "generation": entry.generation,
+        "last_index": entry.last_index,
+        "last_term": entry.last_term,
+        "term": entry.term,
+        "commit_index": entry.commit_index,
+        "chain": format!("{:016x}", entry.chain),
+        "unproven": entry.unproven,
+        "topics": entry.topics,
+        "partitions": entry.partitions,
+        "brokers": entry.brokers.iter().map(broker).collect::<Vec<_>>(),
     })
 }
 
@@ -464,7 +473,7 @@ fn recovered_text(done: &Recovered, written: bool) -> String {
         true => format!("the metadata was recovered from broker {me}\n\n"),
         false => format!("the metadata would be recovered from broker {me}\n\n"),
     };
-    text += &facts(&[
+    text += &key_values(&[
         ("cluster", before.cluster_id.clone()),
         (
             "last entry",

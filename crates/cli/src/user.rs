@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, facts, print};
+use crate::output::{columns, key_values, print};
 use crate::values::first_line;
 
 /// Length of a generated password (about 140 bits of entropy).
@@ -100,7 +100,7 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
     print(args.common.output, &value, || {
         let mut pairs = vec![("user", args.name.clone())];
         pairs.extend(generated.clone().map(|generated| ("password", generated)));
-        facts(&pairs)
+        key_values(&pairs)
     })
 }
 

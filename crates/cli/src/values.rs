@@ -194,17 +194,17 @@ pub(crate) fn show_size(bytes: i64) -> String {
 }
 
 /// Formats a count with its noun and verb: `1 broker is`, `2 brokers are`.
-pub(crate) fn count_are(number: usize, one: &str) -> String {
+pub(crate) fn count_are(number: usize, noun: &str) -> String {
     let be = if number == 1 { "is" } else { "are" };
-    format!("{} {be}", count(number as u64, one))
+    format!("{} {be}", count(number as u64, noun))
 }
 
 /// Formats a count with its noun: `1 broker`, `2 brokers`.
-pub(crate) fn count(number: impl TryInto<u64>, one: &str) -> String {
+pub(crate) fn count(number: impl TryInto<u64>, noun: &str) -> String {
     let number = number.try_into().unwrap_or(0);
     match number {
-        1 => format!("1 {one}"),
-        many => format!("{many} {one}s"),
+        1 => format!("1 {noun}"),
+        many => format!("{many} {noun}s"),
     }
 }
 
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_the_first_line_without_marks() {
+    fn password_is_the_first_line_without_bom() {
         for text in ["pencil", "pencil\n", "\u{feff}pencil\r\nmore\n"] {
             assert_eq!(first_line(text), "pencil");
         }
@@ -252,14 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn a_span_ago_counts_from_now() {
+    fn relative_time_counts_from_now() {
         let now = UNIX_EPOCH + Duration::from_secs(10_000);
         assert_eq!(parse_time("-15m", now), Ok(9_100_000));
         assert_eq!(parse_time("-1h30m", now), Ok(4_600_000));
     }
 
     #[test]
-    fn sizes_spans_escapes_and_pairs() {
+    fn parses_sizes_durations_escapes_and_pairs() {
         assert_eq!(parse_size("64KiB"), Ok(65_536));
         assert_eq!(parse_size("1000"), Ok(1000));
         assert!(parse_size("many").is_err());
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_for_people() {
+    fn formats_human_readable_values() {
         assert_eq!(show_size(1023), "1023 B");
         assert_eq!(show_size(1536), "1.5 KiB");
         assert_eq!(show_time(1_700_000_000_250), "2023-11-14T22:13:20.250Z");
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_not_many() {
+    fn counts_are_pluralized() {
         assert_eq!(count(0, "broker"), "0 brokers");
         assert_eq!(count(1, "broker"), "1 broker");
         assert_eq!(count_are(1, "broker"), "1 broker is");

@@ -9,7 +9,7 @@ use timberline_storage::disk::RealDisk;
 use timberline_storage::{Error, VerifyReport, verify_directory};
 
 use crate::failure::{DATA_DIR_DAMAGED, DATA_DIR_IN_USE, Failure};
-use crate::output::{Format, columns, facts, print};
+use crate::output::{Format, columns, key_values, print};
 use crate::values::show_size;
 
 /// Verify stored data.
@@ -117,7 +117,7 @@ fn table(report: &VerifyReport, wide: bool) -> String {
     let frames: u64 = report.logs.iter().map(|log| log.frames).sum();
     let records: u64 = report.logs.iter().map(|log| log.records).sum();
     let bytes: u64 = report.logs.iter().map(|log| log.bytes).sum();
-    let mut text = facts(&[
+    let mut text = key_values(&[
         ("directory", report.directory.to_string()),
         (
             "stopped",

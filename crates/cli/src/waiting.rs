@@ -34,8 +34,8 @@ impl Watch {
                 let Ok(problem) = problem().await else {
                     continue;
                 };
-                if let Some(what) = outage.observe(problem, Instant::now()) {
-                    let _ = writeln!(io::stderr(), "waiting: {what}");
+                if let Some(message) = outage.observe(problem, Instant::now()) {
+                    let _ = writeln!(io::stderr(), "waiting: {message}");
                 }
             }
         });
@@ -97,8 +97,8 @@ pub(crate) async fn leaderless(
 
 fn without_leader(topic: &TopicInfo, partitions: &[i32]) -> Option<String> {
     let read = topic.partitions.iter();
-    let read = read.filter(|one| partitions.is_empty() || partitions.contains(&one.partition));
-    let mut without = read.filter(|one| one.leader_id.is_none());
+    let read = read.filter(|info| partitions.is_empty() || partitions.contains(&info.partition));
+    let mut without = read.filter(|info| info.leader_id.is_none());
     let first = without.next()?.partition;
     let name = &topic.name;
     Some(match without.count() {

@@ -84,7 +84,7 @@ fn async_stream(
 }
 
 fn attribute_value<'a>(attributes: &'a [KeyValue], key: &str) -> Option<&'a any_value::Value> {
-    let found = attributes.iter().find(|one| one.key == key)?;
+    let found = attributes.iter().find(|attribute| attribute.key == key)?;
     match &found.value {
         Some(AnyValue { value: Some(value) }) => Some(value),
         _ => None,
@@ -102,7 +102,7 @@ fn broker(endpoint: &str, ratio: &str) -> Broker {
 }
 
 #[test]
-fn a_records_trace_goes_through_the_broker_and_on_to_its_consumers() {
+fn trace_context_propagates_through_the_broker_to_consumers() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (receiver, endpoint) = Receiver::start(&runtime);
     let mut broker = broker(&endpoint, "0");
@@ -176,7 +176,7 @@ fn a_records_trace_goes_through_the_broker_and_on_to_its_consumers() {
 }
 
 #[test]
-fn of_batches_without_a_trace_a_fraction_begins_one() {
+fn a_fraction_of_untraced_batches_is_sampled() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (receiver, endpoint) = Receiver::start(&runtime);
     let mut broker = broker(&endpoint, "1.0");

@@ -50,7 +50,9 @@ async fn main() -> anyhow::Result<()> {
 /// Consumes as a group up to the current end of the topic. Returns the number of records.
 async fn read_all(client: Client, topic: String, group: String) -> anyhow::Result<u64> {
     let count = client.metadata(&topic).await?.partitions.len() as i32;
-    let latest: Vec<_> = (0..count).map(|one| (one, Position::Latest)).collect();
+    let latest: Vec<_> = (0..count)
+        .map(|partition| (partition, Position::Latest))
+        .collect();
     let found = client.admin().list_offsets(&topic, &latest).await?;
     let ends: Vec<(i32, i64)> = (0..).zip(found.iter().map(|end| end.offset)).collect();
 
@@ -59,7 +61,11 @@ async fn read_all(client: Client, topic: String, group: String) -> anyhow::Resul
     let mut records = 0;
     let at_end = |consumer: &GroupConsumer| {
         let mut ends = ends.iter();
-        ends.all(|&(one, end)| consumer.position(&topic, one).is_some_and(|at| at >= end))
+        ends.all(|&(partition, end)| {
+            consumer
+                .position(&topic, partition)
+                .is_some_and(|at| at >= end)
+        })
     };
     let (mut interrupt, mut terminate) = (
         signal(SignalKind::interrupt())?,

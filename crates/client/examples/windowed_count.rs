@@ -128,8 +128,8 @@ impl Stores {
             }
             for ((begin, key), more) in added {
                 let at = (begin, key.as_slice());
-                let so_far = counts.get(at)?.map_or(0, |count| count.value());
-                counts.insert(at, so_far + more)?;
+                let previous = counts.get(at)?.map_or(0, |count| count.value());
+                counts.insert(at, previous + more)?;
             }
             next.insert((), stored.max(batch.next_offset()))?;
         }

@@ -163,14 +163,14 @@ impl Admin {
                     }
                 }
                 let mut last_error = None;
-                for (leader, asked) in by_leader {
-                    let chosen: Vec<_> = asked.iter().map(|&at| targets[at]).collect();
+                for (leader, requested) in by_leader {
+                    let chosen: Vec<_> = requested.iter().map(|&at| targets[at]).collect();
                     match self
                         .trim_at(leader.as_deref(), topic, &chosen, validate_only)
                         .await
                     {
-                        Ok(told) => {
-                            for (outcome, &at) in told.into_iter().zip(&asked) {
+                        Ok(received) => {
+                            for (outcome, &at) in received.into_iter().zip(&requested) {
                                 outcomes[at] = Some(outcome);
                             }
                         }
@@ -178,7 +178,7 @@ impl Admin {
                         Err(error) => last_error = Some(error),
                     }
                 }
-                let wait = backoff.next_pause();
+                let wait = backoff.next_delay();
                 let is_late = Instant::now() + wait >= deadline;
                 match last_error {
                     Some(error) if is_late => return Err(error),
@@ -218,9 +218,9 @@ impl Admin {
             None => self.client.call("TrimTopic", send).await?,
         };
         if response.results.len() != targets.len() {
-            let (told, asked) = (response.results.len(), targets.len());
+            let (received, requested) = (response.results.len(), targets.len());
             return Err(Error::Protocol {
-                message: format!("received {told} results for {asked} trim targets"),
+                message: format!("received {received} results for {requested} trim targets"),
             });
         }
         let outcome = |result: v1::TrimResult| TrimOutcome {
@@ -283,13 +283,13 @@ impl Admin {
                 .await?;
             let info = TopicInfo::from(response.topic.unwrap_or_default());
             let leaders = info.partitions.iter();
-            let leaders: BTreeSet<i32> = leaders.filter_map(|one| one.leader_id).collect();
-            let told = self.call_each(leaders, |connection| {
+            let leaders: BTreeSet<i32> = leaders.filter_map(|item| item.leader_id).collect();
+            let received = self.call_each(leaders, |connection| {
                 let request = request.clone();
                 async move { connection.admin().describe_topic(request).await }
             });
             let mut partitions = Vec::new();
-            for (broker, described) in told.await? {
+            for (broker, described) in received.await? {
                 let Ok(described) = described else { continue };
                 let led = |state: &v1::PartitionState| {
                     let mut infos = info.partitions.iter();
@@ -390,21 +390,21 @@ impl Admin {
         }
         let cluster = self.client.cluster().await?;
         let known = cluster.brokers.iter();
-        let known = known.filter(|one| brokers.contains(&one.broker_id));
-        let asked = known.map(|one| {
+        let known = known.filter(|item| brokers.contains(&item.broker_id));
+        let requested = known.map(|item| {
             let make = &make;
             async move {
-                let response = match one.live {
-                    true => self.client.call_live_broker(&one.address, make).await,
-                    false => self.client.call_broker(&one.address, make).await,
+                let response = match item.live {
+                    true => self.client.call_live_broker(&item.address, make).await,
+                    false => self.client.call_broker(&item.address, make).await,
                 };
                 let response = response.inspect_err(|error| {
-                    tracing::debug!(broker = one.broker_id, %error, "request to broker failed");
+                    tracing::debug!(broker = item.broker_id, %error, "request to broker failed");
                 });
-                (one.broker_id, response)
+                (item.broker_id, response)
             }
         });
-        Ok(futures::future::join_all(asked).await)
+        Ok(futures::future::join_all(requested).await)
     }
 
     /// Looks up one offset per item, in order. Follows leader changes and waits for leaderless
@@ -443,11 +443,11 @@ impl Admin {
                 .client
                 .offsets_each(topic, by, items, Duration::ZERO)
                 .await?;
-            let is_gone = |one: &Result<OffsetInfo>| {
-                let reason = one.as_ref().err().and_then(Error::reason);
+            let is_missing = |item: &Result<OffsetInfo>| {
+                let reason = item.as_ref().err().and_then(Error::reason);
                 reason == Some(Reason::UnknownTopic)
             };
-            match found.iter().find(|one| is_gone(one)) {
+            match found.iter().find(|item| is_missing(item)) {
                 Some(Err(error)) => Err(error.clone()),
                 _ => Ok(found),
             }

@@ -250,15 +250,15 @@ impl Admin {
     pub fn delete_user<'a>(&'a self, user: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let users = call!(self, "ListUsers", list_users, v1::ListUsersRequest {})?.users;
-            let known = users.into_iter().find(|one| one.name == user);
-            let credentials = known.map(|one| one.credentials).unwrap_or_default();
+            let known = users.into_iter().find(|entry| entry.name == user);
+            let credentials = known.map(|entry| entry.credentials).unwrap_or_default();
             let request = v1::AlterUserRequest {
                 request_id: request_id(),
                 name: user.to_owned(),
                 set: Vec::new(),
                 remove: match credentials.is_empty() {
                     true => vec![v1::ScramMechanism::Sha256.into()],
-                    false => credentials.iter().map(|one| one.mechanism).collect(),
+                    false => credentials.iter().map(|entry| entry.mechanism).collect(),
                 },
             };
             call!(self, "AlterUser", alter_user, request).map(drop)
@@ -272,7 +272,7 @@ impl Admin {
     pub fn list_users(&self) -> BoxFuture<'_, Result<Vec<String>>> {
         Box::pin(async move {
             let response = call!(self, "ListUsers", list_users, v1::ListUsersRequest {})?;
-            Ok(response.users.into_iter().map(|one| one.name).collect())
+            Ok(response.users.into_iter().map(|entry| entry.name).collect())
         })
     }
 
@@ -321,7 +321,7 @@ impl Admin {
             let mut limits = UsageLimits::from(quota.clone());
             if quota.produce_bytes.is_some() || quota.consume_bytes.is_some() {
                 let mut known = self.list_usage_limits().await?.into_iter();
-                let known = known.find(|one| one.is_of(quota));
+                let known = known.find(|entry| entry.is_of(quota));
                 limits.request_time = known.and_then(|known| known.request_time);
             }
             self.set_usage_limits(&limits).await

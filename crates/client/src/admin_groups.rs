@@ -390,9 +390,9 @@ impl Admin {
                     async move { connection.group().fetch_offsets(request).await }
                 })
                 .await?;
-            let offset = |one: v1::CommittedOffset| match &one.error {
+            let offset = |entry: v1::CommittedOffset| match &entry.error {
                 Some(error) => Err(ApiError::from_item(error).into()),
-                None => Ok(one.into()),
+                None => Ok(entry.into()),
             };
             response.offsets.into_iter().map(offset).collect()
         })
@@ -409,13 +409,13 @@ impl Admin {
         offsets: &'a [OffsetCommit],
     ) -> BoxFuture<'a, Result<Vec<OffsetOutcome>>> {
         Box::pin(async move {
-            let item = |one: &OffsetCommit| v1::CommitItem {
-                topic: Some(by_name(&one.topic)),
-                partition: one.partition,
-                offset: one.offset,
+            let item = |entry: &OffsetCommit| v1::CommitItem {
+                topic: Some(by_name(&entry.topic)),
+                partition: entry.partition,
+                offset: entry.offset,
                 leader_epoch: None,
-                metadata: one.metadata.clone(),
-                rewind: one.rewind,
+                metadata: entry.metadata.clone(),
+                rewind: entry.rewind,
                 anywhere: false,
             };
             let request = v1::CommitRequest {
@@ -432,10 +432,10 @@ impl Admin {
                 })
                 .await?;
             check_result_count(response.results.len(), offsets.len())?;
-            let outcome = |one: v1::CommitResult| OffsetOutcome {
-                topic_id: TopicId::from_wire(&one.topic_id).unwrap_or_default(),
-                partition: one.partition,
-                error: one.error.as_ref().map(ApiError::from_item),
+            let outcome = |entry: v1::CommitResult| OffsetOutcome {
+                topic_id: TopicId::from_wire(&entry.topic_id).unwrap_or_default(),
+                partition: entry.partition,
+                error: entry.error.as_ref().map(ApiError::from_item),
             };
             Ok(response.results.into_iter().map(outcome).collect())
         })
@@ -539,10 +539,10 @@ impl Admin {
                     async move { connection.group().delete_offsets(request).await }
                 })
                 .await?;
-            let outcome = |one: v1::DeleteOffsetsResult| OffsetOutcome {
-                topic_id: TopicId::from_wire(&one.topic_id).unwrap_or_default(),
-                partition: one.partition,
-                error: one.error.as_ref().map(ApiError::from_item),
+            let outcome = |entry: v1::DeleteOffsetsResult| OffsetOutcome {
+                topic_id: TopicId::from_wire(&entry.topic_id).unwrap_or_default(),
+                partition: entry.partition,
+                error: entry.error.as_ref().map(ApiError::from_item),
             };
             Ok(response.results.into_iter().map(outcome).collect())
         })
@@ -582,9 +582,9 @@ fn reset_item(target: &ResetTarget) -> v1::ResetOffsetsItem {
 }
 
 fn flat(topics: Vec<v1::TopicPartitions>) -> Vec<TopicPartition> {
-    let of_topic = |one: v1::TopicPartitions| {
-        let name: std::sync::Arc<str> = one.topic.into();
-        let parts = one.partitions.into_iter();
+    let of_topic = |entry: v1::TopicPartitions| {
+        let name: std::sync::Arc<str> = entry.topic.into();
+        let parts = entry.partitions.into_iter();
         parts
             .map(|partition| TopicPartition::new(name.clone(), partition))
             .collect::<Vec<_>>()
@@ -668,46 +668,46 @@ impl From<v1::GroupMember> for GroupMember {
 }
 
 impl From<v1::GroupPartition> for GroupPartition {
-    fn from(one: v1::GroupPartition) -> Self {
+    fn from(entry: v1::GroupPartition) -> Self {
         GroupPartition {
-            topic: one.topic,
-            topic_id: TopicId::from_wire(&one.topic_id).unwrap_or_default(),
-            partition: one.partition,
-            member_id: non_empty(one.member_id),
-            committed: one.committed_offset,
-            committed_at_ms: one.committed_at_ms,
-            metadata: one.metadata,
-            log_start: one.log_start_offset,
-            end: one.end_offset,
-            lag: one.lag,
-            lag_time: one.lag_ms.map(duration_from_ms),
-            error: one.error.as_ref().map(ApiError::from_item),
+            topic: entry.topic,
+            topic_id: TopicId::from_wire(&entry.topic_id).unwrap_or_default(),
+            partition: entry.partition,
+            member_id: non_empty(entry.member_id),
+            committed: entry.committed_offset,
+            committed_at_ms: entry.committed_at_ms,
+            metadata: entry.metadata,
+            log_start: entry.log_start_offset,
+            end: entry.end_offset,
+            lag: entry.lag,
+            lag_time: entry.lag_ms.map(duration_from_ms),
+            error: entry.error.as_ref().map(ApiError::from_item),
         }
     }
 }
 
 impl From<v1::CommittedOffset> for CommittedOffset {
-    fn from(one: v1::CommittedOffset) -> Self {
+    fn from(entry: v1::CommittedOffset) -> Self {
         CommittedOffset {
-            topic: one.topic,
-            topic_id: TopicId::from_wire(&one.topic_id).unwrap_or_default(),
-            partition: one.partition,
-            offset: one.offset,
-            metadata: one.metadata,
-            committed_at_ms: one.committed_at_ms,
+            topic: entry.topic,
+            topic_id: TopicId::from_wire(&entry.topic_id).unwrap_or_default(),
+            partition: entry.partition,
+            offset: entry.offset,
+            metadata: entry.metadata,
+            committed_at_ms: entry.committed_at_ms,
         }
     }
 }
 
 impl From<v1::ResetOffsetsResult> for ResetOutcome {
-    fn from(one: v1::ResetOffsetsResult) -> Self {
+    fn from(entry: v1::ResetOffsetsResult) -> Self {
         ResetOutcome {
-            topic: one.topic,
-            partition: one.partition,
-            before: one.offset_before,
-            result: match &one.error {
+            topic: entry.topic,
+            partition: entry.partition,
+            before: entry.offset_before,
+            result: match &entry.error {
                 Some(error) => Err(ApiError::from_item(error)),
-                None => Ok(one.offset),
+                None => Ok(entry.offset),
             },
         }
     }

@@ -29,8 +29,13 @@ pub struct ClusterHealth {
 
 impl ClusterHealth {
     fn live_brokers(&self) -> BTreeSet<i32> {
-        let live = self.status.cluster.brokers.iter().filter(|one| one.live);
-        live.map(|one| one.broker_id).collect()
+        let live = self
+            .status
+            .cluster
+            .brokers
+            .iter()
+            .filter(|broker| broker.live);
+        live.map(|broker| broker.broker_id).collect()
     }
 
     fn has_state_of(&self, id: i32) -> bool {
@@ -111,7 +116,10 @@ impl Admin {
             match response {
                 Ok(_) if health.has_state_of(id) => {}
                 Ok(response) => {
-                    let own = response.brokers.into_iter().filter(|one| id_of(one) == id);
+                    let own = response
+                        .brokers
+                        .into_iter()
+                        .filter(|broker| id_of(broker) == id);
                     own.for_each(|state| health.add(state));
                 }
                 Err(error) => drop(health.silent.insert(id, error)),

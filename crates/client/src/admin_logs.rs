@@ -68,7 +68,7 @@ impl Admin {
                 };
                 connection.copy().append_copy(request).await
             };
-            let mut view = self.client.topic_with(topic, partition).await?;
+            let mut view = self.client.topic_with_partition(topic, partition).await?;
             loop {
                 let response = match view.leaders.get(partition as usize).cloned().flatten() {
                     Some(address) => {
@@ -82,7 +82,7 @@ impl Admin {
                     )
                     .into()),
                 };
-                let pause = backoff.next_pause();
+                let pause = backoff.next_delay();
                 match response {
                     Err(error) if error.is_retriable() && Instant::now() + pause < deadline => {
                         tokio::time::sleep(pause).await

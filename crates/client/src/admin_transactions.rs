@@ -78,7 +78,7 @@ impl From<v1::Transaction> for TransactionSummary {
     fn from(proto: v1::Transaction) -> TransactionSummary {
         let ms = |ms: i64| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
         let topics = proto.topics.iter();
-        let topics = topics.map(|one| (one.topic.clone(), one.partitions.clone()));
+        let topics = topics.map(|entry| (entry.topic.clone(), entry.partitions.clone()));
         let producer = proto.producer.unwrap_or_default();
         TransactionSummary {
             phase: match proto.phase() {

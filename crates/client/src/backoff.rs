@@ -18,7 +18,7 @@ pub(crate) struct Backoff {
     first: Duration,
     max: Duration,
     next: Duration,
-    spent: Duration,
+    total_delay: Duration,
 }
 
 impl Backoff {
@@ -27,24 +27,24 @@ impl Backoff {
             first,
             max,
             next: first.min(max),
-            spent: Duration::ZERO,
+            total_delay: Duration::ZERO,
         }
     }
 
     /// Returns the next delay without jitter.
-    pub(crate) fn next_exact(&mut self) -> Duration {
+    pub(crate) fn next_nominal_delay(&mut self) -> Duration {
         let pause = self.next;
-        self.spent = self.spent.saturating_add(pause);
+        self.total_delay = self.total_delay.saturating_add(pause);
         let due = INITIAL_CAP
             .max(self.first)
-            .max(self.spent / ELAPSED_DIVISOR);
+            .max(self.total_delay / ELAPSED_DIVISOR);
         self.next = pause.saturating_mul(2).min(due).min(self.max);
         pause
     }
 
     /// Returns the next delay with jitter: 50% to 100% of the nominal delay.
-    pub(crate) fn next_pause(&mut self) -> Duration {
-        let exact = self.next_exact();
+    pub(crate) fn next_delay(&mut self) -> Duration {
+        let exact = self.next_nominal_delay();
         exact.mul_f64(rand::rng().random_range(0.5..=1.0))
     }
 
@@ -63,10 +63,10 @@ mod tests {
     }
 
     #[test]
-    fn pauses_are_a_small_part_of_the_time_that_was_waited() {
+    fn delays_are_a_small_fraction_of_the_time_waited() {
         let mut backoff = Backoff::new(ms(20), ms(300));
         let mut waited = Duration::ZERO;
-        let pauses: Vec<_> = (0..100).map(|_| backoff.next_exact()).collect();
+        let pauses: Vec<_> = (0..100).map(|_| backoff.next_nominal_delay()).collect();
         assert_eq!(pauses[..4], [ms(20), ms(40), ms(50), ms(50)]);
         for pause in &pauses {
             assert!(
@@ -77,15 +77,15 @@ mod tests {
         }
         assert_eq!(pauses.last(), Some(&ms(300)));
         backoff.reset();
-        assert_eq!(backoff.next_exact(), ms(20));
-        assert!((ms(20)..=ms(40)).contains(&backoff.next_pause()));
+        assert_eq!(backoff.next_nominal_delay(), ms(20));
+        assert!((ms(20)..=ms(40)).contains(&backoff.next_delay()));
     }
 
     #[test]
     fn long_initial_delay_is_preserved() {
         let mut backoff = Backoff::new(ms(400), ms(900));
-        let pauses: Vec<_> = (0..5).map(|_| backoff.next_exact()).collect();
+        let pauses: Vec<_> = (0..5).map(|_| backoff.next_nominal_delay()).collect();
         assert_eq!(pauses, [ms(400); 5]);
-        assert_eq!(Backoff::new(ms(400), ms(10)).next_exact(), ms(10));
+        assert_eq!(Backoff::new(ms(400), ms(10)).next_nominal_delay(), ms(10));
     }
 }

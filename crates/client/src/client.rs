@@ -59,7 +59,7 @@ const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(300);
 /// How long an address stays at the end of the connection order after a failure.
 const FAILED_ADDRESS_PENALTY: Duration = Duration::from_secs(5);
 /// Error message for an address that is not a client listener.
-const NOT_FOR_CLIENTS: &str =
+const NOT_A_CLIENT_LISTENER: &str =
     "this listener does not serve clients; is it the address of listen.grpc?";
 /// The maps of addresses and connections are cleared when they reach this size.
 const ADDRESSES_MAX: usize = 1024;
@@ -92,10 +92,10 @@ impl Client {
                 Ok(()) => return Ok(client),
                 Err(error) => error,
             };
-            let pause = backoff.next_pause();
+            let pause = backoff.next_delay();
             // Retrying cannot fix a wrong listener or a TLS failure.
             let is_misconfigured = matches!(&error, Error::Transport { message, .. }
-                if message == NOT_FOR_CLIENTS || message.split("; ").all(|one| one.starts_with(TLS_FAILED)));
+                if message == NOT_A_CLIENT_LISTENER || message.split("; ").all(|item| item.starts_with(TLS_FAILED)));
             let is_unclustered =
                 !options.awaits_cluster && error.reason() == Some(Reason::NoCluster);
             if !error.is_retriable()
@@ -270,12 +270,16 @@ impl Client {
 
     /// Returns metadata that includes `partition`, from the cache if possible. Fails with
     /// `UNKNOWN_PARTITION` if no broker knows the partition.
-    pub(crate) async fn topic_with(&self, name: &str, partition: i32) -> Result<Arc<TopicView>> {
+    pub(crate) async fn topic_with_partition(
+        &self,
+        name: &str,
+        partition: i32,
+    ) -> Result<Arc<TopicView>> {
         let view = self.topic(name).await?;
         match usize::try_from(partition) {
             Ok(number) if number < view.leaders.len() => Ok(view),
             Ok(number) => self.fetch(name, number.saturating_add(1)).await,
-            Err(_) => Err(no_partition(name, view.leaders.len(), partition).into()),
+            Err(_) => Err(unknown_partition(name, view.leaders.len(), partition).into()),
         }
     }
 
@@ -330,7 +334,7 @@ impl Client {
             // Every client listener implements this RPC, so this address is not one.
             tonic::Code::Unimplemented => Error::Transport {
                 address: connection.address().to_owned(),
-                message: NOT_FOR_CLIENTS.to_owned(),
+                message: NOT_A_CLIENT_LISTENER.to_owned(),
             },
             _ => Error::from_status(connection.address(), &status),
         })?;
@@ -510,8 +514,8 @@ impl Client {
             match result {
                 Some((address, Ok(connection))) => {
                     // Unresponsive addresses are tried last for a while.
-                    let silent = tried.into_iter().filter(|one| **one != address);
-                    silent.for_each(|one| self.mark_failed(one));
+                    let unresponsive = tried.into_iter().filter(|item| **item != address);
+                    unresponsive.for_each(|item| self.mark_failed(item));
                     *control = Some(connection.clone());
                     return Ok(connection);
                 }
@@ -567,11 +571,14 @@ pub(crate) fn is_misdirected(error: &ApiError, address: &str) -> bool {
 /// leaders.
 fn appears_isolated(response: &v1::GetMetadataResponse) -> bool {
     let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
-    let controller = response.cluster.as_ref().and_then(|one| one.controller_id);
-    controller.is_none() && partitions.any(|one| one.leader_id.is_none())
+    let controller = response
+        .cluster
+        .as_ref()
+        .and_then(|item| item.controller_id);
+    controller.is_none() && partitions.any(|item| item.leader_id.is_none())
 }
 
-pub(crate) fn no_partition(topic: &str, count: usize, partition: i32) -> ApiError {
+pub(crate) fn unknown_partition(topic: &str, count: usize, partition: i32) -> ApiError {
     let last = count.saturating_sub(1);
     let message = format!("{topic} has partitions 0 to {last}, not {partition}");
     ApiError::new(Reason::UnknownPartition, message)
@@ -589,9 +596,9 @@ pub(crate) fn by_id(topic_id: [u8; 16]) -> v1::TopicRef {
     }
 }
 
-fn timed_out(what: &str, after: Duration) -> Error {
+fn timed_out(operation: &str, after: Duration) -> Error {
     Error::Timeout {
-        what: what.to_owned(),
+        what: operation.to_owned(),
         after,
     }
 }

@@ -52,7 +52,7 @@ pub(crate) struct Connection {
     /// The `authorization` header sent with every request.
     authorization: Option<http::HeaderValue>,
     /// The `user-agent` header, which identifies the client in broker logs.
-    software: Option<http::HeaderValue>,
+    user_agent: Option<http::HeaderValue>,
 }
 
 impl Connection {
@@ -118,7 +118,7 @@ impl Connection {
             traffic,
             rejection,
             authorization: options.login.as_ref().and_then(Login::header),
-            software: http::HeaderValue::try_from(software(options)).ok(),
+            user_agent: http::HeaderValue::try_from(user_agent(options)).ok(),
         })
     }
 
@@ -222,7 +222,7 @@ impl tower_service::Service<http::Request<Body>> for Connection {
         if let Some(login) = &self.authorization {
             headers.insert(http::header::AUTHORIZATION, login.clone());
         }
-        if let Some(software) = &self.software {
+        if let Some(software) = &self.user_agent {
             headers.insert(http::header::USER_AGENT, software.clone());
         }
         let (sent, rejection) = (self.requests.send_request(request), self.rejection.clone());
@@ -230,7 +230,7 @@ impl tower_service::Service<http::Request<Body>> for Connection {
     }
 }
 
-fn software(options: &ClientOptions) -> String {
+fn user_agent(options: &ClientOptions) -> String {
     format!(
         "{} ({}/{})",
         options.client_id,
@@ -242,7 +242,7 @@ fn software(options: &ClientOptions) -> String {
 /// Builds the handshake message that starts every stream.
 pub(crate) fn hello(options: &ClientOptions) -> v1::Hello {
     v1::Hello {
-        software: software(options),
+        software: user_agent(options),
         protocol_version: PROTOCOL_VERSION,
         rack: options.rack.clone().unwrap_or_default(),
     }

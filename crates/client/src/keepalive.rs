@@ -38,8 +38,8 @@ const RETRANSMITS_MAX: u64 = 2;
 
 /// The kernel's TCP socket tables and when they were read. Cached so that connections whose
 /// responses are overdue at the same time share one read.
-static TABLES: [Mutex<Option<ReadTable>>; 2] = [const { Mutex::new(None) }; 2];
-type ReadTable = (Instant, Arc<str>);
+static TABLES: [Mutex<Option<CachedTable>>; 2] = [const { Mutex::new(None) }; 2];
+type CachedTable = (Instant, Arc<str>);
 const TABLE_TTL: Duration = Duration::from_millis(100);
 
 /// Traffic counters of a connection.
@@ -51,7 +51,7 @@ pub(crate) struct Traffic {
     /// When written data would have crossed the slowest link, in milliseconds since `began`.
     in_transit_until: AtomicU64,
     /// The local and remote addresses, for lookups in the kernel's TCP table.
-    ends: Option<(SocketAddr, SocketAddr)>,
+    endpoints: Option<(SocketAddr, SocketAddr)>,
 }
 
 impl Traffic {
@@ -61,25 +61,30 @@ impl Traffic {
             written: AtomicU64::new(0),
             began: Instant::now(),
             in_transit_until: AtomicU64::new(0),
-            ends,
+            endpoints: ends,
         }
     }
 
-    fn wrote(&self, bytes: u64) {
+    fn record_write(&self, bytes: u64) {
         self.written.fetch_add(bytes, Ordering::Relaxed);
         let now = self.began.elapsed().as_millis() as u64;
-        let most = now + TRANSIT_TIME_MAX.as_millis() as u64;
+        let upper_bound = now + TRANSIT_TIME_MAX.as_millis() as u64;
         // Only one task writes this value.
         let until = self.in_transit_until.load(Ordering::Relaxed).max(now);
-        let until = (until + bytes / SLOWEST_BYTES_PER_MS).min(most);
+        let until = (until + bytes / SLOWEST_BYTES_PER_MS).min(upper_bound);
         self.in_transit_until.store(until, Ordering::Relaxed);
     }
 
     /// Returns the bytes delivered in both directions, and the current retransmission count.
-    fn arrived(&self) -> (u64, u64) {
+    fn delivery_counts(&self) -> (u64, u64) {
         let written = self.written.load(Ordering::Relaxed);
-        let sending = self.ends.and_then(|(local, remote)| sending(local, remote));
-        let SendQueue { waiting, resent } = sending.unwrap_or_default();
+        let sending = self
+            .endpoints
+            .and_then(|(local, remote)| read_send_queue(local, remote));
+        let SendQueue {
+            unacknowledged_bytes: waiting,
+            retransmits: resent,
+        } = sending.unwrap_or_default();
         let read = self.read.load(Ordering::Relaxed);
         (read + written.saturating_sub(waiting), resent)
     }
@@ -111,7 +116,7 @@ impl ProgressMonitor {
     /// Whether the peer may be slow rather than dead: data moved since the last check, or may still
     /// be in transit.
     pub(crate) fn is_slow(&mut self) -> bool {
-        let (arrived, resent) = self.traffic.arrived();
+        let (arrived, resent) = self.traffic.delivery_counts();
         if arrived.saturating_sub(self.seen) >= PROGRESS_BYTES_MIN {
             self.seen = arrived;
             return true;
@@ -138,9 +143,9 @@ impl CountingSocket {
         Arc::clone(&self.traffic)
     }
 
-    fn wrote(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn record_write(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(bytes)) = &result {
-            self.traffic.wrote(*bytes as u64);
+            self.traffic.record_write(*bytes as u64);
         }
         result
     }
@@ -169,7 +174,7 @@ impl AsyncWrite for CountingSocket {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.socket).poll_write(context, bytes);
-        this.wrote(result)
+        this.record_write(result)
     }
 
     fn poll_write_vectored(
@@ -179,7 +184,7 @@ impl AsyncWrite for CountingSocket {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.socket).poll_write_vectored(context, bytes);
-        this.wrote(result)
+        this.record_write(result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -245,13 +250,13 @@ impl Future for KeepaliveSleep {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct SendQueue {
     /// Bytes that the peer has not acknowledged.
-    waiting: u64,
+    unacknowledged_bytes: u64,
     /// Retransmissions of the oldest unacknowledged data.
-    resent: u64,
+    retransmits: u64,
 }
 
 /// Reads the send queue state. If it is unavailable, callers count all written bytes as delivered.
-fn sending(local: SocketAddr, remote: SocketAddr) -> Option<SendQueue> {
+fn read_send_queue(local: SocketAddr, remote: SocketAddr) -> Option<SendQueue> {
     let (path, last) = match local {
         SocketAddr::V4(_) => ("/proc/self/net/tcp", &TABLES[0]),
         SocketAddr::V6(_) => ("/proc/self/net/tcp6", &TABLES[1]),
@@ -275,13 +280,15 @@ fn find(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<SendQueue>
     let ends = [proc_address(local), proc_address(remote)];
     table.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().take(7).collect();
-        let [_, one, other, _, queues, _, resent] = fields[..] else {
+        let [_, local_column, remote_column, _, queues, _, resent] = fields[..] else {
             return None;
         };
-        let (waiting, _) = queues.split_once(':').filter(|_| ends == [one, other])?;
+        let (waiting, _) = queues
+            .split_once(':')
+            .filter(|_| ends == [local_column, remote_column])?;
         Some(SendQueue {
-            waiting: u64::from_str_radix(waiting, 16).ok()?,
-            resent: u64::from_str_radix(resent, 16).ok()?,
+            unacknowledged_bytes: u64::from_str_radix(waiting, 16).ok()?,
+            retransmits: u64::from_str_radix(resent, 16).ok()?,
         })
     })
 }
@@ -326,15 +333,15 @@ mod tests {
                 }
             }
             let written = traffic.written.load(Ordering::Relaxed);
-            assert!(traffic.arrived().0 < written, "{traffic:?}");
+            assert!(traffic.delivery_counts().0 < written, "{traffic:?}");
             let mut all = vec![0; written as usize];
             remote.read_exact(&mut all).await.unwrap();
-            while traffic.arrived().0 < written {
+            while traffic.delivery_counts().0 < written {
                 tokio::task::yield_now().await;
             }
             remote.write_all(&[0; 600]).await.unwrap();
             local.read_exact(&mut [0; 600]).await.unwrap();
-            assert_eq!(traffic.arrived(), (written + 600, 0));
+            assert_eq!(traffic.delivery_counts(), (written + 600, 0));
         }
     }
 
@@ -344,8 +351,8 @@ mod tests {
              7: 0100007F:1B9F 0200007F:C350 01 00000A00:00000000 01:00000020 00000003     0        0 41 2\n";
         let [local, remote] = ["127.0.0.1:7071", "127.0.0.2:50000"].map(|end| end.parse().unwrap());
         let found = SendQueue {
-            waiting: 2560,
-            resent: 3,
+            unacknowledged_bytes: 2560,
+            retransmits: 3,
         };
         assert_eq!(find(table, local, remote), Some(found));
         assert_eq!(find(table, remote, local), None);
@@ -374,7 +381,7 @@ mod tests {
         assert!(is_over(false, &read(10_000)).await, "the next PING is due");
         // All data was acknowledged immediately, as a proxy might do.
         let wrote = |traffic: &Traffic| {
-            traffic.wrote(1 << 20);
+            traffic.record_write(1 << 20);
             traffic.written.store(0, Ordering::Relaxed);
         };
         assert!(!is_over(true, &wrote).await);

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 
-use crate::client::{by_name, no_partition};
+use crate::client::{by_name, unknown_partition};
 use crate::types::{ClusterInfo, PartitionInfo, TopicId, TopicInfo};
 
 /// The cache is cleared when it reaches this many topics.
@@ -52,20 +52,30 @@ pub(crate) enum LocalReplica {
 
 impl LocalReplica {
     fn of(partition: &PartitionInfo, cluster: &ClusterInfo, rack: &str) -> LocalReplica {
-        let broker = |id: i32| cluster.brokers.iter().find(|one| one.broker_id == id);
-        let is_here = |id: i32| broker(id).is_some_and(|one| one.rack.as_deref() == Some(rack));
-        let here = partition.replicas.iter().copied().filter(|&id| is_here(id));
-        let here: Vec<i32> = here.collect();
-        if here.is_empty() || partition.leader_id.is_some_and(is_here) {
+        let broker = |id: i32| {
+            cluster
+                .brokers
+                .iter()
+                .find(|candidate| candidate.broker_id == id)
+        };
+        let is_in_rack =
+            |id: i32| broker(id).is_some_and(|candidate| candidate.rack.as_deref() == Some(rack));
+        let in_rack = partition
+            .replicas
+            .iter()
+            .copied()
+            .filter(|&id| is_in_rack(id));
+        let in_rack: Vec<i32> = in_rack.collect();
+        if in_rack.is_empty() || partition.leader_id.is_some_and(is_in_rack) {
             return LocalReplica::None;
         }
         let serves = |id: &i32| partition.in_sync.contains(id) && !partition.offline.contains(id);
-        let serving: Vec<i32> = here.into_iter().filter(serves).collect();
+        let serving: Vec<i32> = in_rack.into_iter().filter(serves).collect();
         // Spread partitions across the eligible replicas.
         let index = usize::try_from(partition.partition).unwrap_or(0) % serving.len().max(1);
         let chosen = serving.get(index).and_then(|&id| broker(id));
-        chosen.map_or(LocalReplica::Lagging, |one| {
-            LocalReplica::At(one.address.as_str().into())
+        chosen.map_or(LocalReplica::Lagging, |candidate| {
+            LocalReplica::At(candidate.address.as_str().into())
         })
     }
 }
@@ -118,9 +128,9 @@ struct CachedTopic {
     topic_id: TopicId,
     partitions: usize,
     /// The IDs of deleted topics that had this name.
-    former: VecDeque<TopicId>,
+    former_ids: VecDeque<TopicId>,
     /// When brokers started reporting only metadata that is older than the cached state.
-    contradicted: Option<Instant>,
+    stale_responses_since: Option<Instant>,
     /// The cached metadata, or `None` after invalidation.
     view: Option<Arc<TopicView>>,
 }
@@ -131,13 +141,13 @@ impl CachedTopic {
     fn is_newer_than(&mut self, topic_id: TopicId, partitions: usize) -> bool {
         let is_newer = match topic_id == self.topic_id {
             true => partitions < self.partitions,
-            false => self.former.contains(&topic_id),
+            false => self.former_ids.contains(&topic_id),
         };
         if !is_newer {
-            self.contradicted = None;
+            self.stale_responses_since = None;
             return false;
         }
-        let since = *self.contradicted.get_or_insert_with(Instant::now);
+        let since = *self.stale_responses_since.get_or_insert_with(Instant::now);
         since.elapsed() < STALE_METADATA_GRACE
     }
 }
@@ -212,7 +222,7 @@ impl MetadataCache {
             )),
             false if count < partitions => {
                 let wanted = i32::try_from(partitions - 1).unwrap_or(i32::MAX);
-                Err(no_partition(name, count, wanted))
+                Err(unknown_partition(name, count, wanted))
             }
             false => Ok(()),
         }
@@ -297,7 +307,7 @@ fn store_topic(
         if seen.is_newer_than(topic_id, partitions) {
             return;
         }
-        former = std::mem::take(&mut seen.former);
+        former = std::mem::take(&mut seen.former_ids);
         if seen.topic_id != topic_id {
             if former.len() >= FORMER_IDS_MAX {
                 former.pop_front();
@@ -310,8 +320,8 @@ fn store_topic(
     let seen = CachedTopic {
         topic_id,
         partitions,
-        former,
-        contradicted: None,
+        former_ids: former,
+        stale_responses_since: None,
         view,
     };
     topics.insert(name, seen);
@@ -340,7 +350,7 @@ mod tests {
         .into()
     }
 
-    fn near(
+    fn local_replica(
         number: i32,
         leader: Option<i32>,
         in_sync: &[i32],
@@ -368,41 +378,47 @@ mod tests {
     }
 
     #[test]
-    fn the_replica_in_the_rack_is_read_from_if_it_is_in_sync_and_the_leader_is_elsewhere() {
+    fn in_sync_rack_replica_is_used_if_leader_is_in_another_rack() {
         let at = |id: i32| LocalReplica::At(format!("h:{id}").as_str().into());
         let all = [1, 2, 3, 4];
-        assert_eq!(near(0, Some(1), &all, &[], "b"), at(3));
+        assert_eq!(local_replica(0, Some(1), &all, &[], "b"), at(3));
         assert_eq!(
-            near(0, None, &all, &[], "b"),
+            local_replica(0, None, &all, &[], "b"),
             at(3),
             "also during an election"
         );
         assert_eq!(
-            near(0, Some(3), &all, &[], "b"),
+            local_replica(0, Some(3), &all, &[], "b"),
             LocalReplica::None,
             "it leads"
         );
         assert_eq!(
-            near(0, Some(1), &all, &[], "a"),
+            local_replica(0, Some(1), &all, &[], "a"),
             LocalReplica::None,
             "the leader is as near"
         );
-        assert_eq!(near(0, Some(1), &[1, 2], &[], "b"), LocalReplica::Lagging);
-        assert_eq!(near(0, Some(1), &all, &[3], "b"), LocalReplica::Lagging);
         assert_eq!(
-            near(0, Some(1), &all, &[], "c"),
+            local_replica(0, Some(1), &[1, 2], &[], "b"),
+            LocalReplica::Lagging
+        );
+        assert_eq!(
+            local_replica(0, Some(1), &all, &[3], "b"),
+            LocalReplica::Lagging
+        );
+        assert_eq!(
+            local_replica(0, Some(1), &all, &[], "c"),
             LocalReplica::None,
             "no such rack"
         );
         assert_eq!(
-            near(0, Some(1), &all, &[], ""),
+            local_replica(0, Some(1), &all, &[], ""),
             LocalReplica::None,
             "no rack"
         );
         // Partitions are spread across the rack's replicas.
-        assert_eq!(near(0, Some(3), &all, &[], "a"), at(1));
-        assert_eq!(near(1, Some(3), &all, &[], "a"), at(2));
-        assert_eq!(near(1, Some(3), &[3, 1], &[], "a"), at(1));
+        assert_eq!(local_replica(0, Some(3), &all, &[], "a"), at(1));
+        assert_eq!(local_replica(1, Some(3), &all, &[], "a"), at(2));
+        assert_eq!(local_replica(1, Some(3), &[3, 1], &[], "a"), at(1));
     }
 
     fn metadata_response(id: u8, partitions: i32) -> v1::GetMetadataResponse {

@@ -321,20 +321,20 @@ pub struct ForcedRecovery {
 impl From<v1::ForceRecoverPartitionResponse> for ForcedRecovery {
     fn from(wire: v1::ForceRecoverPartitionResponse) -> ForcedRecovery {
         let survivors = wire.survivors.into_iter();
-        let survivors = survivors.map(|one| SurvivingReplica {
-            broker_id: one.broker_id,
-            replica_id: one.replica_id,
-            last_index: one.last_index,
-            last_term: one.last_term,
-            commit_index: one.commit_index,
-            log_start: one.log_start,
-            high_watermark: one.high_watermark,
-            end_offset: one.end_offset,
-            bytes: one.bytes,
-            chain: one.chain,
-            unproven: one.unproven,
-            damaged_ranges: one.damaged_ranges,
-            checked_index: one.checked_index,
+        let survivors = survivors.map(|survivor| SurvivingReplica {
+            broker_id: survivor.broker_id,
+            replica_id: survivor.replica_id,
+            last_index: survivor.last_index,
+            last_term: survivor.last_term,
+            commit_index: survivor.commit_index,
+            log_start: survivor.log_start,
+            high_watermark: survivor.high_watermark,
+            end_offset: survivor.end_offset,
+            bytes: survivor.bytes,
+            chain: survivor.chain,
+            unproven: survivor.unproven,
+            damaged_ranges: survivor.damaged_ranges,
+            checked_index: survivor.checked_index,
         });
         ForcedRecovery {
             survivors: survivors.collect(),

@@ -225,7 +225,7 @@ impl ClientOptions {
 /// The default batch size.
 const BATCH_BYTES: usize = 256 << 10;
 /// Upper bound for adaptive batch sizes, equal to a topic's default batch size limit.
-const BATCH_BYTES_GROWN: usize = 1 << 20;
+const ADAPTIVE_BATCH_BYTES_MAX: usize = 1 << 20;
 /// Target throughput of one partition at any round-trip time.
 const BYTES_PER_SECOND: f64 = 100e6;
 /// The batch size grows to the number of bytes that the broker acknowledges in this time. This
@@ -324,7 +324,7 @@ impl ProducerOptions {
             false => 0,
         };
         (for_distance.max(for_rate))
-            .min(BATCH_BYTES_GROWN)
+            .min(ADAPTIVE_BATCH_BYTES_MAX)
             .min(self.buffer_bytes / 8)
             .max(self.batch_bytes)
     }
@@ -491,7 +491,7 @@ mod tests {
         let options = ProducerOptions::default();
         assert_eq!([0, 2, 12].map(|ms| over(&options, ms)), [BATCH_BYTES; 3]);
         assert_eq!(over(&options, 30), 600_000);
-        assert_eq!(over(&options, 10_000), BATCH_BYTES_GROWN);
+        assert_eq!(over(&options, 10_000), ADAPTIVE_BATCH_BYTES_MAX);
         assert_eq!(
             over(&options.clone().buffer_bytes(4usize << 20), 100),
             512 << 10
@@ -505,7 +505,7 @@ mod tests {
         let options = ProducerOptions::default();
         assert_eq!(
             [12e6, 60e6, 500e6].map(|rate| at(&options, rate)),
-            [BATCH_BYTES, 600_000, BATCH_BYTES_GROWN]
+            [BATCH_BYTES, 600_000, ADAPTIVE_BATCH_BYTES_MAX]
         );
         assert_eq!(at(&options.clone().idempotent(false), 500e6), BATCH_BYTES);
         assert_eq!(at(&options.batch_bytes(16usize << 10), 500e6), 16 << 10);

@@ -355,7 +355,7 @@ impl Transaction<'_> {
             None => Ok(()),
             Some(error) => {
                 // The records must not be committed without their offsets.
-                producer.producer.shared().note_failure(&error);
+                producer.producer.shared().record_failure(&error);
                 Err(error)
             }
         }

@@ -24,7 +24,7 @@ pub enum Bug {
     /// A joint configuration counts the incoming voters only.
     IgnoreOutgoing,
     /// Truncated entries are still acknowledged, and their late syncs are counted.
-    TellCut,
+    ReportTruncated,
     /// A leader commits entries that a majority has, regardless of their term (Raft section 5.4.2).
     CommitOldTerm,
     /// The target of a leadership transfer becomes leader without an election.
@@ -70,7 +70,7 @@ impl Bug {
         Bug::AcceptAll,
         Bug::CommitAll,
         Bug::IgnoreOutgoing,
-        Bug::TellCut,
+        Bug::ReportTruncated,
         Bug::CommitOldTerm,
         Bug::CrownSuccessor,
         Bug::ForgetProvenMembership,

@@ -39,9 +39,9 @@ use crate::membership::{ConfigEntry, Member, Membership};
 use crate::message::{Envelope, Frame, NodeId, SnapshotMark};
 use crate::raft_storage::{RaftStorage, conf_state};
 use crate::timing::Timing;
-use quiesce::Quiet;
+use quiesce::Quiescence;
 
-pub use heartbeat::Pulse;
+pub use heartbeat::HeartbeatOutcome;
 pub use quiesce::Tick;
 pub use snapshot::NotInstalled;
 pub use step::{Dropped, FRAMES_MAX};
@@ -70,7 +70,7 @@ pub struct Output {
     pub messages: Vec<Envelope>,
     /// Blocking reads and the follower that waits for each. Call [`Group::cold_done`] after each
     /// read.
-    pub cold: Vec<(NodeId, ColdRead)>,
+    pub cold_reads: Vec<(NodeId, ColdRead)>,
     /// Snapshots for followers that need trimmed entries. Send each, then call
     /// [`Group::snapshot_sent`].
     pub snapshots: Vec<SnapshotOffer>,
@@ -121,7 +121,7 @@ pub struct Group<S: LogStore> {
     /// Frames received since the last iteration, by index and term.
     incoming: BTreeMap<(u64, u64), Frame>,
     /// The most recently set term and vote.
-    hard: (u64, u64),
+    term_and_vote: (u64, u64),
     hard_version: u64,
     /// Highest commit index passed to the log.
     committed: u64,
@@ -136,26 +136,26 @@ pub struct Group<S: LogStore> {
     /// Number of ticks that this replica has been leader without committing an entry in its term.
     ticks_without_commit: usize,
     /// The last term in which a leader was known.
-    led_in: u64,
+    last_term_with_leader: u64,
     /// Number of ticks during which the group was not quiescent. Serves as the clock for each
     /// member's last response.
     awake_ticks: u64,
     last_response: BTreeMap<NodeId, u64>,
     /// Whether shard heartbeats replace this group's heartbeats.
-    quiet: Quiet,
+    quiescence: Quiescence,
     /// Earliest tick at which quiescence is requested again.
-    ask_at: u64,
+    next_quiesce_tick: u64,
     /// Whether this replica serves consumers.
-    is_read: bool,
+    serves_reads: bool,
     /// Leader only: the commit index last sent to each member that serves reads.
     sent_commits: BTreeMap<NodeId, u64>,
     /// Set after a membership change, whose commit is broadcast immediately.
     broadcast_commit: bool,
     /// The stalled commit index and the tick since which it has stalled, while a follower waits for
     /// a snapshot boundary.
-    unbounded: Option<(u64, u64)>,
+    stalled_commit: Option<(u64, u64)>,
     /// Index of a deferred no-op that was written, and may not be on stable storage yet.
-    noop_waits: Option<u64>,
+    unsynced_noop: Option<u64>,
     /// The last write failed with a transient error.
     transient_failure: bool,
     /// This replica must not become leader.
@@ -163,7 +163,7 @@ pub struct Group<S: LogStore> {
     /// The group stopped because acknowledged entries are missing from the log.
     lost_end: bool,
     stopped: Option<String>,
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     bug: Option<Bug>,
 }
 
@@ -181,7 +181,7 @@ impl<S: LogStore> Group<S> {
     ///
     /// # Errors
     /// Fails if the log's membership or Raft state is invalid.
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     pub fn open_with_injected_bug(
         options: GroupOptions,
         log: S,
@@ -236,7 +236,7 @@ impl<S: LogStore> Group<S> {
             deferred: None,
             log,
             boundary_wanted: Cell::new(None),
-            #[cfg(feature = "planted-bugs")]
+            #[cfg(feature = "injected-bugs")]
             offers_any: bug == Some(Bug::OfferUnnamed),
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -256,7 +256,7 @@ impl<S: LogStore> Group<S> {
             stages: VecDeque::new(),
             term_waits: Vec::new(),
             incoming: BTreeMap::new(),
-            hard: (hard.term, hard.vote),
+            term_and_vote: (hard.term, hard.vote),
             hard_version: 0,
             committed,
             bootstrapping: false,
@@ -264,21 +264,21 @@ impl<S: LogStore> Group<S> {
             timeout: (0, 0, 0),
             flows: BTreeMap::new(),
             ticks_without_commit: 0,
-            led_in: hard.term,
+            last_term_with_leader: hard.term,
             awake_ticks: 0,
             last_response: BTreeMap::new(),
-            quiet: Quiet::No,
-            ask_at: 0,
-            is_read: false,
+            quiescence: Quiescence::Active,
+            next_quiesce_tick: 0,
+            serves_reads: false,
             sent_commits: BTreeMap::new(),
             broadcast_commit: false,
-            unbounded: None,
-            noop_waits: None,
+            stalled_commit: None,
+            unsynced_noop: None,
             transient_failure: false,
             withheld: false,
             lost_end: false,
             stopped: None,
-            #[cfg(feature = "planted-bugs")]
+            #[cfg(feature = "injected-bugs")]
             bug,
         };
         group.update_election_timeout();
@@ -292,7 +292,7 @@ impl<S: LogStore> Group<S> {
     pub fn campaign(&mut self) {
         if self.may_campaign() && !self.is_withheld() && self.raw.raft.promotable() {
             self.wake();
-            self.contained("campaigning", |group| {
+            self.run_guarded("campaigning", |group| {
                 group.raw.campaign().map_err(|error| error.to_string())
             });
         }
@@ -310,8 +310,8 @@ impl<S: LogStore> Group<S> {
         let timeout = self.options.timing.election_ticks as u64;
         self.bootstrapping &= self.raw.raft.leader_id == INVALID_ID && self.awake_ticks < timeout;
         // A candidate waits for its votes, which a new election would invalidate.
-        let asks = self.raw.raft.state != StateRole::Candidate;
-        let stands = self.bootstrapping && asks && self.awake_ticks.is_power_of_two();
+        let may_retry = self.raw.raft.state != StateRole::Candidate;
+        let stands = self.bootstrapping && may_retry && self.awake_ticks.is_power_of_two();
         if stands {
             self.campaign();
         }
@@ -330,7 +330,7 @@ impl<S: LogStore> Group<S> {
         if self.stopped.is_some() || !self.may_campaign() {
             return Tick::Idle;
         }
-        if let Some(quiet) = self.tick_quiet(number, silent_for, out) {
+        if let Some(quiet) = self.tick_quiescent(number, silent_for, out) {
             return quiet;
         }
         if self.is_withheld() {
@@ -340,17 +340,17 @@ impl<S: LogStore> Group<S> {
             raft.election_elapsed = over.min(raft.election_elapsed + 1);
             return Tick::Idle;
         }
-        let of = self.reign();
+        let of = self.leadership();
         self.awake_ticks += 1;
         let mut due = self.retry_bootstrap();
-        let beat_ticks = self.options.timing.heartbeat_ticks;
-        let phase = (number % beat_ticks as u64) as usize;
+        let heartbeat_ticks = self.options.timing.heartbeat_ticks;
+        let phase = (number % heartbeat_ticks as u64) as usize;
         self.delay_quorum_check();
-        self.contained("ticking", |group| {
+        self.run_guarded("ticking", |group| {
             due |= group.raw.tick();
             // A new leader sends its first heartbeats early, to align them with those of the
             // shard's other leaders.
-            for _ in 1..beat_ticks {
+            for _ in 1..heartbeat_ticks {
                 if !group.is_leader() || group.raw.raft.heartbeat_elapsed() == phase {
                     break;
                 }
@@ -360,7 +360,7 @@ impl<S: LogStore> Group<S> {
             due |= group.finish_joint();
             Ok(())
         });
-        self.wake_unless_same(of);
+        self.wake_if_leadership_changed(of);
         match due || self.stopped.is_some() {
             true => Tick::Due,
             false => Tick::Idle,
@@ -372,7 +372,7 @@ impl<S: LogStore> Group<S> {
     fn delay_quorum_check(&mut self) {
         if !self.is_leader() || self.is_caught_up() {
             self.ticks_without_commit = 0;
-        } else if self.ticks_without_commit < self.options.timing.settle_ticks {
+        } else if self.ticks_without_commit < self.options.timing.first_commit_ticks {
             self.ticks_without_commit += 1;
             self.raw.raft.election_elapsed = 0;
         }
@@ -420,7 +420,7 @@ impl<S: LogStore> Group<S> {
 
     /// Reports replicas that cannot be reconnected. A leader among them is presumed dead, and its
     /// successors campaign in rank order.
-    pub fn lost(&mut self, is_lost: impl Fn(NodeId) -> bool) {
+    pub fn peers_lost(&mut self, is_lost: impl Fn(NodeId) -> bool) {
         let leader = self.raw.raft.leader_id;
         if self.is_leader() || is_lost(leader) {
             self.wake();
@@ -444,7 +444,7 @@ impl<S: LogStore> Group<S> {
 
     /// Reports replicas that are reachable again. A pre-candidate retries now, since a majority may
     /// be available.
-    pub fn returned(&mut self, is_back: impl Fn(NodeId) -> bool) {
+    pub fn peers_reconnected(&mut self, is_back: impl Fn(NodeId) -> bool) {
         let voters = &self.membership.voters;
         let stands = self.raw.raft.state == StateRole::PreCandidate;
         if stands && voters.iter().any(|member| is_back(member.node)) {
@@ -452,7 +452,7 @@ impl<S: LogStore> Group<S> {
             // overlap, and reset the backoff.
             let raft = &mut self.raw.raft;
             raft.election_elapsed = self.options.timing.election_ticks;
-            self.led_in = raft.term;
+            self.last_term_with_leader = raft.term;
             self.timeout = (0, 0, INVALID_ID);
             self.update_election_timeout();
         }
@@ -490,9 +490,9 @@ impl<S: LogStore> Group<S> {
 
     /// Whether this bug is injected.
     fn has_bug(&self, bug: Bug) -> bool {
-        #[cfg(feature = "planted-bugs")]
+        #[cfg(feature = "injected-bugs")]
         return self.bug == Some(bug);
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             let _ = bug;
             false
@@ -500,14 +500,14 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Runs `work` and stops the group if it fails or panics.
-    fn contained(&mut self, what: &str, work: impl FnOnce(&mut Self) -> Result<(), String>) {
+    fn run_guarded(&mut self, operation: &str, work: impl FnOnce(&mut Self) -> Result<(), String>) {
         if self.stopped.is_some() {
             return;
         }
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(self)));
         let reason = match result {
             Ok(Ok(())) => {
-                let noted = !self.has_bug(Bug::ForgetElection) || what == "working";
+                let noted = !self.has_bug(Bug::ForgetElection) || operation == "working";
                 if self.raw.raft.state == StateRole::Leader && noted {
                     self.elected = self.raw.raft.term;
                 }
@@ -516,12 +516,12 @@ impl<S: LogStore> Group<S> {
             Ok(Err(reason)) => reason,
             Err(panic) => panic_text(&*panic),
         };
-        self.stop(format!("{what}: {reason}"));
+        self.stop(format!("{operation}: {reason}"));
     }
 
     /// Whether a transient error (full disk, failed file creation) stopped the group. The group may
     /// be reopened once there is disk space and the log's entries and hard state are durable.
-    pub fn stopped_for_now(&self) -> bool {
+    pub fn is_stopped_temporarily(&self) -> bool {
         self.stopped.is_some() && self.transient_failure
     }
 
@@ -569,9 +569,9 @@ impl<S: LogStore> Group<S> {
             return;
         }
         if leader != INVALID_ID {
-            self.led_in = term;
+            self.last_term_with_leader = term;
         }
-        let failed_terms = term.saturating_sub(self.led_in + 1);
+        let failed_terms = term.saturating_sub(self.last_term_with_leader + 1);
         let (node, timing) = (self.options.node, &self.options.timing);
         let reign = (term, leader);
         let ticks = timing.timeout(&self.membership, reign, node, failed_terms, &mut self.rng);

@@ -32,8 +32,8 @@ mod timing;
 
 pub use error::{Malformed, OpenError, ProposalRejection};
 pub use group::{
-    Dropped, FRAMES_MAX, Group, GroupOptions, NotInstalled, Output, PeerView, Pulse, Role,
-    SnapshotOffer, Tick, View,
+    Dropped, FRAMES_MAX, Group, GroupOptions, HeartbeatOutcome, NotInstalled, Output, PeerView,
+    Role, SnapshotOffer, Tick, View,
 };
 pub use liveness::{ShardLiveness, shard_for_replica};
 pub use log_store::{Frames, LogStore, Proposal, Staged};

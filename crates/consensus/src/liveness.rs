@@ -15,7 +15,7 @@ pub fn shard_for_replica(replica: u64, shards: usize) -> usize {
 pub struct ShardLiveness {
     now: u64,
     /// Last heartbeat tick by broker and shard, or [`NEVER`].
-    heard: BTreeMap<i32, Vec<u64>>,
+    last_heartbeats: BTreeMap<i32, Vec<u64>>,
     /// Shards that were unresponsive at the last check.
     silent: BTreeSet<(i32, usize)>,
     /// Brokers that restarted with a different number of shards.
@@ -24,7 +24,7 @@ pub struct ShardLiveness {
 
 impl ShardLiveness {
     /// Advances the tick count.
-    pub fn pass(&mut self, ticks: u64) {
+    pub fn advance(&mut self, ticks: u64) {
         self.now += ticks;
     }
 
@@ -42,16 +42,16 @@ impl ShardLiveness {
         alive: impl IntoIterator<Item = usize>,
         tick: u64,
     ) {
-        let heard = self.heard.entry(broker).or_default();
-        if heard.len() != shards {
+        let last_heartbeats = self.last_heartbeats.entry(broker).or_default();
+        if last_heartbeats.len() != shards {
             // The broker has restarted.
-            if !heard.is_empty() {
+            if !last_heartbeats.is_empty() {
                 self.changed.insert(broker);
             }
-            *heard = vec![NEVER; shards];
+            *last_heartbeats = vec![NEVER; shards];
         }
         for shard in alive {
-            if let Some(at) = heard.get_mut(shard) {
+            if let Some(at) = last_heartbeats.get_mut(shard) {
                 *at = tick;
             }
         }
@@ -59,8 +59,11 @@ impl ShardLiveness {
 
     /// Ticks since the last heartbeat of a replica's shard, or `u64::MAX` if there was none.
     pub fn silent_for(&self, broker: i32, replica: u64) -> u64 {
-        let heard = self.heard.get(&broker).filter(|shards| !shards.is_empty());
-        let at = heard.map_or(NEVER, |shards| {
+        let last_heartbeats = self
+            .last_heartbeats
+            .get(&broker)
+            .filter(|shards| !shards.is_empty());
+        let at = last_heartbeats.map_or(NEVER, |shards| {
             shards[shard_for_replica(replica, shards.len())]
         });
         match at {
@@ -70,9 +73,11 @@ impl ShardLiveness {
     }
 
     /// The next tick at which a shard would reach `ticks` without a heartbeat, or `u64::MAX`.
-    pub fn next_silence(&self, ticks: u64) -> u64 {
-        let heard = self.heard.values().flatten();
-        let silent = heard.filter(|at| **at != NEVER).map(|at| at + ticks);
+    pub fn next_timeout(&self, ticks: u64) -> u64 {
+        let last_heartbeats = self.last_heartbeats.values().flatten();
+        let silent = last_heartbeats
+            .filter(|at| **at != NEVER)
+            .map(|at| at + ticks);
         silent
             .filter(|at| *at > self.now())
             .min()
@@ -82,9 +87,9 @@ impl ShardLiveness {
     /// Returns the brokers that, since the last check, changed their shard count or had a shard go
     /// `ticks` ticks without a heartbeat. A shard that has never sent a heartbeat runs no quiescent
     /// groups.
-    pub fn fell_silent(&mut self, ticks: u64) -> BTreeSet<i32> {
+    pub fn newly_timed_out(&mut self, ticks: u64) -> BTreeSet<i32> {
         let now = self.now();
-        let shards = self.heard.iter().flat_map(|(&broker, shards)| {
+        let shards = self.last_heartbeats.iter().flat_map(|(&broker, shards)| {
             let shards = shards.iter().enumerate();
             shards.map(move |(shard, &at)| ((broker, shard), at))
         });
@@ -113,9 +118,9 @@ mod tests {
         alive: &mut ShardLiveness,
         broker: i32,
         shards: usize,
-        heard: [usize; N],
+        last_heartbeats: [usize; N],
     ) {
-        alive.note(broker, shards, heard, alive.now());
+        alive.note(broker, shards, last_heartbeats, alive.now());
     }
 
     #[test]
@@ -137,26 +142,26 @@ mod tests {
         note(at(&mut alive, 1), 2, 2, [0]);
         note(at(&mut alive, 3), 2, 2, [1]);
         note(at(&mut alive, 5), 3, 1, [0]);
-        let mut told = |now| Vec::from_iter(at(&mut alive, now).fell_silent(8));
-        assert_eq!(told(8), [0; 0]);
-        assert_eq!(told(9), [2], "one of its shards");
-        assert_eq!(told(10), [0; 0]);
-        assert_eq!(told(11), [2], "the other, two ticks later");
-        assert_eq!(told(13), [3]);
-        assert_eq!(alive.next_silence(8), u64::MAX, "all are silent");
+        let mut timed_out = |now| Vec::from_iter(at(&mut alive, now).newly_timed_out(8));
+        assert_eq!(timed_out(8), [0; 0]);
+        assert_eq!(timed_out(9), [2], "one of its shards");
+        assert_eq!(timed_out(10), [0; 0]);
+        assert_eq!(timed_out(11), [2], "the other, two ticks later");
+        assert_eq!(timed_out(13), [3]);
+        assert_eq!(alive.next_timeout(8), u64::MAX, "all are silent");
         note(at(&mut alive, 14), 2, 2, [0]);
-        assert_eq!(alive.next_silence(8), 22);
-        let mut told = |now| Vec::from_iter(at(&mut alive, now).fell_silent(8));
-        assert_eq!(told(21), [0; 0]);
-        assert_eq!(told(22), [2], "again");
+        assert_eq!(alive.next_timeout(8), 22);
+        let mut timed_out = |now| Vec::from_iter(at(&mut alive, now).newly_timed_out(8));
+        assert_eq!(timed_out(21), [0; 0]);
+        assert_eq!(timed_out(22), [2], "again");
     }
 
     #[test]
     fn shards_without_any_heartbeat_are_ignored() {
         let mut alive = ShardLiveness::default();
         note(at(&mut alive, 1), 2, 4, [3]);
-        assert_eq!(alive.fell_silent(8), BTreeSet::new());
-        assert_eq!(at(&mut alive, 9).fell_silent(8), BTreeSet::from([2]));
+        assert_eq!(alive.newly_timed_out(8), BTreeSet::new());
+        assert_eq!(at(&mut alive, 9).newly_timed_out(8), BTreeSet::from([2]));
     }
 
     #[test]
@@ -165,7 +170,7 @@ mod tests {
         at(&mut alive, 4).note(2, 1, [0], 6);
         assert_eq!(alive.silent_for(2, 0), 0, "that tick is still to come");
         assert_eq!(at(&mut alive, 8).silent_for(2, 0), 2);
-        assert_eq!(alive.next_silence(8), 14);
+        assert_eq!(alive.next_timeout(8), 14);
     }
 
     #[test]
@@ -173,7 +178,7 @@ mod tests {
         let mut alive = ShardLiveness::default();
         note(at(&mut alive, 1), 2, 4, [0, 1, 2, 3]);
         note(at(&mut alive, 2), 2, 2, [0]);
-        assert_eq!(alive.fell_silent(8), BTreeSet::from([2]));
-        assert_eq!(alive.fell_silent(8), BTreeSet::new());
+        assert_eq!(alive.newly_timed_out(8), BTreeSet::from([2]));
+        assert_eq!(alive.newly_timed_out(8), BTreeSet::new());
     }
 }

@@ -255,7 +255,7 @@ impl LogStore for Arc<Log> {
     }
 
     fn bound_at_commit(&self) {
-        Log::bound_at_commit(self);
+        Log::set_boundary_at_commit(self);
     }
 
     fn install(&self, staged: Install) -> Result<(), Error> {

@@ -44,7 +44,7 @@ impl Membership {
         }
     }
 
-    /// Whether a change of voters is under way.
+    /// Whether a change of voters is in progress.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
@@ -125,12 +125,12 @@ impl ConfigEntry {
     }
 
     /// Whether bootstrap or unclean recovery set the members without consensus.
-    pub fn is_set(&self) -> bool {
+    pub fn is_forced(&self) -> bool {
         self.changes.len() > 1 && !self.result.is_joint()
     }
 
     /// Whether the members were set to this replica alone.
-    pub fn is_set_to(&self, node: NodeId) -> bool {
+    pub fn is_forced_to(&self, node: NodeId) -> bool {
         matches!(self.result.voters[..], [only] if only.node == node) && !self.result.is_joint()
     }
 
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_and_changed_bytes_are_refused_or_another_entry() {
+    fn corrupt_bytes_are_rejected_or_decode_to_another_entry() {
         let bytes = sample().encode();
         for len in 0..bytes.len() {
             assert!(ConfigEntry::decode(&bytes[..len]).is_err());
@@ -307,7 +307,7 @@ mod tests {
             .chain(removed)
             .collect();
         assert_eq!(entry.changes, all);
-        assert!(entry.is_set() && !sample().is_set());
+        assert!(entry.is_forced() && !sample().is_forced());
         assert_eq!(ConfigEntry::decode(&entry.encode()), Ok(entry));
     }
 

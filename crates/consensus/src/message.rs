@@ -38,14 +38,14 @@ pub enum Body {
     /// The response to [`Body::Append`].
     AppendReply(AppendReply),
     /// A heartbeat from the leader.
-    Beat {
+    Heartbeat {
         /// The commit index, capped at what the receiver has acknowledged.
         commit: u64,
         /// Requests quiescence, in which shard heartbeats replace this group's heartbeats.
         quiesce: bool,
     },
-    /// The response to [`Body::Beat`].
-    BeatReply {
+    /// The response to [`Body::Heartbeat`].
+    HeartbeatReply {
         /// The commit index that the sender will still know after a restart.
         commit: u64,
         /// The follower is caught up and has agreed to quiesce.
@@ -114,7 +114,7 @@ pub struct AppendReply {
     /// The last durable matching index or, in a rejection, the index that did not match.
     pub index: u64,
     /// The position at which to retry, if the entry preceding the appended entries did not match.
-    pub refused: Option<Mismatch>,
+    pub rejected: Option<Mismatch>,
     /// The commit index that the follower will still know after a restart.
     pub commit: u64,
     /// The follower has readers and needs immediate commit notifications.
@@ -144,7 +144,10 @@ pub struct SnapshotMark {
 impl Envelope {
     /// Whether this is a heartbeat or a heartbeat response.
     pub fn is_heartbeat(&self) -> bool {
-        matches!(self.body, Body::Beat { .. } | Body::BeatReply { .. })
+        matches!(
+            self.body,
+            Body::Heartbeat { .. } | Body::HeartbeatReply { .. }
+        )
     }
 
     /// The payload size in bytes, for queue limits.

@@ -16,11 +16,11 @@ use crate::message::SnapshotMark;
 
 /// A follower receives segments instead of entries only if it is missing more than this many bytes
 /// of sealed segments.
-const SHIPPED_FROM_BYTES: u64 = 64 << 20;
+const SEGMENT_TRANSFER_MIN_BYTES: u64 = 64 << 20;
 /// The follower must also lack at least 1/N of all sealed bytes. Segment transfers start at the
 /// log's beginning, so a smaller gap closes faster with entries, and a finished transfer must not
 /// trigger another.
-const SHIPPED_SHARE: u64 = 2;
+const SEGMENT_TRANSFER_DIVISOR: u64 = 2;
 pub(crate) struct RaftStorage<S> {
     pub(crate) log: S,
     /// Unapplied configuration entries, by index.
@@ -36,7 +36,7 @@ pub(crate) struct RaftStorage<S> {
     /// The minimum index at which a requested snapshot must end.
     pub(crate) boundary_wanted: Cell<Option<u64>>,
     /// Injected bug: offer snapshots whose membership omits the receiver.
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     pub(crate) offers_any: bool,
 }
 
@@ -66,12 +66,13 @@ impl<S: LogStore> RaftStorage<S> {
     }
 
     /// Whether a follower that lacks entries from `low` receives segments instead.
-    pub(crate) fn is_shipped(&self, low: u64) -> bool {
+    pub(crate) fn needs_segment_transfer(&self, low: u64) -> bool {
         if low < self.log.first_index() {
             return true;
         }
         let lacked = self.log.sealed_bytes_from(low);
-        lacked > SHIPPED_FROM_BYTES && lacked >= self.log.sealed_bytes_from(0) / SHIPPED_SHARE
+        lacked > SEGMENT_TRANSFER_MIN_BYTES
+            && lacked >= self.log.sealed_bytes_from(0) / SEGMENT_TRANSFER_DIVISOR
     }
 
     fn stub(&self, index: u64, term: u64) -> Entry {
@@ -105,7 +106,7 @@ impl<S: LogStore> Storage for RaftStorage<S> {
         if low < self.log.first_index() {
             return Err(StorageError::Compacted.into());
         }
-        if context.can_async() && self.is_shipped(low) {
+        if context.can_async() && self.needs_segment_transfer(low) {
             return Err(StorageError::Compacted.into());
         }
         // A probe needs only one entry. Other callers need the whole range, which is cheap because
@@ -142,7 +143,7 @@ impl<S: LogStore> Storage for RaftStorage<S> {
     /// Offers only snapshots whose membership includes the receiver, since raft-rs silently drops
     /// other snapshots. Entries after the snapshot's end follow as appends.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        #[cfg(feature = "planted-bugs")]
+        #[cfg(feature = "injected-bugs")]
         if self.offers_any
             && let Some(mark) = self.log.boundary()
             && let Ok(members) = ConfigEntry::decode(&mark.membership)

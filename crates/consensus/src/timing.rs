@@ -14,7 +14,7 @@ pub struct Timing {
     /// Election timeout. A leader that reaches no majority for this long steps down.
     pub election_ticks: usize,
     /// Extra time before stepping down, for a leader that has not yet committed in its term.
-    pub settle_ticks: usize,
+    pub first_commit_ticks: usize,
     /// Heartbeat interval.
     pub heartbeat_ticks: usize,
     /// Delay after the election timeout before the first successor campaigns.
@@ -30,7 +30,7 @@ pub struct Timing {
     pub renew_ticks: usize,
     /// Time without a quiescence renewal after which a follower presumes its leader dead, even if
     /// the leader's shard is alive.
-    pub forget_ticks: usize,
+    pub quiescence_expiry_ticks: usize,
 }
 
 impl Default for Timing {
@@ -39,14 +39,14 @@ impl Default for Timing {
     fn default() -> Timing {
         Timing {
             election_ticks: 12,
-            settle_ticks: 120,
+            first_commit_ticks: 120,
             heartbeat_ticks: 4,
             first_ticks: 2,
             rank_ticks: 4,
             transfer_ticks: 4,
             silent_ticks: 8,
             renew_ticks: 80,
-            forget_ticks: 240,
+            quiescence_expiry_ticks: 240,
         }
     }
 }
@@ -58,17 +58,17 @@ const DOUBLINGS_MAX: u64 = 3;
 impl Timing {
     /// Derives all timeouts from the election timeout (at least 2) and heartbeat interval (at least
     /// 1).
-    pub fn of(election_ticks: usize, beat_ticks: usize) -> Timing {
+    pub fn of(election_ticks: usize, heartbeat_ticks: usize) -> Timing {
         let election_ticks = election_ticks.max(2);
-        let beat_ticks = beat_ticks.clamp(1, election_ticks - 1);
+        let heartbeat_ticks = heartbeat_ticks.clamp(1, election_ticks - 1);
         Timing {
             election_ticks,
-            settle_ticks: 10 * election_ticks,
-            heartbeat_ticks: beat_ticks,
+            first_commit_ticks: 10 * election_ticks,
+            heartbeat_ticks,
             // Tolerate one missed heartbeat if the election timeout allows.
-            silent_ticks: (2 * beat_ticks).min(election_ticks - 1),
-            renew_ticks: 20 * beat_ticks,
-            forget_ticks: 60 * beat_ticks,
+            silent_ticks: (2 * heartbeat_ticks).min(election_ticks - 1),
+            renew_ticks: 20 * heartbeat_ticks,
+            quiescence_expiry_ticks: 60 * heartbeat_ticks,
             ..Timing::default()
         }
     }
@@ -96,10 +96,10 @@ impl Timing {
             .map(|m| m.node)
             .collect();
         let count = voters.len().max(1);
-        let place = voters.iter().position(|&voter| voter == node).unwrap_or(0);
-        let turn = (place + (term % count as u64) as usize) % count;
+        let position = voters.iter().position(|&voter| voter == node).unwrap_or(0);
+        let slot = (position + (term % count as u64) as usize) % count;
         let width = self.rank_ticks.max(2) << in_vain.min(DOUBLINGS_MAX);
-        self.election_ticks + turn * width + rng.random_range(0..width / 2)
+        self.election_ticks + slot * width + rng.random_range(0..width / 2)
     }
 }
 

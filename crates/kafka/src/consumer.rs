@@ -10,7 +10,7 @@ use crate::wire::{Error, Input, Output, Wire};
 /// The protocol type of consumers.
 pub const TYPE: &str = "consumer";
 /// The newest supported version. Later versions only append fields.
-const NEWEST: i16 = 3;
+const VERSION_MAX: i16 = 3;
 
 structures! {
     Subscription {
@@ -40,15 +40,15 @@ pub fn read<T: Wire>(bytes: Bytes) -> Result<T, Error> {
     let left = input.left();
     T::read(&mut Input::new(
         input.take(left)?,
-        version.min(NEWEST),
+        version.min(VERSION_MAX),
         false,
     ))
 }
 
 /// Encodes a subscription or assignment.
-pub fn write(what: &impl Wire) -> Bytes {
-    let mut output = Output::new(NEWEST, false);
-    NEWEST.write(&mut output);
-    what.write(&mut output);
+pub fn write(value: &impl Wire) -> Bytes {
+    let mut output = Output::new(VERSION_MAX, false);
+    VERSION_MAX.write(&mut output);
+    value.write(&mut output);
     output.finish().concat().into()
 }

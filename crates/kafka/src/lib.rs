@@ -5,8 +5,8 @@
 //! - `consumer`: subscriptions and assignments of the classic consumer protocol.
 //!
 //! **Invariants.** Every count and length is checked against the remaining input, and a decoded
-//! message's memory is bounded ([`wire::ROOM`]). Records are decoded as slices of their frame and
-//! sent as slices, without copying.
+//! message's memory is bounded ([`wire::PREALLOCATED_MAX`]). Records are decoded as slices of their
+//! frame and sent as slices, without copying.
 #![forbid(unsafe_code)]
 
 pub mod code;

@@ -15,10 +15,10 @@ struct Call {
     /// Decodes arbitrary bytes as a request and as a response.
     read: fn(Bytes, i16) -> (bool, bool),
     /// Round-trips a default message.
-    round: fn(i16),
+    round_trip: fn(i16),
     /// Decodes arbitrary bytes as a request and round-trips it. Returns its encoding, or `None` if
     /// it is invalid.
-    again: fn(Bytes, i16) -> Option<Bytes>,
+    reencode: fn(Bytes, i16) -> Option<Bytes>,
 }
 
 fn read<R: Request>(bytes: Bytes, version: i16) -> (bool, bool) {
@@ -28,7 +28,7 @@ fn read<R: Request>(bytes: Bytes, version: i16) -> (bool, bool) {
     (request.is_ok(), response.is_ok())
 }
 
-fn round<R: Request + Default + PartialEq + std::fmt::Debug>(version: i16) {
+fn round_trip<R: Request + Default + PartialEq + std::fmt::Debug>(version: i16) {
     let sent = frame::request(&R::default(), version, 7, "me").concat();
     assert_eq!(sent[..4], (sent.len() as u32 - 4).to_be_bytes());
     let (head, message) =
@@ -49,7 +49,7 @@ fn round<R: Request + Default + PartialEq + std::fmt::Debug>(version: i16) {
     assert_eq!(twice[..twice.len() / 2], twice[twice.len() / 2..]);
 }
 
-fn again<R: Request + PartialEq + std::fmt::Debug>(bytes: Bytes, version: i16) -> Option<Bytes> {
+fn reencode<R: Request + PartialEq + std::fmt::Debug>(bytes: Bytes, version: i16) -> Option<Bytes> {
     let flexible = R::API.is_flexible(version);
     let read = R::read(&mut Input::new(bytes, version, flexible)).ok()?;
     let mut output = Output::new(version, flexible);
@@ -65,8 +65,8 @@ macro_rules! calls {
         &[$(Call {
             api: $module::API,
             read: read::<$module::Request>,
-            round: round::<$module::Request>,
-            again: again::<$module::Request>,
+            round_trip: round_trip::<$module::Request>,
+            reencode: reencode::<$module::Request>,
         },)*]
     };
 }
@@ -85,7 +85,7 @@ const CALLS: &[Call] = calls! {
 fn every_api_round_trips_in_every_version() {
     for call in CALLS {
         for version in call.api.versions.0..=call.api.versions.1 {
-            (call.round)(version);
+            (call.round_trip)(version);
         }
     }
 }
@@ -130,15 +130,15 @@ fn mutate(bytes: &mut Vec<u8>, other: &[u8], rng: &mut SmallRng) {
 /// Mutates requests repeatedly, keeping those that still decode. Set
 /// `FUZZ_ROUNDS=100000000 FUZZ_SEED=2` for a longer, different run.
 #[test]
-fn changed_requests_are_refused_or_go_there_and_back() {
-    const KEPT: usize = 64;
+fn mutated_requests_are_rejected_or_round_trip() {
+    const CORPUS_MAX: usize = 64;
     const BYTES_MAX: usize = 4096;
     let mut rng = SmallRng::seed_from_u64(env("FUZZ_SEED", 1));
-    let mut kept: Vec<Vec<(i16, Bytes)>> = CALLS.iter().map(|_| Vec::new()).collect();
+    let mut corpus: Vec<Vec<(i16, Bytes)>> = CALLS.iter().map(|_| Vec::new()).collect();
     let mut read = 0;
     for _ in 0..env("FUZZ_ROUNDS", 300_000) {
         let at = rng.random_range(0..CALLS.len());
-        let (call, known) = (&CALLS[at], &kept[at]);
+        let (call, known) = (&CALLS[at], &corpus[at]);
         let (low, high) = call.api.versions;
         let (version, mut bytes) = match known.choose(&mut rng) {
             Some((version, bytes)) => (*version, bytes.to_vec()),
@@ -149,14 +149,14 @@ fn changed_requests_are_refused_or_go_there_and_back() {
         for _ in 0..rng.random_range(1..5) {
             mutate(&mut bytes, &other, &mut rng);
         }
-        if let Some(bytes) = (call.again)(bytes.into(), version) {
+        if let Some(bytes) = (call.reencode)(bytes.into(), version) {
             read += 1;
             if bytes.len() > BYTES_MAX {
                 continue;
             }
-            match kept[at].len() < KEPT {
-                true => kept[at].push((version, bytes)),
-                false => kept[at][rng.random_range(0..KEPT)] = (version, bytes),
+            match corpus[at].len() < CORPUS_MAX {
+                true => corpus[at].push((version, bytes)),
+                false => corpus[at][rng.random_range(0..CORPUS_MAX)] = (version, bytes),
             }
         }
     }
@@ -164,7 +164,7 @@ fn changed_requests_are_refused_or_go_there_and_back() {
 }
 
 #[test]
-fn counts_and_lengths_that_lie_cost_nothing() {
+fn false_counts_and_lengths_are_rejected_cheaply() {
     let read = |bytes: &[u8], version| {
         let flexible = metadata::API.is_flexible(version);
         let bytes = Bytes::copy_from_slice(bytes);
@@ -186,7 +186,7 @@ fn counts_and_lengths_that_lie_cost_nothing() {
 }
 
 #[test]
-fn records_are_slices_of_what_came_and_go_out_as_they_are() {
+fn records_are_decoded_and_encoded_without_copying() {
     let batch = Bytes::from(vec![7u8; 5_000]);
     let partition = produce::PartitionProduceData {
         index: 3,

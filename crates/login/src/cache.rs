@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use crate::credential::{Credential, Mechanism, random};
 
 /// Cache capacity. A full cache is cleared.
-const REMEMBERED_MAX: usize = 10_000;
+const ENTRIES_MAX: usize = 10_000;
 
 /// Stores only a keyed hash of each user and password pair.
 pub struct PasswordCache {
@@ -24,7 +24,7 @@ impl Default for PasswordCache {
 }
 
 impl PasswordCache {
-    fn mark(&self, user: &str, password: &str) -> Vec<u8> {
+    fn keyed_hash(&self, user: &str, password: &str) -> Vec<u8> {
         let text = format!("{}:{user}:{password}", user.len());
         Mechanism::Sha256.sign(&self.secret, text.as_bytes())
     }
@@ -32,14 +32,14 @@ impl PasswordCache {
     /// Whether this password was verified against the user's current credential.
     pub fn contains(&self, credential: &Credential, user: &str, password: &str) -> bool {
         let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.get(&self.mark(user, password)) == Some(&credential.stored_key)
+        seen.get(&self.keyed_hash(user, password)) == Some(&credential.stored_key)
     }
 
     /// Caches a verified password.
     pub fn remember(&self, credential: &Credential, user: &str, password: &str) {
-        let mark = self.mark(user, password);
+        let mark = self.keyed_hash(user, password);
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if seen.len() >= REMEMBERED_MAX {
+        if seen.len() >= ENTRIES_MAX {
             seen.clear();
         }
         seen.insert(mark, credential.stored_key.clone());

@@ -125,14 +125,14 @@ impl ClientFirst {
             credential.unwrap_or_else(|| Credential::decoy(mechanism, secret, &self.user));
         let nonce = format!("{}{}", self.nonce, STANDARD.encode(random::<NONCE_BYTES>()));
         let salt = STANDARD.encode(&credential.salt);
-        let asked = format!("r={nonce},s={salt},i={}", credential.iterations);
+        let server_first = format!("r={nonce},s={salt},i={}", credential.iterations);
         Challenge {
-            signed: format!("{},{asked}", self.bare),
+            signed: format!("{},{server_first}", self.bare),
             credential,
             client_nonce: self.nonce,
             nonce,
             header: self.header,
-            server_first: asked,
+            server_first,
         }
     }
 }
@@ -185,35 +185,35 @@ impl Challenge {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ITERATIONS, Prover};
+    use crate::{ITERATIONS, ScramClient};
 
     #[test]
     fn only_the_correct_password_authenticates() {
         for mechanism in Mechanism::ALL {
-            let kept = Credential::new(mechanism, "pencil", ITERATIONS);
-            let ask = |user: &str, password: &str, known| {
-                let mut prover = Prover::new(mechanism, user, password);
+            let stored = Credential::new(mechanism, "pencil", ITERATIONS);
+            let attempt = |user: &str, password: &str, known| {
+                let mut prover = ScramClient::new(mechanism, user, password);
                 let read = ClientFirst::read(prover.first().as_bytes()).unwrap();
                 assert_eq!(read.user, user);
                 let challenge = read.challenge(mechanism, known, b"secret");
-                let answer = prover.respond(challenge.message().as_bytes()).unwrap();
-                (prover, challenge, answer)
+                let client_final = prover.respond(challenge.message().as_bytes()).unwrap();
+                (prover, challenge, client_final)
             };
-            let (prover, challenge, right) = ask("a,b=c", "pencil", Some(&kept));
+            let (prover, challenge, right) = attempt("a,b=c", "pencil", Some(&stored));
             let own = challenge.finish(right.as_bytes()).unwrap();
             assert_eq!(prover.check(own.as_bytes()), Ok(()));
             assert_eq!(prover.check(b"v=AAAA"), Err(ScramError::Wrong));
             // Replay the message against another challenge.
-            let (_, challenge, _) = ask("a,b=c", "pencil", Some(&kept));
+            let (_, challenge, _) = attempt("a,b=c", "pencil", Some(&stored));
             assert_eq!(challenge.finish(right.as_bytes()), Err(ScramError::Wrong));
-            let (_, challenge, wrong) = ask("a", "pen", Some(&kept));
+            let (_, challenge, wrong) = attempt("a", "pen", Some(&stored));
             assert_eq!(challenge.finish(wrong.as_bytes()), Err(ScramError::Wrong));
             // An unknown user always gets the same salt, and gets the same error as for a wrong
             // password.
-            let salt = |asked: &str| asked.split(',').nth(1).unwrap().to_owned();
-            let (_, challenge, guess) = ask("nobody", "pencil", None);
-            let (_, again, _) = ask("nobody", "pencil", None);
-            let (_, other, _) = ask("none", "pencil", None);
+            let salt = |server_first: &str| server_first.split(',').nth(1).unwrap().to_owned();
+            let (_, challenge, guess) = attempt("nobody", "pencil", None);
+            let (_, again, _) = attempt("nobody", "pencil", None);
+            let (_, other, _) = attempt("none", "pencil", None);
             assert_eq!(salt(challenge.message()), salt(again.message()));
             assert_ne!(salt(challenge.message()), salt(other.message()));
             assert_eq!(challenge.finish(guess.as_bytes()), Err(ScramError::Wrong));
@@ -223,30 +223,30 @@ mod tests {
     #[test]
     fn a_client_may_send_its_nonce_twice() {
         let mechanism = Mechanism::Sha256;
-        let kept = Credential::new(mechanism, "pencil", ITERATIONS);
+        let stored = Credential::new(mechanism, "pencil", ITERATIONS);
         for (password, fits) in [("pencil", true), ("pen", false)] {
-            let mut prover = Prover::new(mechanism, "a", password);
+            let mut prover = ScramClient::new(mechanism, "a", password);
             let first = ClientFirst::read(prover.first().as_bytes()).unwrap();
             let own = first.nonce.clone();
-            let challenge = first.challenge(mechanism, Some(&kept), b"");
-            let asked = challenge.message().as_bytes();
-            let answer = prover.respond_with(asked, |nonce| format!("{own}{nonce}"));
-            let last = challenge.finish(answer.unwrap().as_bytes());
+            let challenge = first.challenge(mechanism, Some(&stored), b"");
+            let server_first = challenge.message().as_bytes();
+            let client_final = prover.respond_with(server_first, |nonce| format!("{own}{nonce}"));
+            let last = challenge.finish(client_final.unwrap().as_bytes());
             assert_eq!(last.is_ok(), fits);
         }
         // Another client's nonce is rejected.
-        let mut prover = Prover::new(mechanism, "a", "pencil");
+        let mut prover = ScramClient::new(mechanism, "a", "pencil");
         let first = ClientFirst::read(prover.first().as_bytes()).unwrap();
-        let challenge = first.challenge(mechanism, Some(&kept), b"");
-        let asked = challenge.message().as_bytes();
-        let answer = prover.respond_with(asked, |nonce| format!("x{nonce}"));
-        let last = challenge.finish(answer.unwrap().as_bytes());
+        let challenge = first.challenge(mechanism, Some(&stored), b"");
+        let server_first = challenge.message().as_bytes();
+        let client_final = prover.respond_with(server_first, |nonce| format!("x{nonce}"));
+        let last = challenge.finish(client_final.unwrap().as_bytes());
         assert_eq!(last, Err(ScramError::Wrong));
     }
 
     /// The example of RFC 7677, section 3, whose nonce and salt are given.
     #[test]
-    fn it_agrees_with_the_standard() {
+    fn matches_the_rfc_7677_example() {
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap();
         let mut salted = vec![0; 32];
         ring::pbkdf2::derive(
@@ -258,14 +258,14 @@ mod tests {
         );
         let mechanism = Mechanism::Sha256;
         let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
-        let asked = format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096");
+        let server_first = format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096");
         let challenge = Challenge {
             credential: Credential::of_salted(mechanism, 4096, salt, &salted),
             client_nonce: "rOprNGfwEbeRWgbNEkqO".to_owned(),
             nonce: nonce.to_owned(),
             header: "n,,".to_owned(),
-            signed: format!("n=user,r=rOprNGfwEbeRWgbNEkqO,{asked}"),
-            server_first: asked,
+            signed: format!("n=user,r=rOprNGfwEbeRWgbNEkqO,{server_first}"),
+            server_first,
         };
         let last = format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
         assert_eq!(
@@ -276,7 +276,7 @@ mod tests {
 
     #[test]
     fn malformed_messages_are_rejected() {
-        for (message, why) in [
+        for (message, reason) in [
             ("", "the header is missing"),
             ("n,,", "an attribute is missing"),
             ("p=tls-unique,,n=a,r=b", "channel binding is not supported"),
@@ -292,7 +292,7 @@ mod tests {
         ] {
             assert_eq!(
                 ClientFirst::read(message.as_bytes()),
-                Err(ScramError::Malformed(why)),
+                Err(ScramError::Malformed(reason)),
                 "{message}"
             );
         }

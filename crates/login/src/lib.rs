@@ -16,5 +16,5 @@ mod token;
 pub use cache::PasswordCache;
 pub use credential::{Credential, ITERATIONS, ITERATIONS_MAX, Mechanism};
 pub use exchange::{Challenge, ClientFirst, ScramError};
-pub use prover::Prover;
+pub use prover::ScramClient;
 pub use token::{BadToken, Bearer, Expected, LEEWAY_S, TokenKeys};

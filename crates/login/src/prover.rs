@@ -7,7 +7,7 @@ use crate::credential::{ITERATIONS_MAX, Mechanism, constant_time_eq, random, sal
 use crate::exchange::{NONCE_BYTES, ScramError, attribute, text};
 
 /// A SCRAM client.
-pub struct Prover {
+pub struct ScramClient {
     mechanism: Mechanism,
     password: String,
     nonce: String,
@@ -16,12 +16,12 @@ pub struct Prover {
     expected: Vec<u8>,
 }
 
-impl Prover {
+impl ScramClient {
     /// Starts an exchange.
-    pub fn new(mechanism: Mechanism, user: &str, password: &str) -> Prover {
+    pub fn new(mechanism: Mechanism, user: &str, password: &str) -> ScramClient {
         let nonce = STANDARD.encode(random::<NONCE_BYTES>());
         let user = user.replace('=', "=3D").replace(',', "=2C");
-        Prover {
+        ScramClient {
             mechanism,
             password: password.to_owned(),
             bare: format!("n={user},r={nonce}"),
@@ -43,7 +43,7 @@ impl Prover {
         self.respond_with(challenge, str::to_owned)
     }
 
-    /// Like [`Prover::respond`], with a function that transforms the nonce.
+    /// Like [`ScramClient::respond`], with a function that transforms the nonce.
     pub(crate) fn respond_with(
         &mut self,
         challenge: &[u8],

@@ -206,11 +206,11 @@ impl TokenKeys {
         }
         let claims: Claims =
             serde_json::from_slice(&part(body)?).map_err(|_| BadToken::Malformed)?;
-        let is_for_here = match &claims.aud {
-            Audience::One(one) => *one == expected.audience,
+        let audience_matches = match &claims.aud {
+            Audience::One(value) => *value == expected.audience,
             Audience::Some(all) => all.contains(&expected.audience),
         };
-        if claims.iss != expected.issuer || !is_for_here {
+        if claims.iss != expected.issuer || !audience_matches {
             return Err(BadToken::WrongIssuerOrAudience);
         }
         let until_s = claims.exp as i64;
@@ -300,10 +300,10 @@ mod tests {
             until_s: 2000,
         };
         assert_eq!(bearer, Ok(expected));
-        let one = claims(r#"["x","timberline"]"#, r#""timberline""#);
+        let value = claims(r#"["x","timberline"]"#, r#""timberline""#);
         assert!(
             signer
-                .check(&signer.token(r#"{"alg":"ES256"}"#, &one))
+                .check(&signer.token(r#"{"alg":"ES256"}"#, &value))
                 .is_ok()
         );
     }
@@ -312,7 +312,7 @@ mod tests {
     fn invalid_tokens_are_rejected() {
         let signer = signer();
         let good = claims("", "");
-        for (header, why) in [
+        for (header, reason) in [
             (r#"{"alg":"none"}"#, BadToken::UnknownKey),
             (r#"{"alg":"HS256","kid":"a"}"#, BadToken::UnknownKey),
             (r#"{"alg":"RS256","kid":"a"}"#, BadToken::UnknownKey),
@@ -322,11 +322,11 @@ mod tests {
         ] {
             assert_eq!(
                 signer.check(&signer.token(header, &good)),
-                Err(why),
+                Err(reason),
                 "{header}"
             );
         }
-        for (change, to, why) in [
+        for (change, to, reason) in [
             ("2000", "900", BadToken::Time),
             ("500", "1100", BadToken::Time),
             (
@@ -340,7 +340,7 @@ mod tests {
             (r#""aud":["x","timberline"],"#, "", BadToken::Malformed),
         ] {
             let token = signer.token(HEADER, &claims(change, to));
-            assert_eq!(signer.check(&token), Err(why), "{to}");
+            assert_eq!(signer.check(&token), Err(reason), "{to}");
         }
         let token = signer.token(HEADER, &good);
         let other = signer.token(HEADER, &claims("ann", "eve"));

@@ -78,7 +78,7 @@ impl Mirror {
 /// Returns the listed items, or none if the source has security disabled, rejects the request or is
 /// too old.
 fn items_or_empty<T>(
-    what: &str,
+    item_kind: &str,
     response: Result<Vec<T>, Error>,
     notes: &mut Vec<String>,
 ) -> Result<Vec<T>, Error> {
@@ -88,7 +88,7 @@ fn items_or_empty<T>(
             ..
         }) => Ok(Vec::new()),
         Err(error @ (Error::Rejected { .. } | Error::UnsupportedApi { .. })) => {
-            notes.push(format!("{what} are not copied: {error}"));
+            notes.push(format!("{item_kind} are not copied: {error}"));
             Ok(Vec::new())
         }
         response => response,
@@ -105,22 +105,22 @@ async fn copy_acls(
     let known = admin.list_acls().await?;
     let mut count = 0;
     for about in source {
-        for one in &about.acls {
-            let shown = format!(
+        for item in &about.acls {
+            let description = format!(
                 "{} of {} on {}",
-                one.operation, one.principal, about.resource_name
+                item.operation, item.principal, about.resource_name
             );
-            let acl = match read_acl(&about, one) {
+            let acl = match read_acl(&about, item) {
                 Ok(acl) => acl,
                 Err(reason) => {
                     notes.push(format!(
-                        "an ACL is not copied (operation {shown}): {reason}"
+                        "an ACL is not copied (operation {description}): {reason}"
                     ));
                     continue;
                 }
             };
-            if one.principal.strip_prefix(USER) != Some(acl.user.as_str()) {
-                let note = format!("{} becomes user {}", one.principal, acl.user);
+            if item.principal.strip_prefix(USER) != Some(acl.user.as_str()) {
+                let note = format!("{} becomes user {}", item.principal, acl.user);
                 if !notes.contains(&note) {
                     notes.push(note);
                 }
@@ -135,7 +135,7 @@ async fn copy_acls(
                     Err(error) => {
                         let reason = Error::from(error).cause();
                         notes.push(format!(
-                            "an ACL is not copied (operation {shown}): {reason}"
+                            "an ACL is not copied (operation {description}): {reason}"
                         ));
                         continue;
                     }
@@ -153,7 +153,7 @@ async fn copy_acls(
 
 fn read_acl(
     about: &describe_acls::DescribeAclsResource,
-    one: &describe_acls::AclDescription,
+    item: &describe_acls::AclDescription,
 ) -> Result<Acl, &'static str> {
     let resource = match about.resource_type {
         2 => AclResource::Topic,
@@ -162,7 +162,7 @@ fn read_acl(
         5 => AclResource::TransactionalId,
         _ => return Err("the resource type is not supported"),
     };
-    let operation = match one.operation {
+    let operation = match item.operation {
         2 => AclOperation::All,
         3 => AclOperation::Read,
         4 => AclOperation::Write,
@@ -176,7 +176,7 @@ fn read_acl(
         12 => AclOperation::IdempotentWrite,
         _ => return Err("the operation is not supported"),
     };
-    let user = one.principal.strip_prefix(USER);
+    let user = item.principal.strip_prefix(USER);
     Ok(Acl {
         resource,
         name: match resource {
@@ -185,9 +185,9 @@ fn read_acl(
         },
         prefix: about.pattern_type == PREFIXED,
         user: common_name(user.ok_or("only User principals are supported")?)?,
-        host: one.host.clone(),
+        host: item.host.clone(),
         operation,
-        deny: one.permission_type == DENY,
+        deny: item.permission_type == DENY,
     })
 }
 
@@ -221,7 +221,7 @@ async fn copy_quotas(
         }
         let Some(limits) = limits else { continue };
         named.extend(limits.quota.user.clone());
-        match known.iter().find(|one| one.is_of(&limits.quota)) {
+        match known.iter().find(|item| item.is_of(&limits.quota)) {
             Some(existing) if *existing == limits => continue,
             Some(_) => {
                 notes.push(format!(
@@ -266,7 +266,7 @@ fn entity_label(entry: &describe_client_quotas::EntryData) -> String {
 /// Converts Kafka quotas. Also returns the keys of unsupported ones.
 fn read_quotas(entry: &describe_client_quotas::EntryData) -> (Option<UsageLimits>, Vec<String>) {
     let mut quota = Quota::default();
-    let all = || entry.values.iter().map(|one| one.key.clone()).collect();
+    let all = || entry.values.iter().map(|item| item.key.clone()).collect();
     for part in &entry.entity {
         let name = part
             .entity_name
@@ -283,12 +283,12 @@ fn read_quotas(entry: &describe_client_quotas::EntryData) -> (Option<UsageLimits
     }
     let mut others = Vec::new();
     let mut request_time = None;
-    for one in &entry.values {
-        match one.key.as_str() {
-            "producer_byte_rate" => quota.produce_bytes = Some(one.value as u64),
-            "consumer_byte_rate" => quota.consume_bytes = Some(one.value as u64),
+    for item in &entry.values {
+        match item.key.as_str() {
+            "producer_byte_rate" => quota.produce_bytes = Some(item.value as u64),
+            "consumer_byte_rate" => quota.consume_bytes = Some(item.value as u64),
             "request_percentage" => {
-                request_time = Some(PER_PERCENT.mul_f64(one.value.clamp(0.0, 1e9)));
+                request_time = Some(PER_PERCENT.mul_f64(item.value.clamp(0.0, 1e9)));
             }
             other => others.push(other.to_owned()),
         }

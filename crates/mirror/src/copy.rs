@@ -14,9 +14,9 @@ use crate::partition::{ACK_TIMEOUT, Halt, Partition, Target};
 use crate::source::{Connection, End, fetch_from, offset_of};
 
 /// Delay when none of a leader's partitions is ready.
-const PAUSE: Duration = Duration::from_millis(200);
+const NOT_READY_DELAY: Duration = Duration::from_millis(200);
 /// Delay while the send buffer is full.
-const FULL_PAUSE: Duration = Duration::from_millis(10);
+const BUFFER_FULL_DELAY: Duration = Duration::from_millis(10);
 /// Timeout for committing offsets.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of checkpoints per request. Each checkpoint may be several kilobytes.
@@ -31,21 +31,21 @@ pub(crate) async fn from_leader(
     (until, ends): (Instant, bool),
     stop: &AtomicBool,
 ) -> Result<Connection, Error> {
-    let key = |one: &Partition| (one.topic.to_string(), one.number);
+    let key = |item: &Partition| (item.topic.to_string(), item.number);
     let indexes: HashMap<(String, i32), usize> = partitions
         .iter()
         .enumerate()
-        .map(|(at, one)| (key(one), at))
+        .map(|(at, item)| (key(item), at))
         .collect();
     partitions
         .iter_mut()
-        .for_each(|one| one.source_error = None);
+        .for_each(|item| item.source_error = None);
     if stop.load(Ordering::Relaxed) {
         // When stopping, only refresh the end offsets so that the reported lag is accurate.
-        for one in partitions.iter_mut().filter(|one| one.is_ready()) {
-            match offset_of(&mut leader, (&*one.topic, one.number), End::Last).await {
-                Ok(end) => one.set_end(end),
-                Err(Error::Rejected { code, .. }) => one.source_error = code.map(Code::number),
+        for item in partitions.iter_mut().filter(|item| item.is_ready()) {
+            match offset_of(&mut leader, (&*item.topic, item.number), End::Last).await {
+                Ok(end) => item.set_end(end),
+                Err(Error::Rejected { code, .. }) => item.source_error = code.map(Code::number),
                 Err(error) => return Err(error),
             }
         }
@@ -54,29 +54,32 @@ pub(crate) async fn from_leader(
     // Rotate which partition is listed first, because a fetch response may fill up before it
     // reaches the last partition.
     for first in (0..partitions.len()).cycle() {
-        if !partitions.iter().any(|one| one.is_ready()) {
-            tokio::time::sleep(PAUSE).await;
+        if !partitions.iter().any(|item| item.is_ready()) {
+            tokio::time::sleep(NOT_READY_DELAY).await;
             break;
         }
-        partitions.iter_mut().for_each(|one| one.check_sent());
-        let is_idle = |one: &&mut Partition| !one.is_ready() || one.is_late || one.lag() == Some(0);
+        partitions.iter_mut().for_each(|item| item.check_sent());
+        let is_idle = |item: &&mut Partition| {
+            !item.is_ready() || item.has_overdue_writes || item.lag() == Some(0)
+        };
         let is_at_end = ends && partitions.iter().all(is_idle);
         if is_at_end || Instant::now() >= until || stop.load(Ordering::Relaxed) {
             break;
         }
         let wanted = partitions[first..].iter().chain(&partitions[..first]);
-        let wanted = wanted.filter(|one| one.is_ready() && one.has_room(target.producer));
-        let wanted = wanted.map(|one| (Arc::clone(&one.topic), one.number, one.positions.source));
+        let wanted = wanted.filter(|item| item.is_ready() && item.can_send(target.producer));
+        let wanted =
+            wanted.map(|item| (Arc::clone(&item.topic), item.number, item.positions.source));
         let wanted: Vec<_> = wanted.collect();
         if wanted.is_empty() {
-            tokio::time::sleep(FULL_PAUSE).await;
+            tokio::time::sleep(BUFFER_FULL_DELAY).await;
             continue;
         }
         let response = fetch_from(&mut leader, wanted).await?;
         for topic in response.responses {
             for data in topic.partitions {
-                let place = indexes.get(&(topic.topic.clone(), data.partition_index));
-                let Some(partition) = place.map(|at| &mut *partitions[*at]) else {
+                let index = indexes.get(&(topic.topic.clone(), data.partition_index));
+                let Some(partition) = index.map(|at| &mut *partitions[*at]) else {
                     continue;
                 };
                 match data.error_code {
@@ -88,8 +91,8 @@ pub(crate) async fn from_leader(
                         taken => taken?,
                     },
                     code if code == Code::OffsetOutOfRange.number() => {
-                        let place = (&*partition.topic, partition.number);
-                        match offset_of(&mut leader, place, End::First).await {
+                        let index = (&*partition.topic, partition.number);
+                        match offset_of(&mut leader, index, End::First).await {
                             Err(Error::Rejected { .. }) => partition.source_error = Some(code),
                             start => partition.resume_at_log_start(start?),
                         }
@@ -117,14 +120,14 @@ pub(crate) async fn checkpoint(
         Some((partition, commit, text))
     });
     let mut due: Vec<_> = due.collect();
-    for some in due.chunks_mut(CHECKPOINTS_PER_REQUEST) {
-        let commits: Vec<_> = some.iter().map(|(_, commit, _)| commit.clone()).collect();
-        match commit_each(&target.admin, target.store, &commits).await {
+    for chunk in due.chunks_mut(CHECKPOINTS_PER_REQUEST) {
+        let commits: Vec<_> = chunk.iter().map(|(_, commit, _)| commit.clone()).collect();
+        match commit_each(&target.admin, target.checkpoint_group, &commits).await {
             Ok(response) => {
-                for ((partition, _, text), rejection) in some.iter_mut().zip(response) {
+                for ((partition, _, text), rejection) in chunk.iter_mut().zip(response) {
                     match rejection {
                         None => partition.set_stored(std::mem::take(text)),
-                        Some(error) if error.reason.is_none_or(|one| one.is_retriable()) => {
+                        Some(error) if error.reason.is_none_or(|item| item.is_retriable()) => {
                             tracing::warn!(%error, "could not store a checkpoint");
                         }
                         Some(error) => {
@@ -171,5 +174,5 @@ async fn commit_each(
             after: COMMIT_TIMEOUT,
         })
     })?;
-    Ok(response.into_iter().map(|one| one.error).collect())
+    Ok(response.into_iter().map(|item| item.error).collect())
 }

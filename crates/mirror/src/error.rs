@@ -24,10 +24,10 @@ pub enum Error {
     },
     /// Authentication with the source cluster failed.
     #[error("authentication with the source cluster failed: {0}")]
-    Login(String),
+    Authentication(String),
     /// A response could not be decoded.
     #[error("{address} sent an invalid response: {cause}")]
-    Unreadable {
+    InvalidResponse {
         /// The broker's address.
         address: String,
         /// The decoding error.
@@ -45,7 +45,7 @@ pub enum Error {
         call: &'static str,
     },
     /// The mirror finished, but the listed items could not be copied.
-    #[error("{}", listed(.0))]
+    #[error("{}", format_problems(.0))]
     Incomplete(Vec<String>),
     /// The source and the target are the same cluster.
     #[error("the source and the target are the same cluster")]
@@ -59,12 +59,12 @@ pub enum Error {
 }
 
 /// Maximum number of problems listed in an error. The remaining problems were reported earlier.
-const NAMED_MAX: usize = 10;
+const LISTED_PROBLEMS_MAX: usize = 10;
 
-fn listed(problems: &[String]) -> String {
-    let mut named = problems[..problems.len().min(NAMED_MAX)].join("; ");
-    if problems.len() > NAMED_MAX {
-        named += &format!("; and {} more", problems.len() - NAMED_MAX);
+fn format_problems(problems: &[String]) -> String {
+    let mut named = problems[..problems.len().min(LISTED_PROBLEMS_MAX)].join("; ");
+    if problems.len() > LISTED_PROBLEMS_MAX {
+        named += &format!("; and {} more", problems.len() - LISTED_PROBLEMS_MAX);
     }
     named
 }
@@ -81,7 +81,10 @@ impl Error {
     pub(crate) fn rejected(what: &'static str, code: i16) -> Error {
         Error::Rejected {
             what,
-            code: Code::ALL.iter().copied().find(|one| one.number() == code),
+            code: Code::ALL
+                .iter()
+                .copied()
+                .find(|known| known.number() == code),
         }
     }
 

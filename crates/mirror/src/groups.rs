@@ -32,7 +32,7 @@ pub(crate) struct Groups {
     stored: BTreeMap<(String, Arc<str>, i32), Stored>,
     reported: BTreeSet<String>,
     /// Groups that cannot be copied.
-    barred: BTreeSet<String>,
+    uncopyable: BTreeSet<String>,
 }
 
 struct Stored {
@@ -65,11 +65,15 @@ impl Groups {
         let mut commits: Vec<(String, Vec<OffsetCommit>)> = Vec::new();
         let mut all = source.groups().await?;
         self.evict_deleted(&all);
-        all.retain(|group| !self.barred.contains(&group.name));
-        for Group { name, is_shared } in all {
+        all.retain(|group| !self.uncopyable.contains(&group.name));
+        for Group {
+            name,
+            is_share_group: is_shared,
+        } in all
+        {
             if is_shared {
                 result.notes.push(share_group_note(&name));
-                self.barred.insert(name);
+                self.uncopyable.insert(name);
                 continue;
             }
             let group = name;
@@ -85,21 +89,25 @@ impl Groups {
                 }
                 offsets => offsets?,
             };
-            if is_checkpoints(&group, &offsets) {
+            if is_checkpoint_group(&group, &offsets) {
                 continue;
             }
             let mut moved = Vec::new();
             let mut is_known = false;
-            for one in offsets {
-                let Some(partition) = partitions.get(&(Arc::clone(&one.topic), one.partition))
+            for committed in offsets {
+                let Some(partition) =
+                    partitions.get(&(Arc::clone(&committed.topic), committed.partition))
                 else {
                     continue;
                 };
                 is_known = true;
                 // Do not commit an offset whose records may not be written yet.
-                if !partition.is_late && partition.halted.is_none() {
-                    let target_offset = partition.positions.target_offset_of(one.offset);
-                    moved.extend(self.due(&group, one, target_offset, admin).await?);
+                if !partition.has_overdue_writes && partition.halted.is_none() {
+                    let target_offset = partition.positions.target_offset_of(committed.offset);
+                    moved.extend(
+                        self.due_commit(&group, committed, target_offset, admin)
+                            .await?,
+                    );
                 }
             }
             result.count += usize::from(is_known);
@@ -117,7 +125,7 @@ impl Groups {
             let notes = match rejected {
                 Ok(rejected) => rejected
                     .iter()
-                    .map(|one| rejected_commit_note(&name, one))
+                    .map(|committed| rejected_commit_note(&name, committed))
                     .collect(),
                 // The group has already migrated.
                 Err(error) if error.reason() == Some(Reason::GroupNotEmpty) => Vec::new(),
@@ -129,7 +137,7 @@ impl Groups {
                 Err(ClientError::Api(error)) => {
                     if error.reason == Some(Reason::InvalidArgument) {
                         result.count -= 1;
-                        self.barred.insert(group.clone());
+                        self.uncopyable.insert(group.clone());
                     }
                     vec![format!("{name} is not copied: {}", error.message)]
                 }
@@ -140,11 +148,11 @@ impl Groups {
                 .filter(|note| !self.reported.contains(note));
             result.notes.extend(new);
             self.reported.extend(result.notes.iter().cloned());
-            for one in moved {
-                let key = (group.clone(), one.topic, one.partition);
+            for committed in moved {
+                let key = (group.clone(), committed.topic, committed.partition);
                 let stored = Stored {
-                    offset: one.offset,
-                    metadata: one.metadata,
+                    offset: committed.offset,
+                    metadata: committed.metadata,
                     since: Instant::now(),
                 };
                 self.stored.insert(key, stored);
@@ -159,26 +167,32 @@ impl Groups {
             source_groups.iter().map(|group| &*group.name).collect();
         self.stored
             .retain(|(group, ..), _| source_groups.contains(&**group));
-        self.barred.retain(|group| source_groups.contains(&**group));
+        self.uncopyable
+            .retain(|group| source_groups.contains(&**group));
         if self.reported.len() > REPORTED_MAX {
             self.reported.clear();
         }
     }
 
     /// Returns the offset commit to send, if the offset has changed or must be recommitted.
-    async fn due(
+    async fn due_commit(
         &self,
         group: &str,
-        one: Committed,
+        committed: Committed,
         target_offset: i64,
         admin: &Admin,
     ) -> Result<Option<OffsetCommit>, Error> {
-        let mut metadata = one.metadata;
+        let mut metadata = committed.metadata;
         if metadata.len() > METADATA_BYTES_MAX {
             metadata.clear();
         }
-        let commit = OffsetCommit::new(one.topic, one.partition, target_offset).metadata(metadata);
-        let key = (group.to_owned(), Arc::clone(&commit.topic), one.partition);
+        let commit = OffsetCommit::new(committed.topic, committed.partition, target_offset)
+            .metadata(metadata);
+        let key = (
+            group.to_owned(),
+            Arc::clone(&commit.topic),
+            committed.partition,
+        );
         let Some(stored) = self.stored.get(&key) else {
             return Ok(Some(commit));
         };
@@ -187,7 +201,7 @@ impl Groups {
             // committed there.
             let wanted = TopicSelection {
                 topic: commit.topic.to_string(),
-                partitions: vec![one.partition],
+                partitions: vec![committed.partition],
             };
             let now = admin.group_offsets(group, &[wanted]).await;
             let now = now.ok().and_then(|mut found| found.pop()?.offset);
@@ -204,9 +218,11 @@ impl Groups {
 }
 
 /// Whether the group holds a mirror's checkpoints.
-pub(crate) fn is_checkpoints(group: &str, offsets: &[Committed]) -> bool {
-    let is_one = |one: &Committed| Positions::from_text(&one.metadata).is_some();
-    group.starts_with(CHECKPOINT_GROUP_PREFIX) && !offsets.is_empty() && offsets.iter().all(is_one)
+pub(crate) fn is_checkpoint_group(group: &str, offsets: &[Committed]) -> bool {
+    let is_checkpoint = |committed: &Committed| Positions::from_text(&committed.metadata).is_some();
+    group.starts_with(CHECKPOINT_GROUP_PREFIX)
+        && !offsets.is_empty()
+        && offsets.iter().all(is_checkpoint)
 }
 
 /// Builds the user notice for a share group, which has no committed offsets to copy.

@@ -20,9 +20,9 @@ pub(crate) enum Comparison {
     /// The compared records show no difference.
     Same,
     /// The source topic was recreated.
-    Other,
+    Recreated,
     /// The source has lost records that were already copied.
-    Shorter,
+    Truncated,
 }
 
 impl Mirror {
@@ -39,7 +39,7 @@ impl Mirror {
     ) -> Result<Comparison, Error> {
         let source_range = self.source.range(topic, partition, leader).await?;
         let mut is_same = None;
-        for (source, copy) in positions.known() {
+        for (source, copy) in positions.sample_offsets() {
             if !source_range.contains(&source) || !target_range.contains(&copy) {
                 continue;
             }
@@ -57,8 +57,8 @@ impl Mirror {
         }
         let is_shorter = source_range.end < positions.source;
         Ok(match (is_same, is_shorter) {
-            (Some(false), _) => Comparison::Other,
-            (_, true) => Comparison::Shorter,
+            (Some(false), _) => Comparison::Recreated,
+            (_, true) => Comparison::Truncated,
             _ => Comparison::Same,
         })
     }
@@ -79,8 +79,8 @@ async fn read(
         Ok(batch) => {
             let first = batch?.records().next().transpose()?;
             Ok(first
-                .filter(|one| one.offset == offset)
-                .map(|one| (one.key, one.value)))
+                .filter(|record| record.offset == offset)
+                .map(|record| (record.key, record.value)))
         }
     }
 }

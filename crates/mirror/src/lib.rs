@@ -30,7 +30,7 @@ mod positions;
 mod settings;
 mod source;
 mod topics;
-mod written;
+mod uncheckpointed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub use plan::Plan;
 pub use source::{Access, Login};
 
 use partition::{BUFFER_BYTES, CODEC, Halt, Partition, Target};
-use source::{Source, View};
+use source::{Source, SourceMetadata};
 
 /// How long each pass of the mirror's main loop copies records before it stores a checkpoint.
 const PASS_DURATION: Duration = Duration::from_secs(5);
@@ -71,11 +71,11 @@ pub struct Progress {
     /// The number of records copied since the mirror started.
     pub copied: u64,
     /// An upper bound on the source records not yet copied.
-    pub behind: u64,
+    pub lag: u64,
     /// The number of records that the source deleted before they could be copied.
     pub missed: u64,
     /// The number of records skipped because they cannot be copied.
-    pub left_out: u64,
+    pub skipped: u64,
     /// The number of groups whose offsets are mirrored.
     pub groups: usize,
 }
@@ -100,7 +100,7 @@ pub struct Mirror {
     partitions: BTreeMap<(Arc<str>, i32), Partition>,
     /// Partitions for which copying has not started, because no leader in the target cluster has
     /// reported their offsets.
-    absent: BTreeSet<(Arc<str>, i32)>,
+    not_started: BTreeSet<(Arc<str>, i32)>,
     /// Partitions that this mirror cannot copy, with the reasons.
     abandoned: BTreeMap<(Arc<str>, i32), String>,
     /// When each topic was first missing from the source.
@@ -109,19 +109,19 @@ pub struct Mirror {
     retired_counts: RecordCounts,
     groups: groups::Groups,
     /// The group in which checkpoints are stored.
-    store: String,
+    checkpoint_group: String,
     /// Whether the startup checks have run: the requested topics exist, and an earlier mirror's
     /// writes have arrived.
-    has_begun: bool,
+    startup_checks_done: bool,
     /// Source topic settings, when they were fetched, and how the target differs.
     settings: BTreeMap<Arc<str>, Vec<settings::Setting>>,
-    settings_since: Instant,
+    settings_fetched_at: Instant,
     differences: settings::Differences,
     /// Whether the mirror has reported that target offsets differ from source offsets.
     reported_offset_shift: bool,
-    is_advised: bool,
+    reported_offset_advice: bool,
     /// Whether new copies preserve offsets, which depends on the target's feature level.
-    keeps_offsets: bool,
+    preserves_offsets: bool,
     notes: Vec<String>,
     /// The problems of the last pass, and those already reported.
     problems: BTreeSet<String>,
@@ -133,14 +133,14 @@ pub struct Mirror {
 struct RecordCounts {
     copied: u64,
     missed: u64,
-    left_out: u64,
+    skipped: u64,
 }
 
 impl RecordCounts {
-    fn add(&mut self, one: &Partition) {
-        self.copied += one.copied;
-        self.missed += one.missed;
-        self.left_out += one.left_out;
+    fn add(&mut self, partition: &Partition) {
+        self.copied += partition.copied;
+        self.missed += partition.missed;
+        self.skipped += partition.skipped;
     }
 }
 
@@ -155,9 +155,9 @@ impl Mirror {
         stop: Arc<AtomicBool>,
     ) -> Result<Mirror, Error> {
         let mut source = Source::new(options.from.clone(), options.access.clone());
-        let cluster = source.view().await?.cluster;
-        let here = client.cluster().await?;
-        if here.cluster_id == cluster {
+        let cluster = source.fetch_metadata().await?.cluster;
+        let target_cluster = client.cluster().await?;
+        if target_cluster.cluster_id == cluster {
             return Err(Error::SameCluster);
         }
         let producing = ProducerOptions::default()
@@ -171,19 +171,19 @@ impl Mirror {
             options,
             stop,
             partitions: BTreeMap::new(),
-            absent: BTreeSet::new(),
+            not_started: BTreeSet::new(),
             abandoned: BTreeMap::new(),
             missing: BTreeMap::new(),
             retired_counts: RecordCounts::default(),
             groups: groups::Groups::default(),
-            store: format!("{}{cluster}", groups::CHECKPOINT_GROUP_PREFIX),
-            has_begun: false,
+            checkpoint_group: format!("{}{cluster}", groups::CHECKPOINT_GROUP_PREFIX),
+            startup_checks_done: false,
             settings: BTreeMap::new(),
-            settings_since: Instant::now(),
+            settings_fetched_at: Instant::now(),
             differences: settings::Differences::default(),
             reported_offset_shift: false,
-            is_advised: false,
-            keeps_offsets: here.feature_level >= COMPACTION_LEVEL,
+            reported_offset_advice: false,
+            preserves_offsets: target_cluster.feature_level >= COMPACTION_LEVEL,
             notes: Vec::new(),
             problems: BTreeSet::new(),
             reported: BTreeSet::new(),
@@ -210,8 +210,8 @@ impl Mirror {
             match pass {
                 Ok(progress) => {
                     failures = 0;
-                    let is_done =
-                        self.absent.is_empty() && self.partitions.values().all(Partition::is_done);
+                    let is_done = self.not_started.is_empty()
+                        && self.partitions.values().all(Partition::is_done);
                     let is_over = stopped || self.options.until_end && is_done;
                     if is_over {
                         let unreported = self.problems.difference(&self.reported);
@@ -239,8 +239,8 @@ impl Mirror {
     fn end(&self, progress: Progress) -> Result<Progress, Error> {
         let mut problems: Vec<String> = self.abandoned.values().cloned().collect();
         problems.dedup();
-        if progress.left_out > 0 {
-            let count = progress.left_out;
+        if progress.skipped > 0 {
+            let count = progress.skipped;
             problems.push(format!("records that could not be copied: {count}"));
         }
         match problems.is_empty() {
@@ -260,10 +260,10 @@ impl Mirror {
         &mut self,
         report: &mut impl FnMut(MirrorEvent<'_>),
     ) -> Result<Progress, Error> {
-        let view = self.source.view().await?;
+        let view = self.source.fetch_metadata().await?;
         self.sync_topics(&view).await?;
         self.report_notes(report);
-        let target = Target::new(&self.producer, &self.client, &self.store);
+        let target = Target::new(&self.producer, &self.client, &self.checkpoint_group);
         let mut leaders: BTreeMap<i32, Vec<&mut Partition>> = BTreeMap::new();
         for partition in self.partitions.values_mut() {
             // The known end offset is stale until the leader is reached.
@@ -310,9 +310,9 @@ impl Mirror {
             topics: topics.len(),
             partitions: self.partitions.len(),
             copied: done.copied,
-            behind: all.filter_map(Partition::lag).sum(),
+            lag: all.filter_map(Partition::lag).sum(),
             missed: done.missed,
-            left_out: done.left_out,
+            skipped: done.skipped,
             groups: groups.count,
         })
     }
@@ -320,16 +320,16 @@ impl Mirror {
     /// Collects each partition's user notices, and abandons the partitions that failed permanently.
     fn note_partitions(&mut self) {
         let mut ended = Vec::new();
-        for (key, one) in &mut self.partitions {
-            self.notes.extend(one.take_notes());
-            if let Some(Halt::Permanent(reason)) = &one.halted {
+        for (key, partition) in &mut self.partitions {
+            self.notes.extend(partition.take_notes());
+            if let Some(Halt::Permanent(reason)) = &partition.halted {
                 let reason = format!("{}/{} is no longer being copied: {reason}", key.0, key.1);
                 ended.push((key.clone(), reason));
             }
         }
         for (key, reason) in ended {
-            if let Some(one) = self.partitions.remove(&key) {
-                self.retired_counts.add(&one);
+            if let Some(partition) = self.partitions.remove(&key) {
+                self.retired_counts.add(&partition);
             }
             self.notes.push(reason.clone());
             self.abandoned.insert(key, reason);
@@ -337,26 +337,31 @@ impl Mirror {
     }
 
     /// Reports each persistent problem once.
-    fn note_problems(&mut self, view: &View, mut refused: BTreeSet<String>) {
-        for one in self.partitions.values() {
-            let reason = match (view.leader(&one.topic, one.number), one.source_error) {
+    fn note_problems(&mut self, view: &SourceMetadata, mut problems: BTreeSet<String>) {
+        for partition in self.partitions.values() {
+            let reason = match (
+                view.leader(&partition.topic, partition.number),
+                partition.source_error,
+            ) {
                 (..0, _) => "has no leader in the source cluster".to_owned(),
                 (_, Some(code)) => Error::rejected("the fetch request", code).to_string(),
-                _ if one.is_late => "has no leader in the target cluster".to_owned(),
+                _ if partition.has_overdue_writes => {
+                    "has no leader in the target cluster".to_owned()
+                }
                 _ => continue,
             };
-            refused.insert(format!("{}/{} {reason}", one.topic, one.number));
+            problems.insert(format!("{}/{} {reason}", partition.topic, partition.number));
         }
-        for (topic, number) in &self.absent {
-            refused.insert(format!(
+        for (topic, number) in &self.not_started {
+            problems.insert(format!(
                 "{topic}/{number} has no leader in the target cluster"
             ));
         }
         // Report only problems that last two passes, to ignore ordinary leader changes.
-        let lasting = refused.intersection(&self.problems);
+        let lasting = problems.intersection(&self.problems);
         let new = lasting.filter(|note| !self.reported.contains(*note));
         self.notes.extend(new.cloned());
-        self.reported = refused.intersection(&self.problems).cloned().collect();
-        self.problems = refused;
+        self.reported = problems.intersection(&self.problems).cloned().collect();
+        self.problems = problems;
     }
 }

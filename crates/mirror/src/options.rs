@@ -20,8 +20,14 @@ pub struct Options {
 impl Options {
     /// Whether a topic is copied.
     pub(crate) fn includes(&self, name: &str, is_internal: bool) -> bool {
-        let is_one = |patterns: &[String]| patterns.iter().any(|one| matches_pattern(one, name));
-        !is_internal && (self.topics.is_empty() || is_one(&self.topics)) && !is_one(&self.exclude)
+        let matches_any = |patterns: &[String]| {
+            patterns
+                .iter()
+                .any(|pattern| matches_pattern(pattern, name))
+        };
+        !is_internal
+            && (self.topics.is_empty() || matches_any(&self.topics))
+            && !matches_any(&self.exclude)
     }
 }
 

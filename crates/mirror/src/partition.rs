@@ -25,7 +25,7 @@ use crate::copy::commit;
 use crate::positions::Positions;
 use crate::settings::{MESSAGE_BYTES, largest_message};
 use crate::source::committed;
-use crate::written::UncheckpointedRecords;
+use crate::uncheckpointed::UncheckpointedRecords;
 
 /// How long a pass of the main loop waits for acknowledgements. A partition that takes longer is
 /// assumed to have no leader in the target, and delays the other partitions only once.
@@ -46,7 +46,7 @@ const HEADER_OVERHEAD: usize = 10;
 pub(crate) const CODEC: Codec = Codec::Lz4;
 /// Maximum resends while a topic change propagates to the brokers.
 const RESEND_MAX: u32 = 20;
-const RESEND_PAUSE: Duration = Duration::from_millis(100);
+const RESEND_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of user notices per partition in one pass. Further notices are only counted.
 const NOTES_MAX: usize = 20;
 
@@ -55,7 +55,7 @@ pub(crate) struct Target<'a> {
     pub(crate) producer: &'a Producer,
     pub(crate) admin: Admin,
     /// The group in which checkpoints are stored.
-    pub(crate) store: &'a str,
+    pub(crate) checkpoint_group: &'a str,
 }
 
 impl<'a> Target<'a> {
@@ -63,7 +63,7 @@ impl<'a> Target<'a> {
         Target {
             producer,
             admin: client.admin(),
-            store,
+            checkpoint_group: store,
         }
     }
 }
@@ -84,28 +84,28 @@ pub(crate) struct Partition {
     pub(crate) copied: u64,
     pub(crate) missed: u64,
     /// The number of records that were skipped and reported because they cannot be copied.
-    pub(crate) left_out: u64,
+    pub(crate) skipped: u64,
     /// The source's end offset, once known.
     end: Option<i64>,
-    written: Option<UncheckpointedRecords>,
+    uncheckpointed: Option<UncheckpointedRecords>,
     /// The offset to trim the target to, so that its log start matches the source's.
     log_start_due: Option<i64>,
     /// The topic's `max.message.bytes`.
     bytes_max: usize,
     /// In-flight writes, tracked by the last record of each source batch.
-    sent: VecDeque<Sent>,
+    sent: VecDeque<InFlightWrite>,
     /// Whether any writes were still unacknowledged at the end of the pass that sent them.
-    pub(crate) is_late: bool,
+    pub(crate) has_overdue_writes: bool,
     /// The last stored checkpoint and when it was stored.
     stored: (String, Instant),
     /// The source's error code for this pass, if any.
     pub(crate) source_error: Option<i16>,
     pub(crate) halted: Option<Halt>,
     notes: Vec<String>,
-    notes_more: usize,
+    omitted_notes: usize,
 }
 
-struct Sent {
+struct InFlightWrite {
     /// The expected target offset.
     target_offset: i64,
     /// Resolves to the offset at which the record was written in the target.
@@ -127,18 +127,18 @@ impl Partition {
             positions,
             copied: 0,
             missed: 0,
-            left_out: 0,
+            skipped: 0,
             end: None,
             log_start_due: None,
-            written,
+            uncheckpointed: written,
             bytes_max,
             sent: VecDeque::new(),
-            is_late: false,
+            has_overdue_writes: false,
             stored: (String::new(), Instant::now()),
             source_error: None,
             halted: None,
             notes: Vec::new(),
-            notes_more: 0,
+            omitted_notes: 0,
         }
     }
 
@@ -155,12 +155,12 @@ impl Partition {
 
     /// Whether the copy has caught up with the source.
     pub(crate) fn is_done(&self) -> bool {
-        let is_copied = self.halted.is_none() && !self.is_late && self.lag() == Some(0);
+        let is_copied = self.halted.is_none() && !self.has_overdue_writes && self.lag() == Some(0);
         is_copied && self.source_error.is_none()
     }
 
     /// Whether no writes are in flight.
-    pub(crate) fn has_outcome(&self) -> bool {
+    pub(crate) fn all_writes_completed(&self) -> bool {
         self.sent.is_empty()
     }
 
@@ -171,17 +171,17 @@ impl Partition {
     }
 
     /// Adds a note for the user.
-    pub(crate) fn note(&mut self, what: &str) {
+    pub(crate) fn note(&mut self, message: &str) {
         match self.notes.len() < NOTES_MAX {
             true => self
                 .notes
-                .push(format!("{}/{}: {what}", self.topic, self.number)),
-            false => self.notes_more += 1,
+                .push(format!("{}/{}: {message}", self.topic, self.number)),
+            false => self.omitted_notes += 1,
         }
     }
 
     pub(crate) fn take_notes(&mut self) -> Vec<String> {
-        let more = std::mem::take(&mut self.notes_more);
+        let more = std::mem::take(&mut self.omitted_notes);
         if more > 0 {
             let label = format!("{}/{}", self.topic, self.number);
             self.notes
@@ -211,10 +211,10 @@ impl Partition {
     ) -> Result<(), Error> {
         let end = [data.last_stable_offset, data.high_watermark];
         let end = end.into_iter().find(|end| *end >= 0);
-        if self.positions.keeps_offsets {
+        if self.positions.preserves_offsets {
             // Target records beyond the source's end cannot have come from a mirror.
             if self
-                .written
+                .uncheckpointed
                 .as_ref()
                 .is_some_and(|written| (0..written.end()).contains(&data.high_watermark))
             {
@@ -267,17 +267,20 @@ impl Partition {
                 continue;
             }
             let source = record.offset;
-            let known = self.written.as_mut().map(|written| written.take(&record));
+            let known = self
+                .uncheckpointed
+                .as_mut()
+                .map(|written| written.take(&record));
             if let Some(Some(target_offset)) = known {
                 self.positions.target = target_offset;
                 self.positions.copied(source);
                 continue;
             }
-            self.found_all();
+            self.finish_matching();
             if record
                 .headers
                 .iter()
-                .any(|one| str::from_utf8(&one.key).is_err())
+                .any(|item| str::from_utf8(&item.key).is_err())
             {
                 self.note(&format!(
                     "the record at source offset {source} has a header name that is not UTF-8; the invalid bytes are replaced"
@@ -312,16 +315,17 @@ impl Partition {
 
     fn push_sent(&mut self, last: Option<(i64, Delivery)>, bytes: &mut usize) {
         let bytes = std::mem::take(bytes);
-        self.sent.extend(last.map(|(target_offset, delivery)| Sent {
-            target_offset,
-            delivery: Box::pin(delivery.map(|done| done.map(|at| at.offset))),
-            bytes,
-        }));
+        self.sent
+            .extend(last.map(|(target_offset, delivery)| InFlightWrite {
+                target_offset,
+                delivery: Box::pin(delivery.map(|done| done.map(|at| at.offset))),
+                bytes,
+            }));
     }
 
     /// Finishes matching the records that an earlier mirror wrote.
-    fn found_all(&mut self) {
-        if let Some(written) = self.written.take() {
+    fn finish_matching(&mut self) {
+        if let Some(written) = self.uncheckpointed.take() {
             self.positions.target = written.end();
         }
     }
@@ -338,7 +342,7 @@ impl Partition {
         if !self.sent.is_empty() || self.halted.is_some() {
             return Ok(false);
         }
-        if let Some(reason) = self.make_room_for(&record, target).await? {
+        if let Some(reason) = self.ensure_record_fits(&record, target).await? {
             let reason = format!("the record at source offset {source} is not copied: {reason}");
             return self.skip_records(source + 1, 1, &reason, target).await;
         }
@@ -355,7 +359,7 @@ impl Partition {
                             Err(_) => {
                                 let mut bytes = size;
                                 self.push_sent(Some((target_offset, delivery)), &mut bytes);
-                                self.is_late = true;
+                                self.has_overdue_writes = true;
                             }
                         }
                         return Ok(true);
@@ -367,14 +371,14 @@ impl Partition {
                 return self.on_rejected(source, error, target).await;
             }
             // The new limit may not have reached every broker.
-            tokio::time::sleep(RESEND_PAUSE).await;
+            tokio::time::sleep(RESEND_DELAY).await;
         }
         Ok(false)
     }
 
     /// Raises the topic's size limit for a record if needed. Returns the reason if the record
     /// cannot fit.
-    async fn make_room_for(
+    async fn ensure_record_fits(
         &mut self,
         record: &Record,
         target: &Target<'_>,
@@ -401,8 +405,8 @@ impl Partition {
     ) -> Result<usize, Error> {
         let topic = Arc::clone(&self.topic);
         let entries = target.admin.describe_config(&topic).await?;
-        let now = entries.iter().find(|one| one.key == MESSAGE_BYTES);
-        let now = now.and_then(|one| one.value.parse().ok()).unwrap_or(0);
+        let now = entries.iter().find(|item| item.key == MESSAGE_BYTES);
+        let now = now.and_then(|item| item.value.parse().ok()).unwrap_or(0);
         // Another partition may already have raised the limit.
         if now >= size {
             self.bytes_max = now;
@@ -456,12 +460,12 @@ impl Partition {
         if !self.sent.is_empty() || self.halted.is_some() {
             return Ok(false);
         }
-        self.found_all();
+        self.finish_matching();
         let mut positions = self.positions.clone();
         positions.skip_to(next);
         let text = positions.to_text();
         let checkpoint = self.checkpoint(&positions, &text);
-        match commit(&target.admin, target.store, &[checkpoint]).await {
+        match commit(&target.admin, target.checkpoint_group, &[checkpoint]).await {
             Ok(refused) if refused.is_empty() => {}
             Ok(refused) => {
                 tracing::warn!(?refused, "a checkpoint was not stored");
@@ -472,7 +476,7 @@ impl Partition {
         }
         self.stored = (text, Instant::now());
         self.positions = positions;
-        self.left_out += count;
+        self.skipped += count;
         self.note(reason);
         Ok(true)
     }
@@ -488,7 +492,8 @@ impl Partition {
         let text = self.positions.to_text();
         let (stored, since) = &self.stored;
         let is_due = text != *stored || since.elapsed() >= RECOMMIT_INTERVAL;
-        let is_confirmed = self.sent.is_empty() && !self.is_late && self.halted.is_none();
+        let is_confirmed =
+            self.sent.is_empty() && !self.has_overdue_writes && self.halted.is_none();
         (is_due && is_confirmed).then(|| (self.checkpoint(&self.positions, &text), text))
     }
 
@@ -504,7 +509,7 @@ impl Partition {
             key: record.key,
             value: record.value,
             headers: headers
-                .map(|one| (name(&one.key), one.value.clone()))
+                .map(|item| (name(&item.key), item.value.clone()))
                 .collect(),
             timestamp_ms: (record.timestamp >= 0).then_some(record.timestamp),
             ..ProducerRecord::new(Arc::clone(&self.topic))
@@ -534,7 +539,7 @@ impl Partition {
             Err(error) if error.reason() == Some(Reason::OffsetMismatch) => {
                 self.halt(Halt::Temporary(error.to_string()))
             }
-            Err(error) if error.reason().is_some_and(|one| !one.is_retriable()) => {
+            Err(error) if error.reason().is_some_and(|item| !item.is_retriable()) => {
                 self.halt(Halt::Permanent(format!(
                     "the target cluster rejects its records: {error}"
                 )));
@@ -544,25 +549,29 @@ impl Partition {
     }
 
     /// Whether the in-flight limits allow sending more records.
-    pub(crate) fn has_room(&self, producer: &Producer) -> bool {
+    pub(crate) fn can_send(&self, producer: &Producer) -> bool {
         let bytes: usize = self.sent.iter().map(|sent| sent.bytes).sum();
         let fits = bytes < SENT_BYTES_MAX && producer.buffered_bytes() < BUFFERED_BYTES_MAX;
-        self.sent.is_empty() || fits && !self.is_late
+        self.sent.is_empty() || fits && !self.has_overdue_writes
     }
 
     /// Waits for in-flight writes, unless the partition's acknowledgements are already overdue.
     pub(crate) async fn await_acks(&mut self, until: Instant) {
         while let Some(sent) = self.sent.front_mut() {
-            let until = if self.is_late { Instant::now() } else { until };
+            let until = if self.has_overdue_writes {
+                Instant::now()
+            } else {
+                until
+            };
             let Ok(done) = timeout_at(until, &mut sent.delivery).await else {
-                self.is_late = true;
+                self.has_overdue_writes = true;
                 return;
             };
             let target_offset = sent.target_offset;
             self.sent.pop_front();
             self.verify_write(done, target_offset);
         }
-        self.is_late = false;
+        self.has_overdue_writes = false;
     }
 
     /// Handles an out-of-range fetch: the next records were deleted, or the source log does not
@@ -581,15 +590,15 @@ impl Partition {
             self.halt(Halt::Permanent(truncated_message(next)));
             return;
         }
-        if self.positions.has_any() {
+        if self.positions.has_copied_records() {
             self.missed += deleted as u64;
             let last = log_start - 1;
             self.note(&format!(
                 "offsets {next} to {last} were deleted in the source before they were copied"
             ));
-        } else if self.positions.keeps_offsets {
+        } else if self.positions.preserves_offsets {
             let copied_from = self
-                .written
+                .uncheckpointed
                 .as_ref()
                 .and_then(UncheckpointedRecords::next_record);
             self.log_start_due = Some(copied_from.map_or(log_start, |from| from.min(log_start)));
@@ -624,6 +633,6 @@ fn compressed_len(record: &Record) -> Result<usize, timberline_record::Error> {
 fn size_of(record: &Record) -> usize {
     let len = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
     let headers = record.headers.iter();
-    let headers = headers.map(|one| one.key.len() + len(&one.value) + HEADER_OVERHEAD);
+    let headers = headers.map(|item| item.key.len() + len(&item.value) + HEADER_OVERHEAD);
     BATCH_OVERHEAD + len(&record.key) + len(&record.value) + headers.sum::<usize>()
 }

@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use timberline_client::Reason;
 
-use crate::groups::{group_label, is_checkpoints, share_group_note};
+use crate::groups::{group_label, is_checkpoint_group, share_group_note};
 use crate::partition::NOT_A_COPY;
 use crate::positions::Positions;
 use crate::settings;
-use crate::source::{Topic, View};
+use crate::source::{SourceMetadata, Topic};
 use crate::{Error, Mirror};
 
 /// Advice for applications that store offsets externally.
 const ADVICE: &str = "Consumer group offsets are translated. Jobs that keep offsets themselves (in Flink or Spark checkpoints, or in a database) must restart from a timestamp or from a group's offsets; records keep their timestamps. From feature level 5, new copies keep their offsets: see `timberline cluster level`";
 /// Maximum partitions per topic whose start offsets are listed.
-const NAMED_MAX: usize = 5;
+const LISTED_PARTITIONS_MAX: usize = 5;
 /// Kafka creates this topic when transactions are first used.
 const TRANSACTIONS: &str = "__transaction_state";
 
@@ -39,8 +39,8 @@ impl Mirror {
     /// # Errors
     /// A request to either cluster fails.
     pub async fn plan(&mut self) -> Result<Plan, Error> {
-        let view = self.source.view().await?;
-        self.check_named(&view)?;
+        let view = self.source.fetch_metadata().await?;
+        self.check_requested_topics(&view)?;
         let mut plan = Plan::default();
         for (name, topic) in &view.topics {
             if !self.options.includes(name, topic.is_internal) {
@@ -78,16 +78,16 @@ impl Mirror {
                 for state in target
                     .partitions
                     .iter()
-                    .filter(|one| one.high_watermark > 0)
+                    .filter(|item| item.high_watermark > 0)
                 {
-                    let known = known.iter().find(|one| one.partition == state.partition);
-                    let known = known.and_then(|one| Positions::from_text(&one.metadata));
+                    let known = known.iter().find(|item| item.partition == state.partition);
+                    let known = known.and_then(|item| Positions::from_text(&item.metadata));
                     let number = state.partition;
                     match known {
                         None => {
                             found.push(format!("partition {number} cannot be copied: {NOT_A_COPY}"))
                         }
-                        Some(one) if ![0, topic.id].contains(&one.topic_id) && topic.id != 0 => {
+                        Some(item) if ![0, topic.id].contains(&item.topic_id) && topic.id != 0 => {
                             found.push(format!("partition {number} was recreated in the source: its new records will be appended after the old ones"));
                         }
                         Some(_) => {}
@@ -114,13 +114,13 @@ impl Mirror {
     /// Counts the groups that consume mirrored topics, and reports those that cannot be copied.
     async fn plan_groups(
         &mut self,
-        view: &View,
+        view: &SourceMetadata,
         differences: &mut Vec<String>,
     ) -> Result<usize, Error> {
         let admin = self.client.admin();
         let mut count = 0;
         for group in self.source.groups().await? {
-            if group.is_shared {
+            if group.is_share_group {
                 differences.push(share_group_note(&group.name));
                 continue;
             }
@@ -135,11 +135,11 @@ impl Mirror {
                 }
                 offsets => offsets?,
             };
-            let is_copied = offsets.iter().any(|one| {
-                let topic = view.topics.get(&one.topic);
-                topic.is_some_and(|topic| self.options.includes(&one.topic, topic.is_internal))
+            let is_copied = offsets.iter().any(|item| {
+                let topic = view.topics.get(&item.topic);
+                topic.is_some_and(|topic| self.options.includes(&item.topic, topic.is_internal))
             });
-            if !is_copied || is_checkpoints(&group, &offsets) {
+            if !is_copied || is_checkpoint_group(&group, &offsets) {
                 continue;
             }
             match admin.group_offsets(&group, &[]).await {
@@ -159,22 +159,22 @@ impl Mirror {
     /// Reports a topic that only the source compacts. Compaction and offset preservation need the
     /// same feature level.
     pub(crate) fn note_compaction(&mut self, name: &Arc<str>, source: &[settings::Setting]) {
-        let found = settings::not_compacted(source).filter(|_| !self.keeps_offsets);
+        let found = settings::not_compacted(source).filter(|_| !self.preserves_offsets);
         self.differences.add(name, found.into_iter().collect());
     }
 
     /// Reports a topic whose start offsets differ in the target.
     pub(crate) fn note_offsets(&mut self, name: &Arc<str>, firsts: &[(i32, i64)]) {
         let moved: Vec<_> = firsts.iter().filter(|(_, first)| *first > 0).collect();
-        if moved.is_empty() || self.keeps_offsets {
+        if moved.is_empty() || self.preserves_offsets {
             return;
         }
-        let named = moved.iter().take(NAMED_MAX);
+        let named = moved.iter().take(LISTED_PARTITIONS_MAX);
         let named = named
             .map(|(number, first)| format!("partition {number} begins with {first} in the source"));
         let named: Vec<_> = named.collect();
-        let more = match moved.len() > NAMED_MAX {
-            true => format!(", and {} more", moved.len() - NAMED_MAX),
+        let more = match moved.len() > LISTED_PARTITIONS_MAX {
+            true => format!(", and {} more", moved.len() - LISTED_PARTITIONS_MAX),
             false => String::new(),
         };
         self.reported_offset_shift = true;
@@ -186,14 +186,15 @@ impl Mirror {
     }
 
     /// Returns the advice on differing offsets, at most once.
-    pub(crate) fn offsets_advice(&mut self, view: &View) -> Option<String> {
-        let has_gaps = view.topics.contains_key(TRANSACTIONS) && !self.keeps_offsets;
+    pub(crate) fn offsets_advice(&mut self, view: &SourceMetadata) -> Option<String> {
+        let has_gaps = view.topics.contains_key(TRANSACTIONS) && !self.preserves_offsets;
         let reason = match (self.reported_offset_shift, has_gaps) {
             (false, false) => return None,
             (_, true) => "target offsets are lower after transactions and other gaps. ",
             (true, false) => "",
         };
-        (!std::mem::replace(&mut self.is_advised, true)).then(|| format!("{reason}{ADVICE}"))
+        (!std::mem::replace(&mut self.reported_offset_advice, true))
+            .then(|| format!("{reason}{ADVICE}"))
     }
 }
 

@@ -5,9 +5,9 @@
 /// offset commit's metadata.
 const RUNS_MAX: usize = 90;
 /// The prefix of the topic ID in the text form. Older mirrors wrote no ID.
-const ID: &str = "id:";
+const TOPIC_ID_PREFIX: &str = "id:";
 /// The marker for an offset-preserving copy in the text form.
-const KEEPS: &str = "keeps-offsets";
+const PRESERVES_OFFSETS_MARKER: &str = "keeps-offsets";
 
 /// The start of a range of offsets that is contiguous in both clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(crate) struct Positions {
     /// The source topic's ID; 0 if absent or unknown.
     pub(crate) topic_id: u128,
     /// Whether each record has the same offset in the source and the target.
-    pub(crate) keeps_offsets: bool,
+    pub(crate) preserves_offsets: bool,
 }
 
 impl Positions {
@@ -39,20 +39,20 @@ impl Positions {
             source: 0,
             target,
             topic_id,
-            keeps_offsets: false,
+            preserves_offsets: false,
         }
     }
 
     /// Creates an offset-preserving mapping for an empty partition.
-    pub(crate) fn keeping_offsets(topic_id: u128) -> Positions {
+    pub(crate) fn preserving_offsets(topic_id: u128) -> Positions {
         Positions {
-            keeps_offsets: true,
+            preserves_offsets: true,
             ..Positions::begin(topic_id, 0)
         }
     }
 
     /// Returns the source and target offsets of two copied records, newest first.
-    pub(crate) fn known(&self) -> impl Iterator<Item = (i64, i64)> {
+    pub(crate) fn sample_offsets(&self) -> impl Iterator<Item = (i64, i64)> {
         let ends = [self.runs.last(), self.runs.first()];
         ends.into_iter()
             .flatten()
@@ -60,19 +60,19 @@ impl Positions {
     }
 
     /// Whether anything was copied.
-    pub(crate) fn has_any(&self) -> bool {
+    pub(crate) fn has_copied_records(&self) -> bool {
         !self.runs.is_empty()
     }
 
     /// Records that this source offset was copied to the next target offset.
     pub(crate) fn copied(&mut self, source: i64) {
-        if self.keeps_offsets {
+        if self.preserves_offsets {
             // Keep the first and newest records, which are used to detect a recreated topic.
             self.runs.truncate(1);
             self.target = source;
         }
         let last = self.runs.last();
-        if self.keeps_offsets
+        if self.preserves_offsets
             || last
                 .is_none_or(|run| source - run.source != self.target - run.target || !run.is_exact)
         {
@@ -111,7 +111,7 @@ impl Positions {
     /// Translates a consumer's source offset to a target offset. A consumer that resumes there may
     /// receive records again, but never skips a record.
     pub(crate) fn target_offset_of(&self, source: i64) -> i64 {
-        if self.keeps_offsets {
+        if self.preserves_offsets {
             return source.min(self.target);
         }
         if source >= self.source {
@@ -139,9 +139,12 @@ impl Positions {
         };
         let mut parts = vec![format!("{}={}", self.source, self.target)];
         if self.topic_id != 0 {
-            parts.push(format!("{ID}{:x}", self.topic_id));
+            parts.push(format!("{TOPIC_ID_PREFIX}{:x}", self.topic_id));
         }
-        parts.extend(self.keeps_offsets.then(|| KEEPS.to_owned()));
+        parts.extend(
+            self.preserves_offsets
+                .then(|| PRESERVES_OFFSETS_MARKER.to_owned()),
+        );
         parts.extend(self.runs.iter().map(run));
         parts.join(" ")
     }
@@ -150,9 +153,11 @@ impl Positions {
     pub(crate) fn from_text(text: &str) -> Option<Positions> {
         let mut parts = text.split(' ').peekable();
         let next = parts.next();
-        let id = parts.next_if(|part| part.starts_with(ID));
-        let topic_id = id.map_or(Some(0), |id| u128::from_str_radix(&id[ID.len()..], 16).ok())?;
-        let keeps_offsets = parts.next_if_eq(&KEEPS).is_some();
+        let id = parts.next_if(|part| part.starts_with(TOPIC_ID_PREFIX));
+        let topic_id = id.map_or(Some(0), |id| {
+            u128::from_str_radix(&id[TOPIC_ID_PREFIX.len()..], 16).ok()
+        })?;
+        let keeps_offsets = parts.next_if_eq(&PRESERVES_OFFSETS_MARKER).is_some();
         let mut runs = next.into_iter().chain(parts).map(|part| {
             let at = part.find(['=', '~'])?;
             Some(Run {
@@ -166,7 +171,7 @@ impl Positions {
             runs: runs.collect::<Option<_>>()?,
             source: next.source,
             target: next.target,
-            keeps_offsets,
+            preserves_offsets: keeps_offsets,
             topic_id,
         })
     }
@@ -188,11 +193,11 @@ mod tests {
         );
         assert!(positions.to_text().len() <= 4096);
         for source in offsets[0] - 2..offsets[offsets.len() - 1] + 5 {
-            let true_one = offsets.partition_point(|&offset| offset < source) as i64;
+            let expected = offsets.partition_point(|&offset| offset < source) as i64;
             let found = positions.target_offset_of(source);
             match source >= exactly_from {
-                true => assert_eq!(found, true_one, "{source}"),
-                false => assert!((0..=true_one).contains(&found), "{source}"),
+                true => assert_eq!(found, expected, "{source}"),
+                false => assert!((0..=expected).contains(&found), "{source}"),
             }
         }
     }

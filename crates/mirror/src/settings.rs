@@ -46,17 +46,17 @@ pub(crate) struct Setting {
 
 impl Setting {
     fn is_relevant(&self) -> bool {
-        let asks_nothing = self.key == IN_SYNC && self.value == "1";
+        let is_default_min_isr = self.key == IN_SYNC && self.value == "1";
         ALWAYS_COPIED.contains(&self.key.as_str())
-            || self.origin != Origin::BuiltIn && !asks_nothing
+            || self.origin != Origin::BuiltIn && !is_default_min_isr
     }
 
     /// Whether applying this setting would alter the copied records.
-    fn is_harmful(&self) -> bool {
+    fn alters_records(&self) -> bool {
         self.key == TIMESTAMPS && self.value == LOG_APPEND_TIME
     }
 
-    fn not_kept_note(&self, reason: &str) -> String {
+    fn not_preserved_note(&self, reason: &str) -> String {
         format!("{}={} is not kept: {reason}", self.key, self.value)
     }
 
@@ -77,21 +77,22 @@ pub(crate) struct Differences(BTreeMap<String, Vec<Arc<str>>>);
 
 impl Differences {
     pub(crate) fn add(&mut self, topic: &Arc<str>, found: Vec<String>) {
-        for one in found {
-            self.0.entry(one).or_default().push(Arc::clone(topic));
+        for item in found {
+            self.0.entry(item).or_default().push(Arc::clone(topic));
         }
     }
 
     /// Removes all differences and returns one line of text for each.
     pub(crate) fn take(&mut self) -> Vec<String> {
         let found = std::mem::take(&mut self.0).into_iter();
-        let line =
-            |(what, topics): (String, Vec<Arc<str>>)| format!("{}: {what}", topics.join(", "));
+        let line = |(difference, topics): (String, Vec<Arc<str>>)| {
+            format!("{}: {difference}", topics.join(", "))
+        };
         found.map(line).collect()
     }
 }
 
-const HARMFUL: &str =
+const TIMESTAMP_TYPE_NOTE: &str =
     "copied records keep their original timestamps. Set it after the producers have migrated";
 
 /// Returns a valid target topic definition and notes on unsupported settings, without creating the
@@ -105,39 +106,39 @@ pub(crate) async fn plan(
     partitions: i32,
     source: &[Setting],
 ) -> Result<(NewTopic, Vec<String>), Error> {
-    let counting = source.iter().filter(|one| one.is_relevant());
-    let (harmful, kept): (Vec<_>, Vec<_>) = counting.partition(|one| one.is_harmful());
+    let relevant = source.iter().filter(|item| item.is_relevant());
+    let (harmful, preserved): (Vec<_>, Vec<_>) = relevant.partition(|item| item.alters_records());
     let mut notes: Vec<String> = harmful
         .iter()
-        .map(|one| one.not_kept_note(HARMFUL))
+        .map(|item| item.not_preserved_note(TIMESTAMP_TYPE_NOTE))
         .collect();
 
     let bare = NewTopic::new(name, partitions);
-    let add = |topic: NewTopic, one: &&Setting| topic.config(&one.key, &one.value);
-    let topic = kept.iter().fold(bare.clone(), add);
+    let add = |topic: NewTopic, item: &&Setting| topic.config(&item.key, &item.value);
+    let topic = preserved.iter().fold(bare.clone(), add);
     match admin.create_topic(topic.clone().validate_only(true)).await {
         Err(error) if error.reason() == Some(Reason::InvalidConfig) => {}
         checked => return checked.map(|_| (topic, notes)),
     }
     let mut topic = bare.clone();
-    for one in kept {
-        let alone = add(bare.clone(), &one).validate_only(true);
+    for item in preserved {
+        let alone = add(bare.clone(), &item).validate_only(true);
         match admin.create_topic(alone).await {
-            Ok(_) => topic = add(topic, &one),
-            Err(_) if one.key == MESSAGE_BYTES => {
+            Ok(_) => topic = add(topic, &item),
+            Err(_) if item.key == MESSAGE_BYTES => {
                 let accepts = async |bytes: usize| {
                     let alone = bare.clone().config(MESSAGE_BYTES, bytes.to_string());
                     let checked = admin.create_topic(alone.validate_only(true)).await;
                     is_valid(checked.map(drop))
                 };
-                let wanted = one.value.parse().unwrap_or(usize::MAX);
-                let most = largest(wanted, accepts).await?;
-                topic = topic.config(MESSAGE_BYTES, most.to_string());
-                notes.push(one.not_kept_note(&format!(
-                    "the target brokers accept at most {most} bytes (limits.message_bytes_max); larger records cannot be copied"
+                let wanted = item.value.parse().unwrap_or(usize::MAX);
+                let limit = largest(wanted, accepts).await?;
+                topic = topic.config(MESSAGE_BYTES, limit.to_string());
+                notes.push(item.not_preserved_note(&format!(
+                    "the target brokers accept at most {limit} bytes (limits.message_bytes_max); larger records cannot be copied"
                 )));
             }
-            Err(error) => notes.push(one.not_kept_note(&bare_message(&error))),
+            Err(error) => notes.push(item.not_preserved_note(&bare_message(&error))),
         }
     }
     Ok((topic, notes))
@@ -161,11 +162,11 @@ pub(crate) async fn create(
     let target = admin.describe_config(name).await?;
     let on_topic = |key: &String| {
         let mut source = source.iter();
-        source.any(|one| one.key == *key && one.origin == Origin::Topic)
+        source.any(|item| item.key == *key && item.origin == Origin::Topic)
     };
     let is_default = |key: &String| {
         let entry = target.iter().find(|entry| entry.key == *key);
-        entry.is_some_and(|one| one.value == one.default_value)
+        entry.is_some_and(|item| item.value == item.default_value)
     };
     let decides = |key: &String| ALWAYS_COPIED.contains(&key.as_str());
     let idle = set
@@ -189,21 +190,21 @@ pub(crate) async fn change(
     now: &[Setting],
 ) -> Result<Vec<String>, Error> {
     let mut notes = Vec::new();
-    for one in now {
-        let known = before.iter().find(|known| known.key == one.key);
-        let counts = one.is_relevant() || known.is_some_and(Setting::is_relevant);
-        if !counts || known.is_some_and(|known| known.value == one.value) {
+    for item in now {
+        let known = before.iter().find(|known| known.key == item.key);
+        let counts = item.is_relevant() || known.is_some_and(Setting::is_relevant);
+        if !counts || known.is_some_and(|known| known.value == item.value) {
             continue;
         }
-        if one.is_harmful() {
-            notes.push(one.not_kept_note(HARMFUL));
+        if item.alters_records() {
+            notes.push(item.not_preserved_note(TIMESTAMP_TYPE_NOTE));
             continue;
         }
-        let change = ConfigChange::set(&one.key, &one.value);
+        let change = ConfigChange::set(&item.key, &item.value);
         match admin.alter_config(name, &[change], false).await {
             Ok(_) => {}
             Err(error) if error.is_retriable() => return Err(error),
-            Err(error) => notes.push(one.not_kept_note(&bare_message(&error))),
+            Err(error) => notes.push(item.not_preserved_note(&bare_message(&error))),
         }
     }
     Ok(notes)
@@ -214,7 +215,7 @@ pub(crate) async fn change(
 pub(crate) fn not_compacted(source: &[Setting]) -> Option<String> {
     let Setting { key, value, .. } = source
         .iter()
-        .find(|one| one.key == CLEANUP && one.value.contains(COMPACT))?;
+        .find(|item| item.key == CLEANUP && item.value.contains(COMPACT))?;
     Some(format!(
         "{key}={value}: compaction is not enabled in the target yet, see `timberline cluster level`"
     ))
@@ -222,11 +223,11 @@ pub(crate) fn not_compacted(source: &[Setting]) -> Option<String> {
 
 /// Lists the settings that differ between a source topic and its copy.
 pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<String> {
-    let differs = |one: &Setting| {
-        let entry = target.iter().find(|entry| entry.key == one.key);
-        let Setting { key, value, .. } = one;
+    let differs = |item: &Setting| {
+        let entry = target.iter().find(|entry| entry.key == item.key);
+        let Setting { key, value, .. } = item;
         match entry {
-            Some(entry) if one.is_same(&entry.value) => None,
+            Some(entry) if item.is_same(&entry.value) => None,
             Some(entry) => Some(format!(
                 "{key} is {value} in the source and {} in the target",
                 entry.value
@@ -236,8 +237,8 @@ pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<Str
             )),
         }
     };
-    let counting = source.iter().filter(|one| one.is_relevant());
-    counting.filter_map(differs).collect()
+    let relevant = source.iter().filter(|item| item.is_relevant());
+    relevant.filter_map(differs).collect()
 }
 
 /// Returns the largest `max.message.bytes`, up to `wanted`, that the topic accepts.

@@ -16,8 +16,8 @@ use crate::identity::Comparison;
 use crate::partition::{Halt, NOT_A_COPY, Partition, Target, truncated_message};
 use crate::positions::Positions;
 use crate::settings::{self, MESSAGE_BYTES};
-use crate::source::{Topic, View};
-use crate::written::UncheckpointedRecords;
+use crate::source::{SourceMetadata, Topic};
+use crate::uncheckpointed::UncheckpointedRecords;
 use crate::{Error, Mirror};
 
 /// Timeout for reading a batch from the target.
@@ -39,12 +39,12 @@ const RECENT_CHECKPOINT_AGE: Duration = Duration::from_secs(600);
 
 impl Mirror {
     /// Creates topics that are new in the source and resumes existing copies.
-    pub(crate) async fn sync_topics(&mut self, view: &View) -> Result<(), Error> {
-        if !self.has_begun {
-            self.check_named(view)?;
+    pub(crate) async fn sync_topics(&mut self, view: &SourceMetadata) -> Result<(), Error> {
+        if !self.startup_checks_done {
+            self.check_requested_topics(view)?;
             self.await_stable_ends(&self.recently_copied().await?)
                 .await?;
-            self.has_begun = true;
+            self.startup_checks_done = true;
         }
         self.drop_stale_partitions(view).await?;
         let (mut is_any_new, mut is_away) = (false, false);
@@ -58,7 +58,7 @@ impl Mirror {
                 continue;
             }
             if !is_away {
-                match self.adopt(name, topic).await {
+                match self.start_topic(name, topic).await {
                     // Topics already being copied are unaffected.
                     Err(error) if error.is_retriable() => {
                         tracing::warn!(%name, %error, "could not start copying a topic; will retry");
@@ -78,21 +78,21 @@ impl Mirror {
             }
             for key in keys {
                 match self.partitions.contains_key(&key) || self.abandoned.contains_key(&key) {
-                    true => self.absent.remove(&key),
-                    false => self.absent.insert(key),
+                    true => self.not_started.remove(&key),
+                    false => self.not_started.insert(key),
                 };
             }
         }
-        if self.settings_since.elapsed() >= SETTINGS_INTERVAL {
+        if self.settings_fetched_at.elapsed() >= SETTINGS_INTERVAL {
             self.sync_settings(view).await?;
-            self.settings_since = Instant::now();
+            self.settings_fetched_at = Instant::now();
         }
         self.notes.extend(self.differences.take());
         if self.reported_offset_shift {
             let advice = self.offsets_advice(view);
             self.notes.extend(advice);
         }
-        let target = Target::new(&self.producer, &self.client, &self.store);
+        let target = Target::new(&self.producer, &self.client, &self.checkpoint_group);
         match is_any_new {
             true => checkpoint(&mut self.partitions, &target).await,
             false => Ok(()),
@@ -100,7 +100,7 @@ impl Mirror {
     }
 
     /// Applies source settings that changed since the last check.
-    async fn sync_settings(&mut self, view: &View) -> Result<(), Error> {
+    async fn sync_settings(&mut self, view: &SourceMetadata) -> Result<(), Error> {
         self.settings
             .retain(|name, _| view.topics.contains_key(name));
         let admin = self.client.admin();
@@ -118,7 +118,7 @@ impl Mirror {
     }
 
     /// Checks that the requested topics exist in the source.
-    pub(crate) fn check_named(&mut self, view: &View) -> Result<(), Error> {
+    pub(crate) fn check_requested_topics(&mut self, view: &SourceMetadata) -> Result<(), Error> {
         for pattern in &self.options.exclude {
             let mut names = view.topics.keys();
             if !names.any(|name| crate::options::matches_pattern(pattern, name)) {
@@ -138,22 +138,22 @@ impl Mirror {
 
     /// Drops the state of deleted, recreated and temporarily halted partitions. Those still in the
     /// source are then resumed.
-    async fn drop_stale_partitions(&mut self, view: &View) -> Result<(), Error> {
+    async fn drop_stale_partitions(&mut self, view: &SourceMetadata) -> Result<(), Error> {
         let is_in_source = |(name, number): &(Arc<str>, i32)| view.has(name, *number);
-        self.absent.retain(is_in_source);
+        self.not_started.retain(is_in_source);
         self.abandoned.retain(|key, _| is_in_source(key));
-        for one in self.partitions.values_mut() {
-            let id = view.topics.get(&one.topic).map_or(0, |topic| topic.id);
-            if id != 0 && id != one.positions.topic_id {
-                one.halted = Some(Halt::Temporary("the topic was recreated".to_owned()));
+        for item in self.partitions.values_mut() {
+            let id = view.topics.get(&item.topic).map_or(0, |topic| topic.id);
+            if id != 0 && id != item.positions.topic_id {
+                item.halted = Some(Halt::Temporary("the topic was recreated".to_owned()));
             }
         }
-        let (mut gone, mut restarted) = (Vec::new(), BTreeSet::new());
-        for (key, one) in &self.partitions {
+        let (mut deleted, mut restarted) = (Vec::new(), BTreeSet::new());
+        for (key, item) in &self.partitions {
             if !is_in_source(key) {
                 let since = self.missing.entry(Arc::clone(&key.0));
                 if since.or_insert_with(Instant::now).elapsed() >= DELETED_AFTER {
-                    gone.push(key.clone());
+                    deleted.push(key.clone());
                     let location = format!("{}/{}", key.0, key.1);
                     self.notes.push(format!(
                         "{location} was deleted in the source; its copy is kept"
@@ -162,16 +162,17 @@ impl Mirror {
                 continue;
             }
             self.missing.remove(&key.0);
-            if let (Some(Halt::Temporary(why)), true) = (&one.halted, one.has_outcome()) {
+            if let (Some(Halt::Temporary(why)), true) = (&item.halted, item.all_writes_completed())
+            {
                 tracing::warn!(topic = %key.0, partition = key.1, why, "restarting the copy of a partition");
-                gone.push(key.clone());
+                deleted.push(key.clone());
                 restarted.insert(key.0.to_string());
             }
         }
-        for key in gone {
-            if let Some(mut one) = self.partitions.remove(&key) {
-                self.notes.extend(one.take_notes());
-                self.retired_counts.add(&one);
+        for key in deleted {
+            if let Some(mut item) = self.partitions.remove(&key) {
+                self.notes.extend(item.take_notes());
+                self.retired_counts.add(&item);
             }
         }
         self.await_stable_ends(&restarted).await
@@ -179,7 +180,7 @@ impl Mirror {
 
     /// Ensures that the target topic exists and starts copying its available partitions. Returns
     /// whether copying started for any partition.
-    async fn adopt(&mut self, name: &Arc<str>, topic: &Topic) -> Result<bool, Error> {
+    async fn start_topic(&mut self, name: &Arc<str>, topic: &Topic) -> Result<bool, Error> {
         let count = topic.leaders.len() as i32;
         let mut target_topic = self.ensure_topic(name, topic).await?;
         target_topic
@@ -239,11 +240,13 @@ impl Mirror {
     ) -> Result<bool, Error> {
         let topic_id = topic.id;
         let stored = self.checkpoints(&[TopicSelection::all(&**name)]).await?;
-        let texts = stored.into_iter().map(|one| (one.partition, one.metadata));
+        let texts = stored
+            .into_iter()
+            .map(|item| (item.partition, item.metadata));
         let stored: HashMap<i32, String> = texts.collect();
         let value = |key: &str| {
-            let entry = target_topic.config.iter().find(|one| one.key == key);
-            entry.map(|one| one.value.as_str())
+            let entry = target_topic.config.iter().find(|item| item.key == key);
+            entry.map(|item| item.value.as_str())
         };
         let has_times = value("message.timestamp.type") != Some("LogAppendTime");
         let bytes_max = value(MESSAGE_BYTES).and_then(|value| value.parse().ok());
@@ -258,7 +261,9 @@ impl Mirror {
             let end = state.high_watermark;
             let mut positions = match known {
                 Some(positions) => positions,
-                None if end == 0 && self.keeps_offsets => Positions::keeping_offsets(topic_id),
+                None if end == 0 && self.preserves_offsets => {
+                    Positions::preserving_offsets(topic_id)
+                }
                 None if end == 0 => Positions::begin(topic_id, 0),
                 None => {
                     let reason = format!("{name}/{} is not copied: {NOT_A_COPY}", state.partition);
@@ -268,14 +273,14 @@ impl Mirror {
                 }
             };
             let mut is_other = ![0, topic_id].contains(&positions.topic_id) && topic_id != 0;
-            if topic_id == 0 && positions.has_any() {
+            if topic_id == 0 && positions.has_copied_records() {
                 let leader = topic.leaders[state.partition as usize];
                 let location = (name, state.partition, leader);
                 let range = state.log_start_offset..end;
                 match self.identify(location, &positions, range).await? {
                     Comparison::Same => {}
-                    Comparison::Other => is_other = true,
-                    Comparison::Shorter => {
+                    Comparison::Recreated => is_other = true,
+                    Comparison::Truncated => {
                         let reason = truncated_message(positions.source);
                         let reason = format!(
                             "{name}/{} is no longer being copied: {reason}",
@@ -295,7 +300,7 @@ impl Mirror {
                 positions = Positions::begin(topic_id, end);
             }
             positions.topic_id = topic_id;
-            if positions.keeps_offsets && end < positions.target {
+            if positions.preserves_offsets && end < positions.target {
                 // The target partition was truncated.
                 (positions.source, positions.target) = (end, end);
             }
@@ -324,7 +329,12 @@ impl Mirror {
         &self,
         wanted: &[TopicSelection],
     ) -> Result<Vec<CommittedOffset>, Error> {
-        match self.client.admin().group_offsets(&self.store, wanted).await {
+        match self
+            .client
+            .admin()
+            .group_offsets(&self.checkpoint_group, wanted)
+            .await
+        {
             // No checkpoint has been stored yet.
             Err(error) if error.reason() == Some(Reason::UnknownGroup) => Ok(Vec::new()),
             found => Ok(found?),
@@ -341,11 +351,11 @@ impl Mirror {
         let mut recent = self.checkpoints(&[]).await?;
         // Skip deleted topics, which have no name, and unselected topics, which may already have
         // their own producers.
-        recent.retain(|one| {
-            let takes = !one.topic.is_empty() && self.options.includes(&one.topic, false);
-            takes && one.committed_at_ms >= Some(recent_ms)
+        recent.retain(|item| {
+            let takes = !item.topic.is_empty() && self.options.includes(&item.topic, false);
+            takes && item.committed_at_ms >= Some(recent_ms)
         });
-        Ok(recent.into_iter().map(|one| one.topic).collect())
+        Ok(recent.into_iter().map(|item| item.topic).collect())
     }
 
     /// Waits until these topics do not grow any more.
@@ -359,8 +369,8 @@ impl Mirror {
             let states = responses
                 .into_iter()
                 .flatten()
-                .flat_map(|one| one.partitions);
-            let now: Vec<_> = states.map(|one| one.high_watermark).collect();
+                .flat_map(|item| item.partitions);
+            let now: Vec<_> = states.map(|item| item.high_watermark).collect();
             if now == ends || self.stop.load(Ordering::Relaxed) {
                 break;
             }

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::metrics::Metrics;
 use crate::partition::{Outcome, Partition, Permit};
-use crate::trace::Way;
+use crate::trace::BatchTrace;
 
 /// A produce response queued for a stream.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ pub(crate) struct Ticket {
     /// The record count. `None` for internal writes, which client metrics exclude.
     records: Option<u64>,
     started: Instant,
-    trace: Way,
+    trace: BatchTrace,
 }
 
 impl Ticket {
@@ -110,7 +110,7 @@ impl Ticket {
             bytes,
             records: Some(records),
             started: Instant::now(),
-            trace: Way::default(),
+            trace: BatchTrace::default(),
         }
     }
 
@@ -127,7 +127,7 @@ impl Ticket {
             bytes,
             records: Some(records),
             started: Instant::now(),
-            trace: Way::default(),
+            trace: BatchTrace::default(),
         }
     }
 
@@ -144,13 +144,13 @@ impl Ticket {
     }
 
     /// Attaches the batch's trace.
-    pub(crate) fn traced(mut self, trace: Way) -> Ticket {
+    pub(crate) fn traced(mut self, trace: BatchTrace) -> Ticket {
         self.trace = trace;
         self
     }
 
     /// The batch's trace.
-    pub(crate) fn trace_mut(&mut self) -> &mut Way {
+    pub(crate) fn trace_mut(&mut self) -> &mut BatchTrace {
         &mut self.trace
     }
 
@@ -188,7 +188,7 @@ impl Ticket {
 
     fn deliver(self, outcome: Outcome) -> Option<Arc<AckSink>> {
         let (topic, partition) = (self.partition().topic, self.partition().number);
-        self.trace.answered(&outcome);
+        self.trace.acknowledged(&outcome);
         match self.to {
             Recipient::Stream {
                 sink,

@@ -80,7 +80,7 @@ impl OwnHost {
             if let Ok(Ok(found)) = tokio::time::timeout(LOOKUP_TIMEOUT, found).await {
                 seeds.push(
                     found
-                        .filter(|one| one.is_ipv4() || address.is_ipv6())
+                        .filter(|candidate| candidate.is_ipv4() || address.is_ipv6())
                         .collect(),
                 );
             }
@@ -107,15 +107,15 @@ impl OwnHost {
             return std::future::pending().await;
         };
         let found = async || OwnHost::find(config).await.ok().and_then(OwnHost::ip);
-        let mut had_it = true;
+        let mut had_address = true;
         let mut looked_up = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let has_it = !is_lost(own);
-            if std::mem::replace(&mut had_it, has_it) && !has_it {
+            let has_address = !is_lost(own);
+            if std::mem::replace(&mut had_address, has_address) && !has_address {
                 tracing::warn!(address = %own, "this host has lost the address that it advertises");
             }
-            let works = has_it && !is_unreached();
+            let works = has_address && !is_unreached();
             if works && looked_up.elapsed() < LOOKUP_INTERVAL {
                 continue;
             }
@@ -208,18 +208,20 @@ fn choose_address(
         let routed = addresses
             .iter()
             .filter_map(|to| Some((*to, source_for(*to)?)));
-        let (here, elsewhere): (Vec<_>, Vec<_>) = routed.partition(|(to, from)| to.ip() == *from);
+        let (local_addresses, elsewhere): (Vec<_>, Vec<_>) =
+            routed.partition(|(to, from)| to.ip() == *from);
         // A name that also resolves to other hosts may include an address that every host has, such
         // as that of Docker's bridge.
         if elsewhere.is_empty() {
             own.extend(
-                here.iter()
+                local_addresses
+                    .iter()
                     .filter(|(to, _)| to.port() == port)
                     .map(|(_, from)| *from),
             );
-            sources.extend(here.iter().map(|(_, from)| (false, *from)));
+            sources.extend(local_addresses.iter().map(|(_, from)| (false, *from)));
         } else {
-            of_every_host.extend(here.iter().map(|(_, from)| *from));
+            of_every_host.extend(local_addresses.iter().map(|(_, from)| *from));
         }
         sources.extend(elsewhere.iter().map(|(_, from)| (true, *from)));
     }
@@ -291,7 +293,7 @@ fn gateways(routes: &str) -> Vec<IpAddr> {
         let field = line.split_whitespace().nth(2)?;
         let bytes = u32::from_str_radix(field, 16)
             .ok()
-            .filter(|one| *one != 0)?;
+            .filter(|candidate| *candidate != 0)?;
         Some(Ipv4Addr::from(bytes.swap_bytes()).into())
     };
     routes.lines().skip(1).filter_map(gateway).collect()
@@ -302,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_seed_at_an_address_and_port_of_its_own_is_the_broker() {
+    fn a_seed_matching_the_local_address_and_port_is_this_broker() {
         let seeds = ["10.0.0.1:7072", "10.0.0.2:7072", "10.0.0.2:7172"];
         let seeds = seeds.map(|seed| vec![seed.parse().unwrap()]);
         let own: IpAddr = "10.0.0.2".parse().unwrap();
@@ -390,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_broker_of_a_cluster_names_its_host_or_does_not_start() {
+    async fn a_clustered_broker_does_not_start_without_an_address_to_advertise() {
         let mut config = BrokerConfig::default();
         config.listen.peer = "0.0.0.0:7072".parse().unwrap();
         assert_eq!(OwnHost::find(&config).await.unwrap().ip(), None, "alone");
@@ -402,7 +404,7 @@ mod tests {
         config.listen.peer_advertise.clear();
         // An IPv4 listener has no IPv6 address.
         config.cluster.seeds.0 = vec!["[::1]:7072".to_owned()];
-        let refused = OwnHost::find(&config).await.unwrap_err().to_string();
-        assert!(refused.contains("listen.peer_advertise"), "{refused}");
+        let rejected = OwnHost::find(&config).await.unwrap_err().to_string();
+        assert!(rejected.contains("listen.peer_advertise"), "{rejected}");
     }
 }

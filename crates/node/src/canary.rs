@@ -25,7 +25,7 @@ const CONFIG: [(&str, &str); 3] = [
 ];
 
 /// Internal RPC that makes the controller create the canary topic or add partitions to it.
-pub(crate) const MAKE: &str = "internal.MakeCanary";
+pub(crate) const CREATE_CANARY: &str = "internal.MakeCanary";
 
 /// The canary's access to its topic and metrics.
 #[derive(Clone)]
@@ -95,8 +95,8 @@ impl CanaryTopic {
     }
 
     /// Drops the metrics of a removed broker.
-    pub fn forget(&self, broker: i32) {
-        self.0.metrics.forget_canary(broker);
+    pub fn remove_metrics(&self, broker: i32) {
+        self.0.metrics.remove_canary(broker);
     }
 }
 
@@ -115,9 +115,9 @@ async fn ensure(core: &Core) -> Result<(), ApiError> {
         return Ok(());
     }
     if core.metadata.is_controller() {
-        return make(core).await;
+        return create_or_grow(core).await;
     }
-    let made = core.to_controller(MAKE, Bytes::new());
+    let made = core.to_controller(CREATE_CANARY, Bytes::new());
     made.await.map(drop)
 }
 
@@ -125,7 +125,7 @@ async fn ensure(core: &Core) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// The metadata change failed.
-pub(crate) async fn make(core: &Core) -> Result<(), ApiError> {
+pub(crate) async fn create_or_grow(core: &Core) -> Result<(), ApiError> {
     let live = core.cluster.live_brokers();
     let config = CONFIG.map(|(key, value)| (key.to_owned(), value.to_owned()));
     let config = HashMap::from(config);
@@ -170,9 +170,9 @@ fn home(table: &Table, broker: i32) -> Option<(Uuid, i32)> {
 
 fn preferred(topic: &Topic, broker: i32) -> Option<i32> {
     let mut numbered = topic.numbered();
-    let mine = numbered.find(|(_, partition)| {
+    let home_partition = numbered.find(|(_, partition)| {
         let first = partition.replicas.first();
         first.is_some_and(|replica| replica.broker == broker)
     });
-    mine.map(|(number, _)| number)
+    home_partition.map(|(number, _)| number)
 }

@@ -22,18 +22,18 @@ pub struct ConnectedClient {
 }
 
 /// Truncates a client-supplied string and removes control characters.
-pub(crate) fn shown(text: &str) -> String {
-    let shown = text.chars().filter(|one| !one.is_control());
-    shown.take(TEXT_MAX).collect()
+pub(crate) fn sanitize(text: &str) -> String {
+    let visible = text.chars().filter(|item| !item.is_control());
+    visible.take(TEXT_MAX).collect()
 }
 
 impl ConnectedClient {
     fn bounded(self) -> ConnectedClient {
         ConnectedClient {
-            client_id: shown(&self.client_id),
-            software: shown(&self.software),
-            version: shown(&self.version),
-            host: shown(&self.host),
+            client_id: sanitize(&self.client_id),
+            software: sanitize(&self.software),
+            version: sanitize(&self.version),
+            host: sanitize(&self.host),
         }
     }
 }
@@ -64,10 +64,10 @@ impl ConnectedClients {
         all.keys().any(|client| client.client_id == client_id)
     }
 
-    /// The first `most` clients with their connection counts, and the total number of clients.
-    pub(crate) fn first(&self, most: usize) -> (Vec<(ConnectedClient, usize)>, usize) {
+    /// The first `limit` clients with their connection counts, and the total number of clients.
+    pub(crate) fn first(&self, limit: usize) -> (Vec<(ConnectedClient, usize)>, usize) {
         let all = self.0.lock();
-        let first = all.iter().take(most);
+        let first = all.iter().take(limit);
         let first = first.map(|(client, count)| (client.clone(), *count));
         (first.collect(), all.len())
     }
@@ -90,22 +90,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_of_a_client_are_one_line_and_gone_with_the_last() {
+    fn a_client_is_listed_once_until_its_last_connection_closes() {
         let all = Arc::new(ConnectedClients::default());
         let named = |id: &str| ConnectedClient {
             client_id: id.to_owned(),
             ..ConnectedClient::default()
         };
         let held = ["a", "a", "b\u{1b}[2J"].map(|id| all.count(named(id)));
-        let shown = |most| {
-            let (first, count) = all.first(most);
-            let first = first.into_iter().map(|(one, count)| (one.client_id, count));
+        let visible = |limit| {
+            let (first, count) = all.first(limit);
+            let first = first
+                .into_iter()
+                .map(|(item, count)| (item.client_id, count));
             (first.collect::<Vec<_>>(), count)
         };
         let b = "b[2J".to_owned();
-        assert_eq!(shown(9), (vec![("a".to_owned(), 2), (b, 1)], 2));
-        assert_eq!(shown(1).0.len(), 1);
+        assert_eq!(visible(9), (vec![("a".to_owned(), 2), (b, 1)], 2));
+        assert_eq!(visible(1).0.len(), 1);
         drop(held);
-        assert_eq!(shown(9), (Vec::new(), 0));
+        assert_eq!(visible(9), (Vec::new(), 0));
     }
 }

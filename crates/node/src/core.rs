@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use crate::access::AccessControl;
 use crate::clock::Clock;
-use crate::cluster::transfer::Sends;
+use crate::cluster::transfer::OutgoingSnapshots;
 use crate::config::BrokerConfig;
 use crate::connected::ConnectedClients;
 use crate::damage::Damage;
@@ -37,7 +37,7 @@ const RETRY_DAMAGED: Duration = Duration::from_millis(100);
 const CONTROLLER_GRACE: Duration = Duration::from_secs(5);
 
 /// Maximum concurrent forwarded long polls.
-pub(crate) const POLLS_ELSEWHERE_MAX: usize = 64;
+pub(crate) const FORWARDED_POLLS_MAX: usize = 64;
 
 /// The status message of a broker that no peer connects to.
 pub(crate) const UNREACHED: &str = "this broker reaches other brokers, but none of them connects to it: see listen.peer_advertise, and this host's firewall";
@@ -68,13 +68,13 @@ pub(crate) struct Core {
     /// Whether peers respond to this broker but none of them connects to it.
     pub(crate) is_unreached: AtomicBool,
     /// The time of the last attempt to raise the feature level for groups.
-    pub(crate) level_tried: tokio::sync::Mutex<Option<tokio::time::Instant>>,
+    pub(crate) level_attempted_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// Damaged replicas.
     pub(crate) damage: Damage,
     /// Permits for forwarded long polls, each of which occupies a shared peer stream.
-    pub(crate) polls_elsewhere: Semaphore,
+    pub(crate) forwarded_polls: Semaphore,
     /// Outgoing snapshot transfers.
-    pub(crate) sends: Sends,
+    pub(crate) outgoing_snapshots: OutgoingSnapshots,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) tracing: Tracing,
@@ -101,8 +101,12 @@ impl Core {
     ///
     /// # Errors
     /// `UNKNOWN_PARTITION`, `UNKNOWN_TOPIC`, `NOT_LEADER`, `NO_LEADER`.
-    pub(crate) fn led(&self, topic: &TopicHandle, number: i32) -> Result<Arc<Partition>, ApiError> {
-        match topic.hosted_here(number) {
+    pub(crate) fn led_partition(
+        &self,
+        topic: &TopicHandle,
+        number: i32,
+    ) -> Result<Arc<Partition>, ApiError> {
+        match topic.local_partition(number) {
             Some(partition) => {
                 self.check_led(&partition)?;
                 Ok(partition)
@@ -114,17 +118,20 @@ impl Core {
         }
     }
 
-    /// Like [`Core::led`], but for reads. Committed records remain readable from a read-only data
-    /// directory or log as long as no other broker is the leader.
+    /// Like [`Core::led_partition`], but for reads. Committed records remain readable from a
+    /// read-only data directory or log as long as no other broker is the leader.
     ///
     /// # Errors
-    /// Same as [`Core::led`].
+    /// Same as [`Core::led_partition`].
     pub(crate) fn readable(
         &self,
         topic: &TopicHandle,
         number: i32,
     ) -> Result<Arc<Partition>, ApiError> {
-        match (self.led(topic, number), topic.hosted_here(number)) {
+        match (
+            self.led_partition(topic, number),
+            topic.local_partition(number),
+        ) {
             (Err(error), Some(partition)) if error.reason == Some(Reason::StoragePoisoned) => {
                 partition.check_open()?;
                 Ok(partition)
@@ -134,7 +141,11 @@ impl Core {
     }
 
     /// Turns a damage error into a retriable one if another replica may have the data.
-    pub(crate) fn damage_first(&self, partition: &Partition, error: ApiError) -> ApiError {
+    pub(crate) fn retriable_if_repairable(
+        &self,
+        partition: &Partition,
+        error: ApiError,
+    ) -> ApiError {
         if error.reason != Some(Reason::DataDamaged) {
             return error;
         }
@@ -147,14 +158,14 @@ impl Core {
         if !(has_others && self.damage.expects_repair(partition.replica)) {
             return error;
         }
-        let why = "the record is damaged in the leader's replica and is being fetched from another replica";
-        ApiError::new(Reason::NoLeader, why).with_retry_after(RETRY_DAMAGED)
+        let message = "the record is damaged in the leader's replica and is being fetched from another replica";
+        ApiError::new(Reason::NoLeader, message).with_retry_after(RETRY_DAMAGED)
     }
 
     /// Checks that consumers may keep reading the partition from this broker.
     ///
     /// # Errors
-    /// Same as [`Core::led`].
+    /// Same as [`Core::led_partition`].
     pub(crate) fn check_readable(&self, partition: &Partition) -> Result<(), ApiError> {
         match self.check_led(partition) {
             Err(error) if error.reason == Some(Reason::StoragePoisoned) => Ok(()),
@@ -165,40 +176,40 @@ impl Core {
     fn check_led(&self, partition: &Partition) -> Result<(), ApiError> {
         let led = self.cluster.check_leads(partition);
         led.map_err(|error| match partition.read_only() {
-            Some(why) if error.reason == Some(Reason::NoLeader) => {
-                ApiError::new(Reason::StoragePoisoned, why.clone())
+            Some(message) if error.reason == Some(Reason::NoLeader) => {
+                ApiError::new(Reason::StoragePoisoned, message.clone())
             }
-            _ => self.poisoned_first(error),
+            _ => self.prefer_storage_error(error),
         })
     }
 
     /// Replaces `NO_LEADER` with `STORAGE_POISONED` if local storage has failed, because an
     /// election would not help.
-    pub(crate) fn poisoned_first(&self, error: ApiError) -> ApiError {
+    pub(crate) fn prefer_storage_error(&self, error: ApiError) -> ApiError {
         match self.store.poisoned() {
-            Some(why) if error.reason == Some(Reason::NoLeader) => {
-                ApiError::new(Reason::StoragePoisoned, why)
+            Some(message) if error.reason == Some(Reason::NoLeader) => {
+                ApiError::new(Reason::StoragePoisoned, message)
             }
             _ => error,
         }
     }
 
     /// Whether a partition has a leader, or enough live replicas to elect one.
-    pub(crate) fn can_be_led(&self, topic: &str, number: i32) -> bool {
+    pub(crate) fn can_elect_leader(&self, topic: &str, number: i32) -> bool {
         let live = self.cluster.live_brokers();
         let table = self.metadata.table();
         let partition = table
             .topic_named(topic)
             .and_then(|topic| topic.partition(number));
         partition.is_some_and(|partition| {
-            let there = partition.replicas.iter().filter(|one| !one.lost);
-            let there = there.filter(|one| live.contains(&one.broker));
-            there.count() * 2 > partition.replicas.len()
+            let remaining = partition.replicas.iter().filter(|replica| !replica.lost);
+            let remaining = remaining.filter(|replica| live.contains(&replica.broker));
+            remaining.count() * 2 > partition.replicas.len()
         })
     }
 
     /// Waits, up to a timeout, until this broker knows a leader for every partition of a topic.
-    pub(crate) async fn all_led(&self, topic: Uuid) {
+    pub(crate) async fn wait_for_leaders(&self, topic: Uuid) {
         let mut changes = self.cluster.changes();
         let all = changes.wait_for(|_| {
             let table = self.metadata.table();
@@ -239,7 +250,7 @@ impl Core {
         match self.lifecycle.phase() {
             Phase::Starting => Some("starting".to_owned()),
             Phase::Serving => match self.store.poisoned() {
-                Some(why) => Some(format!("read-only until a restart: {why}")),
+                Some(message) => Some(format!("read-only until a restart: {message}")),
                 None => self.not_ready_while_serving(),
             },
             Phase::HandingOver | Phase::Draining | Phase::Stopped => Some("draining".to_owned()),

@@ -13,15 +13,15 @@ use uuid::Uuid;
 /// How long readers get a retriable error while a repair is pending.
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Backoff after a failed repair, doubled each time.
-const TRY_AGAIN: Duration = Duration::from_secs(1);
-const TRY_AGAIN_MAX: Duration = Duration::from_secs(60);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// How long a damage report stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(5);
 
 /// Known replica damage, with at most one entry per replica.
 #[derive(Default)]
 pub(crate) struct Damage {
-    here: Mutex<HashMap<ReplicaId, LocalDamage>>,
+    local: Mutex<HashMap<ReplicaId, LocalDamage>>,
     detected: Notify,
     reported: Mutex<BTreeMap<(Uuid, i32, i32), Instant>>,
 }
@@ -30,8 +30,8 @@ struct LocalDamage {
     since: Instant,
     /// No peer could supply the missing data.
     repair_failed: bool,
-    try_at: Instant,
-    pause: Duration,
+    retry_at: Instant,
+    backoff: Duration,
 }
 
 impl LocalDamage {
@@ -40,8 +40,8 @@ impl LocalDamage {
         LocalDamage {
             since: now,
             repair_failed: false,
-            try_at: now,
-            pause: TRY_AGAIN,
+            retry_at: now,
+            backoff: RETRY_BACKOFF,
         }
     }
 }
@@ -49,7 +49,7 @@ impl LocalDamage {
 impl Damage {
     /// Records damage in a local replica.
     pub(crate) fn record(&self, replica: ReplicaId) {
-        self.here
+        self.local
             .lock()
             .entry(replica)
             .or_insert_with(LocalDamage::new);
@@ -59,8 +59,9 @@ impl Damage {
     /// Records damage and returns whether a repair can be expected soon.
     pub(crate) fn expects_repair(&self, replica: ReplicaId) -> bool {
         self.record(replica);
-        let here = self.here.lock();
-        here.get(&replica)
+        let local = self.local.lock();
+        local
+            .get(&replica)
             .is_some_and(|damage| !damage.repair_failed && damage.since.elapsed() < REPAIR_WAIT_MAX)
     }
 
@@ -70,34 +71,34 @@ impl Damage {
     }
 
     pub(crate) fn has(&self, replica: ReplicaId) -> bool {
-        self.here.lock().contains_key(&replica)
+        self.local.lock().contains_key(&replica)
     }
 
     /// Whether a repair attempt is due.
     pub(crate) fn is_due(&self, replica: ReplicaId) -> bool {
-        let mut here = self.here.lock();
-        let damage = here.entry(replica).or_insert_with(LocalDamage::new);
-        damage.try_at <= Instant::now()
+        let mut local = self.local.lock();
+        let damage = local.entry(replica).or_insert_with(LocalDamage::new);
+        damage.retry_at <= Instant::now()
     }
 
     pub(crate) fn mark_repaired(&self, replica: ReplicaId) {
-        self.here.lock().remove(&replica);
+        self.local.lock().remove(&replica);
     }
 
     /// Postpones the repair because no peer is available.
     pub(crate) fn postpone(&self, replica: ReplicaId) {
-        let mut here = self.here.lock();
-        let damage = here.entry(replica).or_insert_with(LocalDamage::new);
-        damage.try_at = Instant::now() + TRY_AGAIN;
+        let mut local = self.local.lock();
+        let damage = local.entry(replica).or_insert_with(LocalDamage::new);
+        damage.retry_at = Instant::now() + RETRY_BACKOFF;
     }
 
     pub(crate) fn mark_repair_failed(&self, replica: ReplicaId, why: &str) {
-        let mut here = self.here.lock();
-        let damage = here.entry(replica).or_insert_with(LocalDamage::new);
+        let mut local = self.local.lock();
+        let damage = local.entry(replica).or_insert_with(LocalDamage::new);
         damage.repair_failed = true;
-        tracing::warn!(%replica, why, again_in = ?damage.pause, "a damaged replica cannot be repaired now");
-        damage.try_at = Instant::now() + damage.pause;
-        damage.pause = (damage.pause * 2).min(TRY_AGAIN_MAX);
+        tracing::warn!(%replica, why, again_in = ?damage.backoff, "a damaged replica cannot be repaired now");
+        damage.retry_at = Instant::now() + damage.backoff;
+        damage.backoff = (damage.backoff * 2).min(RETRY_BACKOFF_MAX);
     }
 
     /// Records a broker's damage report on the controller.

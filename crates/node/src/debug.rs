@@ -40,7 +40,7 @@ impl LogTail {
 
 impl io::Write for LogTail {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        keep(&mut LOG.lock(), bytes);
+        append_bounded(&mut LOG.lock(), bytes);
         Ok(bytes.len())
     }
 
@@ -51,7 +51,7 @@ impl io::Write for LogTail {
 
 /// Appends log output. Evicts old lines first, because exceeding the capacity once would double the
 /// queue's memory permanently.
-fn keep(log: &mut VecDeque<u8>, bytes: &[u8]) {
+fn append_bounded(log: &mut VecDeque<u8>, bytes: &[u8]) {
     if bytes.len() > LOG_BYTES_MAX {
         return;
     }
@@ -73,7 +73,7 @@ pub(crate) async fn replicas(core: &Core) -> String {
     let metadata = core.cluster.hosted(METADATA.0, METADATA.1);
     let topics = core.directory.topics();
     let hosted = topics.iter().flat_map(|topic| {
-        let without = |partition: &Arc<Partition>| partition.lead().leader.is_none();
+        let without = |partition: &Arc<Partition>| partition.leader_state().leader.is_none();
         let partitions = topic.hosted().into_iter().filter(without);
         partitions.map(|partition| (topic.name.as_str(), partition))
     });
@@ -86,7 +86,12 @@ pub(crate) async fn replicas(core: &Core) -> String {
             "{name}/{number} replica {replica} {:?}",
             log.hard_state()
         );
-        let _ = write!(text, " {:?} {:?}", log.durability(), partition.lead());
+        let _ = write!(
+            text,
+            " {:?} {:?}",
+            log.durability(),
+            partition.leader_state()
+        );
         let _ = match view(core, replica).await {
             Some(view) => writeln!(text, " {view:?}"),
             None => writeln!(text, " is not participating"),
@@ -134,22 +139,22 @@ mod tests {
         let mut log = VecDeque::new();
         let line = format!("{}\n", "x".repeat(999));
         for n in 0..1000 {
-            keep(&mut log, format!("{n:04}{}", &line[4..]).as_bytes());
+            append_bounded(&mut log, format!("{n:04}{}", &line[4..]).as_bytes());
         }
         assert!(log.len() <= LOG_BYTES_MAX && log.len() > LOG_BYTES_MAX - 1000);
         let text = String::from_utf8(log.iter().copied().collect()).unwrap();
         assert!(text.lines().all(|line| line.len() == 999));
         assert!(text.lines().last().unwrap().starts_with("0999"));
         // A line longer than the whole buffer is dropped.
-        keep(&mut log, &[b'y'; 2 * LOG_BYTES_MAX]);
+        append_bounded(&mut log, &[b'y'; 2 * LOG_BYTES_MAX]);
         assert_eq!((log.len(), log.capacity()), (text.len(), LOG_BYTES_MAX));
     }
 
     #[test]
-    fn the_configuration_can_be_read_again_and_keeps_its_secrets() {
-        let mut telling = BrokerConfig::default();
-        telling.telemetry.otlp_endpoint = "http://me:hush@collector:4317".to_owned();
-        let text = config(&telling);
+    fn the_configuration_round_trips_and_secrets_are_redacted() {
+        let mut with_secrets = BrokerConfig::default();
+        with_secrets.telemetry.otlp_endpoint = "http://me:hush@collector:4317".to_owned();
+        let text = config(&with_secrets);
         assert!(text.contains("broker.id = 1\n"), "{text}");
         assert!(
             text.contains("\"http://(redacted)@collector:4317\""),

@@ -35,7 +35,7 @@ use timberline_state::metadata::table::{Rejected, Table, id_bytes};
 /// A file that every data directory contains.
 const IDENTITY: &str = "identity";
 /// Timeout for the group commit.
-const SYNC_WITHIN: Duration = Duration::from_secs(60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of the metadata replica in one data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,7 +109,7 @@ pub struct Recovered {
 /// [`Error::Storage`] if the directory is in use or cannot be opened; [`Error::Metadata`] if it
 /// belongs to no cluster.
 pub fn inspect(disk: Arc<dyn Disk>, dir: &Path) -> Result<MetadataReplica, Error> {
-    Ok(Opened::new(disk, dir)?.describe())
+    Ok(OpenDirectory::new(disk, dir)?.describe())
 }
 
 /// Makes this directory's metadata authoritative and abandons the directories of the `lost`
@@ -124,7 +124,7 @@ pub fn force_recover(
     lost: &[i32],
     dry_run: bool,
 ) -> Result<Recovered, Error> {
-    let opened = Opened::new(disk, dir)?;
+    let opened = OpenDirectory::new(disk, dir)?;
     let plan = opened.plan(lost)?;
     if !dry_run {
         opened.write(&plan)?;
@@ -132,13 +132,13 @@ pub fn force_recover(
     Ok(plan.summary)
 }
 
-fn refused(why: impl Into<String>) -> Error {
-    Error::Refused(why.into())
+fn rejected(reason: impl Into<String>) -> Error {
+    Error::Refused(reason.into())
 }
 
 /// An open data directory and the cluster metadata built from its whole metadata log, including
 /// possibly uncommitted entries.
-struct Opened {
+struct OpenDirectory {
     store: Store,
     log: Arc<Log>,
     commit_index: u64,
@@ -153,8 +153,8 @@ struct Plan {
     sole: Member,
 }
 
-impl Opened {
-    fn new(disk: Arc<dyn Disk>, dir: &Path) -> Result<Opened, Error> {
+impl OpenDirectory {
+    fn new(disk: Arc<dyn Disk>, dir: &Path) -> Result<OpenDirectory, Error> {
         let entries = disk.list(dir).unwrap_or_default();
         // Opening would initialize a new data directory.
         if entries.iter().all(|entry| entry.name != IDENTITY) {
@@ -177,7 +177,7 @@ impl Opened {
         let entry = ConfigEntry::decode(&payload);
         let entry = entry.map_err(|error| Error::Metadata(error.to_string()))?;
         let table = replay(&log)?;
-        Ok(Opened {
+        Ok(OpenDirectory {
             store: opened.store,
             log,
             commit_index,
@@ -192,9 +192,11 @@ impl Opened {
         let brokers = self.table.brokers();
         let votes = |id: i32| {
             let groups = [&self.membership.voters, &self.membership.outgoing];
-            groups.into_iter().flatten().any(|one| one.broker == id)
+            groups.into_iter().flatten().any(|entry| entry.broker == id)
         };
-        let mine = brokers.iter().find(|(_, one)| one.directory == directory);
+        let own_broker = brokers
+            .iter()
+            .find(|(_, entry)| entry.directory == directory);
         let known = brokers.iter().map(|(&id, broker)| KnownBroker {
             id,
             rack: broker.rack.clone(),
@@ -207,7 +209,7 @@ impl Opened {
                 .table
                 .cluster()
                 .map_or_else(String::new, |cluster| cluster.id.clone()),
-            broker_id: mine.map(|(id, _)| *id),
+            broker_id: own_broker.map(|(id, _)| *id),
             directory,
             generation: generation.number(),
             last_index: self.log.last_index(),
@@ -224,28 +226,28 @@ impl Opened {
 
     fn plan(&self, lost: &[i32]) -> Result<Plan, Error> {
         let before = self.describe();
-        if let Some(why) = &before.unproven {
-            return Err(refused(format!(
-                "the metadata log cannot be verified: {why}"
+        if let Some(reason) = &before.unproven {
+            return Err(rejected(format!(
+                "the metadata log cannot be verified: {reason}"
             )));
         }
         let Some(me) = before.broker_id else {
-            return Err(refused(
+            return Err(rejected(
                 "this data directory is not registered in the metadata",
             ));
         };
         if self.table.generation().is_abandoned(before.directory) {
-            return Err(refused(
+            return Err(rejected(
                 "this data directory was abandoned in an earlier recovery",
             ));
         }
         let lost: BTreeSet<i32> = lost.iter().copied().collect();
         let brokers = self.table.brokers();
         if let Some(unknown) = lost.iter().find(|id| !brokers.contains_key(id)) {
-            return Err(refused(format!("no broker {unknown} is registered")));
+            return Err(rejected(format!("no broker {unknown} is registered")));
         }
         if lost.contains(&me) {
-            return Err(refused(format!(
+            return Err(rejected(format!(
                 "broker {me} cannot be listed as lost: its metadata is being recovered"
             )));
         }
@@ -254,26 +256,27 @@ impl Opened {
             broker.is_some_and(|broker| self.table.generation().is_abandoned(broker.directory))
         };
         if !lost.is_empty() && lost.iter().all(gave_up) {
-            return Err(refused(format!(
+            return Err(rejected(format!(
                 "this recovery was done before, and these brokers are already abandoned: start broker {me}"
             )));
         }
         let groups = [&self.membership.voters, &self.membership.outgoing];
         let mut groups = groups.into_iter().filter(|group| !group.is_empty());
         let has_majority = |group: &Vec<Member>| {
-            let left = group.iter().filter(|one| !lost.contains(&one.broker));
+            let left = group.iter().filter(|entry| !lost.contains(&entry.broker));
             left.count() >= majority(group.len())
         };
         if groups.all(has_majority) {
-            return Err(refused(
+            return Err(rejected(
                 "a majority of the metadata voters remains: start those brokers instead of forcing a recovery",
             ));
         }
         let generation = before.generation + 1;
         let term = next_term(before.term).filter(|_| generation <= GENERATIONS_MAX);
-        let term = term
-            .ok_or_else(|| refused("the maximum number of metadata recoveries has been reached"))?;
-        let (without, gone) = self.partitions_hit(&lost);
+        let term = term.ok_or_else(|| {
+            rejected("the maximum number of metadata recoveries has been reached")
+        })?;
+        let (without, without_replicas) = self.count_affected_partitions(&lost);
         let directory = |id: &i32| {
             brokers.get(id).map(|broker| pb::LostDirectory {
                 broker_id: *id,
@@ -299,24 +302,24 @@ impl Opened {
                 others: others.copied().collect(),
                 lost: lost.into_iter().collect(),
                 partitions_without_majority: without,
-                partitions_gone: gone,
+                partitions_gone: without_replicas,
                 before,
             },
         })
     }
 
     /// Counts the partitions that have lost their majority, and those that have lost all replicas.
-    fn partitions_hit(&self, lost: &BTreeSet<i32>) -> (usize, usize) {
-        let (mut without, mut gone) = (0, 0);
+    fn count_affected_partitions(&self, lost: &BTreeSet<i32>) -> (usize, usize) {
+        let (mut without, mut without_replicas) = (0, 0);
         for (_, _, partition) in self.table.partitions() {
-            let stays = |one: &&timberline_state::metadata::table::Replica| {
-                !one.lost && !lost.contains(&one.broker)
+            let stays = |entry: &&timberline_state::metadata::table::Replica| {
+                !entry.lost && !lost.contains(&entry.broker)
             };
             let left = partition.replicas.iter().filter(stays).count();
             without += usize::from(left < majority(partition.replicas.len()));
-            gone += usize::from(partition.all().filter(stays).count() == 0);
+            without_replicas += usize::from(partition.all().filter(stays).count() == 0);
         }
-        (without, gone)
+        (without, without_replicas)
     }
 
     /// Writes the recovery command, the new membership, the term and the commit index in one group
@@ -334,13 +337,15 @@ impl Opened {
             .append(term, EntryKind::Command, payload.into(), clock::now_ms())?;
         let last = recover::append(&self.log, &self.membership, plan.sole, begun.index, term)?;
         let running = self.store.start(Arc::new(NoopListener))?;
-        let deadline = Instant::now() + SYNC_WITHIN;
+        let deadline = Instant::now() + SYNC_TIMEOUT;
         while self.log.durable_index() < last || !self.log.is_hard_state_durable() {
-            if let Some(why) = self.store.poisoned() {
-                return Err(Error::Storage(timberline_storage::Error::Poisoned { why }));
+            if let Some(reason) = self.store.poisoned() {
+                return Err(Error::Storage(timberline_storage::Error::Poisoned {
+                    why: reason,
+                }));
             }
             if Instant::now() >= deadline {
-                return Err(refused(
+                return Err(rejected(
                     "the directory was not synced in time; inspect it before trying again",
                 ));
             }
@@ -360,7 +365,7 @@ impl Opened {
 fn replay(log: &Arc<Log>) -> Result<Table, Error> {
     let mut table = Table::default();
     let mut failed = None;
-    let replayed = log.replay(snapshots::begin(log)?, |entry| {
+    let replayed = log.replay(snapshots::replay_start(log)?, |entry| {
         if entry.kind != EntryKind::Command {
             return Ok(());
         }
@@ -389,7 +394,7 @@ struct NoopListener;
 impl Listener for NoopListener {
     fn durable(&self, _updates: &[(ReplicaId, u64)]) {}
 
-    fn poisoned(&self, _why: &str) {}
+    fn poisoned(&self, _reason: &str) {}
 }
 
 #[cfg(test)]

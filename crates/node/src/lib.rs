@@ -14,8 +14,8 @@
 //! - `session`: the only entry point for clients. `pages`: metrics pages. `live`, `debug`:
 //!   diagnostics.
 //! - `coordinators`: consumer groups. `transactions`: the coordinator and partition leader sides of
-//!   transactions. `machines`: the replicated state machines that both use. `canary`: the canary
-//!   topic. `positions`: end offsets, fetched from partition leaders.
+//!   transactions. `state_machines`: the replicated state machines that both use. `canary`: the
+//!   canary topic. `positions`: end offsets, fetched from partition leaders.
 //! - `cluster`: discovery, the controller's reconciliation, and moving, copying and repairing
 //!   replicas.
 //! - `core`: the broker's components. `metadata`: applying and changing the metadata log.
@@ -24,7 +24,7 @@
 //! - `leadership`: partition leaders and broker liveness. `peer`: connections between brokers.
 //!   `partition`: partition state shared by all threads.
 //! - `addresses`, `metrics`, `events`, `trace`, `damage`, `clock`, `lifecycle`, `warnings`,
-//!   `listen`, `refusals`, `quiet`, `config`: used by all layers.
+//!   `listen`, `api_errors`, `log_limiter`, `config`: used by all layers.
 //! - `last_resort`: offline unclean recovery after the metadata log has permanently lost its
 //!   majority.
 //!
@@ -39,6 +39,7 @@
 mod access;
 mod ack;
 mod addresses;
+mod api_errors;
 mod canary;
 mod clock;
 mod cluster;
@@ -55,6 +56,7 @@ mod leadership;
 mod lifecycle;
 mod listen;
 mod live;
+mod log_limiter;
 mod metadata;
 mod metrics;
 mod node;
@@ -62,9 +64,7 @@ mod pages;
 mod partition;
 mod peer;
 mod positions;
-mod quiet;
 mod reception;
-mod refusals;
 mod session;
 mod shard;
 mod start;
@@ -75,6 +75,7 @@ mod warnings;
 
 pub use ack::{AckSink, BatchAck};
 pub use addresses::OwnHost;
+pub use api_errors::MALFORMED;
 pub use canary::CanaryTopic;
 #[cfg(feature = "simulation")]
 pub use clock::comparison as clocks;
@@ -83,9 +84,10 @@ pub use config::BrokerConfig;
 pub use connected::{ConnectedClient, CountedConnection};
 pub use debug::{LogTail, config as shown_config, log as newest_log};
 pub use error::Error;
-pub use lifecycle::{Active, Lifecycle, Phase, Unaware};
+pub use lifecycle::{ActiveCall, Lifecycle, Phase, StaleProducer};
 pub use listen::{Connection, Listener, Origin};
 pub use live::Liveness;
+pub use log_limiter::LogLimiter;
 #[cfg(feature = "simulation")]
 pub use metadata::simulated;
 pub use metrics::{Metrics, catalog::reference_markdown as metrics_reference};
@@ -93,16 +95,14 @@ pub use node::{DISK_IS_FULL, Node};
 pub use pages::MetricsPage;
 pub use partition::{Acked, Ends, Outcome, Signal};
 pub use positions::{Position, PositionQuery};
-pub use quiet::LogLimiter;
-pub use refusals::MALFORMED;
 pub use session::{
     Call, Caller, Cold, Confirmation, EpochEnd, Epochs, Flow, Isolation, Member, MemberEvent, Next,
     Operation, Overview, PendingScram, ProduceMode, ProducerIdentity, QueuedCommit, ReadOptions,
     Reader, ReplyTo, Resource, Session, TransactionEnd, Via, Watch,
 };
-pub use start::{Descriptors, RunningNode, Start, takes};
+pub use start::{Descriptors, RunningNode, Start, listener_tls};
 pub use timberline_state::transactions::api::{
-    Listed as ListedTransactions, State as TransactionState, View as TransactionView,
+    ListFilter as ListedTransactions, State as TransactionState, View as TransactionView,
 };
 pub use timberline_storage::{AbortedTransaction, ProducerView};
 pub use transactions::TIMED_OUT;

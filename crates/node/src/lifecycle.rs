@@ -29,9 +29,9 @@ pub struct Lifecycle {
     active: AtomicUsize,
     idle: Notify,
     /// The number of producers not yet notified of the new leaders.
-    unaware: watch::Sender<usize>,
+    stale_producers: watch::Sender<usize>,
     /// What startup is waiting for from other brokers.
-    waits_for: watch::Sender<Option<String>>,
+    wait_reason: watch::Sender<Option<String>>,
     /// The fatal error that is stopping the broker.
     fatal_error: watch::Sender<Option<String>>,
     /// A description of the stalled threads.
@@ -39,13 +39,13 @@ pub struct Lifecycle {
     /// Current warnings.
     pub warnings: Warnings,
     /// Signaled once, to close all remaining connections.
-    pub hang_up: Notify,
+    pub close_connections: Notify,
     /// The callback that records rejected connections.
-    refused: OnceLock<NoteRefused>,
+    on_rejection: OnceLock<RejectionCallback>,
 }
 
 /// Receives the listener's key, the client address and the reason for rejection.
-type NoteRefused = Box<dyn Fn(&'static str, SocketAddr, &str) + Send + Sync>;
+type RejectionCallback = Box<dyn Fn(&'static str, SocketAddr, &str) + Send + Sync>;
 
 impl Lifecycle {
     /// Creates a lifecycle in the starting phase.
@@ -54,25 +54,30 @@ impl Lifecycle {
             phase: watch::Sender::new(Phase::Starting),
             active: AtomicUsize::new(0),
             idle: Notify::new(),
-            unaware: watch::Sender::new(0),
-            waits_for: watch::Sender::new(None),
+            stale_producers: watch::Sender::new(0),
+            wait_reason: watch::Sender::new(None),
             fatal_error: watch::Sender::new(None),
             stalled: watch::Sender::new(None),
             warnings: Warnings::default(),
-            hang_up: Notify::new(),
-            refused: OnceLock::new(),
+            close_connections: Notify::new(),
+            on_rejection: OnceLock::new(),
         })
     }
 
     /// Sets the callback that records rejected connections.
-    pub(crate) fn note_refused(&self, note: NoteRefused) {
-        let _ = self.refused.set(note);
+    pub(crate) fn set_rejection_callback(&self, callback: RejectionCallback) {
+        let _ = self.on_rejection.set(callback);
     }
 
     /// Records that a listener rejected a connection.
-    pub(crate) fn connection_refused(&self, listener: &'static str, peer: SocketAddr, why: &str) {
-        if let Some(note) = self.refused.get() {
-            note(listener, peer, why);
+    pub(crate) fn connection_rejected(
+        &self,
+        listener: &'static str,
+        peer: SocketAddr,
+        reason: &str,
+    ) {
+        if let Some(callback) = self.on_rejection.get() {
+            callback(listener, peer, reason);
         }
     }
 
@@ -94,37 +99,37 @@ impl Lifecycle {
     }
 
     /// Sets what startup is waiting for from other brokers. `None` clears it.
-    pub fn wait_for(&self, what: Option<String>) {
-        self.waits_for.send_if_modified(|known| {
-            let changed = *known != what;
-            *known = what;
+    pub fn set_wait_reason(&self, description: Option<String>) {
+        self.wait_reason.send_if_modified(|known| {
+            let changed = *known != description;
+            *known = description;
             changed
         });
     }
 
     /// Describes what startup is waiting for from other brokers.
-    pub fn waits_for(&self) -> Option<String> {
-        self.waits_for.borrow().clone()
+    pub fn wait_reason(&self) -> Option<String> {
+        self.wait_reason.borrow().clone()
     }
 
     /// Completes when startup is waiting for other brokers.
-    pub async fn waits(&self) {
-        let mut waits_for = self.waits_for.subscribe();
+    pub async fn startup_blocked(&self) {
+        let mut waits_for = self.wait_reason.subscribe();
         // The sender lives as long as `self`.
         let _ = waits_for.wait_for(Option::is_some).await;
     }
 
     /// Completes when startup is no longer waiting for other brokers.
-    pub async fn waits_no_more(&self) {
-        let mut waits_for = self.waits_for.subscribe();
+    pub async fn startup_unblocked(&self) {
+        let mut waits_for = self.wait_reason.subscribe();
         let _ = waits_for.wait_for(Option::is_none).await;
     }
 
     /// Records the stalled threads. `None` if there are none.
     pub(crate) fn set_stalled(&self, now: Option<String>) {
         match (self.stalled.send_replace(now.clone()), now) {
-            (None, Some(what)) => {
-                tracing::error!("{what}: the data directory's disk may be unresponsive")
+            (None, Some(description)) => {
+                tracing::error!("{description}: the data directory's disk may be unresponsive")
             }
             (Some(_), None) => tracing::info!("no thread is stalled any more"),
             _ => {}
@@ -137,7 +142,7 @@ impl Lifecycle {
     }
 
     /// Drains the broker because of a fatal error. Only the first reason is kept.
-    pub fn give_up(&self, why: &str) {
+    pub fn fail(&self, why: &str) {
         let first = self.fatal_error.send_if_modified(|known| {
             let first = known.is_none();
             known.get_or_insert_with(|| why.to_owned());
@@ -152,15 +157,15 @@ impl Lifecycle {
     }
 
     /// The fatal error, if any.
-    pub fn abandonment_reason(&self) -> Option<String> {
+    pub fn fatal_error(&self) -> Option<String> {
         self.fatal_error.borrow().clone()
     }
 
     /// Completes when a fatal error occurs.
-    pub async fn gave_up(&self) {
-        let mut given_up = self.fatal_error.subscribe();
+    pub async fn failed(&self) {
+        let mut fatal_error = self.fatal_error.subscribe();
         // The sender lives as long as `self`.
-        let _ = given_up.wait_for(Option::is_some).await;
+        let _ = fatal_error.wait_for(Option::is_some).await;
     }
 
     /// Completes when `phase` is reached. The future borrows nothing, so a stream can store it.
@@ -173,23 +178,23 @@ impl Lifecycle {
     }
 
     /// Counts a call or a stream until the guard is dropped.
-    pub fn active(self: &Arc<Self>) -> Active {
+    pub fn active(self: &Arc<Self>) -> ActiveCall {
         self.active.fetch_add(1, Ordering::SeqCst);
-        Active(Arc::clone(self))
+        ActiveCall(Arc::clone(self))
     }
 
     /// Counts a producer that still considers this broker a leader. Drop the guard when the
     /// producer disconnects or learns of the new leaders.
-    pub fn unaware(self: &Arc<Self>) -> Unaware {
-        self.unaware.send_modify(|count| *count += 1);
-        Unaware(Arc::clone(self))
+    pub fn track_stale_producer(self: &Arc<Self>) -> StaleProducer {
+        self.stale_producers.send_modify(|count| *count += 1);
+        StaleProducer(Arc::clone(self))
     }
 
     /// Completes when no client still considers this broker a leader.
-    pub async fn all_aware(&self) {
-        let mut unaware = self.unaware.subscribe();
+    pub async fn all_producers_redirected(&self) {
+        let mut stale_producers = self.stale_producers.subscribe();
         // The sender lives as long as `self`.
-        let _ = unaware.wait_for(|count| *count == 0).await;
+        let _ = stale_producers.wait_for(|count| *count == 0).await;
     }
 
     /// Completes when no call is in progress.
@@ -205,9 +210,9 @@ impl Lifecycle {
 }
 
 /// A guard for a call in progress.
-pub struct Active(Arc<Lifecycle>);
+pub struct ActiveCall(Arc<Lifecycle>);
 
-impl Drop for Active {
+impl Drop for ActiveCall {
     fn drop(&mut self) {
         if self.0.active.fetch_sub(1, Ordering::SeqCst) == 1 {
             self.0.idle.notify_waiters();
@@ -216,10 +221,10 @@ impl Drop for Active {
 }
 
 /// A client that still considers this broker a leader.
-pub struct Unaware(Arc<Lifecycle>);
+pub struct StaleProducer(Arc<Lifecycle>);
 
-impl Drop for Unaware {
+impl Drop for StaleProducer {
     fn drop(&mut self) {
-        self.0.unaware.send_modify(|count| *count -= 1);
+        self.0.stale_producers.send_modify(|count| *count -= 1);
     }
 }

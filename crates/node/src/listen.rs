@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use prometheus::IntGauge;
 use socket2::{SockRef, TcpKeepalive};
 use timberline_storage::next_descriptor;
-use timberline_tls::{Incoming, Shown, Takes};
+use timberline_tls::{Accepts, Incoming, PeerCertificate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -24,7 +24,7 @@ use tonic::transport::server::Connected;
 use crate::Error;
 use crate::addresses::reached_by;
 use crate::lifecycle::Lifecycle;
-use crate::quiet::LogLimiter;
+use crate::log_limiter::LogLimiter;
 
 /// Size in bytes of the HTTP/2 connection preface (RFC 9113, section 3.4). An HTTP/1.1 request is
 /// at least this long.
@@ -51,7 +51,7 @@ pub struct Listener {
     connections: IntGauge,
     lifecycle: Arc<Lifecycle>,
     /// TLS settings. `None` for plaintext only.
-    tls: Option<Takes>,
+    tls: Option<Accepts>,
     /// Rate limiter for logging failures, by address and reason.
     failures: Arc<Failures>,
     /// File descriptors at or above this number are reserved for other uses.
@@ -138,15 +138,15 @@ impl Listener {
     }
 
     /// Waits while the connection would use one of the reserved file descriptors.
-    async fn leave_descriptors(&self, stream: &TcpStream) {
+    async fn wait_for_descriptors(&self, stream: &TcpStream) {
         let number = usize::try_from(stream.as_raw_fd()).unwrap_or(0);
         if number < self.descriptors_below {
             return;
         }
-        let why = "new connections wait because the process is near its limit of open files (LimitNOFILE=, --ulimit nofile=)";
-        let of_process = (Ipv4Addr::UNSPECIFIED.into(), why.to_owned());
+        let reason = "new connections wait because the process is near its limit of open files (LimitNOFILE=, --ulimit nofile=)";
+        let of_process = (Ipv4Addr::UNSPECIFIED.into(), reason.to_owned());
         if let Some(left_out) = self.failures.due(of_process) {
-            tracing::warn!(left_out, "{why}");
+            tracing::warn!(left_out, "{reason}");
         }
         while next_descriptor() >= self.descriptors_below {
             tokio::time::sleep(ACCEPT_RETRY).await;
@@ -177,8 +177,8 @@ impl Listener {
     }
 
     /// Sets whether TLS and plaintext connections are accepted.
-    pub fn with_tls(mut self, takes: Option<Takes>) -> Listener {
-        self.tls = takes;
+    pub fn with_tls(mut self, tls: Option<Accepts>) -> Listener {
+        self.tls = tls;
         self
     }
 
@@ -192,7 +192,7 @@ impl Listener {
     /// Accepts the next connection once a slot is free. An error on one connection does not fail
     /// the listener.
     pub async fn next(&self) -> Connection {
-        let mut told = false;
+        let mut logged = false;
         loop {
             // The semaphore is never closed, so this cannot fail.
             let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else {
@@ -204,21 +204,21 @@ impl Listener {
                     // Responses are small and latency-sensitive.
                     let _ = stream.set_nodelay(true);
                     let _ = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
-                    self.leave_descriptors(&stream).await;
+                    self.wait_for_descriptors(&stream).await;
                     let address = peer.ip().to_canonical();
                     let Some(of_address) = self.slot_of(address) else {
                         let why = "the address has reached its connection limit";
                         if let Some(left_out) = self.failures.due((address, why.to_owned())) {
                             tracing::warn!(%peer, listener = self.key, why, left_out, "a connection was refused");
                         }
-                        self.lifecycle.connection_refused(self.key, peer, why);
+                        self.lifecycle.connection_rejected(self.key, peer, why);
                         continue;
                     };
                     tracing::debug!(%peer, "connected");
                     return Connection::new(stream, peer, (slot, of_address), self);
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut told, true) {
+                    if !std::mem::replace(&mut logged, true) {
                         tracing::warn!(%error, "cannot accept connections; retrying");
                     }
                     tokio::time::sleep(ACCEPT_RETRY).await;
@@ -253,14 +253,14 @@ pub struct Origin {
     /// The local address that the client connected to. `None` if the client does not know it.
     pub reached: Option<IpAddr>,
     /// The result of the TLS handshake.
-    pub shown: Shown,
+    pub handshake: PeerCertificate,
 }
 
 /// A connection that holds a listener slot, has a handshake deadline and can be closed by the
 /// broker.
 pub struct Connection {
     stream: Incoming,
-    shown: Shown,
+    handshake: PeerCertificate,
     listener: &'static str,
     lifecycle: Arc<Lifecycle>,
     /// Rate limiter for logging handshake failures.
@@ -274,7 +274,7 @@ pub struct Connection {
     write_timeout: Option<Duration>,
     /// The write deadline, set while writes are blocked.
     stalled: Option<Pin<Box<Sleep>>>,
-    hang_up: Pin<Box<dyn Future<Output = ()> + Send>>,
+    close_signal: Pin<Box<dyn Future<Output = ()> + Send>>,
     connections: IntGauge,
     _slot: Slot,
 }
@@ -285,13 +285,13 @@ type Slot = (OwnedSemaphorePermit, Option<AddressSlot>);
 impl Connection {
     fn new(stream: TcpStream, peer: SocketAddr, slot: Slot, listener: &Listener) -> Connection {
         let lifecycle = Arc::clone(&listener.lifecycle);
-        let shown = Shown::default();
+        let handshake = PeerCertificate::default();
         listener.connections.inc();
         let local = stream.local_addr().ok();
         Connection {
             reached: local.and_then(|local| reached_by(peer, local)),
-            stream: Incoming::new(stream, listener.tls.as_ref(), &shown),
-            shown,
+            stream: Incoming::new(stream, listener.tls.as_ref(), &handshake),
+            handshake,
             listener: listener.key,
             lifecycle: Arc::clone(&lifecycle),
             failures: Arc::clone(&listener.failures),
@@ -300,7 +300,7 @@ impl Connection {
             first_bytes: listener.first_bytes,
             write_timeout: listener.write_timeout,
             stalled: None,
-            hang_up: Box::pin(async move { lifecycle.hang_up.notified().await }),
+            close_signal: Box::pin(async move { lifecycle.close_connections.notified().await }),
             connections: listener.connections.clone(),
             _slot: slot,
         }
@@ -319,7 +319,7 @@ impl Connection {
             address: self.peer,
             listener: self.listener,
             reached: self.reached,
-            shown: self.shown.clone(),
+            handshake: self.handshake.clone(),
         }
     }
 
@@ -329,7 +329,7 @@ impl Connection {
             error.kind(),
             io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied
         );
-        if !is_of_handshake || self.shown.is_encrypted() {
+        if !is_of_handshake || self.handshake.is_encrypted() {
             return;
         }
         let why = error.to_string();
@@ -337,11 +337,11 @@ impl Connection {
             tracing::warn!(peer = %self.peer, listener = self.listener, why, left_out, "a connection was refused");
         }
         self.lifecycle
-            .connection_refused(self.listener, self.peer, &why);
+            .connection_rejected(self.listener, self.peer, &why);
     }
 
     /// Applies the write timeout to the result of a write.
-    fn written<T>(
+    fn apply_write_timeout<T>(
         &mut self,
         context: &mut Context<'_>,
         result: Poll<io::Result<T>>,
@@ -381,8 +381,8 @@ impl AsyncRead for Connection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.hang_up.as_mut().poll(context).is_ready() {
-            this.hang_up = Box::pin(std::future::ready(()));
+        if this.close_signal.as_mut().poll(context).is_ready() {
+            this.close_signal = Box::pin(std::future::ready(()));
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let before = buffer.filled().len();
@@ -391,8 +391,8 @@ impl AsyncRead for Connection {
             this.report_handshake_error(error);
         }
         if let Some(deadline) = &mut this.deadline {
-            let came = buffer.filled().len() - before;
-            this.first_bytes = this.first_bytes.saturating_sub(came);
+            let received = buffer.filled().len() - before;
+            this.first_bytes = this.first_bytes.saturating_sub(received);
             if this.first_bytes == 0 {
                 this.deadline = None;
             } else if result.is_pending() && deadline.as_mut().poll(context).is_ready() {
@@ -412,13 +412,13 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.stream).poll_write(context, bytes);
-        this.written(context, result)
+        this.apply_write_timeout(context, result)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.stream).poll_flush(context);
-        this.written(context, result)
+        this.apply_write_timeout(context, result)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -432,7 +432,7 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.stream).poll_write_vectored(context, bytes);
-        this.written(context, result)
+        this.apply_write_timeout(context, result)
     }
 
     fn is_write_vectored(&self) -> bool {

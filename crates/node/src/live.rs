@@ -28,7 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Stall threshold for threads that do not wait for I/O.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stall threshold for the flusher, which waits for the disk.
-const FLUSHES_WITHIN: Duration = Duration::from_secs(10);
+const FLUSHER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of the runtime workers at the last liveness probe.
 #[derive(Default)]
@@ -46,10 +46,10 @@ impl Liveness {
 
 /// Reports stalled threads to the lifecycle until aborted.
 pub(crate) async fn watch(core: Arc<Core>) {
-    let mut loops = Loop::all(&core);
+    let mut loops = MonitoredThread::all(&core);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let stuck = loops.iter_mut().filter_map(|one| one.check(&core));
+        let stuck = loops.iter_mut().filter_map(|thread| thread.check(&core));
         core.lifecycle.set_stalled(in_one_line(stuck));
     }
 }
@@ -71,23 +71,23 @@ enum Kind {
 }
 
 /// A monitored thread.
-struct Loop {
+struct MonitoredThread {
     kind: Kind,
     /// The response to the last ping.
     response: Option<oneshot::Receiver<()>>,
     /// How long the ping has been pending. Derived from the number of checks, so that pausing the
     /// whole process does not count as a stall.
-    open_for: Duration,
+    pending_for: Duration,
 }
 
-impl Loop {
-    fn all(core: &Core) -> Vec<Loop> {
+impl MonitoredThread {
+    fn all(core: &Core) -> Vec<MonitoredThread> {
         let shards = (0..core.shards.count()).map(Kind::Shard);
         let kinds = shards.chain([Kind::Metadata, Kind::Flusher]);
-        let new = |kind| Loop {
+        let new = |kind| MonitoredThread {
             kind,
             response: None,
-            open_for: Duration::ZERO,
+            pending_for: Duration::ZERO,
         };
         kinds.map(new).collect()
     }
@@ -95,30 +95,30 @@ impl Loop {
     /// Pings again if the thread responded. Returns a message if it is stalled.
     fn check(&mut self, core: &Core) -> Option<String> {
         // A dropped ping counts as a response: the thread is shutting down.
-        let answer = self.response.as_mut().map(oneshot::Receiver::try_recv);
-        if answer != Some(Err(TryRecvError::Empty)) {
+        let response = self.response.as_mut().map(oneshot::Receiver::try_recv);
+        if response != Some(Err(TryRecvError::Empty)) {
             self.ping(core);
             return None;
         }
-        self.open_for += CHECK_INTERVAL;
+        self.pending_for += CHECK_INTERVAL;
         let (name, limit) = match self.kind {
             Kind::Shard(number) => (format!("shard {number}"), STALL_TIMEOUT),
             Kind::Metadata => ("the metadata thread".to_owned(), STALL_TIMEOUT),
-            Kind::Flusher => ("the flusher".to_owned(), FLUSHES_WITHIN),
+            Kind::Flusher => ("the flusher".to_owned(), FLUSHER_STALL_TIMEOUT),
         };
-        (self.open_for >= limit).then(|| stall_message(&name, self.open_for))
+        (self.pending_for >= limit).then(|| stall_message(&name, self.pending_for))
     }
 
     fn ping(&mut self, core: &Core) {
-        let (turned, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         match self.kind {
-            Kind::Shard(number) => core.shards.ping(number, turned),
-            Kind::Metadata => core.metadata.ping(turned),
+            Kind::Shard(number) => core.shards.ping(number, reply),
+            Kind::Metadata => core.metadata.ping(reply),
             Kind::Flusher => core.store.probe_flusher(move || {
-                let _ = turned.send(());
+                let _ = reply.send(());
             }),
         }
-        (self.response, self.open_for) = (Some(answer), Duration::ZERO);
+        (self.response, self.pending_for) = (Some(response), Duration::ZERO);
     }
 }
 

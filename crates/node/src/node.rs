@@ -77,8 +77,8 @@ impl Node {
 
     /// Returns a metrics endpoint's response, rendered after this call began. Returns `None` if the
     /// broker is stopping.
-    pub async fn page(&self, which: MetricsPage) -> Option<Bytes> {
-        self.pages.get(which).await
+    pub async fn page(&self, endpoint: MetricsPage) -> Option<Bytes> {
+        self.pages.get(endpoint).await
     }
 
     /// The Raft state of replicas without a known leader, one per line.

@@ -12,9 +12,9 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use uuid::Uuid;
 
+use crate::api_errors;
 use crate::core::Core;
 use crate::peer::internal_request;
-use crate::refusals;
 use timberline_state::metadata::table::id_bytes;
 
 /// Internal RPC that fetches the offsets and record ages of partitions that the receiver leads.
@@ -67,22 +67,22 @@ pub(crate) async fn fetch_positions(
             .not_leader(question.topic, question.partition, None);
         responses.push(Err(none));
     }
-    let calls = by_leader.iter().flat_map(|(&leader, places)| {
-        let pieces = places.chunks(ITEMS_MAX);
-        pieces.map(move |places| async move {
-            let queries: Vec<PositionQuery> = places.iter().map(|at| queries[*at]).collect();
-            (places, ask_leader(core, leader, queries).await)
+    let calls = by_leader.iter().flat_map(|(&leader, keys)| {
+        let pieces = keys.chunks(ITEMS_MAX);
+        pieces.map(move |keys| async move {
+            let queries: Vec<PositionQuery> = keys.iter().map(|at| queries[*at]).collect();
+            (keys, fetch_from_leader(core, leader, queries).await)
         })
     });
-    for (places, result) in join_all(calls).await {
+    for (keys, result) in join_all(calls).await {
         match result {
             Ok(results) => {
-                for (at, result) in places.iter().zip(results) {
+                for (at, result) in keys.iter().zip(results) {
                     responses[*at] = result;
                 }
             }
             Err(error) => {
-                for at in places {
+                for at in keys {
                     responses[*at] = Err(error.clone());
                 }
             }
@@ -91,7 +91,7 @@ pub(crate) async fn fetch_positions(
     responses
 }
 
-async fn ask_leader(
+async fn fetch_from_leader(
     core: &Arc<Core>,
     leader: i32,
     queries: Vec<PositionQuery>,
@@ -147,9 +147,9 @@ pub(crate) async fn respond(
     let core = Arc::clone(core);
     // Ages and times are read from segments.
     let results = tokio::task::spawn_blocking(move || {
-        let one = |item: pb::PositionsItem| {
+        let query_item = |item: pb::PositionsItem| {
             let found = match unconfirmed.contains(&(item.topic_id.clone(), item.partition)) {
-                true => Err(refusals::end_unknown()),
+                true => Err(api_errors::end_unknown()),
                 false => look_up(&core, &item),
             };
             found.unwrap_or_else(|error| pb::PositionsResult {
@@ -157,9 +157,9 @@ pub(crate) async fn respond(
                 ..pb::PositionsResult::default()
             })
         };
-        request.items.into_iter().map(one).collect()
+        request.items.into_iter().map(query_item).collect()
     });
-    let results = results.await.map_err(|_| refusals::gone())?;
+    let results = results.await.map_err(|_| api_errors::task_ended())?;
     Ok(pb::PositionsResponse { results })
 }
 
@@ -170,24 +170,24 @@ async fn unconfirmed(core: &Core, items: &[pb::PositionsItem]) -> HashSet<(Bytes
     let led = items.iter().filter(|item| item.age_of.is_none());
     let led = led.filter_map(|item| {
         let topic = core.directory.by_id_bytes(&item.topic_id).ok()?;
-        let partition = topic.hosted_here(item.partition)?;
-        let led = partition.lead().is_local.then_some(partition)?;
+        let partition = topic.local_partition(item.partition)?;
+        let led = partition.leader_state().is_local.then_some(partition)?;
         Some(((item.topic_id.clone(), item.partition), led))
     });
-    let (places, partitions): (Vec<_>, Vec<_>) = led.unzip();
+    let (keys, partitions): (Vec<_>, Vec<_>) = led.unzip();
     let confirmed = core.confirm_leadership(&partitions).await;
-    let all = places.into_iter().zip(confirmed);
+    let all = keys.into_iter().zip(confirmed);
     all.filter(|(_, confirmed)| !confirmed)
-        .map(|(place, _)| place)
+        .map(|(key, _)| key)
         .collect()
 }
 
 fn look_up(core: &Core, item: &pb::PositionsItem) -> Result<pb::PositionsResult, ApiError> {
     let topic = core.directory.by_id_bytes(&item.topic_id)?;
     let partition = core.readable(&topic, item.partition)?;
-    let ends = partition.settled_ends()?;
+    let ends = partition.authoritative_ends()?;
     let log = &partition.log;
-    let storage = |error| refusals::from_storage(&error);
+    let storage = |error| api_errors::from_storage(&error);
     let appended = match item.age_of {
         Some(offset) => log.append_time_of(offset).map_err(storage)?,
         None => None,

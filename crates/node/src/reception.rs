@@ -8,7 +8,7 @@ use prost::Message;
 use timberline_consensus::Envelope;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
-use timberline_state::metadata::plan::{self, KEPT_LEVEL};
+use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::table::Boot;
 use timberline_storage::{Log, ReplicaId, chain_seed};
 use uuid::Uuid;
@@ -17,9 +17,9 @@ use crate::canary;
 use crate::clock;
 use crate::cluster::compaction::reports;
 use crate::cluster::controller::{REGISTER, register};
-use crate::cluster::handover::TRANSFER;
 use crate::cluster::identity::{DirectoryHistory, Identity};
-use crate::cluster::level::{RAISE, outdates_first_release};
+use crate::cluster::leader_transfer::TRANSFER;
+use crate::cluster::level::{RAISE, is_unsafe_for_first_release};
 use crate::cluster::reassign::{FINISH_REASSIGN, finish_reassign};
 use crate::cluster::rollback::OLDER_COPY;
 use crate::cluster::{cleanup, confirm, repair, survivor, terms};
@@ -85,9 +85,9 @@ impl Reception {
         (envelope.to != 0).then_some(ReplicaId(envelope.to))
     }
 
-    fn outdates_first_release(&self) -> bool {
+    fn is_unsafe_for_first_release(&self) -> bool {
         let node = self.node.get().and_then(Weak::upgrade);
-        node.is_some_and(|node| outdates_first_release(&node.core.metadata.table()))
+        node.is_some_and(|node| is_unsafe_for_first_release(&node.core.metadata.table()))
     }
 
     /// Whether a data directory was abandoned.
@@ -114,11 +114,11 @@ impl Reception {
         match request.method.as_str() {
             TRANSFER => {
                 let wanted = pb::Leadership::decode(request.payload).map_err(malformed)?;
-                core.transfer_here(&wanted).await?;
+                core.handle_transfer(&wanted).await?;
                 Ok(bytes::Bytes::new())
             }
             RAISE => {
-                core.raise_level(KEPT_LEVEL).await?;
+                core.raise_level(PERSISTED_GENERATIONS_LEVEL).await?;
                 Ok(bytes::Bytes::new())
             }
             REGISTER => {
@@ -127,17 +127,17 @@ impl Reception {
                 Ok(bytes::Bytes::new())
             }
             name if name == GROUPS_TOPIC.create => {
-                GROUPS_TOPIC.make(core).await?;
+                GROUPS_TOPIC.create_on_controller(core).await?;
                 Ok(bytes::Bytes::new())
             }
             name if name == TRANSACTIONS_TOPIC.create => {
-                TRANSACTIONS_TOPIC.make(core).await?;
+                TRANSACTIONS_TOPIC.create_on_controller(core).await?;
                 Ok(bytes::Bytes::new())
             }
             transactions::REGISTER => {
                 let wanted = pb::RegisterTransactionRequest::decode(request.payload);
                 let wanted = wanted.map_err(malformed)?;
-                let number = node.transactions.register_here(wanted).await?;
+                let number = node.transactions.register_locally(wanted).await?;
                 let response = pb::RegisterTransactionResponse { number };
                 Ok(response.encode_to_vec().into())
             }
@@ -145,7 +145,7 @@ impl Reception {
                 let wanted = pb::OwnerOfTransactionRequest::decode(request.payload);
                 let response = node
                     .transactions
-                    .owner_here(wanted.map_err(malformed)?)
+                    .find_owner_locally(wanted.map_err(malformed)?)
                     .await?;
                 Ok(response.encode_to_vec().into())
             }
@@ -156,13 +156,13 @@ impl Reception {
                         .await?;
                 Ok(response.encode_to_vec().into())
             }
-            cleanup::BURY => {
+            cleanup::REMOVE_TOMBSTONES => {
                 let buried = pb::BuryReplicas::decode(request.payload).map_err(malformed)?;
                 cleanup::remove_tombstones(core, &buried).await?;
                 Ok(bytes::Bytes::new())
             }
-            canary::MAKE => {
-                canary::make(core).await?;
+            canary::CREATE_CANARY => {
+                canary::create_or_grow(core).await?;
                 Ok(bytes::Bytes::new())
             }
             positions::POSITIONS => {
@@ -175,13 +175,13 @@ impl Reception {
                 Ok(bytes::Bytes::new())
             }
             confirm::REGISTERED => {
-                let asker = pb::PeerIdentity::decode(request.payload).map_err(malformed)?;
-                let why_not = confirm::handle_registered(core, &asker).await?;
-                Ok(bytes::Bytes::from_static(why_not.as_bytes()))
+                let requester = pb::PeerIdentity::decode(request.payload).map_err(malformed)?;
+                let rejection = confirm::handle_registered(core, &requester).await?;
+                Ok(bytes::Bytes::from_static(rejection.as_bytes()))
             }
             terms::TERMS => {
-                let asked = pb::PartitionTerms::decode(request.payload).map_err(malformed)?;
-                Ok(terms::handle_terms(&self.cluster, &asked)
+                let requested = pb::PartitionTerms::decode(request.payload).map_err(malformed)?;
+                Ok(terms::handle_terms(&self.cluster, &requested)
                     .encode_to_vec()
                     .into())
             }
@@ -198,14 +198,18 @@ impl Reception {
             repair::FRAMES => {
                 let wanted = pb::FramesRequest::decode(request.payload).map_err(malformed)?;
                 let response = repair::handle_request(core, wanted).await?;
-                core.sends.throttle(response.data.len() as u64).await;
+                core.outgoing_snapshots
+                    .throttle(response.data.len() as u64)
+                    .await;
                 Ok(response.encode_to_vec().into())
             }
             repair::batches::BATCHES => {
                 let wanted =
                     pb::RepairBatchesRequest::decode(request.payload).map_err(malformed)?;
                 let response = repair::batches::respond(core, wanted).await?;
-                core.sends.throttle(response.data.len() as u64).await;
+                core.outgoing_snapshots
+                    .throttle(response.data.len() as u64)
+                    .await;
                 Ok(response.encode_to_vec().into())
             }
             reports::REPORTS => {
@@ -219,7 +223,7 @@ impl Reception {
                 Ok(bytes::Bytes::new())
             }
             name => {
-                let session = Session::new(&node, Caller::of_peer(request.caller));
+                let session = Session::new(&node, Caller::forwarded(request.caller));
                 calls::perform(&session, name, request.payload).await
             }
         }
@@ -229,22 +233,22 @@ impl Reception {
 #[tonic::async_trait]
 impl PeerHandler for Reception {
     fn hello(&self, hello: &Hello) -> Result<(), ApiError> {
-        let Some(mine) = self.identity.own_cluster().map(|found| found.cluster_id) else {
+        let Some(own_cluster_id) = self.identity.own_cluster().map(|found| found.cluster_id) else {
             return Err(ApiError::new(Reason::UnknownBroker, NO_CLUSTER_YET));
         };
-        if hello.cluster_id != mine {
+        if hello.cluster_id != own_cluster_id {
             return Err(ApiError::new(
                 Reason::WrongCluster,
-                format!("this is cluster {mine}, not {}", hello.cluster_id),
+                format!("this is cluster {own_cluster_id}, not {}", hello.cluster_id),
             ));
         }
         if self.is_abandoned(hello.directory) {
             return Err(plan::directory_abandoned(hello.broker_id));
         }
         // Only the first release reports no boot ID.
-        if hello.boot_id == 0 && self.outdates_first_release() {
-            let why = "this cluster stores data that brokers of the first release would delete: start a newer version";
-            return Err(ApiError::new(Reason::UnsupportedVersion, why));
+        if hello.boot_id == 0 && self.is_unsafe_for_first_release() {
+            let message = "this cluster stores data that brokers of the first release would delete: start a newer version";
+            return Err(ApiError::new(Reason::UnsupportedVersion, message));
         }
         let brokers = self.cluster.brokers();
         let known = brokers.get(&hello.broker_id);
@@ -254,7 +258,7 @@ impl PeerHandler for Reception {
                 id: hello.boot_id,
             };
             self.cluster
-                .check_start(hello.broker_id, hello.directory, start)?;
+                .check_boot(hello.broker_id, hello.directory, start)?;
             if let Some(peers) = self.cluster.peers() {
                 peers.journals().check(hello)?;
             }
@@ -279,17 +283,17 @@ impl PeerHandler for Reception {
         }
     }
 
-    fn listens_at(&self, broker: i32, info: PeerInfo) {
+    fn address_advertised(&self, broker: i32, info: PeerInfo) {
         self.identity.record_address(broker, info);
     }
 
     fn messages(&self, from: i32, batch: Vec<Envelope>) {
         let mut by_replica: BTreeMap<ReplicaId, (Vec<Envelope>, usize)> = BTreeMap::new();
-        let mut beats = Vec::new();
+        let mut heartbeats = Vec::new();
         for envelope in batch {
             if let Some(replica) = self.replica_of(&envelope) {
                 if envelope.is_heartbeat() {
-                    beats.push((replica, envelope));
+                    heartbeats.push((replica, envelope));
                     continue;
                 }
                 let (envelopes, bytes) = by_replica.entry(replica).or_default();
@@ -297,7 +301,7 @@ impl PeerHandler for Reception {
                 envelopes.push(envelope);
             }
         }
-        self.shards.submit_heartbeats(from, beats);
+        self.shards.submit_heartbeats(from, heartbeats);
         for (replica, (envelopes, bytes)) in by_replica {
             self.shards.submit(
                 replica,
@@ -311,15 +315,15 @@ impl PeerHandler for Reception {
         }
     }
 
-    fn shard_heartbeats(&self, from: i32, beats: ShardHeartbeats) {
-        self.shards.note_alive(from, &beats);
+    fn shard_heartbeats(&self, from: i32, heartbeats: ShardHeartbeats) {
+        self.shards.record_live_shards(from, &heartbeats);
     }
 
     fn leaderships(&self, from: i32, leaderships: Vec<pb::Leadership>) {
         self.cluster.receive_claims(from, leaderships);
     }
 
-    fn others_of(&self, from: i32, brokers: BTreeSet<i32>) {
+    fn connections_reported(&self, from: i32, brokers: BTreeSet<i32>) {
         self.cluster.record_connected(from, brokers);
     }
 
@@ -348,14 +352,14 @@ impl PeerHandler for Reception {
         self.shards.notify_capacity(shard);
     }
 
-    async fn takes_entries(&self) {
-        self.shards.take_entries().await;
+    async fn ready_for_entries(&self) {
+        self.shards.ready_for_entries().await;
         // Data waiting for a slow disk must not fill memory, however many partitions there are.
         while let Ok(node) = self.node() {
             let core = &node.core;
-            let most = core.config.limits.broker_in_flight_bytes.0 / 2;
+            let limit = core.config.limits.broker_in_flight_bytes.0 / 2;
             let held = core.store.held_bytes() + core.shards.queued_peer_bytes() as u64;
-            if held <= most.min(HELD_BYTES_MAX) {
+            if held <= limit.min(HELD_BYTES_MAX) {
                 return;
             }
             drop(node);
@@ -363,23 +367,23 @@ impl PeerHandler for Reception {
         }
     }
 
-    fn refused(&self, broker: i32, error: &ApiError) {
+    fn handshake_rejected(&self, broker: i32, error: &ApiError) {
         if error.reason == Some(Reason::DirectoryIsOlder)
-            && self.cluster.peers().is_some_and(Peers::note_older)
+            && self.cluster.peers().is_some_and(Peers::mark_rolled_back)
         {
             tracing::error!(broker, why = error.message, "{OLDER_COPY}");
             let why: Arc<str> = error.message.as_str().into();
             // Include the metadata replica: its vote could elect a leader that lacks the lost
             // entries.
             self.shards
-                .submit_all(|| Work::LoseEnds(Arc::clone(&why), true));
+                .submit_all(|| Work::RolledBack(Arc::clone(&why), true));
         }
         let is_another = error.reason == Some(Reason::DuplicateBroker)
             && error.metadata.contains_key(REGISTERED_DIRECTORY);
         // A broker that was never in the cluster is merely not registered yet.
-        let was_here = |node: Arc<Node>| node.core.is_registered_directory();
+        let was_registered = |node: Arc<Node>| node.core.is_registered_directory();
         let is_removed =
-            error.reason == Some(Reason::UnknownBroker) && self.node().is_ok_and(was_here);
+            error.reason == Some(Reason::UnknownBroker) && self.node().is_ok_and(was_registered);
         if is_another || is_removed {
             self.identity.set_replaced(true);
         }
@@ -387,23 +391,26 @@ impl PeerHandler for Reception {
             && let Ok(node) = self.node()
         {
             let lifecycle = &node.core.lifecycle;
-            lifecycle.give_up(&format!("broker {broker} rejected this broker: {error}"));
+            lifecycle.fail(&format!("broker {broker} rejected this broker: {error}"));
         }
     }
 
     async fn status(&self, request: pb::StatusRequest) -> Result<pb::StatusResponse, ApiError> {
         let past = match request.asker {
-            Some(_) => Some(self.identity.past().await),
+            Some(_) => Some(self.identity.history().await),
             // This request only reads the broker's clock, so the response must not be delayed.
             None => None,
         };
-        let asker = request.asker.as_ref();
+        let requester = request.asker.as_ref();
         // A broker's request to a seed address may have looped back to the same broker only because
         // the real seed is down.
-        if asker.is_none_or(|asker| asker.directory_id != self.identity.identity().directory_id) {
-            self.identity.reached_as(request.seed);
+        if requester
+            .is_none_or(|requester| requester.directory_id != self.identity.identity().directory_id)
+        {
+            self.identity.record_own_seed(request.seed);
         }
-        let asker = asker.and_then(|asker| Uuid::from_slice(&asker.directory_id).ok());
+        let requester =
+            requester.and_then(|requester| Uuid::from_slice(&requester.directory_id).ok());
         let found = self.identity.own_cluster();
         let peers = self.cluster.brokers();
         let peers = peers.iter().map(|(id, broker)| pb::PeerAddress {
@@ -419,7 +426,7 @@ impl PeerHandler for Reception {
                 .unwrap_or_default(),
             membership: found.map(|found| found.bootstrap_entry).unwrap_or_default(),
             peers: peers.collect(),
-            given_up: asker.is_some_and(|directory| self.is_abandoned(directory)),
+            given_up: requester.is_some_and(|directory| self.is_abandoned(directory)),
             wall_ms: clock::now_ms(),
             has_lost_cluster: past == Some(DirectoryHistory::Hidden),
             // The peer server fills this in.
@@ -478,9 +485,9 @@ impl PeerHandler for Reception {
             ApiError::new(Reason::NotLeader, "the replica is no longer on this broker")
         })?;
         let (group, replica, to) = (request.group, log.spec().replica, request.to);
-        let response = core.sends.respond(log, request).await?;
-        if core.sends.should_notify(group, to) {
-            let work = Work::SendGoesOn { replica, node: to };
+        let response = core.outgoing_snapshots.respond(log, request).await?;
+        if core.outgoing_snapshots.should_notify(group, to) {
+            let work = Work::SnapshotSendActive { replica, node: to };
             core.shards.submit(replica, work);
         }
         Ok(response)

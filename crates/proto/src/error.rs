@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_carriers_keep_everything() {
+    fn errors_round_trip_through_status_and_item() {
         for &reason in Reason::ALL {
             assert_eq!(Reason::parse(reason.as_str()), Some(reason));
             let meaning = reason.meaning();

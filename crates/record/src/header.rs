@@ -264,7 +264,7 @@ impl BatchHeader {
     /// incrementally.
     #[must_use]
     pub fn with_log_append_time(self, now: TimestampMs) -> BatchHeader {
-        self.with_carried_crc(BatchHeader {
+        self.with_derived_crc(BatchHeader {
             attributes: self.attributes | LOG_APPEND_TIME_BIT,
             max_timestamp: now,
             ..self
@@ -274,7 +274,7 @@ impl BatchHeader {
     /// Returns the header with a new maximum timestamp. The CRC is updated incrementally.
     #[must_use]
     pub fn with_max_timestamp(self, max_timestamp: TimestampMs) -> BatchHeader {
-        self.with_carried_crc(BatchHeader {
+        self.with_derived_crc(BatchHeader {
             max_timestamp,
             ..self
         })
@@ -283,7 +283,7 @@ impl BatchHeader {
     /// Returns the header with a new offset range. The CRC is updated incrementally.
     #[must_use]
     pub fn with_last_offset_delta(self, last_offset_delta: i32) -> BatchHeader {
-        self.with_carried_crc(BatchHeader {
+        self.with_derived_crc(BatchHeader {
             last_offset_delta,
             ..self
         })
@@ -298,7 +298,7 @@ impl BatchHeader {
             epoch: NO_PRODUCER_EPOCH,
             base_sequence: NO_SEQUENCE,
         });
-        self.with_carried_crc(BatchHeader {
+        self.with_derived_crc(BatchHeader {
             producer_id: producer.id,
             producer_epoch: producer.epoch,
             base_sequence: producer.base_sequence,
@@ -308,7 +308,7 @@ impl BatchHeader {
 
     /// Derives the checksum of `changed` from this header's checksum. An incorrect checksum stays
     /// incorrect.
-    fn with_carried_crc(self, mut changed: BatchHeader) -> BatchHeader {
+    fn with_derived_crc(self, mut changed: BatchHeader) -> BatchHeader {
         changed.crc = crc::replace_head(
             self.crc,
             &self.encode()[UNCHECKED_LEN..],

@@ -181,7 +181,7 @@ mod tests {
     use crate::BatchBuilder;
 
     #[test]
-    fn records_stay_or_go_on_both_sides_of_a_chunk_s_end() {
+    fn retain_filters_records_across_chunk_boundaries() {
         for count in [-1, 0, 1, 130].map(|more| RECORDS_AT_ONCE as i64 + more) {
             let mut builder = BatchBuilder::new(Codec::Lz4, TimestampType::CreateTime);
             for _ in 0..count {

@@ -117,7 +117,7 @@ mod tests {
     const GOOD: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
     #[test]
-    fn what_is_read_is_written_again() {
+    fn valid_value_round_trips() {
         let read: TraceParent = GOOD.parse().unwrap();
         assert!(read.is_sampled());
         assert_eq!(read.span_id[0], 0xb7);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn later_versions_are_read_as_far_as_they_are_known() {
+    fn known_fields_of_later_versions_are_parsed() {
         for later in [
             GOOD.replace("00-0a", "01-0a"),
             GOOD.replace("00-0a", "cc-0a") + "-more",

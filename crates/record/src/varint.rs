@@ -57,7 +57,7 @@ impl<'a> Reader<'a> {
 
     /// The number of bytes not yet read.
     #[inline]
-    pub(crate) fn left(&self) -> usize {
+    pub(crate) fn remaining(&self) -> usize {
         self.bytes.len() - self.at
     }
 
@@ -72,7 +72,7 @@ impl<'a> Reader<'a> {
     /// Skips `len` bytes and returns their start position.
     #[inline]
     pub(crate) fn skip(&mut self, len: usize) -> Result<usize, RecordFlaw> {
-        if len > self.left() {
+        if len > self.remaining() {
             return Err(RecordFlaw::FieldTooLong);
         }
         let start = self.at;
@@ -132,7 +132,7 @@ mod tests {
             assert_eq!(written, len(value), "{value}");
             let mut reader = Reader::new(&out[..written], 0);
             assert_eq!(reader.varlong(), Ok(value));
-            assert_eq!(reader.left(), 0);
+            assert_eq!(reader.remaining(), 0);
             let small = Reader::new(&out[..written], 0).varint();
             match i32::try_from(value) {
                 Ok(value) => assert_eq!(small, Ok(value)),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn overlong_and_cut_off() {
+    fn overlong_and_truncated_varints_are_rejected() {
         assert_eq!(
             Reader::new(&[0xff; 11], 0).varlong(),
             Err(RecordFlaw::BadVarint)

@@ -31,7 +31,7 @@ pub(crate) fn record(bytes: &[u8], at: usize, index: usize, limits: &Limits) -> 
     let mut outer = Reader::new(bytes, at);
     let len = outer.varint().map_err(invalid)?;
     let len = usize::try_from(len).map_err(|_| invalid(RecordFlaw::NegativeLength))?;
-    if len > outer.left() {
+    if len > outer.remaining() {
         return Err(invalid(RecordFlaw::CutOff));
     }
     let end = outer.at() + len;
@@ -47,7 +47,7 @@ pub(crate) fn record(bytes: &[u8], at: usize, index: usize, limits: &Limits) -> 
     for _ in 0..raw.header_count {
         header(&mut reader).map_err(invalid)?;
     }
-    if reader.left() != 0 {
+    if reader.remaining() != 0 {
         return Err(invalid(RecordFlaw::LengthMismatch));
     }
     Ok(raw)
@@ -62,7 +62,7 @@ fn fields(reader: &mut Reader<'_>, end: usize) -> Result<RawRecord, RecordFlaw> 
     let value = nullable(reader)?;
     let header_count = usize::try_from(reader.varint()?).map_err(|_| RecordFlaw::NegativeLength)?;
     // A header takes two bytes or more.
-    if header_count > reader.left() / 2 {
+    if header_count > reader.remaining() / 2 {
         return Err(RecordFlaw::ImpossibleHeaderCount);
     }
     Ok(RawRecord {

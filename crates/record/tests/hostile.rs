@@ -175,15 +175,15 @@ fn bombs() {
     for codec in Codec::ALL {
         let body = bomb(codec, 16 << 20);
         let batch = with_body(&sample(codec), &body);
-        let refused = Error::DecompressedTooLarge {
+        let rejected = Error::DecompressedTooLarge {
             codec,
             limit: 1 << 20,
         };
-        assert_eq!(read_all(&batch, &limits), Err(refused.clone()));
+        assert_eq!(read_all(&batch, &limits), Err(rejected.clone()));
         if body.len() < limits.max_batch_bytes {
-            assert_eq!(batch.validate(&limits), Err(refused.clone()));
+            assert_eq!(batch.validate(&limits), Err(rejected.clone()));
         }
-        assert!(refused.is_limit() && !refused.is_corruption());
+        assert!(rejected.is_limit() && !rejected.is_corruption());
     }
 }
 
@@ -200,10 +200,10 @@ fn snappy_bomb_in_framing() {
         ..Limits::default()
     };
     let batch = with_body(&sample(Codec::Snappy), &body);
-    let refused = read_all(&batch, &limits);
+    let rejected = read_all(&batch, &limits);
     assert!(
-        matches!(refused, Err(Error::DecompressedTooLarge { .. })),
-        "{refused:?}"
+        matches!(rejected, Err(Error::DecompressedTooLarge { .. })),
+        "{rejected:?}"
     );
 }
 
@@ -234,9 +234,9 @@ fn claimed_sizes_without_the_bytes() {
     ];
     for (codec, body) in cases {
         let batch = with_body(&sample(codec), &body);
-        let refused = read_all(&batch, &Limits::default());
-        assert!(refused.is_err(), "{codec} {body:x?}");
-        assert!(refused.unwrap_err().is_corruption());
+        let rejected = read_all(&batch, &Limits::default());
+        assert!(rejected.is_err(), "{codec} {body:x?}");
+        assert!(rejected.unwrap_err().is_corruption());
         assert!(batch.validate(&Limits::default()).is_err());
     }
 }
@@ -348,13 +348,13 @@ fn headers_beyond_the_limit() {
         ..Limits::default()
     };
     let batch = sample(Codec::None);
-    let refused = Error::TooManyHeaders {
+    let rejected = Error::TooManyHeaders {
         index: 0,
         count: 2,
         limit: 1,
     };
-    assert_eq!(batch.validate(&limits), Err(refused.clone()));
-    assert_eq!(read_all(&batch, &limits), Err(refused));
+    assert_eq!(batch.validate(&limits), Err(rejected.clone()));
+    assert_eq!(read_all(&batch, &limits), Err(rejected));
 }
 
 #[test]

@@ -193,7 +193,7 @@ proptest! {
 }
 
 #[test]
-fn producer_restamped_keeps_a_right_crc_and_a_wrong_one() {
+fn changing_the_producer_preserves_crc_validity() {
     let mut builder = BatchBuilder::new(Codec::Zstd, TimestampType::CreateTime);
     builder
         .append(5, Some(b"k"), Some(&[7; 5_000]), &[])

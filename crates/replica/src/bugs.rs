@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// Requests are acknowledged by index alone, even if the leader or entry changed.
-    AnswerByIndex,
+    AckByIndex,
     /// Sequence numbers are not checked.
     SkipSequences,
     /// An unknown producer may start at any sequence, even if earlier batches are in flight.
@@ -12,31 +12,31 @@ pub enum Bug {
     /// Batches sent after a rejected one are reported as out of order.
     JudgeEarly,
     /// A duplicate is acknowledged before its original is committed.
-    AnswerDuplicateAtOnce,
+    AckDuplicateEarly,
     /// Retention uses possibly stale configuration.
     RetainUnconfirmed,
     /// A marker is acknowledged before it is committed.
-    TellMarkerEarly,
+    AckMarkerEarly,
     /// Entries are sent even if the connection has no send capacity.
-    IgnoreRoom,
+    IgnoreCapacity,
     /// A replica keeps its send slot until it has no entries left.
     KeepTurn,
 }
 
 impl Bug {
     /// Bugs that only affect performance.
-    pub const SLOW: &[Bug] = &[Bug::IgnoreRoom, Bug::KeepTurn];
+    pub const SLOW: &[Bug] = &[Bug::IgnoreCapacity, Bug::KeepTurn];
 
     /// Bugs that affect transactions.
-    pub const TRANSACTIONS: &[Bug] = &[Bug::TellMarkerEarly];
+    pub const TRANSACTIONS: &[Bug] = &[Bug::AckMarkerEarly];
 
     /// All bugs except those that affect only performance or transactions.
     pub const ALL: &[Bug] = &[
-        Bug::AnswerByIndex,
+        Bug::AckByIndex,
         Bug::SkipSequences,
         Bug::BeginAnywhere,
         Bug::JudgeEarly,
-        Bug::AnswerDuplicateAtOnce,
+        Bug::AckDuplicateEarly,
         Bug::RetainUnconfirmed,
     ];
 }

@@ -24,8 +24,8 @@ impl ShardHeartbeats {
             *shards = vec![None; count];
         }
         for shard in alive {
-            if let Some(heard) = shards.get_mut(shard) {
-                *heard = Some(at);
+            if let Some(last_heartbeat) = shards.get_mut(shard) {
+                *last_heartbeat = Some(at);
             }
         }
     }

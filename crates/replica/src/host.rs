@@ -68,7 +68,7 @@ pub trait Host {
     /// deleting data.
     fn confirmed(&self) -> Option<u64>;
     /// Whether the local replica serves reads, regardless of leadership.
-    fn is_read_here(&self, partition: &Self::Partition) -> bool;
+    fn serves_reads(&self, partition: &Self::Partition) -> bool;
 
     /// The waiter's entry was appended.
     fn appended(&mut self, _waiter: &mut Self::Waiter) {}
@@ -84,13 +84,13 @@ pub trait Host {
     /// Called when retention advances the log start, based on this metadata revision.
     fn retains(&mut self, _partition: &Self::Partition, _from: i64, _revision: u64) {}
     /// Records a leadership change.
-    fn set_leadership(&mut self, partition: &Self::Partition, lead: LeaderState);
+    fn set_leadership(&mut self, partition: &Self::Partition, leadership: LeaderState);
     /// Sets the in-sync brokers (empty on non-leaders). Returns whether they changed.
     fn set_in_sync(&mut self, partition: &Self::Partition, brokers: Vec<i32>) -> bool;
     /// Sets follower progress; `None` unless this replica leads and has followers.
     fn set_progress(&mut self, partition: &Self::Partition, progress: Option<Progress>);
     /// Announces the leader and in-sync replicas.
-    fn announce_leadership(&mut self, partition: &Self::Partition, lead: LeaderState);
+    fn announce_leadership(&mut self, partition: &Self::Partition, leadership: LeaderState);
     /// Reports a won election, and whether another broker was the previous leader.
     fn won(&mut self, _reason: Reason, _changed: bool) {}
     /// Reports a locally won election once it is complete.

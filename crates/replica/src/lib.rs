@@ -39,7 +39,7 @@ use timberline_storage::{Log, ReplicaId};
 pub use host::{Fault, Host, OfferedSnapshot};
 pub use leadership::{Follower, LeaderState, Progress};
 pub use rejection::{Acked, Rejection, TransactionFault, epoch_of};
-pub use replica::{Replica, WriteRules};
+pub use replica::{Replica, WriteOptions};
 pub use replicas::{Replicas, SendCapacity};
 pub use succession::{Election, Reason};
 
@@ -61,9 +61,9 @@ pub struct Settings {
     pub timing: Timing,
     /// Time allowed for a follower to fetch a snapshot or its next chunk. After that, the leader
     /// offers the newest snapshot.
-    pub offered_for: Duration,
+    pub snapshot_offer_timeout: Duration,
     /// An injected bug.
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     pub bug: Option<bugs::Bug>,
 }
 
@@ -73,17 +73,17 @@ impl Settings {
         Settings {
             me,
             timing,
-            offered_for: Duration::from_secs(15),
-            #[cfg(feature = "planted-bugs")]
+            snapshot_offer_timeout: Duration::from_secs(15),
+            #[cfg(feature = "injected-bugs")]
             bug: None,
         }
     }
 
     /// Whether this bug is injected.
-    fn has(&self, bug: bugs::Bug) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn has_bug(&self, bug: bugs::Bug) -> bool {
+        #[cfg(feature = "injected-bugs")]
         return self.bug == Some(bug);
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             let _ = bug;
             false

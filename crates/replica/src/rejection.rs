@@ -35,7 +35,7 @@ pub enum Rejection {
     Early {
         /// Whether this broker rejected the earlier batch. If not, that batch went to another
         /// broker or a closed connection.
-        refused_here: bool,
+        rejected_locally: bool,
     },
     /// The producer's transaction state on this partition does not allow the batch.
     Transaction(Box<BatchHeader>, TransactionFault),

@@ -13,7 +13,7 @@ use crate::bugs::Bug;
 use crate::heartbeats::ShardHeartbeats;
 use crate::host::Host;
 use crate::rejection::Rejection;
-use crate::replica::{BurstContext, Replica, Sends, WriteRules};
+use crate::replica::{BurstContext, Outbox, Replica, WriteOptions};
 use crate::send_queue::SendQueues;
 use crate::ticks::Ticks;
 use crate::{LogGroup, METADATA_REPLICA, Now, Settings};
@@ -51,9 +51,9 @@ pub struct Replicas<O: Host> {
     all: ById<Replica<O>>,
     /// Replicas scheduled to run in this iteration of the shard loop, without duplicates.
     touched: Vec<ReplicaId>,
-    sends: Sends,
+    outbox: Outbox,
     /// Replicas with entries to send.
-    turns: SendQueues,
+    send_queues: SendQueues,
     /// Last heartbeat times of remote shards.
     shard_heartbeats: ShardHeartbeats,
     /// When all groups tick next.
@@ -61,9 +61,9 @@ pub struct Replicas<O: Host> {
     /// Replicas that need ticks, without duplicates.
     ticking: Vec<ReplicaId>,
     /// Quiescent replicas by wake-up tick.
-    quiet: BTreeMap<u64, Vec<ReplicaId>>,
+    quiescent: BTreeMap<u64, Vec<ReplicaId>>,
     /// The tick count and remote shard liveness.
-    alive: ShardLiveness,
+    liveness: ShardLiveness,
     /// A shard heartbeat is due.
     heartbeat_due: bool,
     /// Storage has failed, so the shard must not send heartbeats.
@@ -78,13 +78,13 @@ impl<O: Host> Replicas<O> {
             now,
             all: HashMap::default(),
             touched: Vec::new(),
-            sends: Sends::default(),
-            turns: SendQueues::default(),
+            outbox: Outbox::default(),
+            send_queues: SendQueues::default(),
             shard_heartbeats: ShardHeartbeats::default(),
             ticks: Ticks::new(now.at),
             ticking: Vec::new(),
-            quiet: BTreeMap::new(),
-            alive: ShardLiveness::default(),
+            quiescent: BTreeMap::new(),
+            liveness: ShardLiveness::default(),
             heartbeat_due: false,
             poisoned: false,
         }
@@ -106,7 +106,7 @@ impl<O: Host> Replicas<O> {
     }
 
     /// Returns a replica, for injecting bugs.
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     pub fn get_mut(&mut self, replica: ReplicaId) -> Option<&mut Replica<O>> {
         self.all.get_mut(&replica)
     }
@@ -132,8 +132,8 @@ impl<O: Host> Replicas<O> {
 
     /// Schedules the replica to run in this iteration of the shard loop.
     pub fn touch(&mut self, replica: ReplicaId) {
-        if let Some(one) = self.all.get_mut(&replica)
-            && !std::mem::replace(&mut one.touched, true)
+        if let Some(hosted) = self.all.get_mut(&replica)
+            && !std::mem::replace(&mut hosted.touched, true)
         {
             self.touched.push(replica);
         }
@@ -155,8 +155,8 @@ impl<O: Host> Replicas<O> {
         alive: impl IntoIterator<Item = usize> + Clone,
         at: Instant,
     ) {
-        let tick = self.alive.now() + self.ticks.slept(at);
-        self.alive.note(broker, count, alive.clone(), tick);
+        let tick = self.liveness.now() + self.ticks.slept(at);
+        self.liveness.note(broker, count, alive.clone(), tick);
         self.shard_heartbeats.note(broker, count, alive, at);
     }
 
@@ -167,15 +167,15 @@ impl<O: Host> Replicas<O> {
         host: &mut O,
         work: impl FnOnce(&mut Replica<O>, &mut BurstContext<'_, O>) -> T,
     ) -> Option<T> {
-        let one = self.all.get_mut(&replica)?;
+        let hosted = self.all.get_mut(&replica)?;
         let mut context = BurstContext {
             settings: &self.settings,
             now: self.now,
-            outside: host,
-            sends: &mut self.sends,
+            host,
+            outbox: &mut self.outbox,
         };
-        let done = work(one, &mut context);
-        if !std::mem::replace(&mut one.touched, true) {
+        let done = work(hosted, &mut context);
+        if !std::mem::replace(&mut hosted.touched, true) {
             self.touched.push(replica);
         }
         Some(done)
@@ -189,14 +189,14 @@ impl<O: Host> Replicas<O> {
         &mut self,
         replica: ReplicaId,
         batch: Batch,
-        rules: WriteRules,
+        options: WriteOptions,
         waiter: O::Waiter,
         host: &mut O,
     ) -> Result<(), O::Waiter> {
         let mut waits = Some(waiter);
         self.with(replica, host, |replica, context| {
             if let Some(waiter) = waits.take() {
-                replica.write(batch, rules, waiter, context);
+                replica.write(batch, options, waiter, context);
             }
         });
         waits.map_or(Ok(()), Err)
@@ -259,22 +259,22 @@ impl<O: Host> Replicas<O> {
         envelopes: impl IntoIterator<Item = Envelope>,
         host: &mut O,
     ) {
-        let Some(one) = self.all.get_mut(&replica) else {
+        let Some(hosted) = self.all.get_mut(&replica) else {
             return;
         };
         // A vote request may end quiescence.
-        one.record_shard_contact(&self.shard_heartbeats);
+        hosted.record_shard_contact(&self.shard_heartbeats);
         let mut context = BurstContext {
             settings: &self.settings,
             now: self.now,
-            outside: host,
-            sends: &mut self.sends,
+            host,
+            outbox: &mut self.outbox,
         };
         let mut due = false;
         for envelope in envelopes {
-            due |= one.step(from, envelope, &self.alive, &mut context);
+            due |= hosted.step(from, envelope, &self.liveness, &mut context);
         }
-        let wakes = !one.ticking && !one.is_quiescent();
+        let wakes = !hosted.ticking && !hosted.is_quiescent();
         if due {
             self.touch(replica);
         } else if wakes {
@@ -297,7 +297,7 @@ impl<O: Host> Replicas<O> {
         host: &mut O,
     ) {
         self.with(replica, host, |replica, context| {
-            replica.staged(from, term, staged, context.outside);
+            replica.staged(from, term, staged, context.host);
         });
     }
 
@@ -346,17 +346,17 @@ impl<O: Host> Replicas<O> {
     }
 
     /// Connections to a broker were reset and cannot be reopened.
-    pub fn lost(&mut self, broker: i32) {
+    pub fn broker_lost(&mut self, broker: i32) {
         for replica in self.all.values_mut() {
-            replica.lost(broker, &self.shard_heartbeats);
+            replica.broker_lost(broker, &self.shard_heartbeats);
         }
         self.touch_all();
     }
 
     /// A broker can be reached again.
-    pub fn returned(&mut self, broker: i32) {
+    pub fn broker_reconnected(&mut self, broker: i32) {
         for replica in self.all.values_mut() {
-            replica.returned(broker);
+            replica.broker_reconnected(broker);
         }
     }
 
@@ -379,8 +379,8 @@ impl<O: Host> Replicas<O> {
         let mut context = BurstContext {
             settings: &self.settings,
             now: self.now,
-            outside: host,
-            sends: &mut self.sends,
+            host,
+            outbox: &mut self.outbox,
         };
         for replica in self.all.values_mut() {
             replica.housekeep(ages, &mut context);
@@ -393,18 +393,18 @@ impl<O: Host> Replicas<O> {
         let Some(passed) = self.ticks.take(at) else {
             return;
         };
-        self.alive.pass(passed);
-        let number = self.alive.now();
-        let beat_ticks = self.settings.timing.heartbeat_ticks as u64;
-        self.heartbeat_due = number.is_multiple_of(beat_ticks) && !self.poisoned;
-        self.wake_quiet(number);
-        let look = number.is_multiple_of(IN_SYNC_TICKS);
+        self.liveness.advance(passed);
+        let number = self.liveness.now();
+        let heartbeat_ticks = self.settings.timing.heartbeat_ticks as u64;
+        self.heartbeat_due = number.is_multiple_of(heartbeat_ticks) && !self.poisoned;
+        self.wake_quiescent(number);
+        let check_in_sync = number.is_multiple_of(IN_SYNC_TICKS);
         let is_current = host.is_current();
         let mut context = BurstContext {
             settings: &self.settings,
             now: self.now,
-            outside: host,
-            sends: &mut self.sends,
+            host,
+            outbox: &mut self.outbox,
         };
         let mut ticking = std::mem::take(&mut self.ticking);
         ticking.retain(|id| {
@@ -418,22 +418,22 @@ impl<O: Host> Replicas<O> {
                 return false;
             }
             let tick = replica.tick(
-                &self.alive,
+                &self.liveness,
                 &self.shard_heartbeats,
                 is_current,
-                context.sends,
+                context.outbox,
             );
             let mut due = tick == Tick::Due;
-            if look || matches!(tick, Tick::Quiet { .. }) {
+            if check_in_sync || matches!(tick, Tick::Quiescent { .. }) {
                 due |= replica.update_in_sync(&mut context);
             }
             if due && !std::mem::replace(&mut replica.touched, true) {
                 self.touched.push(*id);
             }
-            if let Tick::Quiet { until } = tick {
+            if let Tick::Quiescent { until } = tick {
                 replica.ticking = false;
-                if std::mem::replace(&mut replica.quiet_until, until) != until {
-                    self.quiet.entry(until).or_default().push(*id);
+                if std::mem::replace(&mut replica.quiescent_until, until) != until {
+                    self.quiescent.entry(until).or_default().push(*id);
                 }
             }
             replica.ticking
@@ -447,30 +447,35 @@ impl<O: Host> Replicas<O> {
         if !self.ticking.is_empty() {
             return Some(1);
         }
-        let (due, _) = self.quiet.first_key_value()?;
+        let (due, _) = self.quiescent.first_key_value()?;
         let timing = &self.settings.timing;
-        let beat_ticks = timing.heartbeat_ticks as u64;
-        let beat = (number / beat_ticks + 1) * beat_ticks;
-        let silence = self.alive.next_silence(timing.silent_ticks as u64);
-        Some((*due).min(beat).min(silence).saturating_sub(number))
+        let heartbeat_ticks = timing.heartbeat_ticks as u64;
+        let next_heartbeat = (number / heartbeat_ticks + 1) * heartbeat_ticks;
+        let silence = self.liveness.next_timeout(timing.silent_ticks as u64);
+        Some(
+            (*due)
+                .min(next_heartbeat)
+                .min(silence)
+                .saturating_sub(number),
+        )
     }
 
     /// Wakes quiescent replicas that are due or whose peers may be down.
-    fn wake_quiet(&mut self, number: u64) {
-        while let Some(due) = self.quiet.first_entry()
+    fn wake_quiescent(&mut self, number: u64) {
+        while let Some(due) = self.quiescent.first_entry()
             && *due.key() <= number
         {
             let (at, replicas) = due.remove_entry();
             for id in replicas {
                 // A replica that became quiescent again has a newer entry in the wake-up schedule.
                 let replica = self.all.get(&id);
-                if replica.is_some_and(|replica| replica.quiet_until == at) {
+                if replica.is_some_and(|replica| replica.quiescent_until == at) {
                     self.keep_ticking(id);
                 }
             }
         }
         let silent_ticks = self.settings.timing.silent_ticks as u64;
-        let silent = self.alive.fell_silent(silent_ticks);
+        let silent = self.liveness.newly_timed_out(silent_ticks);
         if silent.is_empty() {
             return;
         }
@@ -510,11 +515,11 @@ impl<O: Host> Replicas<O> {
         replica.run_iteration(&mut BurstContext {
             settings: &self.settings,
             now: self.now,
-            outside: host,
-            sends: &mut self.sends,
+            host,
+            outbox: &mut self.outbox,
         });
-        for (broker, node) in replica.lacking() {
-            self.turns.wait(broker, (id, node));
+        for (broker, node) in replica.lagging_followers() {
+            self.send_queues.enqueue(broker, (id, node));
         }
         if !replica.ticking && !replica.is_quiescent() {
             self.keep_ticking(id);
@@ -522,49 +527,54 @@ impl<O: Host> Replicas<O> {
     }
 
     /// Brokers for which local replicas have entries to send.
-    pub fn lacking(&self) -> Vec<i32> {
-        self.turns.brokers().collect()
+    pub fn brokers_with_backlog(&self) -> Vec<i32> {
+        self.send_queues.brokers().collect()
     }
 
     /// Whether local replicas have entries to send to a broker.
-    pub fn is_lacking(&self, broker: i32) -> bool {
-        self.turns.has(broker)
+    pub fn has_backlog(&self, broker: i32) -> bool {
+        self.send_queues.has(broker)
     }
 
-    /// Takes entries for a broker in fair order, exceeding `room` by at most one message. Small
-    /// backlogs are queued as priority messages instead.
-    pub fn take_entries(&mut self, broker: i32, room: SendCapacity, host: &mut O) -> Vec<Envelope> {
-        self.send_priority(broker, room.priority);
-        let has_way_beside = room.priority > 0;
-        let room = match self.settings.has(Bug::IgnoreRoom) {
+    /// Takes entries for a broker in fair order, exceeding the send capacity by at most one
+    /// message. Small backlogs are queued as priority messages instead.
+    pub fn take_entries(
+        &mut self,
+        broker: i32,
+        capacity: SendCapacity,
+        host: &mut O,
+    ) -> Vec<Envelope> {
+        self.send_priority(broker, capacity.priority);
+        let has_priority_capacity = capacity.priority > 0;
+        let capacity = match self.settings.has_bug(Bug::IgnoreCapacity) {
             true => usize::MAX,
-            false => room.bytes,
+            false => capacity.bytes,
         };
-        let message_bytes = (room / 2).clamp(MESSAGE_BYTES_MIN, MESSAGE_BYTES_MAX);
+        let message_bytes = (capacity / 2).clamp(MESSAGE_BYTES_MIN, MESSAGE_BYTES_MAX);
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        while bytes < room
-            && let Some((id, node)) = self.turns.next(broker)
+        while bytes < capacity
+            && let Some((id, node)) = self.send_queues.next(broker)
         {
-            let output = &mut self.sends.output;
+            let output = &mut self.outbox.output;
             let replica = self.all.get_mut(&id);
-            let next = replica.and_then(|one| {
-                match has_way_beside && one.should_switch_to_priority(node) {
-                    true => one.probe_log_end(node),
-                    false => one.next_entries(node, message_bytes, output),
+            let next = replica.and_then(|hosted| {
+                match has_priority_capacity && hosted.should_switch_to_priority(node) {
+                    true => hosted.probe_log_end(node),
+                    false => hosted.next_entries(node, message_bytes, output),
                 }
             });
-            for (node, cold) in output.cold.drain(..) {
+            for (node, cold) in output.cold_reads.drain(..) {
                 host.read_cold(id, node, cold);
             }
             let due = std::mem::take(&mut output.due);
             let size = |envelope: &Envelope| envelope.payload_bytes() + ENVELOPE_BYTES;
             let sent = next.as_ref().map(size);
             bytes += sent.unwrap_or_default();
-            let costs = match self.settings.has(Bug::KeepTurn) {
+            let costs = match self.settings.has_bug(Bug::KeepTurn) {
                 true => sent.map(|_| 0),
                 false => sent,
             };
-            self.turns.record_sent(broker, (id, node), costs);
+            self.send_queues.record_sent(broker, (id, node), costs);
             entries.extend(next);
             if due {
                 self.touch(id);
@@ -573,12 +583,12 @@ impl<O: Host> Replicas<O> {
         entries
     }
 
-    fn send_priority(&mut self, broker: i32, mut room: usize) {
-        for (id, node) in self.turns.take_fresh(broker) {
-            let replica = self.all.get_mut(&id).filter(|_| room > 0);
-            if let Some(envelope) = replica.and_then(|one| one.priority_entries(node)) {
-                room = room.saturating_sub(envelope.payload_bytes() + ENVELOPE_BYTES);
-                let messages = self.sends.messages.entry(broker).or_default();
+    fn send_priority(&mut self, broker: i32, mut capacity: usize) {
+        for (id, node) in self.send_queues.take_fresh(broker) {
+            let replica = self.all.get_mut(&id).filter(|_| capacity > 0);
+            if let Some(envelope) = replica.and_then(|hosted| hosted.priority_entries(node)) {
+                capacity = capacity.saturating_sub(envelope.payload_bytes() + ENVELOPE_BYTES);
+                let messages = self.outbox.messages.entry(broker).or_default();
                 messages.push(envelope);
             }
         }
@@ -586,12 +596,12 @@ impl<O: Host> Replicas<O> {
 
     /// Messages to other brokers that wait to be taken.
     pub fn messages(&self) -> impl Iterator<Item = &Envelope> {
-        self.sends.messages.values().flatten()
+        self.outbox.messages.values().flatten()
     }
 
     /// Takes the messages queued for other brokers since the last call.
     pub fn take_messages(&mut self) -> BTreeMap<i32, Vec<Envelope>> {
-        std::mem::take(&mut self.sends.messages)
+        std::mem::take(&mut self.outbox.messages)
     }
 
     /// Returns and clears the flag that a shard heartbeat is due.

@@ -19,12 +19,12 @@ pub(crate) struct SendQueues(BTreeMap<i32, Queue>);
 #[derive(Debug, Default)]
 struct Queue {
     /// Virtual time: the byte count of the sender being served.
-    level: u64,
+    virtual_time: u64,
     /// Waiting senders by bytes sent; new arrivals win ties.
     waiting: BTreeMap<(u64, bool, u64), Pair>,
     /// Number of insertions into `waiting` so far.
     entered: u64,
-    /// Senders that are waiting or have sent more than `level`.
+    /// Senders that are waiting or have sent more than `virtual_time`.
     known: HashMap<Pair, Usage, BuildHasherDefault<DefaultHasher>>,
     /// Senders with new entries since the last poll.
     fresh: Vec<Pair>,
@@ -37,23 +37,23 @@ struct Usage {
 }
 
 impl Queue {
-    fn enter(&mut self, pair: Pair, bytes: u64, goes_on: bool) {
+    fn enter(&mut self, pair: Pair, bytes: u64, requeued: bool) {
         self.entered += 1;
-        self.waiting.insert((bytes, goes_on, self.entered), pair);
+        self.waiting.insert((bytes, requeued, self.entered), pair);
         self.known.insert(pair, Usage { bytes, waits: true });
     }
 }
 
 impl SendQueues {
     /// Enqueues a sender, unless it is already waiting.
-    pub(crate) fn wait(&mut self, broker: i32, pair: Pair) {
+    pub(crate) fn enqueue(&mut self, broker: i32, pair: Pair) {
         let queue = self.0.entry(broker).or_default();
         if queue.fresh.last() != Some(&pair) {
             queue.fresh.push(pair);
         }
         let usage = queue.known.get(&pair).copied();
         if !usage.is_some_and(|usage| usage.waits) {
-            let bytes = usage.map_or(0, |usage| usage.bytes).max(queue.level);
+            let bytes = usage.map_or(0, |usage| usage.bytes).max(queue.virtual_time);
             queue.enter(pair, bytes, false);
         }
     }
@@ -68,7 +68,7 @@ impl SendQueues {
     pub(crate) fn next(&mut self, broker: i32) -> Option<Pair> {
         let queue = self.0.get_mut(&broker)?;
         let ((bytes, ..), pair) = queue.waiting.pop_first()?;
-        queue.level = bytes;
+        queue.virtual_time = bytes;
         Some(pair)
     }
 
@@ -80,10 +80,10 @@ impl SendQueues {
         let before = queue
             .known
             .get(&pair)
-            .map_or(queue.level, |usage| usage.bytes);
+            .map_or(queue.virtual_time, |usage| usage.bytes);
         match sent {
             Some(bytes) => queue.enter(pair, before + bytes as u64, true),
-            None if before > queue.level => {
+            None if before > queue.virtual_time => {
                 let usage = Usage {
                     bytes: before,
                     waits: false,
@@ -119,51 +119,52 @@ mod tests {
 
     /// Sends the given message sizes to broker 1 and returns the sender order.
     fn serve(
-        turns: &mut SendQueues,
+        queues: &mut SendQueues,
         messages: &mut BTreeMap<u64, Vec<usize>>,
-        most: usize,
+        limit: usize,
     ) -> Vec<u64> {
         let mut order = Vec::new();
-        while order.len() < most
-            && let Some(next) = turns.next(1)
+        while order.len() < limit
+            && let Some(next) = queues.next(1)
         {
             let sent = messages.get_mut(&next.0.0).and_then(Vec::pop);
             order.extend(sent.map(|_| next.0.0));
-            turns.record_sent(1, next, sent);
+            queues.record_sent(1, next, sent);
         }
         order
     }
 
     #[test]
     fn senders_rotate_and_new_arrivals_go_first() {
-        let mut turns = SendQueues::default();
+        let mut queues = SendQueues::default();
         let mut messages = BTreeMap::from([(1, vec![10; 4]), (2, vec![10; 4])]);
-        turns.wait(1, pair(1));
-        turns.wait(1, pair(2));
-        assert_eq!(serve(&mut turns, &mut messages, 3), [1, 2, 1]);
-        turns.wait(1, pair(3));
-        turns.wait(1, pair(3));
+        queues.enqueue(1, pair(1));
+        queues.enqueue(1, pair(2));
+        assert_eq!(serve(&mut queues, &mut messages, 3), [1, 2, 1]);
+        queues.enqueue(1, pair(3));
+        queues.enqueue(1, pair(3));
         messages.insert(3, vec![10]);
-        assert_eq!(serve(&mut turns, &mut messages, 9), [3, 2, 1, 2, 1, 2]);
-        assert!(!turns.has(1) && turns.brokers().next().is_none());
+        assert_eq!(serve(&mut queues, &mut messages, 9), [3, 2, 1, 2, 1, 2]);
+        assert!(!queues.has(1) && queues.brokers().next().is_none());
     }
 
     #[test]
     fn bandwidth_is_shared_fairly_and_small_writes_go_first() {
-        let mut turns = SendQueues::default();
+        let mut queues = SendQueues::default();
         let mut messages = BTreeMap::from([(1, vec![100; 50]), (2, vec![25; 200]), (3, vec![])]);
-        turns.wait(1, pair(1));
-        turns.wait(1, pair(2));
+        queues.enqueue(1, pair(1));
+        queues.enqueue(1, pair(2));
         let mut order = Vec::new();
         for _ in 0..40 {
             // Replica 3 repeatedly writes small amounts.
             messages.insert(3, vec![1]);
-            turns.wait(1, pair(3));
-            let served = serve(&mut turns, &mut messages, 4);
+            queues.enqueue(1, pair(3));
+            let served = serve(&mut queues, &mut messages, 4);
             assert!(served.contains(&3), "{served:?} of {order:?}");
             order.extend(served);
         }
-        let bytes = |of: u64, each: usize| order.iter().filter(|one| **one == of).count() * each;
+        let bytes =
+            |of: u64, each: usize| order.iter().filter(|sender| **sender == of).count() * each;
         assert!(bytes(1, 100).abs_diff(bytes(2, 25)) <= 100);
     }
 }

@@ -65,7 +65,7 @@ pub(crate) struct Succession {
     /// The latest term in which a leader is known to have served.
     served_term: u64,
     /// The term in which leadership was transferred to this replica.
-    handed_over_in: Option<u64>,
+    transfer_term: Option<u64>,
     /// Connections to the leader were reset since the last contact with it.
     lost: bool,
     /// The election that this replica won, until it commits an entry in the new term.
@@ -123,8 +123,8 @@ impl Succession {
     }
 
     /// Records a leadership transfer request.
-    pub(crate) fn handed_over(&mut self, term: u64) {
-        self.handed_over_in = Some(term);
+    pub(crate) fn record_transfer(&mut self, term: u64) {
+        self.transfer_term = Some(term);
     }
 
     /// Connections to the leader were reset.
@@ -135,11 +135,11 @@ impl Succession {
     /// Records a won election. Returns its cause and whether another broker was the previous
     /// leader.
     pub(crate) fn won(&mut self, term: u64, me: i32) -> (Reason, bool) {
-        let handed_over = self.handed_over_in.take();
+        let transfer_term = self.transfer_term.take();
         let reason = match self.previous {
             None => Reason::Startup,
             // A transfer target campaigns in the very next term.
-            Some(_) if handed_over.is_some_and(|old| old + 1 == term) => Reason::Transfer,
+            Some(_) if transfer_term.is_some_and(|old| old + 1 == term) => Reason::Transfer,
             Some(_) if self.lost => Reason::ConnectionLost,
             Some(_) => Reason::Timeout,
         };
@@ -155,7 +155,7 @@ impl Succession {
     }
 
     /// Records the first commit of the term and returns the election, once.
-    pub(crate) fn settled(&mut self, me: i32, now: Instant) -> Option<Election> {
+    pub(crate) fn record_first_commit(&mut self, me: i32, now: Instant) -> Option<Election> {
         let won = self.won.take()?;
         self.served_term = won.term;
         Some(won.report(me, Some(now)))
@@ -193,9 +193,13 @@ mod tests {
     fn first_election_reports_no_downtime() {
         let mut succession = Succession::default();
         assert_eq!(succession.won(1, ME), (Reason::Startup, false));
-        let election = succession.settled(ME, Instant::now()).unwrap();
+        let election = succession.record_first_commit(ME, Instant::now()).unwrap();
         assert_eq!((election.previous, election.unavailable), (None, None));
-        assert_eq!(succession.settled(ME, Instant::now()), None, "once");
+        assert_eq!(
+            succession.record_first_commit(ME, Instant::now()),
+            None,
+            "once"
+        );
     }
 
     #[test]
@@ -207,13 +211,13 @@ mod tests {
         succession.follows(3);
         succession.record_contact(6, start + ms(300), || Some(5));
         assert_eq!(succession.won(7, ME), (Reason::Timeout, true));
-        let election = succession.settled(ME, start + ms(450)).unwrap();
+        let election = succession.record_first_commit(ME, start + ms(450)).unwrap();
         assert_eq!(election.previous, Some(3));
         assert_eq!(election.unavailable, Some(ms(350)));
     }
 
     #[test]
-    fn a_silent_leader_is_as_alive_as_its_shard() {
+    fn shard_heartbeats_count_as_contact_with_a_quiescent_leader() {
         let start = Instant::now();
         let mut succession = follower(start);
         succession.record_shard_contact(None);
@@ -221,17 +225,19 @@ mod tests {
         succession.record_shard_contact(Some(start + ms(200)));
         succession.lost();
         assert_eq!(succession.won(6, ME), (Reason::ConnectionLost, true));
-        let election = succession.settled(ME, start + ms(1000)).unwrap();
+        let election = succession
+            .record_first_commit(ME, start + ms(1000))
+            .unwrap();
         assert_eq!(election.unavailable, Some(ms(100)));
     }
 
     #[test]
     fn transfer_applies_only_to_the_next_term() {
         let mut succession = follower(Instant::now());
-        succession.handed_over(5);
+        succession.record_transfer(5);
         assert_eq!(succession.won(6, ME), (Reason::Transfer, true));
         let mut succession = follower(Instant::now());
-        succession.handed_over(5);
+        succession.record_transfer(5);
         assert_eq!(succession.won(8, ME), (Reason::Timeout, true));
     }
 
@@ -243,13 +249,15 @@ mod tests {
         let election = succession.deposed(ME, start + ms(50), ms(300)).unwrap();
         assert_eq!((election.term, election.unavailable), (6, None));
         assert_eq!(succession.won(8, ME), (Reason::Timeout, false));
-        let election = succession.settled(ME, start + ms(700)).unwrap();
+        let election = succession.record_first_commit(ME, start + ms(700)).unwrap();
         assert_eq!(election.previous, Some(ME));
         assert_eq!(election.unavailable, Some(ms(700)));
         // A serving leader may have been isolated for some time before it notices.
         assert_eq!(succession.deposed(ME, start + ms(2000), ms(300)), None);
         succession.won(10, ME);
-        let election = succession.settled(ME, start + ms(2100)).unwrap();
+        let election = succession
+            .record_first_commit(ME, start + ms(2100))
+            .unwrap();
         assert_eq!(election.unavailable, Some(ms(400)));
     }
 }

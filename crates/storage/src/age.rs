@@ -17,7 +17,7 @@ const MIN_RETENTION_MS: u64 = 3_600_000;
 
 /// The timestamps that determine a segment's age.
 #[derive(Debug)]
-pub(crate) struct FileAge {
+pub(crate) struct SegmentAge {
     /// The largest record timestamp so far, in ms, or the minimum value if the segment has no
     /// records.
     newest_ms: AtomicI64,
@@ -26,7 +26,7 @@ pub(crate) struct FileAge {
     known: AtomicBool,
     /// Whether a footer read has been requested.
     load_requested: AtomicBool,
-    ahead: Mutex<Option<FutureAppend>>,
+    future_append: Mutex<Option<FutureAppend>>,
 }
 
 /// An observation that the segment's last append is in the future.
@@ -38,25 +38,25 @@ struct FutureAppend {
     end: u64,
 }
 
-impl FileAge {
+impl SegmentAge {
     /// `known` is true for a segment that this process creates, and false for a recovered one.
-    pub(crate) fn new(known: bool) -> FileAge {
-        FileAge {
+    pub(crate) fn new(known: bool) -> SegmentAge {
+        SegmentAge {
             newest_ms: AtomicI64::new(i64::MIN),
             known: AtomicBool::new(known),
             load_requested: AtomicBool::new(false),
-            ahead: Mutex::default(),
+            future_append: Mutex::default(),
         }
     }
 
     /// Tracks the timestamp of an appended record.
-    pub(crate) fn note(&self, timestamp_ms: i64) {
+    pub(crate) fn track_timestamp(&self, timestamp_ms: i64) {
         self.newest_ms.fetch_max(timestamp_ms, Ordering::AcqRel);
     }
 
     /// Records the largest timestamp of the whole segment.
-    pub(crate) fn learn(&self, newest_ms: i64) {
-        self.note(newest_ms);
+    pub(crate) fn set_max_timestamp(&self, newest_ms: i64) {
+        self.track_timestamp(newest_ms);
         self.known.store(true, Ordering::Release);
     }
 
@@ -92,7 +92,7 @@ impl FileAge {
 
     /// Returns the time from which the age of the last append counts.
     fn appended_from(&self, now_ms: i64, appended_ms: i64, end: u64) -> i64 {
-        let mut ahead = self.ahead.lock();
+        let mut ahead = self.future_append.lock();
         if appended_ms <= now_ms {
             *ahead = None;
             return appended_ms;

@@ -78,7 +78,7 @@ pub enum Bug {
     /// The last batch of the compacted range is removed when it is empty.
     DropLastBatch,
     /// Keys that do not fit in memory are skipped.
-    MapTellsResult,
+    TrustMappedResult,
     /// A compacted segment replaces its inputs without being synced.
     ExchangeUnsynced,
     /// Replaced segments are deleted although a snapshot has pinned them.
@@ -94,7 +94,7 @@ pub enum Bug {
 
 impl Bug {
     /// The bugs that affect compaction.
-    pub const OF_COMPACTION: &[Bug] = &[
+    pub const COMPACTION_BUGS: &[Bug] = &[
         Bug::DropNewest,
         Bug::SeeAborted,
         Bug::SeeOpenTransaction,
@@ -104,7 +104,7 @@ impl Bug {
         Bug::ForgetAlone,
         Bug::ServeUncleaned,
         Bug::DropLastBatch,
-        Bug::MapTellsResult,
+        Bug::TrustMappedResult,
         Bug::ExchangeUnsynced,
         Bug::DeleteReplaced,
         Bug::RepairFromAny,
@@ -142,9 +142,9 @@ impl Bug {
 
 /// Whether the options enable `bug`.
 pub(crate) fn is_injected(options: &StoreOptions, bug: Bug) -> bool {
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     return options.bug == Some(bug);
-    #[cfg(not(feature = "planted-bugs"))]
+    #[cfg(not(feature = "injected-bugs"))]
     {
         let _ = (options, bug);
         false

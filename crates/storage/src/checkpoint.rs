@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::group_commit::{self, Journal};
 use crate::segment::Segment;
 use crate::shared::SyncKind;
-use crate::spare::Need;
+use crate::spare::Allowance;
 use crate::store::Store;
 use crate::table::{Table, TableReplica};
 
@@ -40,7 +40,7 @@ pub(crate) struct Checkpoints {
     pub(crate) slot: usize,
     pub(crate) slots: [Arc<dyn DiskFile>; 2],
     /// The journal position at which replay starts for the latest checkpoint table.
-    pub(crate) covers: u64,
+    pub(crate) replay_from: u64,
     pub(crate) running: bool,
     /// Checkpoints completed, for statistics.
     pub(crate) done: u64,
@@ -58,7 +58,7 @@ pub(crate) struct Checkpoints {
 #[derive(Debug)]
 pub struct Checkpoint {
     table: Table,
-    covers_before: u64,
+    previous_replay_from: u64,
     /// The sequence number of this checkpoint's capture of the replica state.
     number: u64,
     unsynced: Vec<(Arc<Segment>, u64)>,
@@ -74,7 +74,7 @@ pub struct CheckpointSync {
 
 impl Store {
     pub(crate) fn checkpoint_is_due(&self, journal: &Journal) -> bool {
-        let journaled = journal.head - self.inner.checkpoints.lock().covers;
+        let journaled = journal.head - self.inner.checkpoints.lock().replay_from;
         journaled >= journal.ring.len() / 4
             || journal.direct_bytes >= self.shared().options.checkpoint_bytes
     }
@@ -85,9 +85,9 @@ impl Store {
             return false;
         }
         let checkpoints = self.inner.checkpoints.lock();
-        let (began, ended) = checkpoints.last;
+        let (started, ended) = checkpoints.last;
         let distance =
-            EARLY_INTERVAL.max(EARLY_INTERVAL_FACTOR * ended.saturating_duration_since(began));
+            EARLY_INTERVAL.max(EARLY_INTERVAL_FACTOR * ended.saturating_duration_since(started));
         !checkpoints.running && now.saturating_duration_since(ended) >= distance
     }
 
@@ -162,7 +162,7 @@ impl Store {
                 clean,
                 replicas: rows,
             },
-            covers_before: checkpoints.covers,
+            previous_replay_from: checkpoints.replay_from,
             number,
             unsynced,
             deletable,
@@ -239,15 +239,15 @@ impl Store {
         let bytes = checkpoint.table.encode();
         // Deletions need a checkpoint to complete, so all spare space may be used.
         let reserve = || Table::reserve(&*file, bytes.len() as u64);
-        if let Err(full @ Error::StorageFull { .. }) = shared.with_spare(Need::All, reserve) {
+        if let Err(full @ Error::StorageFull { .. }) = shared.with_spare(Allowance::All, reserve) {
             let mut checkpoints = self.inner.checkpoints.lock();
             checkpoints.running = false;
             checkpoints.removed_segments.extend(checkpoint.deletable);
             return Err(full);
         }
-        let began = Instant::now();
+        let started = Instant::now();
         shared.fatal(Table::put(&*file, &bytes))?;
-        shared.report_sync(SyncKind::Table, began.elapsed());
+        shared.report_sync(SyncKind::Table, started.elapsed());
         shared
             .captured_durably
             .store(checkpoint.number, Ordering::Release);
@@ -256,11 +256,11 @@ impl Store {
             let mut checkpoints = self.inner.checkpoints.lock();
             checkpoints.slot = slot;
             checkpoints.generation = checkpoint.table.generation;
-            checkpoints.covers = checkpoint.table.journal_from;
+            checkpoints.replay_from = checkpoint.table.journal_from;
             checkpoints.running = false;
             checkpoints.done += 1;
             checkpoints.last.1 = Instant::now();
-            journal.tail = journal.tail.max(checkpoint.covers_before);
+            journal.tail = journal.tail.max(checkpoint.previous_replay_from);
             // Defer deletion: recovery from the older checkpoint table needs these segments to
             // rebuild producer state.
             let due = std::mem::replace(&mut checkpoints.pending_deletion, checkpoint.deletable);
@@ -330,7 +330,7 @@ impl Store {
             .any(|log| log.spec().topic.simple().to_string() == name);
         drop(logs);
         if !in_use && shared.disk.remove_dir(&dir).is_ok() {
-            shared.dirs.forget(&dir);
+            shared.dirs.untrack(&dir);
             shared.dirs.changed(&shared.logs_dir());
         }
     }
@@ -375,7 +375,7 @@ mod tests {
     use crate::options::StoreOptions;
 
     #[test]
-    fn large_writes_are_followed_by_a_checkpoint_that_costs_little() {
+    fn large_writes_trigger_an_early_checkpoint_if_it_is_cheap() {
         let disk = Arc::new(FaultDisk::new(1));
         let opened = Store::open(disk, Path::new("/data"), StoreOptions::default()).unwrap();
         let store = opened.store;

@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_aborted_transactions_are_left_out_and_no_others() {
+    fn only_records_of_aborted_transactions_are_removed() {
         let mut batches = vec![
             batch(0, 1, true, false),
             batch(1, 2, true, false),

@@ -34,4 +34,4 @@ pub(crate) mod threads;
 pub use pass::Pass;
 pub use plan::{CompactionPolicy, OtherReplica};
 pub use repair::Repair;
-pub use state::{Cleaned, CompactionReport, CompactionState, Decision, Goal, Reached};
+pub use state::{Cleaned, CompactionReport, CompactionState, Decision, Goal, PassResult};

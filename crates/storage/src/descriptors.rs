@@ -15,7 +15,7 @@ use crate::segment::Segment;
 use crate::shared::Shared;
 
 /// The number of segments that are synced and closed at a time.
-const CLOSED_AT_ONCE: usize = 16;
+const CLOSE_BATCH_SIZE: usize = 16;
 /// How long opening a file waits for a descriptor. The calling shard or reader blocks, and retries
 /// after a timeout.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -91,26 +91,26 @@ impl Shared {
             if Instant::now() >= until {
                 return Err(error);
             }
-            if !self.handles.close_unused(CLOSED_AT_ONCE) && !self.close_unsynced(None) {
+            if !self.handles.close_unused(CLOSE_BATCH_SIZE) && !self.close_unsynced(None) {
                 std::thread::sleep(RETRY_INTERVAL);
             }
         }
     }
 
     /// Registers a newly opened segment and enforces the open-file limits.
-    pub(crate) fn count_open(&self, segment: &Arc<Segment>) {
+    pub(crate) fn register_open(&self, segment: &Arc<Segment>) {
         let open = self.handles.register(segment);
-        let most = self.options.descriptors_max;
-        if open > self.options.open_files_max && open > most / 4 * 3 {
+        let limit = self.options.descriptors_max;
+        if open > self.options.open_files_max && open > limit / 4 * 3 {
             // All remaining segments have unsynced bytes. A checkpoint allows them to be closed.
             self.want_checkpoint();
         }
         let below = self.options.descriptors_below;
         let is_scarce = below < usize::MAX && next_descriptor() >= below;
-        if is_scarce && self.handles.close_unused(CLOSED_AT_ONCE) {
+        if is_scarce && self.handles.close_unused(CLOSE_BATCH_SIZE) {
             return;
         }
-        if open > most || is_scarce {
+        if open > limit || is_scarce {
             self.close_unsynced(Some(segment));
         }
     }
@@ -118,7 +118,7 @@ impl Shared {
     /// Syncs and closes some of the longest-open segments. Returns whether any was closed.
     fn close_unsynced(&self, except: Option<&Arc<Segment>>) -> bool {
         let mut closed = false;
-        for segment in self.handles.take(CLOSED_AT_ONCE, except) {
+        for segment in self.handles.take(CLOSE_BATCH_SIZE, except) {
             let upto = segment.end();
             if segment.sync(self).is_ok() {
                 segment.synced_to(upto);

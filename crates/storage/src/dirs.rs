@@ -69,7 +69,7 @@ impl Dirs {
     }
 
     /// Stops tracking a removed directory.
-    pub(crate) fn forget(&self, dir: &Path) {
+    pub(crate) fn untrack(&self, dir: &Path) {
         self.changes.lock().remove(dir);
     }
 }

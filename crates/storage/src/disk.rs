@@ -64,7 +64,7 @@ pub struct DirEntry {
 /// An exclusive lock that is released when dropped or when the process exits for any reason.
 pub struct DirLock {
     _held: Box<dyn Any + Send + Sync>,
-    is_there: Box<dyn Fn() -> bool + Send + Sync>,
+    presence_check: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl DirLock {
@@ -76,17 +76,17 @@ impl DirLock {
     /// Wraps a lock whose file or directory may be removed while it is held.
     fn with_presence_check(
         held: impl Any + Send + Sync,
-        is_there: impl Fn() -> bool + Send + Sync + 'static,
+        presence_check: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
         Self {
             _held: Box::new(held),
-            is_there: Box::new(is_there),
+            presence_check: Box::new(presence_check),
         }
     }
 
     /// Whether the locked file or directory is still at its path.
     pub fn is_there(&self) -> bool {
-        (self.is_there)()
+        (self.presence_check)()
     }
 }
 

@@ -155,16 +155,19 @@ impl Error {
     }
 
     /// Wraps an I/O error with a description of the operation.
-    pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
-        let what = what.into();
-        move |source| Error::Io { what, source }
+    pub(crate) fn io(context: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
+        let context = context.into();
+        move |source| Error::Io {
+            what: context,
+            source,
+        }
     }
 
     /// Creates the error for a damaged part of the data directory.
-    pub(crate) fn corrupt(what: impl Into<String>, why: impl Into<String>) -> Error {
+    pub(crate) fn corrupt(context: impl Into<String>, reason: impl Into<String>) -> Error {
         Error::Corrupt {
-            what: what.into(),
-            why: why.into(),
+            what: context.into(),
+            why: reason.into(),
         }
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct FailedWrites {
 
 impl FailedWrites {
     /// Records the result of a log's attempt to obtain a writable segment.
-    pub(crate) fn note(&self, replica: ReplicaId, error: Option<&Error>) {
+    pub(crate) fn record(&self, replica: ReplicaId, error: Option<&Error>) {
         let error = error.filter(|error| matches!(error, Error::Io { .. }) && !error.is_shortage());
         if error.is_none() && !self.has_any.load(Ordering::Relaxed) {
             return;
@@ -47,7 +47,7 @@ impl Store {
         errors.retain(|replica, _| {
             let exists = self.log(*replica).is_some();
             if !exists {
-                failed.note(*replica, None);
+                failed.record(*replica, None);
             }
             exists
         });
@@ -86,19 +86,19 @@ mod tests {
             store.create_replica(spec, LogConfig::default()).unwrap()
         });
         // Block the topic directory's path with a file.
-        let in_the_way = store.shared().logs_dir().join(topic.simple().to_string());
-        std::fs::write(&in_the_way, "").unwrap();
+        let blocking_file = store.shared().logs_dir().join(topic.simple().to_string());
+        std::fs::write(&blocking_file, "").unwrap();
         for log in &logs {
             assert!(log.reserve(100).is_err());
         }
         let failed = store.failed_writes();
         assert_eq!(failed.len(), 2);
         assert!(
-            failed[0].contains(in_the_way.to_str().unwrap()),
+            failed[0].contains(blocking_file.to_str().unwrap()),
             "{failed:?}"
         );
 
-        std::fs::remove_file(&in_the_way).unwrap();
+        std::fs::remove_file(&blocking_file).unwrap();
         logs[0].reserve(100).unwrap();
         assert_eq!(store.failed_writes(), failed[1..]);
         store.remove_replica(ReplicaId(2)).unwrap();

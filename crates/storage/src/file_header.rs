@@ -23,7 +23,7 @@ pub(crate) struct FileHeader {
     /// The replica that owns the segment.
     pub(crate) spec: ReplicaSpec,
     /// The position in the previous segment from which this segment continues.
-    pub(crate) cut: LogPosition,
+    pub(crate) continues_from: LogPosition,
 }
 
 /// Why a header was not accepted.
@@ -45,7 +45,7 @@ impl FileHeader {
         out.u64(self.spec.replica.0);
         out.uuid(self.spec.topic);
         out.u32(self.spec.partition);
-        self.cut.encode(&mut out);
+        self.continues_from.encode(&mut out);
         debug_assert_eq!(out.len(), ENCODED_LEN);
         let crc = versioned_crc(VERSION, &out[16..]);
         out[12..16].copy_from_slice(&crc.to_le_bytes());
@@ -80,6 +80,10 @@ impl FileHeader {
             partition: reader.u32()?,
         };
         let cut = LogPosition::decode(reader)?;
-        Ok(Ok(FileHeader { id, spec, cut }))
+        Ok(Ok(FileHeader {
+            id,
+            spec,
+            continues_from: cut,
+        }))
     }
 }

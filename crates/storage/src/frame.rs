@@ -37,13 +37,13 @@ pub enum EntryKind {
     Decision,
     /// The retained part of a compacted batch, which is not a Raft entry. Occurs only in compacted
     /// segments, whose frames are renumbered, have their own hash chain and may skip offsets.
-    Kept,
+    Compacted,
 }
 
 impl EntryKind {
     /// Whether the payload is a record batch.
     pub fn has_records(self) -> bool {
-        matches!(self, EntryKind::Data | EntryKind::Kept)
+        matches!(self, EntryKind::Data | EntryKind::Compacted)
     }
 
     fn code(self) -> u8 {
@@ -54,7 +54,7 @@ impl EntryKind {
             EntryKind::LogStart => 4,
             EntryKind::Command => 5,
             EntryKind::Decision => 6,
-            EntryKind::Kept => 7,
+            EntryKind::Compacted => 7,
         }
     }
 
@@ -66,7 +66,7 @@ impl EntryKind {
             4 => EntryKind::LogStart,
             5 => EntryKind::Command,
             6 => EntryKind::Decision,
-            7 => EntryKind::Kept,
+            7 => EntryKind::Compacted,
             _ => return None,
         })
     }
@@ -228,7 +228,7 @@ impl FrameHeader {
     ) -> Result<(), FrameFault> {
         let follows = self.index == index + 1
             && (self.base_offset == next_offset
-                || self.kind == EntryKind::Kept && self.base_offset > next_offset)
+                || self.kind == EntryKind::Compacted && self.base_offset > next_offset)
             && self.chain == self.chain_after(chain);
         if follows {
             Ok(())

@@ -1,8 +1,8 @@
 //! Returns the free memory of long-lived threads to the operating system.
 //!
 //! With per-thread allocator pages, only the owning thread can release a page, even if other
-//! threads freed its blocks. A thread that allocates heavily therefore wakes every [`RETURN_EVERY`]
-//! and calls [`return_if_due`] with no lock held.
+//! threads freed its blocks. A thread that allocates heavily therefore wakes every
+//! [`RELEASE_INTERVAL`] and calls [`release_if_due`] with no lock held.
 //!
 //! That call does nothing unless the binary has registered a hook. A [`Trimmer`] releases, for all
 //! threads at once, the medium-sized blocks that a [`SplitAllocator`] takes from glibc.
@@ -15,13 +15,13 @@ use crate::system::allocator;
 pub use crate::system::allocator::SplitAllocator;
 
 /// The interval at which each thread releases its free memory.
-pub const RETURN_EVERY: Duration = Duration::from_secs(2);
+pub const RELEASE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The pause after a trim, as a multiple of its duration. Trimming slows down with the number of
 /// free blocks and may block other threads.
-const TRIM_PAUSE_TIMES: u32 = 200;
+const TRIM_PAUSE_FACTOR: u32 = 200;
 
-static RETURN: OnceLock<fn()> = OnceLock::new();
+static RELEASE_HOOK: OnceLock<fn()> = OnceLock::new();
 
 thread_local! {
     static RETURNED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
@@ -29,16 +29,16 @@ thread_local! {
 
 /// Registers the function that releases the calling thread's free memory. Only the first call has
 /// an effect.
-pub fn return_by(function: fn()) {
-    RETURN.get_or_init(|| function);
+pub fn set_release_hook(function: fn()) {
+    RELEASE_HOOK.get_or_init(|| function);
 }
 
-/// Returns this thread's free memory, unless it has done so within [`RETURN_EVERY`].
-pub fn return_if_due() {
-    if let Some(function) = RETURN.get()
+/// Returns this thread's free memory, unless it has done so within [`RELEASE_INTERVAL`].
+pub fn release_if_due() {
+    if let Some(function) = RELEASE_HOOK.get()
         && RETURNED_AT
             .get()
-            .is_none_or(|at| at.elapsed() >= RETURN_EVERY)
+            .is_none_or(|at| at.elapsed() >= RELEASE_INTERVAL)
     {
         RETURNED_AT.set(Some(Instant::now()));
         function();
@@ -62,10 +62,10 @@ impl Trimmer {
 
     /// Trims the heap if the pause after the previous trim has elapsed.
     pub fn trim_if_due(&mut self) {
-        let began = Instant::now();
-        if self.next_at.is_none_or(|at| at <= began) {
+        let started = Instant::now();
+        if self.next_at.is_none_or(|at| at <= started) {
             allocator::trim();
-            self.next_at = Some(began + began.elapsed() * TRIM_PAUSE_TIMES);
+            self.next_at = Some(started + started.elapsed() * TRIM_PAUSE_FACTOR);
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::ids::{FileId, ReplicaId};
 use crate::journal::encoding::{GroupCommitBuilder, REMOVE_RECORD};
 use crate::journal::ring::Ring;
-use crate::log::{CommitBudget, GroupCommitShare, Log};
+use crate::log::{CommitBudget, CommitContribution, Log};
 use crate::segment::Segment;
 use crate::shared::{Shared, SyncKind};
 use crate::store::Store;
@@ -72,14 +72,17 @@ pub struct GroupCommit {
     seq: u64,
     closing: bool,
     bytes: Vec<u8>,
-    shares: Vec<GroupCommitShare>,
-    named: Vec<(Arc<Log>, FileId, u64)>,
+    contributions: Vec<CommitContribution>,
+    recorded_syncs: Vec<(Arc<Log>, FileId, u64)>,
 }
 
 impl GroupCommit {
     /// The number of records that this commit makes durable, excluding directly synced ones.
     pub(crate) fn records(&self) -> usize {
-        self.shares.iter().map(|share| share.records).sum()
+        self.contributions
+            .iter()
+            .map(|contribution| contribution.records)
+            .sum()
     }
 }
 
@@ -135,7 +138,7 @@ impl Store {
         // The padding to a whole block counts too.
         let usable = total.saturating_sub(crate::journal::encoding::BLOCK);
         let reserve = JOURNAL_RESERVE.min(journal.ring.len() / 8);
-        let room = CommitBudget {
+        let budget = CommitBudget {
             frames: usable.min(free.saturating_sub(reserve)),
             total: usable,
             // Writes below this threshold must fit in one group commit, or they would wait forever.
@@ -144,18 +147,18 @@ impl Store {
                 .options
                 .direct_sync_bytes
                 .min(journal.ring.commit_bytes_max() / 2),
-            short: free < journal.ring.commit_bytes_max() + reserve,
+            low_on_space: free < journal.ring.commit_bytes_max() + reserve,
         };
         let removes = !self.shared().queue.lock().removed.is_empty();
         let mut builder = GroupCommitBuilder::new(std::mem::take(&mut journal.scratch));
-        let mut shares = Vec::new();
-        let named = self.fill(&mut builder, room, &mut shares, &mut work);
-        for share in &mut shares {
-            work.write_back.append(&mut share.write_back);
-            for (segment, upto) in share.direct.drain(..) {
+        let mut contributions = Vec::new();
+        let recorded_syncs = self.fill(&mut builder, budget, &mut contributions, &mut work);
+        for contribution in &mut contributions {
+            work.write_back.append(&mut contribution.write_back);
+            for (segment, upto) in contribution.direct.drain(..) {
                 journal.direct_running += 1;
                 work.direct.push(DirectSync {
-                    log: share.log.clone(),
+                    log: contribution.log.clone(),
                     segment,
                     upto,
                 });
@@ -176,8 +179,8 @@ impl Store {
             at: journal.head,
             seq: journal.seq,
             closing: empty,
-            shares,
-            named,
+            contributions,
+            recorded_syncs,
             bytes,
         });
         journal.head += work
@@ -197,8 +200,8 @@ impl Store {
     fn fill(
         &self,
         builder: &mut GroupCommitBuilder,
-        room: CommitBudget,
-        shares: &mut Vec<GroupCommitShare>,
+        budget: CommitBudget,
+        contributions: &mut Vec<CommitContribution>,
         work: &mut Work,
     ) -> Vec<(Arc<Log>, FileId, u64)> {
         let (dirty, mut waiting, mut removed) = {
@@ -209,25 +212,25 @@ impl Store {
                 std::mem::take(&mut queue.removed),
             )
         };
-        let fit = (room.total.saturating_sub(builder.len()) / REMOVE_RECORD) as usize;
+        let fit = (budget.total.saturating_sub(builder.len()) / REMOVE_RECORD) as usize;
         let removed_later = removed.split_off(fit.min(removed.len()));
         for replica in removed {
             builder.remove(replica);
         }
         // Direct-sync records go first, because they acknowledge data that is already synced.
-        let fit = (room.total.saturating_sub(builder.len()) / 32) as usize;
+        let fit = (budget.total.saturating_sub(builder.len()) / 32) as usize;
         let left = waiting.split_off(fit.min(waiting.len()));
         for (_, file, upto) in &waiting {
             builder.direct_synced(*file, *upto);
         }
         let mut back = Vec::new();
         for log in dirty {
-            match log.add_to_group_commit(builder, room) {
-                Some(share) => {
-                    if share.more {
+            match log.add_to_group_commit(builder, budget) {
+                Some(contribution) => {
+                    if contribution.more {
                         back.push(log);
                     }
-                    shares.push(share);
+                    contributions.push(contribution);
                 }
                 None => {
                     work.ring_full = true;
@@ -262,10 +265,10 @@ impl Store {
         if shared.has_bug(Bug::SkipJournalSync) {
             return Ok(());
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let synced = file.sync().map_err(Error::io("syncing the journal"));
         shared.fatal(synced)?;
-        shared.report_sync(SyncKind::Journal, began.elapsed());
+        shared.report_sync(SyncKind::Journal, started.elapsed());
         Ok(())
     }
 
@@ -299,10 +302,13 @@ impl Store {
                 updates.insert(log.spec().replica, index);
             }
         };
-        for share in &commit.shares {
-            note(&share.log, share.log.group_commit_synced(share));
+        for contribution in &commit.contributions {
+            note(
+                &contribution.log,
+                contribution.log.group_commit_synced(contribution),
+            );
         }
-        for (log, file, upto) in &commit.named {
+        for (log, file, upto) in &commit.recorded_syncs {
             note(log, log.direct_sync_recorded(*file, *upto));
         }
         {
@@ -374,7 +380,7 @@ impl Store {
 
 /// Syncs a segment and, if it changed, its directory.
 pub(crate) fn sync_segment(shared: &Shared, segment: &Arc<Segment>, kind: SyncKind) -> Result<()> {
-    let began = Instant::now();
+    let started = Instant::now();
     match segment.sync(shared) {
         Err(_) if segment.is_deleted() => return Ok(()),
         synced => synced?,
@@ -382,6 +388,6 @@ pub(crate) fn sync_segment(shared: &Shared, segment: &Arc<Segment>, kind: SyncKi
     if let Some(dir) = segment.path.parent() {
         shared.dirs.sync(shared, dir)?;
     }
-    shared.report_sync(kind, began.elapsed());
+    shared.report_sync(kind, started.elapsed());
     Ok(())
 }

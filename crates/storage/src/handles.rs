@@ -11,7 +11,7 @@ use crate::segment::Segment;
 
 /// Deleted segments are pruned from the list of open segments only once the list reaches this
 /// length.
-const PRUNED_FROM: usize = 128;
+const PRUNE_THRESHOLD_MIN: usize = 128;
 
 /// Segments with an open handle, in the order in which they are considered for closing.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl Handles {
         Handles {
             open_files_max,
             open: Mutex::default(),
-            prune_at: AtomicUsize::new(PRUNED_FROM),
+            prune_at: AtomicUsize::new(PRUNE_THRESHOLD_MIN),
         }
     }
 
@@ -37,8 +37,8 @@ impl Handles {
     pub(crate) fn register(&self, segment: &Arc<Segment>) -> usize {
         let mut open = self.open.lock();
         if open.len() >= self.prune_at.load(Ordering::Relaxed) {
-            open.retain(|one| one.strong_count() > 0);
-            let next = PRUNED_FROM.max(2 * open.len());
+            open.retain(|entry| entry.strong_count() > 0);
+            let next = PRUNE_THRESHOLD_MIN.max(2 * open.len());
             self.prune_at.store(next, Ordering::Relaxed);
         }
         open.push_back(Arc::downgrade(segment));
@@ -56,7 +56,7 @@ impl Handles {
     /// descriptors.
     pub(crate) fn close_idle(&self) {
         let mut idle = Vec::new();
-        self.open.lock().retain(|one| match one.upgrade() {
+        self.open.lock().retain(|entry| match entry.upgrade() {
             Some(segment) if segment.is_sealed() && !segment.take_used() => {
                 idle.push(segment);
                 false
@@ -114,12 +114,12 @@ fn close(open: &mut VecDeque<Weak<Segment>>, count: usize, except: Option<&Arc<S
         let Some(oldest) = open.pop_front() else {
             break;
         };
-        let is_kept = oldest.upgrade().is_some_and(|candidate| {
+        let stays_open = oldest.upgrade().is_some_and(|candidate| {
             except.is_some_and(|except| Arc::ptr_eq(except, &candidate))
                 || candidate.take_used()
                 || !candidate.close()
         });
-        match is_kept {
+        match stays_open {
             true => open.push_back(oldest),
             false => closed += 1,
         }
@@ -150,15 +150,15 @@ mod tests {
         assert_eq!(handles.open.lock().len(), 2, "it was used just before");
         handles.close_idle();
         let open = handles.take(usize::MAX, None);
-        assert!(matches!(open.as_slice(), [one] if Arc::ptr_eq(one, &active)));
+        assert!(matches!(open.as_slice(), [entry] if Arc::ptr_eq(entry, &active)));
     }
 
     #[test]
     fn deleted_segments_are_pruned_before_the_limit() {
         let handles = Handles::new(8_000);
         let living: Vec<_> = (0..200).map(|_| segment()).collect();
-        for one in &living {
-            handles.register(one);
+        for entry in &living {
+            handles.register(entry);
         }
         for _ in 0..10_000 {
             assert!(handles.register(&segment()) <= 2 * living.len() + 1);

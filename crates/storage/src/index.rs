@@ -7,7 +7,7 @@ use crate::codec::{Malformed, Put, Reader};
 use crate::frame::FrameHeader;
 
 /// Bytes of frames between two index entries.
-pub(crate) const INDEX_EVERY: u64 = 64 << 10;
+pub(crate) const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 
 /// The start of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl SparseIndex {
         }
     }
 
-    /// Adds a frame. The first frame is indexed, and then one every [`INDEX_EVERY`] bytes.
+    /// Adds a frame. The first frame is indexed, and then one every [`INDEX_INTERVAL_BYTES`] bytes.
     pub(crate) fn push(
         &mut self,
         index: u64,
@@ -91,7 +91,7 @@ impl SparseIndex {
         let due = self
             .entries
             .last()
-            .is_none_or(|last| pos >= last.pos + INDEX_EVERY);
+            .is_none_or(|last| pos >= last.pos + INDEX_INTERVAL_BYTES);
         if due {
             self.entries.push(IndexEntry {
                 index,
@@ -133,7 +133,7 @@ impl SparseIndex {
     /// Removes the entries at or after `pos`.
     pub(crate) fn truncate(&mut self, pos: u64) {
         self.entries.retain(|e| e.pos < pos);
-        self.aborted.retain(|one| one.pos < pos);
+        self.aborted.retain(|transaction| transaction.pos < pos);
     }
 
     /// Encodes the index. Set `with_aborted` if the footer version includes aborted transactions.
@@ -149,12 +149,12 @@ impl SparseIndex {
         }
         if with_aborted {
             out.u32(self.aborted.len() as u32);
-            for one in &self.aborted {
-                out.i64(one.producer_id);
-                out.i64(one.first);
-                out.i64(one.marker);
-                out.i64(one.stable);
-                out.u64(one.pos);
+            for transaction in &self.aborted {
+                out.i64(transaction.producer_id);
+                out.i64(transaction.first);
+                out.i64(transaction.marker);
+                out.i64(transaction.stable);
+                out.u64(transaction.pos);
             }
         }
     }

@@ -44,7 +44,7 @@ use crate::terms::TermRuns;
 
 /// Staged bytes between syncs. Journal syncs queue after these syncs: 4 MiB doubled the p99
 /// acknowledgement latency during a rebuild, and a single sync raised it a hundredfold.
-pub(crate) const SYNC_EVERY: u64 = 256 << 10;
+pub(crate) const SYNC_INTERVAL_BYTES: u64 = 256 << 10;
 
 /// The parts of a segment that have not been received.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ struct Stage {
     received: Ranges,
     /// Bytes written since the last sync.
     unsynced: u64,
-    checked: Option<Checked>,
+    checked: Option<VerifiedSegment>,
 }
 
 #[derive(Debug)]
@@ -94,7 +94,7 @@ struct Staged {
 
 /// The state extracted from a verified segment's frames and footer.
 #[derive(Debug)]
-struct Checked {
+struct VerifiedSegment {
     /// The first index and the term of each sequence of entries that share a term.
     terms: Vec<(u64, u64)>,
     /// The last config entry in the segment.
@@ -172,8 +172,8 @@ impl Install {
                 .position(|(previous, _)| previous.has_frames_of(segment));
             let mut stage = Stage::default();
             if let Some(at) = same {
-                let (previous, kept) = before.swap_remove(at);
-                stage = kept;
+                let (previous, retained) = before.swap_remove(at);
+                stage = retained;
                 if (previous.footer_len, previous.footer_crc)
                     != (segment.footer_len, segment.footer_crc)
                 {
@@ -248,7 +248,7 @@ impl Install {
         let stage = &mut self.stages[segment];
         stage.received.add(pos, end);
         stage.unsynced += bytes.len() as u64;
-        if stage.unsynced >= SYNC_EVERY {
+        if stage.unsynced >= SYNC_INTERVAL_BYTES {
             stage.unsynced = 0;
             self.sync(segment, &*file)?;
         }
@@ -283,15 +283,15 @@ impl Install {
         }
         if self.log.shared.has_bug(Bug::StagedLive) {
             self.log
-                .announce_staged(id, &self.manifest.segments[segment].first);
+                .journal_staged(id, &self.manifest.segments[segment].first);
         }
         Ok(file)
     }
 
-    fn io(&self, segment: usize, what: &str) -> impl FnOnce(std::io::Error) -> Error + use<> {
+    fn io(&self, segment: usize, context: &str) -> impl FnOnce(std::io::Error) -> Error + use<> {
         let path = self.stages[segment].open.as_ref().map(|open| &open.path);
         let name = path.map(|p| p.display().to_string()).unwrap_or_default();
-        Error::io(format!("{what} {name}"))
+        Error::io(format!("{context} {name}"))
     }
 
     fn sync(&self, segment: usize, file: &dyn DiskFile) -> Result<()> {
@@ -330,7 +330,7 @@ impl Install {
         }
     }
 
-    fn check(&mut self, segment: usize) -> Result<Checked> {
+    fn check(&mut self, segment: usize) -> Result<VerifiedSegment> {
         let is_last = segment + 1 == self.manifest.segments.len();
         let manifest = self.manifest.segments[segment];
         let file = self.open(segment)?;
@@ -341,16 +341,16 @@ impl Install {
         else {
             return Err(Error::Refused("the segment was dropped".into()));
         };
-        let mut walk = Walk::new(&manifest, self.committed);
+        let mut walk = FrameVerifier::new(&manifest, self.committed);
         walk.run(&*file, &name)?;
         // Release any space reserved past the end.
         file.set_len(manifest.end())
             .map_err(self.io(segment, "cutting"))?;
-        let theirs = match manifest.footer_len {
+        let sender_footer = match manifest.footer_len {
             0 => None,
             _ => Footer::read(&*file, &name)?,
         };
-        let state = theirs.filter(|f| {
+        let state = sender_footer.filter(|f| {
             let positions = (EntryPosition::of(&f.first), EntryPosition::of(&f.last));
             positions == (manifest.first, manifest.last) && f.membership.index > 0
         });
@@ -374,7 +374,7 @@ impl Install {
         let header = FileHeader {
             id,
             spec: *self.log.spec(),
-            cut: footer.first,
+            continues_from: footer.first,
         };
         file.write_at(manifest.frames_end, &[&bytes])
             .and_then(|()| file.set_len(manifest.frames_end + bytes.len() as u64))
@@ -384,7 +384,7 @@ impl Install {
         if let Some(open) = &mut self.stages[segment].open {
             open.file = None;
         }
-        Ok(Checked {
+        Ok(VerifiedSegment {
             terms: walk.terms,
             config: walk.config,
             state,
@@ -582,7 +582,7 @@ impl Stage {
     /// local footer.
     fn keep_frames(&mut self, segment: &SegmentManifest) {
         if self.checked.is_none() {
-            self.received.cut(segment.frames_end);
+            self.received.truncate(segment.frames_end);
         }
     }
 }
@@ -594,7 +594,7 @@ fn installed_first(segment: &SegmentManifest) -> LogPosition {
 }
 
 pub(crate) fn create(shared: &Shared, path: &std::path::Path) -> Result<Arc<dyn DiskFile>> {
-    let what = || Error::io(format!("creating {}", path.display()));
+    let context = || Error::io(format!("creating {}", path.display()));
     let dir = path.parent().map(PathBuf::from).unwrap_or_default();
     let file = match shared.open(path, OpenMode::CreateNew) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
@@ -603,7 +603,7 @@ pub(crate) fn create(shared: &Shared, path: &std::path::Path) -> Result<Arc<dyn 
         }
         other => other,
     }
-    .map_err(|e| full_or(e, 4096, what()))?;
+    .map_err(|e| full_or(e, 4096, context()))?;
     shared.dirs.changed(&dir);
     Ok(file)
 }
@@ -618,17 +618,17 @@ pub(crate) fn remove(shared: &Shared, path: &std::path::Path) {
 
 fn write_row(shared: &Shared, file: &dyn DiskFile, row: &InstallRow, id: FileId) -> Result<()> {
     let bytes = row.row.encode_install(id);
-    let what = || Error::io("writing the checkpoint row of a snapshot");
+    let context = || Error::io("writing the checkpoint row of a snapshot");
     let len = bytes.len() as u64;
     file.reserve(0, len)
         .and_then(|()| file.write_at(0, &[&bytes]))
         .and_then(|()| file.set_len(len))
-        .map_err(|e| full_or(e, len, what()))?;
-    shared.fatal(file.sync().map_err(what()))
+        .map_err(|e| full_or(e, len, context()))?;
+    shared.fatal(file.sync().map_err(context()))
 }
 
 /// Verifies all frames of a received segment.
-struct Walk<'a> {
+struct FrameVerifier<'a> {
     manifest: &'a SegmentManifest,
     committed: (u64, u64),
     position: EntryPosition,
@@ -638,9 +638,9 @@ struct Walk<'a> {
     config: Option<Membership>,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> FrameVerifier<'a> {
     fn new(manifest: &'a SegmentManifest, committed: (u64, u64)) -> Self {
-        Walk {
+        FrameVerifier {
             manifest,
             committed,
             position: manifest.first,
@@ -688,7 +688,7 @@ impl<'a> Walk<'a> {
             .check_follows(before.index, before.next_offset, before.chain)
             .is_ok();
         let (index, chain) = self.committed;
-        let is_compacted = header.kind == EntryKind::Kept;
+        let is_compacted = header.kind == EntryKind::Compacted;
         let agrees = is_compacted || header.index != index || header.chain == chain;
         if follows
             && agrees

@@ -68,7 +68,7 @@ pub use checkpoint::{Checkpoint, CheckpointSync};
 pub use committed::remove_aborted;
 pub use compaction::{
     Cleaned, CompactionPolicy, CompactionReport, CompactionState, Decision, Goal, OtherReplica,
-    Pass, Reached, Repair,
+    Pass, PassResult, Repair,
 };
 pub use descriptors::{next_descriptor, raise_limit};
 pub use error::{Error, Result};
@@ -82,14 +82,14 @@ pub use ids::{FileId, ReplicaId, ReplicaSpec};
 pub use install::{Install, Missing};
 pub use log::{
     AbortedOutcome, AbortedTransaction, Appended, Boundary, ColdLookup, ColdRead, Cursor,
-    Durability, EntryRef, FramesOutcome, Gap, Log, ReadOutcome, SNAPSHOT_READ_MAX, SNAPSHOTS_MAX,
-    SealDue, Snapshot,
+    Durability, EntryRef, FramesOutcome, Gap, Log, PendingSeal, ReadOutcome, SNAPSHOT_READ_MAX,
+    SNAPSHOTS_MAX, Snapshot,
 };
 pub use marker::{MARKER_LEN_MAX, Marker};
 pub use membership::CONFIG_LEN_MAX;
 pub use options::{HardState, Identify, JOURNAL_BYTES_MIN, LogConfig, StoreOptions};
 pub use producers::{
-    BATCHES_REMEMBERED, PRODUCERS_MAX, ProducerView, SequenceCheck, TransactionState,
+    BATCHES_TRACKED, PRODUCERS_MAX, ProducerView, SequenceCheck, TransactionState,
 };
 pub use recovery::RecoveryReport;
 pub use running::Running;

@@ -67,15 +67,15 @@ use crate::terms::TermRuns;
 pub use append::Appended;
 pub(crate) use append_frame::validate_frame;
 pub use frames::FramesOutcome;
-pub(crate) use group_commit::{CommitBudget, GroupCommitShare};
+pub(crate) use group_commit::{CommitBudget, CommitContribution};
 pub use raft::Durability;
 pub use read::{ColdRead, Cursor, ReadOutcome};
 pub use repair::Gap;
 pub use replay::EntryRef;
-pub use seal::SealDue;
+pub use seal::PendingSeal;
 pub use snapshot::{Boundary, SNAPSHOT_READ_MAX, SNAPSHOTS_MAX, Snapshot};
 use summary::SummarizedState;
-pub(crate) use tail::{Entry, Mark, MarkKind, Pending};
+pub(crate) use tail::{Entry, Pending, PendingSync, PendingSyncKind};
 pub use transactions::{AbortedOutcome, AbortedTransaction, ColdLookup};
 
 /// One replica's log. All methods take `&self`; appends must come from one thread at a time.
@@ -139,7 +139,7 @@ pub(crate) struct LogState {
     /// Segments whose headers are not yet journaled.
     pub(crate) new_files: Vec<Arc<Segment>>,
     /// Syncs in progress, in the order of the entries they cover.
-    pub(crate) marks: VecDeque<Mark>,
+    pub(crate) pending_syncs: VecDeque<PendingSync>,
     /// Every entry up to this index is durable.
     pub(crate) durable: u64,
     /// The position after the last committed entry.
@@ -163,11 +163,11 @@ pub(crate) struct LogState {
     /// Segments that are being sealed or are queued for sealing.
     pub(crate) sealing: Vec<FileId>,
     /// Complete segments whose successor is not yet journaled.
-    pub(crate) complete: Vec<seal::Complete>,
+    pub(crate) complete: Vec<seal::CompleteSegment>,
     /// The end position and footer state of the newest segment that this process sealed.
     pub(crate) sealed: Option<snapshot::Sealed>,
     /// A snapshot boundary in the middle of a segment.
-    midway: Option<mid_segment::MidSegmentBoundary>,
+    mid_segment_boundary: Option<mid_segment::MidSegmentBoundary>,
     /// Snapshots that are being sent.
     pub(crate) pins: snapshot::Pins,
     /// The reference time for producer expiry, from the last age check.
@@ -281,7 +281,7 @@ impl Log {
                 pending_bytes: 0,
                 install: None,
                 new_files: Vec::new(),
-                marks: VecDeque::new(),
+                pending_syncs: VecDeque::new(),
                 committed: parts.committed,
                 producers: parts.producers,
                 producers_committed: parts.producers_committed,
@@ -295,7 +295,7 @@ impl Log {
                 sealing: Vec::new(),
                 complete: Vec::new(),
                 sealed: None,
-                midway: None,
+                mid_segment_boundary: None,
                 pins: snapshot::Pins::default(),
                 ages: Ages::at(i64::MAX),
                 active_since_ms: since,

@@ -85,7 +85,7 @@ impl Memberships {
     }
 
     /// Removes the config entries after `index`.
-    pub(crate) fn cut(&mut self, index: u64) {
+    pub(crate) fn truncate_after(&mut self, index: u64) {
         while self.uncommitted.back().is_some_and(|m| m.index > index) {
             self.uncommitted.pop_back();
         }
@@ -115,7 +115,7 @@ mod tests {
         }
         all.commit(7);
         assert_eq!((all.committed.index, all.last().index), (7, 9));
-        all.cut(8);
+        all.truncate_after(8);
         assert_eq!((all.committed.index, all.last().index), (7, 7));
         assert_eq!(all.last().payload, "as of 7");
     }
@@ -124,8 +124,8 @@ mod tests {
     fn encoding_round_trips() {
         for (index, payload) in [(0, ""), (4, ""), (5, "voters")] {
             let payload = Bytes::from_static(payload.as_bytes());
-            let one = Membership { index, payload };
-            assert_eq!(Membership::decode(&one.encode()), Ok(one));
+            let membership = Membership { index, payload };
+            assert_eq!(Membership::decode(&membership.encode()), Ok(membership));
         }
         assert!(Membership::decode(&[1, 2]).is_err());
         assert!(Membership::decode(&[0; 9]).is_err());

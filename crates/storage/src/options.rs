@@ -34,7 +34,7 @@ pub struct StoreOptions {
     pub pinned_bytes_max: u64,
     /// Minimum interval between group commits under concurrent load, so that records share syncs
     /// and wakeups. A single record is not delayed.
-    pub cycle_interval: Duration,
+    pub group_commit_interval: Duration,
     /// The number of threads that sync segments.
     pub sync_threads: usize,
     /// The number of compaction threads.
@@ -62,7 +62,7 @@ pub struct StoreOptions {
     /// An optional way to recover the directory ID if the files that store it are lost.
     pub identify: Option<Identify>,
     /// An injected bug, used to check that the tests detect it.
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     pub bug: Option<crate::bugs::Bug>,
 }
 
@@ -77,7 +77,7 @@ impl Default for StoreOptions {
             descriptors_max: usize::MAX,
             descriptors_below: usize::MAX,
             pinned_bytes_max: 16 << 30,
-            cycle_interval: Duration::from_millis(1),
+            group_commit_interval: Duration::from_millis(1),
             sync_threads: 8,
             compaction_threads: 1,
             compaction_memory_bytes: 128 << 20,
@@ -89,7 +89,7 @@ impl Default for StoreOptions {
             alone: false,
             directory_id: None,
             identify: None,
-            #[cfg(feature = "planted-bugs")]
+            #[cfg(feature = "injected-bugs")]
             bug: None,
         }
     }

@@ -43,11 +43,11 @@ use crate::store::Store;
 const DIR: &str = "pool";
 /// A pooled file that is not reused within this time is deleted, because retention guarantees that
 /// expired records are removed.
-const READY_FOR: Duration = Duration::from_secs(300);
+const READY_AGE_MAX: Duration = Duration::from_secs(300);
 /// The interval for checking file ages and free space.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after each step of the pool thread, as a multiple of the step's duration.
-const PAUSE_TIMES: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 /// The maximum pause after a step of the pool thread.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -177,11 +177,12 @@ impl Shared {
         header: &FileHeader,
         bytes: u64,
     ) -> Option<Arc<dyn DiskFile>> {
-        let fits = |one: &Ready| {
-            let is_older = one.last_index <= header.cut.index || self.has_bug(Bug::ReuseAhead);
-            one.topic == header.spec.topic
+        let fits = |entry: &Ready| {
+            let is_older =
+                entry.last_index <= header.continues_from.index || self.has_bug(Bug::ReuseAhead);
+            entry.topic == header.spec.topic
                 && is_older
-                && (bytes / 2..=bytes).contains(&one.file.bytes)
+                && (bytes / 2..=bytes).contains(&entry.file.bytes)
         };
         let taken = {
             let ready = &mut self.pool.files.lock().ready;
@@ -245,7 +246,7 @@ impl Shared {
             None => files.shrinking.push_back(file),
         }
         files.free_while(|ready| {
-            ready.iter().map(|one| one.file.bytes).sum::<u64>() > self.options.pool_bytes
+            ready.iter().map(|entry| entry.file.bytes).sum::<u64>() > self.options.pool_bytes
         });
     }
 
@@ -315,7 +316,7 @@ impl Store {
     pub fn expire_pool(&self, now: Instant) {
         self.shared().pool.files.lock().free_while(|ready| {
             let oldest = ready.front();
-            oldest.is_some_and(|one| now.saturating_duration_since(one.since) >= READY_FOR)
+            oldest.is_some_and(|entry| now.saturating_duration_since(entry.since) >= READY_AGE_MAX)
         });
     }
 }
@@ -325,8 +326,8 @@ pub(crate) fn run(store: &Store) {
     let shared = store.shared();
     let pool = &shared.pool;
     loop {
-        let began = Instant::now();
-        store.expire_pool(began);
+        let started = Instant::now();
+        store.expire_pool(started);
         let has_worked = store.step_pool();
         let mut files = pool.files.lock();
         if files.stop {
@@ -337,7 +338,7 @@ pub(crate) fn run(store: &Store) {
             // Skip the pause when the backlog is large. Freeing is then as fast as plain deletion,
             // which bounds the backlog.
             if files.arrived.is_empty() && waiting <= shared.options.pool_bytes {
-                let pause = (began.elapsed() * PAUSE_TIMES).min(PAUSE_MAX);
+                let pause = (started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
                 pool.wake.wait_for(&mut files, pause);
             }
         } else if files.ready.is_empty() && !files.has_work() {

@@ -12,7 +12,7 @@
 //! A transaction marker clears the producer's batches and retains only the next sequence, so a
 //! reused sequence is not treated as a duplicate.
 
-mod saved;
+mod encoding;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use timberline_record::BatchHeader;
 
 use crate::marker;
 
-pub(crate) use self::saved::has_transactions;
+pub(crate) use self::encoding::has_transactions;
 
 /// The number of recent batches tracked per producer.
-pub const BATCHES_REMEMBERED: usize = 5;
+pub const BATCHES_TRACKED: usize = 5;
 /// Maximum producers tracked per partition, and maximum open transactions. The longest-idle
 /// producer is evicted first.
 pub const PRODUCERS_MAX: usize = 10_000;
@@ -135,10 +135,10 @@ struct SortKey {
 }
 
 impl Producer {
-    fn remember(&mut self, at: usize, mark: BatchMetadata) {
+    fn track_batch(&mut self, at: usize, mark: BatchMetadata) {
         self.batches.reserve_exact(1);
         self.batches.insert(at, mark);
-        if self.batches.len() > BATCHES_REMEMBERED {
+        if self.batches.len() > BATCHES_TRACKED {
             self.batches.remove(0);
         }
     }
@@ -146,10 +146,10 @@ impl Producer {
     fn sort_key(&self) -> SortKey {
         let written = self.batches.last().map(|mark| mark.time_ms);
         let transactions = self.transactions.as_deref();
-        let ended = transactions.map(|one| one.ended.time_ms);
+        let ended = transactions.map(|entry| entry.ended.time_ms);
         SortKey {
             last_ms: written.max(ended).unwrap_or(i64::MIN),
-            open: transactions.and_then(|one| one.open),
+            open: transactions.and_then(|entry| entry.open),
         }
     }
 
@@ -184,9 +184,9 @@ impl Producer {
     }
 
     /// Whether `write` is the producer's most recent write.
-    fn is_as_of(&self, write: &ProducerWrite) -> bool {
+    fn is_latest_write(&self, write: &ProducerWrite) -> bool {
         match write.kind {
-            Write::Batch { mark, .. } => {
+            Write::Batch { metadata: mark, .. } => {
                 self.epoch == write.epoch && self.batches.last() == Some(&mark)
             }
             Write::End { ended, .. } => {
@@ -209,7 +209,7 @@ pub(crate) struct ProducerWrite {
 #[derive(Clone, Copy, Debug)]
 enum Write {
     Batch {
-        mark: BatchMetadata,
+        metadata: BatchMetadata,
         transactional: bool,
     },
     End {
@@ -231,7 +231,7 @@ impl ProducerWrite {
         if batch.producer_id < 0 {
             return None;
         }
-        let what = if batch.is_control() {
+        let kind = if batch.is_control() {
             let written = marker::StoredMarker::of(batch, records)?;
             let aborts = !written.marker.commits && written.first.is_some();
             Write::End {
@@ -253,14 +253,14 @@ impl ProducerWrite {
             };
             let transactional = batch.is_transactional();
             Write::Batch {
-                mark,
+                metadata: mark,
                 transactional,
             }
         };
         Some(ProducerWrite {
             id: batch.producer_id,
             epoch: batch.producer_epoch,
-            kind: what,
+            kind,
         })
     }
 }
@@ -293,12 +293,12 @@ impl Producers {
         let before = producer.sort_key();
         match write.kind {
             Write::Batch {
-                mark,
+                metadata: mark,
                 transactional,
             } => {
-                let known = |one: &BatchMetadata| one.index == mark.index;
+                let known = |entry: &BatchMetadata| entry.index == mark.index;
                 let ended = producer.transactions.as_ref();
-                let is_over = ended.is_some_and(|one| one.ended.index > mark.index);
+                let is_over = ended.is_some_and(|entry| entry.ended.index > mark.index);
                 if producer.epoch != write.epoch || is_over || producer.batches.iter().any(known) {
                     return;
                 }
@@ -306,8 +306,8 @@ impl Producers {
                 producer.started_at_zero |= mark.first_sequence == 0;
                 let at = producer
                     .batches
-                    .partition_point(|one| one.index < mark.index);
-                producer.remember(at, mark);
+                    .partition_point(|entry| entry.index < mark.index);
+                producer.track_batch(at, mark);
                 if transactional {
                     let open = &mut producer.transactions.get_or_insert_default().open;
                     *open = Some(open.unwrap_or(mark.base_offset).min(mark.base_offset));
@@ -403,7 +403,7 @@ impl Producers {
     /// The producer's transaction state.
     pub(crate) fn transaction_of(&self, id: i64) -> TransactionState {
         let producer = self.map.get(&id);
-        let known = producer.and_then(|one| Some((one.epoch, one.transactions.as_deref()?)));
+        let known = producer.and_then(|entry| Some((entry.epoch, entry.transactions.as_deref()?)));
         known.map_or_else(TransactionState::default, |(epoch, known)| {
             TransactionState {
                 open_epoch: known.open.map(|_| epoch),
@@ -415,13 +415,13 @@ impl Producers {
 
     /// All tracked producers, ordered by ID.
     pub(crate) fn views(&self) -> Vec<ProducerView> {
-        let view = |(id, one): (&i64, &Arc<Producer>)| {
-            let key = one.sort_key();
-            let transactions = one.transactions.as_deref();
+        let view = |(id, entry): (&i64, &Arc<Producer>)| {
+            let key = entry.sort_key();
+            let transactions = entry.transactions.as_deref();
             ProducerView {
                 id: *id,
-                epoch: one.epoch,
-                last_sequence: one.batches.last().map(|mark| mark.last_sequence),
+                epoch: entry.epoch,
+                last_sequence: entry.batches.last().map(|mark| mark.last_sequence),
                 last_ms: key.last_ms,
                 ended: transactions.map_or(0, |known| known.ended.number),
                 open_since: key.open,
@@ -442,7 +442,7 @@ impl Producers {
 
     /// The first offset of the oldest open transaction of any other producer.
     pub(crate) fn stable_without(&self, id: i64) -> Option<i64> {
-        let mut others = self.open.iter().filter(|(_, one)| *one != id);
+        let mut others = self.open.iter().filter(|(_, entry)| *entry != id);
         others.next().map(|(first, _)| *first)
     }
 
@@ -462,7 +462,7 @@ impl Producers {
         let known = self.map.entry(write.id).or_insert_with(|| {
             Arc::new(Producer {
                 epoch: write.epoch,
-                started_at_zero: write.begins(),
+                started_at_zero: write.starts_at_zero(),
                 batches: Vec::new(),
                 transactions: None,
             })
@@ -471,13 +471,13 @@ impl Producers {
         let producer = Arc::make_mut(known);
         match write.kind {
             Write::Batch {
-                mark,
+                metadata: mark,
                 transactional,
             } => {
                 if write.epoch != producer.epoch {
-                    producer.begin_epoch(write.epoch, write.begins());
+                    producer.begin_epoch(write.epoch, write.starts_at_zero());
                 }
-                producer.remember(producer.batches.len(), mark);
+                producer.track_batch(producer.batches.len(), mark);
                 if transactional {
                     let known = producer.transactions.get_or_insert_default();
                     known.open.get_or_insert(mark.base_offset);
@@ -497,7 +497,7 @@ impl Producers {
     /// Applies a committed write. Shares the producer's state with `latest` if both are identical.
     pub(crate) fn commit(&mut self, write: &ProducerWrite, latest: &Producers) {
         let newest = latest.map.get(&write.id);
-        let Some(producer) = newest.filter(|producer| producer.is_as_of(write)) else {
+        let Some(producer) = newest.filter(|producer| producer.is_latest_write(write)) else {
             self.apply(write);
             return;
         };
@@ -546,9 +546,9 @@ impl ProducerWrite {
     }
 
     /// Whether an epoch that starts with this write has no earlier batches.
-    fn begins(&self) -> bool {
+    fn starts_at_zero(&self) -> bool {
         match self.kind {
-            Write::Batch { mark, .. } => mark.first_sequence == 0,
+            Write::Batch { metadata: mark, .. } => mark.first_sequence == 0,
             Write::End { .. } => true,
         }
     }
@@ -564,7 +564,7 @@ mod tests {
             id,
             epoch: 0,
             kind: Write::Batch {
-                mark: BatchMetadata {
+                metadata: BatchMetadata {
                     first_sequence: sequence,
                     last_sequence: sequence,
                     base_offset: index as i64,
@@ -597,13 +597,13 @@ mod tests {
         let writes: Vec<_> = (0..7)
             .map(|n| write(7, n, 1 + n as u64, n.into()))
             .collect();
-        for one in &writes {
-            latest.apply(one);
+        for entry in &writes {
+            latest.apply(entry);
         }
         let mut expected = Producers::default();
-        for one in &writes {
-            expected.apply(one);
-            committed.commit(one, &latest);
+        for entry in &writes {
+            expected.apply(entry);
+            committed.commit(entry, &latest);
             assert_eq!(committed, expected);
         }
         assert!(Arc::ptr_eq(&committed.map[&7], &latest.map[&7]));
@@ -652,7 +652,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_open_transaction_bounds_what_is_stable() {
+    fn oldest_open_transaction_bounds_the_last_stable_offset() {
         let mut all = Producers::default();
         all.apply(&in_transaction(write(1, 0, 10, 10)));
         all.apply(&in_transaction(write(2, 0, 11, 11)));
@@ -710,17 +710,17 @@ mod tests {
             in_transaction(write(1, 1, 5, 5)),
             end(2, 1, 1, 6, false),
         ];
-        for one in &writes {
-            latest.apply(one);
+        for entry in &writes {
+            latest.apply(entry);
         }
         let mut expected = Producers::default();
-        for one in &writes {
-            expected.apply(one);
-            committed.commit(one, &latest);
+        for entry in &writes {
+            expected.apply(entry);
+            committed.commit(entry, &latest);
             assert_eq!(committed, expected);
             let mut bytes = Vec::new();
             committed.encode(&mut bytes);
-            assert!(saved::has_transactions(&bytes));
+            assert!(encoding::has_transactions(&bytes));
             let read = Producers::decode(&mut Reader::new(&bytes)).unwrap();
             assert_eq!(read, committed);
         }

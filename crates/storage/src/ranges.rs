@@ -47,7 +47,7 @@ impl Ranges {
     }
 
     /// Removes everything at or after `at`.
-    pub(crate) fn cut(&mut self, at: u64) {
+    pub(crate) fn truncate(&mut self, at: u64) {
         self.ranges.retain(|r| r.0 < at);
         if let Some(last) = self.ranges.last_mut() {
             last.1 = last.1.min(at);

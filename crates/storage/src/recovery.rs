@@ -38,7 +38,7 @@ use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::group_commit::{Journal, JournalCounters};
 use crate::journal::encoding::{self, Record};
-use crate::journal::ring::{Ring, Scan, ScanRules};
+use crate::journal::ring::{Ring, Scan, ScanOptions};
 use crate::log::Log;
 use crate::options::LogConfig;
 use crate::ranges::Ranges;
@@ -58,13 +58,13 @@ pub struct RecoveryReport {
     /// Whether the directory was newly created.
     pub created: bool,
     /// The number of group commits replayed.
-    pub cycles: u64,
+    pub group_commits: u64,
     /// Frames copied from the journal into segments.
     pub frames: u64,
     /// Bytes of segments read and checked.
-    pub bytes_walked: u64,
+    pub bytes_scanned: u64,
     /// The number of logs whose segments were scanned.
-    pub logs_walked: u64,
+    pub logs_scanned: u64,
     /// The number of obsolete files deleted.
     pub files_deleted: u64,
     /// Whether a checkpoint table was missing or corrupt.
@@ -144,18 +144,18 @@ pub(crate) fn open(shared: Arc<Shared>, lock: DirLock) -> Result<Opened> {
     if report.ends_lost {
         lost::reconstruct_records(&shared, &listing, &found.table, &mut replay)?;
     }
-    report.cycles = found
+    report.group_commits = found
         .scan
         .commits
         .iter()
         .filter(|(c, _)| !c.closing)
         .count() as u64;
     let recovered = replay.finish(&mut report)?;
-    let (dead, dying) = (recovered.dead, recovered.dying);
+    let (dead, pending_deletion) = (recovered.dead, recovered.pending_deletion);
     let store = assemble(shared, lock, found, boot, recovered.logs);
     // Keep these files in case the new checkpoint table is lost and replay starts from the previous
     // one.
-    store.inner.checkpoints.lock().removed_segments = dying;
+    store.inner.checkpoints.lock().removed_segments = pending_deletion;
     conclude(&store, &mut report, dead)?;
     let logs = store.logs();
     for log in &logs {
@@ -270,11 +270,16 @@ fn read_directory_state(
     // A missing file may have been recreated.
     shared.dirs.changed(&shared.dir);
     let ring = Ring::new(journal, table.journal_bytes, table.journal_from);
-    let rules = ScanRules {
+    let scan_options = ScanOptions {
         any_boot: shared.has_bug(Bug::StaleLap),
         from_cache,
     };
-    let scan = ring.scan(table.journal_from, table.journal_seq, table.boot, rules)?;
+    let scan = ring.scan(
+        table.journal_from,
+        table.journal_seq,
+        table.boot,
+        scan_options,
+    )?;
     if let Some((_, reason)) = &scan.damaged {
         // The lost group commits may have affected any log.
         report
@@ -341,7 +346,7 @@ fn assemble(
                 generation: found.table.generation,
                 slot: found.slot,
                 slots: found.slots,
-                covers: found.table.journal_from,
+                replay_from: found.table.journal_from,
                 running: false,
                 done: 0,
                 last: (Instant::now(), Instant::now()),

@@ -16,14 +16,14 @@ use parking_lot::Mutex;
 
 use crate::checkpoint::CheckpointSync;
 use crate::error::{Error, Result};
-use crate::free_memory::{self, RETURN_EVERY};
+use crate::free_memory::{self, RELEASE_INTERVAL};
 use crate::group_commit::{DirectSync, WriteBack};
 use crate::shared::Listener;
 use crate::store::Store;
 
 /// How long the journal is idle before it writes a closing mark, which proves that the last group
 /// commit was synced.
-const CLOSING_AFTER: Duration = Duration::from_millis(300);
+const CLOSING_MARK_DELAY: Duration = Duration::from_millis(300);
 /// Retry interval for seals that were blocked by a full disk or a reader.
 const SEAL_RETRY: Duration = Duration::from_secs(5);
 
@@ -43,7 +43,7 @@ enum Sync {
 }
 
 /// Optional background work that no caller waits for.
-enum Ahead {
+enum OptionalTask {
     /// Write-back ahead of a checkpoint.
     WriteBack(WriteBack),
     /// Zeroing ahead of the journal's head.
@@ -81,7 +81,7 @@ impl Store {
         })?);
         let store = self.clone();
         threads.push(spawn(self, "ahead".into(), move || {
-            run_ahead(&store, &aheads);
+            run_optional_tasks(&store, &aheads);
         })?);
         let store = self.clone();
         threads.push(spawn(self, "upkeep".into(), move || {
@@ -124,14 +124,14 @@ fn spawn(
         .map_err(Error::io("starting a thread"))
 }
 
-fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
+fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<OptionalTask>) {
     let shared = store.shared();
     let mut closing = false;
     let mut wait_for_ring = false;
     // The earliest start of the next group commit.
     let mut next = Instant::now();
     loop {
-        free_memory::return_if_due();
+        free_memory::release_if_due();
         {
             let mut queue = shared.queue.lock();
             for probe in queue.probes.drain(..) {
@@ -146,7 +146,10 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
                 continue;
             }
             if !has_work || wait_for_ring {
-                closing = shared.wake.wait_for(&mut queue, CLOSING_AFTER).timed_out();
+                closing = shared
+                    .wake
+                    .wait_for(&mut queue, CLOSING_MARK_DELAY)
+                    .timed_out();
                 // Do not block on the journal while holding the queue lock; that would invert the
                 // lock order.
                 let is_closed = || {
@@ -160,18 +163,18 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
                     // Work that arrived between the timeout and reacquiring the lock caused no
                     // wakeup.
                     if !queue.has_work() && queue.probes.is_empty() && !queue.stop {
-                        shared.wake.wait_for(&mut queue, RETURN_EVERY);
+                        shared.wake.wait_for(&mut queue, RELEASE_INTERVAL);
                     }
                     closing = false;
                 }
             }
         }
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
-        let began = Instant::now();
+        let started = Instant::now();
         let work = store.begin_group_commit(closing);
         closing = false;
         wait_for_ring = work.ring_full && work.is_empty();
-        if work.ring_full || store.should_checkpoint_early(began) {
+        if work.ring_full || store.should_checkpoint_early(started) {
             shared.want_checkpoint();
         }
         for direct in work.direct {
@@ -179,10 +182,10 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
             let _ = pool.send(Sync::Direct(direct));
         }
         for piece in work.write_back {
-            let _ = ahead.send(Ahead::WriteBack(piece));
+            let _ = ahead.send(OptionalTask::WriteBack(piece));
         }
         if work.prewrite {
-            let _ = ahead.send(Ahead::Prewrite);
+            let _ = ahead.send(OptionalTask::Prewrite);
         }
         if let Some(commit) = work.group_commit {
             let mut is_busy = commit.records() >= BUSY_RECORDS_MIN;
@@ -193,7 +196,7 @@ fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<Ahead>) {
                 store.finish_group_commit(commit);
             }
             if is_busy {
-                next = began + shared.options.cycle_interval;
+                next = started + shared.options.group_commit_interval;
             }
         }
     }
@@ -218,11 +221,11 @@ fn run_pool(store: &Store, queue: &Mutex<Receiver<Sync>>) {
 }
 
 /// Runs one small task at a time, which bounds the delay for journal syncs.
-fn run_ahead(store: &Store, work: &Receiver<Ahead>) {
+fn run_optional_tasks(store: &Store, work: &Receiver<OptionalTask>) {
     while let Ok(next) = work.recv() {
         match next {
-            Ahead::WriteBack(piece) => store.run_write_back(&piece),
-            Ahead::Prewrite => {
+            OptionalTask::WriteBack(piece) => store.run_write_back(&piece),
+            OptionalTask::Prewrite => {
                 // The result can be ignored, because any error has already poisoned the directory.
                 let _ = store.prewrite();
             }
@@ -240,7 +243,7 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>) {
             shared.handles.close_idle();
             closed_at = Instant::now();
         }
-        free_memory::return_if_due();
+        free_memory::release_if_due();
         let checkpoint = {
             let mut queue = shared.queue.lock();
             if queue.stop {
@@ -254,7 +257,9 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>) {
                 retry_at = None;
             }
             if shared.poisoned().is_some() || idle && queue.deferred_seals.is_empty() {
-                shared.wake_maintenance.wait_for(&mut queue, RETURN_EVERY);
+                shared
+                    .wake_maintenance
+                    .wait_for(&mut queue, RELEASE_INTERVAL);
                 continue;
             }
             if idle {
@@ -298,9 +303,9 @@ fn run_checkpoint(store: &Store, pool: &Sender<Sync>) -> Result<()> {
         && !store.shared().queue.lock().stop
         && let Some(sync) = syncs.pop()
     {
-        let began = Instant::now();
+        let started = Instant::now();
         store.run_checkpoint_sync(&sync)?;
-        std::thread::sleep(began.elapsed().min(PAUSE_MAX));
+        std::thread::sleep(started.elapsed().min(PAUSE_MAX));
     }
     let (done, results) = channel();
     for sync in syncs {

@@ -72,8 +72,8 @@ fn decode(bytes: &[u8]) -> Option<Ages> {
     let mut reader = Reader::new(bytes);
     let magic = reader.raw(8).ok()?;
     let (version, crc) = (reader.u32().ok()?, reader.u32().ok()?);
-    let is_ours = magic == MAGIC && version == VERSION;
-    if !is_ours || versioned_crc(VERSION, bytes.get(16..LEN)?) != crc {
+    let is_known_format = magic == MAGIC && version == VERSION;
+    if !is_known_format || versioned_crc(VERSION, bytes.get(16..LEN)?) != crc {
         return None;
     }
     Some(Ages {

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::age::FileAge;
+use crate::age::SegmentAge;
 use crate::disk::{DiskFile, MappedFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::file_header::{FIRST_FRAME, FileHeader};
@@ -43,7 +43,7 @@ const EXTENT_MAX: u64 = 32 << 20;
 pub(crate) struct DamagedRange {
     pub(crate) pos: (u64, u64),
     pub(crate) offsets: (i64, i64),
-    pub(crate) what: String,
+    pub(crate) reason: String,
 }
 
 /// An open file and its memory map, which is created on demand.
@@ -53,13 +53,14 @@ pub(crate) struct Handle {
     map: OnceLock<Arc<dyn MappedFile>>,
 }
 
-/// Tracks live maps for [`Segment::is_cut_part_held`] and [`Segment::release_if_unreferenced`].
+/// Tracks live maps for [`Segment::is_truncated_range_mapped`] and
+/// [`Segment::release_if_unreferenced`].
 #[derive(Debug, Default)]
 struct Maps {
     /// Maps created since the last truncation.
     made: Vec<Weak<dyn MappedFile>>,
     /// Maps whose slices may include truncated bytes.
-    cut: Vec<Weak<dyn MappedFile>>,
+    truncated: Vec<Weak<dyn MappedFile>>,
 }
 
 /// A segment file of a live log.
@@ -86,16 +87,16 @@ pub(crate) struct Segment {
     sealed: AtomicBool,
     /// Whether the segment is recorded durably in the journal or a checkpoint table, so that its
     /// predecessor can be sealed.
-    announced: AtomicBool,
+    recorded: AtomicBool,
     /// Set when the file is being deleted, so that work in progress on it can be abandoned.
     deleted: AtomicBool,
     /// Whether the file may be reused within its topic after deletion.
     reusable: AtomicBool,
     /// Whether the last batch was replicated from a leader.
-    follows: AtomicBool,
+    follower: AtomicBool,
     /// This process wrote all bytes from this position to `end`, and has not evicted them from the
     /// page cache.
-    own_from: TrustedFrom,
+    trusted_from: TrustedFrom,
     verified: Mutex<Ranges>,
     damaged: Mutex<Vec<DamagedRange>>,
     index: Mutex<Option<Arc<SparseIndex>>>,
@@ -104,7 +105,7 @@ pub(crate) struct Segment {
     /// Held while the file is synced.
     syncing: Mutex<()>,
     /// The age of the segment's records.
-    pub(crate) age: FileAge,
+    pub(crate) age: SegmentAge,
     used: AtomicBool,
     /// Whether the segment is in the registry of open handles.
     pub(crate) listed: AtomicBool,
@@ -132,27 +133,27 @@ impl Segment {
             synced: AtomicU64::new(end),
             written_back: AtomicU64::new(0),
             sealed: AtomicBool::new(sealed),
-            announced: AtomicBool::new(true),
+            recorded: AtomicBool::new(true),
             deleted: AtomicBool::new(false),
             reusable: AtomicBool::new(false),
-            follows: AtomicBool::new(false),
-            own_from: TrustedFrom::new(end),
+            follower: AtomicBool::new(false),
+            trusted_from: TrustedFrom::new(end),
             verified: Mutex::default(),
             damaged: Mutex::default(),
             index: Mutex::new(None),
             handle: Mutex::new(None),
             maps: Mutex::default(),
             syncing: Mutex::new(()),
-            age: FileAge::new(false),
+            age: SegmentAge::new(false),
             used: AtomicBool::new(true),
             listed: AtomicBool::new(false),
         }
     }
 
     /// Marks the segment as compacted if a chain hash is given.
-    pub(crate) fn with_compacted(self, kept: Option<u64>) -> Segment {
+    pub(crate) fn with_compacted(self, value: Option<u64>) -> Segment {
         Segment {
-            compacted: kept,
+            compacted: value,
             ..self
         }
     }
@@ -166,7 +167,7 @@ impl Segment {
         may_reuse: bool,
     ) -> Result<Segment> {
         let path = shared.segment_path(&header.spec, header.id);
-        let what = || Error::io(format!("creating {}", path.display()));
+        let context = || Error::io(format!("creating {}", path.display()));
         let dir = path.parent().map(PathBuf::from).unwrap_or_default();
         let reused = may_reuse.then(|| shared.take_from_pool(header, map_len));
         let (file, reserved) = match reused.flatten() {
@@ -182,19 +183,19 @@ impl Segment {
             let _ = shared.disk.remove_file(&path);
             // No space was reserved for a file reused from the pool, so this write may find the
             // disk full.
-            return Err(full_or(e, PAGE, what()));
+            return Err(full_or(e, PAGE, context()));
         }
         shared.dirs.changed(&dir);
         let segment = Segment {
-            own_from: TrustedFrom::new(FIRST_FRAME),
-            age: FileAge::new(true),
+            trusted_from: TrustedFrom::new(FIRST_FRAME),
+            age: SegmentAge::new(true),
             index: Mutex::new(Some(Arc::new(SparseIndex::new()))),
             reserved: AtomicU64::new(reserved),
             synced: AtomicU64::new(0),
-            announced: AtomicBool::new(false),
+            recorded: AtomicBool::new(false),
             ..Segment::existing(
                 header.id,
-                header.cut,
+                header.continues_from,
                 path.clone(),
                 FIRST_FRAME,
                 false,
@@ -217,7 +218,7 @@ impl Segment {
     }
 
     /// Logically truncates the segment at `end`.
-    pub(crate) fn cut_at(&self, end: u64) {
+    pub(crate) fn truncate_at(&self, end: u64) {
         self.end.store(end, Ordering::Release);
         // New slices use a new map and end before the truncation point.
         let mut handle = self.handle.lock();
@@ -230,7 +231,7 @@ impl Segment {
         drop(handle);
         let mut maps = self.maps.lock();
         let made = std::mem::take(&mut maps.made);
-        maps.cut.extend(made);
+        maps.truncated.extend(made);
         drop(maps);
         let mut index = self.index.lock();
         if let Some(index) = index.as_mut() {
@@ -239,10 +240,10 @@ impl Segment {
     }
 
     /// Whether a reader may still hold truncated bytes.
-    pub(crate) fn is_cut_part_held(&self) -> bool {
+    pub(crate) fn is_truncated_range_mapped(&self) -> bool {
         let mut maps = self.maps.lock();
-        maps.cut.retain(|map| map.strong_count() > 0);
-        !maps.cut.is_empty()
+        maps.truncated.retain(|map| map.strong_count() > 0);
+        !maps.truncated.is_empty()
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
@@ -253,12 +254,12 @@ impl Segment {
         self.sealed.store(true, Ordering::Release);
     }
 
-    pub(crate) fn is_announced(&self) -> bool {
-        self.announced.load(Ordering::Acquire)
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.recorded.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_announced(&self) {
-        self.announced.store(true, Ordering::Release);
+    pub(crate) fn set_recorded(&self) {
+        self.recorded.store(true, Ordering::Release);
     }
 
     pub(crate) fn is_replaced(&self) -> bool {
@@ -294,7 +295,10 @@ impl Segment {
             return false;
         };
         drop(handle);
-        let Maps { made, cut } = maps.into_inner();
+        let Maps {
+            made,
+            truncated: cut,
+        } = maps.into_inner();
         made.iter().chain(&cut).all(|map| map.strong_count() == 0)
     }
 
@@ -316,8 +320,8 @@ impl Segment {
     /// checkpoint would delay journal syncs. Each range is returned once.
     pub(crate) fn take_write_back(&self, after: u64) -> Option<(u64, u64)> {
         let to = self.end() / PAGE * PAGE;
-        let asked = self.written_back.load(Ordering::Relaxed);
-        let from = asked.max(self.synced_pos() / PAGE * PAGE);
+        let requested = self.written_back.load(Ordering::Relaxed);
+        let from = requested.max(self.synced_pos() / PAGE * PAGE);
         let due = to.checked_sub(from).is_some_and(|bytes| bytes >= after);
         due.then(|| {
             self.written_back.store(to, Ordering::Relaxed);
@@ -338,22 +342,22 @@ impl Segment {
         self.synced.fetch_max(pos, Ordering::AcqRel);
     }
 
-    pub(crate) fn set_follows(&self, follows: bool) {
-        self.follows.store(follows, Ordering::Relaxed);
+    pub(crate) fn set_follower(&self, follows: bool) {
+        self.follower.store(follows, Ordering::Relaxed);
     }
 
     /// Evicts the synced pages of a follower's segment unless it is being read. Later writes then
     /// reuse those pages, which is cheaper than using fresh ones, and the cache stays available for
     /// logs with readers.
     pub(crate) fn drop_synced_pages(&self, shared: &Shared) {
-        let kept = shared.options.follower_cache_bytes;
-        let Some(kept) = kept.filter(|_| self.follows.load(Ordering::Relaxed)) else {
+        let value = shared.options.follower_cache_bytes;
+        let Some(value) = value.filter(|_| self.follower.load(Ordering::Relaxed)) else {
             return;
         };
         let synced = self.synced_pos().min(self.end());
-        let to = synced.saturating_sub(kept) / kept.max(1) * kept;
+        let to = synced.saturating_sub(value) / value.max(1) * value;
         let handle = self.handle.lock().clone();
-        if let Some(handle) = handle.filter(|_| self.own_from.raise(to)) {
+        if let Some(handle) = handle.filter(|_| self.trusted_from.raise(to)) {
             handle.file.drop_cached(to);
         }
     }
@@ -370,7 +374,7 @@ impl Segment {
                     .open(&self.path, OpenMode::Existing)
                     .inspect_err(|error| {
                         if error.kind() == std::io::ErrorKind::NotFound && !self.is_deleted() {
-                            shared.missed_a_file.store(true, Ordering::Release);
+                            shared.saw_missing_file.store(true, Ordering::Release);
                         }
                     })
                     .map_err(Error::io(format!("opening {}", self.name())))?;
@@ -382,13 +386,13 @@ impl Segment {
                 Arc::clone(slot.get_or_insert_with(|| Arc::new(opened)))
             }
         };
-        self.count_open(shared);
+        self.register_open(shared);
         Ok(handle)
     }
 
-    fn count_open(self: &Arc<Self>, shared: &Shared) {
+    fn register_open(self: &Arc<Self>, shared: &Shared) {
         if !self.listed.swap(true, Ordering::AcqRel) {
-            shared.count_open(self);
+            shared.register_open(self);
         }
     }
 
@@ -396,7 +400,7 @@ impl Segment {
     /// retry would succeed although the bytes are lost.
     pub(crate) fn sync(self: &Arc<Self>, shared: &Shared) -> Result<()> {
         let handle = self.handle(shared)?;
-        let _one_at_a_time = self.syncing.lock();
+        let _guard = self.syncing.lock();
         shared.check_poison()?;
         let synced = handle.file.sync();
         shared.fatal(synced.map_err(|error| Error::io(format!("syncing {}", self.name()))(error)))
@@ -567,7 +571,7 @@ impl Segment {
         // Restore the handle if it was closed concurrently. Unsynced bytes need the descriptor that
         // wrote them.
         self.handle.lock().get_or_insert(handle);
-        self.count_open(shared);
+        self.register_open(shared);
         Ok(())
     }
 
@@ -579,7 +583,7 @@ impl Segment {
         chain: u64,
         noted: PayloadSummary,
     ) {
-        self.age.note(noted.max_timestamp);
+        self.age.track_timestamp(noted.max_timestamp);
         if let Some(sparse) = self.index.lock().as_mut() {
             Arc::make_mut(sparse).push(index, offset, pos, chain, noted);
         }
@@ -606,7 +610,7 @@ impl Segment {
     /// Returns the end of the range from `pos` that may be served from the map.
     pub(crate) fn trusted_until(&self, pos: u64) -> u64 {
         let end = self.end();
-        let own_from = self.own_from.get();
+        let own_from = self.trusted_from.get();
         if pos >= own_from {
             return end;
         }
@@ -640,7 +644,7 @@ impl Segment {
         self.add_damage(DamagedRange {
             pos: (0, u64::MAX),
             offsets: (self.first.next_offset, end_offset),
-            what: format!("{} is missing", self.name()),
+            reason: format!("{} is missing", self.name()),
         });
     }
 
@@ -655,7 +659,7 @@ impl Segment {
     pub(crate) fn add_damage(&self, range: DamagedRange) {
         let mut damaged = self.damaged.lock();
         if !damaged.iter().any(|d| d.pos == range.pos) {
-            tracing::error!(file = %self.path.display(), from = range.offsets.0, to = range.offsets.1, what = %range.what,
+            tracing::error!(file = %self.path.display(), from = range.offsets.0, to = range.offsets.1, what = %range.reason,
                 "damaged records are quarantined; the rest of the partition is served");
             damaged.push(range);
         }
@@ -667,7 +671,7 @@ impl Segment {
             return;
         }
         tracing::info!(file = %self.path.display(), "damaged records have been repaired");
-        if self.own_from.get() > FIRST_FRAME {
+        if self.trusted_from.get() > FIRST_FRAME {
             // The index may skip the formerly damaged ranges.
             self.index.lock().take();
         }
@@ -680,7 +684,7 @@ impl Segment {
 
 /// Creates an empty file and reserves its first extent.
 fn new_file(shared: &Shared, path: &Path, dir: &Path) -> Result<Arc<dyn DiskFile>> {
-    let what = || Error::io(format!("creating {}", path.display()));
+    let context = || Error::io(format!("creating {}", path.display()));
     let file = match shared.open(path, OpenMode::CreateNew) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
             shared.create_topic_dir(dir)?;
@@ -688,11 +692,11 @@ fn new_file(shared: &Shared, path: &Path, dir: &Path) -> Result<Arc<dyn DiskFile
         }
         other => other,
     }
-    .map_err(|e| full_or(e, EXTENT_MIN, what()))?;
+    .map_err(|e| full_or(e, EXTENT_MIN, context()))?;
     if let Err(e) = file.reserve(0, EXTENT_MIN) {
         // Do not leave an empty file for each rejected append.
         let _ = shared.disk.remove_file(path);
-        return Err(full_or(e, EXTENT_MIN, what()));
+        return Err(full_or(e, EXTENT_MIN, context()));
     }
     Ok(file)
 }

@@ -19,11 +19,11 @@ use crate::failed_writes::FailedWrites;
 use crate::handles::Handles;
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
 use crate::log::Log;
-use crate::log::seal::SealDue;
+use crate::log::seal::PendingSeal;
 use crate::options::StoreOptions;
 use crate::pool::Pool;
 use crate::segment::Segment;
-use crate::spare::{Need, Spare};
+use crate::spare::{Allowance, Spare};
 
 /// Receives durability notifications on storage threads. Implementations must not block or call
 /// back into the log.
@@ -34,8 +34,8 @@ pub trait Listener: Send + Sync {
     /// Reports a fatal error. Nothing becomes durable until a restart.
     fn poisoned(&self, reason: &str);
     /// Reports the duration of a sync.
-    fn synced(&self, kind: SyncKind, took: Duration) {
-        let _ = (kind, took);
+    fn synced(&self, kind: SyncKind, elapsed: Duration) {
+        let _ = (kind, elapsed);
     }
 }
 
@@ -77,9 +77,9 @@ pub(crate) struct Queue {
     /// Replicas whose removal is not in the journal yet.
     pub(crate) removed: Vec<ReplicaId>,
     /// Segments whose last entry is committed.
-    pub(crate) seals: VecDeque<SealDue>,
+    pub(crate) seals: VecDeque<PendingSeal>,
     /// Seals that failed temporarily and will be retried.
-    pub(crate) deferred_seals: Vec<SealDue>,
+    pub(crate) deferred_seals: Vec<PendingSeal>,
     /// Sealed segments whose newest timestamp must be loaded from the footer.
     pub(crate) ages: VecDeque<Arc<Segment>>,
     /// The reference time for age calculations, waiting to be saved.
@@ -124,7 +124,7 @@ pub(crate) struct Shared {
     pub(crate) held_bytes: Arc<AtomicU64>,
     pub(crate) producer_dropped_ms: AtomicI64,
     /// Set when a segment file was not found, until all segments have been checked.
-    pub(crate) missed_a_file: AtomicBool,
+    pub(crate) saw_missing_file: AtomicBool,
     next_file: AtomicU64,
     pub(crate) queue: Mutex<Queue>,
     /// Wakes the flusher.
@@ -155,7 +155,7 @@ impl Shared {
             pool: Pool::default(),
             failed_writes: FailedWrites::default(),
             compactors: Compactors::default(),
-            missed_a_file: AtomicBool::new(false),
+            saw_missing_file: AtomicBool::new(false),
             capturing: Mutex::default(),
             captures: AtomicU64::new(0),
             captured_durably: AtomicU64::new(0),
@@ -215,7 +215,7 @@ impl Shared {
     /// Runs `work`, and retries on a full disk after freeing pooled files and then reserved space.
     pub(crate) fn with_spare<T>(
         &self,
-        need: Need,
+        need: Allowance,
         mut work: impl FnMut() -> Result<T>,
     ) -> Result<T> {
         loop {
@@ -328,9 +328,9 @@ impl Shared {
         }
     }
 
-    pub(crate) fn report_sync(&self, kind: SyncKind, took: Duration) {
+    pub(crate) fn report_sync(&self, kind: SyncKind, elapsed: Duration) {
         if let Some(listener) = self.listener.get() {
-            listener.0.synced(kind, took);
+            listener.0.synced(kind, elapsed);
         }
     }
 }

@@ -21,7 +21,7 @@ const REFILL_MARGIN: u64 = 1 << 20;
 
 /// How much of the reserve an operation may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum Allowance {
     /// None of the reserve.
     None,
     /// Half of the reserve.
@@ -34,7 +34,7 @@ pub(crate) enum Need {
 #[derive(Debug, Default)]
 pub(crate) struct Spare {
     bytes: u64,
-    one_at_a_time: Mutex<()>,
+    resize_lock: Mutex<()>,
 }
 
 impl Spare {
@@ -47,7 +47,7 @@ impl Spare {
 
     /// Refills the reserve if enough space is free. A later call retries after a failure.
     pub(crate) fn fill(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
-        let _one = self.one_at_a_time.lock();
+        let _guard = self.resize_lock.lock();
         if self.bytes == 0 {
             return Ok(());
         }
@@ -64,13 +64,13 @@ impl Spare {
     }
 
     /// Releases part of the reserve. Returns false if nothing is left for `need`.
-    pub(crate) fn release(&self, disk: &dyn Disk, dir: &Path, bytes: u64, need: Need) -> bool {
+    pub(crate) fn release(&self, disk: &dyn Disk, dir: &Path, bytes: u64, need: Allowance) -> bool {
         let keep = match need {
-            Need::None => return false,
-            Need::Half => self.bytes / 2,
-            Need::All => 0,
+            Allowance::None => return false,
+            Allowance::Half => self.bytes / 2,
+            Allowance::All => 0,
         };
-        let _one = self.one_at_a_time.lock();
+        let _guard = self.resize_lock.lock();
         let given = || {
             let file = disk.open(&dir.join(SPARE), OpenMode::Existing)?;
             let has = file.len()?;

@@ -18,7 +18,7 @@ use crate::options::{LogConfig, StoreOptions};
 use crate::recovery::format::JOURNAL;
 use crate::recovery::{self, RecoveryReport};
 use crate::shared::{Queue, Shared};
-use crate::spare::{Need, is_full};
+use crate::spare::{Allowance, is_full};
 
 /// Bytes of reserved space to release for each recovery attempt.
 const RECOVERY_SPARE_STEP: u64 = 1 << 20;
@@ -133,9 +133,12 @@ impl Store {
                 Err(error) if is_full(&error) && shared.free_pooled_file() => {}
                 Err(error)
                     if is_full(&error)
-                        && shared
-                            .spare
-                            .release(&*disk, dir, RECOVERY_SPARE_STEP, Need::All) => {}
+                        && shared.spare.release(
+                            &*disk,
+                            dir,
+                            RECOVERY_SPARE_STEP,
+                            Allowance::All,
+                        ) => {}
                 Err(error) => return Err(error),
                 Ok(opened) => {
                     shared.refill_spare();
@@ -264,7 +267,7 @@ impl Store {
         if opened.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
             return shared.poison_for_deletion(&journal);
         }
-        if shared.missed_a_file.swap(false, Ordering::AcqRel) {
+        if shared.saw_missing_file.swap(false, Ordering::AcqRel) {
             for log in self.logs() {
                 log.find_missing_files();
             }

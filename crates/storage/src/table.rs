@@ -165,9 +165,9 @@ impl Table {
     /// Overwrites a checkpoint file with an encoded table and syncs the file. The space must
     /// already be reserved. Errors cannot be retried.
     pub(crate) fn put(slot: &dyn DiskFile, bytes: &[u8]) -> Result<()> {
-        let what = || Error::io("writing the checkpoint table");
-        slot.write_at(0, &[bytes]).map_err(what())?;
-        slot.sync().map_err(what())
+        let context = || Error::io("writing the checkpoint table");
+        slot.write_at(0, &[bytes]).map_err(context())?;
+        slot.sync().map_err(context())
     }
 
     /// Reserves space for a checkpoint table of `len` bytes, plus room for growth if available.
@@ -188,8 +188,8 @@ impl Table {
     /// # Errors
     /// I/O errors, and [`Error::NewerFormat`].
     pub(crate) fn read(slot: &dyn DiskFile, from_cache: bool) -> Result<Option<Table>> {
-        let what = "the checkpoint table";
-        let Some((version, body)) = read_checked(slot, MAGIC, what, from_cache)? else {
+        let context = "the checkpoint table";
+        let Some((version, body)) = read_checked(slot, MAGIC, context, from_cache)? else {
             return Ok(None);
         };
         Table::decode(version, &body)
@@ -371,7 +371,7 @@ fn read_checked(
     name: &str,
     from_cache: bool,
 ) -> Result<Option<(u32, Vec<u8>)>> {
-    let what = || Error::io(format!("reading {name}"));
+    let context = || Error::io(format!("reading {name}"));
     let read = |at: u64, buf: &mut [u8]| {
         let read = if from_cache {
             file.read_at(at, buf)
@@ -379,7 +379,7 @@ fn read_checked(
             file.read_device_at(at, buf)
         };
         read.or_else(crate::journal::ring::unreadable_is_empty)
-            .map_err(what())
+            .map_err(context())
     };
     let mut head = [0; HEAD_LEN];
     if read(0, &mut head)? != HEAD_LEN {
@@ -394,7 +394,7 @@ fn read_checked(
     if magic != wanted
         || len < HEAD_LEN as u64
         || len > TABLE_BYTES_MAX
-        || len > file.len().map_err(what())?
+        || len > file.len().map_err(context())?
     {
         return Ok(None);
     }

@@ -79,7 +79,7 @@ impl TermRuns {
     }
 
     /// Removes the entries after `index`, whose term is `term`.
-    pub(crate) fn cut(&mut self, index: u64, term: u64) {
+    pub(crate) fn truncate_after(&mut self, index: u64, term: u64) {
         while self.runs.back().is_some_and(|r| r.first > index) {
             self.runs.pop_back();
         }
@@ -161,14 +161,14 @@ mod tests {
             (terms.base(), terms.get(2), terms.get(3)),
             (3, None, Some(4))
         );
-        terms.cut(4, 4);
+        terms.truncate_after(4, 4);
         assert_eq!(terms, runs(&[(3, 4)]));
     }
 
     #[test]
     fn truncation_below_the_base_uses_the_given_term() {
         let mut terms = runs(&[(10, 5), (12, 6)]);
-        terms.cut(8, 3);
+        terms.truncate_after(8, 3);
         assert_eq!(terms, runs(&[(8, 3)]));
     }
 
@@ -191,17 +191,22 @@ mod tests {
 
     #[test]
     fn positions_determine_only_the_last_term() {
-        let place = |index, term| LogPosition {
+        let position = |index, term| LogPosition {
             index,
             term,
             ..LogPosition::default()
         };
-        let positions = [place(0, 0), place(10, 2), place(20, 3), place(30, 3)];
+        let positions = [
+            position(0, 0),
+            position(10, 2),
+            position(20, 3),
+            position(30, 3),
+        ];
         let known = |last: LogPosition| TermRuns::of_positions(positions.iter(), &last);
-        assert_eq!(known(place(40, 3)), runs(&[(20, 3)]));
-        assert_eq!(known(place(40, 4)), runs(&[(40, 4)]));
-        assert_eq!(known(place(25, 3)), runs(&[(20, 3)]));
-        assert_eq!(known(place(0, 0)), runs(&[(0, 0)]));
+        assert_eq!(known(position(40, 3)), runs(&[(20, 3)]));
+        assert_eq!(known(position(40, 4)), runs(&[(40, 4)]));
+        assert_eq!(known(position(25, 3)), runs(&[(20, 3)]));
+        assert_eq!(known(position(0, 0)), runs(&[(0, 0)]));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::file_header::{ENCODED_LEN, FIRST_FRAME, FileHeader, HeaderFault};
 use crate::footer::Footer;
 use crate::frame::{FrameFault, FrameHeader};
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
-use crate::journal::ring::{Ring, ScanRules};
+use crate::journal::ring::{Ring, ScanOptions};
 use crate::position::LogPosition;
 use crate::recovery::files::{self, Paths};
 use crate::recovery::lost;
@@ -124,7 +124,7 @@ pub fn verify_directory(disk: Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport>
         live.extend(replica.files.iter().map(|file| file.id));
         verifier.replica(replica, &present)?;
     }
-    verifier.rest(&table, &present, &live)?;
+    verifier.check_unlisted_files(&table, &present, &live)?;
     let mut report = verifier.report;
     if verifier.unlisted > 0 {
         let more = format!("{} more damaged ranges are not listed", verifier.unlisted);
@@ -134,7 +134,7 @@ pub fn verify_directory(disk: Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport>
 }
 
 /// Describes damage to one of the directory's metadata files.
-fn own_file(path: PathBuf, what: &str) -> VerifiedDamage {
+fn metadata_file_damage(path: PathBuf, what: &str) -> VerifiedDamage {
     VerifiedDamage {
         file: path.display().to_string(),
         position: 0,
@@ -199,7 +199,7 @@ impl Verifier<'_> {
         let newest = tables.into_iter().max_by_key(|table| table.generation);
         let Some(table) = newest else {
             let what = "both checkpoint tables are damaged; checking the segments found on disk";
-            self.damaged(own_file(self.dir.join(TABLES[0]), what));
+            self.damaged(metadata_file_damage(self.dir.join(TABLES[0]), what));
             let directory = self.identity()?.unwrap_or_default();
             self.report.directory = directory;
             return lost::table(self.disk, present, directory, None, 0);
@@ -207,12 +207,17 @@ impl Verifier<'_> {
         self.report.directory = table.directory;
         if self.identity()? != Some(table.directory) {
             let what = "the directory ID does not match the checkpoint table";
-            self.damaged(own_file(self.dir.join(IDENTITY), what));
+            self.damaged(metadata_file_damage(self.dir.join(IDENTITY), what));
         }
         let journal = self.open(&self.dir.join(JOURNAL))?;
         let ring = Ring::new(journal, table.journal_bytes, table.journal_from);
-        let rules = ScanRules::default();
-        let scan = ring.scan(table.journal_from, table.journal_seq, table.boot, rules)?;
+        let scan_options = ScanOptions::default();
+        let scan = ring.scan(
+            table.journal_from,
+            table.journal_seq,
+            table.boot,
+            scan_options,
+        )?;
         self.report.clean = table.clean && scan.commits.is_empty() && !lost;
         self.report.journal_cycles = scan.commits.iter().filter(|(c, _)| !c.closing).count() as u64;
         if let Some((at, what)) = scan.damaged {
@@ -431,7 +436,12 @@ impl Verifier<'_> {
 
     /// Checks files that the checkpoint table does not list: obsolete files and files created since
     /// the checkpoint.
-    fn rest(&mut self, table: &Table, present: &Paths, live: &BTreeSet<FileId>) -> Result<()> {
+    fn check_unlisted_files(
+        &mut self,
+        table: &Table,
+        present: &Paths,
+        live: &BTreeSet<FileId>,
+    ) -> Result<()> {
         let (mut dead, mut unknown) = (0, 0);
         for (id, path) in present.iter().filter(|(id, _)| !live.contains(id)) {
             if id.0 < table.next_file || self.report.clean {
@@ -467,22 +477,22 @@ impl Verifier<'_> {
         let (at, tail) = match known {
             Some(known) => known,
             // The first segment of a log that is not yet in the checkpoint table.
-            None if header.cut.file == FileId::NONE => {
+            None if header.continues_from.file == FileId::NONE => {
                 self.report.logs.push(VerifiedLog {
                     spec: header.spec,
                     files: 0,
                     frames: 0,
                     records: 0,
                     bytes: 0,
-                    log_start: header.cut.next_offset,
-                    next_offset: header.cut.next_offset,
+                    log_start: header.continues_from.next_offset,
+                    next_offset: header.continues_from.next_offset,
                     unverified_bytes: 0,
                 });
-                (self.report.logs.len() - 1, header.cut)
+                (self.report.logs.len() - 1, header.continues_from)
             }
             None => return Ok(false),
         };
-        let (cut, log) = (header.cut, &mut self.report.logs[at]);
+        let (cut, log) = (header.continues_from, &mut self.report.logs[at]);
         if header.id != id
             || !same_partition(&header.spec, &log.spec)
             || (cut.file, cut.pos, cut.index, cut.chain)
@@ -502,7 +512,7 @@ impl Verifier<'_> {
     /// the same partition, as after a rename.
     fn renamed(&self, header: &FileHeader) -> Option<(usize, LogPosition)> {
         let mut tails = self.tails.values();
-        let cut = &header.cut;
+        let cut = &header.continues_from;
         let log = |at: usize| self.report.logs.get(at);
         let fits = |(at, tail): &&(usize, LogPosition)| {
             (cut.file, cut.pos, cut.chain) == (tail.file, tail.pos, tail.chain)
@@ -588,7 +598,7 @@ fn header_fault(
         Ok(header)
             if header.id != file.id
                 || !same_partition(&header.spec, &replica.spec)
-                || header.cut != file.first =>
+                || header.continues_from != file.first =>
         {
             Some("the file's header disagrees with the checkpoint table".to_owned())
         }
@@ -597,8 +607,8 @@ fn header_fault(
 }
 
 /// A replica that was renamed keeps the files that it had.
-fn same_partition(one: &ReplicaSpec, other: &ReplicaSpec) -> bool {
-    (one.topic, one.partition) == (other.topic, other.partition)
+fn same_partition(spec: &ReplicaSpec, other: &ReplicaSpec) -> bool {
+    (spec.topic, spec.partition) == (other.topic, other.partition)
 }
 
 fn read_header(handle: &dyn DiskFile, name: &str) -> Result<Result<FileHeader, HeaderFault>> {
@@ -642,7 +652,7 @@ mod tests {
 
     const DIR: &str = "/data";
 
-    fn settle(store: &Store) {
+    fn run_pending_work(store: &Store) {
         loop {
             let work = store.begin_group_commit(false);
             if work.is_empty() {
@@ -652,9 +662,9 @@ mod tests {
                 store.run_direct(&direct).unwrap();
                 store.finish_direct(direct);
             }
-            if let Some(cycle) = work.group_commit {
-                store.run_group_commit(&cycle).unwrap();
-                store.finish_group_commit(cycle);
+            if let Some(group_commit) = work.group_commit {
+                store.run_group_commit(&group_commit).unwrap();
+                store.finish_group_commit(group_commit);
             }
         }
     }
@@ -684,7 +694,7 @@ mod tests {
             log.append(1, EntryKind::Command, payload, n as i64)
                 .unwrap();
         }
-        settle(&store);
+        run_pending_work(&store);
         (store, log)
     }
 

@@ -17,12 +17,12 @@ use uuid::Uuid;
 const LIMIT: u64 = 96;
 const LOGS: u64 = 200;
 
-struct Quiet;
+struct NoopListener;
 
-impl Listener for Quiet {
+impl Listener for NoopListener {
     fn durable(&self, _: &[(ReplicaId, u64)]) {}
-    fn poisoned(&self, why: &str) {
-        panic!("poisoned: {why}");
+    fn poisoned(&self, reason: &str) {
+        panic!("poisoned: {reason}");
     }
 }
 
@@ -70,7 +70,7 @@ fn logs_outnumber_the_files_that_may_be_open() {
             )
         };
         let store = open(descriptors_max).unwrap().store;
-        let running = store.start(Arc::new(Quiet)).unwrap();
+        let running = store.start(Arc::new(NoopListener)).unwrap();
         let specs = (1..=LOGS).map(|n| ReplicaSpec {
             replica: ReplicaId(n),
             topic: Uuid::from_u128(u128::from(n % 5) + 1),

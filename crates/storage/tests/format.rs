@@ -218,7 +218,7 @@ fn a_compacted_log_is_read_and_compacted_further_also_without_its_tables() {
             .for_each(|name| assert_eq!(tree.remove_matching(name), 1));
         let opened = open(&disk_with(&tree)).unwrap();
         let log = log(&opened, 8);
-        log.refilled();
+        log.finish_refill();
         log.commit_to(7);
         assert_eq!(
             (offsets(&log), log.first_index(), log.log_start()),
@@ -242,7 +242,7 @@ fn a_compacted_log_is_read_and_compacted_further_also_without_its_tables() {
 }
 
 #[test]
-fn transactions_are_as_they_were() {
+fn transaction_state_is_recovered() {
     for (fixture, last) in [(TRANSACTIONS_RUNNING, 5), (TRANSACTIONS_CLOSED, 6)] {
         let opened = open(&disk_with(&Tree::load(fixture))).unwrap();
         assert_eq!(opened.report.damage, Vec::<String>::new());
@@ -264,7 +264,7 @@ fn transactions_are_as_they_were() {
 }
 
 #[test]
-fn an_install_is_replayed_and_what_it_replaced_is_dead() {
+fn snapshot_install_is_replayed_and_replaced_segments_are_obsolete() {
     let disk = disk_with(&Tree::load(INSTALLED));
     // Repeat after losing the checkpoint table that recovery writes. The snapshot install file
     // remains until both checkpoint tables list the snapshot's segments.
@@ -337,7 +337,10 @@ fn a_closed_directory_is_read() {
     for fixture in [CLOSED, CLOSED_V1] {
         let opened = open(&disk_with(&Tree::load(fixture))).unwrap();
         assert!(opened.report.clean);
-        assert_eq!((opened.report.cycles, opened.report.bytes_walked), (0, 0));
+        assert_eq!(
+            (opened.report.group_commits, opened.report.bytes_scanned),
+            (0, 0)
+        );
         assert_eq!(opened.store.boot(), 2);
         check_contents(&opened);
     }
@@ -357,7 +360,7 @@ fn a_killed_directory_is_recovered() {
 fn the_journal_alone_restores_files_that_the_table_does_not_list() {
     for fixture in [RUNNING, RUNNING_V1] {
         let mut tree = Tree::load(fixture);
-        for name in history::BORN_AFTER_TABLE {
+        for name in history::CREATED_AFTER_CHECKPOINT {
             assert_eq!(tree.remove_matching(name), 1);
         }
         let opened = open(&disk_with(&tree)).unwrap();
@@ -366,7 +369,7 @@ fn the_journal_alone_restores_files_that_the_table_does_not_list() {
 }
 
 #[test]
-fn the_older_table_and_the_journal_make_the_same() {
+fn older_table_and_journal_recover_the_same_state() {
     for fixture in [RUNNING, RUNNING_V1] {
         let mut tree = Tree::load(fixture);
         assert_eq!(tree.remove_matching(history::NEWER_TABLE), 1);
@@ -402,7 +405,7 @@ fn version_1_terms_are_inferred_from_positions() {
 }
 
 #[test]
-fn the_real_disk_reads_them_too() {
+fn fixtures_are_readable_on_the_real_disk() {
     for fixture in [RUNNING, CLOSED, RUNNING_V1, CLOSED_V1] {
         let dir = tempfile::tempdir().unwrap();
         let disk = RealDisk::default();
@@ -415,7 +418,7 @@ fn the_real_disk_reads_them_too() {
 }
 
 #[test]
-fn a_rotten_version_in_one_table_slot_loses_nothing() {
+fn corrupt_version_in_one_table_loses_no_data() {
     let disk = disk_with(&Tree::load(CLOSED));
     let file = disk
         .open(&Path::new(DIR).join("table.0"), OpenMode::Existing)
@@ -430,7 +433,7 @@ fn a_rotten_version_in_one_table_slot_loses_nothing() {
 fn newer_versions_are_rejected_and_left_unchanged() {
     // Change the low byte of the format version, first in the identity file and then in both
     // checkpoint tables.
-    for (files, known_here) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 4)] {
+    for (files, supported_version) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 4)] {
         let disk = disk_with(&Tree::load(CLOSED));
         for name in files {
             let path = Path::new(DIR).join(name);
@@ -451,13 +454,13 @@ fn newer_versions_are_rejected_and_left_unchanged() {
             file.write_at(0, &[&bytes]).unwrap();
         }
         let before = Tree::take(&disk, Path::new(DIR));
-        let refused = open(&disk);
+        let rejected = open(&disk);
         assert!(
             matches!(
-                refused,
-                Err(Error::NewerFormat { found: 99, known, .. }) if known == known_here
+                rejected,
+                Err(Error::NewerFormat { found: 99, known, .. }) if known == supported_version
             ),
-            "{refused:?}"
+            "{rejected:?}"
         );
         assert!(before == Tree::take(&disk, Path::new(DIR)));
     }

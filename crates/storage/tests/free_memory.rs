@@ -17,16 +17,16 @@ const STALLED_AFTER: Duration = Duration::from_secs(120);
 /// The name of the calling thread for each call of the hook.
 static CALLS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-struct Quiet;
+struct NoopListener;
 
-impl Listener for Quiet {
+impl Listener for NoopListener {
     fn durable(&self, _: &[(ReplicaId, u64)]) {}
-    fn poisoned(&self, why: &str) {
-        panic!("poisoned: {why}");
+    fn poisoned(&self, reason: &str) {
+        panic!("poisoned: {reason}");
     }
 }
 
-fn note_call() {
+fn record_call() {
     let thread = std::thread::current();
     CALLS
         .lock()
@@ -40,24 +40,26 @@ fn calls_of(thread: &str) -> usize {
 }
 
 #[test]
-fn idle_threads_return_memory_again_and_again_but_not_more_often_than_due() {
-    free_memory::return_by(note_call);
+fn idle_threads_release_memory_periodically() {
+    free_memory::set_release_hook(record_call);
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions {
         journal_bytes: JOURNAL_BYTES_MIN,
         ..StoreOptions::default()
     };
-    let began = Instant::now();
+    let started = Instant::now();
     let opened = Store::open(Arc::new(RealDisk::new()), dir.path(), options).unwrap();
-    let running = opened.store.start(Arc::new(Quiet)).unwrap();
+    let running = opened.store.start(Arc::new(NoopListener)).unwrap();
     let threads = ["flusher", "upkeep", "compact-0"];
     while threads.iter().any(|thread| calls_of(thread) < 2) {
-        assert!(began.elapsed() < STALLED_AFTER, "{CALLS:?}");
-        free_memory::return_if_due();
+        assert!(started.elapsed() < STALLED_AFTER, "{CALLS:?}");
+        free_memory::release_if_due();
         std::thread::sleep(Duration::from_millis(10));
     }
     running.stop().unwrap();
-    let due = 1 + began.elapsed().div_duration_f64(free_memory::RETURN_EVERY) as usize;
+    let due = 1 + started
+        .elapsed()
+        .div_duration_f64(free_memory::RELEASE_INTERVAL) as usize;
     let own = calls_of(std::thread::current().name().unwrap());
     assert!((1..=due).contains(&own), "{own} calls, {due} were due");
 }

@@ -24,12 +24,12 @@ const ROUNDS: u64 = 120;
 /// machine.
 const STALLED_AFTER: Duration = Duration::from_secs(120);
 
-struct Quiet;
+struct NoopListener;
 
-impl Listener for Quiet {
+impl Listener for NoopListener {
     fn durable(&self, _: &[(ReplicaId, u64)]) {}
-    fn poisoned(&self, why: &str) {
-        panic!("poisoned: {why}");
+    fn poisoned(&self, reason: &str) {
+        panic!("poisoned: {reason}");
     }
 }
 
@@ -67,7 +67,7 @@ fn batch(bytes: usize, fill: u8) -> Batch {
 }
 
 /// Waits until all entries are durable, commits them, and reads them back.
-fn settle_and_read(log: &Arc<Log>) -> i64 {
+fn commit_and_read(log: &Arc<Log>) -> i64 {
     while log.durable_index() < log.last_index() {
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -112,13 +112,13 @@ fn write(store: &Store, writer: u64) {
         assert!(store.poisoned().is_none());
     }
     for log in &logs {
-        assert_eq!(settle_and_read(log), ROUNDS as i64);
+        assert_eq!(commit_and_read(log), ROUNDS as i64);
     }
 }
 
 fn run(dir: &Path) {
     let opened = Store::open(Arc::new(RealDisk::new()), dir, options()).unwrap();
-    let running = opened.store.start(Arc::new(Quiet)).unwrap();
+    let running = opened.store.start(Arc::new(NoopListener)).unwrap();
     let writers: Vec<_> = (0..WRITERS)
         .map(|writer| {
             let store = opened.store.clone();
@@ -171,8 +171,8 @@ impl Listener for Faulty {
     fn durable(&self, _: &[(ReplicaId, u64)]) {
         panic!("a mistake");
     }
-    fn poisoned(&self, why: &str) {
-        self.0.lock().unwrap().send(why.to_owned()).unwrap();
+    fn poisoned(&self, reason: &str) {
+        self.0.lock().unwrap().send(reason.to_owned()).unwrap();
     }
 }
 
@@ -185,8 +185,8 @@ fn thread_panic_poisons_the_store() {
     let running = opened.store.start(faulty).unwrap();
     let log = opened.store.create_replica(spec(1), config()).unwrap();
     log.append_batch(1, &batch(100, 1), 1).unwrap();
-    let why = receiver.recv_timeout(STALLED_AFTER).unwrap();
-    assert!(why.contains("flusher panicked"), "{why}");
+    let reason = receiver.recv_timeout(STALLED_AFTER).unwrap();
+    assert!(reason.contains("flusher panicked"), "{reason}");
     assert!(log.append_batch(1, &batch(100, 2), 2).is_err());
     assert!(running.stop().is_err());
 }

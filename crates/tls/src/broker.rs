@@ -17,12 +17,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::files::{self, Stamp};
-use crate::visitors::DeferredVerifier;
+use crate::optional_auth::DeferredVerifier;
 use crate::{ClientTls, Error, provider};
 
 /// Whether the broker requests client certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClientsShow {
+pub enum ClientAuth {
     /// The broker requests no certificate, so clients with certificates from another CA can still
     /// connect.
     No,
@@ -42,7 +42,7 @@ pub struct BrokerFiles {
     /// The CAs that verify client and broker certificates.
     pub ca: Option<PathBuf>,
     /// The client certificate policy.
-    pub clients: ClientsShow,
+    pub clients: ClientAuth,
     /// Names and addresses by which others reach this broker.
     pub hosts: Vec<String>,
 }
@@ -86,8 +86,8 @@ struct Loaded {
     /// One configuration per purpose, in the order of [`Purpose::ALL`].
     servers: [Arc<ServerConfig>; 4],
     /// Verifies optional HTTP client certificates. `None` if they are mandatory or not requested.
-    visitors: Option<Arc<dyn ClientCertVerifier>>,
-    caller: ClientTls,
+    optional_client_verifier: Option<Arc<dyn ClientCertVerifier>>,
+    outgoing: ClientTls,
     chain: Vec<CertificateDer<'static>>,
     roots: Arc<RootCertStore>,
 }
@@ -121,7 +121,7 @@ impl BrokerTls {
 
     /// Returns the error, if any, with which peers that trust the same CAs would reject this
     /// broker's certificate, such as expiry or a wrong host name.
-    pub fn objection(&self) -> Option<Error> {
+    pub fn rejection_reason(&self) -> Option<Error> {
         let loaded = self.loaded.load();
         let mut hosts = self.files.hosts.iter();
         hosts.find_map(|host| loaded.check(&self.files, host).err())
@@ -172,7 +172,7 @@ impl BrokerTls {
             return Ok(None);
         };
         if purpose == Purpose::Http
-            && let Some(verifier) = &self.loaded.load().visitors
+            && let Some(verifier) = &self.loaded.load().optional_client_verifier
         {
             let checked = verifier.verify_client_cert(certificate, between, UnixTime::now());
             if checked.is_err() {
@@ -181,15 +181,15 @@ impl BrokerTls {
         }
         let named = files::CertificateIdentity::of(certificate);
         if purpose == Purpose::Peer && !named.is_server {
-            let why = "the certificate cannot be used by a broker: it is not for servers (extended key usage serverAuth)";
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+            let reason = "the certificate cannot be used by a broker: it is not for servers (extended key usage serverAuth)";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         }
         Ok(Some(named))
     }
 
     /// The configuration for outgoing connections, which presents this broker's certificate.
     pub fn caller(&self) -> ClientTls {
-        self.loaded.load().caller.clone()
+        self.loaded.load().outgoing.clone()
     }
 }
 
@@ -215,13 +215,13 @@ impl Loaded {
             };
             verifier.map_err(|error| unusable(&error))
         };
-        let visitors = match files.ca.is_some() && files.clients == ClientsShow::May {
+        let visitors = match files.ca.is_some() && files.clients == ClientAuth::May {
             true => Some(verifier(false)?),
             false => None,
         };
         let server = |purpose: Purpose| {
-            let must_show = purpose == Purpose::Peer || files.clients == ClientsShow::Must;
-            let shows = files.ca.is_some() && (must_show || files.clients == ClientsShow::May);
+            let must_show = purpose == Purpose::Peer || files.clients == ClientAuth::Must;
+            let shows = files.ca.is_some() && (must_show || files.clients == ClientAuth::May);
             let builder = ServerConfig::builder_with_provider(provider())
                 .with_safe_default_protocol_versions()
                 .map_err(|error| unusable(&error))?;
@@ -252,8 +252,8 @@ impl Loaded {
             .map_err(|error| unusable(&error))?;
         Ok(Loaded {
             servers: [grpc?, kafka?, http?, peer?],
-            visitors,
-            caller: ClientTls::of(caller),
+            optional_client_verifier: visitors,
+            outgoing: ClientTls::of(caller),
             chain,
             roots,
         })
@@ -261,19 +261,19 @@ impl Loaded {
 
     /// Checks that a peer with the same CAs would accept the certificate for this host.
     fn check(&self, files: &BrokerFiles, host: &str) -> Result<(), Error> {
-        let refused = |error: &dyn std::fmt::Display| {
+        let rejected = |error: &dyn std::fmt::Display| {
             let file = files.certificate.display();
             Error::Unusable(format!("{file} is not valid for {host}: {error}"))
         };
         let [first, between @ ..] = self.chain.as_slice() else {
             return Ok(());
         };
-        let host = ServerName::try_from(host).map_err(|error| refused(&error))?;
+        let host = ServerName::try_from(host).map_err(|error| rejected(&error))?;
         let verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&self.roots), provider());
-        let verifier = verifier.build().map_err(|error| refused(&error))?;
+        let verifier = verifier.build().map_err(|error| rejected(&error))?;
         let checked = verifier.verify_server_cert(first, between, &host, &[], UnixTime::now());
-        checked.map(drop).map_err(|error| refused(&error))
+        checked.map(drop).map_err(|error| rejected(&error))
     }
 }
 
@@ -319,11 +319,11 @@ mod tests {
             certificate: file("pem"),
             key: file("key"),
             ca: Some(file("ca")),
-            clients: ClientsShow::No,
+            clients: ClientAuth::No,
             hosts: vec!["broker.example".to_owned()],
         });
         let tls = tls.unwrap();
-        assert!(tls.objection().is_none() && !tls.reload().unwrap());
+        assert!(tls.rejection_reason().is_none() && !tls.reload().unwrap());
         let keeps_sessions = |purpose: Purpose| {
             let server = &tls.loaded.load().servers[purpose as usize];
             server.session_storage.can_cache()
@@ -332,8 +332,8 @@ mod tests {
         let until = tls.validity_s();
         for (host, year) in [("broker.example", 2001), ("other.example", 2100)] {
             issue(host, year);
-            let refused = tls.reload().unwrap_err().to_string();
-            assert!(refused.contains("broker.example"), "{refused}");
+            let rejected = tls.reload().unwrap_err().to_string();
+            assert!(rejected.contains("broker.example"), "{rejected}");
             assert_eq!(tls.validity_s(), until);
         }
         issue("broker.example", 2090);

@@ -21,10 +21,10 @@ use tokio::net::{TcpSocket, TcpStream, lookup_host};
 /// lookup.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of host names in the DNS cache.
-const KNOWN_MAX: usize = 1024;
+const DNS_CACHE_ENTRIES_MAX: usize = 1024;
 
 /// Each name's last resolved addresses.
-static KNOWN: LazyLock<Mutex<HashMap<String, Vec<SocketAddr>>>> = LazyLock::new(Mutex::default);
+static DNS_CACHE: LazyLock<Mutex<HashMap<String, Vec<SocketAddr>>>> = LazyLock::new(Mutex::default);
 
 /// Connects to HOST:PORT. The host name is resolved again for each connection when possible.
 ///
@@ -45,7 +45,7 @@ pub async fn dial_prepared(
     prepare: impl Fn(&TcpSocket) -> io::Result<()>,
 ) -> io::Result<TcpStream> {
     let addresses = ordered(resolve(address).await?, own, is_this_host);
-    first_of(addresses, prepare).await
+    connect_to_any(addresses, prepare).await
 }
 
 /// Whether an address is local, including an interface's secondary addresses. Sends no packets.
@@ -70,14 +70,14 @@ pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     // The lookup continues in the background and updates the cache for later calls.
     let mut lookup = tokio::spawn(async move {
         let found: Vec<_> = lookup_host(&name).await?.collect();
-        let mut known = KNOWN.lock();
-        if known.len() >= KNOWN_MAX {
+        let mut known = DNS_CACHE.lock();
+        if known.len() >= DNS_CACHE_ENTRIES_MAX {
             known.clear();
         }
         known.insert(name, found.clone());
         Ok(found)
     });
-    let known = KNOWN.lock().get(address).cloned();
+    let known = DNS_CACHE.lock().get(address).cloned();
     let Some(known) = known else {
         return lookup.await.map_err(io::Error::other)?;
     };
@@ -88,7 +88,7 @@ pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-async fn first_of(
+async fn connect_to_any(
     addresses: Vec<SocketAddr>,
     prepare: impl Fn(&TcpSocket) -> io::Result<()>,
 ) -> io::Result<TcpStream> {
@@ -101,10 +101,10 @@ async fn first_of(
         socket.connect(address).await
     };
     let mut untried = addresses.into_iter();
-    let mut under_way = FuturesUnordered::new();
+    let mut attempts = FuturesUnordered::new();
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     loop {
-        under_way.extend(untried.next().map(&connect));
+        attempts.extend(untried.next().map(&connect));
         let next_is_due = async {
             match untried.len() {
                 0 => std::future::pending().await,
@@ -112,7 +112,7 @@ async fn first_of(
             }
         };
         tokio::select! {
-            connected = under_way.next() => match connected {
+            connected = attempts.next() => match connected {
                 Some(Ok(stream)) => return Ok(stream),
                 Some(Err(error)) => failure = error,
                 None => return Err(failure),
@@ -131,12 +131,15 @@ fn ordered(
     if addresses.len() < 2 {
         return addresses;
     }
-    let (mut here, elsewhere): (Vec<_>, Vec<_>) =
-        addresses.into_iter().partition(|one| is_this_host(*one));
-    if let Some(own) = own.filter(|_| !elsewhere.is_empty()) {
-        here.retain(|one| *one != own && !(own.ip().is_unspecified() && one.port() == own.port()));
+    let (mut local, remote): (Vec<_>, Vec<_>) = addresses
+        .into_iter()
+        .partition(|candidate| is_this_host(*candidate));
+    if let Some(own) = own.filter(|_| !remote.is_empty()) {
+        local.retain(|candidate| {
+            *candidate != own && !(own.ip().is_unspecified() && candidate.port() == own.port())
+        });
     }
-    [interleave(elsewhere), interleave(here)].concat()
+    [interleave(remote), interleave(local)].concat()
 }
 
 /// Alternates between IPv4 and IPv6 addresses, preserving the order of each.
@@ -181,20 +184,24 @@ mod tests {
         {
             waiting.push(connected.unwrap());
         }
-        let (_listener, answers) = listener().await;
-        let stream = first_of(vec![address, answers], |_| Ok(())).await.unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), answers);
+        let (_listener, responsive) = listener().await;
+        let stream = connect_to_any(vec![address, responsive], |_| Ok(()))
+            .await
+            .unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), responsive);
     }
 
     #[tokio::test]
     async fn the_next_address_is_tried_at_once_when_one_refuses() {
         let (listener, refuses) = listener().await;
         drop(listener);
-        let (_listener, answers) = self::listener().await;
-        let stream = first_of(vec![refuses, answers], |_| Ok(())).await.unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), answers);
-        let refused = first_of(vec![refuses], |_| Ok(())).await.unwrap_err();
-        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+        let (_listener, responsive) = self::listener().await;
+        let stream = connect_to_any(vec![refuses, responsive], |_| Ok(()))
+            .await
+            .unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), responsive);
+        let rejected = connect_to_any(vec![refuses], |_| Ok(())).await.unwrap_err();
+        assert_eq!(rejected.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[tokio::test]
@@ -204,15 +211,15 @@ mod tests {
         let unknown = resolve(name).await;
         assert!(unknown.is_err(), "{unknown:?}");
         let address = "127.0.0.1:7".parse().unwrap();
-        KNOWN.lock().insert(name.clone(), vec![address]);
+        DNS_CACHE.lock().insert(name.clone(), vec![address]);
         assert_eq!(resolve(name).await.unwrap(), [address]);
     }
 
     #[test]
-    fn this_host_comes_last_and_the_caller_itself_not_at_all() {
+    fn local_addresses_come_last_and_the_own_listener_is_skipped() {
         let [bridge, other, any, beside] = ["172.17.0.1:1", "10.0.0.2:1", "0.0.0.0:1", "0.0.0.0:2"]
             .map(|address| address.parse::<SocketAddr>().unwrap());
-        let tried = |own| ordered(vec![bridge, other], own, |one| one == bridge);
+        let tried = |own| ordered(vec![bridge, other], own, |candidate| candidate == bridge);
         assert_eq!(tried(None), [other, bridge]);
         assert_eq!(tried(Some(any)), [other]);
         assert_eq!(tried(Some(bridge)), [other]);
@@ -224,10 +231,13 @@ mod tests {
     }
 
     #[test]
-    fn versions_take_turns() {
+    fn ipv4_and_ipv6_addresses_alternate() {
         let all = ["[::1]:1", "[::2]:1", "[::3]:1", "1.1.1.1:1", "2.2.2.2:1"];
         let all = all.map(|address| address.parse().unwrap()).to_vec();
         let ordered = ["[::1]:1", "1.1.1.1:1", "[::2]:1", "2.2.2.2:1", "[::3]:1"];
-        assert_eq!(interleave(all), ordered.map(|one| one.parse().unwrap()));
+        assert_eq!(
+            interleave(all),
+            ordered.map(|candidate| candidate.parse().unwrap())
+        );
     }
 }

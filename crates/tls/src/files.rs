@@ -33,10 +33,10 @@ fn read(file: &Path) -> Result<Vec<u8>, Error> {
     })
 }
 
-fn invalid(file: &Path, why: impl ToString) -> Error {
+fn invalid(file: &Path, reason: impl ToString) -> Error {
     Error::Invalid {
         file: file.to_owned(),
-        why: why.to_string(),
+        why: reason.to_string(),
     }
 }
 
@@ -92,8 +92,8 @@ pub(crate) fn roots(file: Option<&PathBuf>) -> Result<RootCertStore, Error> {
         None => {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if roots.is_empty() {
-                let why = "this system has no CA certificates: specify a CA file";
-                return Err(Error::Unusable(why.to_owned()));
+                let reason = "this system has no CA certificates: specify a CA file";
+                return Err(Error::Unusable(reason.to_owned()));
             }
         }
     }

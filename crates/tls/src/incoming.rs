@@ -22,21 +22,21 @@ const HANDSHAKE: u8 = 0x16;
 const ALERT: u8 = 0x15;
 
 /// The response to a plaintext request on a TLS-only listener.
-const PLAIN: &[u8] =
+const TLS_REQUIRED_RESPONSE: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n\
     This port takes TLS only.\n";
 
 /// Whether the response to a plaintext request demands TLS, with a TLS alert or with the HTTP error
 /// that brokers and proxies send.
-pub fn asks_for_tls(answer: &[u8]) -> bool {
-    let says = |word: &[u8]| answer.windows(word.len()).any(|at| at == word);
-    answer.starts_with(&[ALERT, 3])
-        || answer.starts_with(b"HTTP/1") && (says(b"TLS") || says(b"HTTPS"))
+pub fn asks_for_tls(response: &[u8]) -> bool {
+    let contains = |word: &[u8]| response.windows(word.len()).any(|at| at == word);
+    response.starts_with(&[ALERT, 3])
+        || response.starts_with(b"HTTP/1") && (contains(b"TLS") || contains(b"HTTPS"))
 }
 
 /// A listener's TLS settings.
 #[derive(Clone, Debug)]
-pub struct Takes {
+pub struct Accepts {
     /// The broker's certificate.
     pub tls: Arc<BrokerTls>,
     /// The listener's purpose.
@@ -47,9 +47,9 @@ pub struct Takes {
 
 /// The result of a handshake. Empty before the handshake and for plaintext connections.
 #[derive(Clone, Debug, Default)]
-pub struct Shown(Arc<OnceLock<Option<CertificateIdentity>>>);
+pub struct PeerCertificate(Arc<OnceLock<Option<CertificateIdentity>>>);
 
-impl Shown {
+impl PeerCertificate {
     /// Whether the connection is encrypted.
     pub fn is_encrypted(&self) -> bool {
         self.0.get().is_some()
@@ -72,9 +72,9 @@ pub enum Incoming {
     /// A plaintext connection.
     Plain(TcpStream),
     /// Waiting for the first byte.
-    New(TcpStream, Takes, Shown),
+    New(TcpStream, Accepts, PeerCertificate),
     /// The handshake is in progress.
-    Shaking(Box<Accept<TcpStream>>, Takes, Shown),
+    Handshaking(Box<Accept<TcpStream>>, Accepts, PeerCertificate),
     /// An established TLS connection.
     Tls(Box<TlsStream<TcpStream>>),
     /// The connection was rejected or its handshake failed.
@@ -82,11 +82,15 @@ pub enum Incoming {
 }
 
 impl Incoming {
-    /// Wraps an accepted connection. `shown` receives the result of any handshake.
-    pub fn new(stream: TcpStream, takes: Option<&Takes>, shown: &Shown) -> Incoming {
-        match takes {
+    /// Wraps an accepted connection. The last argument receives the result of any handshake.
+    pub fn new(
+        stream: TcpStream,
+        settings: Option<&Accepts>,
+        handshake_result: &PeerCertificate,
+    ) -> Incoming {
+        match settings {
             None => Incoming::Plain(stream),
-            Some(takes) => Incoming::New(stream, takes.clone(), shown.clone()),
+            Some(settings) => Incoming::New(stream, settings.clone(), handshake_result.clone()),
         }
     }
 
@@ -102,42 +106,43 @@ impl Incoming {
                     ready!(stream.poll_peek(context, &mut first))?;
                     let is_tls = first.filled() == [HANDSHAKE];
                     let is_over = first.filled().is_empty();
-                    let Incoming::New(stream, takes, shown) =
+                    let Incoming::New(stream, settings, handshake_result) =
                         std::mem::replace(self, Incoming::Failed)
                     else {
                         continue;
                     };
                     *self = match is_tls {
                         true => {
-                            let accept = takes.tls.accept(takes.purpose, stream);
-                            Incoming::Shaking(Box::new(accept), takes, shown)
+                            let accept = settings.tls.accept(settings.purpose, stream);
+                            Incoming::Handshaking(Box::new(accept), settings, handshake_result)
                         }
-                        false if takes.plain || is_over => Incoming::Plain(stream),
+                        false if settings.plain || is_over => Incoming::Plain(stream),
                         false => {
-                            if takes.purpose != Purpose::Kafka {
+                            if settings.purpose != Purpose::Kafka {
                                 // Try to send the error response without blocking, and ignore any
                                 // failure.
-                                let _ = stream.try_write(PLAIN);
+                                let _ = stream.try_write(TLS_REQUIRED_RESPONSE);
                             }
-                            let why = "the connection is plaintext, but this listener requires TLS";
+                            let reason =
+                                "the connection is plaintext, but this listener requires TLS";
                             return Poll::Ready(Err(io::Error::new(
                                 io::ErrorKind::InvalidData,
-                                why,
+                                reason,
                             )));
                         }
                     };
                 }
-                Incoming::Shaking(accept, ..) => {
+                Incoming::Handshaking(accept, ..) => {
                     let shaken = ready!(Pin::new(&mut **accept).poll(context));
-                    let Incoming::Shaking(_, takes, shown) =
+                    let Incoming::Handshaking(_, settings, handshake_result) =
                         std::mem::replace(self, Incoming::Failed)
                     else {
                         continue;
                     };
                     let stream = shaken?;
                     let chain = stream.get_ref().1.peer_certificates();
-                    let named = takes.tls.peer_identity(takes.purpose, chain)?;
-                    let _ = shown.0.set(named);
+                    let named = settings.tls.peer_identity(settings.purpose, chain)?;
+                    let _ = handshake_result.0.set(named);
                     *self = Incoming::Tls(Box::new(stream));
                 }
             }
@@ -205,7 +210,7 @@ impl AsyncWrite for Incoming {
                 Pin::new(stream).poll_shutdown(context)
             }
             Incoming::Tls(stream) => Pin::new(stream).poll_shutdown(context),
-            Incoming::Shaking(..) | Incoming::Failed => Poll::Ready(Ok(())),
+            Incoming::Handshaking(..) | Incoming::Failed => Poll::Ready(Ok(())),
         }
     }
 }
@@ -218,15 +223,15 @@ mod tests {
     fn tls_only_responses_are_recognized() {
         let proxy =
             b"HTTP/1.1 400 Bad Request\r\n\r\nThe plain HTTP request was sent to HTTPS port";
-        for answer in [PLAIN, proxy, &[0x15, 3, 1, 0, 2, 2, 70]] {
-            assert!(asks_for_tls(answer));
+        for response in [TLS_REQUIRED_RESPONSE, proxy, &[0x15, 3, 1, 0, 2, 2, 70]] {
+            assert!(asks_for_tls(response));
         }
-        for answer in [
+        for response in [
             &b"HTTP/1.1 404 Not Found\r\n\r\n"[..],
             b"",
             &[0, 0, 6, 4, 0],
         ] {
-            assert!(!asks_for_tls(answer));
+            assert!(!asks_for_tls(response));
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! - `files`: PEM files. `broker`, `client`: TLS configurations.
 //! - `incoming`, `outgoing`: plaintext or TLS connections. `dial`: address selection.
-//! - `visitors`: optional client certificates on the HTTP listener.
+//! - `optional_auth`: optional client certificates on the HTTP listener.
 //!
 //! **Invariants.** Verifying a server's certificate always includes its name. World-readable keys
 //! are rejected.
@@ -13,15 +13,15 @@ mod client;
 mod dial;
 mod files;
 mod incoming;
+mod optional_auth;
 mod outgoing;
-mod visitors;
 
 use std::path::PathBuf;
 
-pub use broker::{BrokerFiles, BrokerTls, ClientsShow, Purpose};
+pub use broker::{BrokerFiles, BrokerTls, ClientAuth, Purpose};
 pub use client::{ClientTls, TLS_FAILED, TLS_ONLY};
 pub use dial::{dial, dial_prepared, is_this_host, resolve};
-pub use incoming::{Incoming, Shown, Takes, asks_for_tls};
+pub use incoming::{Accepts, Incoming, PeerCertificate, asks_for_tls};
 pub use outgoing::Outgoing;
 
 /// The cryptography provider.

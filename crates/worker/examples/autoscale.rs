@@ -99,7 +99,10 @@ async fn lag(client: &Client, group: &str) -> Option<(Duration, usize)> {
         .await
         .ok()?
         .partitions;
-    let lags: Option<Vec<Duration>> = partitions.iter().map(|one| one.lag_time).collect();
+    let lags: Option<Vec<Duration>> = partitions
+        .iter()
+        .map(|partition| partition.lag_time)
+        .collect();
     Some((lags?.into_iter().max()?, partitions.len()))
 }
 

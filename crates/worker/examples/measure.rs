@@ -108,7 +108,7 @@ async fn count(client: &Client, topic: &str, args: Count, began: Instant) -> any
     let metrics = worker.metrics();
     let mut last = Vec::new();
     let stop = async {
-        until(&metrics, args.partitions, |one| one.is_reading).await;
+        until(&metrics, args.partitions, |partition| partition.is_reading).await;
         println!(
             "reads all partitions after {:.2} s",
             began.elapsed().as_secs_f64()
@@ -116,12 +116,15 @@ async fn count(client: &Client, topic: &str, args: Count, began: Instant) -> any
         if args.stay {
             std::future::pending::<()>().await;
         }
-        last = until(&metrics, args.partitions, |one| one.lag_records == Some(0)).await;
+        last = until(&metrics, args.partitions, |partition| {
+            partition.lag_records == Some(0)
+        })
+        .await;
     };
     worker.run(client, stop).await?;
     let (seconds, records) = (
         began.elapsed().as_secs_f64(),
-        last.iter().map(|one| one.records).sum::<u64>(),
+        last.iter().map(|partition| partition.records).sum::<u64>(),
     );
     println!(
         "{records} records committed after {seconds:.1} s: {:.0} a second",

@@ -176,7 +176,7 @@ impl<T: 'static> Source<T> {
             close: Box::new(move |window, state, scope| {
                 close(window, state)
                     .into_iter()
-                    .for_each(|one| scope.emit(one));
+                    .for_each(|output| scope.emit(output));
             }),
         };
         self.finish::<S, O>(Some(windows), windowed)

@@ -150,7 +150,7 @@ impl Metrics {
                 .const_label("group", &*self.group);
             let values = partitions
                 .iter()
-                .filter_map(|one| Some(([one.partition.to_string()], value(one)?)));
+                .filter_map(|metrics| Some(([metrics.partition.to_string()], value(metrics)?)));
             if name.ends_with("_total") {
                 let counters = CounterVec::new(opts, &["partition"])?;
                 values.for_each(|(label, value)| counters.with_label_values(&label).inc_by(value));

@@ -10,7 +10,7 @@ pub(crate) struct Scope<O> {
     pub(crate) watermark: Watermark,
     pub(crate) pending: Pending<O>,
     /// Returns the memory size of an output.
-    pub(crate) weigh: fn(&O) -> usize,
+    pub(crate) output_size: fn(&O) -> usize,
     /// The worker's clock when the current batch arrived.
     pub(crate) now_ms: i64,
     /// Number of events since the last metrics update that were too far ahead of the worker's
@@ -20,7 +20,7 @@ pub(crate) struct Scope<O> {
 
 impl<O> Scope<O> {
     pub(crate) fn emit(&mut self, output: O) {
-        self.pending.bytes += (self.weigh)(&output).max(1);
+        self.pending.bytes += (self.output_size)(&output).max(1);
         self.pending.outputs.push(output);
     }
 

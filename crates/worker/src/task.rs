@@ -16,7 +16,7 @@ use crate::metrics::Recorder;
 use crate::options::Options;
 use crate::output::{Checkpoint, DeadLetterKind, Ledger, Pending};
 use crate::scope::Scope;
-use crate::snapshot::{Chain, FileId, Folder, Manifest, newest_files};
+use crate::snapshot::{FileId, Folder, Manifest, SnapshotChain, newest_files};
 use crate::state::{Label, Store};
 use crate::watermark::Watermark;
 
@@ -27,7 +27,7 @@ const POINTER: &str = "worker-1";
 pub(crate) struct Setup<O> {
     pub(crate) job: Job<O>,
     pub(crate) options: Options,
-    pub(crate) weigh: fn(&O) -> usize,
+    pub(crate) output_size: fn(&O) -> usize,
 }
 
 /// The snapshot reference stored with a checkpoint's offset.
@@ -68,7 +68,7 @@ pub(crate) struct Task<O> {
     ledger: Box<dyn Ledger<O>>,
     pointer: Pointer,
     committed: Checkpoint,
-    chain: Chain,
+    chain: SnapshotChain,
     scope: Scope<O>,
     /// The offset of the next record to read.
     offset: i64,
@@ -89,7 +89,7 @@ impl<O> Task<O> {
             Setup {
                 job,
                 options,
-                weigh,
+                output_size: weigh,
             },
             partition,
         ) = (&**setup, recorder.partition);
@@ -109,9 +109,10 @@ impl<O> Task<O> {
             manifest
                 .as_ref()
                 .map_or(Ok(()), |manifest| check(manifest, job, &committed))?;
-            let (watermark_ms, runs) =
-                manifest.map_or((i64::MIN, Vec::new()), |one| (one.watermark_ms, one.runs));
-            let chain = Chain::new(folder, pointer.epoch, pointer.manifest, runs);
+            let (watermark_ms, runs) = manifest.map_or((i64::MIN, Vec::new()), |item| {
+                (item.watermark_ms, item.runs)
+            });
+            let chain = SnapshotChain::new(folder, pointer.epoch, pointer.manifest, runs);
             let path = options
                 .directory
                 .join(format!("{}-{partition}.redb", file_name(&job.name)));
@@ -134,7 +135,7 @@ impl<O> Task<O> {
             store: Store::new(local),
             watermark: Watermark::new(job.timing, watermark_ms),
             pending: Pending::default(),
-            weigh: *weigh,
+            output_size: *weigh,
             now_ms: 0,
             future_events: 0,
         };
@@ -228,7 +229,7 @@ impl<O> Task<O> {
         let late = pending
             .dead_letters
             .iter()
-            .filter(|one| one.kind == DeadLetterKind::Late)
+            .filter(|item| item.kind == DeadLetterKind::Late)
             .count() as u64;
         self.pointer.manifest = Some(id);
         let next = self.pointer.at(self.offset);

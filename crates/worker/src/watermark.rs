@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn it_follows_the_newest_event_and_never_goes_back() {
+    fn watermark_follows_the_newest_event_and_never_decreases() {
         let mut watermark = watermark();
         for (time, now, expected) in [
             (50, 1_000, 40),
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_time_passes_up_to_the_clock() {
+    fn idle_watermark_advances_up_to_the_clock() {
         let mut watermark = watermark();
         watermark.observe(50, 1_000);
         watermark.advance_idle(Duration::from_millis(500), 1_000);

@@ -75,7 +75,7 @@ impl<O: 'static> Worker<O> {
         job.check()?;
         options.check()?;
         let topic = client.metadata(&job.topic).await?;
-        if let Some(needed) = &output.needs_topic {
+        if let Some(needed) = &output.required_topic {
             client.metadata(needed).await?;
         }
         let identity = Identity {
@@ -102,12 +102,12 @@ impl<O: 'static> Worker<O> {
             state: consumer.membership(),
             committer: consumer.committer(),
         };
-        let weigh = output.weigh;
+        let weigh = output.output_size;
         let shared = Arc::new(Shared {
             setup: Arc::new(Setup {
                 job,
                 options,
-                weigh,
+                output_size: weigh,
             }),
             output,
             member,
@@ -139,7 +139,7 @@ impl RebalanceListener for Listener {
         // Start at the end, to fetch as little as possible before the partition is paused.
         partitions
             .iter_mut()
-            .for_each(|one| one.start = Some(Position::Latest));
+            .for_each(|item| item.start = Some(Position::Latest));
         Box::pin(async {})
     }
 
@@ -149,7 +149,7 @@ impl RebalanceListener for Listener {
             let partitions = revocation
                 .partitions
                 .iter()
-                .map(|one| one.partition)
+                .map(|item| item.partition)
                 .collect();
             let _ = self.0.send((partitions, sender)).await;
             let _ = released.await;
@@ -202,7 +202,9 @@ impl<O: 'static> Supervisor<O> {
                 self.fail(error);
             }
             releases.retain(|(partitions, _)| {
-                partitions.iter().any(|one| self.threads.contains_key(one))
+                partitions
+                    .iter()
+                    .any(|item| self.threads.contains_key(item))
             });
         }
         drop((revocations, releases));
@@ -217,13 +219,13 @@ impl<O: 'static> Supervisor<O> {
 
     async fn follow_assignment(&mut self, ending: &mpsc::UnboundedSender<Ended>) -> Result<()> {
         let assigned = self.consumer.assignment();
-        for one in &assigned {
-            self.consumer.pause(&one.topic, one.partition)?;
+        for item in &assigned {
+            self.consumer.pause(&item.topic, item.partition)?;
         }
         // Include partitions that are still starting: the consumer waits for a dead owner's
         // transaction, which only the task can abort early.
         let held = assigned.into_iter().chain(self.consumer.starting());
-        let held: BTreeSet<i32> = held.map(|one| one.partition).collect();
+        let held: BTreeSet<i32> = held.map(|item| item.partition).collect();
         self.shared.partitions.store(held.len(), Ordering::Relaxed);
         for (partition, commands) in &self.threads {
             let command = match (held.contains(partition), self.is_stopping) {

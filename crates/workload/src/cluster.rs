@@ -73,7 +73,7 @@ impl ClusterOptions {
             Some(base) => (0..self.brokers)
                 .map(|at| BrokerAddresses::from_base(base, at))
                 .collect::<Result<Vec<_>>>()?,
-            None => BrokerAddresses::free_of(self.brokers)?,
+            None => BrokerAddresses::free_for(self.brokers)?,
         };
         Ok(plan(&self.dir, &addresses, &self.racks, &self.flags))
     }
@@ -207,8 +207,8 @@ impl Cluster {
             process.check_alive()?;
             if begun.elapsed() > timeout {
                 let id = spec.id;
-                let what = format!("broker {id} is not ready after {timeout:?}: {not_yet}");
-                return Err(process.failed(what));
+                let message = format!("broker {id} is not ready after {timeout:?}: {not_yet}");
+                return Err(process.failed(message));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -234,7 +234,7 @@ impl Cluster {
     }
 
     /// The IDs of the brokers in a rack.
-    pub fn of_rack(&self, rack: &str) -> Vec<i32> {
+    pub fn brokers_in_rack(&self, rack: &str) -> Vec<i32> {
         let of_rack = |spec: &&BrokerSpec| spec.rack.as_deref() == Some(rack);
         self.specs().filter(of_rack).map(|spec| spec.id).collect()
     }
@@ -258,7 +258,7 @@ impl Cluster {
         self.member(id)?
             .process
             .as_mut()
-            .ok_or_else(|| Error::Invalid(format!("broker {id} is away")))
+            .ok_or_else(|| Error::Invalid(format!("broker {id} is not running")))
     }
 
     /// Kills a broker and marks it as stopped.
@@ -329,7 +329,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Invalid`] if the broker is unknown.
-    pub fn forget(&mut self, id: i32) -> Result<()> {
+    pub fn remove(&mut self, id: i32) -> Result<()> {
         self.member(id)?;
         self.brokers.retain(|member| member.spec.id != id);
         Ok(())
@@ -352,14 +352,16 @@ impl Cluster {
     /// # Errors
     /// [`Error::Io`] if the binary cannot be run.
     pub async fn health_problem(&self) -> Result<Option<String>> {
-        let asked = tokio::process::Command::new(&self.program)
+        let command = tokio::process::Command::new(&self.program)
             .args(["cluster", "health", "--bootstrap", &self.bootstrap()])
             .args(["--request-timeout", "5s"])
             .kill_on_drop(true)
             .output();
-        let told = asked.await.map_err(Error::io("checking cluster health"))?;
-        let why = String::from_utf8_lossy(&told.stderr).trim().to_owned();
-        Ok((!told.status.success()).then_some(why))
+        let output = command
+            .await
+            .map_err(Error::io("checking cluster health"))?;
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        Ok((!output.status.success()).then_some(stderr))
     }
 
     /// Checks that no broker exited unexpectedly.
@@ -380,9 +382,9 @@ impl Cluster {
     }
 
     /// Detaches the running brokers and returns their specifications and processes.
-    pub fn leave(self) -> Vec<(BrokerSpec, ProcessIdentity)> {
+    pub fn detach(self) -> Vec<(BrokerSpec, ProcessIdentity)> {
         let left = self.brokers.into_iter();
-        left.filter_map(|member| Some((member.spec, member.process?.leave())))
+        left.filter_map(|member| Some((member.spec, member.process?.detach())))
             .collect()
     }
 
@@ -414,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn three_brokers_stand_in_three_racks_and_know_the_same_seeds() {
+    fn three_brokers_have_distinct_racks_and_the_same_seeds() {
         let specs = options(3, &["a", "b", "c"]).plan().unwrap();
         let racks: Vec<_> = specs.iter().map(|spec| spec.rack.as_deref()).collect();
         assert_eq!(racks, [Some("a"), Some("b"), Some("c")]);
@@ -425,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn racks_are_dealt_out_in_turn_or_not_at_all() {
+    fn racks_are_assigned_round_robin_or_omitted() {
         let specs = options(5, &["a", "b"]).plan().unwrap();
         let racks: Vec<_> = specs.iter().filter_map(|spec| spec.rack.clone()).collect();
         assert_eq!(racks, ["a", "b", "a", "b", "a"]);
@@ -440,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn one_broker_is_a_cluster_without_seeds_and_none_is_no_cluster() {
+    fn single_broker_has_no_seeds_and_zero_brokers_is_invalid() {
         assert!(options(1, &["a"]).plan().unwrap()[0].seeds.is_empty());
         assert!(options(0, &[]).plan().is_err());
         assert!(options(BROKERS_MAX + 1, &[]).plan().is_err());

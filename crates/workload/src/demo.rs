@@ -23,7 +23,7 @@ use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::ledger::{Digest, Ledger, Verdict};
-use crate::observer::{Observer, POLL_INTERVAL, is_fully_replicated, most_leading};
+use crate::observer::{Observer, POLL_INTERVAL, busiest_leader, is_fully_replicated};
 use crate::pump::{Outcomes, Pump, PumpOptions, Tally};
 
 /// The topic of the demo.
@@ -33,7 +33,7 @@ pub const PARTITIONS: i32 = 6;
 /// Replication factor, if there are enough brokers.
 const REPLICAS: usize = 3;
 /// The time over which the file is sent, long enough to kill a broker midway.
-const SEND_FOR: Duration = Duration::from_secs(3);
+const SEND_DURATION: Duration = Duration::from_secs(3);
 /// Timeout for broker startup, leader failover and replica catch-up.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Percentage of chunks that must be acknowledged before the first kill.
@@ -53,7 +53,7 @@ pub struct DemoOptions {
     /// The file to send.
     pub file: PathBuf,
     /// Chunk size in bytes.
-    pub piece_bytes: usize,
+    pub chunk_bytes: usize,
     /// Maximum number of bytes to send from the file.
     pub bytes_max: u64,
     /// A broker is started in each of these racks.
@@ -84,7 +84,7 @@ pub enum DemoEvent {
         /// Directory for logs and data.
         dir: PathBuf,
         /// Time taken to start the cluster.
-        took: Duration,
+        elapsed: Duration,
     },
     /// The file is being sent.
     Sending {
@@ -109,16 +109,16 @@ pub enum DemoEvent {
         pieces: u64,
     },
     /// All partitions of the killed broker have new leaders.
-    TakenOver {
+    FailedOver {
         /// Time since the kill.
-        took: Duration,
+        elapsed: Duration,
     },
     /// The broker has restarted and its replicas are in sync.
-    Returned {
+    Restarted {
         /// The broker.
         broker: DemoBroker,
         /// Time from process start until the broker responded.
-        took: Duration,
+        elapsed: Duration,
         /// Additional time until the broker's replicas caught up.
         caught_up: Duration,
     },
@@ -187,7 +187,11 @@ async fn run_unboxed(
         .prefix("timberline-demo-")
         .tempdir()
         .map_err(Error::io("creating a temporary directory"))?;
-    let pieces = Arc::new(cut(&options.file, options.piece_bytes, options.bytes_max)?);
+    let pieces = Arc::new(read_chunks(
+        &options.file,
+        options.chunk_bytes,
+        options.bytes_max,
+    )?);
     let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
     let mut harness = Harness::start(options, dir.path(), pieces.len(), &mut notify).await?;
     let client = Client::connect(harness.cluster.client_options()).await?;
@@ -210,8 +214,8 @@ async fn run_unboxed(
     harness
         .kill(second, outcomes.acknowledged, &mut notify)
         .await?;
-    if harness.is_alone() {
-        harness.bring_back(second, &mut notify).await?;
+    if harness.is_single_broker() {
+        harness.restart(second, &mut notify).await?;
     }
 
     let mut ledger = Ledger::default();
@@ -248,7 +252,7 @@ struct Harness {
     replicas: usize,
     pieces: u64,
     kills: u64,
-    away: usize,
+    stopped_broker: usize,
     takeover_ms: Vec<f64>,
     restart_ms: Vec<f64>,
 }
@@ -273,7 +277,7 @@ impl Harness {
             replicas: REPLICAS.min(brokers),
             pieces: pieces as u64,
             kills: 0,
-            away: 0,
+            stopped_broker: 0,
             takeover_ms: Vec::new(),
             restart_ms: Vec::new(),
         };
@@ -286,7 +290,7 @@ impl Harness {
         notify(DemoEvent::Started {
             brokers: brokers.collect::<Result<_>>()?,
             dir: dir.to_owned(),
-            took: begun.elapsed(),
+            elapsed: begun.elapsed(),
         });
         Ok(harness)
     }
@@ -312,12 +316,12 @@ impl Harness {
         Ok(self.observer.insert(observer).clone())
     }
 
-    fn is_alone(&self) -> bool {
+    fn is_single_broker(&self) -> bool {
         self.cluster.specs().count() == 1
     }
 
     fn brokers_left(&self) -> usize {
-        self.cluster.specs().count() - self.away
+        self.cluster.specs().count() - self.stopped_broker
     }
 
     /// Returns the broker that leads the most partitions, excluding `but` unless it is the only
@@ -327,7 +331,7 @@ impl Harness {
         topic.partitions.retain(|info| info.leader_id != Some(but));
         let ids: Vec<_> = self.cluster.specs().map(|spec| spec.id).collect();
         let other = ids.iter().copied().find(|id| *id != but);
-        Ok(most_leading(&topic).or(other).unwrap_or(but))
+        Ok(busiest_leader(&topic).or(other).unwrap_or(but))
     }
 
     /// Kills a broker and waits for the remaining brokers, if any, to take over its partitions.
@@ -344,7 +348,7 @@ impl Harness {
         let broker = self.broker(id)?;
         self.cluster.kill(id)?;
         self.kills += 1;
-        self.away += 1;
+        self.stopped_broker += 1;
         let killed = Instant::now();
         notify(DemoEvent::Killed {
             broker,
@@ -352,26 +356,26 @@ impl Harness {
             acknowledged,
             pieces: self.pieces,
         });
-        if self.is_alone() {
+        if self.is_single_broker() {
             return Ok(());
         }
-        let taken = observer.led_by_others_than(&[id], killed + TIMEOUT).await;
-        let took = taken.ok_or(Error::Leaderless { after: TIMEOUT })? - killed;
-        self.takeover_ms.push(took.as_secs_f64() * 1e3);
-        notify(DemoEvent::TakenOver { took });
+        let taken = observer.wait_for_failover(&[id], killed + TIMEOUT).await;
+        let elapsed = taken.ok_or(Error::Leaderless { after: TIMEOUT })? - killed;
+        self.takeover_ms.push(elapsed.as_secs_f64() * 1e3);
+        notify(DemoEvent::FailedOver { elapsed });
         Ok(())
     }
 
     /// Starts a broker again and waits until its replicas are up to date.
-    async fn bring_back(
+    async fn restart(
         &mut self,
         id: i32,
         notify: &mut (impl FnMut(DemoEvent) + Send),
     ) -> Result<()> {
         self.cluster.restart(id)?;
-        let took = self.cluster.process(id)?.wait_ready(TIMEOUT).await?;
-        self.away -= 1;
-        self.restart_ms.push(took.as_secs_f64() * 1e3);
+        let elapsed = self.cluster.process(id)?.wait_ready(TIMEOUT).await?;
+        self.stopped_broker -= 1;
+        self.restart_ms.push(elapsed.as_secs_f64() * 1e3);
         let observer = self.observer().await?;
         let begun = Instant::now();
         loop {
@@ -386,9 +390,9 @@ impl Harness {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         let broker = self.broker(id)?;
-        notify(DemoEvent::Returned {
+        notify(DemoEvent::Restarted {
             broker,
-            took,
+            elapsed,
             caught_up: begun.elapsed(),
         });
         Ok(())
@@ -396,19 +400,19 @@ impl Harness {
 }
 
 /// Reads up to `bytes_max` of a file into memory and splits it into chunks.
-fn cut(path: &Path, piece_bytes: usize, bytes_max: u64) -> Result<Vec<Bytes>> {
+fn read_chunks(path: &Path, chunk_bytes: usize, bytes_max: u64) -> Result<Vec<Bytes>> {
     let io = || Error::io(format!("reading {}", path.display()));
     let mut content = Vec::new();
     File::open(path)
         .and_then(|file| file.take(bytes_max).read_to_end(&mut content))
         .map_err(io())?;
-    if content.is_empty() || piece_bytes == 0 {
+    if content.is_empty() || chunk_bytes == 0 {
         return Err(Error::Invalid(format!("{} is empty", path.display())));
     }
     let content = Bytes::from(content);
-    let starts = (0..content.len()).step_by(piece_bytes);
+    let starts = (0..content.len()).step_by(chunk_bytes);
     Ok(starts
-        .map(|at| content.slice(at..(at + piece_bytes).min(content.len())))
+        .map(|at| content.slice(at..(at + chunk_bytes).min(content.len())))
         .collect())
 }
 
@@ -439,8 +443,8 @@ async fn send_and_kill(
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
     let topic = harness.observer().await?.fetch().await?;
-    let victim = most_leading(&topic).ok_or(Error::Leaderless { after: TIMEOUT })?;
-    let disturbed = disturb(harness, victim, &tally, &dead, notify).await;
+    let victim = busiest_leader(&topic).ok_or(Error::Leaderless { after: TIMEOUT })?;
+    let disturbed = kill_and_restart(harness, victim, &tally, &dead, notify).await;
     // Let the sender finish regardless of the outcome.
     drop(dead);
     let outcomes = sending.await??;
@@ -449,7 +453,7 @@ async fn send_and_kill(
     Ok((victim, outcomes))
 }
 
-async fn disturb(
+async fn kill_and_restart(
     harness: &mut Harness,
     victim: i32,
     tally: &Tally,
@@ -464,24 +468,24 @@ async fn disturb(
             notify(event);
         })
         .await?;
-    harness.bring_back(victim, notify).await
+    harness.restart(victim, notify).await
 }
 
 /// Sends at a limited rate, pausing midway until `killed` is signalled or closed.
 fn send(mut pump: Pump, pieces: &[Bytes], killed: &mpsc::Receiver<()>) -> Result<Outcomes> {
     let hold = pieces.len() * KILL_UNTIL / 100;
     let topic: Arc<str> = TOPIC.into();
-    let pause = SEND_FOR / pieces.len().max(1) as u32;
+    let pause = SEND_DURATION / pieces.len().max(1) as u32;
     let begun = Instant::now();
     for (tag, piece) in pieces.iter().enumerate() {
         let due = begun + pause * tag as u32;
         let now = Instant::now();
         if due > now {
-            pump.hand_over();
+            pump.submit();
             std::thread::sleep(due - now);
         }
         if tag == hold {
-            pump.hand_over();
+            pump.submit();
             let _ = killed.recv();
         }
         let record = ProducerRecord::keyed(
@@ -527,8 +531,8 @@ async fn read_back(client: &Client, pieces: &[Bytes], ledger: &mut Ledger) -> Re
             .and_then(|key| key.try_into().ok())
             .map_or(u64::MAX, u64::from_be_bytes);
         ledger.read(tag, Digest::of(&value), record.partition, record.offset);
-        if let Some(place) = found.get_mut(usize::try_from(tag).unwrap_or(usize::MAX)) {
-            *place = Some(value);
+        if let Some(slot) = found.get_mut(usize::try_from(tag).unwrap_or(usize::MAX)) {
+            *slot = Some(value);
         }
     }
     let pairs = found.iter().zip(pieces);

@@ -30,7 +30,7 @@ pub enum Error {
     },
     /// Some partitions have stopped acknowledging records.
     #[error("{partitions} partitions have acknowledged nothing for {after:?}")]
-    Silent {
+    Stalled {
         /// Number of affected partitions.
         partitions: usize,
         /// Time without an acknowledgement.

@@ -91,56 +91,56 @@ impl History {
         for (at, transaction) in self.transactions.iter().enumerate() {
             written.extend(transaction.records.iter().map(|record| (*record, at)));
         }
-        let mut places: HashMap<(Partition, u64), usize> = HashMap::new();
+        let mut positions: HashMap<(Partition, u64), usize> = HashMap::new();
         for (&partition, values) in &self.last {
-            for (place, &value) in values.iter().enumerate() {
+            for (position, &value) in values.iter().enumerate() {
                 let record = (partition, value);
                 if !written.contains_key(&record) {
                     found.insert(Anomaly::Unknown(partition, value));
                 }
-                if places.insert(record, place).is_some() {
+                if positions.insert(record, position).is_some() {
                     found.insert(Anomaly::Doubled(partition, value));
                 }
             }
         }
-        self.check_transactions(&places, &mut found);
-        self.check_live(&written, &places, &mut found);
+        self.check_transactions(&positions, &mut found);
+        self.check_live(&written, &positions, &mut found);
         found.into_iter().collect()
     }
 
     fn check_transactions(
         &self,
-        places: &HashMap<(Partition, u64), usize>,
+        positions: &HashMap<(Partition, u64), usize>,
         found: &mut BTreeSet<Anomaly>,
     ) {
         let mut newest: HashMap<(u32, Partition), usize> = HashMap::new();
         let mut offsets: BTreeMap<Partition, i64> = BTreeMap::new();
         let mut may_be: BTreeMap<Partition, i64> = BTreeMap::new();
         for transaction in &self.transactions {
-            let is_there = |record: &(Partition, u64)| places.contains_key(record);
-            let some = transaction.records.iter().any(is_there);
+            let is_present = |record: &(Partition, u64)| positions.contains_key(record);
+            let any_present = transaction.records.iter().any(is_present);
             for record in &transaction.records {
                 let (partition, value) = *record;
-                match (places.get(record), transaction.ending) {
+                match (positions.get(record), transaction.ending) {
                     (Some(_), Ending::Aborted) => {
                         found.insert(Anomaly::Aborted(partition, value));
                     }
-                    (Some(place), _) => {
-                        let before = newest.insert((transaction.producer, partition), *place);
-                        if before.is_some_and(|before| before > *place) {
+                    (Some(position), _) => {
+                        let before = newest.insert((transaction.producer, partition), *position);
+                        if before.is_some_and(|before| before > *position) {
                             found.insert(Anomaly::Reordered(partition, value));
                         }
                     }
-                    (None, Ending::Committed) if !some => {
+                    (None, Ending::Committed) if !any_present => {
                         found.insert(Anomaly::Lost(partition, value));
                     }
-                    (None, _) if some => {
+                    (None, _) if any_present => {
                         found.insert(Anomaly::Torn(partition, value));
                     }
                     (None, _) => {}
                 }
             }
-            let is_committed = some || transaction.ending == Ending::Committed;
+            let is_committed = any_present || transaction.ending == Ending::Committed;
             let without_trace = transaction.records.is_empty();
             for &(partition, offset) in &transaction.offsets {
                 let raise = |of: &mut BTreeMap<Partition, i64>| {
@@ -170,7 +170,7 @@ impl History {
     fn check_live(
         &self,
         written: &HashMap<(Partition, u64), usize>,
-        places: &HashMap<(Partition, u64), usize>,
+        positions: &HashMap<(Partition, u64), usize>,
         found: &mut BTreeSet<Anomaly>,
     ) {
         let mut newest: HashMap<Partition, usize> = HashMap::new();
@@ -188,20 +188,20 @@ impl History {
             if transaction.commit_began.is_none_or(|began| began > at) {
                 found.insert(Anomaly::Early(partition, value));
             }
-            match places.get(&record) {
+            match positions.get(&record) {
                 None if transaction.ending == Ending::Aborted => {
                     found.insert(Anomaly::Aborted(partition, value));
                 }
                 None => {
                     found.insert(Anomaly::Lost(partition, value));
                 }
-                Some(&place) => {
-                    let before = newest.insert(partition, place);
+                Some(&position) => {
+                    let before = newest.insert(partition, position);
                     match before {
-                        Some(before) if before == place => {
+                        Some(before) if before == position => {
                             found.insert(Anomaly::Doubled(partition, value));
                         }
-                        Some(before) if before > place => {
+                        Some(before) if before > position => {
                             found.insert(Anomaly::Reordered(partition, value));
                         }
                         _ => {}
@@ -254,8 +254,8 @@ mod tests {
     #[test]
     fn every_anomaly_is_found() {
         use Anomaly::*;
-        type Spoil = fn(&mut History);
-        let cases: [(Spoil, &[Anomaly]); 14] = [
+        type Mutation = fn(&mut History);
+        let cases: [(Mutation, &[Anomaly]); 14] = [
             (
                 |h| {
                     h.last.insert(0, vec![1, 3, 7, 5]);
@@ -311,9 +311,9 @@ mod tests {
                 &[OffsetEarly(2, 9)],
             ),
         ];
-        for (at, (spoil, expected)) in cases.into_iter().enumerate() {
+        for (at, (mutate, expected)) in cases.into_iter().enumerate() {
             let mut history = good();
-            spoil(&mut history);
+            mutate(&mut history);
             assert_eq!(history.anomalies(), expected, "case {at}");
         }
     }

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_a_program_may_hold_anything() {
+    fn command_name_may_contain_any_character() {
         let text =
             "17 (a) b (c) S 1 17 17 0 -1 4194560 100 0 0 0 1 2 0 0 20 0 1 0 8675309 1000 10 18446";
         let expected = Stat {

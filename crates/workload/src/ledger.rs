@@ -36,7 +36,7 @@ pub struct Ledger {
     unknown: u64,
     /// The reader's position in each partition; offsets must increase.
     positions: HashMap<i32, i64>,
-    backwards: u64,
+    out_of_order: u64,
 }
 
 /// The result of comparing acknowledged and consumed records. All fields except the first two must
@@ -95,7 +95,7 @@ impl Ledger {
     pub fn read(&mut self, tag: u64, digest: Digest, partition: i32, offset: i64) {
         let position = self.positions.entry(partition).or_insert(i64::MIN);
         if offset < *position {
-            self.backwards += 1;
+            self.out_of_order += 1;
         }
         *position = offset + 1;
         let Some(entry) = self.entries.get_mut(&tag) else {
@@ -120,7 +120,7 @@ impl Ledger {
             altered: self.altered,
             misplaced: self.misplaced,
             unknown: self.unknown,
-            out_of_order: self.backwards,
+            out_of_order: self.out_of_order,
             ..Verdict::default()
         };
         for entry in self.entries.values() {
@@ -137,7 +137,7 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    fn books() -> Ledger {
+    fn sample_ledger() -> Ledger {
         let mut ledger = Ledger::default();
         for tag in 0..4 {
             ledger.sent(tag, Digest::of(&[tag as u8]));
@@ -153,8 +153,8 @@ mod tests {
     }
 
     #[test]
-    fn all_there_once_is_clean_and_an_unacknowledged_record_may_be_there() {
-        let mut ledger = books();
+    fn complete_logs_and_unacknowledged_records_are_clean() {
+        let mut ledger = sample_ledger();
         for tag in 0..3 {
             read(&mut ledger, tag, tag as i64);
         }
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn each_anomaly_is_counted() {
-        let mut ledger = books();
+        let mut ledger = sample_ledger();
         read(&mut ledger, 0, 0);
         read(&mut ledger, 1, 2);
         ledger.read(1, Digest::of(b"other"), 0, 1);

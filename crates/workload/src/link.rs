@@ -16,15 +16,15 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 
 /// Chunk size in bytes.
-const PIECE_BYTES: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 /// Maximum unacknowledged bytes per direction, matching the Linux default.
 const WINDOW_BYTES: usize = 4 << 20;
 /// Maximum number of chunks transmitted but not yet delivered.
 const CHUNKS_IN_FLIGHT: usize = 1024;
 /// Maximum queueing delay, similar to a switch buffer.
-const QUEUE: Duration = Duration::from_millis(10);
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(10);
 /// Maximum delay from a late timer that a simulated link compensates for.
-const LATE: Duration = Duration::from_millis(5);
+const TIMER_SLACK: Duration = Duration::from_millis(5);
 
 /// The bandwidth and latency of each broker's simulated link.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -40,24 +40,24 @@ pub struct LinkShape {
 struct Direction {
     /// When the queue will be empty.
     free_at: Mutex<Instant>,
-    carried: AtomicU64,
+    transmitted: AtomicU64,
 }
 
 impl Direction {
     fn new() -> Direction {
         Direction {
             free_at: Mutex::new(Instant::now()),
-            carried: AtomicU64::new(0),
+            transmitted: AtomicU64::new(0),
         }
     }
 
     /// Returns the departure time of bytes that arrive at `at`.
-    fn carry(&self, bytes: usize, at: Instant, bytes_per_second: f64) -> Instant {
+    fn transmit(&self, bytes: usize, at: Instant, bytes_per_second: f64) -> Instant {
         let takes = Duration::from_secs_f64(bytes as f64 / bytes_per_second);
         let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let from = (*free_at).max(at.checked_sub(LATE).unwrap_or(at));
+        let from = (*free_at).max(at.checked_sub(TIMER_SLACK).unwrap_or(at));
         *free_at = from + takes;
-        self.carried.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.transmitted.fetch_add(bytes as u64, Ordering::Relaxed);
         *free_at
     }
 }
@@ -67,18 +67,18 @@ impl Direction {
 #[derive(Default)]
 struct Window {
     bytes: usize,
-    pieces: VecDeque<(Instant, usize)>,
+    chunks: VecDeque<(Instant, usize)>,
 }
 
 impl Window {
     /// Waits until the window has room for `bytes`.
     async fn take(&mut self, bytes: usize) {
-        while let Some(&(at, confirmed)) = self.pieces.front()
+        while let Some(&(at, confirmed)) = self.chunks.front()
             && (at <= Instant::now() || self.bytes + bytes > WINDOW_BYTES)
         {
             tokio::time::sleep_until(at.into()).await;
             self.bytes -= confirmed;
-            self.pieces.pop_front();
+            self.chunks.pop_front();
         }
         self.bytes += bytes;
     }
@@ -103,14 +103,14 @@ impl Links {
 
     /// Returns the time at which bytes sent now will have crossed the sender's and the receiver's
     /// links. Clients have no simulated link.
-    fn carry(&self, bytes: usize, (from, to): (i32, i32)) -> Instant {
+    fn transmit(&self, bytes: usize, (from, to): (i32, i32)) -> Instant {
         let rate = self.shape.bytes_per_second;
         let mut at = Instant::now();
         if let Some([out, _]) = self.brokers.get(&from) {
-            at = out.carry(bytes, at, rate);
+            at = out.transmit(bytes, at, rate);
         }
         if let Some([_, into]) = self.brokers.get(&to) {
-            at = into.carry(bytes, at, rate);
+            at = into.transmit(bytes, at, rate);
         }
         at
     }
@@ -118,23 +118,23 @@ impl Links {
     /// Measures the current round-trip time.
     pub(crate) async fn ping(&self, from: i32, to: i32) -> Duration {
         let begun = Instant::now();
-        for way in [(from, to), (to, from)] {
-            let arrives = self.carry(1, way) + self.shape.round_trip / 2;
+        for route in [(from, to), (to, from)] {
+            let arrives = self.transmit(1, route) + self.shape.round_trip / 2;
             tokio::time::sleep_until(arrives.into()).await;
         }
         begun.elapsed()
     }
 
     /// Bytes that brokers sent each other.
-    pub(crate) fn carried(&self) -> u64 {
-        let out = self.brokers.values().map(|[out, _]| &out.carried);
+    pub(crate) fn transmitted_bytes(&self) -> u64 {
+        let out = self.brokers.values().map(|[out, _]| &out.transmitted);
         out.map(|carried| carried.load(Ordering::Relaxed)).sum()
     }
 
     /// Measures the throughput of a single write-only connection, in bytes per second.
-    pub(crate) async fn carry_plain(&self, way: (i32, i32), time: Duration) -> f64 {
-        let (begun, mut arrived) = (Instant::now(), Arrived::default());
-        let writes = self.forward(tokio::io::repeat(0), &mut arrived, way);
+    pub(crate) async fn measure_throughput(&self, route: (i32, i32), time: Duration) -> f64 {
+        let (begun, mut arrived) = (Instant::now(), ByteCounter::default());
+        let writes = self.forward(tokio::io::repeat(0), &mut arrived, route);
         let _ = tokio::time::timeout(time, writes).await;
         arrived.0 as f64 / begun.elapsed().as_secs_f64()
     }
@@ -144,22 +144,22 @@ impl Links {
         &self,
         mut from: impl AsyncRead + Unpin,
         mut to: impl AsyncWrite + Unpin,
-        way: (i32, i32),
+        route: (i32, i32),
     ) -> std::io::Result<()> {
         let (pieces, mut arriving) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let reads = async move {
             let mut window = Window::default();
             loop {
-                let mut piece = Vec::with_capacity(PIECE_BYTES);
+                let mut piece = Vec::with_capacity(CHUNK_BYTES);
                 if from.read_buf(&mut piece).await? == 0 {
                     return Ok(());
                 }
                 window.take(piece.len()).await;
-                let leaves = self.carry(piece.len(), way);
+                let leaves = self.transmit(piece.len(), route);
                 let confirmed = leaves + self.shape.round_trip;
-                window.pieces.push_back((confirmed, piece.len()));
-                let turn = leaves.checked_sub(QUEUE).unwrap_or(leaves);
-                tokio::time::sleep_until(turn.into()).await;
+                window.chunks.push_back((confirmed, piece.len()));
+                let resume_at = leaves.checked_sub(QUEUE_DELAY_MAX).unwrap_or(leaves);
+                tokio::time::sleep_until(resume_at.into()).await;
                 if pieces.send((leaves, piece)).await.is_err() {
                     return Ok(());
                 }
@@ -179,9 +179,9 @@ impl Links {
 
 /// Counts the bytes received.
 #[derive(Default)]
-struct Arrived(u64);
+struct ByteCounter(u64);
 
-impl AsyncWrite for Arrived {
+impl AsyncWrite for ByteCounter {
     fn poll_write(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -205,40 +205,42 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_link_carries_so_much_and_all_connections_share_it() {
+    async fn connections_share_the_link_bandwidth() {
         let shape = LinkShape {
             bytes_per_second: 1e6,
             round_trip: Duration::from_millis(100),
         };
         let links = Links::new(shape, [1, 2, 3]);
         // Each direction crosses two links, each of which may compensate for a late timer.
-        assert!(links.ping(1, 2).await + 4 * LATE >= shape.round_trip);
+        assert!(links.ping(1, 2).await + 4 * TIMER_SLACK >= shape.round_trip);
         // Broker 1 splits its traffic evenly between the other two brokers.
-        let first = links.carry(500_000, (1, 2));
-        let second = links.carry(500_000, (1, 3));
+        let first = links.transmit(500_000, (1, 2));
+        let second = links.transmit(500_000, (1, 3));
         let apart = second - first;
         assert!(
-            apart.abs_diff(Duration::from_millis(500)) <= LATE,
+            apart.abs_diff(Duration::from_millis(500)) <= TIMER_SLACK,
             "{apart:?}"
         );
         // Another broker's link is unaffected.
-        assert!(links.carry(1, (3, 2)) < second);
-        assert_eq!(links.carried(), 1_000_003);
+        assert!(links.transmit(1, (3, 2)) < second);
+        assert_eq!(links.transmitted_bytes(), 1_000_003);
     }
 
     #[tokio::test]
-    async fn a_distance_bounds_what_a_connection_carries() {
+    async fn round_trip_time_limits_throughput() {
         let shape = LinkShape {
             bytes_per_second: f64::INFINITY,
             round_trip: Duration::from_millis(200),
         };
         let links = Links::new(shape, [1]);
-        let carried = links.carry_plain((0, 1), Duration::from_millis(500)).await;
+        let carried = links
+            .measure_throughput((0, 1), Duration::from_millis(500))
+            .await;
         assert!(carried <= WINDOW_BYTES as f64 * 6.0, "{carried}");
     }
 
     #[tokio::test]
-    async fn what_is_sent_arrives_whole_and_the_end_too() {
+    async fn data_and_eof_are_delivered() {
         let shape = LinkShape {
             bytes_per_second: f64::INFINITY,
             round_trip: Duration::from_millis(2),

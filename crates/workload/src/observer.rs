@@ -48,7 +48,7 @@ impl Observer {
 
     /// Waits until every partition has a leader that is not in `gone`. Returns `None` if the
     /// deadline passes.
-    pub(crate) async fn led_by_others_than(&self, gone: &[i32], until: Instant) -> Option<Instant> {
+    pub(crate) async fn wait_for_failover(&self, gone: &[i32], until: Instant) -> Option<Instant> {
         while Instant::now() < until {
             if let Ok(topic) = self.fetch().await
                 && is_led_without(&topic, gone)
@@ -85,13 +85,13 @@ pub(crate) fn are_preferred(topic: &TopicInfo) -> bool {
 }
 
 /// The broker that leads the most partitions. Ties go to the lowest ID.
-pub(crate) fn most_leading(topic: &TopicInfo) -> Option<i32> {
+pub(crate) fn busiest_leader(topic: &TopicInfo) -> Option<i32> {
     let mut counts = std::collections::BTreeMap::new();
     for leader in topic.partitions.iter().filter_map(|info| info.leader_id) {
         *counts.entry(leader).or_insert(0_u32) += 1;
     }
-    let most = counts.into_iter().rev().max_by_key(|(_, count)| *count);
-    most.map(|(leader, _)| leader)
+    let busiest = counts.into_iter().rev().max_by_key(|(_, count)| *count);
+    busiest.map(|(leader, _)| leader)
 }
 
 #[cfg(test)]
@@ -116,11 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn the_victim_leads_most_and_is_the_same_for_the_same_picture() {
+    fn busiest_leader_is_chosen_deterministically() {
         let leaders = [Some(3), Some(2), Some(2), None, Some(3), Some(1)];
-        assert_eq!(most_leading(&topic(&leaders)), Some(2));
-        assert_eq!(most_leading(&topic(&[Some(1), Some(3), Some(3)])), Some(3));
-        assert_eq!(most_leading(&topic(&[None])), None);
+        assert_eq!(busiest_leader(&topic(&leaders)), Some(2));
+        assert_eq!(
+            busiest_leader(&topic(&[Some(1), Some(3), Some(3)])),
+            Some(3)
+        );
+        assert_eq!(busiest_leader(&topic(&[None])), None);
     }
 
     #[test]
@@ -131,13 +134,13 @@ mod tests {
     }
 
     #[test]
-    fn whole_means_all_replicas_in_sync() {
-        let mut one = topic(&[Some(1)]);
-        assert!(is_fully_replicated(&one, 3));
-        one.partitions[0].in_sync.pop();
-        assert!(!is_fully_replicated(&one, 3));
-        one.partitions[0].replicas.pop();
-        assert!(!is_fully_replicated(&one, 3));
+    fn fully_replicated_requires_all_replicas_in_sync() {
+        let mut single = topic(&[Some(1)]);
+        assert!(is_fully_replicated(&single, 3));
+        single.partitions[0].in_sync.pop();
+        assert!(!is_fully_replicated(&single, 3));
+        single.partitions[0].replicas.pop();
+        assert!(!is_fully_replicated(&single, 3));
         assert!(!is_fully_replicated(&topic(&[None]), 3));
     }
 }

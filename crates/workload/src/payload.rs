@@ -31,10 +31,10 @@ impl Payloads {
 
     /// Returns a generator at a different pool position, for a concurrent sender.
     #[must_use]
-    pub fn apart(&self, number: usize) -> Payloads {
-        let places = self.pool.len() - self.size + 1;
+    pub fn for_sender(&self, number: usize) -> Payloads {
+        let positions = self.pool.len() - self.size + 1;
         Payloads {
-            at: number.wrapping_mul(104_729) % places,
+            at: number.wrapping_mul(104_729) % positions,
             ..self.clone()
         }
     }
@@ -60,12 +60,17 @@ mod tests {
     #[test]
     fn concurrent_senders_use_different_values() {
         let all = Payloads::new(1024, 7);
-        let first: Vec<Bytes> = (0..50).map(|one| all.apart(one).next_value()).collect();
+        let first: Vec<Bytes> = (0..50)
+            .map(|sender| all.for_sender(sender).next_value())
+            .collect();
         for (at, value) in first.iter().enumerate() {
             assert!(!first[..at].contains(value), "{at}");
         }
         assert_eq!(
-            Payloads::new(POOL_BYTES + 1, 7).apart(3).next_value().len(),
+            Payloads::new(POOL_BYTES + 1, 7)
+                .for_sender(3)
+                .next_value()
+                .len(),
             POOL_BYTES + 1
         );
     }

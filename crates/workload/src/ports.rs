@@ -38,7 +38,7 @@ pub struct BrokerAddresses {
 }
 
 /// Number of ports per broker.
-const EACH: usize = 4;
+const PORTS_PER_BROKER: usize = 4;
 
 impl BrokerAddresses {
     /// Finds unused loopback ports. Another process may bind them before the broker does.
@@ -46,19 +46,19 @@ impl BrokerAddresses {
     /// # Errors
     /// Fails if there are not enough free ports.
     pub fn free() -> Result<BrokerAddresses> {
-        Ok(BrokerAddresses::free_of(1)?.remove(0))
+        Ok(BrokerAddresses::free_for(1)?.remove(0))
     }
 
     /// Like [`free`](Self::free), for several brokers.
     ///
     /// # Errors
     /// Fails if there are not enough free ports.
-    pub fn free_of(brokers: usize) -> Result<Vec<BrokerAddresses>> {
+    pub fn free_for(brokers: usize) -> Result<Vec<BrokerAddresses>> {
         // Keep every port bound until all are chosen, so that they are distinct.
         let mut held = Vec::new();
         let mut port = rand::rng().random_range(PORTS);
         for _ in 0..TRIES_MAX {
-            if held.len() == EACH * brokers {
+            if held.len() == PORTS_PER_BROKER * brokers {
                 break;
             }
             if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
@@ -70,7 +70,7 @@ impl BrokerAddresses {
                 port + 1
             };
         }
-        if held.len() < EACH * brokers {
+        if held.len() < PORTS_PER_BROKER * brokers {
             return Err(Error::Invalid(
                 "there are not enough free ports on 127.0.0.1".to_owned(),
             ));
@@ -81,7 +81,7 @@ impl BrokerAddresses {
             http: ports[2].1,
             kafka: Some(ports[3].1),
         };
-        Ok(held.chunks_exact(EACH).map(of).collect())
+        Ok(held.chunks_exact(PORTS_PER_BROKER).map(of).collect())
     }
 
     /// Returns the addresses of the broker with 0-based index `at`. The gRPC, peer, HTTP and Kafka
@@ -119,7 +119,7 @@ impl BrokerAddresses {
             ("peers", self.peer),
             ("HTTP", self.http),
         ];
-        let kafka = self.kafka.map(|address| ("Kafka's clients", address));
+        let kafka = self.kafka.map(|address| ("Kafka clients", address));
         all.into_iter()
             .chain(kafka)
             .find(|(_, address)| TcpListener::bind(address).is_err())
@@ -137,8 +137,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_ports_differ_and_lie_where_no_client_gets_them() {
-        let found = BrokerAddresses::free_of(5).unwrap();
+    fn free_ports_are_distinct_and_not_ephemeral() {
+        let found = BrokerAddresses::free_for(5).unwrap();
         let ports: BTreeSet<u16> = found
             .iter()
             .flat_map(|at| [at.grpc.port(), at.peer.port(), at.http.port()])

@@ -252,13 +252,13 @@ impl BrokerProcess {
     }
 
     /// Detaches the broker so that it keeps running after this handle is dropped.
-    pub fn leave(mut self) -> ProcessIdentity {
+    pub fn detach(mut self) -> ProcessIdentity {
         self.child = None;
         self.identity.clone()
     }
 
-    pub(crate) fn failed(&self, what: String) -> Error {
-        Error::process(what, &self.log)
+    pub(crate) fn failed(&self, message: String) -> Error {
+        Error::process(message, &self.log)
     }
 }
 
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_without_seeds_founds_a_cluster_of_its_own() {
+    fn broker_without_seeds_bootstraps_its_own_cluster() {
         let line = spec().arguments().join(" ");
         assert_eq!(
             line,

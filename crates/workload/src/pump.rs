@@ -22,7 +22,7 @@ pub(crate) const CLOCK_EVERY: u32 = 16;
 const CHUNK: usize = 256;
 /// Maximum number of chunks of pending deliveries queued for a partition's task. The sender blocks
 /// at this limit.
-const CHUNKS_WAITING: usize = 64;
+const QUEUED_CHUNKS_MAX: usize = 64;
 /// Maximum number of failures recorded individually.
 pub const FAILURES_MAX: usize = 16;
 
@@ -125,7 +125,7 @@ impl Outcomes {
             self.first_error = other.first_error;
         }
         self.failures.extend(other.failures);
-        self.failures.sort_by_key(|one| one.tag);
+        self.failures.sort_by_key(|failure| failure.tag);
         self.failures.truncate(FAILURES_MAX);
         self.latencies.merge(&other.latencies);
         self.acks.extend(other.acks);
@@ -147,7 +147,7 @@ struct Sent {
 }
 
 /// A partition's buffered deliveries and the task that awaits them.
-struct Lane {
+struct PartitionQueue {
     chunk: Vec<Sent>,
     sender: mpsc::Sender<Vec<Sent>>,
     task: JoinHandle<Outcomes>,
@@ -161,7 +161,7 @@ pub struct Pump {
     tally: Arc<Tally>,
     /// Pending deliveries, indexed by partition. Each entry is created for the partition's first
     /// record.
-    lanes: Vec<Option<Lane>>,
+    queues: Vec<Option<PartitionQueue>>,
     /// Indexes of the partitions with buffered deliveries.
     dirty: Vec<usize>,
     /// Set to true to make the partition tasks stop waiting.
@@ -180,7 +180,7 @@ impl Pump {
             handle,
             options,
             tally: Arc::default(),
-            lanes: Vec::new(),
+            queues: Vec::new(),
             dirty: Vec::new(),
             aborted: watch::Sender::new(false),
             now: Instant::now(),
@@ -231,44 +231,44 @@ impl Pump {
         let bytes = record.value.as_ref().map_or(0, |value| value.len() as u32);
         let delivery = match self.producer.try_send(record) {
             Ok(delivery) => delivery,
-            Err(refused) => match refused.error {
+            Err(rejected) => match rejected.error {
                 Error::BufferFull | Error::TopicNotReady { .. } => {
-                    self.hand_over();
+                    self.submit();
                     self.until_clock = 0;
-                    self.handle.block_on(self.producer.send(refused.record))?
+                    self.handle.block_on(self.producer.send(rejected.record))?
                 }
                 error => return Err(error),
             },
         };
         let at = usize::try_from(delivery.partition()).unwrap_or(0);
-        if self.lanes.len() <= at {
-            self.lanes.resize_with(at + 1, || None);
+        if self.queues.len() <= at {
+            self.queues.resize_with(at + 1, || None);
         }
-        let lane = self.lanes[at].get_or_insert_with(|| {
-            let (sender, received) = mpsc::channel(CHUNKS_WAITING);
+        let queue = self.queues[at].get_or_insert_with(|| {
+            let (sender, received) = mpsc::channel(QUEUED_CHUNKS_MAX);
             let collector = Collector {
                 options: self.options,
                 tally: Arc::clone(&self.tally),
                 outcomes: Outcomes::default(),
                 aborted: self.aborted.subscribe(),
             };
-            Lane {
+            PartitionQueue {
                 chunk: Vec::with_capacity(CHUNK),
                 sender,
                 task: self.handle.spawn(collector.run(received)),
             }
         });
-        if lane.chunk.is_empty() {
+        if queue.chunk.is_empty() {
             self.dirty.push(at);
         }
-        lane.chunk.push(Sent {
+        queue.chunk.push(Sent {
             delivery,
             due,
             tag,
             bytes,
         });
-        if lane.chunk.len() >= CHUNK {
-            lane.hand_over();
+        if queue.chunk.len() >= CHUNK {
+            queue.submit();
             self.dirty.retain(|&dirty| dirty != at);
         }
         Ok(())
@@ -276,10 +276,10 @@ impl Pump {
 
     /// Passes buffered deliveries to the partition tasks. Call this before the thread sleeps or
     /// blocks.
-    pub fn hand_over(&mut self) {
+    pub fn submit(&mut self) {
         for at in self.dirty.drain(..) {
-            if let Some(lane) = &mut self.lanes[at] {
-                lane.hand_over();
+            if let Some(queue) = &mut self.queues[at] {
+                queue.submit();
             }
         }
     }
@@ -287,30 +287,30 @@ impl Pump {
     /// Returns the outcomes known so far without waiting. Pending records are not counted and may
     /// still be written.
     pub fn abort(mut self) -> Outcomes {
-        let lanes = std::mem::take(&mut self.lanes);
+        let queues = std::mem::take(&mut self.queues);
         self.aborted.send_replace(true);
-        self.handle.block_on(settle(lanes))
+        self.handle.block_on(collect_outcomes(queues))
     }
 
     /// Waits for the outcome of every record.
     pub fn finish(mut self) -> Outcomes {
-        self.hand_over();
-        let lanes = std::mem::take(&mut self.lanes);
+        self.submit();
+        let queues = std::mem::take(&mut self.queues);
         let producer = self.producer.clone();
         self.handle.block_on(async move {
             // Flush to skip the linger. The partition tasks detect individual record failures.
             let _ = producer.flush().await;
-            settle(lanes).await
+            collect_outcomes(queues).await
         })
     }
 }
 
 /// Collects the results of the partition tasks.
-async fn settle(lanes: Vec<Option<Lane>>) -> Outcomes {
+async fn collect_outcomes(queues: Vec<Option<PartitionQueue>>) -> Outcomes {
     let mut outcomes = Outcomes::default();
-    for lane in lanes.into_iter().flatten() {
-        drop(lane.sender);
-        if let Ok(done) = lane.task.await {
+    for queue in queues.into_iter().flatten() {
+        drop(queue.sender);
+        if let Ok(done) = queue.task.await {
             outcomes.merge(done);
         }
     }
@@ -322,8 +322,8 @@ fn wall_ms() -> i64 {
     since.map_or(0, |since| since.as_millis() as i64)
 }
 
-impl Lane {
-    fn hand_over(&mut self) {
+impl PartitionQueue {
+    fn submit(&mut self) {
         let chunk = std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK));
         if !chunk.is_empty() {
             // Ignore the result, because the receiving task runs until this sender is dropped.

@@ -22,7 +22,7 @@ use crate::link::Links;
 /// Buffer size per direction, in bytes.
 const BUFFER_BYTES: usize = 64 << 10;
 /// Socket buffer size. The default of several megabytes would be unrealistic.
-const HELD_BYTES: u32 = 64 << 10;
+const SOCKET_BUFFER_BYTES: u32 = 64 << 10;
 /// The listen backlog.
 const BACKLOG: u32 = 128;
 /// Maximum attempts to find the process that owns a connection. The process may have only just
@@ -103,7 +103,7 @@ impl Relays {
 fn listen(has_links: bool) -> std::io::Result<TcpListener> {
     let socket = TcpSocket::new_v4()?;
     if has_links {
-        socket.set_recv_buffer_size(HELD_BYTES)?;
+        socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
     }
     socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
     socket.listen(BACKLOG)
@@ -150,14 +150,14 @@ impl Relay {
         let (near_read, near_write) = near.into_split();
         let (far_read, far_write) = far.into_split();
         if let Some(links) = &self.links {
-            let there = links.forward(near_read, far_write, (from, self.to));
+            let outbound = links.forward(near_read, far_write, (from, self.to));
             let back = links.forward(far_read, near_write, (self.to, from));
-            let _ = tokio::try_join!(there, back);
+            let _ = tokio::try_join!(outbound, back);
             return;
         }
-        let there = forward(near_read, far_write, self.cuts.clone(), (from, self.to));
+        let outbound = forward(near_read, far_write, self.cuts.clone(), (from, self.to));
         let back = forward(far_read, near_write, self.cuts.clone(), (self.to, from));
-        let _ = tokio::try_join!(there, back);
+        let _ = tokio::try_join!(outbound, back);
     }
 
     /// The ID of the broker that owns the remote socket, or 0 for a client in this process.
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_cut_waits_and_comes_when_it_is_connected_again() {
+    async fn blocked_data_is_delivered_after_the_link_is_restored() {
         let (relays, mut stream) = connected().await;
         assert_eq!(echo(&mut stream, 1).await, 1);
         for (from, to) in [(true, false), (false, true), (true, true)] {
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_end_is_handed_on() {
+    async fn eof_is_forwarded() {
         let (_relays, mut stream) = connected().await;
         assert_eq!(echo(&mut stream, 3).await, 3);
         stream.shutdown().await.unwrap();

@@ -87,13 +87,13 @@ pub(crate) fn on_disk(dir: &Path, skip: &dyn Fn(&Path) -> bool) -> Result<OnDisk
         match std::fs::symlink_metadata(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(failed(error)),
-            Ok(told) if told.is_dir() => {
+            Ok(metadata) if metadata.is_dir() => {
                 let below = on_disk(&path, skip)?;
                 found.bytes += below.bytes;
                 found.files += below.files;
             }
-            Ok(told) => {
-                found.bytes += told.blocks() * BLOCK_BYTES;
+            Ok(metadata) => {
+                found.bytes += metadata.blocks() * BLOCK_BYTES;
                 found.files += 1;
             }
         }
@@ -107,20 +107,20 @@ mod tests {
 
     #[test]
     fn time_is_counted_thread_by_thread() {
-        let look = |threads: &[(&str, u64)]| {
+        let sample = |threads: &[(&str, u64)]| {
             let threads = threads
                 .iter()
                 .map(|(name, spent)| (name.to_string(), *spent));
             CpuTime(threads.collect())
         };
-        let before = look(&[("1", 100), ("2", 1_000)]);
-        let after = look(&[("1", 150), ("3", 7)]);
+        let before = sample(&[("1", 100), ("2", 1_000)]);
+        let after = sample(&[("1", 150), ("3", 7)]);
         assert_eq!(after.since(&before), Duration::from_nanos(57));
         assert!(CpuTime::of(std::process::id()).is_ok());
     }
 
     #[test]
-    fn memory_is_the_process_s_own() {
+    fn only_private_memory_is_counted() {
         let status = "VmRSS:\t   900 kB\nRssAnon:\t   300 kB\nRssFile:\t   600 kB\n";
         assert_eq!(own_memory(status), Some(300 << 10));
         assert_eq!(own_memory("VmRSS: 1 kB\n"), None);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_counted_but_for_those_left_out() {
+    fn skipped_files_are_not_counted() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str| {
             let path = dir.path().join(name);
@@ -141,8 +141,8 @@ mod tests {
         let all = on_disk(dir.path(), &|_| false).unwrap();
         assert_eq!(all.files, 4);
         assert!(all.bytes >= 40_000, "{all:?}");
-        let some = on_disk(dir.path(), &|path| path.ends_with("logs/y")).unwrap();
-        assert_eq!(some.files, 2);
+        let filtered = on_disk(dir.path(), &|path| path.ends_with("logs/y")).unwrap();
+        assert_eq!(filtered.files, 2);
         assert_eq!(
             on_disk(&dir.path().join("no"), &|_| false).unwrap().files,
             0

@@ -23,9 +23,9 @@ const STEPS: u64 = 2_500;
 const REPLICAS: usize = 3;
 const READERS: usize = 6;
 /// Iterations allowed for the replicas to converge.
-const REST_ROUNDS: usize = 30;
+const CONVERGENCE_ITERATIONS: usize = 30;
 /// The number of distinct coverage counters.
-pub(super) const KINDS_MET: usize = 12;
+pub(super) const COVERAGE_COUNTERS: usize = 12;
 
 enum Failure {
     /// A storage error, which an injected disk fault may explain.
@@ -40,8 +40,8 @@ impl From<Error> for Failure {
 }
 
 impl From<String> for Failure {
-    fn from(why: String) -> Failure {
-        Failure::Violation(why)
+    fn from(reason: String) -> Failure {
+        Failure::Violation(reason)
     }
 }
 
@@ -68,9 +68,9 @@ const ACTIONS: [(&str, u64, Action); 17] = [
     ("trim", 2, History::trim),
     ("crash soon", 8, History::crash_soon),
     ("fill", 6, History::fill),
-    ("rot", 3, History::rot),
+    ("rot", 3, History::corrupt_segment),
     ("lose tables", 2, History::lose_tables),
-    ("copy or go back", 3, History::copy_or_go_back),
+    ("copy or go back", 3, History::save_or_restore_copy),
 ];
 
 struct History {
@@ -86,14 +86,14 @@ struct History {
     readers: [Option<TableReader>; READERS],
     /// The index of the only replica that may be damaged, and whether it has been damaged. The
     /// others stay intact as sources for repair.
-    rotting: (usize, bool),
+    damage_target: (usize, bool),
     older_copy: Option<(usize, FaultDisk)>,
     /// The index that each replica must reach before it serves readers.
     serves_from: [u64; REPLICAS],
     /// Each replica's commit index when it lost both checkpoint tables. In production, a replica
     /// serves no reads until it regains that index.
-    forgotten_commit: [u64; REPLICAS],
-    met: BTreeMap<&'static str, u64>,
+    commit_before_table_loss: [u64; REPLICAS],
+    coverage: BTreeMap<&'static str, u64>,
 }
 
 /// Runs one seed and returns its coverage counters.
@@ -104,10 +104,11 @@ pub(super) fn run(
 ) -> Result<BTreeMap<&'static str, u64>, String> {
     let mut history = History::new(seed, bug).map_err(|error| error.to_string())?;
     history.act(0, |all, at| {
-        let founded = all.replicas[at]
-            .log
-            .append(1, EntryKind::Config, "members".into(), 0)?;
-        all.commit(at, founded)
+        let bootstrapped =
+            all.replicas[at]
+                .log
+                .append(1, EntryKind::Config, "members".into(), 0)?;
+        all.commit(at, bootstrapped)
     })?;
     // Each simulated run omits some faults, because tombstones are removed only while all replicas
     // make progress.
@@ -134,9 +135,11 @@ pub(super) fn run(
         }
         history
             .act(at, action)
-            .map_err(|why| format!("step {now}, r{at}, {name}: {why}"))?;
+            .map_err(|reason| format!("step {now}, r{at}, {name}: {reason}"))?;
     }
-    history.converge().map_err(|why| format!("at rest: {why}"))
+    history
+        .converge()
+        .map_err(|reason| format!("at rest: {reason}"))
 }
 
 impl History {
@@ -175,11 +178,11 @@ impl History {
             entries: Vec::new(),
             model: Model::default(),
             readers: Default::default(),
-            rotting: (0, false),
+            damage_target: (0, false),
             older_copy: None,
             serves_from: [0; REPLICAS],
-            forgotten_commit: [0; REPLICAS],
-            met: BTreeMap::new(),
+            commit_before_table_loss: [0; REPLICAS],
+            coverage: BTreeMap::new(),
             rng,
         })
     }
@@ -188,25 +191,25 @@ impl History {
         self.rng.below(REPLICAS as u64) as usize
     }
 
-    fn count(&mut self, what: &'static str) {
-        *self.met.entry(what).or_default() += 1;
+    fn count(&mut self, counter: &'static str) {
+        *self.coverage.entry(counter).or_default() += 1;
     }
 
     /// Runs an action on a replica, then restarts replicas whose disks have crashed.
     fn act(&mut self, at: usize, action: Action) -> Result<(), String> {
         let done = action(self, at);
         let has_stopped =
-            |one: &Replica| one.disk.crashed() || one.is_full && one.store.poisoned().is_some();
+            |item: &Replica| item.disk.crashed() || item.is_full && item.store.poisoned().is_some();
         match done {
             Ok(()) => {}
-            Err(Failure::Violation(why)) => return Err(why),
+            Err(Failure::Violation(reason)) => return Err(reason),
             Err(_) if self.replicas.iter().any(has_stopped) => {}
             Err(Failure::Storage(Error::StorageFull { .. }))
-                if self.replicas.iter().any(|one| one.is_full) =>
+                if self.replicas.iter().any(|item| item.is_full) =>
             {
                 self.count("full disks")
             }
-            Err(Failure::Storage(Error::Damaged { .. })) if self.rotting == (at, true) => {
+            Err(Failure::Storage(Error::Damaged { .. })) if self.damage_target == (at, true) => {
                 self.count("damage")
             }
             Err(Failure::Storage(error)) => return Err(error.to_string()),
@@ -337,12 +340,12 @@ impl History {
     fn follow(&mut self, at: usize) -> Step {
         let log = &self.replicas[at].log;
         // The last replica is periodically offline and then needs snapshots.
-        let is_away = at + 1 == REPLICAS && self.now % 1_000 > 650;
+        let is_offline = at + 1 == REPLICAS && self.now % 1_000 > 650;
         for (header, payload) in self
             .entries
             .iter()
             .skip(log.last_index() as usize)
-            .filter(|_| !is_away)
+            .filter(|_| !is_offline)
         {
             log.append_frame(header, payload.clone())?;
         }
@@ -354,7 +357,10 @@ impl History {
         if !self.leads(at)? {
             return Ok(());
         }
-        let reports = self.replicas.iter().map(|one| one.log.compaction_report());
+        let reports = self
+            .replicas
+            .iter()
+            .map(|item| item.log.compaction_report());
         let others = reports
             .clone()
             .enumerate()
@@ -380,7 +386,7 @@ impl History {
         let (cleaned, least) = (
             decision.cleaned.offset,
             reports
-                .map(|one| one.state.reached.goal.compact_below)
+                .map(|item| item.state.reached.goal.compact_below)
                 .min(),
         );
         if cleaned > log.compaction().decision.cleaned.offset && Some(cleaned) > least {
@@ -422,7 +428,7 @@ impl History {
     }
 
     fn read(&mut self, at: usize) -> Step {
-        let (log, which) = (
+        let (log, index) = (
             self.replicas[at].log.clone(),
             self.rng.below(READERS as u64) as usize,
         );
@@ -431,30 +437,30 @@ impl History {
         if log.commit_index() < self.serves_from[at] {
             return Ok(());
         }
-        let reader = self.readers[which]
+        let reader = self.readers[index]
             .take()
-            .filter(|one| self.now - one.began_ms < self.policy.tombstone_ms);
+            .filter(|item| self.now - item.began_ms < self.policy.tombstone_ms);
         let mut reader = reader.unwrap_or_else(|| TableReader::new(log.log_start(), self.now));
         // Half of the readers pause after a few reads and catch up at the last moment.
         let (times, max_bytes) = match self.now - reader.began_ms {
             0 => (self.rng.within(1, 8), 2_000),
             age_ms if age_ms * 3 > self.policy.tombstone_ms * 2 => (100, 1 << 20),
-            _ => (which as u64 % 2, self.rng.pick(&[1, 3_000])),
+            _ => (index as u64 % 2, self.rng.pick(&[1, 3_000])),
         };
         for _ in 0..times {
             match reader.read(&log, &self.model, max_bytes) {
                 Ok(Ok(false)) => continue,
                 Ok(Ok(true)) if reader.began_ms == self.now => break,
                 Ok(Ok(true)) => self.count("tables that were read"),
-                Ok(Err(_)) if log.commit_index() < self.forgotten_commit[at] => {}
-                Ok(Err(why)) => return Err(why.into()),
+                Ok(Err(_)) if log.commit_index() < self.commit_before_table_loss[at] => {}
+                Ok(Err(reason)) => return Err(reason.into()),
                 Err(Error::Uncleaned { .. }) => self.count("reads that were refused"),
                 Err(Error::OffsetOutOfRange { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
             return Ok(());
         }
-        self.readers[which] = Some(reader);
+        self.readers[index] = Some(reader);
         Ok(())
     }
 
@@ -462,7 +468,7 @@ impl History {
     fn snapshot(&mut self, at: usize) -> Step {
         let from = self.any_replica();
         let source = &mut self.replicas[from];
-        if from == at || self.rotting == (from, true) {
+        if from == at || self.damage_target == (from, true) {
             return Ok(());
         }
         let Some(snapshot) = source.snapshot.take() else {
@@ -499,12 +505,12 @@ impl History {
             return Ok(());
         };
         for _ in 0..self.rng.within(1, 20) {
-            let Some(wanted) = repair.wanted() else {
+            let Some(wanted) = repair.missing_offsets() else {
                 self.count("repairs");
                 return Ok(());
             };
             let (report, frames) = source.batches_for_repair(wanted)?;
-            match repair.take(&report, &frames) {
+            match repair.apply_response(&report, &frames) {
                 Err(Error::Refused(_) | Error::Released { .. }) => return Ok(()),
                 taken => taken?,
             }
@@ -521,8 +527,8 @@ impl History {
     /// Nearly fills one disk, or lifts the limit on all disks.
     fn fill(&mut self, at: usize) -> Step {
         let fills = self.now < STEPS && self.rng.chance(20);
-        for (which, replica) in self.replicas.iter_mut().enumerate() {
-            replica.is_full = fills && which == at;
+        for (index, replica) in self.replicas.iter_mut().enumerate() {
+            replica.is_full = fills && index == at;
             let used: u64 = replica
                 .disk
                 .files()
@@ -537,29 +543,29 @@ impl History {
     }
 
     /// Corrupts or deletes a compacted segment across a restart, or simulates a digest mismatch.
-    fn rot(&mut self, _: usize) -> Step {
-        let at = self.rotting.0;
+    fn corrupt_segment(&mut self, _: usize) -> Step {
+        let at = self.damage_target.0;
         let replica = &self.replicas[at];
-        let mut kept = replica.log.file_ids();
-        kept.retain(|file| replica.log.is_compacted(*file));
-        if kept.is_empty() {
+        let mut compacted = replica.log.file_ids();
+        compacted.retain(|file| replica.log.is_compacted(*file));
+        if compacted.is_empty() {
             return Ok(());
         }
-        self.rotting.1 = true;
+        self.damage_target.1 = true;
         if self.rng.chance(20) {
             replica.log.quarantine_compacted();
             return Ok(());
         }
-        let name = format!("{:016x}.seg", self.rng.pick(&kept).0);
+        let name = format!("{:016x}.seg", self.rng.pick(&compacted).0);
         let file = replica
             .disk
             .files()
             .into_iter()
             .find(|(path, _)| path.to_string_lossy().ends_with(&name));
-        let (is_gone, any) = (self.rng.chance(20), self.rng.next());
+        let (should_delete, any) = (self.rng.chance(20), self.rng.next());
         self.restart(at, |disk| {
             // The file may already be deleted.
-            let _ = file.map(|(path, len)| match is_gone {
+            let _ = file.map(|(path, len)| match should_delete {
                 true => disk.delete_outside(&path),
                 false => disk.rot(&path, any % len.div_ceil(512).max(1), any),
             });
@@ -570,7 +576,7 @@ impl History {
     fn lose_tables(&mut self, at: usize) -> Step {
         // Lose both checkpoint tables only if there is no damage or trimming: a damaged file would
         // be a second fault, and the log start would be unknown.
-        let both = self.rotting != (at, true) && !self.trims;
+        let both = self.damage_target != (at, true) && !self.trims;
         // Without checkpoint tables, a torn tail is also indistinguishable from damage.
         let both = both && self.leads(at)?;
         if both {
@@ -589,7 +595,7 @@ impl History {
             &["table.0", "table.1"][..1 + usize::from(both)],
         ]);
         if names.len() == 2 {
-            self.forgotten_commit[at] = self.replicas[at].log.commit_index();
+            self.commit_before_table_loss[at] = self.replicas[at].log.commit_index();
         }
         self.count("lost tables");
         let decided = self.replicas[at].log.compaction().decision.goal;
@@ -609,7 +615,7 @@ impl History {
         Ok(())
     }
 
-    fn copy_or_go_back(&mut self, at: usize) -> Step {
+    fn save_or_restore_copy(&mut self, at: usize) -> Step {
         match self.older_copy.take() {
             Some((at, copy)) => {
                 self.count("older copies");
@@ -635,9 +641,9 @@ impl History {
         self.now = STEPS;
         self.replicas
             .iter()
-            .for_each(|one| one.disk.crash_after(u64::MAX));
+            .for_each(|item| item.disk.crash_after(u64::MAX));
         self.act(0, History::fill)?;
-        let upkeep: Action = |all, at| {
+        let maintenance: Action = |all, at| {
             let replica = &mut all.replicas[at];
             replica.snapshot = None;
             replica.is_damaged()?;
@@ -646,26 +652,26 @@ impl History {
                 .and_then(|()| replica.seal())
                 .and_then(|()| replica.step_checkpoint())?)
         };
-        for round in 0..REST_ROUNDS * REPLICAS {
+        for iteration in 0..CONVERGENCE_ITERATIONS * REPLICAS {
             let actions = [
                 History::follow,
-                upkeep,
+                maintenance,
                 History::repair,
                 History::compact,
                 History::decide,
             ];
             actions
                 .into_iter()
-                .try_for_each(|action| self.act(round % REPLICAS, action))?;
+                .try_for_each(|action| self.act(iteration % REPLICAS, action))?;
         }
         if self.model.goal.purge_below > 0 {
             self.count("histories that dropped tombstones");
         }
         for (at, replica) in self.replicas.into_iter().enumerate() {
             let (disk, log) = (replica.disk.clone(), &replica.log);
-            self.model.check_at_rest(log).map_err(|why| {
+            self.model.check_fully_compacted(log).map_err(|reason| {
                 format!(
-                    "r{at}: {why}; {:?}",
+                    "r{at}: {reason}; {:?}",
                     (log.quarantined(), log.unverified(), log.compaction())
                 )
             })?;
@@ -686,6 +692,6 @@ impl History {
                 return Err(format!("r{at}: {:?}", report.damage));
             }
         }
-        Ok(self.met)
+        Ok(self.coverage)
     }
 }

@@ -19,28 +19,28 @@ use crate::env;
 /// The number of seeds in a default test run.
 const SEEDS: u64 = 40;
 /// The number of simulated runs within which an injected bug must be detected.
-const FOUND_WITHIN: u64 = 400;
+const DETECTION_SEEDS_MAX: u64 = 400;
 
 #[test]
 fn histories() {
     let from = env("CRASH_SEED").or(env("CRASH_FROM")).unwrap_or(0);
     let count = env("CRASH_SEED").map_or(env("CRASH_SEEDS").unwrap_or(SEEDS), |_| 1);
-    let (mut met, mut failures) = (BTreeMap::<_, u64>::new(), Vec::new());
+    let (mut coverage, mut failures) = (BTreeMap::<_, u64>::new(), Vec::new());
     for seed in from..from + count {
         match history::run(seed, None, count == 1) {
             Ok(counts) => counts
                 .into_iter()
-                .for_each(|(what, times)| *met.entry(what).or_default() += times),
-            Err(why) => {
-                eprintln!("seed {seed}: {why}");
+                .for_each(|(counter, times)| *coverage.entry(counter).or_default() += times),
+            Err(reason) => {
+                eprintln!("seed {seed}: {reason}");
                 failures.push(seed);
             }
         }
     }
-    eprintln!("{count} histories: {met:#?}");
+    eprintln!("{count} histories: {coverage:#?}");
     assert!(failures.is_empty(), "seeds {failures:?}");
     assert!(
-        met.len() == history::KINDS_MET || count < SEEDS,
+        coverage.len() == history::COVERAGE_COUNTERS || count < SEEDS,
         "something was never met"
     );
 }
@@ -68,16 +68,16 @@ fn histories_that_found_faults() {
 #[test]
 fn injected_bugs_are_detected() {
     let is_missed = |bug: &&Bug| {
-        let found = (0..FOUND_WITHIN)
+        let found = (0..DETECTION_SEEDS_MAX)
             .filter_map(|seed| Some((seed, history::run(seed, Some(**bug), false).err()?)))
             // A failure counts only if the same seed passes without the bug.
             .find(|(seed, _)| history::run(*seed, None, false).is_ok());
         eprintln!("  {bug:?}: {found:?}");
         found.is_none()
     };
-    let missed: Vec<_> = Bug::OF_COMPACTION.iter().filter(is_missed).collect();
+    let missed: Vec<_> = Bug::COMPACTION_BUGS.iter().filter(is_missed).collect();
     assert!(
         missed.is_empty(),
-        "not found in {FOUND_WITHIN} histories: {missed:?}"
+        "not found in {DETECTION_SEEDS_MAX} histories: {missed:?}"
     );
 }

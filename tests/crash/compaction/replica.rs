@@ -43,7 +43,7 @@ impl Replica {
             .map_or_else(|| store.create_replica(SPEC, config.clone()), Ok)?;
         log.set_config(config);
         // Any lost entries will be sent again.
-        log.refilled();
+        log.finish_refill();
         Ok(Replica {
             disk,
             options,
@@ -64,9 +64,9 @@ impl Replica {
             self.store.run_direct(&direct)?;
             self.store.finish_direct(direct);
         }
-        if let Some(cycle) = work.group_commit {
-            self.store.run_group_commit(&cycle)?;
-            self.store.finish_group_commit(cycle);
+        if let Some(group_commit) = work.group_commit {
+            self.store.run_group_commit(&group_commit)?;
+            self.store.finish_group_commit(group_commit);
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 //	franz write BOOTSTRAP TOPIC FROM TO
 //	franz read BOOTSTRAP TOPIC GROUP       until nothing came for five seconds
 //	franz transact BOOTSTRAP TOPIC FROM TO  the same numbers in transactions, some of which are aborted first
-//	franz steps BOOTSTRAP                  the client of mishaps/client.py
+//	franz steps BOOTSTRAP                  the client of scenarios/client.py
 //	franz load                             the client of `timberline drill --client`
 package main
 

@@ -13,7 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// steps runs the steps that mishaps/client.py describes, except those for consumer groups.
+// steps runs the steps that scenarios/client.py describes, except those for consumer groups.
 func steps(bootstrap string) {
 	ctx := context.Background()
 	var producer *kgo.Client

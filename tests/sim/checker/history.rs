@@ -10,7 +10,7 @@ use timberline_consensus::NodeId;
 use timberline_record::BatchHeader;
 use timberline_storage::{EntryKind, FrameHeader};
 
-use super::{Acknowledgment, Check, Recovered, Seen, ensure};
+use super::{Acknowledgment, Check, Observation, Recovered, ensure};
 
 /// Producer ID, epoch and sequence of a batch.
 pub(crate) type Stamp = (i64, i16, i32);
@@ -21,7 +21,7 @@ struct Entry {
     digest: u64,
     stamp: Option<Stamp>,
     /// The term of the replica that reported the entry as committed.
-    by: u64,
+    reported_in_term: u64,
 }
 
 #[derive(Debug, Default)]
@@ -109,9 +109,9 @@ impl History {
         &mut self,
         node: NodeId,
         by: u64,
-        news: &[(FrameHeader, Bytes)],
+        newly_committed: &[(FrameHeader, Bytes)],
     ) -> Check {
-        for (header, payload) in news {
+        for (header, payload) in newly_committed {
             if header.index <= self.committed() {
                 self.same(node, header, payload)?;
             } else {
@@ -193,14 +193,14 @@ impl History {
             header: *header,
             digest: digest(payload),
             stamp,
-            by,
+            reported_in_term: by,
         });
         self.reach.insert(by, header.index);
         Ok(())
     }
 
     /// Checks that a leader's log contains all entries committed in earlier terms.
-    pub(super) fn led(&self, seen: &Seen<'_>) -> Check {
+    pub(super) fn led(&self, seen: &Observation<'_>) -> Check {
         let earlier = self.reach.range(..seen.term);
         let Some(reach) = earlier.map(|(_, &index)| index).max() else {
             return Ok(());
@@ -225,29 +225,29 @@ impl History {
     }
 
     /// Checks the indexes and offsets that a replica reports.
-    pub(super) fn figures(&self, seen: &Seen<'_>) -> Check {
-        let who = format!("g{} n{}", seen.group, seen.node);
+    pub(super) fn check_positions(&self, seen: &Observation<'_>) -> Check {
+        let label = format!("g{} n{}", seen.group, seen.node);
         ensure!(
             seen.committed <= self.committed(),
-            "{who}: commit index {} that nobody has shown",
+            "{label}: commit index {} that nobody has shown",
             seen.committed
         );
         let want = self.next_offset(seen.committed);
         ensure!(
             seen.high_watermark == want,
-            "{who}: high watermark {}, at commit index {} it is {want} (INV-3)",
+            "{label}: high watermark {}, at commit index {} it is {want} (INV-3)",
             seen.high_watermark,
             seen.committed
         );
         ensure!(
             seen.log_start > 0 || self.compacted.is_some() || seen.terms.first <= 1,
-            "{who}: begins at entry {}, and nothing was trimmed",
+            "{label}: begins at entry {}, and nothing was trimmed",
             seen.terms.first
         );
-        let (least, most) = (self.start_at(seen.committed), self.log_start());
+        let (min, max) = (self.start_at(seen.committed), self.log_start());
         ensure!(
-            (least..=most).contains(&seen.log_start),
-            "{who}: log start {}, must be in {least}..={most}",
+            (min..=max).contains(&seen.log_start),
+            "{label}: log start {}, must be in {min}..={max}",
             seen.log_start
         );
         Ok(())
@@ -255,8 +255,8 @@ impl History {
 
     /// INV-1, INV-8: checks that an acknowledged entry is committed and is the entry that the
     /// client sent.
-    pub(super) fn acked(&mut self, index: u64, term: Option<u64>, told: &Acknowledgment) -> Check {
-        let Acknowledgment { stamp, crc, offset } = *told;
+    pub(super) fn acked(&mut self, index: u64, term: Option<u64>, ack: &Acknowledgment) -> Check {
+        let Acknowledgment { stamp, crc, offset } = *ack;
         let entry = index
             .checked_sub(1)
             .and_then(|i| self.entries.get(i as usize));
@@ -317,10 +317,10 @@ impl History {
             found.committed,
             self.committed()
         );
-        let (least, most) = (self.start_at(found.committed), self.log_start());
+        let (min, max) = (self.start_at(found.committed), self.log_start());
         ensure!(
-            (least..=most).contains(&found.log_start),
-            "g{group} n{node}: recovers log start {}, must be in {least}..={most}",
+            (min..=max).contains(&found.log_start),
+            "g{group} n{node}: recovers log start {}, must be in {min}..={max}",
             found.log_start
         );
         for (header, payload) in found.frames {

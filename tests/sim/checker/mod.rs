@@ -48,11 +48,11 @@ impl Terms<'_> {
 }
 
 /// A replica's state after an iteration of the shard loop.
-pub(crate) struct Seen<'a> {
+pub(crate) struct Observation<'a> {
     pub(crate) group: usize,
     pub(crate) node: NodeId,
     /// A number that changes each time the replica is reopened.
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     /// Whether this is the first observation since the replica was opened.
     pub(crate) fresh: bool,
     pub(crate) leads: bool,
@@ -64,7 +64,7 @@ pub(crate) struct Seen<'a> {
     /// The Raft membership before and after the iteration.
     pub(crate) members: [&'a Membership; 2],
     /// Newly committed entries.
-    pub(crate) news: &'a [(FrameHeader, Bytes)],
+    pub(crate) newly_committed: &'a [(FrameHeader, Bytes)],
     pub(crate) terms: Terms<'a>,
 }
 
@@ -99,7 +99,7 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    pub(crate) fn found(&mut self, group: usize, chain_seed: u64) {
+    pub(crate) fn bootstrap(&mut self, group: usize, chain_seed: u64) {
         self.histories.insert(group, History::new(chain_seed));
     }
 
@@ -113,7 +113,7 @@ impl Checker {
 
     /// Checks a replica's state after an iteration of the shard loop, before its messages are
     /// checked.
-    pub(crate) fn seen(&mut self, seen: &Seen<'_>) -> Check {
+    pub(crate) fn observe(&mut self, seen: &Observation<'_>) -> Check {
         let node = seen.node;
         self.promises(node).truncated(&seen.terms);
         let history = self.histories.entry(seen.group).or_default();
@@ -121,11 +121,12 @@ impl Checker {
             history.led(seen)?;
         }
         if seen.caught_up {
-            self.leaders.leads(seen.group, seen.term, node, seen.life)?;
+            self.leaders
+                .leads(seen.group, seen.term, node, seen.incarnation)?;
         }
         let known = history.committed();
-        history.commits(node, seen.term, seen.news)?;
-        history.figures(seen)?;
+        history.commits(node, seen.term, seen.newly_committed)?;
+        history.check_positions(seen)?;
         if seen.leads && history.committed() > known {
             let index = history.committed();
             let of = history.term_at(index);
@@ -177,7 +178,7 @@ impl Checker {
         terms: &Terms<'_>,
     ) -> Check {
         let term = envelope.term;
-        if let Body::Append(_) | Body::Beat { .. } | Body::TimeoutNow | Body::Snapshot(_) =
+        if let Body::Append(_) | Body::Heartbeat { .. } | Body::TimeoutNow | Body::Snapshot(_) =
             &envelope.body
         {
             self.leaders.leads(group, term, envelope.from, life)?;
@@ -187,7 +188,7 @@ impl Checker {
             Body::PreVote(_) | Body::PreVoteReply(_) => return Ok(()),
             Body::Vote(_) => promises.votes(term, envelope.from)?,
             Body::VoteReply(reply) if reply.granted => promises.votes(term, envelope.to)?,
-            Body::AppendReply(reply) if reply.refused.is_none() => {
+            Body::AppendReply(reply) if reply.rejected.is_none() => {
                 let held = (terms.at)(reply.index);
                 ensure!(
                     reply.index <= terms.last,
@@ -217,10 +218,10 @@ impl Checker {
         group: usize,
         index: u64,
         term: Option<u64>,
-        what: &Acknowledgment,
+        ack: &Acknowledgment,
     ) -> Check {
         let history = self.histories.entry(group).or_default();
-        history.acked(index, term, what)
+        history.acked(index, term, ack)
     }
 
     /// Records a possible truncation by a replica that stopped.

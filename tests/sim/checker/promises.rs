@@ -49,17 +49,17 @@ impl Promises {
 
     /// Stops expecting the replica to keep entries that a new leader truncated.
     pub(super) fn truncated(&mut self, terms: &Terms<'_>) {
-        self.forget(|index, term| !terms.holds(index, term));
+        self.drop_trailing(|index, term| !terms.holds(index, term));
     }
 
     /// Stops expecting the replica to keep entries that can never be committed. A snapshot may have
     /// replaced them just before the broker crashed.
     pub(super) fn overruled(&mut self, history: &History) {
-        self.forget(|index, term| term != TRIMMED && history.overrules(index, term));
+        self.drop_trailing(|index, term| term != TRIMMED && history.overrules(index, term));
     }
 
     /// Drops trailing entries for which `gone` returns true.
-    fn forget(&mut self, gone: impl Fn(u64, u64) -> bool) {
+    fn drop_trailing(&mut self, gone: impl Fn(u64, u64) -> bool) {
         while self.accepted.last().is_some_and(|&(i, t)| gone(i, t)) {
             self.accepted.pop();
         }
@@ -90,24 +90,24 @@ impl Promises {
 
     /// Checks that the replica recovered its term, votes, and acknowledged and durable entries.
     pub(super) fn recovered(&mut self, found: &Recovered<'_>) -> Check {
-        let who = format!("g{} n{}", found.group, found.node);
+        let label = format!("g{} n{}", found.group, found.node);
         ensure!(
             found.term >= self.term,
-            "{who}: was in term {} and comes back in term {} (INV-5)",
+            "{label}: was in term {} and comes back in term {} (INV-5)",
             self.term,
             found.term
         );
         let vote = self.votes.get(&found.term);
         ensure!(
             vote.is_none_or(|&vote| vote == found.vote),
-            "{who}: voted for n{vote:?} in term {} and comes back with a vote for n{} (INV-5)",
+            "{label}: voted for n{vote:?} in term {} and comes back with a vote for n{} (INV-5)",
             found.term,
             found.vote
         );
         if let Some(&(index, term)) = self.accepted.last() {
             ensure!(
                 found.terms.holds(index, term),
-                "{who}: accepted entry {index} of term {term} and comes back with {:?}, last {} (INV-5)",
+                "{label}: accepted entry {index} of term {term} and comes back with {:?}, last {} (INV-5)",
                 (found.terms.at)(index),
                 found.terms.last
             );
@@ -118,7 +118,7 @@ impl Promises {
             let is_back = term == TRIMMED && index <= found.terms.last;
             ensure!(
                 is_back || found.terms.holds(index, term),
-                "{who}: held entry {index} of term {term} on stable storage and comes back with {:?}, last {} (INV-1)",
+                "{label}: held entry {index} of term {term} on stable storage and comes back with {:?}, last {} (INV-1)",
                 (found.terms.at)(index),
                 found.terms.last
             );

@@ -31,7 +31,7 @@ struct Sent {
 
 /// The producers and groups of one broker.
 #[derive(Default)]
-pub(super) struct Remembered {
+pub(super) struct ExpiryChecker {
     sent: Vec<Sent>,
     /// The records in the group coordinator's log.
     records: Vec<Vec<u8>>,
@@ -51,7 +51,7 @@ fn topics() -> Arc<Topics> {
     Arc::new(topics)
 }
 
-impl Remembered {
+impl ExpiryChecker {
     /// Simulates broker startup: restores consumer groups from the coordinator's log, and stops
     /// tracking batches that the partition log lost.
     pub(super) fn start(&mut self, log: &Log, now: Now) {
@@ -59,7 +59,7 @@ impl Remembered {
         let mut replay = Replay::new(Arc::new(Settings::default()));
         for record in &self.records {
             match Record::read(record) {
-                Ok((record, in_image)) => replay.apply(record, in_image),
+                Ok((record, in_snapshot)) => replay.apply(record, in_snapshot),
                 Err(_) => replay.skip("a record that can't be read"),
             }
         }
@@ -75,14 +75,14 @@ impl Remembered {
         let records = output.records.into_iter();
         self.records.extend(records.map(|(record, _)| record));
         let effects = output.effects.into_iter();
-        let answers = effects.filter_map(|effect| match effect {
-            Effect::Answer { answer, .. } => Some(answer),
-            Effect::Tell { .. } => None,
+        let responses = effects.filter_map(|effect| match effect {
+            Effect::Respond { response, .. } => Some(response),
+            Effect::Send { .. } => None,
         });
-        answers.collect()
+        responses.collect()
     }
 
-    fn ask(&mut self, now: Now, input: Input) -> Vec<GroupResponse> {
+    fn request(&mut self, now: Now, input: Input) -> Vec<GroupResponse> {
         if let Some(groups) = &mut self.groups {
             groups.input(now, input);
         }
@@ -108,7 +108,7 @@ impl Remembered {
             rewind: false,
             deletes: false,
             allows_unassigned: false,
-            refused: None,
+            validation_error: None,
         };
         let commit = Input::Commit {
             call: 1,
@@ -116,10 +116,10 @@ impl Remembered {
             member: None,
             items: vec![item],
         };
-        let answers = self.ask(now, commit);
+        let responses = self.request(now, commit);
         let is_done =
-            matches!(answers.as_slice(), [GroupResponse::Items(items)] if items[0].is_ok());
-        ensure!(is_done, "a commit was answered with {answers:?}");
+            matches!(responses.as_slice(), [GroupResponse::Items(items)] if items[0].is_ok());
+        ensure!(is_done, "a commit was answered with {responses:?}");
         self.committed.insert(group, at);
         Ok(())
     }
@@ -127,7 +127,7 @@ impl Remembered {
     /// Checks that unexpired state still exists.
     pub(super) fn check_expiry(&mut self, at: i64, log: &Log, now: Now) -> Check {
         log.expire_producers(&now.ages);
-        let young = |since: i64, kept: i64| at - since < kept - 2 * NEAR;
+        let young = |since: i64, retention: i64| at - since < retention - 2 * NEAR;
         for sent in self
             .sent
             .iter()
@@ -141,7 +141,7 @@ impl Remembered {
                 (at - sent.at) / 1000
             );
         }
-        let groups = self.there(now)?;
+        let groups = self.remaining_groups(now)?;
         for (group, since) in &self.committed {
             ensure!(
                 !young(*since, WEEK) || groups.contains(group),
@@ -153,21 +153,23 @@ impl Remembered {
     }
 
     /// The groups that remain after a full expiry sweep.
-    fn there(&mut self, now: Now) -> Result<BTreeSet<Arc<str>>, String> {
+    fn remaining_groups(&mut self, now: Now) -> Result<BTreeSet<Arc<str>>, String> {
         if let Some(groups) = &mut self.groups {
             groups.tick(now);
         }
         self.take();
         let prefix = String::new();
-        let answers = self.ask(now, Input::List { call: 2, prefix });
-        match answers.into_iter().next() {
-            Some(GroupResponse::Groups(all)) => Ok(all.into_iter().map(|one| one.group).collect()),
+        let responses = self.request(now, Input::List { call: 2, prefix });
+        match responses.into_iter().next() {
+            Some(GroupResponse::Groups(all)) => {
+                Ok(all.into_iter().map(|summary| summary.group).collect())
+            }
             other => Err(format!("a list of groups was answered with {other:?}")),
         }
     }
 
     /// Checks that all state older than `before` has expired, and returns the count.
-    pub(super) fn has_forgotten(
+    pub(super) fn check_expired(
         &mut self,
         before: i64,
         log: &Log,
@@ -182,7 +184,7 @@ impl Remembered {
             );
         }
         let forgotten = old.count() as u64;
-        let groups = self.there(now)?;
+        let groups = self.remaining_groups(now)?;
         let old = self.committed.iter().filter(|(_, at)| **at < before);
         for (group, _) in old {
             ensure!(!groups.contains(group), "{group} is there for ever");

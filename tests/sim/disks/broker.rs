@@ -25,7 +25,7 @@ pub(super) struct Running {
     pub(super) log: Arc<Log>,
     pub(super) follower: Follower,
     pub(super) shard: Replicas<SimHost>,
-    pub(super) outside: SimHost,
+    pub(super) host: SimHost,
     /// The active replicas.
     pub(super) parts: BTreeMap<ReplicaId, PartitionKey>,
 }
@@ -44,7 +44,7 @@ pub(super) struct Broker {
 }
 
 impl Broker {
-    pub(super) fn new(id: i32, disk: FaultDisk, planted: Option<Bug>) -> Broker {
+    pub(super) fn new(id: i32, disk: FaultDisk, injected_bug: Option<Bug>) -> Broker {
         Broker {
             id,
             disk,
@@ -52,7 +52,7 @@ impl Broker {
             running: None,
             hangs_until: 0,
             down_until: 0,
-            injected_bug: planted,
+            injected_bug,
         }
     }
 
@@ -95,7 +95,7 @@ impl Broker {
             log,
             follower: follower.map_err(|why| format!("b{} does not start: {why}", self.id))?,
             shard: Replicas::new(Settings::new(self.id, Timing::default()), now),
-            outside: SimHost::default(),
+            host: SimHost::default(),
             parts: BTreeMap::new(),
         });
         Ok(())
@@ -118,24 +118,24 @@ impl Broker {
 impl Running {
     /// Handles the backend's requests to the shard, and returns the replicas that became active.
     pub(super) fn serve(&mut self) -> Vec<ReplicaId> {
-        let mut began = Vec::new();
+        let mut activated = Vec::new();
         loop {
-            let asked = self.follower.take_requests();
-            if asked.is_empty() {
-                return began;
+            let requests = self.follower.take_requests();
+            if requests.is_empty() {
+                return activated;
             }
-            for asked in asked {
-                match asked {
+            for requests in requests {
+                match requests {
                     ShardRequest::Adopt(replica, group) => {
                         let spec = *group.log().spec();
-                        let place = (spec.topic, spec.partition as i32);
-                        self.parts.insert(replica, place);
+                        let key = (spec.topic, spec.partition as i32);
+                        self.parts.insert(replica, key);
                         self.shard.adopt(*group, replica);
-                        began.push(replica);
+                        activated.push(replica);
                     }
                     ShardRequest::Release(replica, then) => {
                         self.parts.remove(&replica);
-                        self.shard.release(replica, &mut self.outside);
+                        self.shard.release(replica, &mut self.host);
                         then();
                     }
                 }
@@ -149,11 +149,10 @@ impl Running {
         self.shard.begin(now);
         for (from, envelope) in messages {
             let replica = ReplicaId(envelope.to);
-            self.shard
-                .step(replica, from, [envelope], &mut self.outside);
+            self.shard.step(replica, from, [envelope], &mut self.host);
         }
-        self.shard.tick(now.at, &mut self.outside);
-        self.turns()
+        self.shard.tick(now.at, &mut self.host);
+        self.run_scheduled()
     }
 
     /// Syncs appended entries to stable storage.
@@ -162,20 +161,20 @@ impl Running {
         for replica in self.parts.keys() {
             self.shard.touch(*replica);
         }
-        self.turns()
+        self.run_scheduled()
     }
 
-    fn turns(&mut self) -> Check {
+    fn run_scheduled(&mut self) -> Check {
         loop {
             while let Some(replica) = self.shard.next_scheduled() {
-                self.shard.run_iteration(replica, &mut self.outside);
+                self.shard.run_iteration(replica, &mut self.host);
             }
-            if self.outside.cold.is_empty() {
+            if self.host.cold.is_empty() {
                 return Ok(());
             }
-            for (replica, node, cold) in std::mem::take(&mut self.outside.cold) {
+            for (replica, node, cold) in std::mem::take(&mut self.host.cold) {
                 cold.run().map_err(|error| error.to_string())?;
-                self.shard.cold_done(replica, node, &mut self.outside);
+                self.shard.cold_done(replica, node, &mut self.host);
             }
         }
     }

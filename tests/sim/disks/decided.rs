@@ -25,9 +25,9 @@ impl Decided {
             node: broker as u64 + 1,
             broker,
         });
-        let founding = ConfigEntry::bootstrap(members.collect()).encode();
+        let bootstrap = ConfigEntry::bootstrap(members.collect()).encode();
         Decided {
-            entries: vec![(EntryKind::Config, founding)],
+            entries: vec![(EntryKind::Config, bootstrap)],
             table: Arc::default(),
         }
     }

@@ -7,7 +7,7 @@ use harness::rng::Rng;
 use timberline_consensus::Envelope;
 use timberline_node::simulated::{Bug, Step, next_step};
 use timberline_record::{Batch, BatchBuilder, Codec, Limits, TimestampType};
-use timberline_replica::{Now, SendCapacity, TICK, WriteRules};
+use timberline_replica::{Now, SendCapacity, TICK, WriteOptions};
 use timberline_state::metadata::control::{self, Action, SoftState};
 use timberline_state::metadata::moves::View;
 use timberline_state::metadata::plan::{self, Bounds, NewTopic};
@@ -29,9 +29,9 @@ const REPLICAS: usize = 3;
 const FAULTS: u64 = 240;
 /// Number of ticks (2 s) within which each partition must have a leader once all brokers are
 /// running.
-const LED_WITHIN: u64 = 80;
+const LEADER_WITHIN_TICKS: u64 = 80;
 /// Number of ticks within which all replicas must be back in sync.
-const WHOLE_WITHIN: u64 = 4_000;
+const IN_SYNC_WITHIN_TICKS: u64 = 4_000;
 /// Ticks between reconciliation passes of leaders and the controller.
 const RECONCILE_TICKS: u64 = 4;
 /// The read size for the final check, in bytes.
@@ -103,11 +103,11 @@ pub(super) struct History {
     /// Whether fault injection and writes have stopped.
     calm: bool,
     pub(super) stats: Stats,
-    speaks: bool,
+    verbose: bool,
 }
 
 impl History {
-    pub(super) fn new(seed: u64, planted: Option<Bug>, verbose: bool) -> History {
+    pub(super) fn new(seed: u64, injected_bug: Option<Bug>, verbose: bool) -> History {
         let mut rng = Rng::new(seed);
         let count = rng.pick(&[5, 5, 6, 7]);
         let disk = |id: i32| FaultDisk::new(seed.wrapping_mul(43) + id as u64);
@@ -117,7 +117,7 @@ impl History {
             epoch: Instant::now(),
             decided: Decided::new(count),
             brokers: (0..count)
-                .map(|id| Broker::new(id, disk(id), planted))
+                .map(|id| Broker::new(id, disk(id), injected_bug))
                 .collect(),
             network: BTreeMap::new(),
             sent: 0,
@@ -127,13 +127,13 @@ impl History {
             homes: BTreeMap::new(),
             calm: true,
             stats: Stats::default(),
-            speaks: verbose,
+            verbose,
         }
     }
 
-    fn note(&self, what: impl FnOnce() -> String) {
-        if self.speaks {
-            eprintln!("{:6}  {}", self.now, what());
+    fn note(&self, description: impl FnOnce() -> String) {
+        if self.verbose {
+            eprintln!("{:6}  {}", self.now, description());
         }
     }
 
@@ -243,7 +243,7 @@ impl History {
         for other in &mut self.brokers {
             if let Some(running) = &mut other.running {
                 match self.rng.chance(50) {
-                    true => running.shard.lost(at as i32),
+                    true => running.shard.broker_lost(at as i32),
                     false => running.shard.unreachable(at as i32),
                 }
             }
@@ -259,8 +259,8 @@ impl History {
         let put_back = !broker.old_disks.is_empty() && self.rng.chance(40);
         let next = match put_back {
             true => {
-                let which = self.rng.below(broker.old_disks.len() as u64) as usize;
-                broker.old_disks.swap_remove(which)
+                let index = self.rng.below(broker.old_disks.len() as u64) as usize;
+                broker.old_disks.swap_remove(index)
             }
             false => FaultDisk::new(seed),
         };
@@ -285,18 +285,18 @@ impl History {
             let at = self.rng.below(brokers.len() as u64) as usize;
             brokers.remove(at);
         }
-        let wish = plan::MovePartition {
+        let request = plan::MovePartition {
             topic,
             partition: self.rng.below(PARTITIONS as u64) as i32,
             brokers: &brokers,
             operation: Uuid::from_u128(u128::from(self.rng.next()) | 1),
             now_ms: self.time().ms,
         };
-        if let Ok(command) = plan::move_partition(&table, &wish) {
+        if let Ok(command) = plan::move_partition(&table, &request) {
             self.note(|| {
                 format!(
                     "partition {} of {} moves to {brokers:?}",
-                    wish.partition, topic.name
+                    request.partition, topic.name
                 )
             });
             self.stats.moves += 1;
@@ -326,7 +326,7 @@ impl History {
         {
             if let Some(running) = &mut other.running {
                 running.shard.unreachable(at as i32);
-                running.shard.returned(at as i32);
+                running.shard.broker_reconnected(at as i32);
             }
         }
         self.serve(at)
@@ -397,14 +397,17 @@ impl History {
         let Some(running) = &mut self.brokers[at].running else {
             return Ok(());
         };
-        running.outside.is_current &= has_majority;
+        running.host.is_current &= has_majority;
         if registered && hears {
             self.decided.replicate_to(&running.log, count)?;
         }
-        ensure!(running.follower.follow(), "b{at} can't follow the metadata");
+        ensure!(
+            running.follower.apply_committed(),
+            "b{at} can't follow the metadata"
+        );
         if registered && confirms && running.follower.applied() == self.decided.last() {
             running.follower.confirm();
-            (running.outside.may_vote, running.outside.is_current) = (true, true);
+            (running.host.may_vote, running.host.is_current) = (true, true);
         }
         self.serve(at)
     }
@@ -422,7 +425,7 @@ impl History {
             }
         }
         let now = self.time();
-        let mut beats = Vec::new();
+        let mut heartbeats = Vec::new();
         for (at, inbox) in inboxes.into_iter().enumerate() {
             if !self.brokers[at].is_awake(self.now) {
                 continue;
@@ -435,23 +438,23 @@ impl History {
             if syncs {
                 running.sync()?;
             }
-            ensure!(!running.outside.offered, "b{at}: a snapshot of a short log");
+            ensure!(!running.host.offered, "b{at}: a snapshot of a short log");
             if running.shard.take_heartbeat() {
-                beats.push(at);
+                heartbeats.push(at);
             }
-            let room = SendCapacity {
+            let capacity = SendCapacity {
                 bytes: usize::MAX,
                 priority: 0,
             };
             let mut entries = Vec::new();
-            for to in running.shard.lacking() {
+            for to in running.shard.brokers_with_backlog() {
                 entries.push((
                     to,
-                    running.shard.take_entries(to, room, &mut running.outside),
+                    running.shard.take_entries(to, capacity, &mut running.host),
                 ));
             }
             let messages = running.shard.take_messages();
-            let acked = std::mem::take(&mut running.outside.acked);
+            let acked = std::mem::take(&mut running.host.acked);
             let acked = acked.into_iter().filter_map(|(replica, number, offset)| {
                 Some((number, (*running.parts.get(&replica)?, offset)))
             });
@@ -472,7 +475,7 @@ impl History {
                 }
             }
         }
-        for from in beats {
+        for from in heartbeats {
             for (to, broker) in self.brokers.iter_mut().enumerate() {
                 let hears = from != to && broker.is_awake(self.now);
                 if let Some(running) = broker.running.as_mut().filter(|_| hears) {
@@ -496,24 +499,28 @@ impl History {
             else {
                 continue;
             };
-            for (&replica, &place) in &running.parts {
-                let lead = running
-                    .outside
+            for (&replica, &key) in &running.parts {
+                let leadership = running
+                    .host
                     .leads
                     .get(&replica)
                     .copied()
                     .unwrap_or_default();
-                let is_reached = running.follower.hosted(place.0, place.1) == Some(replica);
-                let before = leaders.get(&place).map_or(0, |leader| leader.term);
-                if lead.is_local && lead.committed_in_term && is_reached && lead.term > before {
-                    let in_sync = running.outside.in_sync.get(&replica);
+                let is_reached = running.follower.hosted(key.0, key.1) == Some(replica);
+                let before = leaders.get(&key).map_or(0, |leader| leader.term);
+                if leadership.is_local
+                    && leadership.committed_in_term
+                    && is_reached
+                    && leadership.term > before
+                {
+                    let in_sync = running.host.in_sync.get(&replica);
                     let leader = Leader {
                         broker: at,
                         replica,
-                        term: lead.term,
+                        term: leadership.term,
                         in_sync: in_sync.cloned().unwrap_or_default(),
                     };
-                    leaders.insert(place, leader);
+                    leaders.insert(key, leader);
                 }
             }
         }
@@ -538,13 +545,13 @@ impl History {
             };
             match next_step(&view, leader.replica.0, partition) {
                 Step::Wait => {}
-                Step::HandOver(broker) => {
-                    let (shard, outside) = (&mut running.shard, &mut running.outside);
+                Step::TransferLeadership(broker) => {
+                    let (shard, outside) = (&mut running.shard, &mut running.host);
                     let _ = shard.transfer(leader.replica, Some(broker), outside);
                 }
                 Step::Change(changes) => {
                     self.stats.changes += 1;
-                    let (shard, outside) = (&mut running.shard, &mut running.outside);
+                    let (shard, outside) = (&mut running.shard, &mut running.host);
                     let _ =
                         shard.change_members(leader.replica, partition.revision, changes, outside);
                 }
@@ -586,7 +593,7 @@ impl History {
         let leaders = self.leaders();
         let led_by = leaders.iter();
         let led_by: HashMap<PartitionKey, i32> = led_by
-            .map(|(place, leader)| (*place, leader.broker as i32))
+            .map(|(key, leader)| (*key, leader.broker as i32))
             .collect();
         let in_sync = |topic: Uuid, number: i32| {
             let leader = leaders.get(&(topic, number));
@@ -614,7 +621,7 @@ impl History {
         for one in control::transfers(&table, &soft) {
             let leader = &leaders[&(one.topic, one.partition)];
             if let Some(running) = &mut self.brokers[leader.broker].running {
-                let (shard, outside) = (&mut running.shard, &mut running.outside);
+                let (shard, outside) = (&mut running.shard, &mut running.host);
                 let _ = shard.transfer(leader.replica, Some(one.to), outside);
             }
         }
@@ -633,9 +640,9 @@ impl History {
             appended.map_err(|error| error.to_string())?;
             let batch = builder.build(None).map_err(|error| error.to_string())?;
             if let Some(running) = &mut self.brokers[leader.broker].running {
-                let (shard, outside) = (&mut running.shard, &mut running.outside);
-                let rules = WriteRules::default();
-                let _ = shard.write(leader.replica, batch, rules, self.records, outside);
+                let (shard, outside) = (&mut running.shard, &mut running.host);
+                let options = WriteOptions::default();
+                let _ = shard.write(leader.replica, batch, options, self.records, outside);
             }
         }
         Ok(())
@@ -645,42 +652,42 @@ impl History {
 
     /// With all brokers up, waits for leaders and then for all replicas to be in sync.
     fn converge(&mut self) -> Check {
-        let began = self.now;
+        let started = self.now;
         let mut led: BTreeSet<PartitionKey> = BTreeSet::new();
         loop {
             self.step()?;
             let leaders = self.leaders();
             led.extend(leaders.keys());
-            let passed = self.now - began;
+            let passed = self.now - started;
             let all = self.decided.table().partitions();
             let mut silent = all.filter(|(topic, number, _)| !led.contains(&(topic.id, *number)));
             let silent = silent
                 .next()
                 .map(|(topic, number, _)| (topic.name.clone(), number));
             ensure!(
-                passed < LED_WITHIN || silent.is_none(),
+                passed < LEADER_WITHIN_TICKS || silent.is_none(),
                 "nobody who can be reached leads {silent:?} after {passed} ticks: {}",
                 self.describe()
             );
-            let unrest = self.unrest(&leaders);
+            let unrest = self.unconverged(&leaders);
             match unrest {
                 None => break,
-                Some(why) => ensure!(
-                    passed < WHOLE_WITHIN,
-                    "{why} after {passed} ticks: {}",
+                Some(reason) => ensure!(
+                    passed < IN_SYNC_WITHIN_TICKS,
+                    "{reason} after {passed} ticks: {}",
                     self.describe()
                 ),
             }
         }
-        self.note(|| format!("at rest after {} ticks", self.now - began));
+        self.note(|| format!("at rest after {} ticks", self.now - started));
         Ok(())
     }
 
-    fn unrest(&self, leaders: &BTreeMap<PartitionKey, Leader>) -> Option<String> {
+    fn unconverged(&self, leaders: &BTreeMap<PartitionKey, Leader>) -> Option<String> {
         for (topic, number, partition) in self.decided.table().partitions() {
-            let what = format!("partition {number} of {}", topic.name);
+            let description = format!("partition {number} of {}", topic.name);
             if partition.reassign.is_some() || partition.replicas.iter().any(|one| one.lost) {
-                return Some(format!("{what} is {partition:?}"));
+                return Some(format!("{description} is {partition:?}"));
             }
             let mut wanted: Vec<i32> = partition.replicas.iter().map(|one| one.broker).collect();
             wanted.sort_unstable();
@@ -689,7 +696,7 @@ impl History {
                 .map(|leader| &leader.in_sync);
             if in_sync != Some(&wanted) {
                 return Some(format!(
-                    "{what} is in sync on {in_sync:?}, not on {wanted:?}"
+                    "{description} is in sync on {in_sync:?}, not on {wanted:?}"
                 ));
             }
         }
@@ -702,9 +709,8 @@ impl History {
         self.brokers.iter().find_map(|broker| {
             let running = broker.running.as_ref()?;
             let mut parts = running.parts.iter();
-            let (replica, (topic, number)) = parts.find(|&(replica, place)| {
-                running.follower.hosted(place.0, place.1) != Some(*replica)
-            })?;
+            let (replica, (topic, number)) = parts
+                .find(|&(replica, key)| running.follower.hosted(key.0, key.1) != Some(*replica))?;
             Some(format!(
                 "b{}: {replica} of partition {number} of {topic} takes part unreached",
                 broker.id
@@ -751,7 +757,7 @@ impl History {
 
     fn check_records(&mut self) -> Check {
         let mut read: BTreeMap<u64, (PartitionKey, i64)> = BTreeMap::new();
-        for (place, leader) in self.leaders() {
+        for (key, leader) in self.leaders() {
             let Some(running) = &self.brokers[leader.broker].running else {
                 continue;
             };
@@ -774,7 +780,7 @@ impl History {
                         .and_then(|value| Some(u64::from_le_bytes(value[..].try_into().ok()?)));
                     read.insert(
                         number.ok_or_else(|| failed(&"a strange record"))?,
-                        (place, offset),
+                        (key, offset),
                     );
                 }
             }

@@ -42,7 +42,7 @@ impl Host for SimHost {
         None
     }
 
-    fn is_read_here(&self, _: &ReplicaId) -> bool {
+    fn serves_reads(&self, _: &ReplicaId) -> bool {
         false
     }
 
@@ -54,8 +54,8 @@ impl Host for SimHost {
 
     fn advanced(&mut self, _: &ReplicaId, _: u64) {}
 
-    fn set_leadership(&mut self, replica: &ReplicaId, lead: LeaderState) {
-        self.leads.insert(*replica, lead);
+    fn set_leadership(&mut self, replica: &ReplicaId, leadership: LeaderState) {
+        self.leads.insert(*replica, leadership);
     }
 
     fn set_in_sync(&mut self, replica: &ReplicaId, brokers: Vec<i32>) -> bool {

@@ -32,8 +32,8 @@ const SEEDS: u64 = 40;
 const INJECTED_BUG_SEEDS: u64 = 40;
 
 /// Runs one seed. Returns its statistics and its failure, if any.
-fn run(seed: u64, planted: Option<Bug>, verbose: bool) -> (Stats, Option<String>) {
-    let mut history = History::new(seed, planted, verbose);
+fn run(seed: u64, injected_bug: Option<Bug>, verbose: bool) -> (Stats, Option<String>) {
+    let mut history = History::new(seed, injected_bug, verbose);
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| history.run()));
     let failure = match ended {
         Ok(outcome) => outcome.err(),
@@ -70,7 +70,7 @@ fn seeds() {
                     let (stats, failure) = run(seed, None, false);
                     let mut met = met.lock().unwrap_or_else(PoisonError::into_inner);
                     met.0.add(&stats);
-                    met.1.extend(failure.map(|why| (seed, why)));
+                    met.1.extend(failure.map(|reason| (seed, reason)));
                 }
             });
         }
@@ -86,7 +86,7 @@ fn injected_bugs_are_detected() {
     for bug in [Bug::MakeUnconfirmed, Bug::KeepLost] {
         let mut found =
             (0..INJECTED_BUG_SEEDS).filter_map(|seed| Some((seed, run(seed, Some(bug), false).1?)));
-        let (seed, how) = found.next().unwrap_or_else(|| panic!("{bug:?} is missed"));
-        eprintln!("  {bug:?}: seed {seed}: {how:.160}");
+        let (seed, failure) = found.next().unwrap_or_else(|| panic!("{bug:?} is missed"));
+        eprintln!("  {bug:?}: seed {seed}: {failure:.160}");
     }
 }

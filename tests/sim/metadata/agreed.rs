@@ -57,9 +57,9 @@ impl Agreed {
             node: broker as u64 + 1,
             broker,
         });
-        let founding = ConfigEntry::bootstrap(members.collect()).encode();
+        let bootstrap = ConfigEntry::bootstrap(members.collect()).encode();
         let mut agreed = Agreed {
-            entries: vec![(EntryKind::Config, founding)],
+            entries: vec![(EntryKind::Config, bootstrap)],
             tables: vec![Arc::default(), Arc::default()],
             records: BTreeMap::new(),
             brokers,
@@ -74,20 +74,20 @@ impl Agreed {
                 peer: format!("b{broker}:2"),
                 http: format!("b{broker}:3"),
                 version: "1".to_owned(),
-                features: (1, plan::CUT_LEVEL),
+                features: (1, plan::METADATA_TRIM_LEVEL),
                 boot: None,
                 kafka: None,
             };
             let registered = plan::register_broker(agreed.table(), &registration, false);
             agreed.decide(registered.expect("a first registration"));
         }
-        let raised = plan::raise_feature_level(agreed.table(), plan::CUT_LEVEL);
+        let raised = plan::raise_feature_level(agreed.table(), plan::METADATA_TRIM_LEVEL);
         agreed.decide(raised.expect("all can follow"));
         agreed
     }
 
     /// Records that a broker has permanently deleted replicas.
-    pub(super) fn bury(&mut self, replicas: &[u64]) -> bool {
+    pub(super) fn remove_tombstones(&mut self, replicas: &[u64]) -> bool {
         let planned = plan::remove_tombstones(self.table(), replicas);
         planned.map(|command| self.decide(command)).is_some()
     }
@@ -113,15 +113,15 @@ impl Agreed {
         // A rejected command has no effect, as on a real broker.
         let _ = table.apply(self.last(), &command);
         for (topic, number, partition) in table.partitions() {
-            let place = (topic.id, number);
-            self.records.entry(place).or_insert_with(|| {
-                let founders = partition.replicas.iter().map(|one| Member {
-                    node: one.id,
-                    broker: one.broker,
+            let key = (topic.id, number);
+            self.records.entry(key).or_insert_with(|| {
+                let initial_members = partition.replicas.iter().map(|replica| Member {
+                    node: replica.id,
+                    broker: replica.broker,
                 });
-                let founding = ConfigEntry::bootstrap(founders.collect()).encode();
+                let bootstrap = ConfigEntry::bootstrap(initial_members.collect()).encode();
                 Records {
-                    bootstrap_entry: (founding, topic.created_at_ms),
+                    bootstrap_entry: (bootstrap, topic.created_at_ms),
                     batches: Vec::new(),
                 }
             });
@@ -189,7 +189,11 @@ impl Agreed {
         let partition = &topic.partitions[number as usize];
         let now_ms = self.last() as i64;
         if partition.reassign.is_some() {
-            let voters: Vec<u64> = partition.target().iter().map(|one| one.id).collect();
+            let voters: Vec<u64> = partition
+                .target()
+                .iter()
+                .map(|replica| replica.id)
+                .collect();
             let ended = match rng.chance(80) {
                 true => {
                     let revision = partition.revision;
@@ -204,14 +208,14 @@ impl Agreed {
             let at = rng.below(brokers.len() as u64) as usize;
             brokers.remove(at);
         }
-        let wish = plan::MovePartition {
+        let request = plan::MovePartition {
             topic,
             partition: number,
             brokers: &brokers,
             operation: Uuid::from_u128(u128::from(rng.next()) | 1),
             now_ms,
         };
-        self.planned(plan::move_partition(table, &wish))
+        self.planned(plan::move_partition(table, &request))
     }
 
     fn planned<E>(&mut self, command: Result<Command, E>) -> bool {
@@ -220,18 +224,18 @@ impl Agreed {
 
     /// Writes a batch to a random partition.
     pub(super) fn write(&mut self, rng: &mut Rng) {
-        let places: Vec<PartitionKey> = {
+        let keys: Vec<PartitionKey> = {
             let partitions = self.table().partitions();
-            let mut places: Vec<_> = partitions
+            let mut keys: Vec<_> = partitions
                 .map(|(topic, number, _)| (topic.id, number))
                 .collect();
-            places.sort_unstable();
-            places
+            keys.sort_unstable();
+            keys
         };
-        if places.is_empty() {
+        if keys.is_empty() {
             return;
         }
-        let place = rng.pick(&places);
+        let key = rng.pick(&keys);
         let len = rng.within(10, 2_000) as usize;
         let mut builder = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
         let value = rng.bytes(len);
@@ -239,7 +243,7 @@ impl Agreed {
             .append(1, None, Some(&value), &[])
             .expect("a small record fits an empty batch");
         let batch = builder.build(None).expect("it holds a record");
-        if let Some(records) = self.records.get_mut(&place) {
+        if let Some(records) = self.records.get_mut(&key) {
             records.batches.push(batch);
         }
     }

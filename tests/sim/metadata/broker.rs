@@ -51,14 +51,14 @@ fn options(id: i32) -> StoreOptions {
 }
 
 impl Broker {
-    pub(super) fn new(id: i32, seed: u64, planted: Option<Bug>) -> Broker {
+    pub(super) fn new(id: i32, seed: u64, injected_bug: Option<Bug>) -> Broker {
         Broker {
             id,
             disk: FaultDisk::new(seed.wrapping_mul(37) + id as u64),
             running: None,
             damaged: false,
             durable: BTreeMap::new(),
-            injected_bug: planted,
+            injected_bug,
         }
     }
 
@@ -139,12 +139,12 @@ impl Broker {
             return;
         };
         loop {
-            let asked = running.follower.take_requests();
-            if asked.is_empty() {
+            let requests = running.follower.take_requests();
+            if requests.is_empty() {
                 return;
             }
-            for asked in asked {
-                match asked {
+            for requests in requests {
+                match requests {
                     ShardRequest::Adopt(replica, group) => {
                         drop(running.parts.insert(replica, group))
                     }
@@ -178,12 +178,12 @@ impl Broker {
     }
 
     /// Trims the metadata log up to a snapshot. Returns whether segments were deleted.
-    pub(super) fn cut(&self) -> Check<bool> {
+    pub(super) fn trim_metadata(&self) -> Check<bool> {
         let Some(running) = &self.running else {
             return Ok(false);
         };
         let first = running.log.first_stored_index();
-        running.follower.cut();
+        running.follower.trim();
         for _ in 0..2 {
             let done = running.store.checkpoint_now(false);
             done.map_err(|error| format!("b{}: a checkpoint: {error}", self.id))?;
@@ -201,8 +201,8 @@ impl Broker {
             if log.unverified().is_some() || log.broken().is_some() {
                 continue;
             }
-            let place = (log.spec().topic, log.spec().partition as i32);
-            let records = agreed.records.get(&place);
+            let key = (log.spec().topic, log.spec().partition as i32);
+            let records = agreed.records.get(&key);
             // A deleted partition has no leader.
             let Some(records) = records.filter(|_| self.is_wanted(agreed, log.spec().replica))
             else {
@@ -210,8 +210,8 @@ impl Broker {
             };
             let failed = |error| format!("b{}: {}: {error}", self.id, log.spec().replica);
             if log.last_index() == 0 {
-                let (founding, at) = records.bootstrap_entry.clone();
-                log.append(1, EntryKind::Config, founding, at)
+                let (bootstrap, at) = records.bootstrap_entry.clone();
+                log.append(1, EntryKind::Config, bootstrap, at)
                     .map_err(failed)?;
             }
             while let Some(batch) = records.batches.get(log.last_index() as usize - 1) {
@@ -237,7 +237,7 @@ impl Broker {
 
     /// Whether a log may need repair. Repaired data becomes unverified again if the broker restarts
     /// before a checkpoint.
-    pub(super) fn lacks_something(&self) -> bool {
+    pub(super) fn may_need_repair(&self) -> bool {
         let logs = self.running.iter().flat_map(|running| running.store.logs());
         self.damaged || logs.into_iter().any(|log| log.unverified().is_some())
     }
@@ -275,7 +275,7 @@ impl Broker {
     }
 
     /// Describes how the broker differs from the committed state.
-    pub(super) fn unrest(&self, agreed: &Agreed) -> Option<String> {
+    pub(super) fn unconverged(&self, agreed: &Agreed) -> Option<String> {
         let running = self.running.as_ref()?;
         if running.follower.applied() < agreed.last() {
             let log = &running.log;

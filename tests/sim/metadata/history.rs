@@ -17,7 +17,7 @@ const BROKERS: i32 = 4;
 /// Number of steps in the fault phase.
 const STEPS: u64 = 600;
 /// Maximum number of passes for the brokers to converge after faults stop.
-const ROUNDS_MAX: usize = 20;
+const PASSES_MAX: usize = 20;
 
 /// Event counts.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,7 +35,7 @@ pub(super) struct Stats {
     /// Number of metadata logs copied from another broker.
     shipped: u64,
     /// How often the tombstones of deleted replicas were removed.
-    buried: u64,
+    tombstones_removed: u64,
 }
 
 impl Stats {
@@ -49,7 +49,7 @@ impl Stats {
         self.repaired += other.repaired;
         self.cut += other.cut;
         self.shipped += other.shipped;
-        self.buried += other.buried;
+        self.tombstones_removed += other.tombstones_removed;
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -63,7 +63,7 @@ impl Stats {
             self.repaired,
             self.cut,
             self.shipped,
-            self.buried,
+            self.tombstones_removed,
         ];
         all.iter().all(|met| *met > 0)
     }
@@ -74,25 +74,25 @@ pub(super) struct History {
     agreed: Agreed,
     brokers: Vec<Broker>,
     pub(super) stats: Stats,
-    speaks: bool,
+    verbose: bool,
 }
 
 impl History {
-    pub(super) fn new(seed: u64, planted: Option<Bug>, verbose: bool) -> History {
+    pub(super) fn new(seed: u64, injected_bug: Option<Bug>, verbose: bool) -> History {
         History {
             rng: Rng::new(seed),
             agreed: Agreed::new(BROKERS),
             brokers: (0..BROKERS)
-                .map(|id| Broker::new(id, seed, planted))
+                .map(|id| Broker::new(id, seed, injected_bug))
                 .collect(),
             stats: Stats::default(),
-            speaks: verbose,
+            verbose,
         }
     }
 
-    fn note(&self, what: impl FnOnce() -> String) {
-        if self.speaks {
-            eprintln!("{}", what());
+    fn note(&self, message: impl FnOnce() -> String) {
+        if self.verbose {
+            eprintln!("{}", message());
         }
     }
 
@@ -121,9 +121,9 @@ impl History {
                 6 => self.confirm(at),
                 7 => self.repair(at)?,
                 8 => self.restart(at)?,
-                9 => self.stats.cut += u64::from(self.brokers[at].cut()?),
+                9 => self.stats.cut += u64::from(self.brokers[at].trim_metadata()?),
                 10 => drop(self.ship(at)?),
-                _ => self.bury(at),
+                _ => self.report_deleted(at),
             }
             self.brokers[at].check(&self.agreed)?;
         }
@@ -132,9 +132,9 @@ impl History {
 
     fn start(&mut self, at: usize) -> Check {
         self.brokers[at].start(&self.agreed)?;
-        let behind = self.agreed.last() - self.applied(at);
-        self.stats.old_views += u64::from(behind > 0);
-        self.note(|| format!("b{at} starts, {behind} entries behind"));
+        let lag = self.agreed.last() - self.applied(at);
+        self.stats.old_views += u64::from(lag > 0);
+        self.note(|| format!("b{at} starts, {lag} entries behind"));
         self.follow(at)
     }
 
@@ -146,7 +146,7 @@ impl History {
     fn follow(&mut self, at: usize) -> Check {
         let broker = &mut self.brokers[at];
         if let Some(running) = &mut broker.running {
-            running.is_followed = running.follower.follow();
+            running.is_followed = running.follower.apply_committed();
             self.stats.held_up += u64::from(!running.is_followed);
             ensure!(
                 running.is_followed || broker.damaged,
@@ -166,7 +166,7 @@ impl History {
 
     fn try_again(&mut self, at: usize) -> Check {
         if let Some(running) = &mut self.brokers[at].running {
-            running.follower.try_again();
+            running.follower.retry_pending();
         }
         self.follow(at)
     }
@@ -205,10 +205,10 @@ impl History {
     }
 
     /// Has a broker report the replicas that it has permanently deleted.
-    fn bury(&mut self, at: usize) {
+    fn report_deleted(&mut self, at: usize) {
         let running = self.brokers[at].running.as_ref();
-        let buried = running.map_or_else(Vec::new, |running| running.follower.buried());
-        self.stats.buried += u64::from(self.agreed.bury(&buried));
+        let buried = running.map_or_else(Vec::new, |running| running.follower.deleted_replicas());
+        self.stats.tombstones_removed += u64::from(self.agreed.remove_tombstones(&buried));
     }
 
     /// Crashes and restarts a broker, possibly damaging its disk in between.
@@ -258,7 +258,7 @@ impl History {
     }
 
     fn repair(&mut self, at: usize) -> Check {
-        if !self.brokers[at].lacks_something() {
+        if !self.brokers[at].may_need_repair() {
             return Ok(());
         }
         // Ensure that another broker is up to date and has the missing data.
@@ -277,10 +277,10 @@ impl History {
         };
         let (mut all_whole, mut cut_off) = (true, false);
         for log in running.store.logs() {
-            let place = (log.spec().topic, log.spec().partition as i32);
+            let key = (log.spec().topic, log.spec().partition as i32);
             let all = match *log.spec() == metadata_log() {
                 true => self.agreed.last(),
-                false => self.agreed.records[&place].batches.len() as u64 + 1,
+                false => self.agreed.records[&key].batches.len() as u64 + 1,
             };
             let Some(source) = whole(&others, &log, all) else {
                 all_whole = false;
@@ -302,7 +302,7 @@ impl History {
     }
 
     fn converge(&mut self) -> Check {
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..PASSES_MAX {
             for at in 0..self.brokers.len() {
                 self.brokers[at].receive_metadata(&self.agreed, u64::MAX >> 1)?;
                 self.try_again(at)?;
@@ -310,18 +310,18 @@ impl History {
                 self.repair(at)?;
                 self.confirm(at);
             }
-            if self.unrest().is_none() {
+            if self.unconverged().is_none() {
                 return Ok(());
             }
         }
-        Err(self.unrest().unwrap_or_default())
+        Err(self.unconverged().unwrap_or_default())
     }
 
-    fn unrest(&self) -> Option<String> {
+    fn unconverged(&self) -> Option<String> {
         let mut brokers = self.brokers.iter();
         brokers.find_map(|broker| {
-            let why = broker.unrest(&self.agreed)?;
-            Some(format!("b{} does not come to rest: it {why}", broker.id))
+            let reason = broker.unconverged(&self.agreed)?;
+            Some(format!("b{} does not come to rest: it {reason}", broker.id))
         })
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn repair(store: &Store, log: &Arc<Log>, from: &Arc<Log>) -> Check<Op
             }
         }
         settle(store)?;
-        log.refilled();
+        log.finish_refill();
     }
     for file in log.file_ids() {
         for mut gap in log.check_file(file, |_| {}).map_err(failed)? {

@@ -25,9 +25,9 @@ const COORDINATOR_TIMEOUT_MS: u64 = 1_300;
 const RECORDS: u64 = 4;
 /// One-in-N odds that a client abandons pending batches, crashes mid-transaction, or takes over
 /// another client's transactional ID.
-const GIVES_UP: u64 = 150;
-const DIES: u64 = 500;
-const COMES_TOO: u64 = 150;
+const ABANDON_ODDS: u64 = 150;
+const CRASH_ODDS: u64 = 500;
+const TAKEOVER_ODDS: u64 = 150;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -40,7 +40,7 @@ enum Phase {
 }
 
 #[derive(Debug)]
-struct Unanswered {
+struct PendingBatch {
     group: usize,
     value: u64,
     batch: Batch,
@@ -62,7 +62,7 @@ pub(super) struct Client {
     /// The index of the open transaction in the list of recorded transactions.
     transaction: usize,
     sequences: BTreeMap<usize, i32>,
-    batches: Vec<Unanswered>,
+    batches: Vec<PendingBatch>,
 }
 
 impl Client {
@@ -87,7 +87,7 @@ impl Client {
     }
 
     /// Whether it is time to send or retry the request.
-    fn asks(&mut self, now: u64) -> bool {
+    fn should_send(&mut self, now: u64) -> bool {
         let is_due = self
             .requested_at
             .is_none_or(|at| at + COORDINATOR_TIMEOUT_MS < now);
@@ -118,11 +118,11 @@ impl World {
         let (producer, is_old) = (client.producer, client.is_old);
         let phase = client.phase;
         match phase {
-            Phase::New if at >= IDS && transactions.rng.below(COMES_TOO) > 0 => {}
-            Phase::New if !calm && client.asks(now) => {
+            Phase::New if at >= IDS && transactions.rng.below(TAKEOVER_ODDS) > 0 => {}
+            Phase::New if !calm && client.should_send(now) => {
                 let timeout_ms = transactions.rng.pick(&[1_000, 3_000, 8_000]);
                 let caller = Caller::Client(at, client.call);
-                self.travel(true, || {
+                self.transmit(true, || {
                     let input = Input::Init {
                         call: 0,
                         name: Arc::clone(&name),
@@ -130,7 +130,7 @@ impl World {
                         returning: None,
                         is_admitted: false,
                     };
-                    Step::Ask(caller, input)
+                    Step::Request(caller, input)
                 });
             }
             Phase::Idle if !calm => {
@@ -155,20 +155,20 @@ impl World {
                 self.send_batches(at);
             }
             Phase::Open => self.write_or_end(at),
-            Phase::Ending(commits) if client.asks(now) => {
+            Phase::Ending(commits) if client.should_send(now) => {
                 let caller = Caller::Client(at, client.call);
-                self.travel(!is_old, || {
+                self.transmit(!is_old, || {
                     let input = Input::End {
                         call: 0,
                         name: Arc::clone(&name),
                         producer,
                         commits,
-                        raises: !is_old,
+                        bumps_epoch: !is_old,
                         // One old-protocol client and one new-protocol client do not wait for
                         // transaction markers.
                         waits: !matches!(at, 2 | 3),
                     };
-                    Step::Ask(caller, input)
+                    Step::Request(caller, input)
                 });
                 // A client may crash, leaving its transaction open until it times out or the next
                 // producer instance aborts it.
@@ -199,13 +199,13 @@ impl World {
             }
             // Abandon the transaction with batches in flight. An old-protocol client cannot do
             // this, because it would not know the next sequence number.
-            (true, false) if transactions.rng.below(GIVES_UP) == 0 => {
+            (true, false) if transactions.rng.below(ABANDON_ODDS) == 0 => {
                 client.go_to(match client.is_old {
                     true => Phase::New,
                     false => Phase::Ending(false),
                 });
             }
-            (false, _) if transactions.rng.below(DIES) == 0 => client.go_to(Phase::New),
+            (false, _) if transactions.rng.below(CRASH_ODDS) == 0 => client.go_to(Phase::New),
             (false, _) => self.add_record(at),
             _ => {}
         }
@@ -222,23 +222,23 @@ impl World {
         // Use few partitions per transaction, to reduce the chance that one of them has no leader.
         let first = client.transaction as u64;
         let group = ((first + transactions.rng.below(2)) % groups) as usize;
-        if client.batches.iter().any(|one| one.group == group) {
+        if client.batches.iter().any(|pending| pending.group == group) {
             return;
         }
         if client.is_old && !client.added.contains(&group) {
-            if client.asks(now) {
+            if client.should_send(now) {
                 client.adding = group;
                 let (caller, producer) = (Caller::Client(at, client.call), client.producer);
                 let name = Arc::clone(&client.name);
                 let (topic, partition) = self.groups[group].spec;
-                self.travel(false, || {
+                self.transmit(false, || {
                     let input = Input::Add {
                         call: 0,
                         name: Arc::clone(&name),
                         producer,
-                        parts: vec![Participant::Records(topic, partition as i32)],
+                        participants: vec![Participant::Records(topic, partition as i32)],
                     };
-                    Step::Ask(caller, input)
+                    Step::Request(caller, input)
                 });
             }
             return;
@@ -260,7 +260,7 @@ impl World {
         let batch = builder.build(Some(stamp)).expect("it holds a record");
         let noted = &mut transactions.history.transactions[client.transaction];
         noted.records.push((group as u32, value));
-        client.batches.push(Unanswered {
+        client.batches.push(PendingBatch {
             group,
             value,
             batch,
@@ -273,9 +273,12 @@ impl World {
         let client = &mut self.transactions.clients[at];
         let name = Arc::clone(&client.name);
         let mut due = Vec::new();
-        for one in &mut client.batches {
-            if one.sent.is_none_or(|sent| sent + PRODUCE_TIMEOUT_MS < now) {
-                due.push((one.group, one.value, one.batch.clone()));
+        for pending in &mut client.batches {
+            if pending
+                .sent
+                .is_none_or(|sent| sent + PRODUCE_TIMEOUT_MS < now)
+            {
+                due.push((pending.group, pending.value, pending.batch.clone()));
             }
         }
         for (group, value, batch) in due {
@@ -289,14 +292,14 @@ impl World {
                 value,
                 batch,
                 broker,
-                life: self.brokers[broker].life,
+                incarnation: self.brokers[broker].incarnation,
                 node,
             };
             let mut batches = self.transactions.clients[at].batches.iter_mut();
-            if let Some(one) = batches.find(|one| one.value == value) {
-                one.sent = Some(now);
+            if let Some(pending) = batches.find(|pending| pending.value == value) {
+                pending.sent = Some(now);
             }
-            self.travel(true, || Step::Batch(sent.clone()));
+            self.transmit(true, || Step::Batch(sent.clone()));
         }
     }
 
@@ -309,11 +312,11 @@ impl World {
     ) {
         let batches = &mut self.transactions.clients[at].batches;
         match is_written {
-            true => batches.retain(|one| one.value != value),
+            true => batches.retain(|pending| pending.value != value),
             false => {
                 let mut batches = batches.iter_mut();
-                if let Some(one) = batches.find(|one| one.value == value) {
-                    one.sent = None;
+                if let Some(pending) = batches.find(|pending| pending.value == value) {
+                    pending.sent = None;
                 }
             }
         }
@@ -322,7 +325,10 @@ impl World {
     /// Handles a permanently rejected batch, which ends its transaction.
     pub(super) fn transaction_is_over(&mut self, sent: &Sent) {
         let client = &mut self.transactions.clients[sent.client];
-        let is_open = client.batches.iter().any(|one| one.value == sent.value);
+        let is_open = client
+            .batches
+            .iter()
+            .any(|pending| pending.value == sent.value);
         if client.phase == Phase::Open && is_open {
             client.go_to(Phase::New);
         }
@@ -333,14 +339,14 @@ impl World {
         &mut self,
         at: usize,
         call: u64,
-        answer: TransactionResponse,
+        response: TransactionResponse,
     ) -> Check {
         let transactions = &mut self.transactions;
         let client = &mut transactions.clients[at];
         if client.call != call || client.requested_at.is_none() {
             return Ok(());
         }
-        match (client.phase, answer) {
+        match (client.phase, response) {
             (Phase::New, TransactionResponse::Producer(producer)) => {
                 client.producer = producer;
                 client.sequences.clear();
@@ -350,8 +356,8 @@ impl World {
                 client.added.insert(client.adding);
                 client.requested_at = None;
             }
-            (Phase::Open, TransactionResponse::Refused(why))
-                if why != TransactionRejection::Concurrent =>
+            (Phase::Open, TransactionResponse::Rejected(rejection))
+                if rejection != TransactionRejection::Concurrent =>
             {
                 client.go_to(Phase::New);
             }
@@ -367,22 +373,22 @@ impl World {
             }
             (
                 _,
-                TransactionResponse::Refused(
+                TransactionResponse::Rejected(
                     TransactionRejection::Concurrent | TransactionRejection::NoIds,
                 ),
             ) => client.requested_at = None,
-            (Phase::Ending(commits), TransactionResponse::Refused(why)) => {
+            (Phase::Ending(commits), TransactionResponse::Rejected(rejection)) => {
                 // Another producer may have started after a commit whose response was lost.
                 if commits
-                    && why != TransactionRejection::Fenced
-                    && why != TransactionRejection::OtherProducer
+                    && rejection != TransactionRejection::Fenced
+                    && rejection != TransactionRejection::OtherProducer
                 {
                     let noted = &mut transactions.history.transactions[client.transaction];
                     noted.ending = Ending::Aborted;
                 }
                 client.go_to(Phase::New);
             }
-            (phase, answer) => return Err(format!("a client in {phase:?} is told {answer:?}")),
+            (phase, response) => return Err(format!("a client in {phase:?} is told {response:?}")),
         }
         Ok(())
     }

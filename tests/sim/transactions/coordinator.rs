@@ -11,7 +11,7 @@ use timberline_state::transactions::bugs::Bug;
 use timberline_storage::Marker;
 
 use super::leaders::MarkerRequest;
-use super::{Caller, Mistake, Step};
+use super::{Caller, DriverBug, Step};
 use crate::checker::Check;
 use crate::world::{Event, World};
 
@@ -24,11 +24,11 @@ const FIRST_ID: i64 = 1 << 40;
 
 pub(super) struct Coordinator {
     settings: Arc<Settings>,
-    life: u64,
+    incarnation: u64,
     runner: Option<Runner<CoreConfig>>,
     /// The records in the coordinator's log.
     log: Vec<Vec<u8>>,
-    flying: Option<Vec<Vec<u8>>>,
+    in_flight: Option<Vec<Vec<u8>>>,
     callers: BTreeMap<Call, Caller>,
     next_call: Call,
     next_id: i64,
@@ -37,15 +37,15 @@ pub(super) struct Coordinator {
 }
 
 impl Coordinator {
-    pub(super) fn new(planted: Option<Bug>) -> Coordinator {
+    pub(super) fn new(injected_bug: Option<Bug>) -> Coordinator {
         let mut settings = Settings::new(60_000, i64::MAX);
-        settings.bug = planted;
+        settings.bug = injected_bug;
         Coordinator {
             settings: Arc::new(settings),
-            life: 0,
+            incarnation: 0,
             runner: None,
             log: Vec::new(),
-            flying: None,
+            in_flight: None,
             callers: BTreeMap::new(),
             next_call: 0,
             next_id: FIRST_ID,
@@ -54,7 +54,7 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn unrest(&mut self) -> Option<String> {
+    pub(super) fn unconverged(&mut self) -> Option<String> {
         let Some(runner) = &mut self.runner else {
             return Some("the coordinator is down".to_owned());
         };
@@ -73,39 +73,39 @@ impl World {
     }
 
     /// Starts a coordinator by replaying the log.
-    pub(super) fn rise(&mut self) {
+    pub(super) fn start_coordinator(&mut self) {
         let now = self.now_of_coordinator();
         let coordinator = &mut self.transactions.coordinator;
-        let mut rules = CoreConfig::new(Arc::clone(&coordinator.settings));
+        let mut state = CoreConfig::new(Arc::clone(&coordinator.settings));
         for record in &coordinator.log {
             // An injected bug may leave inconsistent records.
-            let _ = rules.replay(record);
+            let _ = state.replay(record);
         }
-        rules.activate(now);
-        coordinator.life += 1;
-        coordinator.runner = Some(Runner::new(rules, 0, 0));
-        let life = coordinator.life;
+        state.activate(now);
+        coordinator.incarnation += 1;
+        coordinator.runner = Some(Runner::new(state, 0, 0));
+        let life = coordinator.incarnation;
         self.after(0, Event::Transactions(Step::Wake(life)));
     }
 
-    pub(super) fn die(&mut self) -> Check {
+    pub(super) fn crash_coordinator(&mut self) -> Check {
         let rng = &mut self.transactions.rng;
         let (next, back) = (rng.within(300, 4_000), rng.within(1, 600));
         let is_written = rng.chance(50);
         if self.calm {
             return Ok(());
         }
-        self.after(next, Event::Transactions(Step::Die));
+        self.after(next, Event::Transactions(Step::Crash));
         let coordinator = &mut self.transactions.coordinator;
         if coordinator.runner.take().is_none() {
             return Ok(());
         }
-        let flying = coordinator.flying.take().filter(|_| is_written);
+        let flying = coordinator.in_flight.take().filter(|_| is_written);
         coordinator.log.extend(flying.into_iter().flatten());
         coordinator.callers.clear();
         coordinator.endings.clear();
-        coordinator.life += 1;
-        self.after(back, Event::Transactions(Step::Rise));
+        coordinator.incarnation += 1;
+        self.after(back, Event::Transactions(Step::Restart));
         Ok(())
     }
 
@@ -128,24 +128,24 @@ impl World {
         if let Input::Ended {
             name,
             number,
-            parts,
+            participants: parts,
         } = &input
         {
             for ending in &mut coordinator.endings {
                 if ending.name == *name && ending.number == *number {
-                    ending.parts.retain(|part| !parts.contains(part));
+                    ending.participants.retain(|part| !parts.contains(part));
                 }
             }
             coordinator
                 .endings
-                .retain(|ending| !ending.parts.is_empty());
+                .retain(|ending| !ending.participants.is_empty());
         }
         runner.input(now, input);
         self.run_coordinator()
     }
 
     pub(super) fn wake(&mut self, life: u64) -> Check {
-        if self.transactions.coordinator.life != life {
+        if self.transactions.coordinator.incarnation != life {
             return Ok(());
         }
         self.after(WAKE_MS, Event::Transactions(Step::Wake(life)));
@@ -160,12 +160,12 @@ impl World {
 
     /// Handles the completed write of the coordinator's batch.
     pub(super) fn written(&mut self, life: u64) -> Check {
-        let is_early = self.has_mistake(Mistake::AnswerEarly);
+        let is_early = self.has_driver_bug(DriverBug::RespondEarly);
         let coordinator = &mut self.transactions.coordinator;
-        if coordinator.life != life {
+        if coordinator.incarnation != life {
             return Ok(());
         }
-        let (Some(batch), Some(runner)) = (coordinator.flying.take(), &mut coordinator.runner)
+        let (Some(batch), Some(runner)) = (coordinator.in_flight.take(), &mut coordinator.runner)
         else {
             return Ok(());
         };
@@ -179,18 +179,18 @@ impl World {
 
     fn run_coordinator(&mut self) -> Check {
         let now = self.now_of_coordinator();
-        let is_early = self.has_mistake(Mistake::AnswerEarly);
+        let is_early = self.has_driver_bug(DriverBug::RespondEarly);
         let coordinator = &mut self.transactions.coordinator;
-        let life = coordinator.life;
+        let life = coordinator.incarnation;
         let Some(runner) = &mut coordinator.runner else {
             return Ok(());
         };
         runner.tick(now);
         let mut takes = None;
-        if coordinator.flying.is_none()
+        if coordinator.in_flight.is_none()
             && let Some(batch) = runner.next_batch()
         {
-            coordinator.flying = Some(batch);
+            coordinator.in_flight = Some(batch);
             if is_early {
                 runner.batch_committed(coordinator.log.len() as i64);
             }
@@ -210,20 +210,20 @@ impl World {
     fn perform(&mut self, effect: Effect) {
         let coordinator = &mut self.transactions.coordinator;
         match effect {
-            Effect::Answer { call, answer } => {
+            Effect::Respond { call, response } => {
                 if let Some(caller) = coordinator.callers.remove(&call) {
-                    self.travel(true, || Step::Response(caller, answer.clone()));
+                    self.transmit(true, || Step::Response(caller, response.clone()));
                 }
             }
             Effect::End(ending) => {
                 coordinator.endings.push(ending);
                 self.send_markers();
             }
-            Effect::WantIds(count) => {
+            Effect::RequestIds(count) => {
                 let from = coordinator.next_id;
                 coordinator.next_id += count as i64;
                 let ids: Vec<i64> = (from..coordinator.next_id).collect();
-                let step = Step::Ask(Caller::Internal, Input::Ids(ids));
+                let step = Step::Request(Caller::Internal, Input::Ids(ids));
                 self.after(5, Event::Transactions(step));
             }
             Effect::Decided { .. } => {}
@@ -233,16 +233,16 @@ impl World {
     /// Sends markers to the leaders of the remaining participants.
     fn send_markers(&mut self) {
         for ending in self.transactions.coordinator.endings.clone() {
-            for part in &ending.parts {
+            for part in &ending.participants {
                 let Some(group) = self.group_of(part) else {
                     continue;
                 };
                 let Some((broker, node)) = self.leader(group) else {
                     continue;
                 };
-                let told = MarkerRequest {
+                let request = MarkerRequest {
                     name: Arc::clone(&ending.name),
-                    part: *part,
+                    participant: *part,
                     marker: Marker {
                         producer_id: ending.producer.id,
                         epoch: ending.producer.epoch,
@@ -250,10 +250,10 @@ impl World {
                         commits: ending.commits,
                     },
                     broker,
-                    life: self.brokers[broker].life,
+                    incarnation: self.brokers[broker].incarnation,
                     node,
                 };
-                self.travel(true, || Step::End(told.clone()));
+                self.transmit(true, || Step::End(request.clone()));
             }
         }
     }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use timberline_consensus::NodeId;
 use timberline_record::Batch;
-use timberline_replica::WriteRules;
+use timberline_replica::WriteOptions;
 use timberline_state::transactions::api::{
     Identity, Input, Participant, TransactionRejection, TransactionResponse,
 };
 use timberline_storage::{Marker, ReplicaId};
 
-use super::{Caller, Mistake, Step};
+use super::{Caller, DriverBug, Step};
 use crate::checker::Check;
 use crate::host::{Waiter, Waiting};
 use crate::world::{Event, World};
@@ -25,7 +25,7 @@ pub(crate) struct Sent {
     pub(super) value: u64,
     pub(super) batch: Batch,
     pub(super) broker: usize,
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
     pub(super) node: NodeId,
 }
 
@@ -33,10 +33,10 @@ pub(crate) struct Sent {
 #[derive(Clone, Debug)]
 pub(crate) struct MarkerRequest {
     pub(super) name: Arc<str>,
-    pub(super) part: Participant,
+    pub(super) participant: Participant,
     pub(super) marker: Marker,
     pub(super) broker: usize,
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
     pub(super) node: NodeId,
 }
 
@@ -62,7 +62,7 @@ impl World {
     /// coordinator has admitted the batch.
     pub(super) fn take_batch(&mut self, sent: Sent, number: Option<i32>) -> Check {
         let at = &self.brokers[sent.broker];
-        if at.life != sent.life {
+        if at.incarnation != sent.incarnation {
             return Ok(());
         }
         if at.paused_until > self.now && number.is_none() {
@@ -77,29 +77,29 @@ impl World {
         let number = match number {
             Some(number) => number,
             None if open == Some(header.producer_epoch) => ended,
-            None if self.has_mistake(Mistake::SkipPermit) => i32::MAX,
-            None => return self.ask_for_permit(sent),
+            None if self.has_driver_bug(DriverBug::SkipPermit) => i32::MAX,
+            None => return self.register_participant(sent),
         };
-        let rules = WriteRules {
-            sends_ahead: true,
+        let options = WriteOptions {
+            pipelined: true,
             registered: Some(number),
-            ..WriteRules::default()
+            ..WriteOptions::default()
         };
         let waiter = Waiter::Transactional {
             client: sent.client,
             value: sent.value,
         };
-        self.write(sent.broker, sent.node, sent.batch, rules, waiter)
+        self.write(sent.broker, sent.node, sent.batch, options, waiter)
     }
 
-    fn ask_for_permit(&mut self, sent: Sent) -> Check {
+    fn register_participant(&mut self, sent: Sent) -> Check {
         let (topic, partition) = self.groups[sent.group].spec;
         let header = *sent.batch.header();
         let name = Arc::clone(&sent.name);
         let key = self.transactions.key();
         let begins = !self.transactions.clients[sent.client].is_old;
         self.transactions.held.insert(key, sent);
-        self.travel(true, || {
+        self.transmit(true, || {
             let input = Input::Register {
                 call: 0,
                 name: Arc::clone(&name),
@@ -107,10 +107,10 @@ impl World {
                     id: header.producer_id,
                     epoch: header.producer_epoch,
                 },
-                parts: vec![Participant::Records(topic, partition as i32)],
-                begins,
+                participants: vec![Participant::Records(topic, partition as i32)],
+                may_add: begins,
             };
-            Step::Ask(Caller::Leader(key), input)
+            Step::Request(Caller::Leader(key), input)
         });
         Ok(())
     }
@@ -118,11 +118,11 @@ impl World {
     pub(super) fn receive_coordinator_response(
         &mut self,
         caller: Caller,
-        answer: TransactionResponse,
+        response: TransactionResponse,
     ) -> Check {
         let key = match caller {
             Caller::Client(client, call) => {
-                return self.receive_client_response(client, call, answer);
+                return self.receive_client_response(client, call, response);
             }
             Caller::Leader(key) => key,
             Caller::Internal => return Ok(()),
@@ -131,43 +131,43 @@ impl World {
         let Some(sent) = self.transactions.held.remove(&key) else {
             return Ok(());
         };
-        match answer {
+        match response {
             TransactionResponse::Number(number) => self.take_batch(sent, Some(number)),
-            TransactionResponse::Refused(
+            TransactionResponse::Rejected(
                 TransactionRejection::Concurrent | TransactionRejection::NotRegistered,
             ) => {
                 self.handle_transactional_batch_response(sent.client, sent.value, false);
                 Ok(())
             }
-            TransactionResponse::Refused(_) => {
+            TransactionResponse::Rejected(_) => {
                 self.transaction_is_over(&sent);
                 Ok(())
             }
-            answer => Err(format!("a leader is told {answer:?}")),
+            response => Err(format!("a leader is told {response:?}")),
         }
     }
 
-    pub(super) fn take_end(&mut self, told: MarkerRequest) -> Check {
-        let at = &self.brokers[told.broker];
-        if at.life != told.life {
+    pub(super) fn handle_marker_request(&mut self, request: MarkerRequest) -> Check {
+        let at = &self.brokers[request.broker];
+        if at.incarnation != request.incarnation {
             return Ok(());
         }
         if at.paused_until > self.now {
             let until = at.paused_until;
-            self.at(until, Event::Transactions(Step::End(told)));
+            self.at(until, Event::Transactions(Step::End(request)));
             return Ok(());
         }
-        let producer = told.marker.producer_id;
-        let Some((_, ended)) = self.known_at(told.broker, told.node, producer) else {
+        let producer = request.marker.producer_id;
+        let Some((_, ended)) = self.known_at(request.broker, request.node, producer) else {
             return Ok(());
         };
-        let mut marker = told.marker;
-        if self.has_mistake(Mistake::ForgetNumber) {
+        let mut marker = request.marker;
+        if self.has_driver_bug(DriverBug::ForgetNumber) {
             marker.number = ended + 1;
         }
-        let (broker, node) = (told.broker, told.node);
+        let (broker, node) = (request.broker, request.node);
         let key = self.transactions.key();
-        self.transactions.told.insert(key, told);
+        self.transactions.pending_markers.insert(key, request);
         let waiting = Waiting {
             waiter: Waiter::Marker(key),
             stamp: None,
@@ -181,17 +181,17 @@ impl World {
 
     /// Handles a marker that is committed or has an unknown outcome.
     pub(crate) fn handle_marker_response(&mut self, key: u64, is_written: bool) {
-        let told = self.transactions.told.remove(&key);
-        let Some(told) = told.filter(|_| is_written) else {
+        let request = self.transactions.pending_markers.remove(&key);
+        let Some(request) = request.filter(|_| is_written) else {
             return;
         };
-        self.travel(true, || {
+        self.transmit(true, || {
             let input = Input::Ended {
-                name: Arc::clone(&told.name),
-                number: told.marker.number,
-                parts: vec![told.part],
+                name: Arc::clone(&request.name),
+                number: request.marker.number,
+                participants: vec![request.participant],
             };
-            Step::Ask(Caller::Internal, input)
+            Step::Request(Caller::Internal, input)
         });
     }
 }

@@ -38,9 +38,9 @@ const ABORTED_MIN: usize = 2;
 
 /// A bug injected into request handling or the coordinator's driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mistake {
+pub(crate) enum DriverBug {
     /// Responses are sent before their records are logged.
-    AnswerEarly,
+    RespondEarly,
     /// A leader accepts the first batch of a transaction without checking with the coordinator.
     SkipPermit,
     /// A marker ends any open transaction, even if their transaction numbers differ.
@@ -66,10 +66,10 @@ pub(crate) enum Step {
     /// they were scheduled.
     Wake(u64),
     Written(u64),
-    Die,
-    Rise,
+    Crash,
+    Restart,
     /// A request reaches the coordinator.
-    Ask(Caller, Input),
+    Request(Caller, Input),
     /// A response reaches the caller.
     Response(Caller, TransactionResponse),
     /// A client's batch reaches a leader.
@@ -86,7 +86,7 @@ pub(crate) struct Transactions {
     /// Batches that leaders hold until the coordinator admits them.
     held: BTreeMap<u64, Sent>,
     /// Markers that leaders accepted but have not acknowledged.
-    told: BTreeMap<u64, MarkerRequest>,
+    pending_markers: BTreeMap<u64, MarkerRequest>,
     next_key: u64,
     history: History,
     /// The numbers of transactions that clients committed and aborted.
@@ -97,7 +97,7 @@ pub(crate) struct Transactions {
 
 impl Transactions {
     pub(crate) fn new(seed: u64, settings: &Settings) -> Transactions {
-        let planted = match settings.injected_bug {
+        let injected_bug = match settings.injected_bug {
             Some(InjectedBug::Transactions(bug)) => Some(bug),
             _ => None,
         };
@@ -105,9 +105,9 @@ impl Transactions {
         Transactions {
             rng: Rng::new(seed ^ 0x7A41),
             clients: (0..count).map(|at| Client::new(at % IDS)).collect(),
-            coordinator: Coordinator::new(planted),
+            coordinator: Coordinator::new(injected_bug),
             held: BTreeMap::new(),
-            told: BTreeMap::new(),
+            pending_markers: BTreeMap::new(),
             next_key: 0,
             history: History::default(),
             ended: (0, 0),
@@ -132,15 +132,15 @@ impl Transactions {
 }
 
 impl World {
-    fn has_mistake(&self, mistake: Mistake) -> bool {
-        self.settings.injected_bug == Some(InjectedBug::Calls(mistake))
+    fn has_driver_bug(&self, bug: DriverBug) -> bool {
+        self.settings.injected_bug == Some(InjectedBug::Calls(bug))
     }
 
     pub(crate) fn begin_transactions(&mut self) {
         if self.transactions.is_on() {
             self.transactions.offsets = vec![0; self.groups.len()];
-            self.rise();
-            for step in [Step::Act, Step::Read, Step::Die] {
+            self.start_coordinator();
+            for step in [Step::Act, Step::Read, Step::Crash] {
                 self.after(5, Event::Transactions(step));
             }
         }
@@ -158,32 +158,33 @@ impl World {
             }
             Step::Wake(life) => self.wake(life),
             Step::Written(life) => self.written(life),
-            Step::Die => self.die(),
-            Step::Rise => {
-                self.rise();
+            Step::Crash => self.crash_coordinator(),
+            Step::Restart => {
+                self.start_coordinator();
                 Ok(())
             }
-            Step::Ask(caller, input) => {
+            Step::Request(caller, input) => {
                 let now = self.now;
                 self.trace.note(now, "coordinator", || {
                     format!("  {caller:?} asks {input:?}")
                 });
                 self.reach_coordinator(caller, input)
             }
-            Step::Response(caller, answer) => {
+            Step::Response(caller, response) => {
                 let now = self.now;
-                self.trace
-                    .note(now, "answer", || format!("  {caller:?} is told {answer:?}"));
-                self.receive_coordinator_response(caller, answer)
+                self.trace.note(now, "answer", || {
+                    format!("  {caller:?} is told {response:?}")
+                });
+                self.receive_coordinator_response(caller, response)
             }
             Step::Batch(sent) => self.take_batch(sent, None),
-            Step::End(told) => self.take_end(told),
+            Step::End(request) => self.handle_marker_request(request),
         }
     }
 
     /// Sends a message between clients, leaders and the coordinator. With `strays`, it may be
     /// delayed or duplicated.
-    fn travel(&mut self, strays: bool, make: impl Fn() -> Step) {
+    fn transmit(&mut self, strays: bool, make: impl Fn() -> Step) {
         let calm = self.calm;
         let (loss, doubled, late) = match calm {
             true => (0, 0, 0),
@@ -217,7 +218,7 @@ impl World {
         if let Some(busy) = clients.clone().find(|client| client.is_busy()) {
             return Some(format!("a client is busy: {busy:?}"));
         }
-        self.transactions.coordinator.unrest()
+        self.transactions.coordinator.unconverged()
     }
 
     /// Checks that all replicas return the same committed records and that the history is valid.

@@ -51,13 +51,13 @@ impl World {
     pub(super) fn read_committed(&mut self) -> Check {
         let groups = self.groups.len() as u64;
         let group = self.transactions.rng.below(groups) as usize;
-        let here: Vec<(NodeId, usize)> = self
+        let candidates: Vec<(NodeId, usize)> = self
             .replicas
             .iter()
-            .filter(|(_, place)| place.group == group)
-            .map(|(&node, place)| (node, place.broker))
+            .filter(|(_, location)| location.group == group)
+            .map(|(&node, location)| (node, location.broker))
             .collect();
-        let (node, broker) = self.transactions.rng.pick(&here);
+        let (node, broker) = self.transactions.rng.pick(&candidates);
         let at = &self.brokers[broker];
         let part = at.running.as_ref().and_then(|running| running.group(node));
         let Some(part) = part.filter(|_| at.paused_until <= self.now) else {

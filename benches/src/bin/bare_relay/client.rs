@@ -22,11 +22,11 @@ pub(crate) struct Load {
     /// Maximum number of batches.
     pub(crate) batches: u64,
     /// Maximum duration of the run.
-    pub(crate) longest: Duration,
+    pub(crate) max_duration: Duration,
     /// Maximum number of unacknowledged batches; at least 1.
     pub(crate) in_flight: usize,
     /// Interval between batches, or `None` for full speed.
-    pub(crate) every: Option<Duration>,
+    pub(crate) interval: Option<Duration>,
 }
 
 /// The result of a run.
@@ -34,7 +34,7 @@ pub(crate) struct Outcome {
     /// Bytes sent and acknowledged.
     pub(crate) bytes: u64,
     /// Time from the first batch to the last acknowledgement.
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     /// Batch latencies in ascending order; never empty.
     latencies: Vec<Duration>,
 }
@@ -66,11 +66,11 @@ impl Load {
         stream.set_write_timeout(Some(TIMEOUT))?;
         // The channel limits batches in flight; the receiver holds one more.
         let (sent, window) = sync_channel(self.in_flight - 1);
-        let began = Instant::now();
+        let started_at = Instant::now();
         thread::scope(|scope| {
-            let sender = scope.spawn(|| self.send(&stream, &pool, began, sent));
+            let sender = scope.spawn(|| self.send(&stream, &pool, started_at, sent));
             let latencies = await_acks(&stream, window);
-            let took = began.elapsed();
+            let elapsed = started_at.elapsed();
             let bytes = joined(sender.join());
             let mut latencies = latencies?;
             let bytes = bytes?;
@@ -78,7 +78,7 @@ impl Load {
             latencies.sort_unstable();
             Ok(Outcome {
                 bytes,
-                took,
+                elapsed,
                 latencies,
             })
         })
@@ -88,17 +88,17 @@ impl Load {
         &self,
         mut stream: &TcpStream,
         pool: &[Bytes],
-        began: Instant,
+        started_at: Instant,
         sent: SyncSender<Sent>,
     ) -> anyhow::Result<u64> {
         let mut end = 0;
         for batch in pool.iter().cycle().take(self.batches as usize) {
             let now = Instant::now();
-            let due = self.every.map_or(now, |every| {
-                began + every.mul_f64(end as f64 / self.batch_bytes as f64)
+            let due = self.interval.map_or(now, |every| {
+                started_at + every.mul_f64(end as f64 / self.batch_bytes as f64)
             });
-            if due.saturating_duration_since(began) >= self.longest
-                || began.elapsed() >= self.longest
+            if due.saturating_duration_since(started_at) >= self.max_duration
+                || started_at.elapsed() >= self.max_duration
             {
                 break;
             }

@@ -32,12 +32,12 @@ impl Copy {
         synced: impl FnMut(u64) -> io::Result<()> + Send + 'static,
     ) -> io::Result<Copy> {
         let (written, positions) = sync_channel(UNSYNCED_WRITES);
-        let theirs = file.file.try_clone()?;
+        let sync_file = file.file.try_clone()?;
         Ok(Copy {
             file,
             position: 0,
             written,
-            syncer: std::thread::spawn(move || sync(&theirs, &positions, synced)),
+            syncer: std::thread::spawn(move || sync(&sync_file, &positions, synced)),
         })
     }
 

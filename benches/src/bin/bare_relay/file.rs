@@ -84,7 +84,7 @@ impl CopyFile {
 
     pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         for piece in bytes.chunks(DIRECT_BYTES) {
-            self.make_room()?;
+            self.ensure_space()?;
             let bytes = match self.writes {
                 Writes::Direct => {
                     let at = self.direct.as_ptr().align_offset(BLOCK);
@@ -100,7 +100,7 @@ impl CopyFile {
         Ok(())
     }
 
-    fn make_room(&mut self) -> io::Result<()> {
+    fn ensure_space(&mut self) -> io::Result<()> {
         let needed = self.end + DIRECT_BYTES as u64;
         if self.blocks == Blocks::New && needed > self.allocated {
             fallocate(

@@ -101,9 +101,9 @@ fn measure(args: &Args) -> anyhow::Result<()> {
     let load = Load {
         batch_bytes: args.batch,
         batches: args.bytes.div_ceil(args.batch as u64),
-        longest: Duration::from_secs(args.seconds),
+        max_duration: Duration::from_secs(args.seconds),
         in_flight: args.in_flight / args.batch,
-        every: args
+        interval: args
             .rate
             .map(|rate| Duration::from_secs_f64(args.batch as f64 / MB / rate)),
     };
@@ -138,7 +138,7 @@ fn cpu_time(replicas: &[Replica]) -> anyhow::Result<Duration> {
 
 fn report(outcome: &Outcome, spent: Duration) {
     let ms = |portion| outcome.latency(portion).as_secs_f64() * 1000.0;
-    let seconds = outcome.took.as_secs_f64();
+    let seconds = outcome.elapsed.as_secs_f64();
     print_line(
         &serde_json::json!({
             "bytes": outcome.bytes,

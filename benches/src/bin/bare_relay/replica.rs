@@ -21,8 +21,10 @@ const POSITIONS: usize = 1024;
 /// Writes the leader's data and reports the synced position.
 pub(crate) fn follow(file: CopyFile) -> anyhow::Result<()> {
     let mut leader = listen()?;
-    let mut told = leader.try_clone()?;
-    let mut copy = Copy::new(file, move |position| write_position(&mut told, position))?;
+    let mut ack_stream = leader.try_clone()?;
+    let mut copy = Copy::new(file, move |position| {
+        write_position(&mut ack_stream, position)
+    })?;
     let mut block = vec![0; BLOCK_BYTES];
     loop {
         let read = leader.read(&mut block)?;
@@ -50,7 +52,7 @@ pub(crate) fn lead(file: CopyFile, followers: &[SocketAddr]) -> anyhow::Result<(
     let copies_in_all = followers.len() + 1;
     thread::scope(|scope| {
         let (to_disk, chunks) = sync_channel(CHUNKS);
-        let disk = scope.spawn(|| keep(copy, chunks));
+        let disk = scope.spawn(|| write_local_copy(copy, chunks));
         let mut copies = vec![to_disk];
         let mut threads = vec![scope.spawn(|| acknowledge(&client, copies_in_all, positions))];
         for (at, follower) in followers.iter().enumerate() {
@@ -89,7 +91,7 @@ fn receive(mut client: &TcpStream, copies: Vec<SyncSender<Bytes>>) -> anyhow::Re
 }
 
 /// Writes the leader's local copy.
-fn keep(mut copy: Copy, chunks: Receiver<Bytes>) -> anyhow::Result<u64> {
+fn write_local_copy(mut copy: Copy, chunks: Receiver<Bytes>) -> anyhow::Result<u64> {
     for chunk in chunks {
         copy.write(&chunk)?;
     }

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::process;
 
 /// Timeout for a broker to become ready.
-const START_WITHIN: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running broker.
 pub(crate) struct Broker {
@@ -32,8 +32,8 @@ impl Broker {
     /// Starts a broker with the given `KEY=VALUE` settings.
     pub(crate) fn start_with(data: &Path, settings: &[&str]) -> anyhow::Result<Broker> {
         let (grpc, http, kafka) = (free_address()?, free_address()?, free_address()?);
-        let began = Instant::now();
-        let child = Command::new(process::beside("timberline")?)
+        let started_at = Instant::now();
+        let child = Command::new(process::sibling_binary("timberline")?)
             .arg("server")
             .arg("--data-dir")
             .arg(data)
@@ -55,12 +55,12 @@ impl Broker {
                 "the broker exited during startup"
             );
             anyhow::ensure!(
-                began.elapsed() < START_WITHIN,
+                started_at.elapsed() < START_TIMEOUT,
                 "the broker did not become ready"
             );
             std::thread::sleep(Duration::from_millis(2));
         }
-        broker.started_in = began.elapsed();
+        broker.started_in = started_at.elapsed();
         Ok(broker)
     }
 
@@ -80,7 +80,7 @@ impl Broker {
     pub(crate) fn client(&self, args: &[&str]) -> anyhow::Result<Value> {
         let mut all = args.to_vec();
         all.extend(["--bootstrap", &self.grpc]);
-        process::run(&process::beside("timberline")?, &all)
+        process::run(&process::sibling_binary("timberline")?, &all)
     }
 
     /// Runs `timberline bench`.
@@ -130,7 +130,7 @@ fn free_address() -> anyhow::Result<String> {
 }
 
 fn is_ready(http: &str) -> bool {
-    let ask = || -> std::io::Result<String> {
+    let probe = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(http)?;
         stream.set_read_timeout(Some(Duration::from_secs(1)))?;
         stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: broker\r\nconnection: close\r\n\r\n")?;
@@ -138,5 +138,5 @@ fn is_ready(http: &str) -> bool {
         stream.read_to_string(&mut response)?;
         Ok(response)
     };
-    ask().is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
+    probe().is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
 }

@@ -64,12 +64,12 @@ impl Cluster {
     fn dev(&self, args: &[&str]) -> anyhow::Result<Value> {
         let dir = self.dir.path().to_string_lossy();
         let all = [&["dev"], args, &["--dir", &dir]].concat();
-        process::run(&process::beside("timberline")?, &all)
+        process::run(&process::sibling_binary("timberline")?, &all)
     }
 
     fn client(&self, args: &[&str]) -> anyhow::Result<Value> {
         let all = [args, &["--bootstrap", &self.bootstrap]].concat();
-        process::run(&process::beside("timberline")?, &all)
+        process::run(&process::sibling_binary("timberline")?, &all)
     }
 
     /// Process IDs in broker order.
@@ -136,12 +136,12 @@ pub(crate) fn idle(partitions: u64, seconds: u64) -> anyhow::Result<()> {
         let pids = cluster.pids.iter();
         pids.map(|&pid| process::cpu_seconds(pid)).collect()
     };
-    let (before, began) = (of_each()?, Instant::now());
+    let (before, started_at) = (of_each()?, Instant::now());
     std::thread::sleep(Duration::from_secs(seconds));
-    let (after, took) = (of_each()?, began.elapsed().as_secs_f64());
+    let (after, elapsed) = (of_each()?, started_at.elapsed().as_secs_f64());
     let mut total = 0.0;
     for ((pid, before), after) in cluster.pids.iter().zip(before).zip(after) {
-        let used = (after - before) / took * 100.0;
+        let used = (after - before) / elapsed * 100.0;
         total += used;
         print_line(&format!(
             "{used:.2} % of a core; {}",

@@ -20,9 +20,9 @@ const TOPIC: &str = "keys";
 const KEY_BYTES: usize = 12;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Upper bound on the time the broker takes to schedule a segment roll or compaction.
-const DECIDED_WITHIN: Duration = Duration::from_secs(1);
+const SCHEDULING_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Minimum number of measurements per broker for a median.
-const TURNS_MIN: usize = 6;
+const SAMPLES_MIN: usize = 6;
 /// How long the baseline thread alternately spins and sleeps. Matches the time a compaction pass
 /// works between pauses.
 const SPIN: Duration = Duration::from_micros(500);
@@ -115,7 +115,7 @@ impl<'a> Writer<'a> {
         admin
             .alter_config(TOPIC, &[ConfigChange::set("segment.ms", "1")], false)
             .await?;
-        tokio::time::sleep(DECIDED_WITHIN).await;
+        tokio::time::sleep(SCHEDULING_DELAY_MAX).await;
         admin
             .alter_config(
                 TOPIC,
@@ -130,8 +130,8 @@ impl<'a> Writer<'a> {
     async fn status(&self) -> anyhow::Result<(f64, i64, bool)> {
         let (topic, compaction) = self.client.admin().describe_compaction(TOPIC).await?;
         let bytes = topic.partitions.first().map_or(0, |state| state.size_bytes) as f64;
-        Ok(compaction.first().map_or((bytes, 0, true), |one| {
-            (bytes, one.compacted_offset, one.pending)
+        Ok(compaction.first().map_or((bytes, 0, true), |progress| {
+            (bytes, progress.compacted_offset, progress.pending)
         }))
     }
 
@@ -176,7 +176,7 @@ pub(crate) async fn unlimited(load: &Load) -> anyhow::Result<()> {
     writer.write(load.records).await?;
     let (before, ..) = writer.status().await?;
     writer.compact().await?;
-    let (began, cpu_before) = (Instant::now(), broker.cpu_seconds()?);
+    let (started_at, cpu_before) = (Instant::now(), broker.cpu_seconds()?);
     let (mut memory, mut reached, mut passes) = (0f64, 0, 0);
     while reached < i64::from(load.records) {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -185,7 +185,7 @@ pub(crate) async fn unlimited(load: &Load) -> anyhow::Result<()> {
         passes += u32::from(std::mem::replace(&mut reached, offset) < offset);
     }
     let (seconds, cpu) = (
-        began.elapsed().as_secs_f64(),
+        started_at.elapsed().as_secs_f64(),
         broker.cpu_seconds()? - cpu_before,
     );
     anyhow::ensure!(
@@ -213,22 +213,22 @@ pub(crate) async fn unlimited(load: &Load) -> anyhow::Result<()> {
 async fn steady(mut writer: Writer<'_>) -> anyhow::Result<()> {
     let load = writer.load;
     writer.write(load.keys).await?;
-    let (mut live, mut most) = (None, 0f64);
+    let (mut live, mut peak) = (None, 0f64);
     while writer.next < load.records {
-        tokio::time::sleep(DECIDED_WITHIN / 2).await;
+        tokio::time::sleep(SCHEDULING_DELAY_MAX / 2).await;
         while writer.status().await?.2 {
-            tokio::time::sleep(DECIDED_WITHIN / 2).await;
+            tokio::time::sleep(SCHEDULING_DELAY_MAX / 2).await;
         }
-        tokio::time::sleep(DECIDED_WITHIN / 5).await;
+        tokio::time::sleep(SCHEDULING_DELAY_MAX / 5).await;
         let (bytes, ..) = writer.status().await?;
-        most = most.max(bytes / *live.get_or_insert(bytes));
+        peak = peak.max(bytes / *live.get_or_insert(bytes));
         writer
             .write((load.keys / 5 * 2).clamp(1, load.records - writer.next))
             .await?;
     }
     writer.check().await?;
     print_line(&format!(
-        "{:.0} MB of live data; the steady-state partition size is at most {most:.2} times that",
+        "{:.0} MB of live data; the steady-state partition size is at most {peak:.2} times that",
         live.unwrap_or(0.0) / MB
     ));
     Ok(())
@@ -238,7 +238,7 @@ async fn steady(mut writer: Writer<'_>) -> anyhow::Result<()> {
 /// another topic. Runs alternate in ABBA order to cancel disk variation, and the compacting broker
 /// is paused during the idle broker's runs. A CPU-only thread provides a further baseline.
 #[tokio::main(flavor = "current_thread")]
-pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
+pub(crate) async fn producer_impact(load: &Load) -> anyhow::Result<()> {
     let (dir, other_dir) = (bench_dir()?, bench_dir()?);
     let settings = ["log.housekeeping_interval=100ms"];
     let compacting = Broker::start_with(dir.path(), &settings)?;
@@ -251,26 +251,26 @@ pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
     writer.write(load.records).await?;
     for broker in [&compacting, &alone] {
         broker.client(&["topic", "create", "other"])?;
-        p99_of_a_turn(broker)?;
+        measure_p99(broker)?;
     }
     writer.compact().await?;
-    tokio::time::sleep(DECIDED_WITHIN).await;
+    tokio::time::sleep(SCHEDULING_DELAY_MAX).await;
     let (mut without, mut with, mut bare) = (Vec::new(), Vec::new(), Vec::new());
     while writer.status().await?.2 {
-        without.push(compacting.paused(|| p99_of_a_turn(&alone))?);
-        with.push(p99_of_a_turn(&compacting)?);
-        with.push(p99_of_a_turn(&compacting)?);
-        without.push(compacting.paused(|| p99_of_a_turn(&alone))?);
-        bare.push(compacting.paused(|| beside_spinning(|| p99_of_a_turn(&alone)))?);
+        without.push(compacting.paused(|| measure_p99(&alone))?);
+        with.push(measure_p99(&compacting)?);
+        with.push(measure_p99(&compacting)?);
+        without.push(compacting.paused(|| measure_p99(&alone))?);
+        bare.push(compacting.paused(|| with_spinning_thread(|| measure_p99(&alone)))?);
     }
     anyhow::ensure!(
-        with.len() >= TURNS_MIN,
+        with.len() >= SAMPLES_MIN,
         "compaction finished too early: increase --records"
     );
     let all = [("alone", without), ("compacting", with), ("spinning", bare)];
-    let [without, with, bare] = all.map(|(what, mut turns)| {
-        print_line(&format!("{what:<10} p99 per iteration, ms: {turns:.1?}"));
-        Spread::of(&mut turns).median
+    let [without, with, bare] = all.map(|(label, mut samples)| {
+        print_line(&format!("{label:<10} p99 per iteration, ms: {samples:.1?}"));
+        Spread::of(&mut samples).median
     });
     let (ratio, bare_ratio) = (with / without, bare / without);
     print_line(&format!(
@@ -281,13 +281,13 @@ pub(crate) async fn beside(load: &Load) -> anyhow::Result<()> {
 
 /// Runs `work` while another thread spins half of the time, using about as much CPU time as
 /// compaction at the default rate limit.
-fn beside_spinning<T>(work: impl FnOnce() -> T) -> T {
+fn with_spinning_thread<T>(work: impl FnOnce() -> T) -> T {
     let (running, ended) = std::sync::mpsc::channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(move || {
             while ended.recv_timeout(SPIN) == Err(RecvTimeoutError::Timeout) {
-                let began = Instant::now();
-                while began.elapsed() < SPIN {}
+                let started_at = Instant::now();
+                while started_at.elapsed() < SPIN {}
             }
         });
         let _until_done = running;
@@ -296,9 +296,9 @@ fn beside_spinning<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// The p99 latency of a three-second run, in milliseconds.
-fn p99_of_a_turn(broker: &Broker) -> anyhow::Result<f64> {
+fn measure_p99(broker: &Broker) -> anyhow::Result<f64> {
     let load = "produce other --records 60000 --rate 20000 --linger 0";
-    let told = broker.bench(&load.split(' ').collect::<Vec<_>>())?;
-    let p99 = told["latency_ms"]["p99"].as_f64();
-    p99.ok_or_else(|| anyhow::anyhow!("no p99 in {told}"))
+    let result = broker.bench(&load.split(' ').collect::<Vec<_>>())?;
+    let p99 = result["latency_ms"]["p99"].as_f64();
+    p99.ok_or_else(|| anyhow::anyhow!("no p99 in {result}"))
 }

@@ -26,9 +26,9 @@ use super::process;
 const TOPIC: &str = "groups";
 const PARTITIONS: u64 = 16;
 /// Maximum partitions per member in a balanced assignment, provided that every member can have one.
-const FAIR: usize = 2;
+const PARTITIONS_PER_MEMBER_MAX: usize = 2;
 /// Members per connection. A connection supports at most 1,024 streams.
-const OF_CONNECTION: usize = 800;
+const MEMBERS_PER_CONNECTION: usize = 800;
 /// Timeout for all groups to converge.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const SESSION_MS: i64 = 30_000;
@@ -46,19 +46,19 @@ pub(crate) fn groups(groups: usize, members: usize) -> anyhow::Result<()> {
         coordinator(&cluster.addresses(), "g0").await?;
         tokio::time::sleep(SETTLE).await;
         let mut connections = Connections::default();
-        let mut places = Vec::new();
+        let mut coordinators = Vec::new();
         for group in 0..groups {
             let group = format!("g{group}");
             let address = coordinator(&cluster.addresses(), &group).await?;
             for _ in 0..members {
-                places.push((group.clone(), connections.to(&address)?));
+                coordinators.push((group.clone(), connections.to(&address)?));
             }
         }
         let before = memory(&cluster)?;
-        let began = Instant::now();
-        let seen = Arc::new(Seen::default());
+        let started_at = Instant::now();
+        let seen = Arc::new(AssignmentTotals::default());
         let mut joined = tokio::task::JoinSet::new();
-        for (group, channel) in places {
+        for (group, channel) in coordinators {
             joined.spawn(member(channel, group, Arc::clone(&seen)));
         }
         let all = (groups * PARTITIONS as usize, groups * members);
@@ -67,15 +67,15 @@ pub(crate) fn groups(groups: usize, members: usize) -> anyhow::Result<()> {
                 ended?.context("a member")?;
                 bail!("a member exited");
             }
-            anyhow::ensure!(began.elapsed() < TIMEOUT, "the groups did not converge");
+            anyhow::ensure!(started_at.elapsed() < TIMEOUT, "the groups did not converge");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let took = began.elapsed().as_secs_f64();
+        let elapsed = started_at.elapsed().as_secs_f64();
         tokio::time::sleep(SETTLE).await;
         let after = memory(&cluster)?;
         let more: Vec<f64> = before.iter().zip(&after).map(|(b, a)| a - b).collect();
         print_line(&format!(
-            "{groups} groups of {members} members converged after {took:.2} s; RssAnon of the brokers {before:.0?} -> {after:.0?} MiB: {:.0} more in total",
+            "{groups} groups of {members} members converged after {elapsed:.2} s; RssAnon of the brokers {before:.0?} -> {after:.0?} MiB: {:.0} more in total",
             more.iter().sum::<f64>()
         ));
         Ok(())
@@ -84,17 +84,17 @@ pub(crate) fn groups(groups: usize, members: usize) -> anyhow::Result<()> {
 
 /// Assignment totals across all groups.
 #[derive(Default)]
-struct Seen {
+struct AssignmentTotals {
     /// Number of assigned partitions.
-    held: AtomicUsize,
+    assigned: AtomicUsize,
     /// Number of members with a balanced assignment.
-    content: AtomicUsize,
+    balanced: AtomicUsize,
 }
 
-impl Seen {
+impl AssignmentTotals {
     fn now(&self) -> (usize, usize) {
         let of = |count: &AtomicUsize| count.load(Ordering::Relaxed);
-        (of(&self.held), of(&self.content))
+        (of(&self.assigned), of(&self.balanced))
     }
 }
 
@@ -108,7 +108,7 @@ fn memory(cluster: &Cluster) -> anyhow::Result<Vec<f64>> {
 }
 
 async fn coordinator(brokers: &[String], group: &str) -> anyhow::Result<String> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         for broker in brokers {
             let request = FindCoordinatorRequest {
@@ -119,7 +119,7 @@ async fn coordinator(brokers: &[String], group: &str) -> anyhow::Result<String> 
                 return Ok(found.into_inner().address);
             }
         }
-        anyhow::ensure!(began.elapsed() < TIMEOUT, "{group} has no coordinator");
+        anyhow::ensure!(started_at.elapsed() < TIMEOUT, "{group} has no coordinator");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -131,7 +131,10 @@ struct Connections(HashMap<String, (usize, Option<Channel>)>);
 impl Connections {
     fn to(&mut self, address: &str) -> anyhow::Result<Channel> {
         let (used, last) = self.0.entry(address.to_owned()).or_default();
-        if let Some(channel) = last.as_ref().filter(|_| *used % OF_CONNECTION != 0) {
+        if let Some(channel) = last
+            .as_ref()
+            .filter(|_| *used % MEMBERS_PER_CONNECTION != 0)
+        {
             *used += 1;
             return Ok(channel.clone());
         }
@@ -142,9 +145,13 @@ impl Connections {
 }
 
 /// Runs a member indefinitely, applying each assignment immediately.
-async fn member(channel: Channel, group: String, seen: Arc<Seen>) -> anyhow::Result<()> {
+async fn member(
+    channel: Channel,
+    group: String,
+    seen: Arc<AssignmentTotals>,
+) -> anyhow::Result<()> {
     let (up, requests) = mpsc::channel(4);
-    let say = async |kind| up.send(JoinRequest { kind: Some(kind) }).await;
+    let send = async |kind| up.send(JoinRequest { kind: Some(kind) }).await;
     let hello = JoinHello {
         hello: Some(Hello {
             software: "timberline-benches".to_owned(),
@@ -159,32 +166,32 @@ async fn member(channel: Channel, group: String, seen: Arc<Seen>) -> anyhow::Res
         session_timeout_ms: SESSION_MS,
         ..JoinHello::default()
     };
-    say(join_request::Kind::Hello(hello)).await?;
+    send(join_request::Kind::Hello(hello)).await?;
     let mut client = GroupServiceClient::new(channel);
     let down = client.join(ReceiverStream::new(requests)).await?;
     let mut down = down.into_inner();
-    let mut mine = 0;
-    let fair = |count: usize| (1..=FAIR).contains(&count);
+    let mut owned = 0;
+    let fair = |count: usize| (1..=PARTITIONS_PER_MEMBER_MAX).contains(&count);
     let mut applied_epoch = None;
-    let mut beats = tokio::time::interval(Duration::from_millis(SESSION_MS as u64 / 10));
+    let mut heartbeats = tokio::time::interval(Duration::from_millis(SESSION_MS as u64 / 10));
     loop {
         tokio::select! {
-            _ = beats.tick() => {
-                let beat = JoinHeartbeat { applied_epoch, since_poll_ms: 0 };
-                say(join_request::Kind::Heartbeat(beat)).await?;
+            _ = heartbeats.tick() => {
+                let heartbeat = JoinHeartbeat { applied_epoch, since_poll_ms: 0 };
+                send(join_request::Kind::Heartbeat(heartbeat)).await?;
             }
             message = down.message() => {
                 match message?.and_then(|message| message.kind) {
                     Some(join_response::Kind::Assignment(assignment)) => {
-                        let parts = assignment.partitions.iter().map(|one| one.partitions.len());
+                        let parts = assignment.partitions.iter().map(|topic| topic.partitions.len());
                         let now = parts.sum();
-                        let before = std::mem::replace(&mut mine, now);
-                        seen.held.fetch_add(now, Ordering::Relaxed);
-                        seen.held.fetch_sub(before, Ordering::Relaxed);
-                        seen.content.fetch_add(usize::from(fair(now)), Ordering::Relaxed);
-                        seen.content.fetch_sub(usize::from(fair(before)), Ordering::Relaxed);
+                        let before = std::mem::replace(&mut owned, now);
+                        seen.assigned.fetch_add(now, Ordering::Relaxed);
+                        seen.assigned.fetch_sub(before, Ordering::Relaxed);
+                        seen.balanced.fetch_add(usize::from(fair(now)), Ordering::Relaxed);
+                        seen.balanced.fetch_sub(usize::from(fair(before)), Ordering::Relaxed);
                         applied_epoch = Some(assignment.member_epoch);
-                        beats.reset_immediately();
+                        heartbeats.reset_immediately();
                     }
                     Some(join_response::Kind::Hello(_) | join_response::Kind::Beat(_)) => {}
                     other => bail!("the stream ended: {other:?}"),

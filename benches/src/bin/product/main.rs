@@ -133,7 +133,7 @@ fn main() -> anyhow::Result<()> {
     match args.what {
         Benchmark::Produce { records } => produce(records, args.rounds),
         Benchmark::Compaction(load) => compaction::unlimited(&load),
-        Benchmark::BesideCompaction(load) => compaction::beside(&load),
+        Benchmark::BesideCompaction(load) => compaction::producer_impact(&load),
         Benchmark::Protocols { mib } => protocols::protocols(mib, args.rounds),
         Benchmark::Latency { seconds } => latency(seconds, args.rounds),
         Benchmark::Consume { records } => consume(records, args.rounds),
@@ -162,18 +162,24 @@ fn main() -> anyhow::Result<()> {
 fn produce(records: u64, rounds: usize) -> anyhow::Result<()> {
     let (bytes, records) = ((records * 1024).to_string(), records.to_string());
     let bare = || {
-        let output = process::run(&process::beside("bare_stream")?, &["--bytes", &bytes])?;
+        let output = process::run(
+            &process::sibling_binary("bare_stream")?,
+            &["--bytes", &bytes],
+        )?;
         number(&output, &["mb_per_second"])
     };
-    let ours = || {
+    let candidate = || {
         let dir = bench_dir()?;
         let broker = Broker::start(dir.path())?;
         broker.client(&["topic", "create", "bench", "--partitions", "4"])?;
         let load = ["produce", "bench", "--records", &records, "--size", "1KiB"];
         number(&broker.bench(&load)?, &["mb_per_second"])
     };
-    let (bare, ours) = (("bare stream, grouped sync", bare), ("timberline", ours));
-    compare("produce", "MB/s", rounds, bare, ours).map(drop)
+    let (bare, candidate) = (
+        ("bare stream, grouped sync", bare),
+        ("timberline", candidate),
+    );
+    compare("produce", "MB/s", rounds, bare, candidate).map(drop)
 }
 
 /// Compares the broker's latency with that of a minimal relay that syncs one copy. The relay gives
@@ -187,10 +193,10 @@ fn latency(seconds: u64, rounds: usize) -> anyhow::Result<()> {
         let load = [
             "--copies", "1", "--batch", "1024", "--rate", "20", "--bytes", &bytes,
         ];
-        let result = process::run(&process::beside("bare_relay")?, &load)?;
+        let result = process::run(&process::sibling_binary("bare_relay")?, &load)?;
         number(&result, &["latency_ms", "p99"])
     };
-    let ours = || {
+    let candidate = || {
         let dir = bench_dir()?;
         let broker = Broker::start(dir.path())?;
         broker.client(&["topic", "create", "bench", "--partitions", "4"])?;
@@ -199,8 +205,8 @@ fn latency(seconds: u64, rounds: usize) -> anyhow::Result<()> {
         print_line(&latencies(&result));
         number(&result, &["latency_ms", "p99"])
     };
-    let (bare, ours) = (("one bare copy", bare), ("timberline", ours));
-    compare("p99 at 20 MB/s, linger 0", "ms", rounds, bare, ours).map(drop)
+    let (bare, candidate) = (("one bare copy", bare), ("timberline", candidate));
+    compare("p99 at 20 MB/s, linger 0", "ms", rounds, bare, candidate).map(drop)
 }
 
 fn consume(records: u64, rounds: usize) -> anyhow::Result<()> {
@@ -227,9 +233,9 @@ fn idle(seconds: u64) -> anyhow::Result<()> {
     let broker = Broker::start(dir.path())?;
     broker.client(&["topic", "create", "idle", "--partitions", "100"])?;
     std::thread::sleep(Duration::from_secs(3));
-    let (cpu, began) = (broker.cpu_seconds()?, Instant::now());
+    let (cpu, started_at) = (broker.cpu_seconds()?, Instant::now());
     std::thread::sleep(Duration::from_secs(seconds));
-    let used = (broker.cpu_seconds()? - cpu) / began.elapsed().as_secs_f64() * 100.0;
+    let used = (broker.cpu_seconds()? - cpu) / started_at.elapsed().as_secs_f64() * 100.0;
     print_line(&format!(
         "idle, 100 empty partitions: {used:.3} % CPU over {seconds} s; {}",
         broker.memory()?
@@ -282,7 +288,7 @@ fn millis(seconds: &[f64]) -> Vec<f64> {
 fn partitions(count: u64) -> anyhow::Result<()> {
     let dir = bench_dir()?;
     let broker = Broker::start(dir.path())?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     broker.client(&[
         "topic",
         "create",
@@ -290,7 +296,7 @@ fn partitions(count: u64) -> anyhow::Result<()> {
         "--partitions",
         &count.to_string(),
     ])?;
-    let created = began.elapsed();
+    let created = started_at.elapsed();
     broker.client(&["topic", "describe", "many", "-o", "json"])?;
     print_line(&format!(
         "{count} partitions: {:.2} s, {:.0} MB of disk, {}",

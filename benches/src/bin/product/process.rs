@@ -6,9 +6,9 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Returns the path of a binary in the same directory as the current executable.
-pub(crate) fn beside(name: &str) -> anyhow::Result<PathBuf> {
-    let here = std::env::current_exe()?;
-    let path = here.with_file_name(name);
+pub(crate) fn sibling_binary(name: &str) -> anyhow::Result<PathBuf> {
+    let executable = std::env::current_exe()?;
+    let path = executable.with_file_name(name);
     anyhow::ensure!(
         path.exists(),
         "{} is missing: build it first",

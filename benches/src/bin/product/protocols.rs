@@ -42,9 +42,9 @@ impl Load {
         (number as i32 % PARTITIONS, batch)
     }
 
-    fn rate(&self, began: Instant) -> f64 {
+    fn rate(&self, started_at: Instant) -> f64 {
         let bytes = self.count * self.batches[0].len();
-        bytes as f64 / MB / began.elapsed().as_secs_f64()
+        bytes as f64 / MB / started_at.elapsed().as_secs_f64()
     }
 }
 
@@ -99,18 +99,18 @@ async fn grpc(broker: &Broker, topic_id: Bytes, load: &Arc<Load>) -> anyhow::Res
     sender
         .send(request(produce_request::Kind::Hello(hello)))
         .await?;
-    let answers = client
+    let responses = client
         .max_encoding_message_size(usize::MAX)
         .produce(ReceiverStream::new(receiver))
         .await?;
-    let mut answers = answers.into_inner();
-    let room = Arc::new(Semaphore::new(IN_FLIGHT));
-    let began = Instant::now();
+    let mut responses = responses.into_inner();
+    let permits = Arc::new(Semaphore::new(IN_FLIGHT));
+    let started_at = Instant::now();
     let sending = {
-        let (load, room) = (Arc::clone(load), Arc::clone(&room));
+        let (load, permits) = (Arc::clone(load), Arc::clone(&permits));
         tokio::spawn(async move {
             for number in 0..load.count {
-                room.acquire().await?.forget();
+                permits.acquire().await?.forget();
                 let (partition, batch) = load.batch(number);
                 let batch = ProduceBatch {
                     correlation_id: number as u64,
@@ -128,17 +128,17 @@ async fn grpc(broker: &Broker, topic_id: Bytes, load: &Arc<Load>) -> anyhow::Res
     };
     let mut acknowledged = 0;
     while acknowledged < load.count {
-        let response = answers.message().await?.context("an answer")?;
+        let response = responses.message().await?.context("an answer")?;
         match response.kind {
             Some(produce_response::Kind::Ack(_)) => {
                 acknowledged += 1;
-                room.add_permits(1);
+                permits.add_permits(1);
             }
             Some(produce_response::Kind::Hello(_)) => {}
             other => anyhow::bail!("{other:?}"),
         }
     }
-    let rate = load.rate(began);
+    let rate = load.rate(started_at);
     sending.await??;
     Ok(rate)
 }
@@ -147,13 +147,13 @@ async fn kafka(broker: &Broker, load: &Arc<Load>) -> anyhow::Result<f64> {
     let stream = TcpStream::connect(broker.kafka()).await?;
     stream.set_nodelay(true)?;
     let (mut input, mut output) = stream.into_split();
-    let room = Arc::new(Semaphore::new(IN_FLIGHT));
-    let began = Instant::now();
+    let permits = Arc::new(Semaphore::new(IN_FLIGHT));
+    let started_at = Instant::now();
     let sending = {
-        let (load, room) = (Arc::clone(load), Arc::clone(&room));
+        let (load, permits) = (Arc::clone(load), Arc::clone(&permits));
         tokio::spawn(async move {
             for number in 0..load.count {
-                room.acquire().await?.forget();
+                permits.acquire().await?.forget();
                 let (index, batch) = load.batch(number);
                 let partition = produce::PartitionProduceData {
                     index,
@@ -182,9 +182,9 @@ async fn kafka(broker: &Broker, load: &Arc<Load>) -> anyhow::Result<f64> {
         let (_, response) = frame::read_response::<produce::Request>(response.into(), PRODUCE)?;
         let code = response.responses[0].partition_responses[0].error_code;
         ensure!(code == 0, "{} answers {code}", produce::Request::API.name);
-        room.add_permits(1);
+        permits.add_permits(1);
     }
-    let rate = load.rate(began);
+    let rate = load.rate(started_at);
     drop(sending.await??);
     Ok(rate)
 }

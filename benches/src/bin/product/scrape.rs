@@ -10,9 +10,9 @@ use super::cluster::{Cluster, SETTLE};
 use super::process;
 
 /// The assumed Prometheus scrape interval.
-const EVERY_SECONDS: f64 = 5.0;
+const INTERVAL_SECONDS: f64 = 5.0;
 /// Number of concurrent scrapes in the burst test.
-const STORM_SCRAPES: usize = 100;
+const BURST_SCRAPES: usize = 100;
 
 /// Scrapes each metrics endpoint of the first broker in sequence.
 pub(crate) fn scrape(partitions: u64, scrapes: u32) -> anyhow::Result<()> {
@@ -21,45 +21,45 @@ pub(crate) fn scrape(partitions: u64, scrapes: u32) -> anyhow::Result<()> {
     std::thread::sleep(SETTLE);
     let (address, pid) = cluster.http()?;
     for path in ["/metrics", "/metrics/detailed", "/metrics/kafka"] {
-        let (mut took, mut bytes) = (Vec::new(), 0);
+        let (mut latencies, mut bytes) = (Vec::new(), 0);
         get(&address, path)?;
         let before = process::cpu_seconds(pid)?;
         for _ in 0..scrapes {
-            let began = Instant::now();
+            let started_at = Instant::now();
             bytes = get(&address, path)?;
-            took.push(began.elapsed());
+            latencies.push(started_at.elapsed());
         }
         let cpu = (process::cpu_seconds(pid)? - before) / f64::from(scrapes);
-        took.sort_unstable();
-        let ms = |at: f64| millis(took[(at * (took.len() - 1) as f64) as usize]);
+        latencies.sort_unstable();
+        let ms = |at: f64| millis(latencies[(at * (latencies.len() - 1) as f64) as usize]);
         print_line(&format!(
-            "{path}: p50 {:.1}, p99 {:.1}, max {:.1} ms; {:.0} KiB; {:.2} ms of CPU, {:.3} % of a core every {EVERY_SECONDS} s",
+            "{path}: p50 {:.1}, p99 {:.1}, max {:.1} ms; {:.0} KiB; {:.2} ms of CPU, {:.3} % of a core every {INTERVAL_SECONDS} s",
             ms(0.5),
             ms(0.99),
             ms(1.0),
             bytes as f64 / 1024.0,
             cpu * 1e3,
-            cpu / EVERY_SECONDS * 100.0,
+            cpu / INTERVAL_SECONDS * 100.0,
         ));
     }
     let before = process::cpu_seconds(pid)?;
-    let began = Instant::now();
-    let storm: Vec<_> = (0..STORM_SCRAPES)
+    let started_at = Instant::now();
+    let burst: Vec<_> = (0..BURST_SCRAPES)
         .map(|_| {
             let address = address.clone();
-            std::thread::spawn(move || get(&address, "/metrics").map(|_| began.elapsed()))
+            std::thread::spawn(move || get(&address, "/metrics").map(|_| started_at.elapsed()))
         })
         .collect();
     let mut last = Duration::ZERO;
-    for one in storm {
-        let took = one
+    for handle in burst {
+        let latencies = handle
             .join()
             .map_err(|_| anyhow::anyhow!("a scrape panicked"))??;
-        last = last.max(took);
+        last = last.max(latencies);
     }
     let cpu = process::cpu_seconds(pid)? - before;
     print_line(&format!(
-        "{STORM_SCRAPES} concurrent scrapes of /metrics: the last finished after {:.0} ms, {:.0} ms of CPU in total",
+        "{BURST_SCRAPES} concurrent scrapes of /metrics: the last finished after {:.0} ms, {:.0} ms of CPU in total",
         millis(last),
         cpu * 1e3
     ));

@@ -32,10 +32,10 @@ fn failed(error: &io::Error) -> ApiError {
     ApiError::new(Reason::PeerUnreachable, error.to_string())
 }
 
-fn rejected(what: &str, code: i16) -> ApiError {
+fn rejected(operation: &str, code: i16) -> ApiError {
     ApiError::new(
         Reason::Internal,
-        format!("{what} was rejected with error code {code}"),
+        format!("{operation} was rejected with error code {code}"),
     )
 }
 
@@ -69,12 +69,12 @@ impl Connection {
             if length > RESPONSE_BYTES_MAX {
                 return Err(io::ErrorKind::InvalidData.into());
             }
-            let mut answer = vec![0; length as usize];
-            self.stream.read_exact(&mut answer).await?;
-            Ok(Bytes::from(answer))
+            let mut response_bytes = vec![0; length as usize];
+            self.stream.read_exact(&mut response_bytes).await?;
+            Ok(Bytes::from(response_bytes))
         };
-        let answer = exchange.await.map_err(|error| failed(&error))?;
-        let read = frame::read_response::<R>(answer, VERSION);
+        let response_bytes = exchange.await.map_err(|error| failed(&error))?;
+        let read = frame::read_response::<R>(response_bytes, VERSION);
         let (_, response) =
             read.map_err(|error| ApiError::new(Reason::Internal, error.to_string()))?;
         Ok(response)
@@ -108,10 +108,12 @@ impl Connection {
             ..produce::Request::default()
         };
         let written = self.send(&write).await?.responses;
-        let written = written.iter().flat_map(|one| &one.partition_responses);
+        let written = written
+            .iter()
+            .flat_map(|topic_response| &topic_response.partition_responses);
         let offset = match written.into_iter().next() {
-            Some(one) if one.error_code == 0 => one.base_offset,
-            Some(one) => return Err(rejected("the record", one.error_code)),
+            Some(topic_response) if topic_response.error_code == 0 => topic_response.base_offset,
+            Some(topic_response) => return Err(rejected("the record", topic_response.error_code)),
             None => return Err(rejected("the record", -1)),
         };
         let read = fetch::Request {
@@ -130,11 +132,15 @@ impl Connection {
             ..fetch::Request::default()
         };
         let read = self.send(&read).await?.responses;
-        let found = read.iter().flat_map(|one| &one.partitions).any(|one| {
-            let records = one.records.iter().flat_map(|records| &records.0);
-            let mut batches = records.map(|batch| batch.windows(value.len()).any(|at| at == value));
-            batches.any(|found| found)
-        });
+        let found = read
+            .iter()
+            .flat_map(|topic_response| &topic_response.partitions)
+            .any(|topic_response| {
+                let records = topic_response.records.iter().flat_map(|records| &records.0);
+                let mut batches =
+                    records.map(|batch| batch.windows(value.len()).any(|at| at == value));
+                batches.any(|found| found)
+            });
         match found {
             true => Ok(()),
             false => Err(ApiError::new(

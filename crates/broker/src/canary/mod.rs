@@ -67,7 +67,7 @@ impl Probes {
             let stays = brokers.contains(broker);
             if !stays {
                 task.abort();
-                topic.forget(*broker);
+                topic.remove_metrics(*broker);
             }
             stays
         });

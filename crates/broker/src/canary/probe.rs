@@ -26,7 +26,7 @@ use timberline_tls::{BrokerTls, Outgoing, dial};
 /// Delay between failed attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// An outage is logged once, when it has lasted longer than any election.
-const LOGGED_AFTER: Duration = Duration::from_secs(10);
+const OUTAGE_LOG_DELAY: Duration = Duration::from_secs(10);
 /// How long a fetch waits for an acknowledged record to become readable.
 const READ_WAIT_MS: i64 = 500;
 
@@ -105,7 +105,7 @@ impl Probe {
                 Ok(Err(error)) => error.to_string(),
                 _ => format!("no response within {:?}", self.timeout),
             };
-            if now - due >= LOGGED_AFTER && !std::mem::replace(&mut is_logged, true) {
+            if now - due >= OUTAGE_LOG_DELAY && !std::mem::replace(&mut is_logged, true) {
                 tracing::warn!(
                     broker = self.broker,
                     why,

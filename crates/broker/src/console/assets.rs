@@ -44,10 +44,10 @@ pub(super) fn respond(name: &str, headers: &HeaderMap) -> Option<Response> {
         true => StatusCode::NOT_MODIFIED.into_response(),
         false => ([(header::CONTENT_TYPE, *kind)], *text).into_response(),
     };
-    let answer = response.headers_mut();
-    answer.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    let response_headers = response.headers_mut();
+    response_headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     if let Ok(tag) = HeaderValue::from_str(&tag) {
-        answer.insert(header::ETAG, tag);
+        response_headers.insert(header::ETAG, tag);
     }
     Some(response)
 }

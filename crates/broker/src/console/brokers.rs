@@ -11,14 +11,14 @@ use uuid::Uuid;
 
 use super::Console;
 use super::history::{History, SAMPLE_MS, Series};
-use super::request::Write;
+use super::request::WritePermit;
 use super::response::{encoded, json};
 use timberline_node::Overview;
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Broker, BrokerState};
 
 /// Timeout for a status request to another broker.
-const STATUS_WAIT: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Requests a broker's status.
 ///
@@ -30,7 +30,7 @@ pub(super) async fn status(
     detailed: bool,
 ) -> Result<pb::ConsoleStatusResponse, ApiError> {
     let request = pb::ConsoleStatusRequest { detailed };
-    cluster.call_at(broker, request, STATUS_WAIT).await
+    cluster.call_at(broker, request, STATUS_TIMEOUT).await
 }
 
 /// A broker summary. Unknown values are omitted.
@@ -71,12 +71,13 @@ impl Card {
         id: i32,
         broker: &Broker,
     ) -> Card {
-        let lives = live.contains(&id);
+        let is_alive = live.contains(&id);
         // Ignore the stale status of an offline broker.
-        let sampled = history.brokers.get(&id).filter(|_| lives);
-        let status = sampled.and_then(|one| one.last.as_ref());
+        let sampled = history.brokers.get(&id).filter(|_| is_alive);
+        let status = sampled.and_then(|entry| entry.last.as_ref());
         let me = id == cluster.me();
-        let address = |mine: &str, registered: &str| if me { mine } else { registered }.to_owned();
+        let address =
+            |local: &str, registered: &str| if me { local } else { registered }.to_owned();
         Card {
             id,
             rack: broker.rack.clone(),
@@ -85,20 +86,20 @@ impl Card {
                 BrokerState::Draining => "draining",
                 BrokerState::Decommissioning => "decommissioning",
             },
-            live: lives,
+            live: is_alive,
             me,
             controller: cluster.leadership().controller() == Some(id),
             grpc: address(cluster.addresses().0, &broker.grpc),
             http: address(cluster.addresses().1, &broker.http),
             version: address(env!("CARGO_PKG_VERSION"), &broker.version),
-            writable: status.map(|one| one.writable),
-            started_at_ms: sampled.map(|one| one.started_at_ms),
-            disk_free_bytes: status.and_then(|one| one.disk_free_bytes),
-            disk_total_bytes: status.and_then(|one| one.disk_total_bytes),
-            log_bytes: status.map(|one| one.log_bytes),
-            sync_p99_ms: sampled.and_then(|one| one.sync_p99_ms.last()),
-            bytes_in: sampled.and_then(|one| one.bytes_in.last()),
-            bytes_out: sampled.and_then(|one| one.bytes_out.last()),
+            writable: status.map(|entry| entry.writable),
+            started_at_ms: sampled.map(|entry| entry.started_at_ms),
+            disk_free_bytes: status.and_then(|entry| entry.disk_free_bytes),
+            disk_total_bytes: status.and_then(|entry| entry.disk_total_bytes),
+            log_bytes: status.map(|entry| entry.log_bytes),
+            sync_p99_ms: sampled.and_then(|entry| entry.sync_p99_ms.last()),
+            bytes_in: sampled.and_then(|entry| entry.bytes_in.last()),
+            bytes_out: sampled.and_then(|entry| entry.bytes_out.last()),
         }
     }
 }
@@ -126,10 +127,10 @@ struct Charts {
 
 fn charts(history: &History, id: i32) -> Charts {
     let sampled = history.brokers.get(&id);
-    sampled.map_or_else(Charts::default, |one| Charts {
-        bytes_in: one.bytes_in.clone(),
-        bytes_out: one.bytes_out.clone(),
-        sync_p99_ms: one.sync_p99_ms.clone(),
+    sampled.map_or_else(Charts::default, |entry| Charts {
+        bytes_in: entry.bytes_in.clone(),
+        bytes_out: entry.bytes_out.clone(),
+        sync_p99_ms: entry.sync_p99_ms.clone(),
     })
 }
 
@@ -239,18 +240,18 @@ pub(super) async fn details(
         end: role.high_watermark,
         bytes: role.size_bytes,
     });
-    let settings = status.settings.into_iter().map(|one| Setting {
-        changed: one.value != one.default_value,
-        key: one.key,
-        value: one.value,
-        documentation: one.documentation,
+    let settings = status.settings.into_iter().map(|entry| Setting {
+        changed: entry.value != entry.default_value,
+        key: entry.key,
+        value: entry.value,
+        documentation: entry.documentation,
     });
-    let kafka_clients = status.kafka_clients.into_iter().map(|one| KafkaClient {
-        client_id: one.client_id,
-        software: one.software,
-        version: one.version,
-        host: one.host,
-        connections: one.connections,
+    let kafka_clients = status.kafka_clients.into_iter().map(|entry| KafkaClient {
+        client_id: entry.client_id,
+        software: entry.software,
+        version: entry.version,
+        host: entry.host,
+        connections: entry.connections,
     });
     let at_risk = stop.at_risk.into_iter().take(AT_RISK_MAX);
     Ok(BrokerPage {
@@ -267,12 +268,14 @@ pub(super) async fn details(
         kafka_clients_count: status.kafka_clients_count,
         can_stop: stop.can_stop,
         at_risk_count: stop.at_risk_count,
-        at_risk: at_risk.map(|one| (one.topic, one.partition)).collect(),
+        at_risk: at_risk
+            .map(|entry| (entry.topic, entry.partition))
+            .collect(),
     })
 }
 
 #[derive(Serialize)]
-struct Changed {
+struct DrainResponse {
     broker: i32,
     change: &'static str,
 }
@@ -283,7 +286,7 @@ struct Changed {
 /// Any error from the drain or undrain request.
 pub(super) async fn set_drain(
     cluster: &Overview,
-    _write: &Write,
+    _write: &WritePermit,
     id: i32,
     change: &str,
 ) -> Result<Response, ApiError> {
@@ -307,5 +310,5 @@ pub(super) async fn set_drain(
         }
     };
     tracing::info!(broker = id, change, "change requested from the console");
-    Ok(json(encoded(&Changed { broker: id, change })))
+    Ok(json(encoded(&DrainResponse { broker: id, change })))
 }

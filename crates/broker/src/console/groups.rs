@@ -54,7 +54,7 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str) -> List 
         let topics: BTreeSet<&str> = last
             .partitions
             .iter()
-            .map(|one| one.topic.as_str())
+            .map(|entry| entry.topic.as_str())
             .collect();
         Row {
             id: id.clone(),
@@ -139,18 +139,18 @@ struct PartitionRow {
 }
 
 impl PartitionRow {
-    fn of(one: GroupPartition) -> PartitionRow {
+    fn of(entry: GroupPartition) -> PartitionRow {
         PartitionRow {
-            topic: one.topic,
-            partition: one.partition,
-            member: one.member_id,
-            committed: one.committed_offset,
-            committed_at_ms: one.committed_at_ms,
-            metadata: one.metadata,
-            end: one.end_offset,
-            lag: one.lag,
-            lag_ms: one.lag_ms,
-            error: one.error.map(|error| error.message),
+            topic: entry.topic,
+            partition: entry.partition,
+            member: entry.member_id,
+            committed: entry.committed_offset,
+            committed_at_ms: entry.committed_at_ms,
+            metadata: entry.metadata,
+            end: entry.end_offset,
+            lag: entry.lag,
+            lag_ms: entry.lag_ms,
+            error: entry.error.map(|error| error.message),
         }
     }
 }
@@ -162,9 +162,9 @@ fn assigned(cluster: &Overview, all: &[TopicPartitions]) -> Vec<Assigned> {
         let known = table.topic(id);
         known.map_or_else(|| id.to_string(), |topic| topic.name.clone())
     };
-    let all = all.iter().map(|one| Assigned {
-        topic: name(&one.topic_id),
-        partitions: one.partitions.clone(),
+    let all = all.iter().map(|entry| Assigned {
+        topic: name(&entry.topic_id),
+        partitions: entry.partitions.clone(),
     });
     let mut all: Vec<Assigned> = all.collect();
     all.sort_by(|a, b| a.topic.cmp(&b.topic));
@@ -185,28 +185,28 @@ pub(super) async fn details(
     let state = state_name(group.state());
     // Lock order: resolving topic names locks the cluster metadata, which must happen before the
     // sample history is locked.
-    let members = group.members.into_iter().map(|one| Member {
-        assigned: assigned(cluster, &one.assigned),
-        moving: one.assigned != one.target,
-        id: one.member_id,
-        instance: one.instance_id,
-        client: one.client_id,
-        address: one.client_address,
-        rack: one.rack,
-        epoch: one.member_epoch,
-        connected: one.connected,
+    let members = group.members.into_iter().map(|entry| Member {
+        assigned: assigned(cluster, &entry.assigned),
+        moving: entry.assigned != entry.target,
+        id: entry.member_id,
+        instance: entry.instance_id,
+        client: entry.client_id,
+        address: entry.client_address,
+        rack: entry.rack,
+        epoch: entry.member_epoch,
+        connected: entry.connected,
     });
     let members: Vec<Member> = members.collect();
     let partitions_count = group.partitions.len();
     let mut partitions: Vec<PartitionRow> =
         group.partitions.into_iter().map(PartitionRow::of).collect();
     if partitions_count > PARTITIONS_MAX {
-        partitions.sort_by_key(|one| std::cmp::Reverse(one.lag));
+        partitions.sort_by_key(|entry| std::cmp::Reverse(entry.lag));
         partitions.truncate(PARTITIONS_MAX);
         partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
     }
     let history = console.history.lock();
-    let kept = history.groups.get(id);
+    let group_history = history.groups.get(id);
     Ok(GroupPage {
         me: cluster.me(),
         sample_ms: SAMPLE_MS,
@@ -220,10 +220,14 @@ pub(super) async fn details(
         members,
         partitions,
         partitions_count,
-        lag_chart: kept.map(|one| one.lag.clone()).unwrap_or_default(),
-        lag_ms_chart: kept.map(|one| one.lag_ms.clone()).unwrap_or_default(),
-        changes: kept
-            .map(|one| one.changes.iter().rev().cloned().collect())
+        lag_chart: group_history
+            .map(|entry| entry.lag.clone())
+            .unwrap_or_default(),
+        lag_ms_chart: group_history
+            .map(|entry| entry.lag_ms.clone())
+            .unwrap_or_default(),
+        changes: group_history
+            .map(|entry| entry.changes.iter().rev().cloned().collect())
             .unwrap_or_default(),
     })
 }

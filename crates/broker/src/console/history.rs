@@ -74,22 +74,23 @@ impl TopicHistory {
             return None;
         }
         let each = self.ends.iter();
-        each.map(|one| one.map(|(start, end)| end - start)).sum()
+        each.map(|entry| entry.map(|(start, end)| end - start))
+            .sum()
     }
 
     /// Adds a sample. Partitions whose leader did not respond keep their previous offsets.
-    pub(super) fn add(&mut self, now: Instant, answers: &[Option<Position>]) {
+    pub(super) fn add(&mut self, now: Instant, positions: &[Option<Position>]) {
         let mut grown = 0;
         let known = self.at.is_some();
-        self.ends.resize(answers.len(), None);
-        for (before, answer) in self.ends.iter_mut().zip(answers) {
-            let Some(answer) = answer else { continue };
+        self.ends.resize(positions.len(), None);
+        for (before, reported) in self.ends.iter_mut().zip(positions) {
+            let Some(reported) = reported else { continue };
             if let Some((_, end)) = before {
-                grown += (answer.end - *end).max(0);
+                grown += (reported.end - *end).max(0);
             } else if known {
-                grown += answer.end;
+                grown += reported.end;
             }
-            *before = Some((answer.log_start, answer.end));
+            *before = Some((reported.log_start, reported.end));
         }
         if let Some(at) = self.at {
             let seconds = now.duration_since(at).as_secs_f64().max(0.001);
@@ -139,9 +140,9 @@ pub(super) struct GroupHistory {
 
 /// Total lag in records and highest lag in milliseconds; `None` if no partition's lag is known.
 pub(super) fn lag_of(group: &DescribeGroupResponse) -> (Option<i64>, Option<i64>) {
-    let known = || group.partitions.iter().filter(|one| one.lag.is_some());
-    let records = known().filter_map(|one| one.lag).reduce(|a, b| a + b);
-    (records, known().filter_map(|one| one.lag_ms).max())
+    let known = || group.partitions.iter().filter(|entry| entry.lag.is_some());
+    let records = known().filter_map(|entry| entry.lag).reduce(|a, b| a + b);
+    (records, known().filter_map(|entry| entry.lag_ms).max())
 }
 
 impl GroupHistory {
@@ -170,26 +171,33 @@ fn change(
     let names = |group: &DescribeGroupResponse| -> BTreeMap<String, String> {
         let members = group.members.iter();
         members
-            .map(|one| (one.member_id.clone(), one.client_id.clone()))
+            .map(|entry| (entry.member_id.clone(), entry.client_id.clone()))
             .collect()
     };
     let (old, new) = (names(before), names(after));
     let only = |these: &BTreeMap<String, String>, others: &BTreeMap<String, String>| {
-        let gone = these.iter().filter(|(id, _)| !others.contains_key(*id));
-        gone.map(|(id, client)| if client.is_empty() { id } else { client }.clone())
+        let missing = these.iter().filter(|(id, _)| !others.contains_key(*id));
+        missing
+            .map(|(id, client)| if client.is_empty() { id } else { client }.clone())
             .collect::<Vec<String>>()
     };
     let held = |group: &DescribeGroupResponse| -> BTreeSet<(String, i32, String)> {
         let partitions = group.partitions.iter();
-        let held = partitions.filter(|one| !one.member_id.is_empty());
-        held.map(|one| (one.topic.clone(), one.partition, one.member_id.clone()))
-            .collect()
+        let held = partitions.filter(|entry| !entry.member_id.is_empty());
+        held.map(|entry| {
+            (
+                entry.topic.clone(),
+                entry.partition,
+                entry.member_id.clone(),
+            )
+        })
+        .collect()
     };
     let (held_before, held_after) = (held(before), held(after));
-    let place = |one: &(String, i32, String)| (one.0.clone(), one.1);
+    let partition_key = |entry: &(String, i32, String)| (entry.0.clone(), entry.1);
     let moved: BTreeSet<(String, i32)> = held_before
         .symmetric_difference(&held_after)
-        .map(place)
+        .map(partition_key)
         .collect();
     let (joined, left) = (only(&new, &old), only(&old, &new));
     let same = joined.is_empty() && left.is_empty() && moved.is_empty();
@@ -299,8 +307,8 @@ mod tests {
     #[test]
     fn rates_use_previous_offsets_for_unresponsive_leaders() {
         let mut topic = TopicHistory::default();
-        let began = Instant::now();
-        let at = |seconds| began + Duration::from_secs(seconds);
+        let started_at = Instant::now();
+        let at = |seconds| started_at + Duration::from_secs(seconds);
         topic.add(at(0), &[position(100), position(50)]);
         assert_eq!((topic.rates.last(), topic.records()), (None, Some(150)));
         topic.add(at(2), &[position(120), None]);

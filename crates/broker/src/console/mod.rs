@@ -44,7 +44,7 @@ use tokio::sync::Semaphore;
 use timberline_node::{Caller, Lifecycle, Node, Overview, Session};
 
 use history::History;
-use request::{Query, Write};
+use request::{Query, WritePermit};
 pub(crate) use response::error_response;
 use response::json;
 use timeline::Timeline;
@@ -115,7 +115,7 @@ async fn handle(State(console): State<Arc<Console>>, request: Request) -> Respon
         Ok(response) => response,
         Err(error) => error_response(&error),
     };
-    response::secure(response.headers_mut());
+    response::add_security_headers(response.headers_mut());
     response
 }
 
@@ -154,12 +154,12 @@ async fn serve(console: &Arc<Console>, request: Request) -> Result<Response, Api
             view.json(console, &cluster).await.map(json)
         }
         (&Method::POST, ["api", "topics", name, "records"]) => {
-            let write = Write::check(cluster.config(), &parts.headers)?;
+            let write = WritePermit::check(cluster.config(), &parts.headers)?;
             let body = read(body).await?;
             records::produce(&cluster, &write, name, &body).await
         }
         (&Method::POST, ["api", "brokers", id, change @ ("drain" | "undrain")]) => {
-            let write = Write::check(cluster.config(), &parts.headers)?;
+            let write = WritePermit::check(cluster.config(), &parts.headers)?;
             brokers::set_drain(&cluster, &write, request::number("broker", id)?, change).await
         }
         (&Method::GET | &Method::HEAD | &Method::POST, _) => {
@@ -185,8 +185,8 @@ fn missing_asset() -> Response {
 }
 
 /// The error for an unknown page or file.
-fn not_found(why: &str) -> ApiError {
-    let mut error = ApiError::new(Reason::InvalidArgument, why);
+fn not_found(message: &str) -> ApiError {
+    let mut error = ApiError::new(Reason::InvalidArgument, message);
     error.code = tonic::Code::NotFound;
     error
 }

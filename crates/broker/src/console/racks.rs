@@ -16,7 +16,7 @@ use timberline_state::metadata::table::{Partition, Table, Topic};
 /// Maximum partitions listed; unhealthy ones take priority.
 const PARTITIONS_MAX: usize = 1000;
 /// Number of recent timeline events shown.
-const LATEST: usize = 5;
+const LATEST_EVENTS: usize = 5;
 
 #[derive(Serialize)]
 pub(super) struct Page {
@@ -39,11 +39,11 @@ struct Health {
     brokers_down: usize,
     survives: bool,
     /// Racks whose loss would make partitions unavailable.
-    fragile: Vec<Fragile>,
+    fragile: Vec<CriticalRack>,
 }
 
 #[derive(Serialize)]
-struct Fragile {
+struct CriticalRack {
     rack: String,
     broker: i32,
     partitions: usize,
@@ -52,23 +52,23 @@ struct Fragile {
 #[derive(Serialize)]
 struct Rack {
     rack: String,
-    brokers: Vec<Hosting>,
+    brokers: Vec<BrokerReplicas>,
 }
 
 /// A broker and its replicas.
 #[derive(Serialize)]
-struct Hosting {
+struct BrokerReplicas {
     #[serde(flatten)]
     card: Card,
     leads: usize,
     replicas: usize,
     /// Number of lagging replicas.
     lagging: usize,
-    topics: Vec<(String, Vec<Chip>)>,
+    topics: Vec<(String, Vec<ReplicaChip>)>,
 }
 
 /// A replica's partition number, role and health.
-pub(super) type Chip = (i32, Role, ReplicaHealth);
+pub(super) type ReplicaChip = (i32, Role, ReplicaHealth);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -110,31 +110,32 @@ impl PartitionView {
     ) -> PartitionView {
         let leader = leadership.leader_of(topic.id, number);
         let in_sync = leadership.in_sync(topic.id, number);
-        let adding: BTreeSet<u64> = partition.adding().map(|one| one.id).collect();
-        let removing: BTreeSet<u64> = partition.removing().map(|one| one.id).collect();
-        let there = |broker: i32, lost: bool| !lost && live.contains(&broker);
+        let adding: BTreeSet<u64> = partition.adding().map(|entry| entry.id).collect();
+        let removing: BTreeSet<u64> = partition.removing().map(|entry| entry.id).collect();
+        let is_available = |broker: i32, lost: bool| !lost && live.contains(&broker);
         let mut voters = partition.replicas.iter();
-        let whole = voters.all(|one| there(one.broker, one.lost) && in_sync.contains(&one.broker));
-        let replicas = partition.all().map(|one| {
-            let leads = leader.is_some_and(|(_, broker)| broker == one.broker);
+        let whole = voters
+            .all(|entry| is_available(entry.broker, entry.lost) && in_sync.contains(&entry.broker));
+        let replicas = partition.all().map(|entry| {
+            let leads = leader.is_some_and(|(_, broker)| broker == entry.broker);
             let role = match leads {
                 true => Role::Leader,
-                false if adding.contains(&one.id) => Role::Adding,
-                false if removing.contains(&one.id) => Role::Removing,
+                false if adding.contains(&entry.id) => Role::Adding,
+                false if removing.contains(&entry.id) => Role::Removing,
                 false => Role::Follower,
             };
-            let state = if !there(one.broker, one.lost) {
+            let state = if !is_available(entry.broker, entry.lost) {
                 ReplicaHealth::Offline
             } else if leader.is_none() {
                 ReplicaHealth::Leaderless
             } else if leads && !whole {
                 ReplicaHealth::Under
-            } else if !leads && !in_sync.contains(&one.broker) {
+            } else if !leads && !in_sync.contains(&entry.broker) {
                 ReplicaHealth::Lagging
             } else {
                 ReplicaHealth::Ok
             };
-            (one.broker, role, state)
+            (entry.broker, role, state)
         });
         PartitionView {
             replicas: replicas.collect(),
@@ -179,7 +180,7 @@ pub(super) fn page(console: &Console, cluster: &Overview, filter: &str) -> Page 
     rows.sort_by_key(|(_, _, seen)| seen.is_healthy());
     rows.truncate(PARTITIONS_MAX);
     rows.sort_by(|a, b| (&a.0.name, a.1).cmp(&(&b.0.name, b.1)));
-    let mut hosted: BTreeMap<i32, Vec<(String, Vec<Chip>)>> = BTreeMap::new();
+    let mut hosted: BTreeMap<i32, Vec<(String, Vec<ReplicaChip>)>> = BTreeMap::new();
     for (topic, number, seen) in &rows {
         for (broker, role, state) in &seen.replicas {
             let topics = hosted.entry(*broker).or_default();
@@ -191,18 +192,21 @@ pub(super) fn page(console: &Console, cluster: &Overview, filter: &str) -> Page 
             }
         }
     }
-    let mut racks: BTreeMap<String, Vec<Hosting>> = BTreeMap::new();
+    let mut racks: BTreeMap<String, Vec<BrokerReplicas>> = BTreeMap::new();
     let history = console.history.lock();
     for (id, broker) in table.brokers() {
         let (leads, replicas, lagging) = counted.get(id).copied().unwrap_or_default();
         let card = Card::of(cluster, &history, &live, *id, broker);
-        racks.entry(broker.rack.clone()).or_default().push(Hosting {
-            card,
-            leads,
-            replicas,
-            lagging,
-            topics: hosted.remove(id).unwrap_or_default(),
-        });
+        racks
+            .entry(broker.rack.clone())
+            .or_default()
+            .push(BrokerReplicas {
+                card,
+                leads,
+                replicas,
+                lagging,
+                topics: hosted.remove(id).unwrap_or_default(),
+            });
     }
     drop(history);
     let brokers_down = table
@@ -210,7 +214,7 @@ pub(super) fn page(console: &Console, cluster: &Overview, filter: &str) -> Page 
         .keys()
         .filter(|id| !live.contains(id))
         .count();
-    let fragile = fragile(cluster, &table, &live);
+    let fragile = critical_racks(cluster, &table, &live);
     Page {
         me: cluster.me(),
         cluster_id: cluster.id().to_owned(),
@@ -229,11 +233,11 @@ pub(super) fn page(console: &Console, cluster: &Overview, filter: &str) -> Page 
             .into_iter()
             .map(|(rack, brokers)| Rack { rack, brokers })
             .collect(),
-        latest: console.timeline.lock().latest(LATEST),
+        latest: console.timeline.lock().latest(LATEST_EVENTS),
     }
 }
 
-fn fragile(cluster: &Overview, table: &Table, live: &BTreeSet<i32>) -> Vec<Fragile> {
+fn critical_racks(cluster: &Overview, table: &Table, live: &BTreeSet<i32>) -> Vec<CriticalRack> {
     // The leader may not have noticed yet that a broker is offline.
     let in_sync = |topic, number| -> Vec<i32> {
         let known = cluster.leadership().in_sync(topic, number).into_iter();
@@ -241,10 +245,10 @@ fn fragile(cluster: &Overview, table: &Table, live: &BTreeSet<i32>) -> Vec<Fragi
     };
     let fragile = leaders::rack_loss_survivable(table, in_sync).into_iter();
     fragile
-        .map(|one| Fragile {
-            rack: one.rack,
-            broker: one.broker,
-            partitions: one.partitions,
+        .map(|entry| CriticalRack {
+            rack: entry.rack,
+            broker: entry.broker,
+            partitions: entry.partitions,
         })
         .collect()
 }

@@ -14,9 +14,9 @@ use timberline_proto::internal::console_browse_request::From;
 use timberline_proto::v1;
 
 use super::Console;
-use super::request::{Query, Write};
+use super::request::{Query, WritePermit};
 use super::response::{encoded, json};
-use super::topics::{by_name, named};
+use super::topics::{by_name, find_topic};
 use timberline_node::Overview;
 use timberline_state::metadata::table::{Topic, id_bytes};
 
@@ -31,7 +31,7 @@ const RESPONSE_BYTES: i32 = 1 << 20;
 /// Maximum partitions read per request.
 const PARTITIONS_MAX: usize = 32;
 /// Timeout for reading records from a broker.
-const BROWSE_WAIT: Duration = Duration::from_secs(10);
+const BROWSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Serialize)]
 struct List {
@@ -112,8 +112,8 @@ pub(super) async fn list(
     name: &str,
     query: &Query,
 ) -> Result<Response, ApiError> {
-    query.only(&["partition", "offset", "time_ms", "tail", "limit", "bytes"])?;
-    let topic = named(cluster, name)?;
+    query.allow_only(&["partition", "offset", "time_ms", "tail", "limit", "bytes"])?;
+    let topic = find_topic(cluster, name)?;
     let partition: Option<i32> = query.number("partition")?;
     let count = topic.partitions.len();
     if let Some(number) = partition
@@ -123,7 +123,7 @@ pub(super) async fn list(
         return Err(ApiError::new(Reason::UnknownPartition, message));
     }
     let limit = query.bounded("limit", RECORDS_DEFAULT, 1, RECORDS_MAX)?;
-    let from = from(query, partition, limit)?;
+    let from = start_position(query, partition, limit)?;
     let bytes = query.bounded("bytes", PREFIX_DEFAULT, 0, PREFIX_MAX)?;
     let _slot = console.browses.acquire().await;
     let numbers: Vec<i32> = match partition {
@@ -168,7 +168,7 @@ pub(super) async fn list(
 }
 
 /// Where the listing starts; the tail by default.
-fn from(query: &Query, partition: Option<i32>, limit: i32) -> Result<From, ApiError> {
+fn start_position(query: &Query, partition: Option<i32>, limit: i32) -> Result<From, ApiError> {
     let specified = ["offset", "time_ms", "tail"]
         .into_iter()
         .filter(|name| query.text(name).is_some());
@@ -197,7 +197,9 @@ async fn from_leader(
     request: &pb::ConsoleBrowseRequest,
 ) -> Result<pb::ConsoleBrowseResponse, ApiError> {
     let leader = cluster.leader_of(topic.id, request.partition)?;
-    cluster.call_at(leader, request.clone(), BROWSE_WAIT).await
+    cluster
+        .call_at(leader, request.clone(), BROWSE_TIMEOUT)
+        .await
 }
 
 impl List {
@@ -229,8 +231,8 @@ impl List {
 
     /// Sorts records by offset if they come from one partition, and otherwise by timestamp. A tail
     /// listing shows the newest first.
-    fn order(&mut self, one: bool, tail: bool, limit: usize) {
-        if one {
+    fn order(&mut self, single_partition: bool, tail: bool, limit: usize) {
+        if single_partition {
             self.records.sort_by_key(|row| row.offset);
         } else {
             self.records
@@ -266,7 +268,7 @@ struct Produced {
 /// `INVALID_ARGUMENT` for a malformed body, or any produce error.
 pub(super) async fn produce(
     cluster: &Overview,
-    _write: &Write,
+    _write: &WritePermit,
     name: &str,
     body: &[u8],
 ) -> Result<Response, ApiError> {
@@ -309,7 +311,7 @@ mod tests {
 
     use super::*;
 
-    fn shown(bytes: &[u8], size: u64) -> Preview {
+    fn preview(bytes: &[u8], size: u64) -> Preview {
         Preview::of(pb::ConsoleBytes {
             prefix: Bytes::copy_from_slice(bytes),
             size,
@@ -318,15 +320,15 @@ mod tests {
 
     #[test]
     fn bytes_are_text_or_hexadecimal() {
-        assert_eq!(shown("grün".as_bytes(), 5).text.as_deref(), Some("grün"));
+        assert_eq!(preview("grün".as_bytes(), 5).text.as_deref(), Some("grün"));
         // Truncated in the middle of a character.
-        let cut = shown(&"grün".as_bytes()[..3], 5);
+        let cut = preview(&"grün".as_bytes()[..3], 5);
         assert_eq!((cut.text.as_deref(), cut.cut), (Some("gr"), true));
         // Invalid UTF-8 that was not caused by truncation.
-        let broken = shown(&"grün".as_bytes()[..3], 3);
+        let broken = preview(&"grün".as_bytes()[..3], 3);
         assert_eq!((broken.text, broken.hex.as_deref()), (None, Some("6772c3")));
-        assert_eq!(shown(&[0xff, 0x00], 9).hex.as_deref(), Some("ff00"));
-        let empty = shown(b"", 0);
+        assert_eq!(preview(&[0xff, 0x00], 9).hex.as_deref(), Some("ff00"));
+        let empty = preview(b"", 0);
         assert_eq!((empty.text.as_deref(), empty.cut), (Some(""), false));
     }
 }

@@ -32,7 +32,7 @@ fn decoded(text: &str, plus_is_space: bool) -> Result<String, ApiError> {
     let wrong = || {
         ApiError::invalid(
             "path",
-            format!("`{}` is not percent-encoded UTF-8", short(text)),
+            format!("`{}` is not percent-encoded UTF-8", truncated(text)),
         )
     };
     let mut bytes = Vec::with_capacity(text.len());
@@ -53,7 +53,7 @@ fn decoded(text: &str, plus_is_space: bool) -> Result<String, ApiError> {
 }
 
 /// Truncates text for an error message.
-fn short(text: &str) -> String {
+fn truncated(text: &str) -> String {
     text.chars().take(40).collect()
 }
 
@@ -63,10 +63,10 @@ fn short(text: &str) -> String {
 /// `INVALID_ARGUMENT`, which names the field.
 pub(super) fn number<T: FromStr>(field: &str, text: &str) -> Result<T, ApiError> {
     text.parse().map_err(|_| {
-        let shown = short(text);
+        let excerpt = truncated(text);
         ApiError::invalid(
             field,
-            format!("`{field}` must be a whole number in range, not `{shown}`"),
+            format!("`{field}` must be a whole number in range, not `{excerpt}`"),
         )
     })
 }
@@ -87,7 +87,7 @@ impl Query {
             if all.iter().any(|(known, _)| *known == name) || all.len() == PARTS_MAX {
                 let message = format!(
                     "parameter `{}` is repeated, or there are too many parameters",
-                    short(&name)
+                    truncated(&name)
                 );
                 return Err(ApiError::invalid("query", message));
             }
@@ -98,7 +98,7 @@ impl Query {
 
     /// # Errors
     /// `INVALID_ARGUMENT` for a parameter that is not in `known`.
-    pub(super) fn only(&self, known: &[&str]) -> Result<(), ApiError> {
+    pub(super) fn allow_only(&self, known: &[&str]) -> Result<(), ApiError> {
         let mut unknown = self
             .0
             .iter()
@@ -107,16 +107,16 @@ impl Query {
             None => Ok(()),
             Some((name, _)) => {
                 let names = known.join(", ");
-                let takes = if known.is_empty() {
+                let accepted = if known.is_empty() {
                     "none".to_owned()
                 } else {
                     names
                 };
                 let message = format!(
-                    "unknown parameter `{}`; this endpoint takes {takes}",
-                    short(name)
+                    "unknown parameter `{}`; this endpoint takes {accepted}",
+                    truncated(name)
                 );
-                Err(ApiError::invalid(short(name), message))
+                Err(ApiError::invalid(truncated(name), message))
             }
         }
     }
@@ -158,7 +158,7 @@ impl Query {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
             Some(other) => {
-                let message = format!("`{name}` must be true or false, not `{}`", short(other));
+                let message = format!("`{name}` must be true or false, not `{}`", truncated(other));
                 Err(ApiError::invalid(name, message))
             }
         }
@@ -195,17 +195,17 @@ pub(super) fn check_host(config: &BrokerConfig, headers: &HeaderMap) -> Result<(
         || config.console.hosts.0.iter().any(|name| name == host)
         || (!host.is_empty()
             && advertised.any(|name| without_port(name).eq_ignore_ascii_case(host)))
-        || machine_name().is_some_and(|name| name.eq_ignore_ascii_case(host));
+        || local_host_name().is_some_and(|name| name.eq_ignore_ascii_case(host));
     if known {
         return Ok(());
     }
     Err(denied(format!(
         "the console does not accept the host name `{}`; add it to `console.hosts` if it is yours",
-        short(host)
+        truncated(host)
     )))
 }
 
-fn machine_name() -> Option<String> {
+fn local_host_name() -> Option<String> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
     let name = name.trim();
     (!name.is_empty()).then(|| name.to_owned())
@@ -218,12 +218,15 @@ fn denied(message: impl Into<String>) -> ApiError {
 }
 
 /// A token showing that a request is allowed to make changes.
-pub(super) struct Write(());
+pub(super) struct WritePermit(());
 
-impl Write {
+impl WritePermit {
     /// # Errors
     /// `PERMISSION_DENIED` if the console is read-only or the request may be cross-origin.
-    pub(super) fn check(config: &BrokerConfig, headers: &HeaderMap) -> Result<Write, ApiError> {
+    pub(super) fn check(
+        config: &BrokerConfig,
+        headers: &HeaderMap,
+    ) -> Result<WritePermit, ApiError> {
         if !config.console.write {
             return Err(denied(
                 "the console is read-only; set `console.write = true` to allow changes",
@@ -247,7 +250,7 @@ impl Write {
         if !(same_origin && same_site) {
             return Err(denied("a change must come from a page of this console"));
         }
-        Ok(Write(()))
+        Ok(WritePermit(()))
     }
 }
 
@@ -258,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_and_parameters_are_decoded_or_refused() {
+    fn paths_and_parameters_are_decoded_or_rejected() {
         assert_eq!(
             segments("api/groups/a%2Fb%20%C3%BC").unwrap(),
             ["api", "groups", "a/b ü"]
@@ -273,8 +276,8 @@ mod tests {
         assert_eq!(query.text("empty"), Some(""));
         assert!(query.flag("live").unwrap() && !query.flag("none").unwrap());
         assert!(query.flag("q").is_err() && query.number::<i32>("q").is_err());
-        assert!(query.only(&["q", "from", "live", "empty"]).is_ok());
-        let error = query.only(&["q"]).unwrap_err();
+        assert!(query.allow_only(&["q", "from", "live", "empty"]).is_ok());
+        let error = query.allow_only(&["q"]).unwrap_err();
         assert!(error.message.contains("`from`"), "{error:?}");
         assert!(query.bounded("from", 1, 0, 6).is_err());
         assert_eq!(query.bounded("none", 1, 0, 6).unwrap(), 1);
@@ -336,13 +339,13 @@ mod tests {
         ];
         let mut config = BrokerConfig::default();
         assert!(
-            Write::check(&config, &headers(&good)).is_err(),
+            WritePermit::check(&config, &headers(&good)).is_err(),
             "read-only is the default"
         );
         config.console.write = true;
-        assert!(Write::check(&config, &headers(&good)).is_ok());
+        assert!(WritePermit::check(&config, &headers(&good)).is_ok());
         // Non-browser clients send no `Origin` header.
-        assert!(Write::check(&config, &headers(&[good[0], good[3], good[4]])).is_ok());
+        assert!(WritePermit::check(&config, &headers(&[good[0], good[3], good[4]])).is_ok());
         for (at, bad) in [
             (1, ("origin", "http://evil.example")),
             (1, ("origin", "null")),
@@ -355,7 +358,7 @@ mod tests {
             let mut changed = good;
             changed[at] = bad;
             assert!(
-                Write::check(&config, &headers(&changed)).is_err(),
+                WritePermit::check(&config, &headers(&changed)).is_err(),
                 "{bad:?}"
             );
         }

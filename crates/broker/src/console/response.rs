@@ -27,7 +27,7 @@ static HEADERS: [(HeaderName, &str); 6] = [
 ];
 
 /// Adds the security headers that every response carries.
-pub(super) fn secure(headers: &mut HeaderMap) {
+pub(super) fn add_security_headers(headers: &mut HeaderMap) {
     for (name, value) in &HEADERS {
         headers.insert(name, HeaderValue::from_static(value));
     }

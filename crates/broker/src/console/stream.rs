@@ -20,16 +20,16 @@ use super::watch::OpenStream;
 use timberline_node::{Phase, Session};
 
 /// Delay that coalesces a burst of changes.
-const PAUSE: Duration = Duration::from_millis(100);
+const COALESCE_DELAY: Duration = Duration::from_millis(100);
 /// Maximum time between events. Pages treat a longer silence as a failure.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The browser's reconnect delay.
 const RETRY_MS: u64 = 1000;
 
-struct Live {
+struct EventStream {
     console: Arc<Console>,
     /// The viewer's session. The stream ends if it loses permission.
-    visitor: Session,
+    viewer: Session,
     view: View,
     slot: OpenStream,
     /// Hash of the JSON last sent to the browser.
@@ -48,10 +48,10 @@ pub(super) fn open(
     view: View,
     streams_max: usize,
 ) -> Result<Response, ApiError> {
-    let live = Live {
+    let live = EventStream {
         slot: console.watch(streams_max)?,
         console: Arc::clone(console),
-        visitor,
+        viewer: visitor,
         view,
         sent: None,
         sent_at: Instant::now(),
@@ -68,7 +68,7 @@ pub(super) fn open(
     Ok((headers, Body::from_stream(stream)).into_response())
 }
 
-impl Live {
+impl EventStream {
     /// The next event; `None` ends the stream.
     async fn next(&mut self) -> Option<Vec<u8>> {
         if !self.slot.set_pending(false) {
@@ -87,7 +87,7 @@ impl Live {
         let stopped = self.console.lifecycle.reached(Phase::Stopped);
         tokio::pin!(stopped);
         loop {
-            let cluster = self.visitor.overview().ok()?;
+            let cluster = self.viewer.overview().ok()?;
             let mut changes = cluster.changes();
             let (name, data) = match self.view.json(&self.console, &cluster).await {
                 Ok(json) => ("page", json),
@@ -105,7 +105,7 @@ impl Live {
             let sooner = async {
                 // Also resolves when the broker stops.
                 let _ = changes.changed().await;
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(COALESCE_DELAY).await;
             };
             tokio::select! {
                 () = sooner => {}

@@ -18,9 +18,9 @@ const PAGE_MAX: usize = 1000;
 /// Maximum events per request to a broker.
 const REQUEST_EVENTS_MAX: i32 = 1000;
 /// Identical events reported within this window are duplicates.
-const SAME_WITHIN_MS: i64 = 5000;
+const DUPLICATE_WINDOW_MS: i64 = 5000;
 /// A page request polls the brokers itself if the last poll is older than this.
-const FRESH_FOR: Duration = Duration::from_secs(1);
+const POLL_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The states of a broker that disconnected or reconnected.
 const DOWN: &str = "down";
@@ -74,24 +74,24 @@ enum EventDetail {
 impl EventDetail {
     fn of(kind: Kind) -> Option<EventDetail> {
         Some(match kind {
-            Kind::LeaderElected(one) => EventDetail::Elected {
-                reason: reason(one.reason()),
-                topic: one.topic,
-                partition: one.partition,
-                leader: one.leader_id,
-                previous: one.previous_id,
-                term: one.term,
-                unavailable_ms: one.unavailable_ms,
+            Kind::LeaderElected(entry) => EventDetail::Elected {
+                reason: reason(entry.reason()),
+                topic: entry.topic,
+                partition: entry.partition,
+                leader: entry.leader_id,
+                previous: entry.previous_id,
+                term: entry.term,
+                unavailable_ms: entry.unavailable_ms,
             },
-            Kind::Broker(one) => EventDetail::Broker {
-                broker: one.broker_id,
-                state: broker_state(one.kind())?,
+            Kind::Broker(entry) => EventDetail::Broker {
+                broker: entry.broker_id,
+                state: broker_state(entry.kind())?,
             },
-            Kind::Operation(one) => EventDetail::Operation {
-                operation: operation_name(one.kind()),
-                state: operation_state(one.state()),
-                broker: one.broker_id,
-                id: one.operation_id,
+            Kind::Operation(entry) => EventDetail::Operation {
+                operation: operation_name(entry.kind()),
+                state: operation_state(entry.state()),
+                broker: entry.broker_id,
+                id: entry.operation_id,
             },
         })
     }
@@ -171,26 +171,33 @@ impl Timeline {
             .into_iter()
             .filter(|event| event.seq > after)
         {
-            if let Some(what) = event.kind.and_then(EventDetail::of) {
+            if let Some(detail) = event.kind.and_then(EventDetail::of) {
                 let at_ms = event.at_ms;
-                self.insert(TimelineEvent { at_ms, by, what });
+                self.insert(TimelineEvent {
+                    at_ms,
+                    by,
+                    what: detail,
+                });
             }
         }
     }
 
     fn insert(&mut self, event: TimelineEvent) {
         let near = self.events.iter_mut().rev();
-        let mut near = near.take_while(|one| one.at_ms + SAME_WITHIN_MS >= event.at_ms);
+        let mut near = near.take_while(|entry| entry.at_ms + DUPLICATE_WINDOW_MS >= event.at_ms);
         if event.what.is_shared()
-            && let Some(same) =
-                near.find(|one| one.what == event.what && one.at_ms <= event.at_ms + SAME_WITHIN_MS)
+            && let Some(same) = near.find(|entry| {
+                entry.what == event.what && entry.at_ms <= event.at_ms + DUPLICATE_WINDOW_MS
+            })
         {
             if event.at_ms < same.at_ms {
                 (same.at_ms, same.by) = (event.at_ms, event.by);
             }
             return;
         }
-        let at = self.events.partition_point(|one| one.at_ms <= event.at_ms);
+        let at = self
+            .events
+            .partition_point(|entry| entry.at_ms <= event.at_ms);
         self.events.insert(at, event);
         if self.events.len() > EVENTS_MAX {
             self.events.pop_front();
@@ -201,7 +208,7 @@ impl Timeline {
     /// starting broker reports for all its peers.
     pub(super) fn latest(&self, count: usize) -> Vec<TimelineEvent> {
         let mut down = BTreeSet::new();
-        let news = self.events.iter().filter(|event| match event.what {
+        let visible = self.events.iter().filter(|event| match event.what {
             EventDetail::Broker {
                 broker,
                 state: DOWN,
@@ -212,8 +219,8 @@ impl Timeline {
             EventDetail::Broker { broker, state: UP } => down.remove(&broker),
             _ => true,
         });
-        let news: Vec<&TimelineEvent> = news.collect();
-        news.into_iter().rev().take(count).cloned().collect()
+        let visible: Vec<&TimelineEvent> = visible.collect();
+        visible.into_iter().rev().take(count).cloned().collect()
     }
 }
 
@@ -227,9 +234,9 @@ pub(super) struct Page {
 }
 
 pub(super) async fn page(console: &Console, cluster: &Overview) -> Page {
-    let fresh = |at: Instant| at.elapsed() < FRESH_FOR;
-    let looked_at = console.timeline.lock().polled_at;
-    if !looked_at.is_some_and(fresh) {
+    let fresh = |at: Instant| at.elapsed() < POLL_AGE_MAX;
+    let polled_at = console.timeline.lock().polled_at;
+    if !polled_at.is_some_and(fresh) {
         console.fetch_events(cluster).await;
     }
     let brokers = cluster.brokers();
@@ -266,14 +273,14 @@ mod tests {
     }
 
     fn elected(seq: u64, at_ms: i64, partition: i32) -> Event {
-        let one = LeaderElectedEvent {
+        let entry = LeaderElectedEvent {
             partition,
             ..LeaderElectedEvent::default()
         };
         Event {
             seq,
             at_ms,
-            kind: Some(Kind::LeaderElected(one)),
+            kind: Some(Kind::LeaderElected(entry)),
         }
     }
 
@@ -293,7 +300,7 @@ mod tests {
         timeline.add(respond(3, "y", vec![down(1, 995, 1), elected(2, 1070, 1)]));
         let times = |timeline: &Timeline| -> Vec<(i64, i32)> {
             let latest = timeline.latest(10);
-            latest.iter().map(|one| (one.at_ms, one.by)).collect()
+            latest.iter().map(|entry| (entry.at_ms, entry.by)).collect()
         };
         assert_eq!(times(&timeline), [(1080, 2), (1070, 3), (995, 3)]);
         // A repeated event is ignored; a later failure is not.
@@ -328,12 +335,16 @@ mod tests {
             vec![up(1, 0, 3), up(2, 1, 1), down(3, 9000, 1), up(4, 20_000, 1)],
         ));
         timeline.add(respond(1, "y", vec![up(1, 20_001, 2), up(2, 20_002, 3)]));
-        let times: Vec<i64> = timeline.latest(10).iter().map(|one| one.at_ms).collect();
+        let times: Vec<i64> = timeline
+            .latest(10)
+            .iter()
+            .map(|entry| entry.at_ms)
+            .collect();
         assert_eq!(times, [20_000, 9000]);
     }
 
     #[test]
-    fn it_is_bounded() {
+    fn the_timeline_is_bounded() {
         let mut timeline = Timeline::default();
         for seq in 1..10_000 {
             timeline.add(respond(1, "x", vec![elected(seq, seq as i64, 0)]));

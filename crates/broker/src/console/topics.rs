@@ -19,7 +19,7 @@ use timberline_state::metadata::table::{Topic, id_bytes};
 use timberline_state::topic::name::is_internal;
 
 /// How long a broker may take to describe its replicas.
-const REPLICAS_WAIT: Duration = Duration::from_secs(1);
+const REPLICAS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of topics listed.
 const LISTED_MAX: usize = 500;
 /// Maximum partitions per page.
@@ -47,12 +47,12 @@ struct Row {
     rate: Option<f64>,
     rate_chart: Series<f64>,
     groups: usize,
-    worst: Option<Worst>,
+    worst: Option<SlowestGroup>,
 }
 
 /// The group with the highest lag, by time and then by records.
 #[derive(Clone, Serialize)]
-struct Worst {
+struct SlowestGroup {
     group: String,
     lag: i64,
     lag_ms: i64,
@@ -64,27 +64,27 @@ fn lag_in(group: &GroupHistory, topic: &str) -> Option<(i64, i64)> {
         .last
         .partitions
         .iter()
-        .filter(|one| one.topic == topic);
-    let known = own.filter_map(|one| Some((one.lag?, one.lag_ms.unwrap_or(0))));
+        .filter(|entry| entry.topic == topic);
+    let known = own.filter_map(|entry| Some((entry.lag?, entry.lag_ms.unwrap_or(0))));
     known.reduce(|(lag, ms), (more, also)| (lag + more, ms.max(also)))
 }
 
 /// For each topic, the number of groups and the one with the highest lag.
-fn worst_by_topic(history: &History) -> HashMap<&str, (usize, Option<Worst>)> {
-    let mut all: HashMap<&str, (usize, Option<Worst>)> = HashMap::new();
+fn slowest_group_by_topic(history: &History) -> HashMap<&str, (usize, Option<SlowestGroup>)> {
+    let mut all: HashMap<&str, (usize, Option<SlowestGroup>)> = HashMap::new();
     for (id, group) in &history.groups {
         let partitions = group.last.partitions.iter();
-        let topics: BTreeSet<&str> = partitions.map(|one| one.topic.as_str()).collect();
+        let topics: BTreeSet<&str> = partitions.map(|entry| entry.topic.as_str()).collect();
         for topic in topics {
             let (count, worst) = all.entry(topic).or_default();
             *count += 1;
             let Some((lag, lag_ms)) = lag_in(group, topic) else {
                 continue;
             };
-            let less = |known: &Worst| (known.lag_ms, known.lag) < (lag_ms, lag);
+            let less = |known: &SlowestGroup| (known.lag_ms, known.lag) < (lag_ms, lag);
             if worst.as_ref().is_none_or(less) {
                 let group = id.clone();
-                *worst = Some(Worst { group, lag, lag_ms });
+                *worst = Some(SlowestGroup { group, lag, lag_ms });
             }
         }
     }
@@ -95,7 +95,7 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str, internal
     let live = cluster.live_brokers();
     let table = cluster.table();
     let history = console.history.lock();
-    let worst = worst_by_topic(&history);
+    let worst = slowest_group_by_topic(&history);
     let wanted = |topic: &&Arc<Topic>| {
         topic.name.contains(filter) && (internal || !is_internal(&topic.name))
     };
@@ -108,17 +108,20 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str, internal
         let seen: Vec<PartitionView> = topic.numbered().map(seen).collect();
         let sampled = history.topics.get(&topic.id);
         let (groups, worst) = worst.get(topic.name.as_str()).cloned().unwrap_or_default();
-        let replicas = topic.partitions.iter().map(|one| one.replicas.len());
+        let replicas = topic.partitions.iter().map(|entry| entry.replicas.len());
         Row {
             name: topic.name.clone(),
             internal: is_internal(&topic.name),
             partitions: seen.len(),
             replication_factor: replicas.min().unwrap_or_default(),
-            leaderless: seen.iter().filter(|one| one.leader.is_none()).count(),
-            under_replicated: seen.iter().filter(|one| one.is_under_replicated()).count(),
-            records: sampled.and_then(|one| one.records()),
-            rate: sampled.and_then(|one| one.rates.last()),
-            rate_chart: sampled.map(|one| one.rates.clone()).unwrap_or_default(),
+            leaderless: seen.iter().filter(|entry| entry.leader.is_none()).count(),
+            under_replicated: seen
+                .iter()
+                .filter(|entry| entry.is_under_replicated())
+                .count(),
+            records: sampled.and_then(|entry| entry.records()),
+            rate: sampled.and_then(|entry| entry.rates.last()),
+            rate_chart: sampled.map(|entry| entry.rates.clone()).unwrap_or_default(),
             groups,
             worst,
         }
@@ -148,7 +151,7 @@ pub(super) struct TopicPage {
     rate: Option<f64>,
     records: Option<i64>,
     rate_chart: Series<f64>,
-    groups: Vec<Worst>,
+    groups: Vec<SlowestGroup>,
     config: Vec<Setting>,
 }
 
@@ -199,7 +202,7 @@ struct Setting {
 ///
 /// # Errors
 /// `UNKNOWN_TOPIC`.
-pub(super) fn named(cluster: &Overview, name: &str) -> Result<Arc<Topic>, ApiError> {
+pub(super) fn find_topic(cluster: &Overview, name: &str) -> Result<Arc<Topic>, ApiError> {
     let topic = cluster.table().topic_named(name).cloned();
     topic.ok_or_else(|| unknown_topic_named(name))
 }
@@ -210,25 +213,25 @@ pub(super) async fn details(
     name: &str,
     from: i32,
 ) -> Result<TopicPage, ApiError> {
-    let topic = named(cluster, name)?;
+    let topic = find_topic(cluster, name)?;
     let live = cluster.live_brokers();
     let first = usize::try_from(from).unwrap_or(0);
     let seen: Vec<(i32, PartitionView)> = topic
         .numbered()
         .skip(first)
         .take(PARTITIONS_MAX)
-        .map(|(number, one)| {
+        .map(|(number, entry)| {
             (
                 number,
-                PartitionView::of(cluster.leadership(), &live, &topic, number, one),
+                PartitionView::of(cluster.leadership(), &live, &topic, number, entry),
             )
         })
         .collect();
     let hosts: BTreeSet<i32> = seen
         .iter()
-        .flat_map(|(_, one)| one.replicas.iter().map(|(broker, ..)| *broker))
+        .flat_map(|(_, entry)| entry.replicas.iter().map(|(broker, ..)| *broker))
         .collect();
-    let reported = reported(cluster, &topic, &hosts, &live, from).await;
+    let reported = replica_reports(cluster, &topic, &hosts, &live, from).await;
     let config = config(cluster, name).await?;
     let known = cluster.brokers();
     let rack = |id: &i32| {
@@ -250,10 +253,10 @@ pub(super) async fn details(
     let groups = history.groups.iter().filter_map(|(id, group)| {
         let (lag, lag_ms) = lag_in(group, name)?;
         let group = id.clone();
-        Some(Worst { group, lag, lag_ms })
+        Some(SlowestGroup { group, lag, lag_ms })
     });
-    let mut groups: Vec<Worst> = groups.collect();
-    groups.sort_by_key(|one| std::cmp::Reverse((one.lag_ms, one.lag)));
+    let mut groups: Vec<SlowestGroup> = groups.collect();
+    groups.sort_by_key(|entry| std::cmp::Reverse((entry.lag_ms, entry.lag)));
     Ok(TopicPage {
         me: cluster.me(),
         write: cluster.config().console.write && !is_internal(name),
@@ -266,26 +269,26 @@ pub(super) async fn details(
         brokers,
         partitions: seen
             .into_iter()
-            .map(|(number, one)| row(number, &one, &reported))
+            .map(|(number, entry)| row(number, &entry, &reported))
             .collect(),
-        rate: sampled.and_then(|one| one.rates.last()),
-        records: sampled.and_then(|one| one.records()),
-        rate_chart: sampled.map(|one| one.rates.clone()).unwrap_or_default(),
+        rate: sampled.and_then(|entry| entry.rates.last()),
+        records: sampled.and_then(|entry| entry.records()),
+        rate_chart: sampled.map(|entry| entry.rates.clone()).unwrap_or_default(),
         groups,
         config,
     })
 }
 
-type Reported = BTreeMap<(i32, i32), pb::ConsoleReplica>;
+type ReplicaReports = BTreeMap<(i32, i32), pb::ConsoleReplica>;
 
 /// Replica details reported by live brokers, keyed by partition and broker.
-async fn reported(
+async fn replica_reports(
     cluster: &Overview,
     topic: &Topic,
     hosts: &BTreeSet<i32>,
     live: &BTreeSet<i32>,
     from: i32,
-) -> Reported {
+) -> ReplicaReports {
     let request = pb::ConsoleReplicasRequest {
         topic_id: id_bytes(topic.id),
         from_partition: from,
@@ -295,12 +298,12 @@ async fn reported(
         let request = &request;
         async move {
             let response = cluster
-                .call_at(broker, request.clone(), REPLICAS_WAIT)
+                .call_at(broker, request.clone(), REPLICAS_TIMEOUT)
                 .await;
             (broker, response)
         }
     });
-    let mut all = Reported::new();
+    let mut all = ReplicaReports::new();
     for (broker, response) in join_all(requests).await {
         // The cells of an unresponsive broker stay empty.
         for replica in response.unwrap_or_default().replicas {
@@ -310,14 +313,14 @@ async fn reported(
     all
 }
 
-fn row(number: i32, seen: &PartitionView, reported: &Reported) -> PartitionRow {
+fn row(number: i32, seen: &PartitionView, reported: &ReplicaReports) -> PartitionRow {
     let leader = seen
         .leader
         .and_then(|leader| reported.get(&(number, leader)));
-    let committed = leader.map(|one| one.high_watermark);
+    let committed = leader.map(|entry| entry.high_watermark);
     let replicas = seen.replicas.iter().map(|(broker, role, state)| {
         let own = reported.get(&(number, *broker));
-        let end = own.map(|one| one.end_offset);
+        let end = own.map(|entry| entry.end_offset);
         ReplicaCell {
             broker: *broker,
             role: *role,
@@ -326,19 +329,21 @@ fn row(number: i32, seen: &PartitionView, reported: &Reported) -> PartitionRow {
             behind: committed
                 .zip(end)
                 .map(|(committed, end)| (committed - end).max(0)),
-            damaged: own.map(|one| one.quarantined).filter(|count| *count > 0),
+            damaged: own
+                .map(|entry| entry.quarantined)
+                .filter(|count| *count > 0),
         }
     });
     PartitionRow {
         partition: number,
         leader: seen.leader,
         term: seen.term,
-        start: leader.map(|one| one.log_start_offset),
+        start: leader.map(|entry| entry.log_start_offset),
         end: committed,
-        bytes: leader.map(|one| one.size_bytes),
-        segments: leader.map(|one| one.segments),
-        dirty_bytes: leader.and_then(|one| Some(one.compaction?.dirty_bytes)),
-        saved_bytes: leader.and_then(|one| Some(one.compaction?.saved_bytes)),
+        bytes: leader.map(|entry| entry.size_bytes),
+        segments: leader.map(|entry| entry.segments),
+        dirty_bytes: leader.and_then(|entry| Some(entry.compaction?.dirty_bytes)),
+        saved_bytes: leader.and_then(|entry| Some(entry.compaction?.saved_bytes)),
         replicas: replicas.collect(),
     }
 }

@@ -36,23 +36,23 @@ struct Written {
 }
 
 impl Row {
-    fn of(one: Transaction) -> Row {
-        let topics = one.topics.iter().map(|written| Written {
+    fn of(entry: Transaction) -> Row {
+        let topics = entry.topics.iter().map(|written| Written {
             topic: written.topic.clone(),
             partitions: written.partitions.clone(),
         });
         Row {
-            phase: match one.phase() {
+            phase: match entry.phase() {
                 TransactionPhase::Open => "open",
                 TransactionPhase::Committing => "committing",
                 TransactionPhase::Aborting => "aborting",
                 TransactionPhase::Idle | TransactionPhase::Unspecified => "idle",
             },
             topics: topics.collect(),
-            id: one.transactional_id,
-            age_ms: one.age_ms,
-            timeout_ms: one.timeout_ms,
-            coordinator: one.coordinator_id,
+            id: entry.transactional_id,
+            age_ms: entry.age_ms,
+            timeout_ms: entry.timeout_ms,
+            coordinator: entry.coordinator_id,
         }
     }
 }
@@ -64,11 +64,15 @@ pub(super) async fn list(cluster: &Overview, prefix: &str) -> Result<List, ApiEr
         open_for_ms: Some(0),
         max: LISTED_MAX,
     };
-    let answer = cluster.call(request).await?;
+    let response = cluster.call(request).await?;
     Ok(List {
         me: cluster.me(),
-        found: answer.transactions.len() as i64 + answer.left_out,
-        transactions: answer.transactions.into_iter().map(Row::of).collect(),
-        errors: answer.errors.into_iter().map(|one| one.message).collect(),
+        found: response.transactions.len() as i64 + response.left_out,
+        transactions: response.transactions.into_iter().map(Row::of).collect(),
+        errors: response
+            .errors
+            .into_iter()
+            .map(|entry| entry.message)
+            .collect(),
     })
 }

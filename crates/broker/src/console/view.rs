@@ -56,7 +56,7 @@ impl View {
             ["transactions"] => (View::Transactions { prefix: filter() }, &["q"]),
             _ => return Err(not_found("there is no such page")),
         };
-        query.only(known)?;
+        query.allow_only(known)?;
         Ok(view)
     }
 

@@ -17,15 +17,15 @@ use super::history::{GROUPS_MAX, POLL_INTERVAL, POLLS_PER_SAMPLE, TOPICS_MAX};
 use timberline_node::{Overview, PositionQuery};
 
 /// Timeout for fetching a broker's events. Short, because viewers wait for it.
-const EVENTS_WAIT: Duration = Duration::from_millis(400);
+const EVENTS_TIMEOUT: Duration = Duration::from_millis(400);
 /// Delay after a poll triggered by an event.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// How long sampling continues after the last viewer leaves.
 const SAMPLING_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a single request counts as an active viewer.
-const TOUCH_FOR: Duration = Duration::from_secs(10);
+const ACTIVITY_WINDOW: Duration = Duration::from_secs(10);
 /// A stream is closed if its client reads nothing for this long.
-pub(super) const STALLED_AFTER: Duration = Duration::from_secs(30);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum partitions queried per sample.
 const PARTITIONS_MAX: usize = 10_000;
 /// Maximum groups described per sample; later samples cover the rest.
@@ -45,7 +45,7 @@ pub(super) struct Watchers {
 impl Watchers {
     /// Evicts stalled streams.
     fn sweep(&self) {
-        let stalled = |since: Instant| since.elapsed() > STALLED_AFTER;
+        let stalled = |since: Instant| since.elapsed() > STALL_TIMEOUT;
         self.streams
             .lock()
             .retain(|_, since| !since.is_some_and(stalled));
@@ -145,7 +145,7 @@ impl Console {
             let Some(cluster) = self.cluster().ok().filter(|_| idle < SAMPLING_IDLE_TIMEOUT) else {
                 break;
             };
-            if idle < TOUCH_FOR {
+            if idle < ACTIVITY_WINDOW {
                 self.fetch_events(&cluster).await;
             }
             if !due {
@@ -161,7 +161,7 @@ impl Console {
         *self.history.lock() = super::History::default();
         self.watchers.running.store(false, Ordering::SeqCst);
         // A viewer may have arrived just before `running` was cleared.
-        if self.watchers.idle_for() < TOUCH_FOR && self.slot.load().is_some() {
+        if self.watchers.idle_for() < ACTIVITY_WINDOW && self.slot.load().is_some() {
             self.touch();
         }
     }
@@ -171,7 +171,7 @@ impl Console {
         let live = cluster.live_brokers();
         let requests = live.into_iter().map(|broker| {
             let request = self.timeline.lock().request(broker);
-            async move { cluster.call_at(broker, request, EVENTS_WAIT).await }
+            async move { cluster.call_at(broker, request, EVENTS_TIMEOUT).await }
         });
         for response in join_all(requests).await {
             match response {
@@ -231,14 +231,14 @@ impl Console {
         let mut responses = responses.into_iter().map(Result::ok);
         let now = Instant::now();
         let mut history = self.history.lock();
-        let mut kept = HashMap::with_capacity(topics.len());
+        let mut retained = HashMap::with_capacity(topics.len());
         for (id, partitions) in topics {
             let mut topic = history.topics.remove(&id).unwrap_or_default();
             let own: Vec<_> = responses.by_ref().take(partitions).collect();
             topic.add(now, &own);
-            kept.insert(id, topic);
+            retained.insert(id, topic);
         }
-        history.topics = kept;
+        history.topics = retained;
     }
 
     async fn sample_groups(&self, cluster: &Overview) {

@@ -15,7 +15,7 @@ use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
 use prost::Message as _;
 use timberline_node::{
-    Active, Cold, Ends, Flow, Isolation, Next, ReadOptions, Reader, Session, Signal,
+    ActiveCall, Cold, Ends, Flow, Isolation, Next, ReadOptions, Reader, Session, Signal,
 };
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
@@ -69,7 +69,7 @@ type ColdFuture = Pin<Box<dyn Future<Output = ColdDone> + Send>>;
 pub(super) struct FetchStream<I> {
     session: Session,
     inbound: I,
-    greeted: bool,
+    hello_received: bool,
     isolation: Isolation,
     ended: Option<Option<Box<Status>>>,
     credit: i64,
@@ -100,7 +100,7 @@ pub(super) struct FetchStream<I> {
     paused: Option<Pin<Box<tokio::time::Sleep>>>,
     draining: Pin<Box<dyn Future<Output = ()> + Send>>,
     drained: bool,
-    _active: Active,
+    _active: ActiveCall,
 }
 
 fn respond(kind: fetch_response::Kind) -> FetchResponse {
@@ -108,13 +108,13 @@ fn respond(kind: fetch_response::Kind) -> FetchResponse {
 }
 
 impl<I: Requests<FetchRequest>> FetchStream<I> {
-    pub(super) fn new(session: Session, inbound: I, active: Active) -> Self {
+    pub(super) fn new(session: Session, inbound: I, active: ActiveCall) -> Self {
         FetchStream {
             draining: Box::pin(session.draining()),
             message_bytes: session.config().limits.fetch_message_bytes.0 as i64,
             session,
             inbound,
-            greeted: false,
+            hello_received: false,
             isolation: Isolation::default(),
             ended: None,
             credit: 0,
@@ -148,8 +148,8 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
     fn receive(&mut self, request: FetchRequest) {
         use fetch_request::Kind;
         self.session.count_bytes(request.encoded_len(), 0);
-        match (self.greeted, request.kind) {
-            (false, Some(Kind::Hello(hello))) => self.greet(&hello),
+        match (self.hello_received, request.kind) {
+            (false, Some(Kind::Hello(hello))) => self.handle_hello(&hello),
             (true, Some(Kind::Assign(assign))) => self.assign(assign, None),
             (true, Some(Kind::Remove(remove))) => self.remove(&remove),
             (true, Some(Kind::GrantBytes(bytes))) if bytes >= 0 => {
@@ -186,12 +186,12 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         Poll::Ready(Some(Ok(response)))
     }
 
-    fn greet(&mut self, hello: &FetchHello) {
-        let ours = match self
+    fn handle_hello(&mut self, hello: &FetchHello) {
+        let broker_hello = match self
             .session
-            .greet(hello.hello.as_ref().unwrap_or(&Default::default()))
+            .respond_to_hello(hello.hello.as_ref().unwrap_or(&Default::default()))
         {
-            Ok(ours) => ours,
+            Ok(broker_hello) => broker_hello,
             Err(error) => return self.end(Some(error.to_status())),
         };
         if hello.max_response_bytes > 0 {
@@ -200,10 +200,10 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         if hello.isolation() == timberline_proto::v1::Isolation::ReadCommitted {
             self.isolation = Isolation::Committed;
         }
-        self.greeted = true;
+        self.hello_received = true;
         self.ready
             .push_back(respond(fetch_response::Kind::Hello(FetchHelloAck {
-                hello: Some(ours),
+                hello: Some(broker_hello),
                 max_response_bytes: self.message_bytes,
             })));
     }
@@ -211,26 +211,30 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
     /// On a retry, `confirmed` is the result of confirming that the local metadata is current.
     fn assign(&mut self, assign: FetchAssign, confirmed: Option<Result<(), ApiError>>) {
         let topic_partition = (assign.topic_id.clone(), assign.partition);
-        let asked = self.unconfirmed.remove(&topic_partition);
-        if confirmed.is_some() && asked != Some(assign.assignment_id) {
+        let pending = self.unconfirmed.remove(&topic_partition);
+        if confirmed.is_some() && pending != Some(assign.assignment_id) {
             // The assignment was removed or replaced in the meantime.
             self.unconfirmed
-                .extend(asked.map(|newer| (topic_partition, newer)));
+                .extend(pending.map(|newer| (topic_partition, newer)));
             return;
         }
         let assigned = match &confirmed {
-            Some(Err(unsure)) => Err(unsure.clone()),
+            Some(Err(confirm_error)) => Err(confirm_error.clone()),
             _ => self.try_assign(&assign),
         };
         let Err(error) = assigned else { return };
         let max = self.session.config().limits.fetch_assignments_max;
-        let room = confirmed.is_none() && self.unconfirmed.len() < max;
-        match self.session.confirm_if_stale(&error).filter(|_| room) {
-            Some(doubt) => {
+        let can_recheck = confirmed.is_none() && self.unconfirmed.len() < max;
+        match self
+            .session
+            .confirm_if_stale(&error)
+            .filter(|_| can_recheck)
+        {
+            Some(confirmation) => {
                 self.unconfirmed
                     .insert(topic_partition, assign.assignment_id);
                 self.rechecks.push(Box::pin(async move {
-                    let confirmed = doubt.await;
+                    let confirmed = confirmation.await;
                     Recheck::Assign(assign, confirmed)
                 }));
             }
@@ -389,7 +393,8 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
 
     /// Checks whether readers may keep reading from followers. Returns true if the check was due.
     fn poll_follower_check(&mut self, context: &mut Context<'_>) -> bool {
-        let due = |look: &mut Pin<Box<tokio::time::Sleep>>| look.as_mut().poll(context).is_ready();
+        let due =
+            |timer: &mut Pin<Box<tokio::time::Sleep>>| timer.as_mut().poll(context).is_ready();
         if !self.follower_check.as_mut().is_some_and(due) {
             return false;
         }
@@ -434,7 +439,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
                 Recheck::Assign(assign, confirmed) => self.assign(assign, Some(confirmed)),
                 Recheck::End(key, Ok(())) => {
                     if let Some(assigned) = self.assigned.get_mut(&key) {
-                        assigned.reader.end_is_confirmed();
+                        assigned.reader.mark_end_confirmed();
                         self.queue.push_back(key);
                     }
                 }

@@ -57,7 +57,7 @@ impl Health {
     }
 
     /// Updates the status periodically until dropped.
-    pub(crate) async fn follow(self) {
+    pub(crate) async fn update_periodically(self) {
         loop {
             self.update().await;
             tokio::time::sleep(CHECK_INTERVAL).await;

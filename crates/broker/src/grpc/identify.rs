@@ -14,14 +14,14 @@ use crate::login;
 const HEALTH: &str = "/grpc.health.v1.Health/";
 
 /// Middleware that attaches a session to each call.
-pub(super) async fn identify(
+pub(super) async fn authenticate(
     State(node): State<Arc<Node>>,
     mut request: Request,
     next: Next,
 ) -> Response {
     let origin = request.extensions().get::<Origin>();
     let session = Session::new(&node, Caller::client(origin));
-    session.name_caller(login::software(request.headers()));
+    session.set_client_name(login::user_agent(request.headers()));
     if !request.uri().path().starts_with(HEALTH)
         && let Err(error) = login::log_in(&session, request.headers()).await
     {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::Stream;
 use futures::future::BoxFuture;
 use prost::Message as _;
-use timberline_node::{Active, Member, MemberEvent, Session};
+use timberline_node::{ActiveCall, Member, MemberEvent, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{JoinHello, JoinRequest, JoinResponse, join_request};
 use tonic::{Status, Streaming};
@@ -17,13 +17,13 @@ use tonic::{Status, Streaming};
 use super::inbound_error;
 
 /// Timeout for receiving the first message.
-const HELLO_WAIT: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves a stream until either side ends it.
 pub(super) fn serve(
     session: Session,
     inbound: Streaming<JoinRequest>,
-    active: Active,
+    active: ActiveCall,
 ) -> impl Stream<Item = Result<JoinResponse, Status>> + Send {
     let stream = JoinStream {
         draining: Box::pin(session.draining()),
@@ -40,7 +40,7 @@ struct JoinStream {
     inbound: Streaming<JoinRequest>,
     phase: Phase,
     draining: BoxFuture<'static, ()>,
-    _active: Active,
+    _active: ActiveCall,
 }
 
 enum Phase {
@@ -99,7 +99,7 @@ async fn begin(
 }
 
 async fn hello(inbound: &mut Streaming<JoinRequest>) -> Result<Option<JoinHello>, ApiError> {
-    let first = tokio::time::timeout(HELLO_WAIT, inbound.message()).await;
+    let first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message()).await;
     let required = || {
         ApiError::new(
             Reason::HandshakeRequired,

@@ -23,7 +23,7 @@ type JoinResult = (Key, Producer, Result<i32, ApiError>);
 
 /// Batches waiting for a coordinator's response.
 #[derive(Default)]
-struct Held {
+struct HeldBatches {
     batches: VecDeque<(BatchHeader, ProduceBatch)>,
     /// The coordinator's response, valid only for the given producer's batches.
     result: Option<(Producer, Result<i32, ApiError>)>,
@@ -31,9 +31,9 @@ struct Held {
 
 /// The held batches. They count towards the stream's in-flight limits.
 #[derive(Default)]
-pub(super) struct Joining {
+pub(super) struct PendingJoins {
     requests: FuturesUnordered<BoxFuture<'static, JoinResult>>,
-    held: HashMap<Key, Held>,
+    held: HashMap<Key, HeldBatches>,
     /// Partitions for which the coordinator has responded.
     resolved: VecDeque<Key>,
     /// The transaction that each partition was added to last.
@@ -59,7 +59,7 @@ fn request_join(
     })
 }
 
-impl Joining {
+impl PendingJoins {
     /// Returns the batch and its transaction number, or `None` if the batch is held.
     ///
     /// # Errors
@@ -75,12 +75,12 @@ impl Joining {
     ) -> Result<Option<(ProduceBatch, i32)>, (ProduceBatch, ApiError)> {
         let header = BatchHeader::decode(&batch.batch).ok();
         let Some(header) = header.filter(BatchHeader::is_transactional) else {
-            let why = "a transactional ID was sent with a non-transactional batch";
-            return Err((batch, ApiError::invalid("transactional_id", why)));
+            let reason = "a transactional ID was sent with a non-transactional batch";
+            return Err((batch, ApiError::invalid("transactional_id", reason)));
         };
         let Ok(topic) = Uuid::from_slice(&batch.topic_id) else {
-            let why = ApiError::new(Reason::UnknownTopic, "a topic ID must have 16 bytes");
-            return Err((batch, why));
+            let reason = ApiError::new(Reason::UnknownTopic, "a topic ID must have 16 bytes");
+            return Err((batch, reason));
         };
         let key = (topic, batch.partition);
         if let Some(held) = self.held.get_mut(&key) {
@@ -95,7 +95,7 @@ impl Joining {
         match session.known_transaction_of(id, topic, batch.partition, &header) {
             Ok(Some(number)) => return Ok(Some((batch, number))),
             Ok(None) => {}
-            Err(why) => return Err((batch, why)),
+            Err(reason) => return Err((batch, reason)),
         }
         self.requests
             .push(request_join(session, key, header, &batch));
@@ -140,8 +140,8 @@ impl Joining {
                 self.held.remove(&key);
                 continue;
             };
-            let answer = held.result.as_ref();
-            if let Some((_, number)) = answer.filter(|(known, _)| *known == producer(&header)) {
+            let result = held.result.as_ref();
+            if let Some((_, number)) = result.filter(|(known, _)| *known == producer(&header)) {
                 self.resolved.push_front(key);
                 return Some((batch, number.clone()));
             }

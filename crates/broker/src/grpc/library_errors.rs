@@ -16,30 +16,33 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(2);
 /// Middleware that enforces the deadline and translates tonic's errors.
 pub(super) async fn translate(request: Request, next: Next) -> Response {
     let deadline = deadline(request.headers());
-    let answered = next.run(request);
+    let pending_response = next.run(request);
     let response = match deadline {
-        None => answered.await,
+        None => pending_response.await,
         Some(span) => {
-            match tokio::time::timeout(span.saturating_sub(DEADLINE_MARGIN), answered).await {
+            match tokio::time::timeout(span.saturating_sub(DEADLINE_MARGIN), pending_response).await
+            {
                 Ok(response) => response,
                 Err(_) => {
-                    let why = "the call's deadline has passed; its outcome is unknown";
-                    return ApiError::new(Reason::Timeout, why).to_status().into_http();
+                    let detail = "the call's deadline has passed; its outcome is unknown";
+                    return ApiError::new(Reason::Timeout, detail)
+                        .to_status()
+                        .into_http();
                 }
             }
         }
     };
     let without_reason = !response.headers().contains_key(Status::GRPC_STATUS_DETAILS);
     let status = Status::from_header_map(response.headers()).filter(|_| without_reason);
-    match status.as_ref().and_then(explained) {
+    match status.as_ref().and_then(with_reason) {
         Some(error) => error.to_status().into_http(),
         None => response,
     }
 }
 
 /// Adds an error reason to a status created by tonic.
-fn explained(status: &Status) -> Option<ApiError> {
-    let (reason, what) = match status.code() {
+fn with_reason(status: &Status) -> Option<ApiError> {
+    let (reason, summary) = match status.code() {
         Code::OutOfRange => (
             Reason::MessageTooLarge,
             "the request exceeds the size limit",
@@ -49,8 +52,8 @@ fn explained(status: &Status) -> Option<ApiError> {
         _ => return None,
     };
     let message = match status.message() {
-        "" => what.to_owned(),
-        why => format!("{what}: {why}"),
+        "" => summary.to_owned(),
+        detail => format!("{summary}: {detail}"),
     };
     Some(ApiError::new(reason, message))
 }
@@ -80,17 +83,17 @@ mod tests {
 
     use super::*;
 
-    async fn ask(path: &str, timeout: &str) -> Option<ApiError> {
-        let refuse = |code| get(async move || Status::new(code, "why").into_http::<Body>());
-        let told = ApiError::new(Reason::OffsetOutOfRange, "behind the end");
+    async fn send_request(path: &str, timeout: &str) -> Option<ApiError> {
+        let reject = |code| get(async move || Status::new(code, "why").into_http::<Body>());
+        let api_error = ApiError::new(Reason::OffsetOutOfRange, "behind the end");
         let mut router = Router::new()
             .route("/silent", get(std::future::pending::<()>))
-            .route("/large", refuse(Code::OutOfRange))
-            .route("/bad", refuse(Code::Internal))
-            .route("/other", refuse(Code::NotFound))
+            .route("/large", reject(Code::OutOfRange))
+            .route("/bad", reject(Code::Internal))
+            .route("/other", reject(Code::NotFound))
             .route(
                 "/told",
-                get(async move || told.to_status().into_http::<Body>()),
+                get(async move || api_error.to_status().into_http::<Body>()),
             )
             .route("/well", get(async || "well"))
             .layer(axum::middleware::from_fn(translate));
@@ -103,7 +106,7 @@ mod tests {
     #[tokio::test]
     async fn library_errors_get_a_reason() {
         for timeout in ["1m", "5000u", "0S"] {
-            let late = ask("/silent", timeout).await.unwrap();
+            let late = send_request("/silent", timeout).await.unwrap();
             assert_eq!(
                 (late.code, late.reason),
                 (Code::DeadlineExceeded, Some(Reason::Timeout))
@@ -119,10 +122,10 @@ mod tests {
             ("/other", Code::NotFound, None),
             ("/told", Code::OutOfRange, Some(Reason::OffsetOutOfRange)),
         ] {
-            let error = ask(path, "1H").await.unwrap();
+            let error = send_request(path, "1H").await.unwrap();
             assert_eq!((error.code, error.reason), (code, reason), "{path}");
         }
-        assert_eq!(ask("/well", "1M").await, None);
-        assert_eq!(ask("/well", "nonsense").await, None);
+        assert_eq!(send_request("/well", "1M").await, None);
+        assert_eq!(send_request("/well", "nonsense").await, None);
     }
 }

@@ -56,10 +56,12 @@ impl Services {
         identified.unwrap_or_else(|| Session::new(&self.0, Caller::client(None)))
     }
 
-    async fn call<C: Call>(&self, request: Request<C>) -> Result<Response<C::Answer>, Status> {
+    async fn call<C: Call>(&self, request: Request<C>) -> Result<Response<C::Response>, Status> {
         let session = self.session(&request);
-        let answer = session.call(request.into_inner()).await;
-        answer.map(Response::new).map_err(|error| error.to_status())
+        let response = session.call(request.into_inner()).await;
+        response
+            .map(Response::new)
+            .map_err(|error| error.to_status())
     }
 }
 
@@ -146,9 +148,9 @@ service! {
             let stream = futures::stream::unfold(Some((session, watch)), |state| async move {
                 let (session, mut watch) = state?;
                 match watch.next().await? {
-                    Ok(answer) => {
-                        session.count_bytes(0, answer.encoded_len());
-                        Some((Ok(answer), Some((session, watch))))
+                    Ok(response) => {
+                        session.count_bytes(0, response.encoded_len());
+                        Some((Ok(response), Some((session, watch))))
                     }
                     Err(error) => Some((Err(error.to_status()), None)),
                 }

@@ -13,7 +13,7 @@ use std::time::Instant;
 use futures::Stream;
 use prost::Message;
 use timberline_node::{
-    AckSink, Active, BatchAck, Confirmation, Flow, ProduceMode, ReplyTo, Session,
+    AckSink, ActiveCall, BatchAck, Confirmation, Flow, ProduceMode, ReplyTo, Session,
 };
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
@@ -24,7 +24,7 @@ use timberline_state::metadata::table::id_bytes;
 use tokio::time::Sleep;
 use tonic::Status;
 
-use super::joining::Joining;
+use super::joining::PendingJoins;
 use super::{Requests, inbound_error};
 
 /// Maximum in-flight batches per partition: the number that a restarted broker can still
@@ -68,14 +68,14 @@ pub(super) struct ProduceStream<I> {
     /// A batch that fails permanently unless the local metadata is stale. Reading pauses until that
     /// is known.
     recheck: Option<Recheck>,
-    joining: Joining,
+    joining: PendingJoins,
     draining: Pin<Box<dyn Future<Output = ()> + Send>>,
     drained: bool,
-    _active: Active,
+    _active: ActiveCall,
 }
 
 impl<I: Requests<ProduceRequest>> ProduceStream<I> {
-    pub(super) fn new(session: Session, inbound: I, active: Active) -> Self {
+    pub(super) fn new(session: Session, inbound: I, active: ActiveCall) -> Self {
         ProduceStream {
             draining: Box::pin(session.draining()),
             session,
@@ -89,7 +89,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             held_since: None,
             paused: None,
             recheck: None,
-            joining: Joining::default(),
+            joining: PendingJoins::default(),
             drained: false,
             _active: active,
         }
@@ -106,10 +106,10 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         if self.sink.poll(context, &mut self.responses).is_pending() {
             return false;
         }
-        for answer in self.responses.drain(..) {
+        for reply in self.responses.drain(..) {
             self.in_flight -= 1;
-            self.in_flight_bytes -= answer.bytes;
-            self.ready.push_back(message(answer));
+            self.in_flight_bytes -= reply.bytes;
+            self.ready.push_back(message(reply));
         }
         true
     }
@@ -121,7 +121,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
     fn receive(&mut self, request: ProduceRequest) {
         use produce_request::Kind;
         match (&self.phase, request.kind) {
-            (Phase::Handshake, Some(Kind::Hello(hello))) => self.greet(&hello),
+            (Phase::Handshake, Some(Kind::Hello(hello))) => self.handle_hello(&hello),
             (Phase::Open, Some(Kind::Batch(batch))) => self.batch(batch),
             (Phase::Open, None) => {
                 let error = ApiError::invalid("kind", "unknown message type");
@@ -142,8 +142,8 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         }
     }
 
-    fn greet(&mut self, hello: &Hello) {
-        let hello = match self.session.greet(hello) {
+    fn handle_hello(&mut self, hello: &Hello) {
+        let hello = match self.session.respond_to_hello(hello) {
             Ok(hello) => hello,
             Err(error) => return self.end(Some(error.to_status())),
         };
@@ -178,7 +178,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
                 self.in_flight += 1;
                 self.in_flight_bytes += bytes;
             }
-            Err((message, why)) => self.reject(message, &why),
+            Err((message, error)) => self.reject(message, &error),
         }
     }
 
@@ -188,7 +188,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         self.in_flight_bytes -= message.batch.len() as u64;
         match number {
             Ok(number) => self.submit(message, ProduceMode::InTransaction(number), false),
-            Err(why) => self.reject(message, &why),
+            Err(error) => self.reject(message, &error),
         }
     }
 
@@ -196,11 +196,11 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
     /// batch arrived.
     fn submit(&mut self, message: ProduceBatch, sending: ProduceMode, confirmed: bool) {
         let bytes = message.batch.len() as u64;
-        let answer = ReplyTo::Stream(&self.sink, message.correlation_id);
+        let reply = ReplyTo::Stream(&self.sink, message.correlation_id);
         let batch = message.batch.clone();
         let taken =
             self.session
-                .produce(&message.topic_id, message.partition, batch, sending, answer);
+                .produce(&message.topic_id, message.partition, batch, sending, reply);
         let Err(error) = taken else {
             self.in_flight += 1;
             self.in_flight_bytes += bytes;
@@ -245,7 +245,7 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         {
             match confirmed {
                 Ok(()) => self.submit(message, sending, true),
-                Err(unsure) => self.reject(message, &unsure),
+                Err(error) => self.reject(message, &error),
             }
         }
         true
@@ -256,13 +256,13 @@ fn respond(kind: produce_response::Kind) -> ProduceResponse {
     ProduceResponse { kind: Some(kind) }
 }
 
-fn message(answer: BatchAck) -> ProduceResponse {
-    let topic_id = id_bytes(answer.topic);
-    respond(match answer.outcome {
+fn message(reply: BatchAck) -> ProduceResponse {
+    let topic_id = id_bytes(reply.topic);
+    respond(match reply.outcome {
         Ok(acked) => produce_response::Kind::Ack(ProduceAck {
-            correlation_id: answer.correlation_id,
+            correlation_id: reply.correlation_id,
             topic_id,
-            partition: answer.partition,
+            partition: reply.partition,
             base_offset: acked.base_offset,
             leader_epoch: acked.leader_epoch,
             log_append_time_ms: acked.log_append_time_ms,
@@ -271,9 +271,9 @@ fn message(answer: BatchAck) -> ProduceResponse {
             log_start_offset: acked.log_start,
         }),
         Err(error) => produce_response::Kind::Failure(ProduceFailure {
-            correlation_id: answer.correlation_id,
+            correlation_id: reply.correlation_id,
             topic_id,
-            partition: answer.partition,
+            partition: reply.partition,
             error: Some(error.to_item()),
         }),
     })
@@ -338,7 +338,7 @@ impl<I: Requests<ProduceRequest>> Stream for ProduceStream<I> {
                 return Poll::Pending;
             }
             if let Some(since) = this.held_since.take() {
-                this.session.count_held(since.elapsed());
+                this.session.record_backpressure(since.elapsed());
             }
             if taken == MESSAGES_PER_POLL {
                 context.waker().wake_by_ref();

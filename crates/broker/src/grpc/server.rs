@@ -73,7 +73,7 @@ pub(crate) fn serve(
         .into_axum_router()
         .layer(axum::middleware::from_fn_with_state(
             Arc::clone(node),
-            identify::identify,
+            identify::authenticate,
         ))
         .layer(axum::middleware::from_fn(library_errors::translate));
     let router = Server::builder()

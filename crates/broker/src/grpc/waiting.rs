@@ -13,17 +13,17 @@ use crate::waiting::WaitingStart;
 /// ends, which closes the connections so that clients reconnect.
 pub(crate) async fn reject_while_waiting(start: WaitingStart, listener: &Listener) -> Infallible {
     loop {
-        start.lifecycle.waits().await;
-        let told = start.clone();
-        let refused = move || {
-            let status = told.rejection().to_status();
+        start.lifecycle.startup_blocked().await;
+        let startup = start.clone();
+        let rejected = move || {
+            let status = startup.rejection().to_status();
             async move { status.into_http::<Body>() }
         };
         let connections = futures::stream::unfold(listener, |listener| async move {
             Some((Ok::<_, std::io::Error>(listener.next().await), listener))
         });
-        let router = Server::builder().add_routes(Router::new().fallback(refused).into());
-        let served = router.serve_with_incoming_shutdown(connections, start.over());
+        let router = Server::builder().add_routes(Router::new().fallback(rejected).into());
+        let served = router.serve_with_incoming_shutdown(connections, start.wait_ended());
         if let Err(error) = served.await {
             tracing::debug!(%error, "the gRPC listener failed during startup");
         }

@@ -54,13 +54,13 @@ fn of_tonic<T>(request: Request<T>) -> tonic::Request<T> {
 }
 
 fn stream_response<M: Pieces + 'static>(
-    answers: Result<ResponseStream<M>, Status>,
+    responses: Result<ResponseStream<M>, Status>,
 ) -> Response<Body> {
-    let answers = match answers {
-        Ok(answers) => answers,
+    let responses = match responses {
+        Ok(responses) => responses,
         Err(status) => return status.into_http(),
     };
-    let mut response = Response::new(Body::new(Outgoing::of_server(answers)));
+    let mut response = Response::new(Body::new(Outgoing::of_server(responses)));
     response.headers_mut().insert(CONTENT_TYPE, GRPC);
     response
 }
@@ -105,7 +105,7 @@ where
         if request.uri().path() != S::PATH {
             return Box::pin(self.others.call(request));
         }
-        let answer = S::open(self.services.clone(), request, self.bytes_max);
-        Box::pin(std::future::ready(Ok(answer)))
+        let response = S::open(self.services.clone(), request, self.bytes_max);
+        Box::pin(std::future::ready(Ok(response)))
     }
 }

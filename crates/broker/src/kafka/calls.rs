@@ -43,7 +43,7 @@ macro_rules! calls {
                             let (version, id) = (head.version, head.correlation_id);
                             let pieces = frame::response::<Request>(&response, version, id);
                             match client.close_after_response.load(Ordering::Relaxed) {
-                                true => Outcome::Last(pieces),
+                                true => Outcome::SendAndClose(pieces),
                                 false => Outcome::Send(pieces),
                             }
                         }
@@ -94,7 +94,7 @@ calls! {
     alter_configs 0 to 2 admin::configs::alter;
     alter_replica_log_dirs 1 to 2 admin::placement::alter_dirs;
     describe_log_dirs 1 to 4 admin::placement::log_dirs;
-    create_partitions 0 to 3 admin::topics::grow;
+    create_partitions 0 to 3 admin::topics::increase_partitions;
     delete_groups 0 to 2 groups::describe::delete;
     elect_leaders 0 to 2 admin::placement::elect;
     incremental_alter_configs 0 to 1 admin::configs::alter_incrementally;
@@ -114,7 +114,7 @@ calls! {
 }
 
 /// The API with this key.
-pub(super) fn known(key: i16) -> Option<Api> {
+pub(super) fn api_by_key(key: i16) -> Option<Api> {
     let special = [messages::produce::API, api_versions::API];
     let served = SERVED.iter().map(|(api, ..)| *api);
     served.chain(special).find(|api| api.key == key)
@@ -132,13 +132,13 @@ pub(super) async fn begin(
     tracing::trace!(?head, "received a request");
     if let Some(name) = &head.client_id {
         client.name.get_or_init(|| name.clone());
-        client.session.name_caller(name);
+        client.session.set_client_name(name);
     }
     client
         .counted
-        .get_or_init(|| count(client, &head, &message));
+        .get_or_init(|| count_connection(client, &head, &message));
     if head.key == api_versions::API.key {
-        let pieces = versions(&head, client.session.knows_epochs_of_transactions());
+        let pieces = versions(&head, client.session.supports_per_transaction_epochs());
         return Ok(Pending::Response(Box::pin(async { Outcome::Send(pieces) })));
     }
     let logs_in = [
@@ -147,7 +147,7 @@ pub(super) async fn begin(
     ];
     if !logs_in.contains(&head.key) {
         if client.session.must_log_in() {
-            client.session.note_no_login();
+            client.session.audit_missing_login();
             return Err("the client has not authenticated");
         }
         // The client must reconnect and authenticate again.
@@ -206,12 +206,13 @@ impl Client {
     /// close.
     fn log_unsupported(&self, head: &Head) {
         let now = Instant::now();
-        let mut told = self.server.unsupported_logged_at.lock();
-        if told.is_some_and(|told| now.duration_since(told) < UNSUPPORTED_LOG_INTERVAL) {
+        let mut reported = self.server.unsupported_logged_at.lock();
+        if reported.is_some_and(|reported| now.duration_since(reported) < UNSUPPORTED_LOG_INTERVAL)
+        {
             return;
         }
-        *told = Some(now);
-        let call = known(head.key).map_or("unknown", |api| api.name);
+        *reported = Some(now);
+        let call = api_by_key(head.key).map_or("unknown", |api| api.name);
         tracing::warn!(
             host = self.host,
             client = self.name(),
@@ -225,15 +226,15 @@ impl Client {
 
 /// Counts a connection by client software, which libraries report in their initial ApiVersions
 /// request.
-fn count(client: &Client, head: &Head, message: &Bytes) -> CountedConnection {
-    client.session.note_caller();
-    let asks = head.key == api_versions::API.key && (0..=4).contains(&head.version);
-    let said = asks.then(|| frame::read_request(message.clone(), head.version));
-    let said: api_versions::Request = said.and_then(Result::ok).unwrap_or_default();
+fn count_connection(client: &Client, head: &Head, message: &Bytes) -> CountedConnection {
+    client.session.audit_login_once();
+    let is_api_versions = head.key == api_versions::API.key && (0..=4).contains(&head.version);
+    let decoded = is_api_versions.then(|| frame::read_request(message.clone(), head.version));
+    let decoded: api_versions::Request = decoded.and_then(Result::ok).unwrap_or_default();
     client.session.count_client(ConnectedClient {
         client_id: client.name().to_owned(),
-        software: said.client_software_name,
-        version: said.client_software_version,
+        software: decoded.client_software_name,
+        version: decoded.client_software_version,
         host: client.host.clone(),
     })
 }
@@ -247,15 +248,19 @@ pub(super) fn is_served(head: &Head) -> bool {
 /// Builds the ApiVersions response. A request that is too new gets a version 0 error, and the
 /// client retries. `epochs` is whether the whole cluster supports per-transaction epochs.
 pub(super) fn versions(head: &Head, epochs: bool) -> Vec<Bytes> {
-    let told = |(api, from, to): &(Api, i16, i16)| api_versions::ApiVersion {
+    let reported = |(api, from, to): &(Api, i16, i16)| api_versions::ApiVersion {
         api_key: api.key,
         min_version: *from,
         max_version: *to,
     };
     let produce = (messages::produce::API, PRODUCE_ADVERTISED_MIN, 13);
     let own = (api_versions::API, 0, 4);
-    let mut keys: Vec<_> = SERVED.iter().chain([&produce, &own]).map(told).collect();
-    keys.sort_by_key(|one| one.api_key);
+    let mut keys: Vec<_> = SERVED
+        .iter()
+        .chain([&produce, &own])
+        .map(reported)
+        .collect();
+    keys.sort_by_key(|entry| entry.api_key);
     let is_known = (0..=4).contains(&head.version);
     let response = api_versions::Response {
         error_code: match is_known {
@@ -292,7 +297,7 @@ mod tests {
     #[test]
     fn the_api_version_page_is_current() {
         let request = frame::request(&api_versions::Request::default(), 0, 1, "").concat();
-        let (head, _) = Head::read(Bytes::from(request).slice(4..), known).unwrap();
+        let (head, _) = Head::read(Bytes::from(request).slice(4..), api_by_key).unwrap();
         let response = Bytes::from(versions(&head, true).concat()).slice(4..);
         let (_, response) = frame::read_response::<api_versions::Request>(response, 0).unwrap();
         let mut page = String::from(
@@ -304,7 +309,10 @@ mod tests {
         );
         for api in response.api_keys {
             let (key, min, max) = (api.api_key, api.min_version, api.max_version);
-            page += &format!("| {key} | {} | {min} | {max} |\n", known(key).unwrap().name);
+            page += &format!(
+                "| {key} | {} | {min} | {max} |\n",
+                api_by_key(key).unwrap().name
+            );
         }
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/kafka-apis.md");
         if std::env::var_os("UPDATE_DOCS").is_some() {

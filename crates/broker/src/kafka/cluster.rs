@@ -26,14 +26,14 @@ const CREATED_MAX: usize = 100;
 const ELECTIONS_WAIT: Duration = Duration::from_millis(300);
 const ELECTIONS_PAUSE: Duration = Duration::from_millis(10);
 /// Coordinator key types.
-const OF_GROUPS: i8 = 0;
-const OF_TRANSACTIONS: i8 = 1;
+const KEY_TYPE_GROUP: i8 = 0;
+const KEY_TYPE_TRANSACTION: i8 = 1;
 /// The endpoint type that clients request.
 const BROKERS: i8 = 1;
 /// Timeout for confirming that the metadata is current.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The operations that apply to each resource type.
-const OF_CLUSTER: [Operation; 7] = [
+const CLUSTER_OPERATIONS: [Operation; 7] = [
     Operation::Create,
     Operation::Alter,
     Operation::Describe,
@@ -42,7 +42,7 @@ const OF_CLUSTER: [Operation; 7] = [
     Operation::AlterConfigs,
     Operation::IdempotentWrite,
 ];
-const OF_TOPIC: [Operation; 8] = [
+const TOPIC_OPERATIONS: [Operation; 8] = [
     Operation::Read,
     Operation::Write,
     Operation::Create,
@@ -52,7 +52,7 @@ const OF_TOPIC: [Operation; 8] = [
     Operation::DescribeConfigs,
     Operation::AlterConfigs,
 ];
-const OF_GROUP: [Operation; 3] = [Operation::Read, Operation::Delete, Operation::Describe];
+const GROUP_OPERATIONS: [Operation; 3] = [Operation::Read, Operation::Delete, Operation::Describe];
 /// Maximum partitions per page of a paginated response.
 const PARTITIONS_MAX: usize = 2_000;
 
@@ -85,37 +85,40 @@ impl Client {
             Ok(Err(cause)) if cause.reason != Some(Reason::NoLeader) => Err(cause),
             // Close the connection, or the client would keep querying this broker.
             Ok(Err(cause)) if !self.session.follows_metadata() => Err(cause),
-            Ok(Err(_)) | Err(_) => Ok((self.session.metadata_here(query)?, false)),
+            Ok(Err(_)) | Err(_) => Ok((self.session.local_metadata(query)?, false)),
         }
     }
 
     /// The client's authorized operations, as Kafka's bit set.
     pub(super) fn operations(&self, resource: Resource<'_>) -> i32 {
         let all: &[Operation] = match resource {
-            Resource::Cluster => &OF_CLUSTER,
-            Resource::Group(_) => &OF_GROUP,
+            Resource::Cluster => &CLUSTER_OPERATIONS,
+            Resource::Group(_) => &GROUP_OPERATIONS,
             Resource::TransactionalId(_) => &[],
-            _ => &OF_TOPIC,
+            _ => &TOPIC_OPERATIONS,
         };
-        let may = all.iter().filter(|one| self.session.may(**one, resource));
-        may.fold(0, |bits, one| bits | 1 << (*one as i32))
+        let may = all
+            .iter()
+            .filter(|entry| self.session.may(**entry, resource));
+        may.fold(0, |bits, entry| bits | 1 << (*entry as i32))
     }
 
     /// The endpoints of the live brokers.
     fn live(&self, known: &GetMetadataResponse) -> Vec<Endpoint> {
         let brokers = self.session.brokers();
         let reported = known.cluster.iter().flat_map(|cluster| &cluster.brokers);
-        let live = reported.filter(|one| one.live || one.broker_id == self.session.here().0);
-        live.filter_map(|one| self.endpoint(one.broker_id, brokers.get(&one.broker_id)?))
+        let live =
+            reported.filter(|entry| entry.live || entry.broker_id == self.session.local_broker().0);
+        live.filter_map(|entry| self.endpoint(entry.broker_id, brokers.get(&entry.broker_id)?))
             .collect()
     }
 
     /// The controller to advertise. Every broker forwards changes, so this broker stands in for an
     /// unreachable controller.
     fn controller(&self, known: &GetMetadataResponse, live: &[Endpoint]) -> i32 {
-        let controller = known.cluster.as_ref().and_then(|one| one.controller_id);
-        let there = controller.filter(|id| live.iter().any(|one| one.id == *id));
-        there.unwrap_or(self.session.here().0)
+        let controller = known.cluster.as_ref().and_then(|entry| entry.controller_id);
+        let live_controller = controller.filter(|id| live.iter().any(|entry| entry.id == *id));
+        live_controller.unwrap_or(self.session.local_broker().0)
     }
 }
 
@@ -143,7 +146,7 @@ pub(super) async fn metadata(
     let mut rejected = BTreeMap::new();
     let creates = client.session.config().kafka.auto_create_topics;
     let missing = known.unknown.iter();
-    let missing = missing.filter(|one| !known.denied.contains(one));
+    let missing = missing.filter(|entry| !known.denied.contains(entry));
     let missing: Vec<TopicRef> = missing.cloned().collect();
     if creates && is_confirmed && request.allow_auto_topic_creation && !missing.is_empty() {
         rejected = create(client, &missing).await;
@@ -158,18 +161,18 @@ pub(super) async fn metadata(
     // ones, and keep using this connection while it is open.
     if client.session.lacks_controller() {
         let all = client.session.brokers();
-        let all = all.iter().map(|(id, one)| client.endpoint(*id, one));
+        let all = all.iter().map(|(id, entry)| client.endpoint(*id, entry));
         listed = all.flatten().collect();
-        let mut partitions = known.topics.iter().flat_map(|one| &one.partitions);
-        if !known.unknown.is_empty() || partitions.any(|one| one.leader_id.is_none()) {
+        let mut partitions = known.topics.iter().flat_map(|entry| &entry.partitions);
+        if !known.unknown.is_empty() || partitions.any(|entry| entry.leader_id.is_none()) {
             client.close_after_response.store(true, Ordering::Relaxed);
         }
     }
     let mut topics: Vec<_> = known.topics.iter().map(topic).collect();
     if request.include_topic_authorized_operations {
-        for one in &mut topics {
-            let name = one.name.as_deref().unwrap_or_default();
-            one.topic_authorized_operations = client.operations(Resource::Topic(name));
+        for entry in &mut topics {
+            let name = entry.name.as_deref().unwrap_or_default();
+            entry.topic_authorized_operations = client.operations(Resource::Topic(name));
         }
     }
     for missing in &known.unknown {
@@ -192,11 +195,11 @@ pub(super) async fn metadata(
         topics,
         brokers: listed
             .into_iter()
-            .map(|one| metadata::MetadataResponseBroker {
-                node_id: one.id,
-                host: one.host,
-                port: one.port,
-                rack: one.rack,
+            .map(|entry| metadata::MetadataResponseBroker {
+                node_id: entry.id,
+                host: entry.host,
+                port: entry.port,
+                rack: entry.rack,
             })
             .collect(),
         ..metadata::Response::default()
@@ -206,7 +209,8 @@ pub(super) async fn metadata(
 /// Whether any partition is leaderless but has a majority to elect a leader.
 fn has_pending_election(topic: &TopicInfo) -> bool {
     let mut partitions = topic.partitions.iter();
-    partitions.any(|one| one.leader_id.is_none() && one.offline.len() * 2 < one.replicas.len())
+    partitions
+        .any(|entry| entry.leader_id.is_none() && entry.offline.len() * 2 < entry.replicas.len())
 }
 
 /// Returns the metadata after elections finish or time out. Clients that see no leader wait a
@@ -287,14 +291,14 @@ fn topic(info: &TopicInfo) -> metadata::MetadataResponseTopic {
     let partitions = info
         .partitions
         .iter()
-        .map(|one| metadata::MetadataResponsePartition {
-            error_code: leaderless(one),
-            partition_index: one.partition,
-            leader_id: one.leader_id.unwrap_or(-1),
-            leader_epoch: one.leader_epoch,
-            replica_nodes: one.replicas.clone(),
-            isr_nodes: one.in_sync.clone(),
-            offline_replicas: one.offline.clone(),
+        .map(|entry| metadata::MetadataResponsePartition {
+            error_code: leaderless(entry),
+            partition_index: entry.partition,
+            leader_id: entry.leader_id.unwrap_or(-1),
+            leader_epoch: entry.leader_epoch,
+            replica_nodes: entry.replicas.clone(),
+            isr_nodes: entry.in_sync.clone(),
+            offline_replicas: entry.offline.clone(),
         });
     metadata::MetadataResponseTopic {
         name: Some(info.name.clone()),
@@ -342,11 +346,11 @@ pub(super) async fn describe(
     response.cluster_id = known.cluster.unwrap_or_default().cluster_id;
     let brokers = live
         .into_iter()
-        .map(|one| describe_cluster::DescribeClusterBroker {
-            broker_id: one.id,
-            host: one.host,
-            port: one.port,
-            rack: one.rack,
+        .map(|entry| describe_cluster::DescribeClusterBroker {
+            broker_id: entry.id,
+            host: entry.host,
+            port: entry.port,
+            rack: entry.rack,
             is_fenced: false,
         });
     response.brokers = brokers.collect();
@@ -360,13 +364,17 @@ pub(super) async fn topic_partitions(
     _: i16,
 ) -> HandlerResult<describe_topic_partitions::Response> {
     let query = GetMetadataRequest {
-        topics: request.topics.iter().map(|one| named(&one.name)).collect(),
+        topics: request
+            .topics
+            .iter()
+            .map(|entry| named(&entry.name))
+            .collect(),
         ..GetMetadataRequest::default()
     };
     let (mut known, is_confirmed) = client.load_metadata(&query).await?;
     known.topics.sort_by(|a, b| a.name.cmp(&b.name));
     let limit = usize::try_from(request.response_partition_limit).unwrap_or(0);
-    let mut room = limit.clamp(1, PARTITIONS_MAX);
+    let mut remaining = limit.clamp(1, PARTITIONS_MAX);
     let (from, first) = match &request.cursor {
         Some(cursor) => (cursor.topic_name.as_str(), cursor.partition_index),
         None => ("", 0),
@@ -377,26 +385,26 @@ pub(super) async fn topic_partitions(
         let rest = info
             .partitions
             .iter()
-            .filter(|one| one.partition >= skipped);
+            .filter(|entry| entry.partition >= skipped);
         let rest: Vec<_> = rest.collect();
-        if room == 0 {
+        if remaining == 0 {
             response.next_cursor = Some(describe_topic_partitions::Cursor {
                 topic_name: info.name.clone(),
                 partition_index: skipped,
             });
             break;
         }
-        let reported = &rest[..rest.len().min(room)];
-        room -= reported.len();
-        let partitions = reported.iter().map(|one| {
+        let reported = &rest[..rest.len().min(remaining)];
+        remaining -= reported.len();
+        let partitions = reported.iter().map(|entry| {
             describe_topic_partitions::DescribeTopicPartitionsResponsePartition {
-                error_code: leaderless(one),
-                partition_index: one.partition,
-                leader_id: one.leader_id.unwrap_or(-1),
-                leader_epoch: one.leader_epoch,
-                replica_nodes: one.replicas.clone(),
-                isr_nodes: one.in_sync.clone(),
-                offline_replicas: one.offline.clone(),
+                error_code: leaderless(entry),
+                partition_index: entry.partition,
+                leader_id: entry.leader_id.unwrap_or(-1),
+                leader_epoch: entry.leader_epoch,
+                replica_nodes: entry.replicas.clone(),
+                isr_nodes: entry.in_sync.clone(),
+                offline_replicas: entry.offline.clone(),
                 // Only in-sync replicas can lead, so there is no separate list of eligible leaders.
                 eligible_leader_replicas: Some(Vec::new()),
                 last_known_elr: Some(Vec::new()),
@@ -475,12 +483,12 @@ async fn coordinator(client: &Client, key: String, kind: i8) -> find_coordinator
         ..find_coordinator::Coordinator::default()
     };
     let coordinator = match kind {
-        OF_GROUPS => {
+        KEY_TYPE_GROUP => {
             let query = FindCoordinatorRequest { group_id: key };
-            let answer = client.session.call(query).await;
-            answer.map(|coordinator| coordinator.broker_id)
+            let result = client.session.call(query).await;
+            result.map(|coordinator| coordinator.broker_id)
         }
-        OF_TRANSACTIONS => client.session.transaction_coordinator(&key).await,
+        KEY_TYPE_TRANSACTION => client.session.transaction_coordinator(&key).await,
         _ => Err(ApiError::invalid(
             "key_type",
             "there is no such coordinator",
@@ -490,7 +498,7 @@ async fn coordinator(client: &Client, key: String, kind: i8) -> find_coordinator
         Ok(coordinator) => coordinator,
         Err(cause) => {
             let code = match cause.reason {
-                Some(Reason::InvalidArgument) if kind == OF_GROUPS => Code::InvalidGroupId,
+                Some(Reason::InvalidArgument) if kind == KEY_TYPE_GROUP => Code::InvalidGroupId,
                 // The internal topic cannot be created yet.
                 Some(Reason::NotEnoughBrokers | Reason::InvalidReplicationFactor) => {
                     Code::CoordinatorNotAvailable

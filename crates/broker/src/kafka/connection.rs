@@ -22,7 +22,7 @@ use super::{Client, ListenerName, Server, calls, fetch, login};
 use crate::busy::BusyTime;
 
 /// Size of a request's length prefix. Receiving it completes the listener's handshake.
-pub(super) const FIRST_BYTES: usize = 4;
+pub(super) const LENGTH_PREFIX_BYTES: usize = 4;
 /// Maximum pending responses per connection.
 const PENDING_MAX: usize = 64;
 /// Size of the read-ahead buffer. Most requests fit in one read.
@@ -43,8 +43,8 @@ enum End {
 }
 
 impl From<&'static str> for End {
-    fn from(why: &'static str) -> End {
-        End::Closed(why)
+    fn from(reason: &'static str) -> End {
+        End::Closed(reason)
     }
 }
 
@@ -57,7 +57,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         server: Arc::clone(&server),
         session,
         listener,
-        life: Arc::default(),
+        liveness: Arc::default(),
         host: peer.ip().to_string(),
         name: OnceLock::new(),
         counted: OnceLock::new(),
@@ -67,7 +67,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         is_throttled: AtomicBool::new(false),
         close_after_response: AtomicBool::new(false),
         busy: BusyTime::default(),
-        unaware: parking_lot::Mutex::default(),
+        producer_guard: parking_lot::Mutex::default(),
     });
     let (input, output) = tokio::io::split(connection);
     let (responses, pending) = mpsc::channel(PENDING_MAX);
@@ -116,7 +116,7 @@ async fn read(
                     );
                 }
                 let response: ResponseFuture =
-                    Box::pin(async move { Outcome::Last(vec![last.into()]) });
+                    Box::pin(async move { Outcome::SendAndClose(vec![last.into()]) });
                 let _ = responses.send((Pending::Response(response), None)).await;
                 return Ok(());
             }
@@ -131,7 +131,7 @@ async fn read(
             }
             continue;
         }
-        let (head, message) = Head::read(frame, calls::known).map_err(|error| {
+        let (head, message) = Head::read(frame, calls::api_by_key).map_err(|error| {
             tracing::debug!(%error, "invalid request header");
             "invalid request header"
         })?;
@@ -169,7 +169,7 @@ impl ResponseQueue {
             true => Some(self.pending.recv().await?),
             false => None,
         };
-        while let Some((pending, room)) = next.take() {
+        while let Some((pending, permit)) = next.take() {
             let (response, is_queued) = match pending {
                 Pending::Response(response) => (response, false),
                 Pending::Commit(commit) => {
@@ -177,7 +177,7 @@ impl ResponseQueue {
                     (begun.response, begun.is_queued)
                 }
             };
-            self.begun.push_back((response, room));
+            self.begun.push_back((response, permit));
             if is_queued && self.begun.len() < PENDING_MAX {
                 next = self.pending.try_recv().ok();
             }
@@ -195,8 +195,10 @@ async fn write(
     while let Some((response, permit)) = queue.next().await {
         let pieces = match response.await {
             Outcome::Send(pieces) => pieces,
-            Outcome::Last(pieces) => {
-                let _ = output.write_all_buf(&mut Pieces(pieces.into())).await;
+            Outcome::SendAndClose(pieces) => {
+                let _ = output
+                    .write_all_buf(&mut ResponseBuffers(pieces.into()))
+                    .await;
                 let _ = output.shutdown().await;
                 return;
             }
@@ -205,7 +207,9 @@ async fn write(
         };
         drop(permit);
         let sent = async {
-            output.write_all_buf(&mut Pieces(pieces.into())).await?;
+            output
+                .write_all_buf(&mut ResponseBuffers(pieces.into()))
+                .await?;
             // TLS may have buffered data.
             output.flush().await
         };
@@ -216,9 +220,9 @@ async fn write(
 }
 
 /// A response's buffers, for a vectored write.
-struct Pieces(VecDeque<Bytes>);
+struct ResponseBuffers(VecDeque<Bytes>);
 
-impl Buf for Pieces {
+impl Buf for ResponseBuffers {
     fn remaining(&self) -> usize {
         self.0.iter().map(Bytes::len).sum()
     }
@@ -249,10 +253,10 @@ impl Buf for Pieces {
 struct Frames {
     server: Arc<Server>,
     input: ReadHalf<Connection>,
-    ahead: [u8; READ_AHEAD_BYTES],
+    read_ahead: [u8; READ_AHEAD_BYTES],
     buffered: usize,
-    idle: Duration,
-    stall: Duration,
+    idle_timeout: Duration,
+    stall_timeout: Duration,
     largest: usize,
 }
 
@@ -262,10 +266,10 @@ impl Frames {
         Frames {
             server: Arc::clone(server),
             input,
-            ahead: [0; READ_AHEAD_BYTES],
+            read_ahead: [0; READ_AHEAD_BYTES],
             buffered: 0,
-            idle: config.idle_timeout.duration(),
-            stall: config.stall_timeout.duration(),
+            idle_timeout: config.idle_timeout.duration(),
+            stall_timeout: config.stall_timeout.duration(),
             largest: config.request_bytes_max.as_usize(),
         }
     }
@@ -273,15 +277,20 @@ impl Frames {
     /// Reads the next frame, without its length prefix, and reserves its memory. `bare` allows a
     /// raw SASL token, which may be shorter than a header.
     async fn next(&mut self, bare: &AtomicBool) -> Result<(Bytes, ReceivePermit), End> {
-        while self.buffered < FIRST_BYTES {
+        while self.buffered < LENGTH_PREFIX_BYTES {
             let read_timeout = match self.buffered {
-                0 => self.idle,
-                _ => self.stall,
+                0 => self.idle_timeout,
+                _ => self.stall_timeout,
             };
-            let read = self.input.read(&mut self.ahead[self.buffered..]);
+            let read = self.input.read(&mut self.read_ahead[self.buffered..]);
             self.buffered += bytes_read(timeout(read_timeout, read).await)?;
         }
-        let first = [self.ahead[0], self.ahead[1], self.ahead[2], self.ahead[3]];
+        let first = [
+            self.read_ahead[0],
+            self.read_ahead[1],
+            self.read_ahead[2],
+            self.read_ahead[3],
+        ];
         let length = usize::try_from(i32::from_be_bytes(first)).unwrap_or(usize::MAX);
         let is_short = length < Head::FIXED && !bare.load(Ordering::Relaxed);
         if is_short || length > self.largest {
@@ -291,20 +300,23 @@ impl Frames {
             // A request larger than the whole budget reserves all of it.
             true => {
                 let bytes = length.min(self.server.receive_max);
-                Some(reserve(Arc::clone(&self.server.receive), bytes).await?)
+                Some(reserve(Arc::clone(&self.server.receive_budget), bytes).await?)
             }
             false => None,
         };
         let mut frame = BytesMut::with_capacity(length.min(INITIAL_BUFFER_BYTES));
-        let here = (self.buffered - FIRST_BYTES).min(length);
-        frame.extend_from_slice(&self.ahead[FIRST_BYTES..FIRST_BYTES + here]);
-        self.ahead.copy_within(FIRST_BYTES + here..self.buffered, 0);
-        self.buffered -= FIRST_BYTES + here;
+        let available = (self.buffered - LENGTH_PREFIX_BYTES).min(length);
+        frame.extend_from_slice(
+            &self.read_ahead[LENGTH_PREFIX_BYTES..LENGTH_PREFIX_BYTES + available],
+        );
+        self.read_ahead
+            .copy_within(LENGTH_PREFIX_BYTES + available..self.buffered, 0);
+        self.buffered -= LENGTH_PREFIX_BYTES + available;
         while frame.len() < length {
             let missing = length - frame.len();
             let mut rest = (&mut self.input).take(missing as u64);
             frame.reserve(missing.min(frame.len().max(SMALL_REQUEST_BYTES)));
-            bytes_read(timeout(self.stall, rest.read_buf(&mut frame)).await)?;
+            bytes_read(timeout(self.stall_timeout, rest.read_buf(&mut frame)).await)?;
         }
         Ok((frame.freeze(), permit))
     }
@@ -316,8 +328,8 @@ async fn reserve(
     length: usize,
 ) -> Result<OwnedSemaphorePermit, &'static str> {
     let bytes = u32::try_from(length).unwrap_or(u32::MAX);
-    let room = receive.acquire_many_owned(bytes).await;
-    room.map_err(|_| "the broker is stopping")
+    let permit = receive.acquire_many_owned(bytes).await;
+    permit.map_err(|_| "the broker is stopping")
 }
 
 /// The number of bytes read, or the reason to close the connection.

@@ -107,7 +107,7 @@ pub(super) fn code_or(error: &ApiError, retry: Code) -> Code {
 }
 
 /// The code for a read from a partition: Fetch, ListOffsets and similar APIs.
-pub(super) fn of_lookup(error: &ApiError) -> Code {
+pub(super) fn lookup_code(error: &ApiError) -> Code {
     code_or(error, Code::NotLeaderOrFollower)
 }
 
@@ -120,7 +120,7 @@ pub(super) fn list_code(error: &ApiError) -> i16 {
 }
 
 /// The error code for a request that specifies a leader epoch other than the current one.
-pub(super) fn of_leader_epoch(requested: i32, current: i32) -> Option<Code> {
+pub(super) fn leader_epoch_code(requested: i32, current: i32) -> Option<Code> {
     match requested {
         _ if requested < 0 || requested == current => None,
         _ if requested < current => Some(Code::FencedLeaderEpoch),

@@ -24,14 +24,14 @@ const IMPLICIT_ADD_VERSION: i16 = 12;
 const UNVERIFIED: i32 = 0;
 
 /// A request to the transaction coordinator.
-pub(super) struct Joining {
+pub(super) struct PartitionsToAdd {
     producer: ProducerIdentity,
     partitions: BTreeSet<(Uuid, i32)>,
 }
 
 /// A request to the transaction coordinator, with its result.
-pub(super) struct Joined {
-    request: Joining,
+pub(super) struct AddPartitionsResult {
+    request: PartitionsToAdd,
     /// The transaction number.
     pub(super) number: Result<i32, Code>,
 }
@@ -43,9 +43,9 @@ fn producer(header: &BatchHeader) -> ProducerIdentity {
     }
 }
 
-impl Joining {
-    pub(super) fn one(header: &BatchHeader, partition: (Uuid, i32)) -> Joining {
-        Joining {
+impl PartitionsToAdd {
+    pub(super) fn single(header: &BatchHeader, partition: (Uuid, i32)) -> PartitionsToAdd {
+        PartitionsToAdd {
             producer: producer(header),
             partitions: BTreeSet::from([partition]),
         }
@@ -53,8 +53,12 @@ impl Joining {
 
     /// Collects the partitions that must be added to a transaction. Only the first producer with
     /// such partitions is considered.
-    pub(super) fn all(session: &Session, id: &str, request: &produce::Request) -> Option<Joining> {
-        let mut all: Option<Joining> = None;
+    pub(super) fn all(
+        session: &Session,
+        id: &str,
+        request: &produce::Request,
+    ) -> Option<PartitionsToAdd> {
+        let mut all: Option<PartitionsToAdd> = None;
         for topic in &request.topic_data {
             let topic_id = match topic.topic_id.is_nil() {
                 true if !session.may(Operation::Write, Resource::Topic(&topic.name)) => continue,
@@ -71,7 +75,8 @@ impl Joining {
                         .is_none()
                 {
                     let partition = (topic_id, data.index);
-                    let all = all.get_or_insert_with(|| Joining::one(&header, partition));
+                    let all =
+                        all.get_or_insert_with(|| PartitionsToAdd::single(&header, partition));
                     if all.producer == producer(&header) {
                         all.partitions.insert(partition);
                     }
@@ -88,7 +93,7 @@ impl Joining {
         id: &str,
         version: i16,
         deadline: Instant,
-    ) -> Joined {
+    ) -> AddPartitionsResult {
         let request = session.transaction_in(id, self.producer, &self.partitions, epochs(version));
         let number = match tokio::time::timeout_at(deadline, request).await {
             Ok(result) => {
@@ -96,14 +101,14 @@ impl Joining {
             }
             Err(_) => Ok(UNVERIFIED),
         };
-        Joined {
+        AddPartitionsResult {
             request: self,
             number,
         }
     }
 }
 
-impl Joined {
+impl AddPartitionsResult {
     /// The coordinator's result, if the coordinator request covered this batch.
     pub(super) fn result_for(
         &self,

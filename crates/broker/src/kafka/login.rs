@@ -38,7 +38,7 @@ pub(super) async fn handshake(
     version: i16,
 ) -> HandlerResult<sasl_handshake::Response> {
     let mut scram = Mechanism::ALL.into_iter();
-    let scram = scram.find(|one| one.name() == request.mechanism);
+    let scram = scram.find(|candidate| candidate.name() == request.mechanism);
     let chosen = match (scram, request.mechanism.as_str()) {
         (Some(mechanism), _) => SaslState::Scram(mechanism),
         (None, PLAIN) => SaslState::Plain,
@@ -89,10 +89,10 @@ pub(super) async fn authenticate_raw(client: Arc<Client>, message: Bytes) -> Out
     let Ok((reply, _)) = step(&client, &message).await else {
         return Outcome::Close;
     };
-    let goes_on = matches!(*client.login.lock().await, SaslState::Challenged(_));
+    let in_progress = matches!(*client.login.lock().await, SaslState::Challenged(_));
     client
         .expects_raw_sasl_token
-        .store(goes_on, Ordering::Relaxed);
+        .store(in_progress, Ordering::Relaxed);
     let length = u32::try_from(reply.len()).unwrap_or(u32::MAX).to_be_bytes();
     Outcome::Send(vec![Bytes::copy_from_slice(&length), reply.into()])
 }

@@ -9,7 +9,7 @@
 //! - `produce`, `fetch`: zero-copy record transfer. `offsets`: offset lookups.
 //! - `joining`: adds partitions to transactions. `cluster`: metadata.
 //! - `groups`: both consumer group protocols. `admin`: the admin APIs. `login`: SASL.
-//! - `reach`: checks advertised addresses. `waiting`: responses during startup.
+//! - `reachability`: checks advertised addresses. `waiting`: responses during startup.
 //!
 //! **Invariants.** Every advertised API works. Responses are sent in request order, and a
 //! partition's batches are appended in arrival order. A request's memory is bounded before it is
@@ -26,7 +26,7 @@ mod joining;
 mod login;
 mod offsets;
 mod produce;
-mod reach;
+mod reachability;
 mod response;
 mod transactions;
 mod waiting;
@@ -47,7 +47,7 @@ pub(crate) use waiting::reject_while_waiting;
 
 use crate::busy::BusyTime;
 use crate::config::BrokerConfig;
-use timberline_node::{Descriptors, Error, Lifecycle, OwnHost, Unaware, takes};
+use timberline_node::{Descriptors, Error, Lifecycle, OwnHost, StaleProducer, listener_tls};
 
 /// The listener a client connected to, which determines the addresses advertised to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +118,7 @@ pub(crate) async fn open(
                 if name == ListenerName::Main
                     && listen.kafka == BrokerConfig::default().listen.kafka =>
             {
-                tracing::warn!(%error, "Kafka's clients are not served because the default address cannot be bound; set listen.kafka");
+                tracing::warn!(%error, "Kafka clients are not served because the default address cannot be bound; set listen.kafka");
                 continue;
             }
             Err(error) => return Err(error),
@@ -126,8 +126,8 @@ pub(crate) async fn open(
         let listener = listener
             .with_address_max(listen.address_connections_max)
             .with_descriptors_below(Descriptors::of_process().for_clients())
-            .with_first_bytes(connection::FIRST_BYTES)
-            .with_tls(takes(tls, Purpose::Kafka, config.tls.kafka));
+            .with_first_bytes(connection::LENGTH_PREFIX_BYTES)
+            .with_tls(listener_tls(tls, Purpose::Kafka, config.tls.kafka));
         let advertised = own_host.advertised(advertise, bound);
         match name {
             ListenerName::Main => listeners.advertised.main = advertised,
@@ -142,7 +142,7 @@ pub(crate) async fn open(
 struct Server {
     node: Arc<Node>,
     /// Remaining memory budget for large requests, out of `receive_max` bytes.
-    receive: Arc<Semaphore>,
+    receive_budget: Arc<Semaphore>,
     receive_max: usize,
     members: groups::consumer::Members,
     /// When an unsupported request was last logged.
@@ -162,14 +162,18 @@ pub(crate) fn serve(
     let stall_timeout = config.stall_timeout.duration();
     let server = Arc::new(Server {
         node: Arc::clone(node),
-        receive: Arc::new(Semaphore::new(receive_max)),
+        receive_budget: Arc::new(Semaphore::new(receive_max)),
         receive_max,
         members: groups::consumer::Members::default(),
         unsupported_logged_at: parking_lot::Mutex::default(),
     });
     open.into_iter().map(move |(name, listener, _)| {
         let listener = listener.with_write_timeout(stall_timeout);
-        tokio::spawn(reach::check(Arc::clone(&server.node), name, tls.clone()));
+        tokio::spawn(reachability::check(
+            Arc::clone(&server.node),
+            name,
+            tls.clone(),
+        ));
         tokio::spawn(accept(Arc::clone(&server), name, listener))
     })
 }
@@ -193,7 +197,7 @@ struct Client {
     session: Session,
     listener: ListenerName,
     /// Dropped when the client disconnects.
-    life: Arc<()>,
+    liveness: Arc<()>,
     /// The client's IP address.
     host: String,
     /// The client ID.
@@ -211,7 +215,7 @@ struct Client {
     /// Request processing time used by this connection.
     busy: BusyTime,
     /// Set while the client produces to this broker.
-    unaware: parking_lot::Mutex<Option<Unaware>>,
+    producer_guard: parking_lot::Mutex<Option<StaleProducer>>,
 }
 
 /// A broker's advertised endpoint.
@@ -253,9 +257,11 @@ impl Client {
 
     /// The broker's endpoint for this client; `None` if it has no Kafka listener.
     fn endpoint(&self, id: i32, broker: &Broker) -> Option<Endpoint> {
-        let (me, mine) = self.session.here();
+        let (me, local_addresses) = self.session.local_broker();
         let address = match id == me {
-            true => self.session.as_reached(self.listener.address(mine)),
+            true => self
+                .session
+                .address_for_caller(self.listener.address(local_addresses)),
             false => self.listener.address(&broker.kafka).to_owned(),
         };
         let rack = (!broker.rack.is_empty()).then(|| broker.rack.clone());

@@ -13,13 +13,13 @@ use super::response::HandlerResult;
 use super::{Client, error};
 
 /// The `read_committed` isolation level.
-const COMMITTED: i8 = 1;
+const READ_COMMITTED: i8 = 1;
 /// The first version of ListOffsets whose clients know `OFFSET_NOT_AVAILABLE`.
 const OFFSET_NOT_AVAILABLE_VERSION: i16 = 5;
 /// Sentinel timestamps.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
-const NEWEST_TIME: i64 = -3;
+const LARGEST_TIMESTAMP: i64 = -3;
 /// The earliest local offset. Equal to the earliest offset, because there is no tiered storage.
 const EARLIEST_LOCAL: i64 = -4;
 /// The latest tiered offset, and the earliest offset pending upload.
@@ -28,7 +28,7 @@ const TIERED: [i64; 2] = [-5, -6];
 const SENTINELS: [(i64, i16); 6] = [
     (LATEST, 1),
     (EARLIEST, 1),
-    (NEWEST_TIME, 7),
+    (LARGEST_TIMESTAMP, 7),
     (EARLIEST_LOCAL, 8),
     (TIERED[0], 9),
     (TIERED[1], 11),
@@ -42,11 +42,11 @@ fn is_known(time: i64, version: i16) -> bool {
 /// The error for a client whose leader epoch is not the current one.
 fn epoch_mismatch(client: &Client, topic: &str, partition: i32, known: i32) -> Option<Code> {
     let epoch = client.session.leader_epoch(topic, partition)?;
-    error::of_leader_epoch(known, epoch)
+    error::leader_epoch_code(known, epoch)
 }
 
 fn is_by_time(timestamp: i64) -> bool {
-    timestamp >= 0 || timestamp == NEWEST_TIME
+    timestamp >= 0 || timestamp == LARGEST_TIMESTAMP
 }
 
 pub(super) async fn list(
@@ -55,7 +55,8 @@ pub(super) async fn list(
     version: i16,
 ) -> HandlerResult<list_offsets::Response> {
     // Brokers that predate transactions do not know the last stable offset.
-    let read_committed = request.isolation_level == COMMITTED && client.session.has_transactions();
+    let read_committed =
+        request.isolation_level == READ_COMMITTED && client.session.has_transactions();
     let needs_bound = |timestamp| read_committed && is_by_time(timestamp);
     let mut items = Vec::new();
     for topic in &request.topics {
@@ -69,7 +70,7 @@ pub(super) async fn list(
                 LATEST if read_committed => At::Stable(true),
                 LATEST => At::Latest(true),
                 EARLIEST | EARLIEST_LOCAL => At::Earliest(true),
-                NEWEST_TIME => At::NewestTime(true),
+                LARGEST_TIMESTAMP => At::NewestTime(true),
                 time => At::TimestampMs(time),
             }));
             if needs_bound(partition.timestamp) {
@@ -133,7 +134,7 @@ pub(super) async fn list(
 }
 
 fn list_code(cause: &ApiError, version: i16) -> Code {
-    match error::of_lookup(cause) {
+    match error::lookup_code(cause) {
         Code::OffsetNotAvailable if version < OFFSET_NOT_AVAILABLE_VERSION => {
             Code::LeaderNotAvailable
         }
@@ -197,10 +198,10 @@ pub(super) async fn delete_records(
 ) -> HandlerResult<delete_records::Response> {
     let mut response = delete_records::Response::default();
     for topic in request.topics {
-        let partitions = topic.partitions.iter().map(|one| TrimPartition {
-            partition: one.partition_index,
+        let partitions = topic.partitions.iter().map(|entry| TrimPartition {
+            partition: entry.partition_index,
             // -1 deletes all records.
-            before_offset: (one.offset != -1).then_some(one.offset),
+            before_offset: (entry.offset != -1).then_some(entry.offset),
         });
         // As in Kafka, records cannot be deleted from a topic whose only cleanup policy is
         // compaction. Other errors take precedence.
@@ -212,7 +213,7 @@ pub(super) async fn delete_records(
             ..TrimTopicRequest::default()
         };
         let trimmed = client.session.call(trim).await;
-        let partitions = topic.partitions.iter().enumerate().map(|(at, one)| {
+        let partitions = topic.partitions.iter().enumerate().map(|(at, entry)| {
             let result = trimmed.as_ref().map(|done| done.results.get(at));
             let (code, start) = match result {
                 Ok(Some(result)) => {
@@ -229,7 +230,7 @@ pub(super) async fn delete_records(
             }
             .number();
             delete_records::DeleteRecordsPartitionResult {
-                partition_index: one.partition_index,
+                partition_index: entry.partition_index,
                 low_watermark: if code == 0 { start } else { -1 },
                 error_code: code,
             }

@@ -17,12 +17,12 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::fetch::throttle;
-use super::joining::{Joined, Joining, epochs};
+use super::joining::{AddPartitionsResult, PartitionsToAdd, epochs};
 use super::response::{HandlerResult, Outcome, ResponseFuture};
 use super::{Client, error};
 
 /// Delay before retrying a batch that exceeded the limit on unacknowledged bytes.
-const RETRY_OVERLOADED: Duration = Duration::from_millis(5);
+const OVERLOADED_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Minimum delay before a not-leader error, so that all brokers learn of a leadership transfer
 /// first. Some clients (sarama) ask any broker for the leader and fail after three stale responses.
 const NOT_LEADER_DELAY: Duration = Duration::from_millis(30);
@@ -56,7 +56,7 @@ pub(super) async fn begin(
     };
     let batches = request.topic_data.iter();
     let batches = batches.flat_map(|topic| &topic.partition_data);
-    let bytes = batches.filter_map(|one| Some(one.records.as_ref()?.len()));
+    let bytes = batches.filter_map(|entry| Some(entry.records.as_ref()?.len()));
     let pause = client
         .session
         .charge_quota(Flow::Produce, client.name(), bytes.sum());
@@ -65,7 +65,7 @@ pub(super) async fn begin(
     }
     let mut joined = None;
     if let (None, Some(id)) = (rejected, &request.transactional_id)
-        && let Some(joining) = Joining::all(&client.session, id, &request)
+        && let Some(joining) = PartitionsToAdd::all(&client.session, id, &request)
     {
         joined = Some(Box::pin(joining.send(&client.session, id, version, deadline)).await);
     }
@@ -100,7 +100,7 @@ pub(super) async fn begin(
             throttle_time_ms: throttle(pause),
             ..produce::Response::default()
         };
-        let (mut failed, mut written_here, mut led_elsewhere) = (false, false, false);
+        let (mut failed, mut written_locally, mut led_elsewhere) = (false, false, false);
         let mut delay_until = arrived;
         for (name, topic_id, parts) in topics {
             let mut responses = Vec::with_capacity(parts.len());
@@ -113,7 +113,7 @@ pub(super) async fn begin(
                         continue;
                     }
                 };
-                written_here |= matches!(written, Ok(Ok(Ok(_))));
+                written_locally |= matches!(written, Ok(Ok(Ok(_))));
                 responses.push(match written {
                     Ok(Ok(Ok(acked))) => produce::PartitionProduceResponse {
                         index,
@@ -128,7 +128,7 @@ pub(super) async fn begin(
                             led_elsewhere = true;
                             delay_until = delay_until.max(arrived + rejection_delay(&cause));
                         }
-                        client.hint(&cause, &mut response.node_endpoints);
+                        client.add_leader_endpoint(&cause, &mut response.node_endpoints);
                         error_response(index, code(&cause, version), Some(&cause))
                     }
                     Ok(Err(_)) | Err(_) => {
@@ -146,7 +146,7 @@ pub(super) async fn begin(
         if led_elsewhere {
             tokio::time::sleep_until(delay_until).await;
         }
-        client.note_writing(written_here, led_elsewhere);
+        client.track_producing(written_locally, led_elsewhere);
         match (is_silent, failed) {
             // With acks=0, closing the connection is the only way to report an error.
             (true, true) => Outcome::Close,
@@ -202,19 +202,19 @@ fn error_response(
 impl Client {
     /// Tracks whether the client produces to this broker. Shutdown waits until such clients learn
     /// of the new leaders.
-    fn note_writing(&self, written_here: bool, led_elsewhere: bool) {
-        let mut unaware = self.unaware.lock();
-        if written_here {
-            unaware.get_or_insert_with(|| self.server.node.lifecycle().unaware());
+    fn track_producing(&self, written_locally: bool, led_elsewhere: bool) {
+        let mut unaware = self.producer_guard.lock();
+        if written_locally {
+            unaware.get_or_insert_with(|| self.server.node.lifecycle().track_stale_producer());
         } else if led_elsewhere {
             *unaware = None;
         }
     }
 
     /// Adds the endpoint of the leader named in an error.
-    fn hint(&self, cause: &ApiError, endpoints: &mut Vec<produce::NodeEndpoint>) {
+    fn add_leader_endpoint(&self, cause: &ApiError, endpoints: &mut Vec<produce::NodeEndpoint>) {
         let leader = error::leader_in(cause).map(|(leader, _)| leader);
-        let new = leader.filter(|id| endpoints.iter().all(|one| one.node_id != *id));
+        let new = leader.filter(|id| endpoints.iter().all(|entry| entry.node_id != *id));
         endpoints.extend(new.and_then(|id| self.endpoint_of(id)).map(|endpoint| {
             produce::NodeEndpoint {
                 node_id: endpoint.id,
@@ -234,7 +234,7 @@ struct BatchTarget<'a> {
     /// The producer's transactional ID.
     transaction: Option<&'a str>,
     /// The coordinator's result for the request's partitions.
-    joined: Option<&'a Joined>,
+    joined: Option<&'a AddPartitionsResult>,
     version: i16,
 }
 
@@ -258,15 +258,15 @@ impl BatchTarget<'_> {
                 true => session.topic_id(self.name).unwrap_or_default(),
                 false => self.id,
             };
-            let sending = self.sending(client, id, &batch, deadline).await?;
+            let sending = self.produce_mode(client, id, &batch, deadline).await?;
             let (sender, written) = oneshot::channel();
-            let answer = ReplyTo::Call(sender);
+            let reply_to = ReplyTo::Call(sender);
             let taken = session.produce(
                 id.as_bytes(),
                 self.partition,
                 batch.clone(),
                 sending,
-                answer,
+                reply_to,
             );
             let Err(cause) = taken else {
                 return Ok(written);
@@ -276,15 +276,15 @@ impl BatchTarget<'_> {
                 cause.reason,
             ) {
                 // The error is final only once the metadata is known to be up to date.
-                (Some(doubt), _) => {
-                    if let Err(unsure) = doubt.await {
-                        return reject(session, unsure);
+                (Some(confirmation), _) => {
+                    if let Err(confirm_error) = confirmation.await {
+                        return reject(session, confirm_error);
                     }
                     confirmed = true;
                 }
                 // No further requests are read from this client until the retry.
                 (None, Some(Reason::Overloaded)) if Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_OVERLOADED).await;
+                    tokio::time::sleep(OVERLOADED_RETRY_DELAY).await;
                 }
                 (_, Some(Reason::UnknownTopic)) if !self.id.is_nil() => {
                     return Err(Code::UnknownTopicId);
@@ -296,7 +296,7 @@ impl BatchTarget<'_> {
 
     /// Determines a batch's transaction, if any. Reading from the client pauses while the
     /// coordinator is queried.
-    async fn sending(
+    async fn produce_mode(
         &self,
         client: &Client,
         topic: Uuid,
@@ -324,7 +324,7 @@ impl BatchTarget<'_> {
         {
             Some(number) => number,
             None => {
-                let alone = Joining::one(&header, target);
+                let alone = PartitionsToAdd::single(&header, target);
                 Box::pin(alone.send(session, id, self.version, deadline))
                     .await
                     .number

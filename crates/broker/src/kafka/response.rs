@@ -30,7 +30,7 @@ pub(super) struct StartedCommit {
 pub(super) enum Outcome {
     Send(Vec<Bytes>),
     /// Send the response, then close the connection.
-    Last(Vec<Bytes>),
+    SendAndClose(Vec<Bytes>),
     /// Send no response.
     NoResponse,
     /// Close the connection, because no response can express the error.

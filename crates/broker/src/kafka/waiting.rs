@@ -44,8 +44,8 @@ async fn accept(
 ) -> Infallible {
     let endpoint = Arc::new(endpoint);
     loop {
-        start.lifecycle.waits().await;
-        let over = start.over();
+        start.lifecycle.startup_blocked().await;
+        let over = start.wait_ended();
         tokio::pin!(over);
         loop {
             let mut connection = tokio::select! {
@@ -57,7 +57,7 @@ async fn accept(
                 let served = serve(&start, endpoint.as_ref().as_ref(), &mut connection);
                 tokio::select! {
                     ended = served => tracing::debug!(?name, ?ended, "refused a client"),
-                    () = start.over() => {}
+                    () = start.wait_ended() => {}
                 }
             });
         }
@@ -77,13 +77,13 @@ async fn serve(
         }
         let mut request = BytesMut::zeroed(length);
         connection.read_exact(&mut request).await?;
-        let Ok((head, message)) = Head::read(request.freeze(), calls::known) else {
+        let Ok((head, message)) = Head::read(request.freeze(), calls::api_by_key) else {
             return Ok(());
         };
-        let Some(answer) = respond(start, me, &head, message) else {
+        let Some(reply) = respond(start, me, &head, message) else {
             return Ok(());
         };
-        for piece in answer {
+        for piece in reply {
             connection.write_all(&piece).await?;
         }
         connection.flush().await?;
@@ -112,7 +112,7 @@ fn respond(
         return None;
     }
     let (version, id) = (head.version, head.correlation_id);
-    let why = Some(start.rejection().message);
+    let reason = Some(start.rejection().message);
     let unavailable = Code::BrokerNotAvailable.number();
     match head.key {
         key if key == metadata::API.key => {
@@ -135,7 +135,7 @@ fn respond(
         key if key == describe_cluster::API.key => {
             let response = describe_cluster::Response {
                 error_code: unavailable,
-                error_message: why,
+                error_message: reason,
                 ..Default::default()
             };
             Some(frame::response::<describe_cluster::Request>(
@@ -148,7 +148,7 @@ fn respond(
             let topics = topics.map(|topic| create_topics::CreatableTopicResult {
                 name: topic.name,
                 error_code: unavailable,
-                error_message: why.clone(),
+                error_message: reason.clone(),
                 ..Default::default()
             });
             let response = create_topics::Response {

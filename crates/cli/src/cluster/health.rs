@@ -6,7 +6,7 @@ use timberline_client::{BrokerStatus, ClusterHealth, ClusterStatus};
 
 use crate::connect::AdminArgs;
 use crate::failure::{Failure, cause_of};
-use crate::output::{facts, print};
+use crate::output::{key_values, print};
 use crate::values::count;
 
 /// Check the health of leaders, replicas and rack placement (exit code 3 if unhealthy).
@@ -20,7 +20,7 @@ pub(super) struct HealthArgs {
 }
 
 /// Maximum number of damaged groups listed by name.
-const GROUPS_SHOWN: usize = 5;
+const LISTED_GROUPS_MAX: usize = 5;
 /// A disk with less free space than this counts as full.
 const FULL_BELOW_BYTES: i64 = 1 << 20;
 
@@ -47,11 +47,11 @@ fn damaged_groups(status: &ClusterStatus) -> (i32, String) {
     groups.sort_unstable();
     let mut names = groups
         .iter()
-        .take(GROUPS_SHOWN)
+        .take(LISTED_GROUPS_MAX)
         .copied()
         .collect::<Vec<_>>()
         .join(", ");
-    if groups.len() > GROUPS_SHOWN {
+    if groups.len() > LISTED_GROUPS_MAX {
         names.push_str(", …");
     }
     (groups.len() as i32, names)
@@ -67,10 +67,10 @@ fn evicted_producers(status: &ClusterStatus) -> i32 {
 /// Describes the cluster's problems, most severe first.
 fn problems(health: &ClusterHealth) -> Vec<String> {
     let status = &health.status;
-    let mut troubles = Vec::new();
-    let mut add = |number: i32, one: &str, what: &str| {
+    let mut found_problems = Vec::new();
+    let mut add = |number: i32, one: &str, description: &str| {
         if number > 0 {
-            troubles.push(format!("{} {what}", count(number, one)));
+            found_problems.push(format!("{} {description}", count(number, one)));
         }
     };
     let brokers = || status.cluster.brokers.iter();
@@ -86,25 +86,26 @@ fn problems(health: &ClusterHealth) -> Vec<String> {
     let pairs: Vec<String> = pairs
         .map(|(one, other)| format!("{one} and {other}"))
         .collect();
-    let what = format!(
+    let description = format!(
         "of brokers that cannot reach each other: {}",
         pairs.join(", ")
     );
-    add(pairs.len() as i32, "pair", &what);
+    add(pairs.len() as i32, "pair", &description);
     let (readonly, ids) = matching_brokers(status, |state| !state.writable);
-    let what = format!(
+    let description = format!(
         "unable to write until a restart: {ids}; partitions still led there reject records"
     );
-    add(readonly, "broker", &what);
+    add(readonly, "broker", &description);
     // No broker is ready without a controller.
     if status.cluster.controller_id.is_some() {
-        for (id, why) in &health.not_ready {
-            add(1, "broker", &format!("not ready: {id}: {why}"));
+        for (id, reason) in &health.not_ready {
+            add(1, "broker", &format!("not ready: {id}: {reason}"));
         }
     }
     let (full, ids) = matching_brokers(status, |state| state.writable && is_full(state));
-    let what = format!("with a full disk, rejecting new records until space is freed: {ids}");
-    add(full, "broker", &what);
+    let description =
+        format!("with a full disk, rejecting new records until space is freed: {ids}");
+    add(full, "broker", &description);
     add(
         status
             .brokers
@@ -118,12 +119,12 @@ fn problems(health: &ClusterHealth) -> Vec<String> {
     let unreadable: Vec<i32> = unreadable
         .flat_map(|one| one.unreadable_group_partitions.iter().copied())
         .collect();
-    let what =
+    let description =
         "of the internal groups topic that cannot be read: the affected groups have no coordinator";
-    add(unreadable.len() as i32, "partition", what);
+    add(unreadable.len() as i32, "partition", description);
     let (groups, names) = damaged_groups(status);
-    let what = format!("damaged and waiting for a repair: {names}");
-    add(groups, "consumer group", &what);
+    let description = format!("damaged and waiting for a repair: {names}");
+    add(groups, "consumer group", &description);
     add(
         evicted_producers(status),
         "producer",
@@ -144,14 +145,14 @@ fn problems(health: &ClusterHealth) -> Vec<String> {
         "broker",
         "whose clock is wrong",
     );
-    troubles
+    found_problems
 }
 
 /// Broker warnings and brokers unreachable from this client, by broker ID.
 fn warnings(health: &ClusterHealth) -> Vec<(i32, String)> {
     let silent = health.status.cluster.brokers.iter().filter_map(|broker| {
-        let (address, why) = (&broker.address, cause_of(health.silent.get(&broker.broker_id)?));
-        let text = format!("running, but unreachable at its advertised address {address}: this client cannot use the partitions that it leads ({why})");
+        let (address, reason) = (&broker.address, cause_of(health.silent.get(&broker.broker_id)?));
+        let text = format!("running, but unreachable at its advertised address {address}: this client cannot use the partitions that it leads ({reason})");
         Some((broker.broker_id, text))
     });
     let mut warnings: Vec<_> = silent.collect();
@@ -164,13 +165,13 @@ fn warnings(health: &ClusterHealth) -> Vec<(i32, String)> {
 /// The JSON output of `cluster health`.
 pub(crate) fn value(health: &ClusterHealth) -> Value {
     let status = &health.status;
-    let troubles = problems(health);
+    let found_problems = problems(health);
     let warnings = warnings(health).into_iter();
     let warnings = warnings.map(|(broker, text)| json!({"broker": broker, "text": text}));
     let damaged = status.brokers.iter().flat_map(|one| &one.damaged_groups);
     let damaged: Vec<&String> = damaged.collect();
     json!({
-        "healthy": troubles.is_empty(),
+        "healthy": found_problems.is_empty(),
         "controller_id": status.cluster.controller_id,
         "leaderless": status.leaderless,
         "under_replicated": status.under_replicated,
@@ -179,7 +180,7 @@ pub(crate) fn value(health: &ClusterHealth) -> Value {
         "damaged_groups": damaged,
         "producers_forgotten": evicted_producers(status),
         "unconnected": status.unconnected,
-        "troubles": troubles,
+        "troubles": found_problems,
         "warnings": warnings.collect::<Vec<_>>(),
         "answered_by": health.answered_by,
     })
@@ -188,17 +189,22 @@ pub(crate) fn value(health: &ClusterHealth) -> Value {
 pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
     let health = args.common.admin().await?.cluster_health().await?;
     let status = &health.status;
-    let troubles = problems(&health);
+    let found_problems = problems(&health);
     print(args.common.output, &value(&health), || {
         let survives = match status.rack_loss_survivable {
             true => "every partition keeps a majority",
             false => "some partitions lose their majority",
         };
         let answered_by = health.answered_by;
-        let mut text = facts(&[
+        let mut text = key_values(&[
             (
                 "healthy",
-                if troubles.is_empty() { "yes" } else { "NO" }.to_owned(),
+                if found_problems.is_empty() {
+                    "yes"
+                } else {
+                    "NO"
+                }
+                .to_owned(),
             ),
             ("loss of a rack", survives.to_owned()),
             (
@@ -206,19 +212,19 @@ pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
                 answered_by.map_or("-".to_owned(), |id| format!("broker {id}")),
             ),
         ]);
-        for trouble in &troubles {
-            text.push_str(&format!("  {trouble}\n"));
+        for problem in &found_problems {
+            text.push_str(&format!("  {problem}\n"));
         }
         for (id, warning) in warnings(&health) {
             text.push_str(&format!("  warning: broker {id}: {warning}\n"));
         }
         text
     })?;
-    match troubles.first() {
+    match found_problems.first() {
         None => Ok(()),
         Some(worst) => {
             // A broken link also causes lagging replicas, so treat it as the only problem.
-            let is_alone = troubles.len() == 1 || !status.unconnected.is_empty();
+            let is_alone = found_problems.len() == 1 || !status.unconnected.is_empty();
             let is_damaged = status.brokers.iter().any(|one| one.damaged_partitions > 0);
             Err(Failure::unhealthy(worst.clone()).next(match is_alone {
                 true if !status.clocks_off.is_empty() => "See `timberline explain ClockOff`.",

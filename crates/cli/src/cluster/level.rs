@@ -8,7 +8,7 @@ use timberline_client::{Admin, COMPACTION_LEVEL, Error, Reason};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, facts, print};
+use crate::output::{columns, key_values, print};
 
 /// The features of each level. All levels except the last are enabled on first use.
 const LEVELS: [(u32, &str); 4] = [
@@ -44,14 +44,14 @@ pub(super) struct LevelArgs {
 }
 
 /// A topic configured for compaction that is not being compacted yet.
-struct Affected {
+struct AffectedTopic {
     name: String,
     policy: String,
 }
 
-impl Affected {
+impl AffectedTopic {
     /// The command that preserves the topic's current retention behaviour.
-    fn to_keep(&self) -> String {
+    fn opt_out_command(&self) -> String {
         let for_ever = if self.policy == "compact" {
             " --set retention.ms=-1 --set retention.bytes=-1"
         } else {
@@ -85,7 +85,7 @@ pub(super) async fn run(args: LevelArgs) -> Result<(), Failure> {
         level = admin.set_feature_level(target).await?;
     }
     let topics = affected.iter().map(
-        |one| json!({"name": one.name, "cleanup_policy": one.policy, "to_keep": one.to_keep()}),
+        |entry| json!({"name": entry.name, "cleanup_policy": entry.policy, "to_keep": entry.opt_out_command()}),
     );
     let value = json!({
         "feature_level": level,
@@ -94,7 +94,7 @@ pub(super) async fn run(args: LevelArgs) -> Result<(), Failure> {
         "affected_topics": topics.collect::<Vec<_>>(),
     });
     print(args.common.output, &value, || {
-        let head = facts(&[
+        let head = key_values(&[
             ("feature level", level.to_string()),
             ("newest", NEWEST.max(level).to_string()),
         ]);
@@ -108,25 +108,25 @@ pub(super) async fn run(args: LevelArgs) -> Result<(), Failure> {
     })
 }
 
-async fn affected(admin: &Admin) -> Result<Vec<Affected>, Error> {
-    let asked = stream::iter(admin.list_topics(false).await?).map(|topic| async move {
+async fn affected(admin: &Admin) -> Result<Vec<AffectedTopic>, Error> {
+    let requests = stream::iter(admin.list_topics(false).await?).map(|topic| async move {
         let entries = match admin.describe_config(&topic.name).await {
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => Vec::new(),
             entries => entries?,
         };
         let policy = entries
             .into_iter()
-            .find(|one| one.key == "cleanup.policy" && one.value.contains("compact"));
-        Ok::<_, Error>(policy.map(|policy| Affected {
+            .find(|entry| entry.key == "cleanup.policy" && entry.value.contains("compact"));
+        Ok::<_, Error>(policy.map(|policy| AffectedTopic {
             name: topic.name,
             policy: policy.value,
         }))
     });
-    let all: Vec<_> = asked.buffered(CONCURRENCY).try_collect().await?;
+    let all: Vec<_> = requests.buffered(CONCURRENCY).try_collect().await?;
     Ok(all.into_iter().flatten().collect())
 }
 
-fn changes(ahead: &[(u32, &str)], affected: &[Affected]) -> String {
+fn changes(ahead: &[(u32, &str)], affected: &[AffectedTopic]) -> String {
     let rows = ahead
         .iter()
         .map(|(level, brings)| vec![level.to_string(), (*brings).to_owned()]);
@@ -139,10 +139,10 @@ fn changes(ahead: &[(u32, &str)], affected: &[Affected]) -> String {
     );
     let rows = affected
         .iter()
-        .map(|one| vec![one.name.clone(), one.policy.clone()]);
+        .map(|entry| vec![entry.name.clone(), entry.policy.clone()]);
     text += &columns(&["TOPIC", "CLEANUP.POLICY"], &[], rows.collect());
     text += "\nTo keep a topic uncompacted, reconfigure it first:\n\n";
-    affected
-        .iter()
-        .fold(text, |text, one| format!("{text}  {}\n", one.to_keep()))
+    affected.iter().fold(text, |text, entry| {
+        format!("{text}  {}\n", entry.opt_out_command())
+    })
 }

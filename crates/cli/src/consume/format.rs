@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn templates_are_parsed_and_mistakes_named() {
+    fn templates_are_parsed_and_errors_reported() {
         let template = Template::parse(r"%t/%p@%o\t%%%v\n").unwrap();
         assert_eq!(
             template.0,

@@ -10,8 +10,8 @@ use timberline_client::{
     Client, Error, GroupConsumer, GroupOptions, OffsetReset, Position, RecordBatch, TopicPartition,
 };
 
-use super::plan::{Late, Planner, Ranges};
-use super::{ConsumeArgs, Outages, Printer, give_up_at, sleep_until};
+use super::plan::{LeaderlessPartitions, Planner, Ranges};
+use super::{ConsumeArgs, Outages, Printer, outage_deadline, sleep_until};
 use crate::failure::Failure;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::From;
@@ -38,7 +38,7 @@ pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Res
         .offset_reset(reset)
         .fetch(args.fetching());
     let goal = match args.until_end {
-        true => Some(Goal::find(client, &args.topic).await?),
+        true => Some(EndOffsets::find(client, &args.topic).await?),
         false => None,
     };
     // Install handlers before joining, so that an interrupted member leaves the group.
@@ -61,11 +61,11 @@ pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Res
         outages: Outages::new(consumer.outages()),
         consumer,
         printer: Printer::new(args),
-        left: args.count.unwrap_or(u64::MAX),
+        remaining: args.count.unwrap_or(u64::MAX),
         goal,
-        heard_at: Instant::now(),
+        received_at: Instant::now(),
         starting_since: None,
-        in_hand: None,
+        current_batch: None,
         signals,
         args,
     };
@@ -82,14 +82,14 @@ pub(super) async fn run(args: &ConsumeArgs, client: &Client, group: &str) -> Res
 }
 
 /// The end offsets of a topic's partitions when the command started.
-struct Goal {
+struct EndOffsets {
     ends: Ranges,
     /// Partitions that had no leader when the command started.
-    late: Late,
+    late: LeaderlessPartitions,
 }
 
-impl Goal {
-    async fn find(client: &Client, topic: &str) -> Result<Goal, Failure> {
+impl EndOffsets {
+    async fn find(client: &Client, topic: &str) -> Result<EndOffsets, Failure> {
         let info = client.metadata(topic).await?;
         let planner = Planner {
             client: client.clone(),
@@ -98,10 +98,10 @@ impl Goal {
             tail: None,
             until_end: true,
         };
-        let partitions = info.partitions.iter().map(|one| one.partition);
+        let partitions = info.partitions.iter().map(|entry| entry.partition);
         let (ends, missing) = planner.plan(partitions.collect()).await?;
-        let late = Late::look_for(planner, missing);
-        Ok(Goal { ends, late })
+        let late = LeaderlessPartitions::start_polling(planner, missing);
+        Ok(EndOffsets { ends, late })
     }
 
     /// Whether `position` has reached the partition's end offset.
@@ -115,7 +115,7 @@ impl Goal {
 }
 
 /// Waits for initially leaderless partitions to get a leader, and records their end offsets.
-async fn late_ends(goal: &mut Option<Goal>) -> Result<(), Error> {
+async fn late_ends(goal: &mut Option<EndOffsets>) -> Result<(), Error> {
     match goal {
         Some(goal) => {
             let found = goal.late.next().await?;
@@ -131,24 +131,24 @@ struct Member<'a> {
     outages: Outages,
     printer: Printer<'a>,
     /// Number of records left to read.
-    left: u64,
-    goal: Option<Goal>,
+    remaining: u64,
+    goal: Option<EndOffsets>,
     /// When the last batch arrived.
-    heard_at: Instant,
+    received_at: Instant,
     /// Since when the member has been unable to start reading some of its partitions.
     starting_since: Option<Instant>,
     /// The topic, partition and first offset of the records being printed.
-    in_hand: Option<(Arc<str>, i32, i64)>,
+    current_batch: Option<(Arc<str>, i32, i64)>,
     signals: Signals,
     args: &'a ConsumeArgs,
 }
 
 impl Member<'_> {
     async fn run(&mut self) -> Result<(), Failure> {
-        while self.left > 0 && !self.is_at_the_ends() {
+        while self.remaining > 0 && !self.has_reached_end_offsets() {
             match self.wait().await? {
                 Some(Ok(batch)) => self.print(&batch).await?,
-                Some(Err(error)) => self.step_over(error).await?,
+                Some(Err(error)) => self.skip_unreadable(error).await?,
                 None => return Ok(()),
             }
         }
@@ -157,7 +157,7 @@ impl Member<'_> {
 
     /// Leaves the group, first rewinding to any batch that could not be printed.
     async fn leave(mut self, printed: bool) -> Result<(), Failure> {
-        if !printed && let Some((topic, partition, from)) = self.in_hand.take() {
+        if !printed && let Some((topic, partition, from)) = self.current_batch.take() {
             let back = Position::Offset(from);
             // The seek fails if the partition was reassigned in the meantime.
             let _ = self.consumer.seek(&topic, partition, back).await;
@@ -177,25 +177,26 @@ impl Member<'_> {
         tokio::pin!(starved);
         loop {
             let limit = self.args.outage_limit();
-            self.see_starting();
+            self.update_starting_since();
             let since = self.outages.check(limit).into_iter();
-            let give_up = give_up_at(since.chain(self.starting_since), self.heard_at, limit);
+            let give_up =
+                outage_deadline(since.chain(self.starting_since), self.received_at, limit);
             tokio::select! {
                 // Check signals first, because a busy consumer always has a batch ready.
                 biased;
                 _ = self.signals.next() => return Ok(None),
                 next = self.consumer.recv_batch() => {
-                    self.heard_at = Instant::now();
+                    self.received_at = Instant::now();
                     return Ok(Some(next));
                 }
                 Ok(()) = self.outages.updates.changed() => {}
                 () = &mut starved => {
-                    return Err(self.args.starved(timeout, None));
+                    return Err(self.args.timeout_failure(timeout, None));
                 }
                 found = late_ends(&mut self.goal) => found?,
                 () = sleep_until(give_up) => return Err(self.lost_contact()),
                 () = tokio::time::sleep(POLL_INTERVAL), if limit.is_some() => {
-                    if self.is_at_the_ends() {
+                    if self.has_reached_end_offsets() {
                         return Ok(None);
                     }
                 }
@@ -204,7 +205,7 @@ impl Member<'_> {
     }
 
     /// Updates `starting_since`.
-    fn see_starting(&mut self) {
+    fn update_starting_since(&mut self) {
         match self.consumer.starting().is_empty() {
             true => self.starting_since = None,
             false => _ = self.starting_since.get_or_insert_with(Instant::now),
@@ -213,34 +214,35 @@ impl Member<'_> {
 
     fn lost_contact(&self) -> Failure {
         let starting = self.consumer.starting().into_iter();
-        let starting: Vec<i32> = starting.map(|one| one.partition).collect();
-        self.outages.not_all_read(self.args, &starting, None)
+        let starting: Vec<i32> = starting.map(|entry| entry.partition).collect();
+        self.outages
+            .incomplete_read_failure(self.args, &starting, None)
     }
 
     /// Whether every assigned partition has reached its initial end offset.
-    fn is_at_the_ends(&self) -> bool {
+    fn has_reached_end_offsets(&self) -> bool {
         let Some(goal) = &self.goal else { return false };
         let held = self.consumer.assignment();
-        let is_read = |one: &TopicPartition| {
-            let position = self.consumer.position(&one.topic, one.partition);
-            goal.is_reached(one.partition, position)
+        let is_read = |entry: &TopicPartition| {
+            let position = self.consumer.position(&entry.topic, entry.partition);
+            goal.is_reached(entry.partition, position)
         };
         !held.is_empty() && self.consumer.starting().is_empty() && held.iter().all(is_read)
     }
 
     async fn print(&mut self, batch: &RecordBatch) -> Result<(), Failure> {
         let partition = batch.partition();
-        self.in_hand = Some((batch.topic().clone(), partition, batch.first_offset()));
+        self.current_batch = Some((batch.topic().clone(), partition, batch.first_offset()));
         for record in batch.records() {
             let record = match record {
                 Ok(record) => record,
-                Err(error) => return self.step_over(error).await,
+                Err(error) => return self.skip_unreadable(error).await,
             };
             self.printer.print(batch.topic(), partition, &record)?;
-            self.left -= 1;
-            if self.left == 0 {
+            self.remaining -= 1;
+            if self.remaining == 0 {
                 self.printer.flush()?;
-                self.in_hand = None;
+                self.current_batch = None;
                 // Leave the rest of the batch for the next consumer.
                 let position = Position::Offset(record.offset + 1);
                 self.consumer
@@ -250,12 +252,12 @@ impl Member<'_> {
             }
         }
         self.printer.flush()?;
-        self.in_hand = None;
+        self.current_batch = None;
         Ok(())
     }
 
     /// Skips damaged records if requested.
-    async fn step_over(&mut self, error: Error) -> Result<(), Failure> {
+    async fn skip_unreadable(&mut self, error: Error) -> Result<(), Failure> {
         let target = match &error {
             Error::DataDamaged {
                 topic,

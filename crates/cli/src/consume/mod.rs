@@ -22,14 +22,14 @@ use timberline_client::{
 };
 
 use crate::complete::{groups, topics};
-use crate::connect::{ClientArgs, RackArgs, topic_of};
+use crate::connect::{ClientArgs, RackArgs, fetch_topic};
 use crate::failure::{Failure, UNREACHABLE, cause_of};
 use crate::json::RecordJson;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::{From, Separator, parse_duration, parse_from, parse_separator};
 use crate::waiting::{WARN_AFTER, Watch, leaderless};
 use format::Template;
-use plan::{Late, Planner, Ranges};
+use plan::{LeaderlessPartitions, Planner, Ranges};
 use tokio::sync::watch;
 
 /// Size of the output buffer.
@@ -143,7 +143,7 @@ enum RecordFormat {
 }
 
 /// Advice for an unreachable leader.
-const UNREACHED_ADVICE: &str = "Start the broker, then read again. If it is running, set --grpc-advertise to an address that this client can reach.";
+const UNREACHABLE_ADVICE: &str = "Start the broker, then read again. If it is running, set --grpc-advertise to an address that this client can reach.";
 
 impl ConsumeArgs {
     /// The maximum outage duration, or `None` for no limit.
@@ -153,12 +153,12 @@ impl ConsumeArgs {
     }
 
     /// The error for an expired `--timeout`.
-    fn starved(&self, timeout: Duration, unreached: Option<&Error>) -> Failure {
+    fn timeout_failure(&self, timeout: Duration, unreached: Option<&Error>) -> Failure {
         if let Some(error) = unreached {
-            let what = format!("no record received for {timeout:?}: {}", cause_of(error));
-            return Failure::timed_out(what)
+            let message = format!("no record received for {timeout:?}: {}", cause_of(error));
+            return Failure::timed_out(message)
                 .reason(UNREACHABLE)
-                .next(UNREACHED_ADVICE);
+                .next(UNREACHABLE_ADVICE);
         }
         let next = match self.committed && self.until_end {
             true => {
@@ -190,7 +190,7 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
         let (client, topic, partitions) = (watched.clone(), topic.clone(), partitions.clone());
         async move { leaderless(&client, &topic, &partitions).await }
     });
-    let known = topic_of(&client, &args.topic).await?;
+    let known = fetch_topic(&client, &args.topic).await?;
     let known = known.partitions.iter().map(|info| info.partition);
     let partitions: BTreeSet<i32> = match args.partitions.is_empty() {
         true => known.collect(),
@@ -208,12 +208,12 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
     let mut reading = Reading {
         outages: Outages::new(consumer.outages()),
         consumer,
-        late: Late::look_for(planner, missing),
+        late: LeaderlessPartitions::start_polling(planner, missing),
         report_unreachable_at: Some(Instant::now() + WARN_AFTER),
         received_at: Instant::now(),
         ends: HashMap::new(),
         begun: HashSet::new(),
-        left: args.count.unwrap_or(u64::MAX),
+        remaining: args.count.unwrap_or(u64::MAX),
         printer: Printer::new(&args),
         signals: listen_while_writing()?,
         args: &args,
@@ -230,7 +230,7 @@ struct Reading<'a> {
     consumer: Consumer,
     outages: Outages,
     /// Partitions that had no leader at the start.
-    late: Late,
+    late: LeaderlessPartitions,
     /// When to report leaders that are still unreachable.
     report_unreachable_at: Option<Instant>,
     /// When the last batch arrived.
@@ -240,7 +240,7 @@ struct Reading<'a> {
     /// Partitions from which records have been read.
     begun: HashSet<i32>,
     /// Number of records left to read.
-    left: u64,
+    remaining: u64,
     printer: Printer<'a>,
     signals: Signals,
     args: &'a ConsumeArgs,
@@ -262,7 +262,7 @@ impl Reading<'_> {
     }
 
     fn is_over(&self) -> bool {
-        self.left == 0 || self.ends.is_empty() && self.late.missing().is_empty()
+        self.remaining == 0 || self.ends.is_empty() && self.late.missing().is_empty()
     }
 
     async fn run(&mut self) -> Result<(), Failure> {
@@ -291,7 +291,7 @@ impl Reading<'_> {
             self.received_at = Instant::now();
             match next {
                 Ok(batch) => self.print(&batch)?,
-                Err(error) => self.step_over(error).await?,
+                Err(error) => self.skip_unreadable(error).await?,
             }
         }
         Ok(())
@@ -305,7 +305,7 @@ impl Reading<'_> {
         loop {
             let limit = self.args.outage_limit();
             let since = self.outages.check(limit).into_iter();
-            let give_up = give_up_at(since.chain(self.late.since()), self.received_at, limit);
+            let give_up = outage_deadline(since.chain(self.late.since()), self.received_at, limit);
             tokio::select! {
                 biased;
                 next = self.consumer.recv_batch(), if !self.ends.is_empty() => return Ok(Some(next)),
@@ -319,15 +319,15 @@ impl Reading<'_> {
                 () = sleep_until(give_up) => return Err(self.lost_contact()),
                 () = sleep_until(self.report_unreachable_at) => {
                     self.report_unreachable_at = None;
-                    if let Some(why) = self.unreached().map(cause_of) {
-                        let _ = writeln!(io::stderr(), "waiting: {why}");
+                    if let Some(cause) = self.unreachable_error().map(cause_of) {
+                        let _ = writeln!(io::stderr(), "waiting: {cause}");
                     }
                 }
                 () = &mut starved => {
-                    return Err(self.args.starved(timeout, self.unreached()));
+                    return Err(self.args.timeout_failure(timeout, self.unreachable_error()));
                 }
                 _ = self.signals.next() => {
-                    self.left = 0;
+                    self.remaining = 0;
                     return Ok(None);
                 }
             }
@@ -335,7 +335,7 @@ impl Reading<'_> {
     }
 
     /// The error that prevents consuming a partition that has a leader.
-    fn unreached(&self) -> Option<&Error> {
+    fn unreachable_error(&self) -> Option<&Error> {
         let mut errors = self.late.missing().values();
         errors.find(|error| matches!(error, Error::Transport { .. } | Error::Timeout { .. }))
     }
@@ -343,7 +343,7 @@ impl Reading<'_> {
     fn lost_contact(&self) -> Failure {
         let partitions: Vec<i32> = self.late.missing().keys().copied().collect();
         self.outages
-            .not_all_read(self.args, &partitions, self.unreached())
+            .incomplete_read_failure(self.args, &partitions, self.unreachable_error())
     }
 
     fn print(&mut self, batch: &RecordBatch) -> Result<(), Failure> {
@@ -359,11 +359,11 @@ impl Reading<'_> {
                 }
                 Err(error) => return Err(error.into()),
             };
-            if record.offset >= end || self.left == 0 {
+            if record.offset >= end || self.remaining == 0 {
                 break;
             }
             self.printer.print(batch.topic(), partition, &record)?;
-            self.left -= 1;
+            self.remaining -= 1;
         }
         if batch.next_offset() >= end {
             self.finish(partition)?;
@@ -379,7 +379,7 @@ impl Reading<'_> {
 
     /// Skips damaged records if `--skip-damaged` is set. Skips deleted records unless an explicit
     /// offset was requested.
-    async fn step_over(&mut self, error: Error) -> Result<(), Failure> {
+    async fn skip_unreadable(&mut self, error: Error) -> Result<(), Failure> {
         if let Error::OffsetOutOfRange {
             topic,
             partition,
@@ -431,9 +431,9 @@ struct Outages {
 }
 
 impl Outages {
-    fn new(told: watch::Receiver<Option<Outage>>) -> Outages {
+    fn new(updates: watch::Receiver<Option<Outage>>) -> Outages {
         Outages {
-            updates: told,
+            updates,
             reported: None,
         }
     }
@@ -458,41 +458,41 @@ impl Outages {
 
     /// `missing` lists the partitions that were never read because their leader was missing or
     /// `unreachable`.
-    fn not_all_read(
+    fn incomplete_read_failure(
         &self,
         args: &ConsumeArgs,
         missing: &[i32],
         unreachable: Option<&Error>,
     ) -> Failure {
         let last = self.updates.borrow();
-        let why = last.as_ref().map(|outage| cause_of(&outage.error));
-        let why = why.unwrap_or_else(|| {
+        let cause = last.as_ref().map(|outage| cause_of(&outage.error));
+        let cause = cause.unwrap_or_else(|| {
             let partitions: Vec<String> = missing.iter().map(i32::to_string).collect();
-            let why = match unreachable {
+            let cause = match unreachable {
                 Some(error) => format!("is not read: {}", cause_of(error)),
                 None => "has no leader".to_owned(),
             };
-            format!("{}/{} {why}", args.topic, partitions.join(","))
+            format!("{}/{} {cause}", args.topic, partitions.join(","))
         });
         let limit = args.client.request_timeout;
         Failure::timed_out(format!(
-            "no contact for {limit:?}, and records remain unread: {why}"
+            "no contact for {limit:?}, and records remain unread: {cause}"
         ))
         .reason(UNREACHABLE)
         .next(format!(
-            "{UNREACHED_ADVICE} Increase --request-timeout to tolerate longer outages."
+            "{UNREACHABLE_ADVICE} Increase --request-timeout to tolerate longer outages."
         ))
     }
 }
 
 /// The time at which the given outages make the command fail. It is postponed while other brokers
 /// still deliver records.
-fn give_up_at(
+fn outage_deadline(
     since: impl Iterator<Item = Instant>,
-    heard_at: Instant,
+    received_at: Instant,
     limit: Option<Duration>,
 ) -> Option<Instant> {
-    let since = since.min()?.max(heard_at);
+    let since = since.min()?.max(received_at);
     since.checked_add(limit?)
 }
 

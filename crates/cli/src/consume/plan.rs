@@ -61,8 +61,8 @@ impl Planner {
             (None, From::Time(ms)) => Position::Timestamp(ms),
         };
         let starts = self.offsets(&partitions, position).await?;
-        if let (true, Position::Offset(asked)) = (self.until_end, position) {
-            self.check_within(asked, &partitions, &ends).await?;
+        if let (true, Position::Offset(requested)) = (self.until_end, position) {
+            self.check_within(requested, &partitions, &ends).await?;
         }
         let (mut ranges, mut missing) = (Ranges::new(), Missing::new());
         for ((partition, start), end) in partitions.into_iter().zip(starts).zip(ends) {
@@ -90,7 +90,7 @@ impl Planner {
     /// reports this.
     async fn check_within(
         &self,
-        asked: i64,
+        requested: i64,
         partitions: &[i32],
         ends: &[Result<i64, Error>],
     ) -> Result<(), Error> {
@@ -99,7 +99,7 @@ impl Planner {
         };
         if ends
             .iter()
-            .any(|end| !matches!(end, Ok(end) if asked > *end))
+            .any(|end| !matches!(end, Ok(end) if requested > *end))
         {
             return Ok(());
         }
@@ -107,7 +107,7 @@ impl Planner {
         Err(Error::OffsetOutOfRange {
             topic: self.topic.clone(),
             partition,
-            offset: asked,
+            offset: requested,
             log_start: start.into_iter().flatten().next().unwrap_or(0),
             high_watermark: end,
         })
@@ -119,9 +119,12 @@ impl Planner {
         partitions: &[i32],
         position: Position,
     ) -> Result<Vec<Result<i64, Error>>, Error> {
-        let items: Vec<_> = partitions.iter().map(|&one| (one, position)).collect();
+        let items: Vec<_> = partitions
+            .iter()
+            .map(|&partition| (partition, position))
+            .collect();
         let found = self.client.admin().offsets_now(&self.topic, &items).await?;
-        let found = found.into_iter().map(|one| match one {
+        let found = found.into_iter().map(|partition| match partition {
             Ok(info) => Ok(Ok(info.offset)),
             Err(error) if error.is_retriable() => Ok(Err(error)),
             Err(error) => Err(error),
@@ -132,7 +135,7 @@ impl Planner {
 
 /// Partitions that initially had no leader. A background task polls them until this value is
 /// dropped.
-pub(super) struct Late {
+pub(super) struct LeaderlessPartitions {
     /// Partitions that still have no leader.
     missing: Missing,
     since: Instant,
@@ -140,15 +143,15 @@ pub(super) struct Late {
     task: JoinHandle<()>,
 }
 
-impl Drop for Late {
+impl Drop for LeaderlessPartitions {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Late {
-    pub(super) fn look_for(planner: Planner, missing: Missing) -> Late {
-        let (tell, found) = mpsc::channel(1);
+impl LeaderlessPartitions {
+    pub(super) fn start_polling(planner: Planner, missing: Missing) -> LeaderlessPartitions {
+        let (sender, found) = mpsc::channel(1);
         let mut left: BTreeSet<i32> = missing.keys().copied().collect();
         let task = tokio::spawn(async move {
             let mut pause = BACKOFF;
@@ -165,12 +168,12 @@ impl Late {
                     Err(error) if error.is_retriable() => continue,
                     Err(error) => Err(error),
                 };
-                if tell.send(found).await.is_err() {
+                if sender.send(found).await.is_err() {
                     return;
                 }
             }
         });
-        Late {
+        LeaderlessPartitions {
             missing,
             since: Instant::now(),
             found,
@@ -197,7 +200,8 @@ impl Late {
         match self.found.recv().await {
             Some(found) => {
                 let found = found?;
-                self.missing.retain(|one, _| !found.contains_key(one));
+                self.missing
+                    .retain(|partition, _| !found.contains_key(partition));
                 Ok(found)
             }
             None => std::future::pending().await,

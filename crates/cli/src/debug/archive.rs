@@ -23,7 +23,7 @@ const ROOT: &str = "timberline-debug";
 pub(super) struct Archive {
     tar: tar::Builder<GzEncoder<NamedTempFile>>,
     output: PathBuf,
-    made_at: u64,
+    created_at: u64,
     bytes: usize,
     /// File entries for the manifest.
     files: Vec<Value>,
@@ -54,7 +54,7 @@ impl Archive {
         Ok(Archive {
             tar: tar::Builder::new(GzEncoder::new(file, Compression::default())),
             output: output.to_owned(),
-            made_at: made_at.map_or(0, |since| since.as_secs()),
+            created_at: made_at.map_or(0, |since| since.as_secs()),
             bytes: 0,
             files: Vec::new(),
             notes: Vec::new(),
@@ -63,21 +63,21 @@ impl Archive {
 
     /// Adds a file, keeping only its end if it is too large.
     pub(super) fn add(&mut self, path: &str, bytes: &[u8]) -> Result<(), Failure> {
-        let kept = &bytes[bytes.len().saturating_sub(FILE_BYTES_MAX)..];
-        if self.bytes + kept.len() > BUNDLE_BYTES_MAX {
+        let tail = &bytes[bytes.len().saturating_sub(FILE_BYTES_MAX)..];
+        if self.bytes + tail.len() > BUNDLE_BYTES_MAX {
             self.note(
                 path,
                 format!("the bundle has reached its limit of {BUNDLE_BYTES_MAX} bytes"),
             );
             return Ok(());
         }
-        if kept.len() < bytes.len() {
-            let cut = bytes.len() - kept.len();
+        if tail.len() < bytes.len() {
+            let cut = bytes.len() - tail.len();
             self.note(path, format!("the first {cut} bytes"));
         }
-        self.write(path, kept)?;
-        self.bytes += kept.len();
-        self.files.push(json!({"path": path, "bytes": kept.len()}));
+        self.write(path, tail)?;
+        self.bytes += tail.len();
+        self.files.push(json!({"path": path, "bytes": tail.len()}));
         Ok(())
     }
 
@@ -86,15 +86,15 @@ impl Archive {
     }
 
     /// Records that an item could not be collected.
-    pub(super) fn note(&mut self, path: &str, why: impl Display) {
-        self.notes.push((path.to_owned(), why.to_string()));
+    pub(super) fn note(&mut self, path: &str, reason: impl Display) {
+        self.notes.push((path.to_owned(), reason.to_string()));
     }
 
     fn write(&mut self, path: &str, bytes: &[u8]) -> Result<(), Failure> {
         let mut header = tar::Header::new_gnu();
         header.set_size(bytes.len() as u64);
         header.set_mode(0o600);
-        header.set_mtime(self.made_at);
+        header.set_mtime(self.created_at);
         let written = self
             .tar
             .append_data(&mut header, format!("{ROOT}/{path}"), bytes);
@@ -103,27 +103,27 @@ impl Archive {
 
     /// Writes the manifest and moves the bundle to its final path.
     pub(super) fn finish(mut self, mut manifest: Value) -> Result<BundleSummary, Failure> {
-        manifest["made_at_s"] = self.made_at.into();
+        manifest["made_at_s"] = self.created_at.into();
         manifest["files"] = std::mem::take(&mut self.files).into();
         let missing = self.notes.iter();
-        let missing = missing.map(|(path, why)| json!({"path": path, "why": why}));
+        let missing = missing.map(|(path, reason)| json!({"path": path, "why": reason}));
         manifest["missing"] = missing.collect();
         let files = manifest["files"].as_array().map_or(0, Vec::len) as u64 + 1;
         self.write("manifest.json", format!("{manifest:#}\n").as_bytes())?;
         let failed = failed_at(&self.output);
-        let place = |tar: tar::Builder<GzEncoder<NamedTempFile>>| -> io::Result<File> {
+        let persist = |tar: tar::Builder<GzEncoder<NamedTempFile>>| -> io::Result<File> {
             let mut file = tar.into_inner()?.finish()?;
             file.flush()?;
             file.as_file().sync_all()?;
             file.persist_noclobber(&self.output)
                 .map_err(|error| error.error)
         };
-        let file = place(self.tar).map_err(failed)?;
+        let file = persist(self.tar).map_err(failed)?;
         let bytes = file.metadata().map_or(0, |found| found.len());
         let notes = self
             .notes
             .iter()
-            .map(|(path, why)| format!("{path}: {why}"));
+            .map(|(path, reason)| format!("{path}: {reason}"));
         Ok(BundleSummary {
             files,
             bytes,
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_added_comes_out_and_what_is_too_large_loses_its_beginning() {
+    fn files_round_trip_and_oversized_files_keep_their_tail() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("b.tar.gz");
         let mut archive = Archive::create(&path).unwrap();
@@ -171,8 +171,8 @@ mod tests {
         assert_eq!((made.files, made.notes.len()), (3, 2));
         let files = unpacked(&path);
         assert_eq!(files["timberline-debug/a/b.txt"], b"text");
-        let kept = &files["timberline-debug/large"];
-        assert_eq!((kept.len(), kept.last()), (FILE_BYTES_MAX, Some(&b'!')));
+        let tail = &files["timberline-debug/large"];
+        assert_eq!((tail.len(), tail.last()), (FILE_BYTES_MAX, Some(&b'!')));
         let manifest: Value =
             serde_json::from_slice(&files["timberline-debug/manifest.json"]).unwrap();
         assert_eq!(manifest["files"][0], json!({"path": "a/b.txt", "bytes": 4}));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_there_is_left_alone() {
+    fn existing_output_is_not_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("b.tar.gz");
         let archive = Archive::create(&path).unwrap();

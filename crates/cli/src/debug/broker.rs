@@ -31,7 +31,7 @@ impl CollectedFiles {
     fn note(&mut self, name: &'static str, response: Result<Vec<u8>, String>) {
         match response {
             Ok(bytes) => self.files.push((name, bytes)),
-            Err(why) => self.missing.push((name, why)),
+            Err(reason) => self.missing.push((name, reason)),
         }
     }
 }

@@ -46,8 +46,8 @@ pub(super) async fn get(
 async fn fetch(address: &str, path: &str, options: &ClientOptions) -> io::Result<Vec<u8>> {
     if let Some(tls) = options.tls.clone() {
         let request = (address.to_owned(), path.to_owned(), options.login.clone());
-        let asked = tokio::task::spawn_blocking(move || fetch_tls(&tls, &request));
-        match asked.await.map_err(io::Error::other)? {
+        let task = tokio::task::spawn_blocking(move || fetch_tls(&tls, &request));
+        match task.await.map_err(io::Error::other)? {
             // This listener may use plaintext even if the others use TLS.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
             response => return response,
@@ -82,8 +82,8 @@ fn fetch_tls(
     }
 }
 
-fn find(bytes: &[u8], what: &[u8]) -> Option<usize> {
-    memchr::memmem::find(bytes, what)
+fn find(bytes: &[u8], needle: &[u8]) -> Option<usize> {
+    memchr::memmem::find(bytes, needle)
 }
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bodies_and_what_is_none() {
+    async fn bodies_are_returned_and_non_http_responses_rejected() {
         assert_eq!(
             get_with_response(b"HTTP/1.1 200 OK\r\na: b\r\n\r\nbody").await,
             Ok(b"body".to_vec())

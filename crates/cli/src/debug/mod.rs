@@ -71,7 +71,7 @@ pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
         // Nothing can be collected, so return the usual connection error.
         None => {
             let error = Client::connect(args.client.options()?).await.err();
-            return Err(error.map_or_else(gone, Failure::from));
+            return Err(error.map_or_else(intermittent_failure, Failure::from));
         }
     };
     if let Some(dir) = args.data_dir.clone() {
@@ -96,7 +96,7 @@ pub(crate) async fn run(args: DebugArgs) -> Result<(), Failure> {
 }
 
 /// The error for a cluster that responded only to the second connection attempt.
-fn gone() -> Failure {
+fn intermittent_failure() -> Failure {
     Failure::failed("the cluster responded only intermittently: try again")
 }
 
@@ -132,27 +132,27 @@ async fn collect_all(
             Vec::new()
         }
     };
-    let asked = brokers.iter().cloned().map(|broker| {
+    let requests = brokers.iter().cloned().map(|broker| {
         let (client, timeout) = (args.client.clone(), args.timeout);
         tokio::spawn(async move { broker::collect_files(&client, &broker, timeout).await })
     });
-    let asked: Vec<_> = asked.collect();
+    let requests: Vec<_> = requests.collect();
     collect_cluster(&client.admin(), args.timeout, archive).await?;
-    let mut answers = Vec::new();
-    for (broker, asked) in brokers.iter().zip(asked) {
-        let found = asked
+    let mut responses = Vec::new();
+    for (broker, requests) in brokers.iter().zip(requests) {
+        let found = requests
             .await
-            .map_err(|error| Failure::failed(format!("asking a broker: {error}")))?;
+            .map_err(|error| Failure::failed(format!("querying a broker: {error}")))?;
         let dir = format!("brokers/{}", broker.broker_id);
         for (name, bytes) in &found.files {
             archive.add(&format!("{dir}/{name}"), bytes)?;
         }
-        for (name, why) in &found.missing {
-            archive.note(&format!("{dir}/{name}"), why);
+        for (name, reason) in &found.missing {
+            archive.note(&format!("{dir}/{name}"), reason);
         }
-        answers.push(manifest_entry(broker, found.missing.is_empty()));
+        responses.push(manifest_entry(broker, found.missing.is_empty()));
     }
-    Ok(answers)
+    Ok(responses)
 }
 
 fn manifest_entry(broker: &BrokerInfo, complete: bool) -> Value {
@@ -185,10 +185,14 @@ async fn collect_cluster(
     match admin.list_topics(true).await {
         Ok(topics) => {
             let pairs = topics.iter();
-            let pairs =
-                pairs.flat_map(|topic| topic.partitions.iter().map(|one| (&topic.name, one)));
+            let pairs = pairs.flat_map(|topic| {
+                topic
+                    .partitions
+                    .iter()
+                    .map(|partition| (&topic.name, partition))
+            });
             let value: Value = pairs
-                .map(|(topic, one)| partition::value(topic, one))
+                .map(|(topic, partition)| partition::value(topic, partition))
                 .collect();
             archive.add_json("cluster/partitions.json", &value)?;
         }

@@ -36,7 +36,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between process state checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Refresh interval of the live status display.
-const DRAW_EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Run a cluster on this machine: real broker processes on loopback, no containers.
 #[derive(Debug, Args)]
@@ -147,9 +147,9 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
     let mut state = planned(dir, locked.read()?, args)?;
     let specs = state.specs();
     for spec in &specs {
-        if let Some((what, address)) = spec.addresses.taken() {
+        if let Some((listener, address)) = spec.addresses.taken() {
             return Err(Failure::failed(format!(
-                "{address}, for {what} of broker {}, is in use",
+                "{address}, for {listener} of broker {}, is in use",
                 spec.id
             ))
             .reason(ADDRESS_IN_USE)
@@ -178,7 +178,7 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
         }
     };
     let left: Vec<i32> = cluster.specs().map(|spec| spec.id).collect();
-    cluster.leave();
+    cluster.detach();
     let removed = prune_removed(dir, &mut state, &left)?;
     let text = format!(
         "{removed}{} up after {} ms; logs and data are in {}\nbootstrap  {}\n{}for other commands here:  export TIMBERLINE_BOOTSTRAP={}\n{}",
@@ -215,8 +215,12 @@ fn prune_removed(dir: &Path, state: &mut LocalCluster, left: &[i32]) -> Result<S
 }
 
 /// Returns the cluster to start, with the current arguments applied.
-fn planned(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<LocalCluster, Failure> {
-    let mut state = existing_or_new(dir, held, args)?;
+fn planned(
+    dir: &Path,
+    existing: Option<LocalCluster>,
+    args: &UpArgs,
+) -> Result<LocalCluster, Failure> {
+    let mut state = existing_or_new(dir, existing, args)?;
     state.set.clone_from(&args.set);
     if args.secure && state.certificates.is_none() {
         let certificates = dir.join("certificates");
@@ -237,10 +241,10 @@ fn planned(dir: &Path, held: Option<LocalCluster>, args: &UpArgs) -> Result<Loca
 /// Returns the directory's existing cluster, or plans a new one.
 fn existing_or_new(
     dir: &Path,
-    held: Option<LocalCluster>,
+    existing: Option<LocalCluster>,
     args: &UpArgs,
 ) -> Result<LocalCluster, Failure> {
-    let Some(held) = held else {
+    let Some(existing) = existing else {
         let brokers = args.brokers.unwrap_or(BROKERS);
         let mut options = ClusterOptions::new("", dir, brokers);
         options.base_port = Some(args.base_port.unwrap_or(BASE_PORT));
@@ -249,37 +253,37 @@ fn existing_or_new(
         }
         return Ok(LocalCluster::of(&options.plan()?));
     };
-    let here = dir.display();
-    if held.is_alive() {
-        return Err(Failure::failed(format!("the cluster in {here} is running")).next(format!(
-            "Inspect it with `timberline dev status --dir {here}`, stop it with `timberline dev down --dir {here}`, or specify another --dir."
+    let dir_name = dir.display();
+    if existing.is_alive() {
+        return Err(Failure::failed(format!("the cluster in {dir_name} is running")).next(format!(
+            "Inspect it with `timberline dev status --dir {dir_name}`, stop it with `timberline dev down --dir {dir_name}`, or specify another --dir."
         )));
     }
-    let mut racks: Vec<_> = held
+    let mut racks: Vec<_> = existing
         .brokers
         .iter()
         .filter_map(|broker| broker.rack.clone())
         .collect();
-    let dealt = args.racks.iter().cycle().take(held.brokers.len());
+    let dealt = args.racks.iter().cycle().take(existing.brokers.len());
     let other_racks = !args.racks.is_empty() && !dealt.eq(racks.iter());
     let other_count = args
         .brokers
-        .is_some_and(|brokers| brokers != held.brokers.len());
+        .is_some_and(|brokers| brokers != existing.brokers.len());
     if other_racks || other_count {
         racks.dedup();
         return Err(Failure::failed(format!(
-            "{here} holds a cluster of {} in the racks {}",
-            count(held.brokers.len(), "broker"),
+            "{dir_name} holds a cluster of {} in the racks {}",
+            count(existing.brokers.len(), "broker"),
             racks.join(", ")
         ))
         .next(format!(
-            "Start the existing cluster with `timberline dev up --dir {here}`, or specify another --dir."
+            "Start the existing cluster with `timberline dev up --dir {dir_name}`, or specify another --dir."
         )));
     }
     let Some(base) = args.base_port else {
-        return Ok(held);
+        return Ok(existing);
     };
-    let mut moved = held;
+    let mut moved = existing;
     for (at, broker) in moved.brokers.iter_mut().enumerate() {
         broker.addresses = timberline_workload::BrokerAddresses::from_base(base, at)?;
     }
@@ -322,7 +326,7 @@ async fn watch(dir: &Path, signals: &mut Signals) -> Result<(), Failure> {
             drawn = text.lines().count();
         }
         tokio::select! {
-            () = tokio::time::sleep(DRAW_EVERY) => {}
+            () = tokio::time::sleep(REFRESH_INTERVAL) => {}
             _ = signals.next() => return down(dir).await,
         }
     }
@@ -342,7 +346,7 @@ async fn show(dir: &Path, output: Format) -> Result<(), Failure> {
 async fn kill(dir: &Path, id: i32) -> Result<(), Failure> {
     let (_locked, mut state) = open(dir)?;
     let broker = state.broker(id)?;
-    let process = broker.alive().ok_or_else(|| is_down(dir, id))?;
+    let process = broker.alive().ok_or_else(|| broker_down_failure(dir, id))?;
     process.kill()?;
     wait_down(process, STOP_TIMEOUT).await;
     print_text(&format!("killed broker {id}, process {}\n", process.pid))
@@ -351,7 +355,7 @@ async fn kill(dir: &Path, id: i32) -> Result<(), Failure> {
 fn pause(dir: &Path, id: i32) -> Result<(), Failure> {
     let (_locked, mut state) = open(dir)?;
     let broker = state.broker(id)?;
-    let process = broker.alive().ok_or_else(|| is_down(dir, id))?;
+    let process = broker.alive().ok_or_else(|| broker_down_failure(dir, id))?;
     process.pause()?;
     print_text(&format!("paused broker {id}, process {}\n", process.pid))
 }
@@ -359,7 +363,7 @@ fn pause(dir: &Path, id: i32) -> Result<(), Failure> {
 fn resume(dir: &Path, id: i32) -> Result<(), Failure> {
     let (_locked, mut state) = open(dir)?;
     let broker = state.broker(id)?;
-    let process = broker.alive().ok_or_else(|| is_down(dir, id))?;
+    let process = broker.alive().ok_or_else(|| broker_down_failure(dir, id))?;
     process.resume()?;
     print_text(&format!("resumed broker {id}, process {}\n", process.pid))
 }
@@ -369,7 +373,7 @@ async fn restart(dir: &Path, id: i32) -> Result<(), Failure> {
     let broker = state.broker(id)?;
     if let Some(process) = broker.alive() {
         stop(process)?;
-        end(process).await?;
+        wait_or_kill(process).await?;
     }
     let spec = state.specs().into_iter().find(|spec| spec.id == id);
     let Some(spec) = spec else {
@@ -389,15 +393,15 @@ async fn restart(dir: &Path, id: i32) -> Result<(), Failure> {
     let pid = process.pid();
     if alive {
         // The broker may still become ready, for example once its peers start.
-        process.leave();
+        process.detach();
     }
-    let took = ready.map_err(|error| {
+    let elapsed = ready.map_err(|error| {
         Failure::from(error)
             .next("Check that a majority of brokers is running: `timberline dev status`.")
     })?;
     print_text(&format!(
         "broker {id} is up after {} ms, process {pid}\n",
-        took.as_millis()
+        elapsed.as_millis()
     ))
 }
 
@@ -415,7 +419,7 @@ async fn down(dir: &Path) -> Result<(), Failure> {
         stop(process)?;
     }
     for process in &processes {
-        end(process).await?;
+        wait_or_kill(process).await?;
         ended += 1;
     }
     for broker in &mut state.brokers {
@@ -437,7 +441,7 @@ fn stop(process: &timberline_workload::ProcessIdentity) -> Result<(), Failure> {
 }
 
 /// Waits for the process to exit, and kills it after the timeout.
-async fn end(process: &timberline_workload::ProcessIdentity) -> Result<(), Failure> {
+async fn wait_or_kill(process: &timberline_workload::ProcessIdentity) -> Result<(), Failure> {
     if !wait_down(process, STOP_TIMEOUT).await {
         process.kill()?;
         wait_down(process, STOP_TIMEOUT).await;
@@ -471,7 +475,7 @@ fn require_cluster(dir: &Path, state: Option<LocalCluster>) -> Result<LocalClust
     })
 }
 
-fn is_down(dir: &Path, id: i32) -> Failure {
+fn broker_down_failure(dir: &Path, id: i32) -> Failure {
     Failure::failed(format!("broker {id} is down")).next(format!(
         "Start it with `timberline dev restart {id} --dir {}`.",
         dir.display()

@@ -217,8 +217,8 @@ pub(super) fn read(dir: &Path) -> Result<Option<LocalCluster>, Failure> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed("reading", &path, &error)),
     };
-    let bad = |why: String| {
-        Failure::failed(format!("{}: {why}", path.display())).next(
+    let bad = |reason: String| {
+        Failure::failed(format!("{}: {reason}", path.display())).next(
             "If the brokers are stopped, remove the file; their data is in the broker-N directories next to it.",
         )
     };
@@ -230,8 +230,8 @@ pub(super) fn read(dir: &Path) -> Result<Option<LocalCluster>, Failure> {
     Ok(Some(state))
 }
 
-fn failed(what: &str, path: &Path, error: &std::io::Error) -> Failure {
-    Failure::failed(format!("{what} {}: {error}", path.display()))
+fn failed(action: &str, path: &Path, error: &std::io::Error) -> Failure {
+    Failure::failed(format!("{action} {}: {error}", path.display()))
 }
 
 #[cfg(test)]
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_and_starts_the_same_brokers() {
+    fn state_round_trips_and_yields_the_same_specs() {
         let dir = tempfile::tempdir().unwrap();
         let locked = Locked::new(dir.path()).unwrap();
         assert!(locked.read().unwrap().is_none());
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_broker_is_named_with_those_there_are() {
+    fn unknown_broker_error_lists_existing_ids() {
         let mut state = state(2);
         assert_eq!(state.broker(2).unwrap().id, 2);
         let failure = state.broker(3).unwrap_err();

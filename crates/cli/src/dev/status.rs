@@ -9,7 +9,7 @@ use timberline_workload::{ProcessState, administrator};
 
 use super::state::{DevBroker, LocalCluster};
 use crate::connect::TlsArgs;
-use crate::output::{columns, facts};
+use crate::output::{columns, key_values};
 
 /// If brokers do not respond within this time, only process state is shown.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,8 +39,8 @@ impl ClusterView {
     fn add(&mut self, topic: &TopicInfo, running: &BTreeSet<i32>) {
         for partition in &topic.partitions {
             self.partitions += 1;
-            let there = partition.replicas.iter().filter(|id| running.contains(id));
-            let majority = there.count() * 2 > partition.replicas.len();
+            let live = partition.replicas.iter().filter(|id| running.contains(id));
+            let majority = live.count() * 2 > partition.replicas.len();
             let leader = partition.leader_id.filter(|id| running.contains(id));
             match leader.filter(|_| majority) {
                 Some(leader) => self.brokers.entry(leader).or_default().leads += 1,
@@ -64,8 +64,8 @@ pub(super) struct Poller {
 impl Poller {
     /// Returns `None` if no broker responds in time.
     pub(super) async fn fetch(&mut self, state: &LocalCluster) -> Option<ClusterView> {
-        let asked = tokio::time::timeout(RESPONSE_TIMEOUT, self.try_fetch(state)).await;
-        let view = asked.ok().flatten();
+        let request = tokio::time::timeout(RESPONSE_TIMEOUT, self.try_fetch(state)).await;
+        let view = request.ok().flatten();
         if view.is_none() {
             self.client = None;
         }
@@ -81,7 +81,7 @@ impl Poller {
                     .bootstrap(up)
                     .tls(match &state.certificates {
                         Some(dir) => administrator(dir).ok(),
-                        None => TlsArgs::of_environment(),
+                        None => TlsArgs::from_environment(),
                     })
                     .connect_timeout(RESPONSE_TIMEOUT)
                     .request_timeout(RESPONSE_TIMEOUT);
@@ -170,9 +170,9 @@ pub(super) fn table(state: &LocalCluster, view: Option<&ClusterView>) -> String 
     });
     let partitions = view.map(|view| match view.leaderless {
         0 => format!("{}, all led", view.partitions),
-        some => format!("{}, {some} without a leader", view.partitions),
+        leaderless => format!("{}, {leaderless} without a leader", view.partitions),
     });
-    let head = facts(&[
+    let head = key_values(&[
         ("bootstrap", state.bootstrap()),
         ("controller", cell(leads)),
         ("partitions", cell(partitions)),
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fields_are_the_contract() {
+    fn json_fields_are_stable() {
         let value = value(&state());
         let keys =
             |value: &Value| -> Vec<String> { value.as_object().unwrap().keys().cloned().collect() };

@@ -7,7 +7,7 @@ use timberline_workload::drill::damage::{
 
 use super::{CommonArgs, DrillDir, print_progress, show};
 use crate::failure::Failure;
-use crate::output::facts;
+use crate::output::key_values;
 use crate::signals::until_signal;
 use crate::values::parse_size;
 
@@ -73,20 +73,20 @@ fn format_event(event: &DamageDrillEvent) -> String {
             "brokers at {bootstrap}, logs in {}; --seed {seed}\n",
             dir.display()
         ),
-        DamageDrillEvent::Tried {
+        DamageDrillEvent::TrialFinished {
             trial,
             broker,
-            what,
-            wrong,
-            whole,
+            description,
+            problem: wrong,
+            repair_time: whole,
         } => {
-            let whole = whole.map_or(String::new(), |took| {
-                format!(", repaired after {:.0} ms", took.as_secs_f64() * 1e3)
+            let whole = whole.map_or(String::new(), |elapsed| {
+                format!(", repaired after {:.0} ms", elapsed.as_secs_f64() * 1e3)
             });
-            let wrong = wrong
-                .as_ref()
-                .map_or(String::new(), |what| format!("\n      {what}"));
-            format!("{trial:>4}  broker {broker}: {what}{whole}{wrong}\n")
+            let wrong = wrong.as_ref().map_or(String::new(), |description| {
+                format!("\n      {description}")
+            });
+            format!("{trial:>4}  broker {broker}: {description}{whole}{wrong}\n")
         }
         DamageDrillEvent::Reading => "reading everything back\n".to_owned(),
         _ => String::new(),
@@ -95,7 +95,7 @@ fn format_event(event: &DamageDrillEvent) -> String {
 
 fn summary(report: &DamageDrillReport) -> String {
     let whole = &report.whole_after_ms;
-    facts(&[
+    key_values(&[
         ("trials", report.trials.to_string()),
         ("did not start", report.not_started.to_string()),
         ("not repaired", report.not_whole.to_string()),

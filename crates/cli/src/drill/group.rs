@@ -10,7 +10,7 @@ use timberline_workload::drill::group::{
 
 use super::{CommonArgs, DrillDir, print_progress, show};
 use crate::failure::Failure;
-use crate::output::facts;
+use crate::output::key_values;
 use crate::signals::until_signal;
 use crate::values::{parse_duration, parse_size};
 
@@ -153,24 +153,24 @@ fn format_event(event: &GroupDrillEvent) -> String {
         }
         GroupDrillEvent::Joined {
             round,
-            took,
+            elapsed,
             paused,
         } => format!(
             "{round:>4}  all partitions consumed {:.0} ms after the last join; {paused} unmoved partitions stalled\n",
-            ms(took)
+            ms(elapsed)
         ),
         GroupDrillEvent::TakenOver {
             round,
             killed,
-            took,
+            elapsed,
         } => {
-            let what = if *killed { "was killed" } else { "left" };
+            let action = if *killed { "was killed" } else { "left" };
             format!(
-                "{round:>4}  a consumer {what}; others took over after {:.0} ms\n",
-                ms(took)
+                "{round:>4}  a consumer {action}; others took over after {:.0} ms\n",
+                ms(elapsed)
             )
         }
-        GroupDrillEvent::Coordinated { round, broker, gap } => format!(
+        GroupDrillEvent::CoordinatorRecovered { round, broker, gap } => format!(
             "{round:>4}  killed coordinator {broker}; longest time without a commit {:.0} ms\n",
             ms(gap)
         ),
@@ -217,11 +217,11 @@ fn summary(kind: GroupDrillKind, report: &GroupDrillReport) -> String {
     let takeovers = report.takeover_ms.as_ref();
     add(
         "takeover after a kill",
-        takeovers.map(|took| gaps(&took.kill)),
+        takeovers.map(|elapsed| gaps(&elapsed.kill)),
     );
     add(
         "takeover after a leave",
-        takeovers.map(|took| gaps(&took.leave)),
+        takeovers.map(|elapsed| gaps(&elapsed.leave)),
     );
     let number = |number: Option<u64>| number.map(|number| number.to_string());
     add("commits", number(report.commits));
@@ -240,5 +240,5 @@ fn summary(kind: GroupDrillKind, report: &GroupDrillReport) -> String {
         ("errors", report.errors.to_string()),
         ("took", format!("{:.1} s", report.seconds)),
     ]);
-    facts(&lines)
+    key_values(&lines)
 }

@@ -7,7 +7,7 @@ use timberline_workload::drill::metadata::{
 
 use super::{CommonArgs, DrillDir, latencies, print_progress, show};
 use crate::failure::Failure;
-use crate::output::facts;
+use crate::output::key_values;
 use crate::signals::until_signal;
 
 /// Kill, pause and isolate brokers during topic changes, and verify every record and response.
@@ -70,7 +70,7 @@ pub(super) async fn run(args: MetadataArgs) -> Result<(), Failure> {
 
 fn format_event(event: &MetadataDrillEvent) -> String {
     match event {
-        MetadataDrillEvent::Begun {
+        MetadataDrillEvent::Started {
             bootstrap,
             dir,
             seed,
@@ -80,13 +80,13 @@ fn format_event(event: &MetadataDrillEvent) -> String {
         ),
         MetadataDrillEvent::Round {
             round,
-            struck,
+            faults: struck,
             gap,
             partition,
         } => {
             let struck: Vec<_> = struck
                 .iter()
-                .map(|(broker, how)| format!("{broker} {how}"))
+                .map(|(broker, fault)| format!("{broker} {fault}"))
                 .collect();
             let gap = gap.as_secs_f64() * 1e3;
             format!(
@@ -94,7 +94,7 @@ fn format_event(event: &MetadataDrillEvent) -> String {
                 struck.join(", ")
             )
         }
-        MetadataDrillEvent::Found(what) => format!("      {what}\n"),
+        MetadataDrillEvent::Finding(finding) => format!("      {finding}\n"),
         MetadataDrillEvent::Ending => "finishing and verifying the remaining topics\n".to_owned(),
         _ => String::new(),
     }
@@ -102,7 +102,7 @@ fn format_event(event: &MetadataDrillEvent) -> String {
 
 fn summary(report: &MetadataDrillReport) -> String {
     let gap = &report.worst_partition_gap_ms;
-    facts(&[
+    key_values(&[
         ("rounds", report.rounds.to_string()),
         (
             "broker faults",

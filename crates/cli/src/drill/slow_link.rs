@@ -8,7 +8,7 @@ use timberline_workload::drill::slow_link::{self, SlowLinkEvent, SlowLinkOptions
 
 use super::{CommonArgs, DrillDir, latencies, print_progress, show};
 use crate::failure::Failure;
-use crate::output::facts;
+use crate::output::key_values;
 use crate::signals::until_signal;
 use crate::values::{parse_duration, parse_size};
 
@@ -132,5 +132,5 @@ fn summary(report: &SlowLinkReport) -> String {
         ),
         ("errors", report.errors.to_string()),
     ]);
-    facts(&lines)
+    key_values(&lines)
 }

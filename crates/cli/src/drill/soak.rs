@@ -15,7 +15,7 @@ use timberline_workload::drill::soak::{
 use super::{CommonArgs, DrillDir, print_progress, show};
 use crate::certificates::{self, CertificateSpec, Existing};
 use crate::failure::Failure;
-use crate::output::{columns, facts};
+use crate::output::{columns, key_values};
 use crate::signals::until_signal;
 use crate::values::parse_duration;
 
@@ -24,7 +24,7 @@ const SERVICE: &str = "service";
 const ISSUER: &str = "timberline-drill";
 const AUDIENCE: &str = "timberline";
 /// Token lifetime, which exceeds the duration of any drill.
-const VALID: Duration = Duration::from_secs(7 * 86_400);
+const TOKEN_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 /// Size in bytes of each integer in a P-256 signature.
 const NUMBER_BYTES: usize = 32;
 
@@ -94,7 +94,10 @@ pub(super) async fn run(args: SoakArgs) -> Result<(), Failure> {
         Err(error) => return Err(drill_dir.keep_for(error.into())),
     };
     show(output, &report, || summary(&report))?;
-    let broken: Vec<_> = report.broken().map(|row| row.what.as_str()).collect();
+    let broken: Vec<_> = report
+        .failed_checks()
+        .map(|row| row.what.as_str())
+        .collect();
     match broken.is_empty() {
         true => Ok(()),
         false => Err(drill_dir.keep_for(Failure::failed(format!("grown: {}", broken.join("; "))))),
@@ -112,7 +115,7 @@ fn token(keys: &Path) -> Result<String, Failure> {
     std::fs::write(keys, json!({"keys": [key]}).to_string())
         .map_err(|error| Failure::failed(format!("{}: {error}", keys.display())))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let until = (now.unwrap_or_default() + VALID).as_secs();
+    let until = (now.unwrap_or_default() + TOKEN_LIFETIME).as_secs();
     let claims = json!({"iss": ISSUER, "aud": AUDIENCE, "exp": until, "sub": SERVICE});
     let header = encode(br#"{"alg":"ES256"}"#);
     let text = format!("{header}.{}", encode(claims.to_string().as_bytes()));
@@ -143,18 +146,18 @@ fn format_event(days: u32, event: &SoakEvent) -> String {
         SoakEvent::Started { bootstrap, dir } => {
             format!("brokers at {bootstrap}, logs in {}\n", dir.display())
         }
-        SoakEvent::Day { day, took } => {
-            format!("day {day} of {days} took {:.1} s\n", took.as_secs_f64())
+        SoakEvent::Day { day, elapsed } => {
+            format!("day {day} of {days} took {:.1} s\n", elapsed.as_secs_f64())
         }
-        SoakEvent::Resting { time } => {
+        SoakEvent::Idling { time } => {
             format!("idling for {:.0} s\n", time.as_secs_f64())
         }
-        SoakEvent::Measured(figures) => measured(figures),
+        SoakEvent::Measured(figures) => format_measurement(figures),
         _ => String::new(),
     }
 }
 
-fn measured(figures: &SoakFigures) -> String {
+fn format_measurement(figures: &SoakFigures) -> String {
     format!(
         "measured: {:.1} MB of memory, {:.1} MB after a restart, {:.0} open files, {:.1} MB in {:.0} files on disk, start {:.0} ms\n",
         figures.memory_mb,
@@ -188,7 +191,7 @@ fn summary(report: &SoakReport) -> String {
         ]
     };
     let headers = ["", "FIRST WEEK", "HALF-WAY", "END", "AT MOST", "VERDICT"];
-    let facts = facts(&[
+    let facts = key_values(&[
         (
             "days",
             format!("{} in {:.0} s", report.days, report.seconds),

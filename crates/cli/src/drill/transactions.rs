@@ -9,7 +9,7 @@ use timberline_workload::drill::transactions::{
 
 use super::{CommonArgs, DrillDir, latencies, print_progress, show};
 use crate::failure::Failure;
-use crate::output::facts;
+use crate::output::key_values;
 use crate::signals::until_signal;
 use crate::values::parse_duration;
 
@@ -73,10 +73,10 @@ fn format_event(event: &TransactionsEvent) -> String {
         TransactionsEvent::Loaded { bootstrap, dir } => {
             format!("brokers at {bootstrap}, logs in {}\n", dir.display())
         }
-        TransactionsEvent::Struck {
+        TransactionsEvent::Recovered {
             round,
             broker,
-            coordinated,
+            was_coordinator: coordinated,
             pause,
         } => {
             let role = match coordinated {
@@ -92,7 +92,7 @@ fn format_event(event: &TransactionsEvent) -> String {
 
 fn summary(report: &TransactionsReport) -> String {
     let pause = &report.pause_ms;
-    let mut text = facts(&[
+    let mut text = key_values(&[
         ("committed", report.committed.to_string()),
         ("aborted", report.aborted.to_string()),
         ("copied once", format!("{} records", report.copied)),

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use timberline_workload::drill::unclean_recovery::{
-    self, UncleanRecoveryEvent, UncleanRecoveryOf, UncleanRecoveryOptions, UncleanRecoveryReport,
+    self, UncleanRecoveryEvent, UncleanRecoveryOptions, UncleanRecoveryReport, UncleanRecoveryScope,
 };
 
 use super::{CommonArgs, DrillDir, failure_counts, listed, print_progress, show};
 use crate::failure::Failure;
-use crate::output::facts;
+use crate::output::key_values;
 use crate::signals::until_signal;
 use crate::values::{parse_duration, parse_size};
 
@@ -27,7 +27,7 @@ Examples:
 pub(super) struct ForceRecoverArgs {
     /// What loses its majority: only partitions, or the cluster metadata as well.
     #[arg(long, value_enum, default_value_t)]
-    of: Of,
+    of: ScopeArg,
     /// Number of partitions in the topic.
     #[arg(short, long, default_value_t = 6, value_parser = clap::value_parser!(i32).range(1..))]
     partitions: i32,
@@ -48,7 +48,7 @@ pub(super) struct ForceRecoverArgs {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum Of {
+enum ScopeArg {
     /// Recover partitions after losing two of five brokers.
     #[default]
     Partition,
@@ -59,7 +59,7 @@ enum Of {
 pub(super) async fn force_recover(mut args: ForceRecoverArgs) -> Result<(), Failure> {
     let drill_dir = DrillDir::new(args.place.dir.clone())?;
     let output = args.place.output;
-    if args.of == Of::Partition && args.place.brokers == 3 {
+    if args.of == ScopeArg::Partition && args.place.brokers == 3 {
         // The shared default of three brokers is too few for this drill.
         args.place.brokers = 5;
         if args.place.racks == ["a", "b", "c"] {
@@ -68,9 +68,9 @@ pub(super) async fn force_recover(mut args: ForceRecoverArgs) -> Result<(), Fail
     }
     let options = UncleanRecoveryOptions {
         cluster: args.place.cluster(drill_dir.path())?,
-        of: match args.of {
-            Of::Partition => UncleanRecoveryOf::Partition,
-            Of::Cluster => UncleanRecoveryOf::Cluster,
+        scope: match args.of {
+            ScopeArg::Partition => UncleanRecoveryScope::Partition,
+            ScopeArg::Cluster => UncleanRecoveryScope::Cluster,
         },
         partitions: args.partitions,
         rate: args.rate,
@@ -105,25 +105,25 @@ fn format_event(event: &UncleanRecoveryEvent) -> String {
         UncleanRecoveryEvent::Loaded { bootstrap, dir } => {
             format!("brokers at {bootstrap}, logs in {}\n", dir.display())
         }
-        UncleanRecoveryEvent::Struck {
+        UncleanRecoveryEvent::BrokersLost {
             brokers,
             partitions,
         } => format!(
             "brokers {} are permanently lost; {partitions} partitions have no majority\n",
             listed(brokers)
         ),
-        UncleanRecoveryEvent::Recovered { took } => {
+        UncleanRecoveryEvent::Recovered { elapsed } => {
             format!(
                 "every partition has a leader after {:.1} s\n",
-                took.as_secs_f64()
+                elapsed.as_secs_f64()
             )
         }
-        UncleanRecoveryEvent::Healed { brokers, took } => format!(
+        UncleanRecoveryEvent::Healed { brokers, elapsed } => format!(
             "{} joined empty, all replicas in sync after {:.1} s\n",
             listed(brokers),
-            took.as_secs_f64()
+            elapsed.as_secs_f64()
         ),
-        UncleanRecoveryEvent::Returned { broker, refused } => match refused {
+        UncleanRecoveryEvent::Returned { broker, rejected } => match rejected {
             true => format!("{broker} restarted with its old directory and was rejected\n"),
             false => format!("{broker} restarted with its old directory\n"),
         },
@@ -132,7 +132,7 @@ fn format_event(event: &UncleanRecoveryEvent) -> String {
 }
 
 fn summary(report: &UncleanRecoveryReport) -> String {
-    facts(&[
+    key_values(&[
         (
             "partitions recovered",
             format!(

@@ -49,8 +49,8 @@ pub(super) async fn repair(args: RepairArgs) -> Result<(), Failure> {
         if repair.unread_records > 0 && !args.dry_run {
             if !args.yes {
                 let offsets = count(repair.offsets, "committed offset");
-                let what = format!("repair the group, keeping {offsets}");
-                confirm("group ID", &group, &what)?;
+                let action = format!("repair the group, keeping {offsets}");
+                confirm("group ID", &group, &action)?;
             }
             repair = admin.repair_group(&group, false).await?;
         }
@@ -68,14 +68,17 @@ pub(super) async fn repair(args: RepairArgs) -> Result<(), Failure> {
     let values: Value = repairs.iter().map(value).collect();
     print(args.common.output, &values, || match repairs.is_empty() {
         true => "no group is damaged\n".to_owned(),
-        false => repairs.iter().map(|one| line(one, args.dry_run)).collect(),
+        false => repairs
+            .iter()
+            .map(|entry| line(entry, args.dry_run))
+            .collect(),
     })
 }
 
 async fn damaged(admin: &Admin) -> Result<Vec<String>, Failure> {
     let status = admin.cluster_info().await?;
     let groups = status.brokers.into_iter();
-    let mut groups: Vec<String> = groups.flat_map(|one| one.damaged_groups).collect();
+    let mut groups: Vec<String> = groups.flat_map(|entry| entry.damaged_groups).collect();
     groups.sort_unstable();
     groups.dedup();
     Ok(groups)

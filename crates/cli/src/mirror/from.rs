@@ -19,7 +19,7 @@ const SYSTEM: &str = "system";
 /// Connection options for the source Kafka cluster.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "The Kafka cluster")]
-pub(crate) struct FromArgs {
+pub(crate) struct SourceArgs {
     /// Brokers of the Kafka cluster, separated by commas.
     #[arg(
         long = "from",
@@ -54,13 +54,13 @@ pub(crate) struct FromArgs {
     from_tls_key: Option<PathBuf>,
 }
 
-impl FromArgs {
+impl SourceArgs {
     /// # Errors
     /// Fails if an address, password or certificate is unusable.
     pub(crate) fn access(&self) -> Result<Access, Failure> {
         if let Some(address) = self.addresses.iter().find(|one| !one.contains(':')) {
             let cause = format!("--from takes HOST:PORT, not {address}");
-            return Err(Failure::usage(cause).next("The port for Kafka's clients is usually 9092."));
+            return Err(Failure::usage(cause).next("The port for Kafka clients is usually 9092."));
         }
         Ok(Access {
             tls: self.tls()?,
@@ -76,8 +76,8 @@ impl FromArgs {
             return match certificate {
                 None => Ok(None),
                 Some(_) => {
-                    let why = "a client certificate requires TLS";
-                    Err(Failure::usage(why)
+                    let message = "a client certificate requires TLS";
+                    Err(Failure::usage(message)
                         .next("Specify the source brokers' CA with --from-tls-ca."))
                 }
             };
@@ -108,7 +108,7 @@ impl FromArgs {
         Ok(Some(Login::Password {
             user: user.clone(),
             password,
-            in_clear: self.from_password_in_clear,
+            allows_plaintext: self.from_password_in_clear,
         }))
     }
 }

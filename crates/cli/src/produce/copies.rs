@@ -9,7 +9,7 @@ use std::sync::Arc;
 use timberline_client::{Client, Error, Partitioning, ProducerRecord, Reason};
 use tokio::runtime::Handle;
 
-pub(super) struct Copies {
+pub(super) struct CopyPartitioner {
     pub(super) client: Client,
     pub(super) topic: Arc<str>,
     /// The number of partitions in the target topic.
@@ -21,9 +21,14 @@ pub(super) struct Copies {
     warned: bool,
 }
 
-impl Copies {
-    pub(super) fn new(client: Client, topic: &str, partitions: usize, keep: bool) -> Copies {
-        Copies {
+impl CopyPartitioner {
+    pub(super) fn new(
+        client: Client,
+        topic: &str,
+        partitions: usize,
+        keep: bool,
+    ) -> CopyPartitioner {
+        CopyPartitioner {
             client,
             topic: topic.into(),
             partitions,
@@ -52,8 +57,8 @@ impl Copies {
         }
         let named = usize::try_from(named).unwrap_or(usize::MAX);
         let Some(key) = &record.key else {
-            let is_kept = known.is_none() && named < self.partitions;
-            record.partition = record.partition.filter(|_| is_kept);
+            let keeps_partition = known.is_none() && named < self.partitions;
+            record.partition = record.partition.filter(|_| keeps_partition);
             return Ok(());
         };
         record.partition = None;

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use timberline_client::{Error, ProducerRecord, Reason};
 use timberline_workload::{FailedRecord, Outcomes, Tally};
 
-use super::copies::Copies;
-use super::input::{Ending, Lines, Pieces, without_mark};
+use super::copies::CopyPartitioner;
+use super::input::{Chunks, Ending, Lines, strip_bom};
 use super::records::Records;
 use super::sink::{Abort, Sink};
 use super::{InputFormat, ProduceArgs};
@@ -22,7 +22,7 @@ use crate::values::{Separator, count};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared between the reader thread and the signal handler.
-pub(super) struct Feeding {
+pub(super) struct FeedState {
     tally: Arc<Tally>,
     /// Number of records passed to the producer.
     sent: AtomicU64,
@@ -35,9 +35,9 @@ pub(super) struct Feeding {
     abort: Option<Arc<Abort>>,
 }
 
-impl Feeding {
-    pub(super) fn new(sink: &Sink) -> Feeding {
-        Feeding {
+impl FeedState {
+    pub(super) fn new(sink: &Sink) -> FeedState {
+        FeedState {
             tally: sink.tally(),
             sent: AtomicU64::new(0),
             done: AtomicU64::new(0),
@@ -52,7 +52,7 @@ impl Feeding {
     }
 
     /// Whether to stop sending after a signal or failure.
-    fn is_over(&self) -> bool {
+    fn should_stop(&self) -> bool {
         let is_over = self.is_stopped() || self.tally.failed() > 0;
         self.more.fetch_or(is_over, Ordering::SeqCst);
         is_over
@@ -107,19 +107,24 @@ impl Feeding {
             ..Outcomes::default()
         };
         let records = count(outcomes.acknowledged, "record");
-        let became = match self.abort.is_some() {
+        let summary = match self.abort.is_some() {
             true => format!("{records} committed, {failed} aborted, {unknown} unknown"),
             false => format!("{records} acknowledged, {failed} failed, {unknown} unknown"),
         };
-        let failure = Failure::failed(format!("interrupted by {signal}: {became}"));
+        let failure = Failure::failed(format!("interrupted by {signal}: {summary}"));
         (outcomes, Some(failure))
     }
 
     /// Adds advice on how to resume, for when the input ended early and the open transaction was
     /// aborted.
-    pub(super) fn aborted(&self, failure: Failure, outcomes: &Outcomes, of_lines: bool) -> Failure {
+    pub(super) fn aborted(
+        &self,
+        failure: Failure,
+        outcomes: &Outcomes,
+        is_line_input: bool,
+    ) -> Failure {
         let open_since = self.abort.as_ref().and_then(|abort| abort.open_since());
-        match (outcomes.acknowledged, of_lines) {
+        match (outcomes.acknowledged, is_line_input) {
             (0, _) => failure.next("Nothing was committed."),
             (_, true) => {
                 let next = open_since.unwrap_or_else(|| self.next_line());
@@ -134,14 +139,18 @@ impl Feeding {
     }
 
     /// The error for an uncommitted transaction, with a resume hint.
-    pub(super) fn not_committed(&self, outcomes: &Outcomes, of_lines: bool) -> Option<Failure> {
+    pub(super) fn not_committed(
+        &self,
+        outcomes: &Outcomes,
+        is_line_input: bool,
+    ) -> Option<Failure> {
         let first = outcomes.failures.first()?;
-        let what = match outcomes.acknowledged {
+        let message = match outcomes.acknowledged {
             0 => "nothing was committed".to_owned(),
             committed => format!("{} committed before", count(committed, "record")),
         };
-        let failure = Failure::from(first.error.clone()).while_doing(&what);
-        Some(match (of_lines, first.error.outcome_unknown()) {
+        let failure = Failure::from(first.error.clone()).while_doing(&message);
+        Some(match (is_line_input, first.error.outcome_unknown()) {
             (true, false) => with_resume_hint(failure, first.tag),
             (true, true) => failure.also(&format!(
                 "The transaction that began with line {} is committed as a whole or not at all: look for its records before you send them again.",
@@ -152,25 +161,30 @@ impl Feeding {
     }
 
     /// The error for failed records, with a resume hint.
-    pub(super) fn rejected(&self, outcomes: &Outcomes, of_lines: bool) -> Option<Failure> {
+    pub(super) fn rejected(&self, outcomes: &Outcomes, is_line_input: bool) -> Option<Failure> {
         let first = outcomes.failures.first()?;
-        let unit = if of_lines { "line" } else { "piece" };
-        let what = format!(
+        let unit = if is_line_input { "line" } else { "piece" };
+        let message = format!(
             "{} acknowledged, {} not; {unit} {}",
             count(outcomes.acknowledged, "record"),
             outcomes.failed,
             first.tag,
         );
-        let failure = Failure::from(first.error.clone()).while_doing(&what);
-        if !of_lines {
+        let failure = Failure::from(first.error.clone()).while_doing(&message);
+        if !is_line_input {
             return Some(failure);
         }
         let mut failures = outcomes.failures.iter();
         let is_certain = outcomes.failures.len() as u64 == outcomes.failed
-            && failures.all(|one| !one.error.outcome_unknown());
+            && failures.all(|failed| !failed.error.outcome_unknown());
         let next = self.next_line();
         let unbroken = failures_end(&outcomes.failures).filter(|end| is_certain && *end == next);
-        if unbroken.is_some() && !outcomes.failures.iter().any(|one| is_of_record(&one.error)) {
+        if unbroken.is_some()
+            && !outcomes
+                .failures
+                .iter()
+                .any(|failed| is_record_error(&failed.error))
+        {
             // These lines can be resent once the cause is fixed.
             return Some(failure.also(&format!(
                 "The lines before {0} are stored, and no later ones: resume with `--from-line {0}`.",
@@ -183,7 +197,7 @@ impl Feeding {
                 "All other lines before {next} are stored: resume with `--from-line {next}`."
             )),
             (true, failures) => {
-                let lines: Vec<String> = failures.iter().map(|one| one.tag.to_string()).collect();
+                let lines: Vec<String> = failures.iter().map(|failed| failed.tag.to_string()).collect();
                 failure.also(&format!(
                     "All lines before {next} except {} are stored: resume with `--from-line {next}`.",
                     lines.join(", ")
@@ -199,7 +213,7 @@ impl Feeding {
 
 /// The line after the last failure, if the failed lines are contiguous.
 fn failures_end(failures: &[FailedRecord]) -> Option<u64> {
-    let mut lines: Vec<u64> = failures.iter().map(|one| one.tag).collect();
+    let mut lines: Vec<u64> = failures.iter().map(|failed| failed.tag).collect();
     lines.sort_unstable();
     let (first, last) = (*lines.first()?, *lines.last()?);
     lines.dedup();
@@ -207,7 +221,7 @@ fn failures_end(failures: &[FailedRecord]) -> Option<u64> {
 }
 
 /// Whether the record itself is invalid, so that a retry would also be rejected.
-fn is_of_record(error: &Error) -> bool {
+fn is_record_error(error: &Error) -> bool {
     matches!(
         error.reason(),
         Some(Reason::RecordTooLarge | Reason::MessageTooLarge | Reason::InvalidArgument)
@@ -216,8 +230,8 @@ fn is_of_record(error: &Error) -> bool {
 
 /// The error for an invalid line in the record that starts at line `from`. Earlier records were
 /// sent.
-pub(super) fn bad_line(number: u64, from: u64, why: &str) -> Failure {
-    let failure = Failure::failed(format!("line {number}: {why}")).reason(BAD_INPUT);
+pub(super) fn bad_line(number: u64, from: u64, reason: &str) -> Failure {
+    let failure = Failure::failed(format!("line {number}: {reason}")).reason(BAD_INPUT);
     with_resume_hint(failure, from)
 }
 
@@ -256,8 +270,8 @@ impl Template {
 pub(super) struct Feeder<'a> {
     pub(super) args: &'a ProduceArgs,
     pub(super) sink: Sink,
-    pub(super) feeding: &'a Feeding,
-    pub(super) copies: Copies,
+    pub(super) feeding: &'a FeedState,
+    pub(super) copies: CopyPartitioner,
 }
 
 impl Feeder<'_> {
@@ -278,7 +292,7 @@ impl Feeder<'_> {
         };
         let lines = |source| Lines::new(source, ending, args.from_line);
         let stopped = match (&args.file, args.format) {
-            (Some(_), _) => self.pieces(Pieces::new(source, args.chunk), &template),
+            (Some(_), _) => self.chunks(Chunks::new(source, args.chunk), &template),
             (None, InputFormat::Lines) => self.lines(lines(source), &template),
             (None, InputFormat::Json) => self.json(lines(source), &template),
         };
@@ -286,14 +300,14 @@ impl Feeder<'_> {
         (self.sink.finish(is_whole), stopped.err())
     }
 
-    fn pieces(
+    fn chunks(
         &mut self,
-        mut pieces: Pieces<Box<dyn Read + Send>>,
+        mut pieces: Chunks<Box<dyn Read + Send>>,
         template: &Template,
     ) -> Result<(), Failure> {
         let mut number = 0;
-        while let Some(piece) = pieces.next_piece(|| self.sink.hand_over())? {
-            if self.feeding.is_over() {
+        while let Some(piece) = pieces.next_chunk(|| self.sink.submit())? {
+            if self.feeding.should_stop() {
                 return Ok(());
             }
             number += 1;
@@ -310,21 +324,22 @@ impl Feeder<'_> {
     ) -> Result<(), Failure> {
         let separator = self.args.key_separator.as_ref();
         let finder = separator.map(|Separator(bytes)| memchr::memmem::Finder::new(bytes));
-        while let Some(line) = lines.next_line(|| self.sink.hand_over())? {
-            if self.feeding.is_over() {
+        while let Some(line) = lines.next_line(|| self.sink.submit())? {
+            if self.feeding.should_stop() {
                 return Ok(());
             }
             let record = match &finder {
                 None => template.record(None, line),
                 Some(finder) => {
                     // Concatenated files may contain byte-order marks on any line.
-                    let line = without_mark(line);
+                    let line = strip_bom(line);
                     let Some(at) = finder.find(&line) else {
                         if line.trim_ascii().is_empty() {
                             continue;
                         }
-                        let why = "the line has no key because it does not contain the separator";
-                        return Err(bad_line(lines.number(), lines.number(), why));
+                        let reason =
+                            "the line has no key because it does not contain the separator";
+                        return Err(bad_line(lines.number(), lines.number(), reason));
                     };
                     let value = line.slice(at + finder.needle().len()..);
                     template.record(Some(line.slice(..at)), value)
@@ -332,7 +347,7 @@ impl Feeder<'_> {
             };
             self.send_line(record, lines.number(), lines.number())?;
         }
-        if lines.may_end_in_returns() {
+        if lines.may_use_cr_endings() {
             let _ = writeln!(
                 io::stderr(),
                 r"warning: the input is one line, with carriage returns in it; if they are line endings, use --delimiter '\r'"
@@ -347,8 +362,8 @@ impl Feeder<'_> {
         template: &Template,
     ) -> Result<(), Failure> {
         let mut records = Records::default();
-        while let Some(line) = lines.next_line(|| self.sink.hand_over())? {
-            if self.feeding.is_over() {
+        while let Some(line) = lines.next_line(|| self.sink.submit())? {
+            if self.feeding.should_stop() {
                 return Ok(());
             }
             records.push(line, lines.number());
@@ -368,7 +383,7 @@ impl Feeder<'_> {
     ) -> Result<ProducerRecord, Failure> {
         let source = json.source().map(str::to_owned);
         let record = json.into_record(Arc::clone(&template.topic));
-        let mut record = record.map_err(|why| bad_line(line, line, &why))?;
+        let mut record = record.map_err(|reason| bad_line(line, line, &reason))?;
         record.key = template.key.clone().or(record.key);
         record.headers.extend(template.headers.iter().cloned());
         if template.partition.is_some() {

@@ -14,10 +14,10 @@ const READ_BYTES: usize = 1 << 20;
 const LINE_BYTES_MAX: usize = 32 << 20;
 
 /// The UTF-8 byte-order mark.
-const MARK: &[u8] = b"\xef\xbb\xbf";
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Byte-order marks of other encodings, longest first because one is a prefix of another.
-const OTHER_MARKS: &[(&[u8], &str)] = &[
+const OTHER_BOMS: &[(&[u8], &str)] = &[
     (b"\xff\xfe\0\0", "UTF-32LE"),
     (b"\0\0\xfe\xff", "UTF-32BE"),
     (b"\xff\xfe", "UTF-16LE"),
@@ -34,9 +34,9 @@ pub(super) enum Ending {
 }
 
 /// Strips a leading byte-order mark.
-pub(super) fn without_mark(mut text: Bytes) -> Bytes {
-    if text.starts_with(MARK) {
-        text.advance(MARK.len());
+pub(super) fn strip_bom(mut text: Bytes) -> Bytes {
+    if text.starts_with(UTF8_BOM) {
+        text.advance(UTF8_BOM.len());
     }
     text
 }
@@ -46,11 +46,11 @@ pub(super) struct Lines<R> {
     source: R,
     delimiter: Finder<'static>,
     /// Whether to detect CRLF line endings.
-    may_return: bool,
+    detect_crlf: bool,
     /// The first line ended with CRLF.
-    returns: bool,
+    uses_crlf: bool,
     /// The input contains carriage returns but no newline.
-    only_returns: bool,
+    cr_only: bool,
     buffer: BytesMut,
     /// No delimiter begins before this position of the buffer.
     searched: usize,
@@ -70,9 +70,9 @@ impl<R: Read> Lines<R> {
         Lines {
             source,
             delimiter: Finder::new(&delimiter).into_owned(),
-            may_return,
-            returns: false,
-            only_returns: false,
+            detect_crlf: may_return,
+            uses_crlf: false,
+            cr_only: false,
             buffer: BytesMut::new(),
             searched: 0,
             ended: false,
@@ -87,8 +87,8 @@ impl<R: Read> Lines<R> {
     }
 
     /// Whether the input appears to use CR line endings. Valid once all input has been read.
-    pub(super) fn may_end_in_returns(&self) -> bool {
-        self.only_returns
+    pub(super) fn may_use_cr_endings(&self) -> bool {
+        self.cr_only
     }
 
     /// Returns the next line. Calls `waiting` before each read that may block.
@@ -96,31 +96,31 @@ impl<R: Read> Lines<R> {
         &mut self,
         mut waiting: impl FnMut(),
     ) -> Result<Option<Bytes>, Failure> {
-        while let Some((line, is_ended)) = self.cut(&mut waiting)? {
+        while let Some((line, is_ended)) = self.next_raw_line(&mut waiting)? {
             self.number += 1;
             let line = match self.number {
-                1 => self.first(line, is_ended)?,
-                _ => Some(self.without_return(line)),
+                1 => self.detect_format(line, is_ended)?,
+                _ => Some(self.strip_cr(line)),
             };
             if self.number >= self.from {
                 return Ok(line);
             }
         }
         if self.number + 1 < self.from {
-            let why = format!(
+            let message = format!(
                 "the input has {} lines, there is no line {}",
                 self.number, self.from
             );
-            return Err(Failure::failed(why).reason(BAD_INPUT));
+            return Err(Failure::failed(message).reason(BAD_INPUT));
         }
         Ok(None)
     }
 
     /// Detects the encoding and line ending from the first line. A lone byte-order mark is not a
     /// line.
-    fn first(&mut self, line: Bytes, is_ended: bool) -> Result<Option<Bytes>, Failure> {
+    fn detect_format(&mut self, line: Bytes, is_ended: bool) -> Result<Option<Bytes>, Failure> {
         if self.is_text() {
-            let other = OTHER_MARKS.iter().find(|(mark, _)| line.starts_with(mark));
+            let other = OTHER_BOMS.iter().find(|(mark, _)| line.starts_with(mark));
             if let Some((_, encoding)) = other {
                 return Err(Failure::failed(format!(
                     "the input is {encoding} text, as its byte-order mark says, and not UTF-8"
@@ -131,14 +131,14 @@ impl<R: Read> Lines<R> {
                 )));
             }
         }
-        self.returns = self.may_return && is_ended && line.ends_with(b"\r");
+        self.uses_crlf = self.detect_crlf && is_ended && line.ends_with(b"\r");
         let inside = &line[..line.len().saturating_sub(1)];
-        self.only_returns = self.may_return && !is_ended && memchr::memchr(b'\r', inside).is_some();
-        let is_marked = self.is_text() && line.starts_with(MARK);
+        self.cr_only = self.detect_crlf && !is_ended && memchr::memchr(b'\r', inside).is_some();
+        let is_marked = self.is_text() && line.starts_with(UTF8_BOM);
         if !is_marked {
-            return Ok(Some(self.without_return(line)));
+            return Ok(Some(self.strip_cr(line)));
         }
-        let line = self.without_return(without_mark(line));
+        let line = self.strip_cr(strip_bom(line));
         Ok(Some(line).filter(|line| is_ended || !line.is_empty()))
     }
 
@@ -147,15 +147,18 @@ impl<R: Read> Lines<R> {
         self.delimiter.needle().ends_with(b"\n")
     }
 
-    fn without_return(&self, mut line: Bytes) -> Bytes {
-        if self.returns && line.ends_with(b"\r") {
+    fn strip_cr(&self, mut line: Bytes) -> Bytes {
+        if self.uses_crlf && line.ends_with(b"\r") {
             line.truncate(line.len() - 1);
         }
         line
     }
 
     /// Returns the next raw line and whether a delimiter follows it.
-    fn cut(&mut self, waiting: &mut impl FnMut()) -> Result<Option<(Bytes, bool)>, Failure> {
+    fn next_raw_line(
+        &mut self,
+        waiting: &mut impl FnMut(),
+    ) -> Result<Option<(Bytes, bool)>, Failure> {
         let width = self.delimiter.needle().len();
         loop {
             if let Some(found) = self.delimiter.find(&self.buffer[self.searched..]) {
@@ -187,15 +190,15 @@ impl<R: Read> Lines<R> {
 }
 
 /// Splits input into fixed-size chunks; the last may be shorter.
-pub(super) struct Pieces<R> {
+pub(super) struct Chunks<R> {
     source: R,
     size: usize,
     buffer: BytesMut,
 }
 
-impl<R: Read> Pieces<R> {
-    pub(super) fn new(source: R, size: usize) -> Pieces<R> {
-        Pieces {
+impl<R: Read> Chunks<R> {
+    pub(super) fn new(source: R, size: usize) -> Chunks<R> {
+        Chunks {
             source,
             size,
             buffer: BytesMut::new(),
@@ -203,14 +206,14 @@ impl<R: Read> Pieces<R> {
     }
 
     /// Returns the next chunk. Calls `waiting` before each read that may block.
-    pub(super) fn next_piece(
+    pub(super) fn next_chunk(
         &mut self,
         mut waiting: impl FnMut(),
     ) -> Result<Option<Bytes>, Failure> {
         while self.buffer.len() < self.size {
             waiting();
-            let room = (self.size - self.buffer.len()).max(READ_BYTES);
-            if read_into(&mut self.source, &mut self.buffer, room).map_err(unreadable)? == 0 {
+            let max_bytes = (self.size - self.buffer.len()).max(READ_BYTES);
+            if read_into(&mut self.source, &mut self.buffer, max_bytes).map_err(unreadable)? == 0 {
                 let rest = self.buffer.split().freeze();
                 return Ok(Some(rest).filter(|rest| !rest.is_empty()));
             }
@@ -223,10 +226,10 @@ fn unreadable(error: io::Error) -> Failure {
     Failure::failed(format!("reading the input: {error}")).reason(BAD_INPUT)
 }
 
-/// Appends up to `room` bytes to the buffer. Returns 0 at the end of input.
-fn read_into(source: &mut impl Read, buffer: &mut BytesMut, room: usize) -> io::Result<usize> {
+/// Appends up to `max_bytes` bytes to the buffer. Returns 0 at the end of input.
+fn read_into(source: &mut impl Read, buffer: &mut BytesMut, max_bytes: usize) -> io::Result<usize> {
     let len = buffer.len();
-    buffer.resize(len + room, 0);
+    buffer.resize(len + max_bytes, 0);
     loop {
         match source.read(&mut buffer[len..]) {
             Ok(read) => {
@@ -273,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_cut_wherever_reads_end() {
+    fn line_splitting_is_independent_of_read_size() {
         for step in 1..9 {
             assert_eq!(lines(b"a\n\nbc\n", b"\n", step), ["a", "", "bc"]);
             assert_eq!(lines(b"a\nlast", b"\n", step), ["a", "last"]);
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_and_windows_line_ends_are_no_part_of_lines() {
+    fn boms_and_crlf_are_stripped() {
         for step in 1..9 {
             let text = |text: &[u8]| read(text, &Ending::Newline, 1, step).unwrap();
             assert_eq!(text(b"\xef\xbb\xbfa\r\n\r\nb\r\n"), ["a", "", "b"]);
@@ -301,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn text_in_another_encoding_is_refused_and_the_encoding_named() {
+    fn other_encodings_are_rejected_by_name() {
         for (text, encoding) in [
             (&b"\xff\xfea\0\n\0"[..], "UTF-16LE"),
             (b"\xfe\xff\0a\0\n", "UTF-16BE"),
@@ -313,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_can_be_read_from_any_on() {
+    fn reading_can_start_at_any_line() {
         let from = |from| read(b"\xef\xbb\xbfa\r\nb\r\nc\r\n", &Ending::Newline, from, 4);
         assert_eq!(from(2).unwrap(), ["b", "c"]);
         assert_eq!(from(4).unwrap(), [""; 0]);
@@ -322,11 +325,11 @@ mod tests {
     }
 
     #[test]
-    fn pieces_have_their_size_wherever_reads_end() {
+    fn chunk_size_is_independent_of_read_size() {
         for step in 1..9 {
-            let mut pieces = Pieces::new(Trickle(b"abcdefgh", step), 3);
+            let mut pieces = Chunks::new(Trickle(b"abcdefgh", step), 3);
             let mut all = Vec::new();
-            while let Some(piece) = pieces.next_piece(|| {}).unwrap() {
+            while let Some(piece) = pieces.next_chunk(|| {}).unwrap() {
                 all.push(piece);
             }
             assert_eq!(all, ["abc", "def", "gh"]);

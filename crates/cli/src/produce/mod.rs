@@ -25,7 +25,7 @@ use timberline_workload::{Pump, PumpOptions, Tally};
 use tokio::runtime::Handle;
 
 use crate::complete::topics;
-use crate::connect::{ClientArgs, topic_of};
+use crate::connect::{ClientArgs, fetch_topic};
 use crate::failure::Failure;
 use crate::output::{Format, print};
 use crate::progress::{Progress, Unit};
@@ -34,8 +34,8 @@ use crate::values::{
     Separator, count, parse_codec, parse_duration, parse_pair, parse_separator, parse_size,
 };
 use crate::waiting::{WARN_AFTER, Watch, leaderless};
-use copies::Copies;
-use feed::{Feeder, Feeding};
+use copies::CopyPartitioner;
+use feed::{FeedState, Feeder};
 use sink::{Sink, Transactions};
 
 /// Produce records from lines of standard input, JSON, or chunks of a file.
@@ -168,13 +168,13 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
     let begun = Instant::now();
     let (topic, format) = (args.topic.clone(), args.output);
     let watch = watch(&client, &args, producer.clone(), tally);
-    let feeding = Arc::new(Feeding::new(&sink));
+    let feeding = Arc::new(FeedState::new(&sink));
     let mut signals = Signals::listen()?;
-    let of_lines = args.file.is_none();
+    let is_line_input = args.file.is_none();
     let in_transactions = args.transactional_id.is_some();
     let fed = {
         let feeding = Arc::clone(&feeding);
-        let copies = Copies::new(client, &args.topic, partitions, args.keep_partitions);
+        let copies = CopyPartitioner::new(client, &args.topic, partitions, args.keep_partitions);
         tokio::task::spawn_blocking(move || {
             let feeder = Feeder {
                 args: &args,
@@ -204,19 +204,19 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
         "seconds": seconds,
     });
     print(format, &value, || format!("{}\n", outcomes.acknowledged))?;
-    let refused = match in_transactions {
-        true => feeding.not_committed(&outcomes, of_lines),
-        false => feeding.rejected(&outcomes, of_lines),
+    let rejected = match in_transactions {
+        true => feeding.not_committed(&outcomes, is_line_input),
+        false => feeding.rejected(&outcomes, is_line_input),
     };
-    match (stopped, refused) {
-        (_, Some(refused)) => Err(refused),
+    match (stopped, rejected) {
+        (_, Some(rejected)) => Err(rejected),
         (Some(failure), None) if in_transactions => {
-            Err(feeding.aborted(failure, &outcomes, of_lines))
+            Err(feeding.aborted(failure, &outcomes, is_line_input))
         }
         (Some(failure), None) if feeding.is_stopped() => {
             // Interactive input needs no resume hint.
-            let goes_on = of_lines && outcomes.failed == 0 && !io::stdin().is_terminal();
-            Err(match goes_on {
+            let can_resume = is_line_input && outcomes.failed == 0 && !io::stdin().is_terminal();
+            Err(match can_resume {
                 true => failure.next(format!(
                     "Resume with `--from-line {}`.",
                     feeding.next_line()
@@ -225,11 +225,11 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
             })
         }
         (Some(failure), None) => {
-            let what = format!(
+            let message = format!(
                 "stopped after {} acknowledged",
                 count(outcomes.acknowledged, "record")
             );
-            Err(failure.while_doing(&what))
+            Err(failure.while_doing(&message))
         }
         (None, None) => Ok(()),
     }
@@ -274,7 +274,7 @@ fn open(args: &ProduceArgs) -> Result<(Box<dyn Read + Send>, Option<u64>), Failu
 
 /// Validates `--partition` before reading input, and returns the partition count.
 async fn check_partition(client: &Client, args: &ProduceArgs) -> Result<usize, Failure> {
-    let topic = topic_of(client, &args.topic).await?;
+    let topic = fetch_topic(client, &args.topic).await?;
     let count = topic.partitions.len();
     let Some(partition) = args.partition else {
         return Ok(count);
@@ -283,8 +283,8 @@ async fn check_partition(client: &Client, args: &ProduceArgs) -> Result<usize, F
         return Ok(count);
     }
     // The partition may be new; this request makes the client refresh its metadata.
-    let asked = [(partition, Position::Earliest)];
-    client.admin().list_offsets(&args.topic, &asked).await?;
+    let requested = [(partition, Position::Earliest)];
+    client.admin().list_offsets(&args.topic, &requested).await?;
     Ok(client.metadata(&args.topic).await?.partitions.len())
 }
 

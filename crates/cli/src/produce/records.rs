@@ -4,7 +4,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::feed::bad_line;
-use super::input::without_mark;
+use super::input::strip_bom;
 use crate::failure::Failure;
 use crate::json::{ParseError, RecordJson};
 
@@ -37,7 +37,7 @@ impl Records {
     /// Appends the next input line.
     pub(super) fn push(&mut self, line: Bytes, number: u64) {
         // Concatenated files may contain byte-order marks on any line.
-        let line = without_mark(line);
+        let line = strip_bom(line);
         self.may_end = memchr::memchr(b'}', &line).is_some();
         self.last = number;
         if self.rest.is_empty() {
@@ -66,9 +66,12 @@ impl Records {
                 Ok(Some(LocatedRecord { json, line, done }))
             }
             Err(ParseError::Unfinished) => self.check_length(),
-            Err(ParseError::Wrong { line, reason: why }) => {
+            Err(ParseError::Invalid {
+                line,
+                reason: message,
+            }) => {
                 let number = self.first + line as u64 - 1;
-                Err(bad_line(number, self.first, &why))
+                Err(bad_line(number, self.first, &message))
             }
         }
     }
@@ -118,7 +121,7 @@ mod tests {
             records.push(Bytes::copy_from_slice(line.as_bytes()), number);
             loop {
                 match records.next() {
-                    Ok(Some(one)) => found.push((one.line, one.done)),
+                    Ok(Some(record)) => found.push((record.line, record.done)),
                     Ok(None) => break,
                     Err(error) => return (found, Some(format!("{error:?}"))),
                 }
@@ -129,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn any_layout_will_do() {
+    fn any_layout_is_accepted() {
         let each_line = "{\"value\":\"a\"}\n\n{\"value\":\"b\"}";
         assert_eq!(read(each_line), (vec![(1, 1), (3, 3)], None));
         let array = "[\n{\"value\":\"a\"},\n{\"value\":\"b\"}\n]";

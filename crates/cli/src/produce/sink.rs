@@ -11,7 +11,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
 /// Maximum number of records queued for the transaction task.
-const WAITING_MAX: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
 pub(super) enum Sink {
     Plain(Box<Pump>),
@@ -37,7 +37,7 @@ pub(super) struct Abort {
     /// A signal requested an immediate abort.
     is_requested: AtomicBool,
     /// The input failed after the last record, so an incomplete transaction must abort.
-    is_cut: AtomicBool,
+    input_failed: AtomicBool,
     signal: Notify,
     /// The first line or chunk of the open transaction, or 0 if everything is committed.
     open_since: AtomicU64,
@@ -68,7 +68,7 @@ impl Abort {
 impl Transactions {
     /// Commits after each `every` records, or uses a single transaction if `every` is `None`.
     pub(super) fn new(producer: TransactionalProducer, every: Option<NonZeroU64>) -> Transactions {
-        let (lines, received) = mpsc::channel(WAITING_MAX);
+        let (lines, received) = mpsc::channel(QUEUE_CAPACITY);
         let tally = Arc::<Tally>::default();
         let abort = Arc::<Abort>::default();
         let writer = Writer {
@@ -125,9 +125,9 @@ impl Sink {
     }
 
     /// Submits buffered work. Call this before the thread blocks.
-    pub(super) fn hand_over(&mut self) {
+    pub(super) fn submit(&mut self) {
         if let Sink::Plain(pump) = self {
-            pump.hand_over();
+            pump.submit();
         }
     }
 
@@ -138,7 +138,10 @@ impl Sink {
             Sink::Plain(pump) => pump.finish(),
             Sink::Transactions(transactions) => {
                 if !is_whole {
-                    transactions.abort.is_cut.store(true, Ordering::SeqCst);
+                    transactions
+                        .abort
+                        .input_failed
+                        .store(true, Ordering::SeqCst);
                 }
                 drop(transactions.lines);
                 let done = transactions.handle.block_on(transactions.task);
@@ -239,7 +242,7 @@ async fn write(
             next = lines.next().await;
         }
     }
-    let is_incomplete = written.records < every && lines.abort.is_cut.load(Ordering::SeqCst);
+    let is_incomplete = written.records < every && lines.abort.input_failed.load(Ordering::SeqCst);
     match is_incomplete || lines.abort.is_requested() {
         true => transaction.abort().await.map(|()| false),
         false => transaction.commit().await.map(|()| true),

@@ -6,34 +6,37 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::dev::base_port;
-use crate::harness::{Broker, Ran, alone, binary, run, wait_for};
+use crate::harness::{Broker, CommandOutput, binary, run, run_without_broker, wait_for};
 use crate::tls::Certificates;
-use crate::trio::{Trio, has_each_once};
+use crate::trio::{Trio, assert_each_once};
 
 /// Generates certificates, including one for the administrator.
 #[track_caller]
 fn certificates(dir: &Path) -> Certificates {
-    let ours = Certificates::make(dir, "ours");
+    let certs = Certificates::make(dir, "ours");
     let to = dir.join("ours");
     let args = ["generate", "certificates", "--client", "admin", "--output"];
-    alone(args.into_iter().chain([to.to_str().unwrap()])).ok();
-    ours
+    run_without_broker(args.into_iter().chain([to.to_str().unwrap()])).ok();
+    certs
 }
 
 /// A TLS client and its identity.
-struct As<'a> {
-    ours: &'a Certificates,
+struct ClientIdentity<'a> {
+    certificates: &'a Certificates,
     user: Option<(&'a str, &'a str)>,
 }
 
-impl As<'_> {
+impl ClientIdentity<'_> {
     fn apply(&self, command: &mut Command) {
-        command.env("TIMBERLINE_TLS_CA", self.ours.file("ca.pem"));
+        command.env("TIMBERLINE_TLS_CA", self.certificates.file("ca.pem"));
         match self.user {
             // Authenticated by certificate.
             Some(("admin", "")) => command
-                .env("TIMBERLINE_TLS_CERTIFICATE", self.ours.file("admin.pem"))
-                .env("TIMBERLINE_TLS_KEY", self.ours.file("admin.key")),
+                .env(
+                    "TIMBERLINE_TLS_CERTIFICATE",
+                    self.certificates.file("admin.pem"),
+                )
+                .env("TIMBERLINE_TLS_KEY", self.certificates.file("admin.key")),
             Some((user, password)) => command
                 .env("TIMBERLINE_USER", user)
                 .env("TIMBERLINE_PASSWORD", password),
@@ -42,7 +45,7 @@ impl As<'_> {
     }
 
     #[track_caller]
-    fn run(&self, broker: &Broker, args: &[&str], input: &str) -> Ran {
+    fn run(&self, broker: &Broker, args: &[&str], input: &str) -> CommandOutput {
         let mut command = broker.command(args);
         self.apply(&mut command);
         run(command, input.as_bytes())
@@ -50,10 +53,10 @@ impl As<'_> {
 }
 
 /// The settings that a secured broker needs in addition to its certificates.
-fn secured(ours: &Certificates, uses: &[(&str, &str)]) -> Vec<(String, String)> {
+fn secured(certs: &Certificates, uses: &[(&str, &str)]) -> Vec<(String, String)> {
     let mut all = vec![("CLIENT_CERTIFICATES", "false")];
     all.extend(uses);
-    let mut environment = ours.of_broker(&all);
+    let mut environment = certs.broker_environment(&all);
     let access = [("MODE", "enforce"), ("SUPER_USERS", "admin")];
     let access = access.map(|(key, value)| (format!("TIMBERLINE_ACCESS__{key}"), value.to_owned()));
     environment.extend(access);
@@ -61,20 +64,20 @@ fn secured(ours: &Certificates, uses: &[(&str, &str)]) -> Vec<(String, String)> 
 }
 
 #[test]
-fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
+fn users_may_do_only_what_acls_allow() {
     let dir = tempfile::tempdir().unwrap();
-    let ours = certificates(dir.path());
+    let certs = certificates(dir.path());
     let audit = dir.path().join("audit.jsonl");
-    let mut environment = secured(&ours, &[("GRPC", "required"), ("HTTP", "required")]);
+    let mut environment = secured(&certs, &[("GRPC", "required"), ("HTTP", "required")]);
     let trail = audit.to_str().unwrap().to_owned();
     environment.push(("TIMBERLINE_ACCESS__AUDIT_FILE".to_owned(), trail));
     let broker = Broker::start_in(environment, &[]);
-    let admin = As {
-        ours: &ours,
+    let admin = ClientIdentity {
+        certificates: &certs,
         user: Some(("admin", "")),
     };
-    let nobody = As {
-        ours: &ours,
+    let nobody = ClientIdentity {
+        certificates: &certs,
         user: None,
     };
     for args in [&["topic", "list"][..], &["topic", "create", "t"]] {
@@ -87,8 +90,8 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
     }
     let made = admin.run(&broker, &["user", "create", "alice", "-o", "json"], "");
     let password = made.ok().json()["password"].as_str().unwrap().to_owned();
-    let alice = As {
-        ours: &ours,
+    let alice = ClientIdentity {
+        certificates: &certs,
         user: Some(("alice", &password)),
     };
     // An authenticated user without permissions.
@@ -111,10 +114,10 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
     assert_eq!(alice.run(&broker, &in_group, "").ok().out, "1\n2\n");
     // Existing and missing topics produce the same error.
     for topic in ["audit", "nothing"] {
-        let why = format!("topic {topic}");
+        let expected = format!("topic {topic}");
         alice
             .run(&broker, &["consume", topic, "-e"], "")
-            .fails(1, &[&why, "PERMISSION_DENIED"]);
+            .fails(1, &[&expected, "PERMISSION_DENIED"]);
     }
     let listed = alice
         .run(&broker, &["topic", "list", "-o", "json"], "")
@@ -132,12 +135,16 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
             .fails(1, &["alice", "PERMISSION_DENIED"]);
     }
     let explain = ["acl", "explain", "alice", "write", "topic:audit"];
-    let why = admin
+    let expected = admin
         .run(&broker, &explain, "")
         .fails(3, &["may not write"]);
-    assert!(why.out.contains("no ACL allows alice to write topic audit"));
-    let wrong = As {
-        ours: &ours,
+    assert!(
+        expected
+            .out
+            .contains("no ACL allows alice to write topic audit")
+    );
+    let wrong = ClientIdentity {
+        certificates: &certs,
         user: Some(("alice", "guess")),
     };
     wrong
@@ -162,11 +169,11 @@ fn a_user_may_do_what_a_rule_allows_and_nothing_else() {
 }
 
 /// Sends an HTTPS request, anonymously or with a client certificate, and returns the response.
-fn ask(http: &str, ours: &Certificates, path: &str, name: Option<&str>) -> String {
+fn https_get(http: &str, certs: &Certificates, path: &str, name: Option<&str>) -> String {
     let [ca, pem, key] = ["ca.pem".to_owned()]
         .into_iter()
         .chain(["pem", "key"].map(|ending| format!("{}.{ending}", name.unwrap_or("client"))))
-        .map(|file| ours.file(&file))
+        .map(|file| certs.file(&file))
         .collect::<Vec<_>>()
         .try_into()
         .unwrap();
@@ -182,10 +189,10 @@ fn ask(http: &str, ours: &Certificates, path: &str, name: Option<&str>) -> Strin
 }
 
 #[test]
-fn pages_ask_for_a_login_and_probes_do_not() {
+fn pages_require_authentication_but_probes_do_not() {
     let dir = tempfile::tempdir().unwrap();
-    let ours = certificates(dir.path());
-    let mut environment = secured(&ours, &[("GRPC", "required"), ("HTTP", "required")]);
+    let certs = certificates(dir.path());
+    let mut environment = secured(&certs, &[("GRPC", "required"), ("HTTP", "required")]);
     for (key, value) in [
         ("ACCESS__METRICS_USERS", "client"),
         ("METRICS__GROUP_INTERVAL", "100ms"),
@@ -205,8 +212,8 @@ fn pages_ask_for_a_login_and_probes_do_not() {
         ("/debug/log", "401"),
         ("/nothing", "401"),
     ] {
-        let told = ask(http, &ours, path, None);
-        let status = told.lines().next().unwrap_or_default();
+        let response = https_get(http, &certs, path, None);
+        let status = response.lines().next().unwrap_or_default();
         assert!(status.contains(expected), "{path}: {status}");
     }
     // A certificate replaces the password, and a metrics user needs no ACL.
@@ -217,13 +224,13 @@ fn pages_ask_for_a_login_and_probes_do_not() {
         ("/debug/config", "client", "403"),
         ("/console/api/racks", "client", "403"),
     ] {
-        let told = ask(http, &ours, path, Some(name));
-        let status = told.lines().next().unwrap_or_default();
+        let response = https_get(http, &certs, path, Some(name));
+        let status = response.lines().next().unwrap_or_default();
         assert!(status.contains(expected), "{path} as {name}: {status}");
     }
     // Group names are visible only to authorized users; group counts are visible to all users.
-    let admin = As {
-        ours: &ours,
+    let admin = ClientIdentity {
+        certificates: &certs,
         user: Some(("admin", "")),
     };
     admin.run(&broker, &["topic", "create", "t"], "").ok();
@@ -231,13 +238,13 @@ fn pages_ask_for_a_login_and_probes_do_not() {
     let read = ["consume", "t", "--group", "takeover", "--count", "1"];
     admin.run(&broker, &read, "").ok();
     wait_for("the group in the metrics", || {
-        let told = ask(http, &ours, "/metrics", Some("client"));
-        told.contains("group=\"takeover\"").then_some(())
+        let response = https_get(http, &certs, "/metrics", Some("client"));
+        response.contains("group=\"takeover\"").then_some(())
     });
-    let told = ask(http, &ours, "/metrics", None);
+    let response = https_get(http, &certs, "/metrics", None);
     assert!(
-        told.contains("timberline_groups 1") && !told.contains("takeover"),
-        "{told}"
+        response.contains("timberline_groups 1") && !response.contains("takeover"),
+        "{response}"
     );
 }
 
@@ -245,64 +252,65 @@ fn pages_ask_for_a_login_and_probes_do_not() {
 #[test]
 fn a_running_cluster_is_secured_step_by_step() {
     let dir = tempfile::tempdir().unwrap();
-    let ours = certificates(dir.path());
-    let as_user = |name, password| As {
-        ours: &ours,
+    let certs = certificates(dir.path());
+    let as_user = |name, password| ClientIdentity {
+        certificates: &certs,
         user: Some((name, password)),
     };
     let (admin, alice) = (as_user("admin", ""), as_user("alice", "pencil"));
     let step = |grpc: &str, mode: &str| {
-        let mut all = secured(&ours, &[("GRPC", grpc), ("PEER", "required")]);
+        let mut all = secured(&certs, &[("GRPC", grpc), ("PEER", "required")]);
         all.retain(|(key, _)| key != "TIMBERLINE_ACCESS__MODE");
         all.push(("TIMBERLINE_ACCESS__MODE".to_owned(), mode.to_owned()));
         all
     };
     let mut trio = Trio::start(&step("optional", "off"));
     let health = |command: &mut Command| admin.apply(command);
-    trio.is_well(&health);
-    let ask = |trio: &Trio, who: Option<&As<'_>>, args: &[&str], input: &str| {
-        let mut command = trio.command(args);
-        if let Some(who) = who {
-            who.apply(&mut command);
-        }
-        run(command, input.as_bytes())
-    };
+    trio.wait_healthy(&health);
+    let run_as =
+        |trio: &Trio, identity: Option<&ClientIdentity<'_>>, args: &[&str], input: &str| {
+            let mut command = trio.command(args);
+            if let Some(identity) = identity {
+                identity.apply(&mut command);
+            }
+            run(command, input.as_bytes())
+        };
     let create = ["topic", "create", "t", "--partitions", "3"];
-    ask(&trio, None, &create, "").ok();
+    run_as(&trio, None, &create, "").ok();
     let create = ["user", "create", "alice", "--password-stdin"];
-    ask(&trio, Some(&admin), &create, "pencil\n").ok();
+    run_as(&trio, Some(&admin), &create, "pencil\n").ok();
     let allow = ["acl", "add", "alice", "read,write", "topic:t"];
-    ask(&trio, Some(&admin), &allow, "").ok();
+    run_as(&trio, Some(&admin), &allow, "").ok();
     let mut written = 0;
-    for (grpc, mode, who) in [
+    for (grpc, mode, identity) in [
         ("optional", "log", None),
         ("optional", "log", Some(&alice)),
         ("required", "enforce", Some(&alice)),
     ] {
         trio.roll(&step(grpc, mode), &health, &mut |trio| {
             let lines: String = (written..written + 100).map(|n| format!("{n}\n")).collect();
-            ask(trio, who, &["produce", "t"], &lines).ok();
+            run_as(trio, identity, &["produce", "t"], &lines).ok();
             written += 100;
         });
     }
     assert!((1..=3).any(|id| trio.log(id).contains("would be refused")));
-    let read = ask(
+    let read = run_as(
         &trio,
         Some(&alice),
         &["consume", "t", "-e", "-f", "%v\n"],
         "",
     );
-    has_each_once(&read.ok(), written);
+    assert_each_once(&read.ok(), written);
     let stranger = ["topic", "list", "--request-timeout", "1s"];
-    assert_ne!(ask(&trio, None, &stranger, "").code, 0);
+    assert_ne!(run_as(&trio, None, &stranger, "").code, 0);
     // Brokers forward requests with the user's identity.
     let elsewhere = ["consume", "t", "--tail", "1", "-e"];
-    ask(&trio, Some(&alice), &elsewhere, "").ok();
+    run_as(&trio, Some(&alice), &elsewhere, "").ok();
     for args in [
         &["topic", "create", "u"][..],
         &["topic", "delete", "t", "--yes"],
     ] {
-        ask(&trio, Some(&alice), args, "").fails(1, &["alice", "PERMISSION_DENIED"]);
+        run_as(&trio, Some(&alice), args, "").fails(1, &["alice", "PERMISSION_DENIED"]);
     }
 }
 
@@ -344,6 +352,6 @@ fn the_page_about_security_is_true() {
     let down = shell("timberline dev down");
     assert_eq!(down.code, 0, "{down:?}");
     assert!(ran.out.contains("hello"), "{ran:?}");
-    let refusal = "no ACL allows this user to describe topic salaries";
-    ran.fails(1, &[refusal]);
+    let rejection = "no ACL allows this user to describe topic salaries";
+    ran.fails(1, &[rejection]);
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, alone, wait_for};
+use crate::harness::{Broker, run_without_broker, wait_for};
 
 fn keys(value: &Value) -> Vec<&str> {
     let mut keys: Vec<_> = value
@@ -16,7 +16,7 @@ fn keys(value: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn the_life_of_a_topic() {
+fn topic_lifecycle() {
     let broker = Broker::start();
     let created = broker.run(&[
         "topic",
@@ -236,7 +236,7 @@ fn topic_errors_are_reported() {
 }
 
 #[test]
-fn the_cluster() {
+fn cluster_commands() {
     let broker = Broker::start_with(&["--rack", "r1", "--broker-id", "4"]);
     let info = broker.run(&["cluster", "info", "-o", "json"]).ok().json();
     assert_eq!(
@@ -289,7 +289,7 @@ fn the_cluster() {
 }
 
 #[test]
-fn bench_prints_the_fields_of_the_contract() {
+fn bench_json_fields_are_stable() {
     let broker = Broker::start();
     broker
         .run(&["topic", "create", "t", "--partitions", "4"])
@@ -405,7 +405,7 @@ fn bench_prints_the_fields_of_the_contract() {
 #[test]
 fn completions_know_the_topics() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
-        let script = alone(["completions", shell]).ok().out;
+        let script = run_without_broker(["completions", shell]).ok().out;
         assert!(
             script.contains("TIMBERLINE_COMPLETE") && script.contains("timberline"),
             "{shell}: {script}"
@@ -437,34 +437,34 @@ fn completions_know_the_topics() {
 #[test]
 fn explain_knows_reasons_and_keys() {
     assert!(
-        alone(["explain", "NOT_LEADER"])
+        run_without_broker(["explain", "NOT_LEADER"])
             .ok()
             .out
             .contains("retriable    yes")
     );
     assert!(
-        alone(["explain", "log.segment_bytes"])
+        run_without_broker(["explain", "log.segment_bytes"])
             .ok()
             .out
             .contains("TIMBERLINE_LOG__SEGMENT_BYTES")
     );
     assert!(
-        alone(["explain", "UNREACHABLE"])
+        run_without_broker(["explain", "UNREACHABLE"])
             .ok()
             .out
             .contains("timberline server")
     );
     assert!(
-        alone(["explain"])
+        run_without_broker(["explain"])
             .ok()
             .out
             .contains("storage.journal_bytes")
     );
-    alone(["explain", "nonsense"]).fails(1, &["nonsense"]);
+    run_without_broker(["explain", "nonsense"]).fails(1, &["nonsense"]);
 }
 
 #[test]
-fn brokers_that_do_not_fit_a_partition_are_refused_at_once() {
+fn invalid_brokers_for_a_partition_are_rejected_immediately() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     let begun = std::time::Instant::now();

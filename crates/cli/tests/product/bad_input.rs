@@ -8,16 +8,16 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::harness::{Broker, alone, signal, wait_for};
+use crate::harness::{Broker, run_without_broker, signal, wait_for};
 
 #[test]
-fn a_configuration_that_can_not_be_read_is_named() {
+fn unreadable_configuration_is_reported() {
     let dir = TempDir::new().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("binary.toml"), b"[broker]\nid = \xff\xfe\n").unwrap();
     fs::create_dir(path("directory.toml")).unwrap();
     for name in ["missing.toml", "binary.toml", "directory.toml"] {
-        let ran = alone([
+        let ran = run_without_broker([
             "server",
             "--config",
             &path(name),
@@ -30,7 +30,7 @@ fn a_configuration_that_can_not_be_read_is_named() {
 }
 
 #[test]
-fn a_taken_port_is_named_with_its_key_whichever_it_is() {
+fn port_in_use_is_reported_with_its_key() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
     let dir = TempDir::new().unwrap();
@@ -46,12 +46,12 @@ fn a_taken_port_is_named_with_its_key_whichever_it_is() {
         }
         // The peer listener is opened only if seeds are configured.
         args.extend(["--seeds", "127.0.0.1:1"]);
-        alone(args).fails(1, &[&taken, key, "ADDRESS_IN_USE", "next:"]);
+        run_without_broker(args).fails(1, &[&taken, key, "ADDRESS_IN_USE", "next:"]);
     }
 }
 
 #[test]
-fn a_data_directory_that_can_not_be_one_is_named() {
+fn unusable_data_directory_is_reported() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, "mine").unwrap();
@@ -59,16 +59,16 @@ fn a_data_directory_that_can_not_be_one_is_named() {
     // Not even root can create a directory in `/sys`.
     let sys = "/sys/timberline".as_ref();
     // The error names the path that causes the problem.
-    for (place, named) in [
+    for (path, named) in [
         (file.as_path(), file.as_path()),
         (&below, &file),
         (sys, sys),
     ] {
-        let (place, named) = (place.to_str().unwrap(), named.to_str().unwrap());
-        let ran = alone([
+        let (path, named) = (path.to_str().unwrap(), named.to_str().unwrap());
+        let ran = run_without_broker([
             "server",
             "--data-dir",
-            place,
+            path,
             "--grpc-listen",
             "127.0.0.1:0",
             "--http-listen",

@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use timberline_workload::drill::rebuild::{self, RebuildOptions, RebuildScenario};
 use timberline_workload::{Cluster, ClusterOptions};
 
-use crate::harness::{binary, finish_within, rehearse, run, signal, spawn, wait_for};
+use crate::harness::{binary, finish_within, run, run_drill, signal, spawn, wait_for};
 
 const MIB: u64 = 1 << 20;
 const FILE_BYTES: u64 = 48 * MIB;
@@ -24,7 +24,7 @@ const CHUNK_BYTES: u64 = 64 << 10;
 /// Limits the send rate so that the faults occur during the transfer.
 const BYTES_PER_S: u64 = 6 * MIB;
 /// Minimum number of faults during the transfer.
-const STRIKES_MIN: u32 = 3;
+const FAULTS_MIN: u32 = 3;
 
 fn from_environment(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
@@ -58,16 +58,16 @@ fn assert_same(left: &Path, right: &Path) {
         "the file came back longer or shorter"
     );
     let (mut left, mut right) = (open(left), open(right));
-    let (mut ours, mut theirs) = (vec![0; 1 << 16], vec![0; 1 << 16]);
+    let (mut left_chunk, mut right_chunk) = (vec![0; 1 << 16], vec![0; 1 << 16]);
     let mut at = 0;
     loop {
-        let read = left.read(&mut ours).unwrap();
+        let read = left.read(&mut left_chunk).unwrap();
         if read == 0 {
             return;
         }
-        right.read_exact(&mut theirs[..read]).unwrap();
+        right.read_exact(&mut right_chunk[..read]).unwrap();
         assert!(
-            ours[..read] == theirs[..read],
+            left_chunk[..read] == right_chunk[..read],
             "the file came back altered behind byte {at}"
         );
         at += read;
@@ -75,16 +75,16 @@ fn assert_same(left: &Path, right: &Path) {
 }
 
 /// Three brokers in three racks under continuous faults.
-struct Victims {
+struct ChaosCluster {
     cluster: Cluster,
     rng: SmallRng,
     /// The number of injected faults of each kind.
-    strikes: Vec<(&'static str, u32)>,
+    faults: Vec<(&'static str, u32)>,
 }
 
-const STRIKES: [&str; 4] = ["kill", "pause", "drain", "stop"];
+const FAULTS: [&str; 4] = ["kill", "pause", "drain", "stop"];
 
-impl Victims {
+impl ChaosCluster {
     fn command(&self, args: &[&str]) -> Command {
         let mut command = binary();
         command
@@ -108,21 +108,21 @@ impl Victims {
         i32::try_from(listed[0]["leader"].as_i64()?).ok()
     }
 
-    fn struck(&self) -> u32 {
-        self.strikes.iter().map(|(_, times)| times).sum()
+    fn fault_count(&self) -> u32 {
+        self.faults.iter().map(|(_, times)| times).sum()
     }
 
     /// Injects one temporary fault, usually into the leader.
-    fn strike(&mut self) {
+    fn inject_fault(&mut self) {
         let anybody = self.rng.random_range(1..=3);
         let leader = self.rng.random_bool(0.8);
-        let kind = self.rng.random_range(0..STRIKES.len());
+        let kind = self.rng.random_range(0..FAULTS.len());
         let lasts = Duration::from_millis(self.rng.random_range(100..1500));
         let victim = self.leader().filter(|_| leader).unwrap_or(anybody);
         let id = victim.to_string();
-        eprintln!("{} broker {victim}, for {lasts:?}", STRIKES[kind]);
-        self.strikes[kind].1 += 1;
-        match STRIKES[kind] {
+        eprintln!("{} broker {victim}, for {lasts:?}", FAULTS[kind]);
+        self.faults[kind].1 += 1;
+        match FAULTS[kind] {
             "kill" => {
                 self.cluster.kill(victim).unwrap();
                 std::thread::sleep(lasts);
@@ -159,10 +159,10 @@ fn a_file_comes_back_byte_for_byte_whatever_happens_to_its_leaders() {
     let path = dir.path().join("file");
     make_file(&path, bytes, &mut rng.clone());
     let options = ClusterOptions::new(env!("CARGO_BIN_EXE_timberline"), dir.path(), 3);
-    let mut victims = Victims {
+    let mut victims = ChaosCluster {
         cluster: Cluster::start(&options).unwrap(),
         rng,
-        strikes: STRIKES.map(|kind| (kind, 0)).to_vec(),
+        faults: FAULTS.map(|kind| (kind, 0)).to_vec(),
     };
     let ready = || run(victims.command(&["cluster", "health"]), b"").code == 0;
     wait_for("a cluster", || ready().then_some(()));
@@ -193,8 +193,8 @@ fn a_file_comes_back_byte_for_byte_whatever_happens_to_its_leaders() {
     while producer.try_wait().unwrap().is_none() && !feeder.is_finished() {
         let rest = victims.rng.random_range(200..1200);
         std::thread::sleep(Duration::from_millis(rest));
-        victims.strike();
-        if victims.struck() == STRIKES_MIN {
+        victims.inject_fault();
+        if victims.fault_count() == FAULTS_MIN {
             let _ = enough.send(());
         }
     }
@@ -203,13 +203,9 @@ fn a_file_comes_back_byte_for_byte_whatever_happens_to_its_leaders() {
     feeder.join().unwrap();
     let produced = finish_within(producer, Duration::from_secs(150)).ok();
     assert_eq!(produced.out, format!("{}\n", bytes.div_ceil(CHUNK_BYTES)));
-    eprintln!("{bytes} bytes, {:?}", victims.strikes);
-    let struck = victims.struck();
-    assert!(
-        struck >= STRIKES_MIN,
-        "it met nothing: {:?}",
-        victims.strikes
-    );
+    eprintln!("{bytes} bytes, {:?}", victims.faults);
+    let struck = victims.fault_count();
+    assert!(struck >= FAULTS_MIN, "it met nothing: {:?}", victims.faults);
 
     let back = dir.path().join("back");
     let args = [
@@ -234,7 +230,7 @@ fn a_file_comes_back_byte_for_byte_whatever_happens_to_its_leaders() {
 /// Runs a drill that must lose no records and returns its report.
 #[track_caller]
 fn drill(args: &[&str]) -> serde_json::Value {
-    let ran = rehearse([&["drill"], args, &["-o", "json"]].concat());
+    let ran = run_drill([&["drill"], args, &["-o", "json"]].concat());
     assert_eq!(ran.code, 0, "{args:?}: {}{}", ran.out, ran.err);
     let report = ran.json();
     for nothing in ["lost", "duplicated", "errors"] {
@@ -266,14 +262,14 @@ fn numbers(log: &Path, what: &str, field: &str) -> Vec<u64> {
     let log = std::fs::read_to_string(log).unwrap();
     let lines = log.lines().filter(|line| line.contains(what));
     let number = |line: &str| {
-        let (_, behind) = line.split_once(&format!(" {field}=")).unwrap();
-        behind.split(' ').next().unwrap().parse().unwrap()
+        let (_, rest) = line.split_once(&format!(" {field}=")).unwrap();
+        rest.split(' ').next().unwrap().parse().unwrap()
     };
     lines.map(number).collect()
 }
 
 #[test]
-fn what_is_written_while_segments_are_pulled_is_pulled_too_and_nothing_twice() {
+fn records_written_during_a_segment_transfer_are_transferred_once() {
     let dir = tempfile::tempdir().unwrap();
     let options = RebuildOptions {
         cluster: ClusterOptions {
@@ -284,7 +280,7 @@ fn what_is_written_while_segments_are_pulled_is_pulled_too_and_nothing_twice() {
                 .into(),
             ..ClusterOptions::new(env!("CARGO_BIN_EXE_timberline"), dir.path(), 3)
         },
-        way: RebuildScenario::LostDisk,
+        scenario: RebuildScenario::LostDisk,
         size: 48 * MIB,
         trimmed: 8 * MIB,
         rate: 8e6,
@@ -296,7 +292,7 @@ fn what_is_written_while_segments_are_pulled_is_pulled_too_and_nothing_twice() {
     let ran = runtime.block_on(rebuild::run(
         &options,
         Box::new(|event| {
-            if let rebuild::RebuildEvent::Begun { broker, .. } = event {
+            if let rebuild::RebuildEvent::Started { broker, .. } = event {
                 rebuilt = broker;
             }
         }),

@@ -139,7 +139,7 @@ fn setting_the_clock_back_keeps_timestamp_order_records_and_members() {
 }
 
 #[test]
-fn a_clock_that_runs_ahead_ages_nothing_while_time_goes_on() {
+fn forward_clock_jump_does_not_expire_data() {
     let Some(clock) = Clock::new() else { return };
     let broker = Broker::start_in(
         clock.environment(),
@@ -182,7 +182,7 @@ fn one_wrong_clock_of_three_is_outvoted() {
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     let options = ClusterOptions::new(&program, clock.dir.path().join("brokers"), 3);
     let cluster = Cluster::start(&options).unwrap();
-    let ask = |args: &[&str], input: &[u8]| {
+    let run_command = |args: &[&str], input: &[u8]| {
         let mut command = binary();
         command
             .args(args)
@@ -190,9 +190,9 @@ fn one_wrong_clock_of_three_is_outvoted() {
         run(command, input)
     };
     wait_for("the cluster to tell of the clock", || {
-        let health = ask(&["cluster", "health", "-o", "json"], b"");
-        let troubles = (health.code == 3).then(|| health.json()["troubles"].clone())?;
-        (troubles == serde_json::json!(["1 broker whose clock is wrong"])).then_some(())
+        let health = run_command(&["cluster", "health", "-o", "json"], b"");
+        let problems = (health.code == 3).then(|| health.json()["troubles"].clone())?;
+        (problems == serde_json::json!(["1 broker whose clock is wrong"])).then_some(())
     });
     // The broker with the wrong clock queries its peers at startup and repeatedly afterwards, which
     // may be slow on a busy host.
@@ -202,13 +202,13 @@ fn one_wrong_clock_of_three_is_outvoted() {
         let topic = format!("t{number}");
         let create = ["topic", "create", &topic, "--partitions", "6"];
         let stamps = ["--config", "message.timestamp.type=LogAppendTime"];
-        ask(&[create.as_slice(), &stamps].concat(), b"").ok();
+        run_command(&[create.as_slice(), &stamps].concat(), b"").ok();
         // Produce to all partitions so that every broker receives records.
         let lines: String = (0..100).map(|n| format!("{n},{n}\n")).collect();
-        ask(&["produce", &topic, "-K", ","], lines.as_bytes()).ok();
+        run_command(&["produce", &topic, "-K", ","], lines.as_bytes()).ok();
         let consume = ["consume", &topic, "--from", "beginning"];
         let all = ["--until-end", "-o", "jsonl"];
-        let read = ask(&[consume.as_slice(), &all].concat(), b"");
+        let read = run_command(&[consume.as_slice(), &all].concat(), b"");
         let read = read.ok().json_lines();
         assert_eq!(read.len(), 100);
         let times = read

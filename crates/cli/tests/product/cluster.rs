@@ -8,7 +8,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 use timberline_workload::{Cluster, ClusterOptions};
 
-use crate::harness::{Ran, binary, feed_through_two_kills, finish, rehearse, run, spawn, wait_for};
+use crate::harness::{
+    CommandOutput, binary, feed_through_two_kills, finish, run, run_drill, spawn, wait_for,
+};
 
 /// Brokers in racks a, b, c, …, each on free ports.
 pub(crate) struct Brokers {
@@ -50,12 +52,12 @@ impl Brokers {
         Cluster::start_all(&self.options.program, vec![spec]).unwrap()
     }
 
-    fn try_run(&self, args: &[&str], input: &[u8]) -> Ran {
+    fn try_run(&self, args: &[&str], input: &[u8]) -> CommandOutput {
         run_at(&self.cluster.bootstrap(), args, input)
     }
 
     #[track_caller]
-    pub(crate) fn run(&self, args: &[&str]) -> Ran {
+    pub(crate) fn run(&self, args: &[&str]) -> CommandOutput {
         self.try_run(args, b"").ok()
     }
 
@@ -110,7 +112,7 @@ impl Brokers {
 
     /// Waits for the preferred leader, after which leadership is stable.
     #[track_caller]
-    pub(crate) fn settled_leader(&self, topic: &str) -> i32 {
+    pub(crate) fn wait_preferred_leader(&self, topic: &str) -> i32 {
         wait_for("the preferred leader to lead", || {
             let partitions = self.partitions(topic);
             let preferred = &partitions[0]["replicas"][0];
@@ -130,7 +132,7 @@ impl Brokers {
 
 /// Runs a command against the given bootstrap addresses.
 #[track_caller]
-fn run_at(bootstrap: &str, args: &[&str], input: &[u8]) -> Ran {
+fn run_at(bootstrap: &str, args: &[&str], input: &[u8]) -> CommandOutput {
     let mut command = binary();
     command.args(args).env("TIMBERLINE_BOOTSTRAP", bootstrap);
     run(command, input)
@@ -143,7 +145,7 @@ pub(crate) fn lines(range: std::ops::Range<u32>) -> (Vec<String>, String) {
 }
 
 #[test]
-fn a_leaders_death_costs_no_record_and_no_error() {
+fn leader_crash_causes_no_loss_or_errors() {
     let mut brokers = Brokers::start(3);
     brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);
     let mut producer = brokers.produce("t");
@@ -171,7 +173,7 @@ fn a_leaders_death_costs_no_record_and_no_error() {
 }
 
 #[test]
-fn without_a_majority_nothing_is_acknowledged_and_with_one_it_goes_on() {
+fn acknowledgements_stop_without_a_majority_and_resume_with_it() {
     let mut brokers = Brokers::start(3);
     brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);
     let (first, text) = lines(0..100);
@@ -290,7 +292,7 @@ fn trim_reaches_the_leader_through_any_broker() {
 fn a_drill_of_every_kind_loses_nothing() {
     for kind in ["leader-kill", "handoff", "rack-loss", "transfer"] {
         let load = ["-n", "2", "-p", "6", "-r", "300", "-o", "json"];
-        let ran = rehearse([["drill", kind].as_slice(), &load].concat());
+        let ran = run_drill([["drill", kind].as_slice(), &load].concat());
         assert_eq!(ran.code, 0, "{kind}: {}{}", ran.out, ran.err);
         let report = ran.json();
         for nothing in ["lost", "duplicated", "errors"] {
@@ -302,7 +304,7 @@ fn a_drill_of_every_kind_loses_nothing() {
 }
 
 #[test]
-fn what_is_written_crosses_slow_links_once_for_each_follower() {
+fn records_cross_slow_links_once_per_follower() {
     let link = ["--mbit", "100", "--round-trip", "10ms"];
     let load = [
         "--size",
@@ -312,7 +314,7 @@ fn what_is_written_crosses_slow_links_once_for_each_follower() {
         "-o",
         "json",
     ];
-    let ran = rehearse([["drill", "slow-link"].as_slice(), &link, &load].concat());
+    let ran = run_drill([["drill", "slow-link"].as_slice(), &link, &load].concat());
     let report = ran.json();
     assert_eq!(report["errors"], 0, "{report}");
     assert_eq!(report["acknowledged"], report["written"], "{report}");
@@ -327,14 +329,14 @@ fn what_is_written_crosses_slow_links_once_for_each_follower() {
 
 #[test]
 fn a_drill_reports_client_exit_immediately() {
-    let ran = rehearse(vec!["drill", "leader-kill", "--client", "exit 3"]);
+    let ran = run_drill(vec!["drill", "leader-kill", "--client", "exit 3"]);
     ran.fails(1, &["the client program", "exit status: 3"]);
 }
 
 #[test]
 fn a_rolling_restart_fails_no_record() {
     let load = ["-n", "1", "-p", "6", "-r", "300", "-o", "json"];
-    let ran = rehearse([["drill", "roll", "--gap-max", "10s"].as_slice(), &load].concat());
+    let ran = run_drill([["drill", "roll", "--gap-max", "10s"].as_slice(), &load].concat());
     assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
     let report = ran.json();
     for nothing in ["lost", "duplicated", "errors", "failed"] {
@@ -343,12 +345,12 @@ fn a_rolling_restart_fails_no_record() {
     let restarted = report["brokers"].as_array().unwrap();
     let ids: Vec<_> = restarted
         .iter()
-        .map(|one| one["broker"].as_i64().unwrap())
+        .map(|entry| entry["broker"].as_i64().unwrap())
         .collect();
     assert_eq!(ids, [1, 2, 3]);
     let worst = restarted
         .iter()
-        .map(|one| one["worst_partition_gap_ms"].as_f64().unwrap());
+        .map(|entry| entry["worst_partition_gap_ms"].as_f64().unwrap());
     let worst = worst.fold(0.0, f64::max);
     assert_eq!(report["worst_partition_gap_ms"]["max"], worst, "{report}");
     // The safe-to-stop check ensures that no broker stops while another is out of sync, so no
@@ -356,11 +358,11 @@ fn a_rolling_restart_fails_no_record() {
     assert!(
         restarted
             .iter()
-            .all(|one| one["in_sync_ms"].as_f64() > Some(0.0))
+            .all(|entry| entry["in_sync_ms"].as_f64() > Some(0.0))
     );
     assert!(ran.err.contains("restarted 3"), "{}", ran.err);
     // Exceeding `--gap-max` is reported through the exit code.
-    let ran = rehearse([["drill", "roll", "--gap-max", "1ms"].as_slice(), &load].concat());
+    let ran = run_drill([["drill", "roll", "--gap-max", "1ms"].as_slice(), &load].concat());
     ran.fails(3, &["without an acknowledgement for"]);
 }
 
@@ -378,7 +380,7 @@ fn every_broker_reports_cluster_wide_state() {
     let ends = |described: &Value| -> Vec<Option<i64>> {
         let partitions = described["partitions"].as_array().unwrap().iter();
         partitions
-            .map(|one| one["high_watermark"].as_i64())
+            .map(|entry| entry["high_watermark"].as_i64())
             .collect()
     };
     let bootstrap = brokers.cluster.bootstrap();
@@ -392,7 +394,7 @@ fn every_broker_reports_cluster_wide_state() {
         assert_eq!(all.len(), 3);
         assert!(
             all.iter()
-                .all(|one| one["writable"] == true && one["live"] == true)
+                .all(|entry| entry["writable"] == true && entry["live"] == true)
         );
     }
     let dead = brokers.leader("t");
@@ -413,8 +415,8 @@ fn every_broker_reports_cluster_wide_state() {
     // With two of three brokers left, neither can be stopped safely.
     let other = if dead == 1 { "2" } else { "1" };
     wait_for("the metadata need both", || {
-        let refused = brokers.try_run(&["broker", "can-stop", other], b"");
-        (refused.code == 3 && refused.err.contains("the cluster's metadata")).then_some(())
+        let rejected = brokers.try_run(&["broker", "can-stop", other], b"");
+        (rejected.code == 3 && rejected.err.contains("the cluster's metadata")).then_some(())
     });
 }
 
@@ -438,7 +440,7 @@ fn paused_broker_exits_after_another_directory_replaced_it() {
 }
 
 #[test]
-fn a_broker_that_hung_while_it_was_removed_ends() {
+fn broker_removed_while_paused_exits() {
     let mut brokers = Brokers::start(4);
     brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);
     brokers.run(&["broker", "decommission", "4", "--wait"]);
@@ -475,7 +477,7 @@ fn a_broker_removed_while_down_exits_on_start() {
 }
 
 #[test]
-fn a_leader_without_a_majority_is_none_wherever_one_asks() {
+fn no_broker_reports_a_leader_that_lacks_a_majority() {
     let mut brokers = Brokers::start(5);
     brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);
     let replicas = brokers.partitions("t")[0]["replicas"].clone();
@@ -496,18 +498,18 @@ fn a_leader_without_a_majority_is_none_wherever_one_asks() {
 }
 
 #[test]
-fn a_hung_broker_that_is_to_hand_over_holds_up_no_other_move() {
+fn stalled_leadership_transfer_does_not_block_other_moves() {
     let mut brokers = Brokers::start(5);
     let create = ["topic", "create", "t", "--replication-factor", "3"];
     brokers.run(&[create.as_slice(), &["--partitions", "10"]].concat());
     let controller = brokers.run(&["cluster", "info", "-o", "json"]).json();
     let partitions = brokers.partitions("t");
-    let leads = |id: i64| partitions.iter().any(|one| one["leader"] == id);
+    let leads = |id: i64| partitions.iter().any(|entry| entry["leader"] == id);
     let hangs = (1..=5).find(|id| controller["controller_id"] != *id && leads(*id));
     let hangs = hangs.unwrap();
     // Move an unrelated partition to a broker that has no replica of it.
-    let of = |one: &Value| serde_json::from_value::<Vec<i64>>(one["replicas"].clone()).unwrap();
-    let moved = partitions.iter().find(|one| !of(one).contains(&hangs));
+    let of = |entry: &Value| serde_json::from_value::<Vec<i64>>(entry["replicas"].clone()).unwrap();
+    let moved = partitions.iter().find(|entry| !of(entry).contains(&hangs));
     let moved = moved.unwrap();
     let mut to = of(moved);
     let free = (1..=5).find(|id| *id != hangs && !to.contains(id));

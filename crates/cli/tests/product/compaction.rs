@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, Ran, random, run, segments, wait_for};
+use crate::harness::{Broker, CommandOutput, random, run, segments, wait_for};
 use crate::trio::Trio;
 
 const OFTEN: [&str; 2] = ["--set", "log.housekeeping_interval=100ms"];
@@ -47,7 +47,7 @@ fn tombstone(key: &str) -> String {
 }
 
 #[track_caller]
-fn compacted_to(offset: u32, describe: impl Fn() -> Ran) -> Value {
+fn compacted_to(offset: u32, describe: impl Fn() -> CommandOutput) -> Value {
     wait_for("compaction", || {
         let status = describe().ok().json()["partitions"][0]["compaction"].take();
         (status["compacted_offset"] == offset).then_some(status)
@@ -64,9 +64,12 @@ fn a_cluster_that_exists_compacts_only_when_its_level_is_raised() {
     broker.run_with(&PRODUCE, records(1..1_000)).ok();
     broker.kill();
     broker.spawn(&OFTEN);
-    let told = broker.run(&["cluster", "level"]).ok().out;
+    let output = broker.run(&["cluster", "level"]).ok().out;
     let to_keep = "timberline topic config t --set cleanup.policy=delete --set retention.ms=-1";
-    assert!(told.contains(to_keep) && !told.contains("plain"), "{told}");
+    assert!(
+        output.contains(to_keep) && !output.contains("plain"),
+        "{output}"
+    );
     broker
         .run(&["cluster", "level", "--raise", "5"])
         .fails(2, &[to_keep, "nothing was changed"]);
@@ -134,7 +137,7 @@ fn readers_come_to_the_end_of_a_log_whose_last_records_are_gone() {
 }
 
 #[test]
-fn replicas_that_were_away_or_damaged_end_with_the_same_records() {
+fn offline_and_damaged_replicas_converge() {
     // The compaction memory limit has room for 40 keys.
     let environment = [
         ("LOG__HOUSEKEEPING_INTERVAL", "100ms"),
@@ -143,7 +146,7 @@ fn replicas_that_were_away_or_damaged_end_with_the_same_records() {
     let environment =
         environment.map(|(key, value)| (format!("TIMBERLINE_{key}"), value.to_owned()));
     let mut trio = Trio::start(&environment);
-    trio.is_well(&|_| {});
+    trio.wait_healthy(&|_| {});
     let call = |trio: &Trio, args: &[&str], input: &str| run(trio.command(args), input.as_bytes());
     call(
         &trio,
@@ -199,40 +202,43 @@ fn replicas_that_were_away_or_damaged_end_with_the_same_records() {
             .then_some(())
     });
     is_read_at_3(&trio);
-    trio.is_well(&|_| {});
+    trio.wait_healthy(&|_| {});
     assert!((1..=3).all(|id| !trio.log(id).contains("different records")));
 }
 
 #[test]
-fn a_copy_has_the_offsets_of_its_source_from_the_feature_level_on() {
-    let (there, address) = crate::mirror::source_with(&OFTEN);
-    there.run(&CREATE).ok();
-    there.run_with(&PRODUCE, records(0..1_000)).ok();
-    there
+fn mirror_preserves_offsets_at_the_required_feature_level() {
+    let (source_broker, address) = crate::mirror::source_with(&OFTEN);
+    source_broker.run(&CREATE).ok();
+    source_broker.run_with(&PRODUCE, records(0..1_000)).ok();
+    source_broker
         .run(&["topic", "trim", "t", "--before", "300", "--yes"])
         .ok();
-    there.run_with(&DELETE, tombstone("k50")).ok();
+    source_broker.run_with(&DELETE, tombstone("k50")).ok();
     let left = printed(900..950) + &printed(951..1_000);
     wait_for("the tombstone to go", || {
-        (there.run(&READ).ok().out == left).then_some(())
+        (source_broker.run(&READ).ok().out == left).then_some(())
     });
-    there
+    source_broker
         .run(&["consume", "t", "--group", "g", "-n", "60"])
         .ok();
     let mirror = ["mirror", "--from", &address, "--until-end"];
 
-    let mut here = Broker::start();
-    here.run(&mirror).ok();
-    here.kill();
-    here.spawn(&[]);
-    assert_eq!(here.run(&READ).ok().out, left);
-    let copy = here.run(&DESCRIBE).ok().json()["partitions"][0].take();
+    let mut target = Broker::start();
+    target.run(&mirror).ok();
+    target.kill();
+    target.spawn(&[]);
+    assert_eq!(target.run(&READ).ok().out, left);
+    let copy = target.run(&DESCRIBE).ok().json()["partitions"][0].take();
     assert_eq!(
         (&copy["log_start_offset"], &copy["high_watermark"]),
         (&json!(300), &json!(1_001))
     );
     assert_eq!(
-        here.run(&[&READ[..], &["--group", "g"]].concat()).ok().out,
+        target
+            .run(&[&READ[..], &["--group", "g"]].concat())
+            .ok()
+            .out,
         printed(961..1_000)
     );
 
@@ -247,7 +253,7 @@ fn a_copy_has_the_offsets_of_its_source_from_the_feature_level_on() {
     assert!(older.run(&READ).ok().out.starts_with(&printed(0..50)));
 
     // The source and target get different records at the same offset.
-    there.run_with(&PRODUCE, "a:there").ok();
-    here.run_with(&PRODUCE, "a:here").ok();
-    here.run(&mirror).fails(1, &["t/0", "did not copy"]);
+    source_broker.run_with(&PRODUCE, "a:there").ok();
+    target.run_with(&PRODUCE, "a:here").ok();
+    target.run(&mirror).fails(1, &["t/0", "did not copy"]);
 }

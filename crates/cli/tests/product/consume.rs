@@ -56,7 +56,7 @@ fn from_a_time() {
 }
 
 #[test]
-fn until_the_ends_of_all_partitions_as_they_were() {
+fn until_end_stops_at_the_initial_end_offsets() {
     let broker = Broker::start();
     broker
         .run(&["topic", "create", "t", "--partitions", "6"])
@@ -184,16 +184,16 @@ fn a_closed_pipe_ends_it_quietly() {
 }
 
 #[test]
-fn with_much_to_read_it_can_be_interrupted() {
+fn busy_consumer_can_be_interrupted() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     broker
         .run(&["bench", "produce", "t", "-n", "64000", "-s", "1KiB"])
         .ok();
-    let ways: [&[&str]; 2] = [&[], &["--group", "g"]];
-    for way in ways {
+    let variants: [&[&str]; 2] = [&[], &["--group", "g"]];
+    for variant in variants {
         let mut child = broker
-            .command([&["consume", "t", "--raw"], way].concat())
+            .command([&["consume", "t", "--raw"], variant].concat())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
@@ -209,7 +209,7 @@ fn with_much_to_read_it_can_be_interrupted() {
                 0 => break,
                 more => bytes += more,
             }
-            assert!(bytes < 64_000 << 10, "{way:?}: it reads on to the end");
+            assert!(bytes < 64_000 << 10, "{variant:?}: it reads on to the end");
         }
         finish(child).ok();
     }
@@ -285,7 +285,7 @@ fn a_tail_reports_an_outage_and_resumes() {
 }
 
 #[test]
-fn what_is_not_there_is_refused_with_an_end_in_sight_too() {
+fn nonexistent_positions_are_rejected_in_bounded_reads_too() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     broker.run_with(&["produce", "t"], "a\nb\n").ok();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use timberline_workload::{Cluster, ClusterOptions};
 
-use crate::harness::{Broker, Ran, alone, binary, run, wait_for};
+use crate::harness::{Broker, CommandOutput, binary, run, run_without_broker, wait_for};
 
 fn unpacked(path: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut tar = tar::Archive::new(flate2::read::GzDecoder::new(File::open(path).unwrap()));
@@ -40,7 +40,7 @@ async fn bundle_covers_three_brokers_and_notes_a_dead_broker() {
     let mut cluster = Cluster::start(&options).unwrap();
     cluster.wait_ready(Duration::from_secs(60)).await.unwrap();
     let bootstrap = cluster.bootstrap();
-    let try_run = |args: &[&str], input: &[u8]| -> Ran {
+    let try_run = |args: &[&str], input: &[u8]| -> CommandOutput {
         let mut command = binary();
         command.args(args).env("TIMBERLINE_BOOTSTRAP", &bootstrap);
         run(command, input)
@@ -90,7 +90,7 @@ async fn bundle_covers_three_brokers_and_notes_a_dead_broker() {
     assert!(
         missing
             .iter()
-            .all(|one| one["path"].as_str().unwrap().starts_with("brokers/3/")),
+            .all(|entry| entry["path"].as_str().unwrap().starts_with("brokers/3/")),
         "{missing:?}"
     );
     assert_eq!(manifest["files"].as_array().unwrap().len() + 1, files.len());
@@ -119,7 +119,7 @@ async fn bundle_covers_three_brokers_and_notes_a_dead_broker() {
             .as_array()
             .unwrap()
             .iter()
-            .any(|one| one["topic"] == "t")
+            .any(|entry| entry["topic"] == "t")
     );
     assert_eq!(json_of(&files, "cluster/operations.json"), json!([]));
     // The bundle must not contain record data.
@@ -132,7 +132,7 @@ async fn bundle_covers_three_brokers_and_notes_a_dead_broker() {
 }
 
 #[test]
-fn without_a_cluster_there_is_no_bundle_but_for_a_directory() {
+fn bundle_requires_a_cluster_or_a_data_directory() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     broker.run_with(&["produce", "t"], "one\n").ok();
@@ -141,9 +141,10 @@ fn without_a_cluster_there_is_no_bundle_but_for_a_directory() {
     let data = broker.data_dir();
     let nobody = ["debug", "bundle", "--bootstrap", "127.0.0.1:1", "--output"];
     let nobody = [&nobody[..], &[output.to_str().unwrap()]].concat();
-    alone(&nobody).fails(1, &["UNREACHABLE"]);
+    run_without_broker(&nobody).fails(1, &["UNREACHABLE"]);
     assert!(!output.exists());
-    let ran = alone([&nobody[..], &["--data-dir", data.to_str().unwrap()]].concat()).ok();
+    let ran =
+        run_without_broker([&nobody[..], &["--data-dir", data.to_str().unwrap()]].concat()).ok();
     assert!(ran.out.contains("not included: cluster: "), "{}", ran.out);
     let files = unpacked(&output);
     let verified = json_of(&files, "local/verify.json");

@@ -6,21 +6,21 @@ use std::path::Path;
 
 use timberline_workload::BrokerAddresses;
 
-use crate::harness::{Broker, alone, binary, run};
+use crate::harness::{Broker, binary, run, run_without_broker};
 
 /// Returns a broker's HTTP address.
 fn http(broker: &Broker) -> String {
-    let said = broker.announced();
-    let http = said.split("http://").nth(1).unwrap();
+    let output = broker.announced();
+    let http = output.split("http://").nth(1).unwrap();
     http.split('/').next().unwrap().to_owned()
 }
 
 #[test]
-fn a_probe_asks_a_broker() {
+fn probe_queries_a_broker() {
     let mut broker = Broker::start();
     let http = http(&broker);
     for probe in ["readyz", "livez", "startupz"] {
-        let ran = alone(["probe", probe, "--http", &http, "--timeout", "20s"]).ok();
+        let ran = run_without_broker(["probe", probe, "--http", &http, "--timeout", "20s"]).ok();
         assert_eq!(ran.out, "ok\n");
     }
     // Use the same environment variable as the broker, as a container would.
@@ -30,7 +30,7 @@ fn a_probe_asks_a_broker() {
         .env("TIMBERLINE_LISTEN__HTTP", &http);
     assert_eq!(run(command, b"").ok().out, "ok\n");
     broker.kill();
-    alone(["probe", "--http", &http]).fails(1, &["no response from", "UNREACHABLE"]);
+    run_without_broker(["probe", "--http", &http]).fails(1, &["no response from", "UNREACHABLE"]);
 }
 
 #[test]
@@ -53,10 +53,10 @@ fn probe_reports_failure_and_times_out() {
         .spawn()
         .unwrap();
     crate::harness::wait_for("it to live", || {
-        (alone(["probe", "livez", "--http", &http]).code == 0).then_some(())
+        (run_without_broker(["probe", "livez", "--http", &http]).code == 0).then_some(())
     });
     for probe in ["readyz", "startupz"] {
-        let ran = alone(["probe", probe, "--http", &http, "--timeout", "20s"]);
+        let ran = run_without_broker(["probe", probe, "--http", &http, "--timeout", "20s"]);
         ran.fails(3, &["starting"]);
     }
     child.kill().unwrap();
@@ -64,11 +64,12 @@ fn probe_reports_failure_and_times_out() {
 
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
-    alone(["probe", "--http", &address, "--timeout", "200ms"]).fails(1, &["no response from"]);
+    run_without_broker(["probe", "--http", &address, "--timeout", "200ms"])
+        .fails(1, &["no response from"]);
 }
 
 #[test]
-fn the_roll_gate_names_its_own_broker_and_has_an_end() {
+fn can_stop_defaults_to_the_local_broker_and_times_out() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     // It is never safe to stop the only broker.
@@ -80,30 +81,32 @@ fn the_roll_gate_names_its_own_broker_and_has_an_end() {
 }
 
 #[test]
-fn an_empty_rack_is_refused() {
-    alone(["server", "--rack", ""]).fails(2, &["the rack is empty"]);
+fn an_empty_rack_is_rejected() {
+    run_without_broker(["server", "--rack", ""]).fails(2, &["the rack is empty"]);
 }
 
 #[test]
 fn files_are_generated() {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy");
     let rules = fs::read_to_string(deploy.join("prometheus/timberline.rules.yml")).unwrap();
-    assert_eq!(alone(["generate", "alerts"]).ok().out, rules);
-    alone(["generate", "compose"]).fails(2, &["--output"]);
+    assert_eq!(run_without_broker(["generate", "alerts"]).ok().out, rules);
+    run_without_broker(["generate", "compose"]).fails(2, &["--output"]);
 
     let dir = tempfile::tempdir().unwrap();
     let at = dir.path().join("new");
     let at = at.to_str().unwrap();
-    let said = alone(["generate", "compose", "--output", at]).ok().out;
-    assert!(said.contains("compose/docker-compose.yml"), "{said}");
-    for file in said.lines() {
+    let output = run_without_broker(["generate", "compose", "--output", at])
+        .ok()
+        .out;
+    assert!(output.contains("compose/docker-compose.yml"), "{output}");
+    for file in output.lines() {
         let name = Path::new(file).strip_prefix(at).unwrap();
         assert_eq!(
             fs::read(file).unwrap(),
             fs::read(deploy.join(name)).unwrap()
         );
     }
-    fs::write(said.lines().next().unwrap(), "mine").unwrap();
-    alone(["generate", "compose", "--output", at]).fails(1, &["differs", "--force"]);
-    alone(["generate", "compose", "--output", at, "--force"]).ok();
+    fs::write(output.lines().next().unwrap(), "mine").unwrap();
+    run_without_broker(["generate", "compose", "--output", at]).fails(1, &["differs", "--force"]);
+    run_without_broker(["generate", "compose", "--output", at, "--force"]).ok();
 }

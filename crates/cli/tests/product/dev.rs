@@ -9,14 +9,14 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Ran, binary, finish, run, signal, wait_for};
+use crate::harness::{CommandOutput, binary, finish, run, signal, wait_for};
 
 /// Returns a distinct base port for each test, below the ephemeral range and above the range of
 /// `BrokerAddresses::free`.
 pub(crate) fn base_port() -> u16 {
     static TESTS: AtomicUsize = AtomicUsize::new(0);
-    let turn = std::process::id() as usize + 97 * TESTS.fetch_add(1, Ordering::Relaxed);
-    let mut ports = (24_000..32_000).step_by(50).cycle().skip(turn % 160);
+    let slot = std::process::id() as usize + 97 * TESTS.fetch_add(1, Ordering::Relaxed);
+    let mut ports = (24_000..32_000).step_by(50).cycle().skip(slot % 160);
     let is_free =
         |port: &u16| (0..23).all(|at| TcpListener::bind(("127.0.0.1", port + at)).is_ok());
     ports.find(is_free).unwrap()
@@ -49,11 +49,11 @@ impl Dev {
         command
     }
 
-    fn run(&self, args: &[&str]) -> Ran {
+    fn run(&self, args: &[&str]) -> CommandOutput {
         run(self.command(args), b"")
     }
 
-    fn up(&self) -> Ran {
+    fn up(&self) -> CommandOutput {
         self.run(&[
             "up",
             "--brokers",

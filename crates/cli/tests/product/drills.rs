@@ -6,12 +6,12 @@ use std::os::unix::fs::PermissionsExt;
 
 use serde_json::Value;
 
-use crate::harness::rehearse;
+use crate::harness::run_drill;
 
 /// Runs a drill that must pass and returns its report.
 #[track_caller]
 fn drill(args: &[&str]) -> Value {
-    let ran = rehearse([&["drill"], args, &["-o", "json"]].concat());
+    let ran = run_drill([&["drill"], args, &["-o", "json"]].concat());
     assert_eq!(ran.code, 0, "{args:?}: {}{}", ran.out, ran.err);
     ran.json()
 }
@@ -31,7 +31,7 @@ fn responses_stay_correct_while_brokers_are_killed_and_cut_off() {
 }
 
 #[test]
-fn a_damaged_broker_is_whole_again_by_itself() {
+fn damaged_broker_is_repaired_automatically() {
     let report = drill(&["damage", "-n", "3", "--size", "6MiB", "--seed", "1"]);
     assert_eq!(report["trials"], 3, "{report}");
     for nothing in ["not_started", "not_whole", "wrong", "lost", "errors"] {
@@ -41,7 +41,7 @@ fn a_damaged_broker_is_whole_again_by_itself() {
 }
 
 #[test]
-fn a_lost_disk_costs_no_record_whatever_else_goes_on() {
+fn disk_loss_with_concurrent_faults_loses_no_records() {
     let report = drill(&["disk-loss", "-n", "3", "--partitions", "10", "--seed", "2"]);
     assert_eq!(report["times"], 3, "{report}");
     for nothing in ["lost", "duplicated", "errors"] {
@@ -50,9 +50,9 @@ fn a_lost_disk_costs_no_record_whatever_else_goes_on() {
 }
 
 #[test]
-fn one_broker_serves_all_but_what_was_damaged() {
-    let one = ["--brokers", "1", "--size", "6MiB"];
-    let report = drill(&[&["damage", "-n", "6", "--seed", "1"][..], &one].concat());
+fn single_broker_serves_all_undamaged_records() {
+    let single_broker = ["--brokers", "1", "--size", "6MiB"];
+    let report = drill(&[&["damage", "-n", "6", "--seed", "1"][..], &single_broker].concat());
     assert_eq!(report["trials"], 6, "{report}");
     for nothing in ["not_started", "wrong", "lost", "errors"] {
         assert_eq!(report[nothing], 0, "{nothing}: {report}");
@@ -60,7 +60,7 @@ fn one_broker_serves_all_but_what_was_damaged() {
 }
 
 #[test]
-fn transactions_are_whole_whoever_is_killed() {
+fn transactions_stay_atomic_when_brokers_are_killed() {
     let report = drill(&["transactions", "-n", "3", "-p", "4", "--quiet", "1s"]);
     assert_eq!(report["times"], 3, "{report}");
     for nothing in ["anomalies", "errors"] {
@@ -88,7 +88,7 @@ fn cluster_retains_no_state_for_departed_clients() {
 
 /// An upgrade starts with an older binary that rejects newer flags.
 #[test]
-fn brokers_begin_as_an_older_program() {
+fn brokers_can_start_with_an_older_binary() {
     let dir = tempfile::tempdir().unwrap();
     let older = dir.path().join("older");
     let program = env!("CARGO_BIN_EXE_timberline");

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use tempfile::TempDir;
 
-use crate::harness::{alone, binary, run};
+use crate::harness::{binary, run, run_without_broker};
 
 #[test]
 fn an_unreachable_broker() {
@@ -27,18 +27,18 @@ fn an_unreachable_broker() {
 }
 
 #[test]
-fn what_is_not_built_yet_is_refused_with_exit_code_2() {
+fn unimplemented_commands_exit_with_code_2() {
     for words in [
         &["verify", "replicas"][..],
         &["bench", "failover"],
         &["profile"],
     ] {
-        alone(words).fails(2, &["not implemented", "timberline --help"]);
+        run_without_broker(words).fails(2, &["not implemented", "timberline --help"]);
     }
 }
 
 #[test]
-fn a_host_that_gives_no_thread() {
+fn thread_creation_failure_is_reported() {
     let mut command = binary();
     // Request a stack larger than the address space.
     command.env("RUST_MIN_STACK", (1u64 << 60).to_string());
@@ -64,17 +64,17 @@ fn bytes_that_are_not_utf8() {
     // Create the directory that earlier releases used for the data.
     fs::create_dir(dir.path().join(&*latin.to_string_lossy())).unwrap();
     server("GECOS", latin).fails(2, &["log filter"]);
-    alone(["produce".as_ref(), latin]).fails(2, &["UTF-8"]);
+    run_without_broker(["produce".as_ref(), latin]).fails(2, &["UTF-8"]);
 }
 
 #[test]
 fn usage() {
-    alone([""; 0]).fails(2, &["Usage: timberline"]);
-    alone(["prodcue"]).fails(2, &["produce"]);
-    alone(["produce"]).fails(2, &["<TOPIC>"]);
-    alone(["topic", "create", "t", "--partitions", "many"]).fails(2, &["many"]);
-    alone(["bench", "produce", "t", "--size", "1XB"]).fails(2, &["1XB"]);
-    let help = alone(["--help"]).ok().out;
+    run_without_broker([""; 0]).fails(2, &["Usage: timberline"]);
+    run_without_broker(["prodcue"]).fails(2, &["produce"]);
+    run_without_broker(["produce"]).fails(2, &["<TOPIC>"]);
+    run_without_broker(["topic", "create", "t", "--partitions", "many"]).fails(2, &["many"]);
+    run_without_broker(["bench", "produce", "t", "--size", "1XB"]).fails(2, &["1XB"]);
+    let help = run_without_broker(["--help"]).ok().out;
     assert!(
         help.contains("timberline demo") && help.contains("Exit codes"),
         "{help}"
@@ -94,13 +94,18 @@ fn usage() {
     ] {
         let mut words: Vec<_> = command.split(' ').collect();
         words.push("--help");
-        let help = alone(words).ok().out;
+        let help = run_without_broker(words).ok().out;
         assert!(
             help.contains("Examples:") && help.contains(&format!("timberline {command}")),
             "{command} does not teach by example"
         );
     }
-    assert!(alone(["--version"]).ok().out.starts_with("timberline "));
+    assert!(
+        run_without_broker(["--version"])
+            .ok()
+            .out
+            .starts_with("timberline ")
+    );
 }
 
 #[test]
@@ -110,7 +115,7 @@ fn configuration_errors_name_key_line_and_the_nearest_key() {
     let name = file.to_str().unwrap();
     let check = |text: &str, parts: &[&str]| {
         fs::write(&file, text).unwrap();
-        let ran = alone([
+        let ran = run_without_broker([
             "server",
             "--config",
             name,
@@ -138,9 +143,11 @@ fn configuration_errors_name_key_line_and_the_nearest_key() {
         "[listen]\ngrpc = \"0.0.0.0:0\"\n",
         &["listen.grpc", "loopback", "listen.insecure"],
     );
-    alone(["server", "--set", "log.segment_byte=1GiB"]).fails(2, &["flag", "did you mean"]);
-    alone(["server", "--config", "/nonexistent/x.toml"]).fails(2, &["/nonexistent/x.toml"]);
-    alone(["server", "--log-filter", "=x="]).fails(2, &["log filter"]);
+    run_without_broker(["server", "--set", "log.segment_byte=1GiB"])
+        .fails(2, &["flag", "did you mean"]);
+    run_without_broker(["server", "--config", "/nonexistent/x.toml"])
+        .fails(2, &["/nonexistent/x.toml"]);
+    run_without_broker(["server", "--log-filter", "=x="]).fails(2, &["log filter"]);
     let mut command = binary();
     command
         .arg("server")
@@ -160,18 +167,19 @@ fn an_invalid_address_is_explained() {
         ),
         ("broker:x", &["`broker:x` is not HOST:PORT"]),
     ] {
-        alone(["topic", "list", "--bootstrap", address]).fails(2, parts);
+        run_without_broker(["topic", "list", "--bootstrap", address]).fails(2, parts);
     }
-    let ran = alone(["probe", "--http", "127.0.0.1:1"]).fails(1, &["--http HOST:PORT"]);
+    let ran =
+        run_without_broker(["probe", "--http", "127.0.0.1:1"]).fails(1, &["--http HOST:PORT"]);
     assert!(!ran.err.contains("--bootstrap"), "{}", ran.err);
 }
 
 #[test]
 fn a_reason_is_explained_and_a_misspelt_one_guessed() {
-    let text = alone(["explain", "NO_LEADER"]).ok().out;
+    let text = run_without_broker(["explain", "NO_LEADER"]).ok().out;
     assert!(
         text.contains("The partition currently has no leader."),
         "{text}"
     );
-    alone(["explain", "NOLEADER"]).fails(1, &["did you mean `NO_LEADER`?"]);
+    run_without_broker(["explain", "NOLEADER"]).fails(1, &["did you mean `NO_LEADER`?"]);
 }

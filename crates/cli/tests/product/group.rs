@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, finish, rehearse, signal, wait_for};
+use crate::harness::{Broker, finish, run_drill, signal, wait_for};
 
 /// A broker with a topic of three partitions, ten records in each.
 fn filled() -> Broker {
@@ -39,8 +39,8 @@ fn sorted(text: &str) -> Vec<&str> {
 }
 
 fn lag(broker: &Broker) -> Vec<Value> {
-    let shown = broker.run(&["group", "lag", "g", "-o", "json"]).ok().json();
-    shown.as_array().unwrap().clone()
+    let output = broker.run(&["group", "lag", "g", "-o", "json"]).ok().json();
+    output.as_array().unwrap().clone()
 }
 
 fn member(broker: &Broker, more: &[&str]) -> Child {
@@ -59,8 +59,8 @@ fn wait_shared(broker: &Broker, counts: &[usize]) -> Value {
         let ran = broker.run(&["group", "describe", "g", "-o", "json"]);
         let group = (ran.code == 0).then(|| ran.json())?;
         let members = group["members"].as_array()?.clone();
-        let held = members.iter().map(|one| {
-            let parts = one["assigned"]["t"].as_array();
+        let held = members.iter().map(|entry| {
+            let parts = entry["assigned"]["t"].as_array();
             parts.map_or(0, Vec::len)
         });
         let mut held: Vec<usize> = held.collect();
@@ -127,17 +127,11 @@ fn a_member_whose_output_is_closed_leaves_at_once_and_loses_nothing() {
 }
 
 #[test]
-fn a_load_that_is_ended_leaves_its_group() {
+fn interrupted_benchmark_leaves_its_group() {
     let broker = filled();
-    let more_than_there_is = ["--records", "1000", "--consumers", "1"];
+    let too_many = ["--records", "1000", "--consumers", "1"];
     let bench = broker
-        .command(
-            [
-                &["bench", "consume", "t", "--group", "g"],
-                &more_than_there_is[..],
-            ]
-            .concat(),
-        )
+        .command([&["bench", "consume", "t", "--group", "g"], &too_many[..]].concat())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -175,7 +169,10 @@ fn members_share_partitions_and_take_over_from_departed_members() {
     wait_shared(&broker, &[1, 2]);
     produce(&broker, 10..20);
     wait_for("all to be committed", || {
-        lag(&broker).iter().all(|one| one["lag"] == 0).then_some(())
+        lag(&broker)
+            .iter()
+            .all(|entry| entry["lag"] == 0)
+            .then_some(())
     });
     signal(leaves.id(), Signal::INT);
     let left = finish(leaves).ok();
@@ -200,13 +197,13 @@ fn members_share_partitions_and_take_over_from_departed_members() {
 }
 
 #[test]
-fn a_group_is_moved_and_deleted() {
+fn a_group_is_reset_and_deleted() {
     let broker = filled();
     let group = |args: &[&str]| broker.run(&[&["group"], args].concat());
     let offsets = || -> Vec<i64> {
         let all = lag(&broker);
         all.iter()
-            .map(|one| one["committed"].as_i64().unwrap())
+            .map(|entry| entry["committed"].as_i64().unwrap())
             .collect()
     };
     group(&["seek", "g", "--to", "end"]).fails(1, &["committed nothing", "--topic"]);
@@ -237,10 +234,10 @@ fn a_group_is_moved_and_deleted() {
     group(&["seek", "g", "--to", "11"]).fails(1, &["OFFSET_OUT_OF_RANGE"]);
     group(&["seek", "g"]).fails(2, &["--to"]);
     group(&["seek", "g", "--topic", "nosuch", "--to", "end"]).fails(1, &["UNKNOWN_TOPIC"]);
-    let behind = group(&["lag", "g", "--behind"]).ok().out;
+    let lagging = group(&["lag", "g", "--behind"]).ok().out;
     assert!(
-        behind.contains("30 records behind in 3 partitions, group empty"),
-        "{behind}"
+        lagging.contains("30 records behind in 3 partitions, group empty"),
+        "{lagging}"
     );
     // Deletion requires confirmation.
     group(&["delete", "g", "--dry-run"]).ok();
@@ -266,7 +263,7 @@ fn a_group_is_moved_and_deleted() {
 fn drills_of_groups_lose_nothing() {
     let load = ["-n", "1", "-r", "300", "-p", "6", "-c", "3", "-o", "json"];
     let drill = |kind: &str| {
-        let ran = rehearse([["drill", kind].as_slice(), &load].concat());
+        let ran = run_drill([["drill", kind].as_slice(), &load].concat());
         assert_eq!(ran.code, 0, "{kind}: {}{}", ran.out, ran.err);
         let report = ran.json();
         for nothing in ["lost", "errors"] {
@@ -280,9 +277,9 @@ fn drills_of_groups_lose_nothing() {
     assert_eq!(join["unmoved_partitions"], 2);
     assert!(join["last_join_to_all_consumed_ms"]["max"].is_f64());
     let kill = drill("group-kill");
-    let took = |what: &str| kill["takeover_ms"][what]["max"].as_f64().unwrap();
+    let takeover_ms = |what: &str| kill["takeover_ms"][what]["max"].as_f64().unwrap();
     assert!(
-        took("leave") > 0.0 && took("kill") > took("leave"),
+        takeover_ms("leave") > 0.0 && takeover_ms("kill") > takeover_ms("leave"),
         "{kill}"
     );
     let coordinator = drill("coordinator-kill");
@@ -292,7 +289,7 @@ fn drills_of_groups_lose_nothing() {
 }
 
 #[test]
-fn a_topic_that_is_not_there_is_one_error() {
+fn missing_topic_is_reported_once() {
     let broker = Broker::start();
     let ran = broker
         .run(&["group", "seek", "g", "--to", "-1h", "--topic", "helo"])

@@ -34,25 +34,31 @@ pub(crate) fn binary() -> Command {
 
 /// A command's exit code and output.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub(crate) struct CommandOutput {
     pub(crate) code: i32,
     pub(crate) bytes: Vec<u8>,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Asserts exit code 0 and no standard error output other than waiting notices.
     #[track_caller]
-    pub(crate) fn ok(self) -> Ran {
-        let said = self.err.lines().find(|line| !line.starts_with("waiting: "));
-        assert_eq!((self.code, said), (0, None), "{}{}", self.out, self.err);
+    pub(crate) fn ok(self) -> CommandOutput {
+        let unexpected = self.err.lines().find(|line| !line.starts_with("waiting: "));
+        assert_eq!(
+            (self.code, unexpected),
+            (0, None),
+            "{}{}",
+            self.out,
+            self.err
+        );
         self
     }
 
     /// Asserts the exit code and that standard error contains every part.
     #[track_caller]
-    pub(crate) fn fails(self, code: i32, parts: &[&str]) -> Ran {
+    pub(crate) fn fails(self, code: i32, parts: &[&str]) -> CommandOutput {
         assert_eq!(self.code, code, "{}{}", self.out, self.err);
         for part in parts {
             assert!(self.err.contains(part), "`{part}` is not in: {}", self.err);
@@ -74,9 +80,9 @@ impl Ran {
     }
 }
 
-impl From<Output> for Ran {
-    fn from(output: Output) -> Ran {
-        Ran {
+impl From<Output> for CommandOutput {
+    fn from(output: Output) -> CommandOutput {
+        CommandOutput {
             code: output.status.code().unwrap_or(-1),
             out: String::from_utf8_lossy(&output.stdout).into_owned(),
             err: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -94,7 +100,7 @@ pub(crate) fn spawn(mut command: Command) -> Child {
 
 /// Runs a command to completion with `input` on its standard input.
 #[track_caller]
-pub(crate) fn run(command: Command, input: &[u8]) -> Ran {
+pub(crate) fn run(command: Command, input: &[u8]) -> CommandOutput {
     let mut child = spawn(command);
     let mut stdin = child.stdin.take().unwrap();
     let input = input.to_owned();
@@ -132,13 +138,13 @@ pub(crate) fn feed_through_two_kills(
 
 /// Waits for a child with piped output, killing it on timeout.
 #[track_caller]
-pub(crate) fn finish(child: Child) -> Ran {
+pub(crate) fn finish(child: Child) -> CommandOutput {
     finish_within(child, TIMEOUT)
 }
 
 /// Like [`finish`], with a custom timeout.
 #[track_caller]
-pub(crate) fn finish_within(child: Child, timeout: Duration) -> Ran {
+pub(crate) fn finish_within(child: Child, timeout: Duration) -> CommandOutput {
     let pid = child.id();
     let (done, waited) = mpsc::channel();
     let waiter = std::thread::spawn(move || done.send(child.wait_with_output().unwrap()));
@@ -146,7 +152,10 @@ pub(crate) fn finish_within(child: Child, timeout: Duration) -> Ran {
         // Send SIGINT first, because SIGKILL would orphan the command's brokers.
         signal(pid, Signal::INT);
         if let Ok(output) = waited.recv_timeout(END_TIMEOUT) {
-            panic!("a command did not end by itself: {:?}", Ran::from(output));
+            panic!(
+                "a command did not end by itself: {:?}",
+                CommandOutput::from(output)
+            );
         }
         signal(pid, Signal::KILL);
         panic!("a command did not end");
@@ -157,7 +166,9 @@ pub(crate) fn finish_within(child: Child, timeout: Duration) -> Ran {
 
 /// Runs `timberline` without a broker.
 #[track_caller]
-pub(crate) fn alone<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Ran {
+pub(crate) fn run_without_broker<S: AsRef<OsStr>>(
+    args: impl IntoIterator<Item = S>,
+) -> CommandOutput {
     let mut command = binary();
     command.args(args);
     run(command, b"")
@@ -165,7 +176,7 @@ pub(crate) fn alone<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Ran {
 
 /// Runs a drill or the demo, each of which starts its own brokers.
 #[track_caller]
-pub(crate) fn rehearse<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Ran {
+pub(crate) fn run_drill<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> CommandOutput {
     let mut command = binary();
     command
         .args(args)
@@ -277,12 +288,12 @@ impl Broker {
     }
 
     #[track_caller]
-    pub(crate) fn run(&self, args: &[&str]) -> Ran {
+    pub(crate) fn run(&self, args: &[&str]) -> CommandOutput {
         run(self.command(args), b"")
     }
 
     #[track_caller]
-    pub(crate) fn run_with(&self, args: &[&str], input: impl AsRef<[u8]>) -> Ran {
+    pub(crate) fn run_with(&self, args: &[&str], input: impl AsRef<[u8]>) -> CommandOutput {
         run(self.command(args), input.as_ref())
     }
 
@@ -330,13 +341,16 @@ impl Drop for Broker {
 
 /// Polls until the callback returns a value.
 #[track_caller]
-pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn wait_for<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
-        if let Some(answer) = ask() {
-            return answer;
+        if let Some(value) = check() {
+            return value;
         }
-        assert!(begun.elapsed() < TIMEOUT, "waited too long for {what}");
+        assert!(
+            begun.elapsed() < TIMEOUT,
+            "waited too long for {description}"
+        );
         std::thread::sleep(Duration::from_millis(5));
     }
 }

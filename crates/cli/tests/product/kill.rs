@@ -8,12 +8,12 @@ use rustix::process::{Pid, Signal, test_kill_process};
 use serde_json::Value;
 
 use crate::harness::{
-    Broker, alone, binary, feed_through_two_kills, finish, random, rehearse, signal, spawn,
-    wait_for,
+    Broker, binary, feed_through_two_kills, finish, random, run_drill, run_without_broker, signal,
+    spawn, wait_for,
 };
 
 #[test]
-fn a_file_survives_kills_in_the_middle_of_its_sending() {
+fn file_transfer_survives_broker_kills() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "files"]).ok();
     let content = random(48 << 20);
@@ -39,7 +39,7 @@ fn a_file_survives_kills_in_the_middle_of_its_sending() {
     // Kill the broker again while it is idle, and verify that acknowledged records are on disk.
     broker.kill();
     let dir = broker.data_dir();
-    let checked = alone(["verify", "log", dir.to_str().unwrap(), "-o", "json"])
+    let checked = run_without_broker(["verify", "log", dir.to_str().unwrap(), "-o", "json"])
         .ok()
         .json();
     let offset = |log: &Value| log["next_offset"].as_i64().unwrap();
@@ -71,7 +71,7 @@ fn a_file_survives_kills_in_the_middle_of_its_sending() {
 
 #[test]
 fn the_demo_loses_nothing() {
-    let ran = rehearse(["demo", "-o", "json"]);
+    let ran = run_drill(["demo", "-o", "json"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert!(ran.err.contains("kill -9"), "{}", ran.err);
     let kills: Vec<_> = ran
@@ -100,7 +100,7 @@ fn the_demo_loses_nothing() {
 }
 
 #[test]
-fn a_demo_that_is_ended_takes_its_brokers_with_it() {
+fn interrupted_demo_stops_its_brokers() {
     let mut demo = binary()
         .args(["demo", "-o", "json"])
         .stdin(Stdio::null())
@@ -131,7 +131,7 @@ fn a_demo_that_is_ended_takes_its_brokers_with_it() {
 }
 
 #[test]
-fn a_bench_ends_soon_when_the_broker_is_gone_for_good() {
+fn bench_fails_promptly_when_the_broker_stays_down() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "load"]).ok();
     let bench = broker
@@ -167,7 +167,7 @@ fn a_bench_ends_soon_when_the_broker_is_gone_for_good() {
     // The record was either in flight when the broker died or never sent.
     let causes = ["cannot reach", "there is no connection"];
     assert!(
-        causes.iter().any(|one| ran.err.contains(one)),
+        causes.iter().any(|cause| ran.err.contains(cause)),
         "{}",
         ran.err
     );

@@ -5,7 +5,7 @@ use crate::cluster::{Brokers, lines};
 use crate::harness::{run, wait_for};
 
 #[test]
-fn a_broker_that_is_away_with_its_partitions_keeps_no_command_from_the_others() {
+fn leaderless_partitions_do_not_block_commands_on_other_partitions() {
     let mut brokers = Brokers::start(3);
     let create = ["topic", "create", "t", "--partitions", "3"];
     brokers.run(&[create.as_slice(), &["--replication-factor", "1"]].concat());
@@ -33,17 +33,17 @@ fn a_broker_that_is_away_with_its_partitions_keeps_no_command_from_the_others() 
     wait_for("the others to notice", || {
         brokers.partitions("t")[1]["leader"].is_null().then_some(())
     });
-    let there = all.iter().filter(|(partition, _)| partition != "1");
-    let mut there: Vec<&str> = there.map(|(_, value)| value.as_str()).collect();
-    there.sort_unstable();
-    let count = there.len().to_string();
+    let available = all.iter().filter(|(partition, _)| partition != "1");
+    let mut available: Vec<&str> = available.map(|(_, value)| value.as_str()).collect();
+    available.sort_unstable();
+    let count = available.len().to_string();
     for group in [&[][..], &["--group", "g"]] {
         let args = [["consume", "t", "--count", &count].as_slice(), group].concat();
         let read = run(brokers.command(&args), b"");
         assert_eq!(read.code, 0, "{}", read.err);
         let mut lines: Vec<&str> = read.out.lines().collect();
         lines.sort_unstable();
-        assert_eq!(lines, there, "{group:?}");
+        assert_eq!(lines, available, "{group:?}");
     }
     // The command reports the unavailable partitions.
     for group in [&[][..], &["--group", "h"]] {
@@ -57,7 +57,7 @@ fn a_broker_that_is_away_with_its_partitions_keeps_no_command_from_the_others() 
             "{}",
             read.err
         );
-        assert_eq!(read.out.lines().count(), there.len(), "{group:?}");
+        assert_eq!(read.out.lines().count(), available.len(), "{group:?}");
     }
     for _ in 0..5 {
         produce(&brokers);

@@ -32,7 +32,7 @@ fn length(broker: &Broker, topic: &str) -> i64 {
         return 0;
     }
     let ends = ran.json()["partitions"].as_array().unwrap().clone();
-    let ends = ends.iter().map(|one| one["high_watermark"].as_i64());
+    let ends = ends.iter().map(|entry| entry["high_watermark"].as_i64());
     ends.flatten().sum()
 }
 
@@ -41,7 +41,7 @@ fn value(broker: &Broker, topic: &str, key: &str) -> String {
     let ran = broker.run(&["topic", "config", topic, "-o", "json"]).ok();
     let all = ran.json();
     let mut all = all.as_array().unwrap().iter();
-    let found = all.find(|one| one["key"] == key).unwrap();
+    let found = all.find(|entry| entry["key"] == key).unwrap();
     found["value"].as_str().unwrap().to_owned()
 }
 
@@ -65,21 +65,21 @@ fn a_mirror_that_is_killed_copies_each_record_once() {
 }
 
 #[test]
-fn so_does_one_that_numbers_records_anew() {
+fn killed_mirror_that_reassigns_offsets_copies_each_record_once() {
     copy_with_kills(Broker::start_with(&["--set", "cluster.founding_level=4"]));
 }
 
-fn copy_with_kills(here: Broker) {
-    let (there, address) = source();
-    there
+fn copy_with_kills(target: Broker) {
+    let (source_broker, address) = source();
+    source_broker
         .run(&["topic", "create", "t", "--partitions", "3"])
         .ok();
-    there
+    source_broker
         .run(&["topic", "config", "t", "--set", "retention.ms=86461234"])
         .ok();
     for round in 0..6 {
-        let before = length(&here, "t");
-        let mut mirror = here
+        let before = length(&target, "t");
+        let mut mirror = target
             .command(["mirror", "--from", &address])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -87,57 +87,60 @@ fn copy_with_kills(here: Broker) {
             .unwrap();
         // Produce more records while the mirror is running.
         for part in round * 3..(round + 1) * 3 {
-            produce(&there, "t", part * 1_000..(part + 1) * 1_000);
+            produce(&source_broker, "t", part * 1_000..(part + 1) * 1_000);
         }
         wait_for("the copy to grow", || {
-            (length(&here, "t") > before).then_some(())
+            (length(&target, "t") > before).then_some(())
         });
         mirror.kill().unwrap();
         mirror.wait().unwrap();
     }
     let read = ["consume", "t", "--group", "g", "-n", "5000", "-o", "jsonl"];
-    there.run(&read).ok();
+    source_broker.run(&read).ok();
     let arguments = ["mirror", "--from", &address, "--until-end", "-o", "json"];
-    let told = here.run(&arguments).ok().json_lines().pop().unwrap();
-    assert_eq!((&told["behind"], &told["groups"]), (&0.into(), &1.into()));
-    assert_eq!(all(&here, "t"), all(&there, "t"));
+    let output = target.run(&arguments).ok().json_lines().pop().unwrap();
+    assert_eq!(
+        (&output["behind"], &output["groups"]),
+        (&0.into(), &1.into())
+    );
+    assert_eq!(all(&target, "t"), all(&source_broker, "t"));
     let lag = |broker: &Broker| {
         let ran = broker.run(&["group", "lag", "g", "-o", "json"]).ok().json();
         let partitions = ran.as_array().unwrap().iter();
-        let lags = partitions.map(|one| one["lag"].as_i64().unwrap());
+        let lags = partitions.map(|entry| entry["lag"].as_i64().unwrap());
         lags.collect::<Vec<_>>()
     };
-    assert_eq!(lag(&here), lag(&there));
-    assert_eq!(lag(&here).iter().sum::<i64>(), 18_000 - 5_000);
-    let config = here.run(&["topic", "config", "t", "-o", "json"]).ok().out;
+    assert_eq!(lag(&target), lag(&source_broker));
+    assert_eq!(lag(&target).iter().sum::<i64>(), 18_000 - 5_000);
+    let config = target.run(&["topic", "config", "t", "-o", "json"]).ok().out;
     assert!(config.contains("86461234"), "{config}");
 }
 
 #[test]
 fn interrupted_mirror_reports_remaining_work() {
-    let ((there, address), here) = (source(), Broker::start());
-    there.run(&["topic", "create", "t"]).ok();
-    produce(&there, "t", 0..1_000);
+    let ((source_broker, address), target) = (source(), Broker::start());
+    source_broker.run(&["topic", "create", "t"]).ok();
+    produce(&source_broker, "t", 0..1_000);
     let stopped = async {
-        let here = ClientOptions::default().bootstrap([here.grpc.clone()]);
+        let target = ClientOptions::default().bootstrap([target.grpc.clone()]);
         let options = Options {
             from: vec![address],
             ..Options::default()
         };
-        let (client, stop) = (Client::connect(here).await, AtomicBool::new(true));
+        let (client, stop) = (Client::connect(target).await, AtomicBool::new(true));
         let mirror = Mirror::connect(client.unwrap(), options, Arc::new(stop));
         mirror.await.unwrap().run(|_| {}).await.unwrap()
     };
-    let told = Runtime::new().unwrap().block_on(stopped);
-    assert_eq!((told.copied, told.behind), (0, 1_000));
+    let output = Runtime::new().unwrap().block_on(stopped);
+    assert_eq!((output.copied, output.lag), (0, 1_000));
 }
 
 /// Source records, some already copied, are deleted while the mirror is stopped. The target has
 /// more partitions and later records from other producers.
 #[test]
-fn a_mirror_goes_on_where_records_are_gone_and_where_others_came() {
-    let ((there, address), here) = (source(), Broker::start());
-    for (broker, partitions) in [(&there, "1"), (&here, "3")] {
+fn mirror_resumes_after_source_deletions_and_foreign_target_writes() {
+    let ((source_broker, address), target) = (source(), Broker::start());
+    for (broker, partitions) in [(&source_broker, "1"), (&target, "3")] {
         broker
             .run(&["topic", "create", "t", "--partitions", partitions])
             .ok();
@@ -148,13 +151,14 @@ fn a_mirror_goes_on_where_records_are_gone_and_where_others_came() {
         let values: Vec<u32> = ran.lines().map(|line| line.parse().unwrap()).collect();
         values
     };
-    produce(&there, "t", 0..100);
-    here.run(&mirror).ok();
+    produce(&source_broker, "t", 0..100);
+    target.run(&mirror).ok();
     // Simulate a kill before the last checkpoint: later records match the source.
-    here.run_with(&["produce", "t", "-p", "0", "-K", ":"], "0:7000\n1:7001\n")
+    target
+        .run_with(&["produce", "t", "-p", "0", "-K", ":"], "0:7000\n1:7001\n")
         .ok();
-    produce(&there, "t", 100..200);
-    there
+    produce(&source_broker, "t", 100..200);
+    source_broker
         .run(&[
             "topic",
             "trim",
@@ -166,47 +170,48 @@ fn a_mirror_goes_on_where_records_are_gone_and_where_others_came() {
             "--yes",
         ])
         .ok();
-    let ran = here.run(&mirror);
+    let ran = target.run(&mirror);
     let missed = "t/0: offsets 100 to 149 were deleted in the source before they were copied";
     assert!(ran.code == 0 && ran.err.contains(missed), "{ran:?}");
     let expected = (0..100).chain([7000, 7001]).chain(150..200);
-    assert_eq!(values(&here), expected.collect::<Vec<_>>());
-    here.run(&mirror).ok();
-    assert_eq!(values(&here).len(), 152);
+    assert_eq!(values(&target), expected.collect::<Vec<_>>());
+    target.run(&mirror).ok();
+    assert_eq!(values(&target).len(), 152);
 }
 
 #[test]
 fn a_mirror_leaves_alone_what_it_did_not_copy() {
-    let ((there, address), here) = (source(), Broker::start());
-    for broker in [&there, &here] {
+    let ((source_broker, address), target) = (source(), Broker::start());
+    for broker in [&source_broker, &target] {
         broker
             .run(&["topic", "create", "t", "--partitions", "1"])
             .ok();
         produce(broker, "t", 0..3);
     }
     let arguments = ["mirror", "--from", &address, "--until-end"];
-    here.run(&arguments).fails(1, &["t/0", "did not copy"]);
-    assert_eq!(all(&here, "t").len(), 3);
+    target.run(&arguments).fails(1, &["t/0", "did not copy"]);
+    assert_eq!(all(&target, "t").len(), 3);
     let unknown = [&arguments[..], &["--topic", "nope"]].concat();
-    here.run(&unknown).fails(1, &["no topic nope"]);
-    there
+    target.run(&unknown).fails(1, &["no topic nope"]);
+    source_broker
         .run(&arguments)
         .fails(1, &["the source and the target are the same cluster"]);
-    for (from, code, why) in [
+    for (from, code, expected) in [
         ("127.0.0.1:1", 1, "no broker responds at 127.0.0.1:1"),
-        (&here.grpc, 1, "Check --from"),
+        (&target.grpc, 1, "Check --from"),
         ("127.0.0.1", 2, "--from takes HOST:PORT"),
     ] {
-        here.run(&["mirror", "--from", from, "--until-end"])
-            .fails(code, &[why, "next: "]);
+        target
+            .run(&["mirror", "--from", from, "--until-end"])
+            .fails(code, &[expected, "next: "]);
     }
 }
 
 /// Covers broker settings, a record over the target's size limit, names with the internal prefix, a
 /// topic with other writers, and groups that the target cannot accept.
 #[test]
-fn what_can_not_be_copied_is_named_and_keeps_nothing_else() {
-    let (there, address) = source_with(&[
+fn uncopyable_items_are_reported_and_do_not_block_others() {
+    let (source_broker, address) = source_with(&[
         "--set",
         "log.retention_time=none",
         "--set",
@@ -214,9 +219,9 @@ fn what_can_not_be_copied_is_named_and_keeps_nothing_else() {
         "--set",
         "log.max_message_bytes=24MiB",
     ]);
-    let here = Broker::start();
+    let target = Broker::start();
     for topic in ["large", "__users-own", "taken", "tmp-1"] {
-        there
+        source_broker
             .run(&["topic", "create", topic, "--partitions", "1"])
             .ok();
     }
@@ -228,54 +233,60 @@ fn what_can_not_be_copied_is_named_and_keeps_nothing_else() {
         let lines: Vec<_> = sizes.iter().enumerate().map(line).collect();
         lines.join("\n")
     };
-    there
+    source_broker
         .run_with(&["produce", "large"], lines(&[1, 3 << 20, 1, 20 << 20, 1]))
         .ok();
-    produce(&there, "__users-own", 0..10);
-    produce(&there, "taken", 0..10);
-    here.run(&["topic", "create", "taken", "--partitions", "1"])
+    produce(&source_broker, "__users-own", 0..10);
+    produce(&source_broker, "taken", 0..10);
+    target
+        .run(&["topic", "create", "taken", "--partitions", "1"])
         .ok();
-    produce(&here, "taken", 0..3);
+    produce(&target, "taken", 0..3);
     let copied = ["mirror", "--from", &address, "-e", "--exclude", "tmp-*"];
     let plan = [&copied[..], &["--dry-run", "-o", "json"]].concat();
-    let plan = here.run(&plan).ok();
+    let plan = target.run(&plan).ok();
     for part in ["max.message.bytes=25165824", "did not copy"] {
         assert!(plan.out.contains(part), "{part}: {}", plan.out);
     }
     assert_eq!(plan.json()["records"], 25);
-    here.run(&["topic", "describe", "large"])
+    target
+        .run(&["topic", "describe", "large"])
         .fails(1, &["UNKNOWN_TOPIC"]);
     for _ in 0..2 {
         let named = ["taken/0", "did not copy"];
-        here.run(&copied).fails(1, &named);
-        assert_eq!(all(&here, "__users-own"), all(&there, "__users-own"));
+        target.run(&copied).fails(1, &named);
+        assert_eq!(
+            all(&target, "__users-own"),
+            all(&source_broker, "__users-own")
+        );
         let lengths = ["consume", "large", "-e", "-f", "%o %V\n"];
-        let lengths = here.run(&lengths).ok().out;
+        let lengths = target.run(&lengths).ok().out;
         let expected = format!("0 2\n1 {}\n2 2\n4 2\n", (3 << 20) + 1);
         assert_eq!(lengths, expected);
-        assert_eq!(value(&here, "large", "retention.ms"), "-1");
-        assert_eq!(value(&here, "large", "max.message.bytes"), "16777216");
-        here.run(&["topic", "describe", "tmp-1"])
+        assert_eq!(value(&target, "large", "retention.ms"), "-1");
+        assert_eq!(value(&target, "large", "max.message.bytes"), "16777216");
+        target
+            .run(&["topic", "describe", "tmp-1"])
             .fails(1, &["UNKNOWN_TOPIC"]);
     }
 }
 
 #[test]
 fn recreated_topic_is_copied_after_the_old_records() {
-    let ((there, address), here) = (source(), Broker::start());
+    let ((source_broker, address), target) = (source(), Broker::start());
     let mirror = ["mirror", "--from", &address, "--until-end"];
     for (numbers, count) in [(0..100, 100), (1000..1300, 400), (1300..1310, 410)] {
         if numbers.end < 1310 {
-            there.run(&["topic", "delete", "t", "--yes"]);
-            there
+            source_broker.run(&["topic", "delete", "t", "--yes"]);
+            source_broker
                 .run(&["topic", "create", "t", "--partitions", "1"])
                 .ok();
         }
-        produce(&there, "t", numbers);
-        let ran = here.run(&mirror);
+        produce(&source_broker, "t", numbers);
+        let ran = target.run(&mirror);
         assert_eq!(ran.code, 0, "{ran:?}");
         assert_eq!(ran.err.contains("recreated"), count == 400, "{ran:?}");
-        let values = here.run(&["consume", "t", "-e", "-f", "%v\n"]).ok().out;
+        let values = target.run(&["consume", "t", "-e", "-f", "%v\n"]).ok().out;
         let values: Vec<u32> = values.lines().map(|line| line.parse().unwrap()).collect();
         let expected = (0..100).chain(1000..1310);
         assert_eq!(values, expected.take(count).collect::<Vec<_>>());
@@ -286,21 +297,21 @@ fn recreated_topic_is_copied_after_the_old_records() {
 #[test]
 fn a_secured_cluster_is_copied_with_its_users() {
     let dir = tempfile::tempdir().unwrap();
-    let ours = Certificates::make(dir.path(), "ours");
+    let certs = Certificates::make(dir.path(), "ours");
     let uses = [
         ("CLIENT_CERTIFICATES", "false"),
         ("GRPC", "required"),
         ("KAFKA", "required"),
     ];
-    let mut environment = ours.of_broker(&uses);
+    let mut environment = certs.broker_environment(&uses);
     let access = [("MODE", "enforce"), ("SUPER_USERS", "client,alice")];
     let access = access.map(|(key, value)| (format!("TIMBERLINE_ACCESS__{key}"), value.to_owned()));
     environment.extend(access);
     let address = BrokerAddresses::free().unwrap().kafka.unwrap().to_string();
-    let there = Broker::start_in(environment, &["--kafka-listen", &address]);
-    let here = Broker::start();
+    let source_broker = Broker::start_in(environment, &["--kafka-listen", &address]);
+    let target = Broker::start();
     let (ca, certificate, key) = ("ca.pem", "client.pem", "client.key");
-    let [ca, certificate, key] = [ca, certificate, key].map(|name| ours.file(name));
+    let [ca, certificate, key] = [ca, certificate, key].map(|name| certs.file(name));
     for (args, input) in [
         (&["topic", "create", "t", "--partitions", "1"][..], ""),
         (&["produce", "t"], "hello\n"),
@@ -311,7 +322,7 @@ fn a_secured_cluster_is_copied_with_its_users() {
             "",
         ),
     ] {
-        let mut command = there.command(args);
+        let mut command = source_broker.command(args);
         command
             .env("TIMBERLINE_TLS_CA", &ca)
             .env("TIMBERLINE_TLS_CERTIFICATE", &certificate)
@@ -319,7 +330,7 @@ fn a_secured_cluster_is_copied_with_its_users() {
         run(command, input.as_bytes()).ok();
     }
     let mirror = ["mirror", "--from", &address, "--until-end"];
-    here.run(&mirror).fails(1, &["--from-tls-ca"]);
+    target.run(&mirror).fails(1, &["--from-tls-ca"]);
     let by_password = ["--from-tls-ca", &ca, "--from-user", "alice"];
     let by_certificate = [
         "--from-tls-ca",
@@ -331,18 +342,18 @@ fn a_secured_cluster_is_copied_with_its_users() {
         "--with-users",
     ];
     let as_alice = |password: &str| {
-        let mut command = here.command(mirror.iter().chain(&by_password));
+        let mut command = target.command(mirror.iter().chain(&by_password));
         command.env("TIMBERLINE_FROM_PASSWORD", password);
         run(command, b"")
     };
     as_alice("pen").fails(1, &["authentication with the source cluster failed"]);
     as_alice("pencil").ok();
-    let ran = here.run(&[&mirror[..], &by_certificate].concat());
+    let ran = target.run(&[&mirror[..], &by_certificate].concat());
     assert_eq!(ran.code, 0, "{ran:?}");
     assert!(ran.err.contains("need a new password"), "{ran:?}");
-    assert_eq!(all(&here, "t").len(), 1);
+    assert_eq!(all(&target, "t").len(), 1);
     for (list, name) in [("user", "alice"), ("acl", "bob"), ("quota", "bob")] {
-        let listed = here.run(&[list, "list"]).ok().out;
+        let listed = target.run(&[list, "list"]).ok().out;
         assert!(listed.contains(name), "{list}: {listed}");
     }
 }

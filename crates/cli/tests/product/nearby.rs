@@ -23,14 +23,14 @@ fn bytes_out(brokers: &Brokers, id: i32) -> u64 {
 }
 
 /// The number and rate of records produced between faults.
-const EACH: u32 = 400;
+const RECORDS_PER_PHASE: u32 = 400;
 
 #[test]
-fn a_reader_in_a_rack_reads_there_and_survives_what_happens_to_it() {
+fn consumer_fetches_from_its_rack_and_survives_replica_failures() {
     let mut brokers = Brokers::start(3);
     brokers.run(&["topic", "create", "t", "--replication-factor", "3"]);
     brokers.wait_healthy(3);
-    let leader = brokers.settled_leader("t");
+    let leader = brokers.wait_preferred_leader("t");
     let near = (1..=3).find(|id| *id != leader).unwrap();
     let spec = brokers.cluster.specs().find(|spec| spec.id == near);
     let rack = spec.and_then(|spec| spec.rack.clone()).unwrap();
@@ -41,15 +41,15 @@ fn a_reader_in_a_rack_reads_there_and_survives_what_happens_to_it() {
         .spawn()
         .unwrap();
     let output = BufReader::new(reader.stdout.take().unwrap());
-    let (came, seen) = mpsc::channel();
+    let (sender, seen) = mpsc::channel();
     std::thread::spawn(move || {
         let mut lines = output.lines().map_while(Result::ok);
-        lines.try_for_each(|line| came.send(line))
+        lines.try_for_each(|line| sender.send(line))
     });
 
     let mut produced = 0;
     let mut more = |brokers: &Brokers| {
-        let (_, text) = lines(produced..produced + EACH);
+        let (_, text) = lines(produced..produced + RECORDS_PER_PHASE);
         let mut producer = brokers.produce("t");
         let mut stdin = producer.stdin.take().unwrap();
         for line in text.lines() {
@@ -58,16 +58,16 @@ fn a_reader_in_a_rack_reads_there_and_survives_what_happens_to_it() {
         }
         drop(stdin);
         finish(producer).ok();
-        produced += EACH;
+        produced += RECORDS_PER_PHASE;
     };
     let mut next = 0;
-    let mut reads_all = |what: &str| {
-        for number in next..next + EACH {
+    let mut reads_all = |phase: &str| {
+        for number in next..next + RECORDS_PER_PHASE {
             let line = seen.recv_timeout(Duration::from_secs(60));
-            let line = line.unwrap_or_else(|_| panic!("{what}: {number} does not come"));
-            assert_eq!(line, format!("{number:06}"), "{what}");
+            let line = line.unwrap_or_else(|_| panic!("{phase}: {number} does not come"));
+            assert_eq!(line, format!("{number:06}"), "{phase}");
         }
-        next += EACH;
+        next += RECORDS_PER_PHASE;
     };
 
     // A replica that stalls briefly falls out of sync, and its consumers read from the leader until

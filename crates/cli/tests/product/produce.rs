@@ -11,7 +11,7 @@ use crate::harness::{Broker, finish, random, signal, spawn, wait_for};
 const TEXT: &str = "one\n\nthree ünï\r\n\tfour:with:colons\nlast";
 
 #[test]
-fn lines_come_back_as_they_were_and_the_count_is_on_standard_output() {
+fn lines_round_trip_and_the_count_is_printed() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     let produced = broker.run_with(&["produce", "t"], TEXT).ok();
@@ -85,7 +85,7 @@ fn keys_headers_partitions_and_the_template() {
 }
 
 #[test]
-fn json_is_taken_back_whatever_the_bytes() {
+fn json_round_trips_arbitrary_bytes() {
     let broker = Broker::start();
     for topic in ["a", "b", "c"] {
         broker
@@ -165,7 +165,7 @@ fn json_is_taken_back_whatever_the_bytes() {
 }
 
 #[test]
-fn a_file_in_pieces_is_the_same_file() {
+fn chunked_file_round_trips() {
     let broker = Broker::start();
     broker
         .run(&["topic", "create", "files", "--partitions", "3"])
@@ -211,7 +211,7 @@ fn a_file_in_pieces_is_the_same_file() {
 }
 
 #[test]
-fn a_record_too_large_is_refused_and_what_went_before_is_counted() {
+fn oversized_record_is_rejected_and_earlier_records_are_counted() {
     let broker = Broker::start();
     broker
         .run(&["topic", "create", "t", "--config", "max.message.bytes=1000"])
@@ -283,7 +283,7 @@ fn common_text_formats_are_accepted_and_errors_give_the_resume_line() {
 }
 
 #[test]
-fn a_copy_has_old_and_new_records_of_a_key_together() {
+fn copied_and_new_records_of_a_key_share_a_partition() {
     let broker = Broker::start();
     for (topic, partitions) in [("a", "3"), ("more", "12"), ("fewer", "1"), ("same", "3")] {
         broker
@@ -307,26 +307,35 @@ fn a_copy_has_old_and_new_records_of_a_key_together() {
         assert_eq!(copy(topic, &[], &copied).ok().out, "23\n");
         broker.run_with(&["produce", topic, "-K", ":"], &lines).ok();
     }
-    let places = |topic| {
+    let partitions_of = |topic| {
         let args = ["consume", topic, "--until-end", "--format", r"%k %p\n"];
         let ran = broker.run(&args).ok();
-        let mut places: Vec<String> = ran.out.lines().map(str::to_owned).collect();
-        places.sort();
-        places.dedup();
-        places
+        let mut partitions_of: Vec<String> = ran.out.lines().map(str::to_owned).collect();
+        partitions_of.sort();
+        partitions_of.dedup();
+        partitions_of
     };
-    assert_eq!(places("more").len(), 21, "{:?}", places("more"));
-    assert_eq!(places("fewer").len(), 21);
-    assert_eq!(places("same"), places("a"), "where the original has them");
+    assert_eq!(
+        partitions_of("more").len(),
+        21,
+        "{:?}",
+        partitions_of("more")
+    );
+    assert_eq!(partitions_of("fewer").len(), 21);
+    assert_eq!(
+        partitions_of("same"),
+        partitions_of("a"),
+        "where the original has them"
+    );
 
     // The records may come from a topic with the same name in another cluster.
     let elsewhere = copied.replace("\"topic\":\"a\"", "\"topic\":\"more\"");
     let ran = copy("more", &[], &elsewhere);
     assert_eq!((ran.code, ran.err.matches("warning").count()), (0, 1));
-    assert_eq!(places("more").len(), 21);
-    let kept = copy("more", &["--keep-partitions"], &elsewhere).ok();
-    assert_eq!(kept.out, "23\n");
-    assert!(places("more").len() > 21);
+    assert_eq!(partitions_of("more").len(), 21);
+    let preserved = copy("more", &["--keep-partitions"], &elsewhere).ok();
+    assert_eq!(preserved.out, "23\n");
+    assert!(partitions_of("more").len() > 21);
 }
 
 #[test]
@@ -371,7 +380,7 @@ fn waiting_for_a_broker_is_reported() {
 }
 
 #[test]
-fn an_input_is_one_transaction_that_can_be_looked_at_and_aborted() {
+fn input_is_one_transaction_that_can_be_described_and_aborted() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     let read = ["consume", "t", "--from", "beginning", "--until-end"];
@@ -381,8 +390,8 @@ fn an_input_is_one_transaction_that_can_be_looked_at_and_aborted() {
         .run(&["transaction", "describe", "nobody"])
         .fails(1, &["UNKNOWN_TRANSACTIONAL_ID"]);
     let import = ["produce", "t", "--transactional-id", "import"];
-    let one = broker.run_with(&import, "one\ntwo\n").ok();
-    assert_eq!(one.out, "2\n");
+    let single = broker.run_with(&import, "one\ntwo\n").ok();
+    assert_eq!(single.out, "2\n");
     let in_parts = [&import[..], &["--commit-every", "2"]].concat();
     broker.run_with(&in_parts, "three\nfour\nfive\n").ok();
 

@@ -9,17 +9,17 @@ use std::os::unix::fs::FileExt;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 
-use crate::harness::{Broker, alone, segments, wait_for};
+use crate::harness::{Broker, run_without_broker, segments, wait_for};
 
 #[test]
 fn server_prints_its_addresses_and_stops_cleanly() {
     let mut broker = Broker::start_with(&["--log-format", "json"]);
-    let said = broker.announced();
+    let output = broker.announced();
     assert!(
-        said.contains(broker.grpc()) && said.contains(broker.data_dir().to_str().unwrap()),
-        "{said}"
+        output.contains(broker.grpc()) && output.contains(broker.data_dir().to_str().unwrap()),
+        "{output}"
     );
-    let http = said
+    let http = output
         .split("http://")
         .nth(1)
         .unwrap()
@@ -51,7 +51,7 @@ fn server_prints_its_addresses_and_stops_cleanly() {
         );
     }
     let dir = broker.data_dir();
-    let report = alone(["verify", "log", dir.to_str().unwrap(), "-o", "json"])
+    let report = run_without_broker(["verify", "log", dir.to_str().unwrap(), "-o", "json"])
         .ok()
         .json();
     assert_eq!(
@@ -80,14 +80,14 @@ fn the_data_directory_belongs_to_one_process_and_one_broker() {
         let mut args = vec!["server", "--data-dir", dir];
         args.extend(free);
         args.extend(more);
-        alone(args)
+        run_without_broker(args)
     };
     second(&[]).fails(
         1,
         &[dir, "in use by another process", "DATA_DIR_IN_USE", "next:"],
     );
-    alone(["verify", "log", dir]).fails(1, &["DATA_DIR_IN_USE", "Stop the broker"]);
-    alone([
+    run_without_broker(["verify", "log", dir]).fails(1, &["DATA_DIR_IN_USE", "Stop the broker"]);
+    run_without_broker([
         "server",
         "--data-dir",
         "/tmp",
@@ -99,7 +99,7 @@ fn the_data_directory_belongs_to_one_process_and_one_broker() {
     .fails(1, &["cannot listen", "listen.grpc", "ADDRESS_IN_USE"]);
     broker.stop();
     second(&["--broker-id", "9"]).fails(1, &["belongs to broker 1", "--broker-id 1"]);
-    alone(["verify", "log", "/nonexistent"]).fails(1, &["/nonexistent"]);
+    run_without_broker(["verify", "log", "/nonexistent"]).fails(1, &["/nonexistent"]);
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn damage_is_found_offline_reported_to_consumers_and_skipped() {
         .write_all_at(b"RECORD", at)
         .unwrap();
 
-    let verified = alone([
+    let verified = run_without_broker([
         "verify",
         "log",
         "--data-dir",
@@ -146,7 +146,7 @@ fn damage_is_found_offline_reported_to_consumers_and_skipped() {
     );
     assert!(from <= at && at < from + len, "{damage}");
     assert!(
-        alone(["verify", "log", dir.to_str().unwrap()])
+        run_without_broker(["verify", "log", dir.to_str().unwrap()])
             .out
             .contains("payload checksum")
     );
@@ -168,7 +168,7 @@ fn damage_is_found_offline_reported_to_consumers_and_skipped() {
 }
 
 #[test]
-fn an_idle_broker_returns_what_a_burst_took() {
+fn idle_broker_releases_memory_after_a_burst() {
     const RETAINED_KIB_MAX: u64 = 20 << 10;
     let broker = Broker::start();
     let own_kib = || {
@@ -194,8 +194,8 @@ fn server_warns_about_an_unreachable_kafka_address() {
         let address = listener.local_addr().unwrap();
         format!("--set=listen.kafka_advertise={address}")
     };
-    let warns = |broker: &Broker, why: &str| {
-        wait_for(why, || broker.log().contains(why).then_some(()));
+    let warns = |broker: &Broker, expected: &str| {
+        wait_for(expected, || broker.log().contains(expected).then_some(()));
     };
     let right = Broker::start_with(&[listen]);
 
@@ -212,7 +212,7 @@ fn server_warns_about_an_unreachable_kafka_address() {
     stream.write_all(&[0; 64]).unwrap();
     warns(&broker, "another server responds at that address");
 
-    assert!(!right.log().contains("Kafka's clients"), "{}", right.log());
+    assert!(!right.log().contains("Kafka clients"), "{}", right.log());
 }
 
 /// Memory-mapping all these segments would take 16 GiB.

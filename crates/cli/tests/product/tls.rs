@@ -8,8 +8,10 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::harness::{Broker, Ran, alone, binary, finish, run, signal, spawn, wait_for};
-use crate::trio::{Trio, has_each_once};
+use crate::harness::{
+    Broker, CommandOutput, binary, finish, run, run_without_broker, signal, spawn, wait_for,
+};
+use crate::trio::{Trio, assert_each_once};
 
 /// A directory of certificates and the broker environment variables that refer to them.
 pub(crate) struct Certificates {
@@ -21,7 +23,7 @@ impl Certificates {
     pub(crate) fn make(dir: &Path, name: &str) -> Certificates {
         let dir = dir.join(name);
         let to = dir.to_str().unwrap();
-        alone(["generate", "certificates", "--output", to]).ok();
+        run_without_broker(["generate", "certificates", "--output", to]).ok();
         Certificates { dir }
     }
 
@@ -29,7 +31,7 @@ impl Certificates {
         self.dir.join(name).to_str().unwrap().to_owned()
     }
 
-    pub(crate) fn of_broker(&self, uses: &[(&str, &str)]) -> Vec<(String, String)> {
+    pub(crate) fn broker_environment(&self, uses: &[(&str, &str)]) -> Vec<(String, String)> {
         let files = [
             ("CERTIFICATE_FILE", self.file("broker.pem")),
             ("KEY_FILE", self.file("broker.key")),
@@ -43,7 +45,7 @@ impl Certificates {
 
     /// Runs a command with a client certificate.
     #[track_caller]
-    fn run(&self, broker: &Broker, args: &[&str]) -> Ran {
+    fn run(&self, broker: &Broker, args: &[&str]) -> CommandOutput {
         let mut command = broker.command(args);
         command
             .env("TIMBERLINE_TLS_CA", self.file("ca.pem"))
@@ -54,15 +56,15 @@ impl Certificates {
 }
 
 #[test]
-fn a_broker_that_takes_tls_only() {
+fn tls_only_broker() {
     let dir = tempfile::tempdir().unwrap();
-    let ours = Certificates::make(dir.path(), "ours");
+    let certs = Certificates::make(dir.path(), "ours");
     let others = Certificates::make(dir.path(), "others");
-    let environment = ours.of_broker(&[("GRPC", "required"), ("KAFKA", "required")]);
+    let environment = certs.broker_environment(&[("GRPC", "required"), ("KAFKA", "required")]);
     let broker = Broker::start_in(environment, &["--kafka-listen", "127.0.0.1:0"]);
-    ours.run(&broker, &["topic", "create", "t"]).ok();
-    ours.run(&broker, &["produce", "t"]).ok();
-    let read = ours
+    certs.run(&broker, &["topic", "create", "t"]).ok();
+    certs.run(&broker, &["produce", "t"]).ok();
+    let read = certs
         .run(&broker, &["consume", "t", "-e", "-f", "%v\n"])
         .ok();
     assert_eq!(read.out, "hello\n");
@@ -74,7 +76,7 @@ fn a_broker_that_takes_tls_only() {
     others
         .run(&broker, &briefly)
         .fails(1, &["not signed by a trusted CA"]);
-    let nameless = ["--tls-ca", &ours.file("ca.pem")];
+    let nameless = ["--tls-ca", &certs.file("ca.pem")];
     broker
         .run(&[&["topic", "list"], &nameless[..]].concat())
         .fails(
@@ -84,23 +86,24 @@ fn a_broker_that_takes_tls_only() {
     // A plaintext client gets an explanation.
     let mut stream = TcpStream::connect(broker.grpc()).unwrap();
     stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
-    let mut told = String::new();
-    let _ = stream.read_to_string(&mut told);
-    assert!(told.contains("TLS only"), "{told}");
+    let mut output = String::new();
+    let _ = stream.read_to_string(&mut output);
+    assert!(output.contains("TLS only"), "{output}");
 }
 
 #[test]
 fn certificates_are_renewed_while_a_broker_runs() {
     let dir = tempfile::tempdir().unwrap();
-    let ours = Certificates::make(dir.path(), "ours");
-    let broker = Broker::start_in(ours.of_broker(&[("GRPC", "optional")]), &[]);
+    let certs = Certificates::make(dir.path(), "ours");
+    let broker = Broker::start_in(certs.broker_environment(&[("GRPC", "optional")]), &[]);
     broker.run(&["topic", "create", "plain"]).ok();
-    let to = ours.dir.to_str().unwrap();
-    alone(["generate", "certificates", "--output", to]).fails(1, &["nothing was written"]);
-    let before = fs::read(ours.file("ca.pem")).unwrap();
-    alone(["generate", "certificates", "--output", to, "--force"]).ok();
+    let to = certs.dir.to_str().unwrap();
+    run_without_broker(["generate", "certificates", "--output", to])
+        .fails(1, &["nothing was written"]);
+    let before = fs::read(certs.file("ca.pem")).unwrap();
+    run_without_broker(["generate", "certificates", "--output", to, "--force"]).ok();
     assert_eq!(
-        fs::read(ours.file("ca.pem")).unwrap(),
+        fs::read(certs.file("ca.pem")).unwrap(),
         before,
         "the CA stays"
     );
@@ -118,15 +121,15 @@ fn certificates_are_renewed_while_a_broker_runs() {
             .contains("SIGHUP changes nothing")
             .then_some(())
     });
-    ours.run(&broker, &["topic", "create", "by-tls"]).ok();
+    certs.run(&broker, &["topic", "create", "by-tls"]).ok();
     let days = |name: &str| days_in_metric(&broker, name);
     let remaining = days("timberline_certificate_remaining_seconds");
     assert!((729.0..740.0).contains(&remaining), "{remaining}");
     assert!(days("timberline_certificate_lifetime_seconds") >= remaining);
 
-    fs::write(ours.file("broker.pem"), "half of a file").unwrap();
+    fs::write(certs.file("broker.pem"), "half of a file").unwrap();
     wait_for("the warning", || {
-        let health = ours.run(&broker, &["cluster", "health"]).ok().out;
+        let health = certs.run(&broker, &["cluster", "health"]).ok().out;
         let line = "warning: broker 1: the new certificates cannot be used";
         health.contains(line).then_some(())
     });
@@ -145,11 +148,11 @@ fn days_in_metric(broker: &Broker, name: &str) -> f64 {
 
 #[test]
 #[cfg(unix)]
-fn what_can_not_be_used_is_named_at_the_start() {
+fn unusable_tls_settings_are_reported_at_startup() {
     use std::os::unix::fs::PermissionsExt;
 
     let dir = tempfile::tempdir().unwrap();
-    let ours = Certificates::make(dir.path(), "ours");
+    let certs = Certificates::make(dir.path(), "ours");
     let start = |environment: Vec<(String, String)>| {
         let mut command = binary();
         command
@@ -159,17 +162,17 @@ fn what_can_not_be_used_is_named_at_the_start() {
             .envs(environment);
         finish(spawn(command))
     };
-    let mut without_ca = ours.of_broker(&[("GRPC", "required")]);
+    let mut without_ca = certs.broker_environment(&[("GRPC", "required")]);
     without_ca.retain(|(key, _)| !key.ends_with("CA_FILE"));
     start(without_ca).fails(2, &["tls.client_certificates", "name the CA"]);
-    let key = ours.file("broker.key");
+    let key = certs.file("broker.key");
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
-    let told = start(ours.of_broker(&[("GRPC", "required")]));
-    assert_ne!(told.code, 0);
+    let output = start(certs.broker_environment(&[("GRPC", "required")]));
+    assert_ne!(output.code, 0);
     assert!(
-        told.err.contains("private key is world-readable"),
+        output.err.contains("private key is world-readable"),
         "{}",
-        told.err
+        output.err
     );
 }
 
@@ -177,10 +180,10 @@ fn what_can_not_be_used_is_named_at_the_start() {
 #[test]
 fn a_running_cluster_moves_to_tls_between_its_brokers() {
     let dir = tempfile::tempdir().unwrap();
-    let ours = Certificates::make(dir.path(), "ours");
+    let certs = Certificates::make(dir.path(), "ours");
     let mut trio = Trio::start(&[]);
     let plainly = |_: &mut Command| {};
-    trio.is_well(&plainly);
+    trio.wait_healthy(&plainly);
     let create = ["topic", "create", "t", "--partitions", "3"];
     run(trio.command(&create), b"").ok();
     let mut written = 0;
@@ -190,21 +193,25 @@ fn a_running_cluster_moves_to_tls_between_its_brokers() {
         written += 100;
     };
     for step in ["optional", "preferred", "required"] {
-        trio.roll(&ours.of_broker(&[("PEER", step)]), &plainly, &mut write);
+        trio.roll(
+            &certs.broker_environment(&[("PEER", step)]),
+            &plainly,
+            &mut write,
+        );
     }
     write(&trio);
     let read = run(trio.command(&["consume", "t", "-e", "-f", "%v\n"]), b"").ok();
-    has_each_once(&read, written);
+    assert_each_once(&read, written);
     // Neither a client certificate nor plaintext is accepted from a peer.
-    let mut stranger = ours.of_broker(&[("PEER", "required")]);
+    let mut stranger = certs.broker_environment(&[("PEER", "required")]);
     for (key, file) in [
         ("TIMBERLINE_TLS__CERTIFICATE_FILE", "client.pem"),
         ("TIMBERLINE_TLS__KEY_FILE", "client.key"),
     ] {
         stranger.retain(|(known, _)| known != key);
-        stranger.push((key.to_owned(), ours.file(file)));
+        stranger.push((key.to_owned(), certs.file(file)));
     }
-    for (environment, why) in [
+    for (environment, expected) in [
         (stranger, "cannot be used by a broker"),
         (
             Vec::new(),
@@ -213,6 +220,6 @@ fn a_running_cluster_moves_to_tls_between_its_brokers() {
     ] {
         trio.kill(3);
         trio.restart(3, &environment);
-        wait_for(why, || trio.log(1).contains(why).then_some(()));
+        wait_for(expected, || trio.log(1).contains(expected).then_some(()));
     }
 }

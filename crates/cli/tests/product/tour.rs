@@ -17,7 +17,7 @@ use crate::harness::{binary, run};
 #[derive(Debug, Default)]
 struct Step {
     command: String,
-    shown: String,
+    expected: String,
 }
 
 fn steps(page: &str) -> Vec<Step> {
@@ -30,9 +30,9 @@ fn steps(page: &str) -> Vec<Step> {
             match (line.strip_prefix("$ "), steps.last_mut()) {
                 (Some(command), _) => steps.push(Step {
                     command: command.to_owned(),
-                    shown: String::new(),
+                    expected: String::new(),
                 }),
-                (None, Some(step)) => step.shown += &format!("{line}\n"),
+                (None, Some(step)) => step.expected += &format!("{line}\n"),
                 (None, None) => panic!("output without a command: {line}"),
             }
         }
@@ -41,7 +41,7 @@ fn steps(page: &str) -> Vec<Step> {
 }
 
 /// Removes the parts of a line that vary between runs.
-fn constant(line: &str) -> String {
+fn normalize(line: &str) -> String {
     let mut words: Vec<&str> = line.split_whitespace().collect();
     // A broker row in `dev status`; the asterisk marks the controller.
     let is_row = words.contains(&"running");
@@ -58,7 +58,7 @@ fn constant(line: &str) -> String {
         let is_counted = unit == Some("ms");
         let is_process = at > 0 && words[at - 1] == "process";
         is_time(word)
-            || is_span(word)
+            || is_duration(word)
             || (at > 0 && words[0] == "directory")
             || (is_number && at > 0 && (is_loose || is_counted || is_process))
     };
@@ -75,15 +75,15 @@ fn is_time(word: &str) -> bool {
 }
 
 /// Whether `word` is a duration such as 8ms or 1m3s.
-fn is_span(word: &str) -> bool {
+fn is_duration(word: &str) -> bool {
     let is_span = |letter: char| letter.is_ascii_digit() || "hms".contains(letter);
     word.starts_with(|first: char| first.is_ascii_digit())
         && word.ends_with(['h', 'm', 's'])
         && word.chars().all(is_span)
 }
 
-fn constants(command: &str, text: &str) -> Vec<String> {
-    let mut lines: Vec<String> = text.trim_end().lines().map(constant).collect();
+fn normalize_output(command: &str, text: &str) -> Vec<String> {
+    let mut lines: Vec<String> = text.trim_end().lines().map(normalize).collect();
     if command.contains("consume") {
         // Use a stable sort so that the order within each partition is still checked.
         let partition = |line: &String| line.split('/').next().map(str::to_owned);
@@ -112,15 +112,21 @@ impl Tour {
     }
 
     /// Substitutes this run's ports and directory into the tour's text.
-    fn here(&self, page: &str) -> String {
+    fn substitute(&self, page: &str) -> String {
         let mut page = page.replace("/home/you", self.home.to_str().unwrap());
         for at in (0..3).flat_map(|broker| (0..3).map(move |port| 10 * broker + port)) {
-            let (shown, real) = (7071 + at, self.base + at);
-            page = page.replace(&format!("127.0.0.1:{shown}"), &format!("127.0.0.1:{real}"));
+            let (documented, real) = (7071 + at, self.base + at);
+            page = page.replace(
+                &format!("127.0.0.1:{documented}"),
+                &format!("127.0.0.1:{real}"),
+            );
         }
         for broker in 0..3 {
-            let (shown, real) = (9092 + broker, self.base + 10 * broker + 3);
-            page = page.replace(&format!("127.0.0.1:{shown}"), &format!("127.0.0.1:{real}"));
+            let (documented, real) = (9092 + broker, self.base + 10 * broker + 3);
+            page = page.replace(
+                &format!("127.0.0.1:{documented}"),
+                &format!("127.0.0.1:{real}"),
+            );
         }
         page
     }
@@ -145,7 +151,7 @@ impl Tour {
         shell
     }
 
-    fn take(&mut self, step: &Step) {
+    fn run_step(&mut self, step: &Step) {
         if let Some(variable) = step.command.strip_prefix("export ") {
             let (name, value) = variable.split_once('=').unwrap();
             self.exported.insert(name.to_owned(), value.to_owned());
@@ -159,15 +165,15 @@ impl Tour {
         // Newly created partitions may still be electing leaders.
         let deadline = Instant::now() + Duration::from_secs(60);
         while command.starts_with("timberline dev status")
-            && constants(&command, &ran.out) != constants(&command, &step.shown)
+            && normalize_output(&command, &ran.out) != normalize_output(&command, &step.expected)
             && Instant::now() < deadline
         {
             std::thread::sleep(Duration::from_millis(100));
             ran = run(self.shell(&command), b"");
         }
         assert_eq!(
-            constants(&command, &ran.out),
-            constants(&command, &step.shown),
+            normalize_output(&command, &ran.out),
+            normalize_output(&command, &step.expected),
             "`{}` prints (left) something else than docs/tour.md shows (right):\n{}",
             step.command,
             ran.out
@@ -185,16 +191,16 @@ impl Drop for Tour {
 fn the_tour_is_true() {
     let page = include_str!("../../../../docs/tour.md");
     let mut tour = Tour::new();
-    let steps = steps(&tour.here(page));
+    let steps = steps(&tour.substitute(page));
     // The tour must at least cover up, topic, produce, group, lag, kill and down.
     assert!(steps.len() > 10, "{steps:?}");
     for step in &steps {
-        tour.take(step);
+        tour.run_step(step);
     }
 }
 
 #[test]
-fn what_varies_is_all_that_is_let_pass() {
+fn only_variable_output_is_ignored() {
     let same = [
         ("killed broker 1, process 12", "killed broker 1, process 7"),
         (
@@ -207,24 +213,24 @@ fn what_varies_is_all_that_is_let_pass() {
             "3 brokers are up after 7 ms; logs",
         ),
     ];
-    for (one, other) in same {
-        assert_eq!(constant(one), constant(other));
+    for (first, other) in same {
+        assert_eq!(normalize(first), normalize(other));
     }
     let different = [
         ("killed broker 1, process 12", "killed broker 2, process 12"),
         ("hello 0 1 3 2 8ms -", "hello 0 1 3 3 8ms -"),
         ("0/0 bob signed up", "0/1 bob signed up"),
     ];
-    for (one, other) in different {
-        assert_ne!(constant(one), constant(other));
+    for (first, other) in different {
+        assert_ne!(normalize(first), normalize(other));
     }
-    let shown = constants("timberline consume t", "1/0 a\n0/0 b\n1/1 c\n");
+    let documented = normalize_output("timberline consume t", "1/0 a\n0/0 b\n1/1 c\n");
     assert_eq!(
-        shown,
-        constants("timberline consume t", "0/0 b\n1/0 a\n1/1 c\n")
+        documented,
+        normalize_output("timberline consume t", "0/0 b\n1/0 a\n1/1 c\n")
     );
     assert_ne!(
-        shown,
-        constants("timberline consume t", "0/0 b\n1/1 c\n1/0 a\n")
+        documented,
+        normalize_output("timberline consume t", "0/0 b\n1/1 c\n1/0 a\n")
     );
 }

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 use crate::dev::base_port;
-use crate::harness::{Ran, binary, run, wait_for};
+use crate::harness::{CommandOutput, binary, run, wait_for};
 
 /// Three broker processes that are killed on drop.
 pub(crate) struct Trio {
@@ -91,13 +91,13 @@ impl Trio {
             self.kill(id);
             meanwhile(self);
             self.restart(id, environment);
-            self.is_well(health);
+            self.wait_healthy(health);
         }
     }
 
     /// Waits until the cluster is healthy. `health` adds credentials to the health command.
     #[track_caller]
-    pub(crate) fn is_well(&self, health: &dyn Fn(&mut Command)) {
+    pub(crate) fn wait_healthy(&self, health: &dyn Fn(&mut Command)) {
         wait_for("all to be well", || {
             let mut command = self.command(&["cluster", "health"]);
             health(&mut command);
@@ -127,8 +127,8 @@ impl Drop for Trio {
 
 /// Asserts that the output contains each number in `0..count` exactly once, one per line.
 #[track_caller]
-pub(crate) fn has_each_once(read: &Ran, count: usize) {
-    let mut numbers: Vec<usize> = read.out.lines().map(|one| one.parse().unwrap()).collect();
+pub(crate) fn assert_each_once(read: &CommandOutput, count: usize) {
+    let mut numbers: Vec<usize> = read.out.lines().map(|line| line.parse().unwrap()).collect();
     numbers.sort_unstable();
     assert_eq!(numbers, (0..count).collect::<Vec<_>>());
 }

@@ -2,13 +2,13 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, alone, rehearse};
+use crate::harness::{Broker, run_drill, run_without_broker};
 
 /// Runs the drill and returns its report.
 #[track_caller]
 fn drill(args: &[&str]) -> Value {
     let short = ["--load", "2s", "-p", "3", "-r", "120", "-o", "json"];
-    let ran = rehearse([&["drill", "force-recover"], args, &short].concat());
+    let ran = run_drill([&["drill", "force-recover"], args, &short].concat());
     assert_eq!(ran.code, 0, "{args:?}: {}{}", ran.out, ran.err);
     let report = ran.json();
     for nothing in ["lost_after", "duplicated", "errors"] {
@@ -21,7 +21,7 @@ fn drill(args: &[&str]) -> Value {
 }
 
 #[test]
-fn partitions_go_on_without_their_majority_and_heal() {
+fn partitions_recover_after_losing_their_majority() {
     let report = drill(&["--at-rest"]);
     assert!(
         report["partitions_recovered"].as_u64().unwrap() > 0,
@@ -31,7 +31,7 @@ fn partitions_go_on_without_their_majority_and_heal() {
 }
 
 #[test]
-fn a_cluster_goes_on_with_one_broker_heals_and_refuses_an_old_directory() {
+fn cluster_recovers_from_one_broker_and_rejects_an_old_directory() {
     let report = drill(&["--of", "cluster", "--at-rest"]);
     assert_eq!(report["partitions_recovered"], 3, "{report}");
     assert_eq!(report["lost_before"], 0, "{report}");
@@ -39,7 +39,7 @@ fn a_cluster_goes_on_with_one_broker_heals_and_refuses_an_old_directory() {
 }
 
 #[test]
-fn nothing_is_forced_on_what_is_well() {
+fn forced_recovery_is_rejected_when_healthy() {
     let mut broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
     let force = ["partition", "force-recover", "t", "0"];
@@ -52,7 +52,7 @@ fn nothing_is_forced_on_what_is_well() {
     let dir = broker.data_dir();
     let dir = dir.to_str().unwrap();
     let list = ["cluster", "force-recover", "--list", "--data-dir", dir];
-    alone(list).fails(1, &["DATA_DIR_IN_USE"]);
+    run_without_broker(list).fails(1, &["DATA_DIR_IN_USE"]);
     let force = [
         "cluster",
         "force-recover",
@@ -62,17 +62,19 @@ fn nothing_is_forced_on_what_is_well() {
         "2",
         "--yes",
     ];
-    alone(force).fails(1, &["DATA_DIR_IN_USE"]);
+    run_without_broker(force).fails(1, &["DATA_DIR_IN_USE"]);
     broker.stop();
-    let found = alone([&list[..], &["-o", "json"]].concat()).ok().json();
+    let found = run_without_broker([&list[..], &["-o", "json"]].concat())
+        .ok()
+        .json();
     assert_eq!(
         (&found[0]["broker"], &found[0]["generation"]),
         (&json!(1), &json!(0))
     );
     assert_eq!(found[0]["partitions"], 1);
-    alone(force).fails(1, &["no broker 2 is registered"]);
+    run_without_broker(force).fails(1, &["no broker 2 is registered"]);
     let nowhere = ["cluster", "force-recover", "--list", "--data-dir", "/proc"];
-    alone(nowhere).fails(1, &["not a data directory"]);
+    run_without_broker(nowhere).fails(1, &["not a data directory"]);
     // The data directory is unchanged.
     broker.spawn(&[]);
     broker.run(&["topic", "describe", "t"]).ok();

@@ -18,15 +18,17 @@ fn warnings_of(trio: &Trio, brokers: &[i64]) -> String {
         // Ignore host warnings, such as an in-memory temporary directory, which apply to all
         // brokers.
         let mut warnings = health["warnings"].as_array().unwrap().clone();
-        warnings.retain(|one| one["text"].as_str().unwrap().contains("reach"));
-        let about = warnings.iter().map(|one| one["broker"].as_i64().unwrap());
+        warnings.retain(|warning| warning["text"].as_str().unwrap().contains("reach"));
+        let about = warnings
+            .iter()
+            .map(|warning| warning["broker"].as_i64().unwrap());
         let is_so = about.eq(brokers.iter().copied());
         is_so.then(|| serde_json::to_string(&warnings).unwrap())
     })
 }
 
 #[test]
-fn a_broker_without_a_kafka_listener_is_named_until_it_has_one() {
+fn warns_until_a_broker_has_a_kafka_listener() {
     let mut trio = Trio::start(&[]);
     warnings_of(&trio, &[]);
     trio.kill(2);
@@ -41,7 +43,7 @@ fn a_broker_without_a_kafka_listener_is_named_until_it_has_one() {
 }
 
 #[test]
-fn a_broker_that_takes_less_than_a_topic_allows_is_named() {
+fn warns_if_a_broker_limit_is_below_a_topic_limit() {
     let mut trio = Trio::start(&[]);
     warnings_of(&trio, &[]);
     let create = ["topic", "create", "t", "--config=max.message.bytes=8000000"];
@@ -59,7 +61,7 @@ fn a_broker_that_takes_less_than_a_topic_allows_is_named() {
 }
 
 #[test]
-fn a_leader_that_only_other_brokers_reach_is_named_with_its_address() {
+fn warns_about_a_leader_that_clients_cannot_reach() {
     let mut trio = Trio::start(&[]);
     warnings_of(&trio, &[]);
     let create = ["topic", "create", "t", "--partitions=3"];

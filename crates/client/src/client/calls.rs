@@ -80,7 +80,7 @@ impl Client {
     /// Calls any available broker, retrying until the request timeout.
     pub(crate) async fn call<T, F>(
         &self,
-        what: &'static str,
+        name: &'static str,
         make: impl Fn(Connection) -> F + Sync,
     ) -> Result<T>
     where
@@ -88,20 +88,20 @@ impl Client {
         F: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>> + Send,
     {
         // The keepalive distinguishes a slow call from a hung broker.
-        self.make_call(Call::long(what), make).await
+        self.make_call(Call::long(name), make).await
     }
 
     /// Like [`call`](Self::call), for cheap requests: fails over after a short timeout.
     pub(crate) async fn quick_call<T, F>(
         &self,
-        what: &'static str,
+        name: &'static str,
         make: impl Fn(Connection) -> F + Sync,
     ) -> Result<T>
     where
         T: Send,
         F: Future<Output = std::result::Result<tonic::Response<T>, tonic::Status>> + Send,
     {
-        self.make_call(Call::quick(what), make).await
+        self.make_call(Call::quick(name), make).await
     }
 
     /// Makes a call with the given retry policy.
@@ -145,14 +145,14 @@ impl Client {
         // Try each other broker once before backing off.
         let mut others = self.addresses().len() - 1;
         // The broker named by the last leader hint.
-        let mut named: Option<String> = None;
+        let mut hinted_leader: Option<String> = None;
         let mut denials = NotFoundReports::default();
         // The last broker error, which is more informative than a timeout.
         let mut last_rejection: Option<String> = None;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let connection = async {
-                match named.take() {
+                match hinted_leader.take() {
                     Some(address) => self.leader(&address).await,
                     None => self.control().await,
                 }
@@ -193,7 +193,7 @@ impl Client {
             if matches!(error, Error::Timeout { .. }) {
                 timeout = timeout.saturating_mul(2);
             }
-            let (hint, at_least) = match &error {
+            let (hint, min_delay) = match &error {
                 Error::Api(api) => (leader_hint(api), api.retry_after.unwrap_or_default()),
                 _ => (None, Duration::ZERO),
             };
@@ -202,9 +202,9 @@ impl Client {
                     others -= 1;
                     Duration::ZERO
                 }
-                false => at_least.max(backoff.next_pause()),
+                false => min_delay.max(backoff.next_delay()),
             };
-            named = hint.map(|hint| hint.address);
+            hinted_leader = hint.map(|hint| hint.address);
             if !should_retry || Instant::now() + wait >= deadline {
                 return Err(error);
             }

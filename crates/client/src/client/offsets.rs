@@ -145,7 +145,11 @@ impl<'a> OffsetLookup<'a> {
             Some(count) if number < count => return false,
             _ => self.client.invalidate_topic(self.topic),
         }
-        match self.client.topic_with(self.topic, partition).await {
+        match self
+            .client
+            .topic_with_partition(self.topic, partition)
+            .await
+        {
             Ok(view) => {
                 let is_other = matches!(&self.topic_ref.r#ref, Some(v1::topic_ref::Ref::Id(id)) if view.info.topic_id.0[..] != id[..]);
                 *known = Some(if is_other { 0 } else { view.leaders.len() });
@@ -182,7 +186,7 @@ impl<'a> OffsetLookup<'a> {
     }
 
     /// Drains the unresolved items with their last errors.
-    pub(crate) fn problems(&mut self) -> impl Iterator<Item = (usize, Error)> {
+    pub(crate) fn take_errors(&mut self) -> impl Iterator<Item = (usize, Error)> {
         let open = std::mem::take(&mut self.pending).into_iter();
         open.map(|(at, error)| {
             let nothing = || timed_out("ListOffsets", Duration::ZERO);
@@ -225,8 +229,8 @@ impl<'a> OffsetLookup<'a> {
                 client.inner.leaders.lock().await.remove(address);
             }
             let at = leader.map(|address| format!(" at {address}"));
-            let what = format!("ListOffsets{}", at.unwrap_or_default());
-            return Err(timed_out(&what, self.timeout));
+            let operation = format!("ListOffsets{}", at.unwrap_or_default());
+            return Err(timed_out(&operation, self.timeout));
         };
         let (v1::ListOffsetsResponse { results, .. }, connection) = response?;
         if results.len() != indexes.len() {
@@ -239,7 +243,7 @@ impl<'a> OffsetLookup<'a> {
         let found: Vec<_> = results.into_iter().zip(indexes).map(of).collect();
         let address = connection.address();
         let is_wrong =
-            |one: &_| matches!(one, Err(Error::Api(api)) if is_misdirected(api, address));
+            |outcome: &_| matches!(outcome, Err(Error::Api(api)) if is_misdirected(api, address));
         if found.iter().any(is_wrong) {
             client.discard_connection(&connection).await;
         }
@@ -322,9 +326,9 @@ impl Client {
                 outcomes[at] = found;
             }
             attempts += 1;
-            let pause = backoff.next_pause();
+            let pause = backoff.next_delay();
             if attempts >= ATTEMPTS_MIN && Instant::now() + pause >= deadline {
-                for (at, error) in lookup.problems() {
+                for (at, error) in lookup.take_errors() {
                     outcomes[at] = Err(error);
                 }
             }

@@ -49,7 +49,7 @@ pub struct Consumer {
     client: Client,
     reader: Reader,
     /// The deadline of the last unsuccessful wait for a leader.
-    waited_until: Option<Instant>,
+    leader_deadline: Option<Instant>,
 }
 
 impl Consumer {
@@ -57,7 +57,7 @@ impl Consumer {
         Consumer {
             reader: Reader::start(client.clone(), options, UnknownTopicPolicy::Fail),
             client,
-            waited_until: None,
+            leader_deadline: None,
         }
     }
 
@@ -70,7 +70,7 @@ impl Consumer {
     /// # Errors
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, or a request fails.
     pub async fn assign(&mut self, topic: &str, partition: i32, from: Position) -> Result<()> {
-        let view = self.client.topic_with(topic, partition).await?;
+        let view = self.client.topic_with_partition(topic, partition).await?;
         let topic_id = view.info.topic_id.0;
         self.start_at(topic.into(), topic_id, partition, from).await
     }
@@ -82,7 +82,9 @@ impl Consumer {
         partition: i32,
         from: Position,
     ) -> Result<()> {
-        let from = self.find(&topic, topic_id, partition, from).await?;
+        let from = self
+            .resolve_position(&topic, topic_id, partition, from)
+            .await?;
         // There is no await after this point, so the change is atomic.
         self.reader.begin([PartitionStart {
             topic,
@@ -95,7 +97,7 @@ impl Consumer {
     }
 
     /// Resolves a position to an offset, or returns it unchanged if no leader is available.
-    async fn find(
+    async fn resolve_position(
         &mut self,
         topic: &str,
         topic_id: [u8; 16],
@@ -107,7 +109,7 @@ impl Consumer {
         }
         let now = Instant::now();
         let waited = self
-            .waited_until
+            .leader_deadline
             .filter(|until| now < *until + LEADER_DEADLINE_EXPIRY);
         let until = waited.unwrap_or(now + LEADER_TIMEOUT);
         let (by, items) = (by_id(topic_id), [(partition, from)]);
@@ -117,7 +119,7 @@ impl Consumer {
             Some(Ok(found)) => Ok(Position::Offset(found.offset)),
             Some(Err(error)) if !error.is_retriable() => Err(error),
             _ => {
-                self.waited_until = Some(until);
+                self.leader_deadline = Some(until);
                 Ok(from)
             }
         }
@@ -185,7 +187,7 @@ impl Consumer {
             if let Some(next) = self.reader.next_record() {
                 return next;
             }
-            self.something_assigned()?;
+            self.ensure_any_assigned()?;
             self.reader.open_next().await?;
         }
     }
@@ -202,11 +204,11 @@ impl Consumer {
         if let Some(rest) = self.reader.rest_of_batch() {
             return Ok(rest);
         }
-        self.something_assigned()?;
+        self.ensure_any_assigned()?;
         self.reader.take_next().await
     }
 
-    fn something_assigned(&self) -> Result<()> {
+    fn ensure_any_assigned(&self) -> Result<()> {
         match self.reader.is_empty() {
             true => Err(Error::NothingAssigned),
             false => Ok(()),

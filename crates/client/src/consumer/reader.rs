@@ -45,9 +45,9 @@ pub(crate) struct Slot {
     pub(crate) progress: Arc<Progress>,
 }
 
-struct Current {
+struct CurrentBatch {
     id: u64,
-    at: usize,
+    slot_index: usize,
     batch: RecordBatch,
     records: Records,
 }
@@ -62,7 +62,7 @@ pub(crate) struct Reader {
     by_topic: HashMap<Arc<str>, HashMap<i32, usize>>,
     next_id: u64,
     /// The batch that is being consumed.
-    current: Option<Current>,
+    current: Option<CurrentBatch>,
     /// The index in `slots` of the partition whose records the application is processing.
     processing: Option<usize>,
 }
@@ -77,12 +77,18 @@ impl Reader {
     pub(crate) fn start(
         client: Client,
         options: ConsumerOptions,
-        gone: UnknownTopicPolicy,
+        unknown_topic_policy: UnknownTopicPolicy,
     ) -> Reader {
         let options = Arc::new(options);
         let shared = Arc::new(Shared::default());
         let (sender, items) = mpsc::unbounded_channel();
-        let driver = Driver::new(client, options.clone(), gone, shared.clone(), sender);
+        let driver = Driver::new(
+            client,
+            options.clone(),
+            unknown_topic_policy,
+            shared.clone(),
+            sender,
+        );
         tokio::spawn(driver.run());
         Reader {
             options,
@@ -197,7 +203,7 @@ impl Reader {
                 }
                 let id = moved.id;
                 if let Some(current) = self.current.as_mut().filter(|one| Some(one.id) == id) {
-                    current.at = at;
+                    current.slot_index = at;
                 }
             }
         }
@@ -240,7 +246,11 @@ impl Reader {
     fn stop(&mut self, at: usize) -> Option<u64> {
         let id = self.slots[at].id.take()?;
         self.by_id.remove(&id);
-        if self.current.as_ref().is_some_and(|one| one.id == id) {
+        if self
+            .current
+            .as_ref()
+            .is_some_and(|current| current.id == id)
+        {
             self.current = None;
         }
         Some(id)
@@ -275,20 +285,20 @@ impl Reader {
     /// Returns the next record of the current batch. An error pauses the partition.
     pub(crate) fn next_record(&mut self) -> Option<Result<ConsumedRecord>> {
         let current = self.current.as_mut()?;
-        let slot = &mut self.slots[current.at];
+        let slot = &mut self.slots[current.slot_index];
         loop {
             match current.records.next() {
                 Some(Ok(record)) if record.offset < current.batch.from => {}
                 Some(Ok(record)) => {
                     slot.position = record.offset + 1;
-                    self.processing = Some(current.at);
+                    self.processing = Some(current.slot_index);
                     let record =
                         ConsumedRecord::new(&slot.topic, slot.topic_id, slot.partition, record);
                     return Some(Ok(record));
                 }
                 Some(Err(error)) => {
                     let error = current.batch.corrupt(&error);
-                    let at = current.at;
+                    let at = current.slot_index;
                     self.pause_at(at);
                     return Some(Err(error));
                 }
@@ -305,14 +315,14 @@ impl Reader {
     /// Takes the remainder of the partly consumed batch.
     pub(crate) fn rest_of_batch(&mut self) -> Option<RecordBatch> {
         let current = self.current.take()?;
-        let slot = &mut self.slots[current.at];
+        let slot = &mut self.slots[current.slot_index];
         let mut rest = current.batch;
         rest.from = rest.from.max(slot.position);
         if rest.from >= rest.next_offset() {
             return None;
         }
         slot.position = rest.next_offset();
-        self.processing = Some(current.at);
+        self.processing = Some(current.slot_index);
         Some(rest)
     }
 
@@ -331,9 +341,9 @@ impl Reader {
         match batch.open() {
             Ok(records) => {
                 let id = self.slots[at].id.unwrap_or_default();
-                self.current = Some(Current {
+                self.current = Some(CurrentBatch {
                     id,
-                    at,
+                    slot_index: at,
                     batch,
                     records,
                 });
@@ -410,13 +420,15 @@ impl Reader {
 impl Slot {
     /// Marks all records before the position as processed.
     fn mark_processed(&self) {
-        self.progress.done.store(self.position, Ordering::Release);
+        self.progress
+            .processed
+            .store(self.position, Ordering::Release);
     }
 
     /// The last reported high watermark.
     pub(crate) fn high_watermark(&self) -> Option<i64> {
-        let heard = self.progress.high_watermark.load(Ordering::Relaxed);
-        Some(heard).filter(|&offset| offset >= 0)
+        let reported = self.progress.high_watermark.load(Ordering::Relaxed);
+        Some(reported).filter(|&offset| offset >= 0)
     }
 
     /// The last reported high watermark minus the position.

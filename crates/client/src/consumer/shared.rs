@@ -29,7 +29,7 @@ pub(crate) struct Progress {
     /// The last reported high watermark.
     pub(crate) high_watermark: AtomicI64,
     /// All records before this offset have been processed.
-    pub(crate) done: AtomicI64,
+    pub(crate) processed: AtomicI64,
     /// Set by a seek, to allow the next commit to lower the offset.
     pub(crate) rewound: AtomicBool,
 }
@@ -38,7 +38,7 @@ impl Default for Progress {
     fn default() -> Self {
         Progress {
             high_watermark: AtomicI64::new(-1),
-            done: AtomicI64::new(-1),
+            processed: AtomicI64::new(-1),
             rewound: AtomicBool::new(false),
         }
     }
@@ -81,8 +81,8 @@ pub struct Outage {
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     /// The requested assignments by ID, at most one per partition.
-    pub(crate) wanted: Mutex<BTreeMap<u64, RequestedPartition>>,
-    pub(crate) wanted_changed: AtomicBool,
+    pub(crate) requested: Mutex<BTreeMap<u64, RequestedPartition>>,
+    pub(crate) requested_changed: AtomicBool,
     pub(crate) closed: AtomicBool,
     /// Wakes the driver.
     pub(crate) wake: Notify,
@@ -94,13 +94,13 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn change(&self, remove: &[u64], add: Vec<(u64, RequestedPartition)>) {
-        let mut wanted = self.wanted.lock();
+        let mut wanted = self.requested.lock();
         for id in remove {
             wanted.remove(id);
         }
         wanted.extend(add);
         drop(wanted);
-        self.wanted_changed.store(true, Ordering::Release);
+        self.requested_changed.store(true, Ordering::Release);
         self.wake.notify_one();
     }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use timberline_proto::v1;
-use timberline_proto::v1::fetch_request::Kind as Up;
-use timberline_proto::v1::fetch_response::Kind as CoordinatorMessage;
+use timberline_proto::v1::fetch_request::Kind as RequestKind;
+use timberline_proto::v1::fetch_response::Kind as ResponseKind;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
@@ -27,7 +27,7 @@ pub(crate) enum StreamEvent {
     /// The stream accepts assignments. The channel is unbounded, but holds at most a few
     /// assignments per partition and one grant per quarter of the prefetch limit.
     Ready(mpsc::UnboundedSender<v1::FetchRequest>),
-    Message(CoordinatorMessage),
+    Message(ResponseKind),
     /// The stream has ended. This is its last event.
     Ended(Error),
 }
@@ -69,7 +69,7 @@ async fn run_stream(
         Isolation::ReadCommitted => v1::Isolation::ReadCommitted,
     };
     let greeting = v1::FetchRequest {
-        kind: Some(Up::Hello(v1::FetchHello {
+        kind: Some(RequestKind::Hello(v1::FetchHello {
             hello: Some(hello(client.options())),
             isolation: isolation.into(),
             max_response_bytes: options.max_response_bytes as i64,
@@ -86,8 +86,8 @@ async fn run_stream(
             .map_err(failed)?
             .and_then(|message| message.kind)
         {
-            Some(CoordinatorMessage::Hello(_)) => Ok(incoming),
-            Some(CoordinatorMessage::GoAway(reason)) => Err(Error::Transport {
+            Some(ResponseKind::Hello(_)) => Ok(incoming),
+            Some(ResponseKind::GoAway(reason)) => Err(Error::Transport {
                 address: address.to_owned(),
                 message: format!("the broker is not accepting consumers: {}", reason.reason),
             }),

@@ -29,7 +29,7 @@ struct Item {
 }
 
 struct Call {
-    left: usize,
+    remaining: usize,
     failed: Option<Error>,
     reply: Reply,
     deadline: Instant,
@@ -93,7 +93,7 @@ impl Commits {
         let id = self.next_call;
         self.next_call += 1;
         let call = Call {
-            left: entries.len(),
+            remaining: entries.len(),
             failed: None,
             reply,
             deadline,
@@ -107,7 +107,7 @@ impl Commits {
     /// Whether this offset is already committed and no other commit is pending.
     fn is_redundant(&self, tp: &TopicIdPartition, entry: &Entry) -> bool {
         let same = self.committed(tp) == Some(entry.offset);
-        same && entry.metadata.is_empty() && self.is_clear(std::iter::once(tp))
+        same && entry.metadata.is_empty() && self.has_no_pending(std::iter::once(tp))
     }
 
     fn queue(&mut self, tp: TopicIdPartition, entry: Entry, call: Option<u64>) {
@@ -126,13 +126,14 @@ impl Commits {
     }
 
     /// Whether none of these partitions has a queued or in-flight commit.
-    pub(crate) fn is_clear<'a>(
+    pub(crate) fn has_no_pending<'a>(
         &self,
         mut partitions: impl Iterator<Item = &'a TopicIdPartition>,
     ) -> bool {
         let in_flight = self.in_flight.as_ref();
         partitions.all(|tp| {
-            !self.queued.contains_key(tp) && in_flight.is_none_or(|one| !one.contains_key(tp))
+            !self.queued.contains_key(tp)
+                && in_flight.is_none_or(|request| !request.contains_key(tp))
         })
     }
 
@@ -198,7 +199,7 @@ impl Commits {
             }
             return;
         }
-        self.not_before = Some(now + self.backoff.next_exact());
+        self.not_before = Some(now + self.backoff.next_nominal_delay());
         for (tp, older) in items {
             match self.queued.get_mut(&tp) {
                 Some(newer) => {
@@ -233,11 +234,11 @@ impl Commits {
             let Some(call) = self.calls.get_mut(&id) else {
                 continue;
             };
-            call.left -= 1;
+            call.remaining -= 1;
             if call.failed.is_none() {
                 call.failed.clone_from(&error);
             }
-            if call.left == 0
+            if call.remaining == 0
                 && let Some(call) = self.calls.remove(&id)
             {
                 call.reply.send(call.failed.map_or(Ok(()), Err));
@@ -320,11 +321,11 @@ mod tests {
         let mut second = test.call(&[(0, 6)]);
         let mut third = test.call(&[(0, 9)]);
         assert!(test.request().is_empty());
-        assert!(!test.commits.is_clear([tp(0)].iter()));
-        assert!(test.commits.is_clear([tp(2)].iter()));
-        let refused = ApiError::new(Reason::NotAssigned, "gone");
+        assert!(!test.commits.has_no_pending([tp(0)].iter()));
+        assert!(test.commits.has_no_pending([tp(2)].iter()));
+        let rejected = ApiError::new(Reason::NotAssigned, "gone");
         test.commits
-            .on_response(vec![(tp(0), None), (tp(1), Some(refused))]);
+            .on_response(vec![(tp(0), None), (tp(1), Some(rejected))]);
         assert_eq!(
             first.try_recv().unwrap().unwrap_err().reason(),
             Some(Reason::NotAssigned)
@@ -335,7 +336,7 @@ mod tests {
         test.commits.on_response(vec![(tp(0), None)]);
         assert_eq!(second.try_recv().unwrap(), Ok(()));
         assert_eq!(third.try_recv().unwrap(), Ok(()));
-        assert!(test.commits.is_clear([tp(0), tp(1)].iter()));
+        assert!(test.commits.has_no_pending([tp(0), tp(1)].iter()));
     }
 
     #[test]
@@ -375,7 +376,7 @@ mod tests {
         let error: Error = ApiError::new(Reason::MemberFenced, "out").into();
         test.commits.remove_partitions(&[tp(0)], &error);
         assert_eq!(first.try_recv().unwrap(), Err(error.clone()));
-        assert!(test.commits.is_clear([tp(0)].iter()));
+        assert!(test.commits.has_no_pending([tp(0)].iter()));
         // A late response is ignored.
         test.commits.on_response(vec![(tp(0), None)]);
         assert_eq!(test.commits.committed(&tp(0)), None);
@@ -401,8 +402,9 @@ mod tests {
         test.commits.add([(tp(0), entry(4))]);
         let request = test.commits.next_request(test.now).unwrap();
         assert!(request[0].1.rewind && request[0].1.offset == 4);
-        let behind = ApiError::new(Reason::CommitBehind, "behind").with("committed_offset", 9);
-        test.commits.on_response(vec![(tp(0), Some(behind))]);
+        let commit_behind =
+            ApiError::new(Reason::CommitBehind, "behind").with("committed_offset", 9);
+        test.commits.on_response(vec![(tp(0), Some(commit_behind))]);
         assert_eq!(test.commits.committed(&tp(0)), Some(9));
     }
 }

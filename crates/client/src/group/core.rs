@@ -73,9 +73,9 @@ pub(crate) enum MemberMessage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Welcome {
     pub(crate) member: String,
-    pub(crate) heartbeat: Duration,
-    pub(crate) session: Duration,
-    pub(crate) rebalance: Duration,
+    pub(crate) heartbeat_interval: Duration,
+    pub(crate) session_timeout: Duration,
+    pub(crate) rebalance_timeout: Duration,
 }
 
 /// A message from the coordinator to the member.
@@ -180,9 +180,9 @@ pub(crate) struct Core {
     pending: Option<Pending>,
     /// The last epoch applied on the current stream.
     applied: Option<i64>,
-    heartbeat: Duration,
-    session: Duration,
-    rebalance: Duration,
+    heartbeat_interval: Duration,
+    session_timeout: Duration,
+    rebalance_timeout: Duration,
     /// When the session was last renewed.
     confirmed_at: Option<Instant>,
     /// Send times of unacknowledged heartbeats.
@@ -208,9 +208,9 @@ impl Core {
             releasing: BTreeSet::new(),
             pending: None,
             applied: None,
-            heartbeat: Duration::from_secs(1),
-            session: Duration::from_secs(10),
-            rebalance: Duration::from_secs(60),
+            heartbeat_interval: Duration::from_secs(1),
+            session_timeout: Duration::from_secs(10),
+            rebalance_timeout: Duration::from_secs(60),
             confirmed_at: None,
             pending_heartbeats: VecDeque::new(),
             next_heartbeat: now,
@@ -257,12 +257,12 @@ impl Core {
     /// When exclusive ownership of the held partitions expires. `None` if none is held.
     fn confirmed_until(&self) -> Option<Instant> {
         let confirmed = self.confirmed_at.filter(|_| !self.held.is_empty());
-        confirmed.map(|at| at + self.session)
+        confirmed.map(|at| at + self.session_timeout)
     }
 
     /// The deadline for the coordinator's next response.
     fn response_deadline(&self) -> Option<Instant> {
-        let timeout = self.session / 3;
+        let timeout = self.session_timeout / 3;
         match self.phase {
             Phase::Connecting(since) => Some(since + timeout.max(JOIN_TIMEOUT_MIN)),
             Phase::Joined => self.pending_heartbeats.front().map(|&sent| sent + timeout),
@@ -275,7 +275,7 @@ impl Core {
     pub(crate) fn tick(&mut self, now: Instant) {
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         if due(self.leaving.as_ref().map(|leaving| leaving.until)) {
-            return self.left();
+            return self.finish_leave();
         }
         if due(self.confirmed_until()) {
             let error = ApiError::new(
@@ -301,7 +301,7 @@ impl Core {
             return self.rediscover_coordinator();
         }
         self.pending_heartbeats.push_back(now);
-        self.next_heartbeat = now + self.heartbeat;
+        self.next_heartbeat = now + self.heartbeat_interval;
         let applied = self.applied;
         self.actions
             .push_back(Action::Send(MemberMessage::Heartbeat { applied }));
@@ -324,16 +324,16 @@ impl Core {
         }
     }
 
-    fn locate(&mut self, at_least: Duration) {
+    fn locate(&mut self, min_delay: Duration) {
         self.phase = Phase::Locating;
         // Retry the first failure immediately.
         let pause = match self.failures {
             0 => Duration::ZERO,
-            _ => self.backoff.next_exact(),
+            _ => self.backoff.next_nominal_delay(),
         };
         self.failures = self.failures.saturating_add(1);
         self.actions.push_back(Action::Locate {
-            pause: pause.max(at_least),
+            pause: pause.max(min_delay),
         });
     }
 
@@ -370,7 +370,7 @@ impl Core {
             return;
         }
         if graceful && self.leaving.as_ref().is_some_and(|leaving| leaving.sent) {
-            return self.left();
+            return self.finish_leave();
         }
         self.reset_stream_state();
         self.locate(Duration::ZERO);
@@ -417,12 +417,12 @@ impl Core {
 
     fn welcome(&mut self, now: Instant, since: Instant, message: Welcome) {
         self.member = Some(message.member);
-        self.heartbeat = message.heartbeat;
-        self.session = message.session;
-        self.rebalance = message.rebalance;
+        self.heartbeat_interval = message.heartbeat_interval;
+        self.session_timeout = message.session_timeout;
+        self.rebalance_timeout = message.rebalance_timeout;
         self.confirmed_at = self.confirmed_at.max(Some(since));
         self.phase = Phase::Joined;
-        self.next_heartbeat = now + self.heartbeat;
+        self.next_heartbeat = now + self.heartbeat_interval;
         self.send_leave();
     }
 
@@ -439,7 +439,7 @@ impl Core {
         let revoked: Vec<TopicIdPartition> = revoked.copied().collect();
         self.pending = Some(pending);
         // Reserve a quarter of the timeout for the final commit.
-        self.release(revoked, now + self.rebalance * 3 / 4);
+        self.release(revoked, now + self.rebalance_timeout * 3 / 4);
         self.apply(now);
     }
 
@@ -496,7 +496,7 @@ impl Core {
                 self.member = None;
                 self.epoch = 0;
                 if self.leaving.is_some() {
-                    return self.left();
+                    return self.finish_leave();
                 }
                 self.locate(Duration::ZERO);
             }
@@ -544,7 +544,7 @@ impl Core {
     // Application requests.
 
     /// Joins again after the membership ended, as a new member.
-    pub(crate) fn join_again(&mut self) {
+    pub(crate) fn rejoin(&mut self) {
         if self.phase == Phase::Ended && self.leaving.is_none() {
             self.failures = 0;
             self.backoff.reset();
@@ -553,7 +553,7 @@ impl Core {
     }
 
     /// Sends the changed subscription if joined. Otherwise the next handshake includes it.
-    pub(crate) fn subscribed(&mut self) {
+    pub(crate) fn on_subscription_change(&mut self) {
         if self.phase == Phase::Joined {
             self.actions
                 .push_back(Action::Send(MemberMessage::Subscription));
@@ -591,11 +591,11 @@ impl Core {
             }
         } else if self.member.is_none() && self.phase == Phase::Locating {
             // The member has not joined, so there is no coordinator to notify.
-            self.left();
+            self.finish_leave();
         }
     }
 
-    fn left(&mut self) {
+    fn finish_leave(&mut self) {
         let error = Error::Closed;
         self.lose(error);
         if matches!(self.phase, Phase::Connecting(_) | Phase::Joined) {

@@ -241,7 +241,7 @@ impl GroupConsumer {
         let again = ended.error.reason() == Some(Reason::PollTimeout);
         if again && ended.reported {
             self.ended = None;
-            let _ = self.committer.commands().send(Command::JoinAgain);
+            let _ = self.committer.commands().send(Command::Rejoin);
         }
         Ok(())
     }
@@ -250,17 +250,20 @@ impl GroupConsumer {
     fn apply_changes(&mut self) -> Result<()> {
         if let Some(mail) = self.mailbox.take() {
             let reader = self.reader.as_mut().ok_or(Error::Closed)?;
-            let stops = mail.changes.values().filter_map(|one| one.stop.as_ref());
-            reader.remove(stops.map(|one| (&*one.topic, one.partition)));
+            let stops = mail
+                .changes
+                .values()
+                .filter_map(|entry| entry.stop.as_ref());
+            reader.remove(stops.map(|entry| (&*entry.topic, entry.partition)));
             let mut begins: Vec<PartitionStart> = Vec::new();
             for (tp, change) in mail.changes {
                 self.starting.remove(&tp);
                 match change.start {
-                    Some(Start::Awaited(named)) => {
+                    Some(Start::Resolving(named)) => {
                         self.starting.insert(tp, named);
                     }
                     Some(Start::At(begin)) => begins.push(begin),
-                    Some(Start::Undecided(begin, error)) => {
+                    Some(Start::Unresolved(begin, error)) => {
                         reader.begin_paused(begin);
                         self.failures.push_back(error);
                     }
@@ -366,10 +369,10 @@ impl GroupConsumer {
                     .to_owned(),
             });
         }
-        let item = |one: OffsetCommit| {
-            let slot = self.slot(&one.topic, one.partition);
-            let slot = slot.ok_or_else(|| not_assigned(&one.topic, one.partition))?;
-            Ok(one.into_member_item(by_id(slot.topic_id)))
+        let item = |entry: OffsetCommit| {
+            let slot = self.slot(&entry.topic, entry.partition);
+            let slot = slot.ok_or_else(|| not_assigned(&entry.topic, entry.partition))?;
+            Ok(entry.into_member_item(by_id(slot.topic_id)))
         };
         let offsets = offsets.unwrap_or_else(|| self.positions());
         let state = self.state.borrow();
@@ -506,13 +509,14 @@ impl GroupConsumer {
             response => response?,
         };
         for (id, topic, partition) in read {
-            let is_it =
-                |one: &&v1::CommittedOffset| one.topic_id == id[..] && one.partition == partition;
+            let is_match = |entry: &&v1::CommittedOffset| {
+                entry.topic_id == id[..] && entry.partition == partition
+            };
             let committed = response
                 .offsets
                 .iter()
-                .find(is_it)
-                .and_then(|one| one.offset);
+                .find(is_match)
+                .and_then(|entry| entry.offset);
             let to = committed.map_or(Position::Earliest, Position::Offset);
             self.seek(&topic, partition, to).await?;
         }

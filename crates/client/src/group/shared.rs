@@ -31,7 +31,7 @@ pub(crate) enum Command {
     /// ID.
     Stopped(u64),
     /// Rejoin the group after the membership has ended.
-    JoinAgain,
+    Rejoin,
     /// Stop reading and leave the group.
     Close { reply: oneshot::Sender<Result<()>> },
 }
@@ -50,15 +50,15 @@ pub(crate) struct Change {
 #[derive(Debug)]
 pub(crate) enum Start {
     /// The position is still being resolved.
-    Awaited(TopicPartition),
+    Resolving(TopicPartition),
     At(PartitionStart),
     /// The position could not be resolved. The partition stays paused until a seek.
-    Undecided(PartitionStart, Error),
+    Unresolved(PartitionStart, Error),
 }
 
 /// Pending assignment changes, bounded by the number of partitions assigned to the member.
 #[derive(Debug, Default)]
-pub(crate) struct Mail {
+pub(crate) struct PendingChanges {
     pub(crate) changes: BTreeMap<TopicIdPartition, Change>,
     /// IDs of the stop requests to acknowledge once the changes are applied.
     pub(crate) tickets: Vec<u64>,
@@ -68,26 +68,28 @@ pub(crate) struct Mail {
 
 #[derive(Debug, Default)]
 pub(crate) struct Mailbox {
-    mail: Mutex<Mail>,
-    full: AtomicBool,
+    pending: Mutex<PendingChanges>,
+    has_changes: AtomicBool,
     /// Wakes a consumer that is waiting for a record.
     pub(crate) wake: Notify,
     pub(crate) polls: Polls,
 }
 
 impl Mailbox {
-    pub(crate) fn put(&self, change: impl FnOnce(&mut Mail)) {
-        change(&mut self.mail.lock());
-        self.full.store(true, Ordering::Release);
+    pub(crate) fn put(&self, change: impl FnOnce(&mut PendingChanges)) {
+        change(&mut self.pending.lock());
+        self.has_changes.store(true, Ordering::Release);
         self.wake.notify_one();
     }
 
     /// Takes the pending changes, if any.
-    pub(crate) fn take(&self) -> Option<Mail> {
-        if !self.full.load(Ordering::Acquire) || !self.full.swap(false, Ordering::AcqRel) {
+    pub(crate) fn take(&self) -> Option<PendingChanges> {
+        if !self.has_changes.load(Ordering::Acquire)
+            || !self.has_changes.swap(false, Ordering::AcqRel)
+        {
             return None;
         }
-        Some(std::mem::take(&mut self.mail.lock()))
+        Some(std::mem::take(&mut self.pending.lock()))
     }
 }
 

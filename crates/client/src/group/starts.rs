@@ -68,15 +68,15 @@ pub(crate) struct ResolvedStart {
     pub(crate) offset: Result<i64>,
     /// Whether the reset policy chose this offset. Such an offset must be committed, or the
     /// partition's next owner would choose a different one.
-    pub(crate) chosen: bool,
+    pub(crate) chosen_by_policy: bool,
 }
 
 pub(crate) struct Resolver {
     pub(crate) client: Client,
     pub(crate) group: String,
     pub(crate) policy: OffsetReset,
-    pub(crate) known: Arc<PartitionCounts>,
-    pub(crate) listening: Option<ListenerHandle>,
+    pub(crate) partition_counts: Arc<PartitionCounts>,
+    pub(crate) listener: Option<ListenerHandle>,
 }
 
 impl Resolver {
@@ -89,7 +89,7 @@ impl Resolver {
         let mut parts = parts;
         if let Err(error) = self.fetch_missing_offsets(&mut parts).await {
             // The reset policy might skip or repeat records, so let the application decide.
-            let _ = sender.send(undecided(parts, &error)).await;
+            let _ = sender.send(unresolved(parts, &error)).await;
             return;
         }
         let requested = parts.iter().map(|(tp, topic, at)| AssignedPartition {
@@ -98,7 +98,7 @@ impl Resolver {
             start: None,
         });
         let mut requested: Vec<AssignedPartition> = requested.collect();
-        if let Some(listening) = &self.listening {
+        if let Some(listening) = &self.listener {
             let (reply, received) = oneshot::channel();
             listening.assigned(requested.clone(), reply);
             match received.await {
@@ -110,7 +110,7 @@ impl Resolver {
                         what: "the listener's `assigned`".to_owned(),
                         after: LISTENER_TIMEOUT,
                     };
-                    let _ = sender.send(undecided(parts, &late)).await;
+                    let _ = sender.send(unresolved(parts, &late)).await;
                     return;
                 }
             }
@@ -129,7 +129,7 @@ impl Resolver {
                 topic: topic.clone(),
                 committed,
                 offset,
-                chosen: chosen && from == Some(Position::Latest),
+                chosen_by_policy: chosen && from == Some(Position::Latest),
             };
             match from {
                 Some(Position::Offset(offset)) => found.push(beginning(Ok(offset))),
@@ -155,13 +155,13 @@ impl Resolver {
     /// Returns the start position for a partition without a commit, or `None` if the application
     /// must decide.
     fn by_policy(&self, tp: &TopicIdPartition) -> Option<Position> {
-        let was_there = self
-            .known
+        let existed_at_join = self
+            .partition_counts
             .get(&tp.topic)
             .is_some_and(|&count| tp.partition < count);
         match self.policy {
-            OffsetReset::Latest if was_there => Some(Position::Latest),
-            OffsetReset::Error if was_there => None,
+            OffsetReset::Latest if existed_at_join => Some(Position::Latest),
+            OffsetReset::Error if existed_at_join => None,
             _ => Some(Position::Earliest),
         }
     }
@@ -176,10 +176,10 @@ impl Resolver {
     ) {
         let items: Vec<_> = open
             .iter()
-            .map(|(at, one)| (one.tp.partition, *at))
+            .map(|(at, entry)| (entry.tp.partition, *at))
             .collect();
         let mut open: Vec<Option<ResolvedStart>> =
-            open.into_iter().map(|(_, one)| Some(one)).collect();
+            open.into_iter().map(|(_, entry)| Some(entry)).collect();
         let options = self.client.options();
         let mut backoff = Backoff::new(options.retry_backoff, options.retry_backoff_max);
         let mut not_found = NotFoundTimer::default();
@@ -187,10 +187,10 @@ impl Resolver {
         loop {
             let mut found = Vec::new();
             let mut begins = |at: usize, result: Result<i64>| {
-                found.extend(open[at].take().map(|one| ResolvedStart {
-                    chosen: one.chosen && result.is_ok(),
+                found.extend(open[at].take().map(|entry| ResolvedStart {
+                    chosen_by_policy: entry.chosen_by_policy && result.is_ok(),
                     offset: result,
-                    ..one
+                    ..entry
                 }));
             };
             match &mut lookup {
@@ -213,7 +213,7 @@ impl Resolver {
             if open.iter().all(Option::is_none) {
                 return;
             }
-            tokio::time::sleep(backoff.next_pause()).await;
+            tokio::time::sleep(backoff.next_delay()).await;
             lookup = match lookup {
                 Ok(mut known) => known.refresh_leaders().await.map(|()| known),
                 Err(_) => OffsetLookup::begin(&self.client, &topic, by_id(id.0), &items).await,
@@ -233,9 +233,9 @@ impl Resolver {
         let open = parts.iter().filter(|(_, _, at)| is_open(at));
         let topics: Vec<_> = super::stream::by_topic(&open.map(|(tp, ..)| *tp).collect::<Vec<_>>())
             .into_iter()
-            .map(|one| v1::FetchOffsetsTopic {
-                topic: TopicId::from_wire(&one.topic_id).map(|id| by_id(id.0)),
-                partitions: one.partitions,
+            .map(|entry| v1::FetchOffsetsTopic {
+                topic: TopicId::from_wire(&entry.topic_id).map(|id| by_id(id.0)),
+                partitions: entry.partitions,
             })
             .collect();
         if topics.is_empty() {
@@ -259,13 +259,13 @@ impl Resolver {
             tokio::time::sleep(RETRY_DELAY).await;
         };
         let mut received = HashMap::new();
-        for one in result.offsets {
-            if let Some(error) = &one.error {
+        for entry in result.offsets {
+            if let Some(error) = &entry.error {
                 tracing::debug!(error = %ApiError::from_item(error), "no committed offset");
             }
-            if let Some(topic) = TopicId::from_wire(&one.topic_id) {
-                let partition = one.partition;
-                received.insert(TopicIdPartition { topic, partition }, one.offset);
+            if let Some(topic) = TopicId::from_wire(&entry.topic_id) {
+                let partition = entry.partition;
+                received.insert(TopicIdPartition { topic, partition }, entry.offset);
             }
         }
         for (tp, _, at) in parts.iter_mut().filter(|(_, _, at)| is_open(at)) {
@@ -286,7 +286,7 @@ fn committed(at: Committed) -> Option<i64> {
 }
 
 /// Reports that the start offsets of these partitions cannot be resolved.
-fn undecided(
+fn unresolved(
     parts: Vec<(TopicIdPartition, Arc<str>, Committed)>,
     error: &Error,
 ) -> Vec<ResolvedStart> {
@@ -295,7 +295,7 @@ fn undecided(
         topic,
         committed: committed(at),
         offset: Err(error.clone()),
-        chosen: false,
+        chosen_by_policy: false,
     };
     parts.into_iter().map(beginning).collect()
 }

@@ -93,9 +93,9 @@ fn read(kind: Kind) -> (Vec<(TopicId, Arc<str>)>, CoordinatorMessage) {
     let decoded = match kind {
         Kind::Hello(hello) => CoordinatorMessage::Welcome(Welcome {
             member: hello.member_id,
-            heartbeat: millis(hello.heartbeat_interval_ms),
-            session: millis(hello.session_timeout_ms),
-            rebalance: millis(hello.rebalance_timeout_ms),
+            heartbeat_interval: millis(hello.heartbeat_interval_ms),
+            session_timeout: millis(hello.session_timeout_ms),
+            rebalance_timeout: millis(hello.rebalance_timeout_ms),
         }),
         Kind::Beat(_) => CoordinatorMessage::HeartbeatAck,
         Kind::Assignment(assignment) => return read_assignment(assignment),

@@ -49,11 +49,11 @@ pub(crate) struct Partition {
     /// Unacknowledged bytes, used to choose the sticky partition.
     pub(crate) waiting_bytes: AtomicUsize,
     /// Set when the driver closes the open batch, which lets the sticky partition change.
-    unstuck: AtomicBool,
+    may_switch_sticky: AtomicBool,
     /// Whether the leader is known and has not been found unreachable.
     reachable: AtomicBool,
     /// The batch size adapted to the leader's latency and throughput.
-    grown_bytes: AtomicUsize,
+    adaptive_batch_bytes: AtomicUsize,
     /// The topic's batch size limit, learned from a rejection.
     bytes_max: AtomicUsize,
     accumulator: Mutex<Accumulator>,
@@ -64,7 +64,7 @@ struct Accumulator {
     open: Option<OpenBatch>,
     full: VecDeque<ClosedBatch>,
     /// Whether the driver has been notified of new data. Set by `append`, cleared by the driver.
-    announced: bool,
+    driver_notified: bool,
     /// Whether new records are rejected.
     closed: bool,
     /// The size of the last closed batch, used to preallocate the next.
@@ -135,9 +135,10 @@ impl Topic {
         let stuck = self.sticky_bytes.fetch_add(bytes, Ordering::Relaxed);
         let partition = &partitions[current];
         let is_idle = partition.waiting_bytes.load(Ordering::Relaxed) == 0;
-        let is_due = partition.unstuck.load(Ordering::Relaxed);
-        let is_avoided =
-            || !partition.is_reachable() && partitions.iter().any(|one| one.is_reachable());
+        let is_due = partition.may_switch_sticky.load(Ordering::Relaxed);
+        let is_avoided = || {
+            !partition.is_reachable() && partitions.iter().any(|candidate| candidate.is_reachable())
+        };
         if is_avoided() || is_due && (is_idle || stuck >= batch_bytes) {
             return self.advance_sticky(current, partitions);
         }
@@ -158,8 +159,12 @@ impl Topic {
         if !partitions.iter().all(|partition| partition.is_reachable()) {
             self.skipped_partition.store(true, Ordering::Relaxed);
         }
-        partitions[current].unstuck.store(false, Ordering::Relaxed);
-        partitions[next].unstuck.store(false, Ordering::Relaxed);
+        partitions[current]
+            .may_switch_sticky
+            .store(false, Ordering::Relaxed);
+        partitions[next]
+            .may_switch_sticky
+            .store(false, Ordering::Relaxed);
         self.sticky.store(next, Ordering::Relaxed);
         self.sticky_bytes.store(0, Ordering::Relaxed);
         next
@@ -179,9 +184,9 @@ impl Partition {
             partition,
             slot,
             waiting_bytes: AtomicUsize::new(0),
-            unstuck: AtomicBool::new(false),
+            may_switch_sticky: AtomicBool::new(false),
             reachable: AtomicBool::new(true),
-            grown_bytes: AtomicUsize::new(0),
+            adaptive_batch_bytes: AtomicUsize::new(0),
             bytes_max: AtomicUsize::new(usize::MAX),
             accumulator: Mutex::new(Accumulator::default()),
         }
@@ -215,7 +220,7 @@ impl Partition {
             timeout,
         } = *record;
         let batch_bytes = batch_bytes
-            .max(self.grown_bytes.load(Ordering::Relaxed))
+            .max(self.adaptive_batch_bytes.load(Ordering::Relaxed))
             .min(self.bytes_max.load(Ordering::Relaxed));
         let mut accumulator = self.accumulator.lock();
         if accumulator.closed {
@@ -229,7 +234,7 @@ impl Partition {
             let is_full = len > batch_bytes;
             if is_full || open.timeout != timeout {
                 accumulator.close(self);
-                announce = accumulator.announce();
+                announce = accumulator.mark_notified();
                 if is_full && may_move {
                     return Ok(Appended::Full(announce));
                 }
@@ -258,14 +263,14 @@ impl Partition {
         open.reserved += reserved;
         let delivery = Delivery::new(open.completion.clone(), index, timestamp_ms);
         self.waiting_bytes.fetch_add(reserved, Ordering::Relaxed);
-        announce |= first && accumulator.announce();
+        announce |= first && accumulator.mark_notified();
         Ok(Appended::Accepted(delivery, announce))
     }
 
     /// Takes the full batches and re-enables driver notifications.
     pub(crate) fn collect(&self) -> ReadyBatches {
         let mut accumulator = self.accumulator.lock();
-        accumulator.announced = false;
+        accumulator.driver_notified = false;
         ReadyBatches {
             full: std::mem::take(&mut accumulator.full),
             open: accumulator
@@ -279,7 +284,7 @@ impl Partition {
     pub(crate) fn take(self: &Arc<Self>) -> VecDeque<ClosedBatch> {
         let mut accumulator = self.accumulator.lock();
         if accumulator.open.is_some() {
-            self.unstuck.store(true, Ordering::Relaxed);
+            self.may_switch_sticky.store(true, Ordering::Relaxed);
         }
         accumulator.close(self);
         std::mem::take(&mut accumulator.full)
@@ -287,7 +292,7 @@ impl Partition {
 
     /// Sets the adaptive batch size, which applies if it exceeds the configured size.
     pub(crate) fn enlarge_batches(&self, bytes: usize) {
-        self.grown_bytes.store(bytes, Ordering::Relaxed);
+        self.adaptive_batch_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Caps the batch size after a rejection. Only a single large record may exceed the cap.
@@ -317,8 +322,8 @@ impl Accumulator {
     }
 
     /// Returns whether the driver still needs a notification.
-    fn announce(&mut self) -> bool {
-        !std::mem::replace(&mut self.announced, true)
+    fn mark_notified(&mut self) -> bool {
+        !std::mem::replace(&mut self.driver_notified, true)
     }
 }
 

@@ -53,7 +53,7 @@ enum Content {
     Open(BatchBuilder),
     Built(Batch),
     /// The batch could not be built.
-    Spent,
+    Failed,
 }
 
 impl ClosedBatch {
@@ -129,19 +129,19 @@ impl Payload for ClosedBatch {
         match &self.content {
             Content::Open(builder) => builder.encoded_len(),
             Content::Built(batch) => batch.bytes().len(),
-            Content::Spent => 0,
+            Content::Failed => 0,
         }
     }
 
     fn seal(&mut self, stamp: Option<ProducerStamp>) -> Result<()> {
-        let built = match std::mem::replace(&mut self.content, Content::Spent) {
+        let built = match std::mem::replace(&mut self.content, Content::Failed) {
             Content::Open(builder) => builder.build(stamp),
             // The new checksum is derived from the checksum of the original header.
             Content::Built(batch) => {
                 let header = batch.header().with_producer(stamp);
                 batch.with_header(header)
             }
-            Content::Spent => Err(timberline_record::Error::EmptyBatch),
+            Content::Failed => Err(timberline_record::Error::EmptyBatch),
         };
         self.content = Content::Built(built.map_err(|error| Error::InvalidRecord {
             message: format!("the batch could not be built: {error}"),
@@ -152,7 +152,7 @@ impl Payload for ClosedBatch {
     fn wire(&self) -> Self::Wire {
         let bytes = match &self.content {
             Content::Built(batch) => batch.bytes().clone(),
-            Content::Open(_) | Content::Spent => Bytes::new(),
+            Content::Open(_) | Content::Failed => Bytes::new(),
         };
         Wire {
             partition: self.partition.clone(),
@@ -167,7 +167,7 @@ impl Payload for ClosedBatch {
         };
         let (first, second) = self.part.halves()?;
         let halves = halves(batch, first.records as usize);
-        let (kept, cut) = halves
+        let (first_half, second_half) = halves
             .inspect_err(|error| tracing::warn!(%error, "cannot split an oversized batch"))
             .ok()?;
         // Divide the reserved buffer bytes proportionally between the halves; only the total has to
@@ -175,13 +175,13 @@ impl Payload for ClosedBatch {
         let share =
             u128::from(second.records) * self.reserved as u128 / u128::from(self.part.records);
         let reserved = share as usize;
-        self.content = Content::Built(kept);
+        self.content = Content::Built(first_half);
         self.part = first;
         self.reserved -= reserved;
         Some(ClosedBatch {
             partition: self.partition.clone(),
             completion: self.completion.clone(),
-            content: Content::Built(cut),
+            content: Content::Built(second_half),
             part: second,
             reserved,
             begun: self.begun,

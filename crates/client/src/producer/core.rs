@@ -186,7 +186,7 @@ pub(crate) struct Core<B: Payload> {
     routes: Vec<Route>,
     epoch: Option<Epoch>,
     /// Whether the current producer ID is unusable and must be replaced.
-    new_id: bool,
+    needs_new_id: bool,
     init_pending: bool,
     attempts: u32,
     batches: usize,
@@ -222,7 +222,7 @@ impl<B: Payload> Core<B> {
             slots: Vec::new(),
             routes: Vec::new(),
             epoch: None,
-            new_id: false,
+            needs_new_id: false,
             init_pending: false,
             attempts: 0,
             batches: 0,
@@ -342,7 +342,7 @@ impl<B: Payload> Core<B> {
     }
 
     /// Whether the partition has batches but its leader is unknown or unreachable.
-    pub(crate) fn is_stranded(&self, slot: SlotId) -> bool {
+    pub(crate) fn is_waiting_for_leader(&self, slot: SlotId) -> bool {
         let slot = &self.slots[slot as usize];
         let reached = slot
             .route
@@ -357,7 +357,7 @@ impl<B: Payload> Core<B> {
     }
 
     /// Handles a leader change: batches in flight on `from` may never get a response.
-    pub(crate) fn moved(&mut self, slot: SlotId, from: RouteId) {
+    pub(crate) fn on_leader_change(&mut self, slot: SlotId, from: RouteId) {
         mark_for_resend(
             &mut self.slots[slot as usize],
             &mut self.routes[from as usize],
@@ -398,7 +398,7 @@ impl<B: Payload> Core<B> {
     /// Handles a successful `InitProducer` response. Affects all partitions.
     pub(crate) fn epoch_granted(&mut self, epoch: Epoch) {
         self.init_pending = false;
-        self.new_id = false;
+        self.needs_new_id = false;
         self.epoch = Some(epoch);
     }
 
@@ -427,7 +427,7 @@ impl<B: Payload> Core<B> {
         out: &mut Vec<Action<B>>,
     ) {
         self.init_pending = false;
-        self.new_id |= new_id;
+        self.needs_new_id |= new_id;
         let Some(error) = fatal else { return };
         for slot in 0..self.slots.len() {
             self.fail_pending(slot as SlotId, error, out);
@@ -526,7 +526,7 @@ impl<B: Payload> Core<B> {
         if !sequence {
             let pause = slot
                 .backoff
-                .next_exact()
+                .next_nominal_delay()
                 .max(error.retry_after.unwrap_or_default());
             slot.retry_at = Some(now + pause);
             let is_elsewhere = matches!(
@@ -616,11 +616,11 @@ impl<B: Payload> Core<B> {
             return;
         }
         if error.reason != Some(Reason::OutOfOrderSequence) && slot.epoch == self.epoch {
-            self.new_id = true;
+            self.needs_new_id = true;
         }
         let message = error.to_string();
         slot.broken = true;
-        slot.retry_at = Some(now + slot.backoff.next_exact());
+        slot.retry_at = Some(now + slot.backoff.next_nominal_delay());
         let mut failed = Vec::new();
         while let Some(in_flight) = slot.window.pop_back() {
             if in_flight.possibly_written {
@@ -653,7 +653,7 @@ impl<B: Payload> Core<B> {
             }
         } else if (slot.broken || self.epoch.is_none()) && !self.init_pending {
             self.init_pending = true;
-            let bump = self.epoch.filter(|_| !self.new_id);
+            let bump = self.epoch.filter(|_| !self.needs_new_id);
             out.push(Action::InitProducer { bump });
         }
     }

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sticky_partition_moves_on_to_the_emptiest() {
+    fn sticky_partition_switches_to_the_least_loaded() {
         assert_eq!(next_sticky(0, 1, |_| 9), 0);
         assert_eq!(next_sticky(1, 4, |_| 0), 2);
         assert_eq!(next_sticky(3, 4, |_| 0), 0);

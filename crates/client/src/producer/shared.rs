@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use timberline_record::Header;
 use tokio::sync::{Notify, Semaphore, TryAcquireError, mpsc, oneshot};
 
-use crate::client::{Client, no_partition};
+use crate::client::{Client, unknown_partition};
 use crate::error::{Error, Result};
 use crate::metadata::TopicView;
 use crate::options::ProducerOptions;
@@ -86,9 +86,9 @@ impl Shared {
     }
 
     async fn resolved(&self, view: Arc<TopicView>) -> Result<Arc<Topic>> {
-        let topic = self.adopt(&view)?;
+        let topic = self.register_topic(&view)?;
         // Pass the leaders to the driver, which otherwise looks them up itself.
-        let _ = self.commands.send(Command::Seen(view)).await;
+        let _ = self.commands.send(Command::MetadataFetched(view)).await;
         Ok(topic)
     }
 
@@ -102,12 +102,15 @@ impl Shared {
         if usize::try_from(partition).is_ok_and(|number| number < known) {
             return Ok(topic);
         }
-        let view = self.client.topic_with(&topic.name, partition).await?;
+        let view = self
+            .client
+            .topic_with_partition(&topic.name, partition)
+            .await?;
         self.resolved(view).await
     }
 
     /// Registers a new or recreated topic, or added partitions.
-    pub(crate) fn adopt(&self, view: &TopicView) -> Result<Arc<Topic>> {
+    pub(crate) fn register_topic(&self, view: &TopicView) -> Result<Arc<Topic>> {
         let info = &view.info;
         let mut topics = self.topics.write();
         let known = topics
@@ -281,27 +284,27 @@ impl Shared {
         loop {
             let Some(partition) = partitions.get(chosen) else {
                 let chosen = i32::try_from(chosen).unwrap_or(i32::MAX);
-                return Err(no_partition(&topic.name, count, chosen).into());
+                return Err(unknown_partition(&topic.name, count, chosen).into());
             };
             match partition.append(&encodable, &self.options, batch_bytes, may_move)? {
                 Appended::Accepted(delivery, announce) => {
-                    self.announce(partition.slot, announce);
+                    self.notify_driver(partition.slot, announce);
                     return Ok(delivery);
                 }
                 Appended::Full(announce) => {
-                    self.announce(partition.slot, announce);
+                    self.notify_driver(partition.slot, announce);
                     chosen = topic.advance_sticky(chosen, &partitions);
                     may_move = false;
                 }
                 Appended::Rejected(error, announce) => {
-                    self.announce(partition.slot, announce);
+                    self.notify_driver(partition.slot, announce);
                     return Err(error);
                 }
             }
         }
     }
 
-    fn announce(&self, slot: SlotId, announce: bool) {
+    fn notify_driver(&self, slot: SlotId, announce: bool) {
         if announce {
             self.ready.lock().push(slot);
             self.wake.notify_one();
@@ -320,7 +323,7 @@ impl Shared {
 
     // Transactions.
 
-    pub(crate) fn note_failure(&self, error: &Error) {
+    pub(crate) fn record_failure(&self, error: &Error) {
         if self.options.transactional_id.is_some() {
             self.failure.lock().get_or_insert_with(|| error.clone());
         }

@@ -181,18 +181,18 @@ struct World {
     faults: bool,
     coverage: HashMap<&'static str, u32>,
     /// The number of completed batches that resulted from splits.
-    cut: u32,
+    split_batches: u32,
 }
 
 impl World {
     fn new(seed: u64) -> World {
-        let rules = CoreConfig {
+        let config = CoreConfig {
             max_in_flight: 5,
             idempotent: true,
             transactional: false,
             backoff: Backoff::new(Duration::from_millis(5), Duration::from_millis(80)),
         };
-        let mut core = Core::new(rules);
+        let mut core = Core::new(config);
         for _ in 0..ROUTES {
             core.add_route();
         }
@@ -219,7 +219,7 @@ impl World {
             init: None,
             faults: true,
             coverage: HashMap::new(),
-            cut: 0,
+            split_batches: 0,
         }
     }
 
@@ -237,13 +237,13 @@ impl World {
 
     fn step(&mut self) {
         match self.random.random_range(0..13) {
-            0..=2 => self.produce_in_time(),
-            3..=5 => self.broker_works(),
+            0..=2 => self.produce_with_random_timeout(),
+            3..=5 => self.step_broker(),
             6..=8 => self.response_arrives(),
             9 => self.zombie_arrives(),
-            10 => self.init_works(),
-            11 => self.background_works(),
-            _ => self.time_passes(),
+            10 => self.step_init_producer(),
+            11 => self.step_background_tasks(),
+            _ => self.advance_time(),
         }
         if self.fault("stream lost", 2) {
             self.lose_stream();
@@ -254,7 +254,7 @@ impl World {
     }
 
     /// Produces a batch, occasionally with a shorter timeout.
-    fn produce_in_time(&mut self) {
+    fn produce_with_random_timeout(&mut self) {
         let timeout = match self.random.random_ratio(1, 5) {
             true => DELIVERY_TIMEOUT / 4,
             false => DELIVERY_TIMEOUT,
@@ -314,7 +314,7 @@ impl World {
         }
     }
 
-    fn background_works(&mut self) {
+    fn step_background_tasks(&mut self) {
         for route in 0..ROUTES {
             if std::mem::take(&mut self.connecting[route]) && !self.streams[route].up {
                 if self.fault("connect failed", 30) {
@@ -341,7 +341,7 @@ impl World {
 
     fn complete(&mut self, batch: &TestBatch, outcome: Result<BatchAck>) {
         let begins = |&(first, _): &(u64, u32)| first == batch.first;
-        self.cut += u32::from(!self.sent[batch.slot].iter().any(begins));
+        self.split_batches += u32::from(!self.sent[batch.slot].iter().any(begins));
         for index in 0..batch.count {
             let outcome = match &outcome {
                 Ok(ack) => Outcome::Stored(ack.base_offset + i64::from(index)),
@@ -355,14 +355,14 @@ impl World {
         }
     }
 
-    fn broker_works(&mut self) {
+    fn step_broker(&mut self) {
         let route = self.random.random_range(0..ROUTES);
         let Some((id, batch)) = self.streams[route].requests.pop_front() else {
             return;
         };
-        let refuse = |reason| Err(ApiError::new(reason, "simulated"));
+        let reject = |reason| Err(ApiError::new(reason, "simulated"));
         let response = if self.leader[batch.slot] != route {
-            refuse(Reason::NotLeader)
+            reject(Reason::NotLeader)
         } else if self.fault("refused before writing", 4) {
             let reasons = [
                 Reason::Overloaded,
@@ -371,12 +371,12 @@ impl World {
                 Reason::UnknownTopic,
                 Reason::UnknownPartition,
             ];
-            refuse(reasons[self.random.random_range(0..reasons.len())])
+            reject(reasons[self.random.random_range(0..reasons.len())])
         } else if self.fault("refused for good", 1) {
-            refuse(Reason::CorruptBatch)
+            reject(Reason::CorruptBatch)
         } else if self.fault("refused after writing", 2) {
             let _ = self.logs[batch.slot].write(&batch);
-            refuse(Reason::Timeout)
+            reject(Reason::Timeout)
         } else {
             let written = self.logs[batch.slot].write(&batch);
             let ack = |(base_offset, duplicate)| BatchAck {
@@ -438,23 +438,23 @@ impl World {
         if self.chance(50) {
             // The leader change is announced on the stream. Batches that the old leader replicated
             // may still be written.
-            let kept = self.streams[from]
+            let retained = self.streams[from]
                 .requests
                 .iter()
                 .filter(|(_, batch)| batch.slot == slot)
                 .cloned()
                 .collect();
-            self.zombies.push(kept);
+            self.zombies.push(retained);
             self.streams[from]
                 .requests
                 .retain(|(_, batch)| batch.slot != slot);
-            self.core.moved(slot as SlotId, from as RouteId);
+            self.core.on_leader_change(slot as SlotId, from as RouteId);
             self.locate(slot);
             self.service(slot);
         }
     }
 
-    fn init_works(&mut self) {
+    fn step_init_producer(&mut self) {
         let Some(bump) = self.init.take() else { return };
         let granted = match bump {
             Some(epoch) if self.epochs.get(&epoch.producer_id) != Some(&epoch.epoch) => {
@@ -483,7 +483,7 @@ impl World {
         self.service_all();
     }
 
-    fn time_passes(&mut self) {
+    fn advance_time(&mut self) {
         let long = self.fault("long silence", 2);
         let ms = if long {
             self.random.random_range(500..2500)
@@ -506,11 +506,11 @@ impl World {
             steps += 1;
             assert!(steps < 200_000, "a slot is blocked");
             match self.random.random_range(0..6) {
-                5 => self.background_works(),
-                0 | 1 => self.broker_works(),
+                5 => self.step_background_tasks(),
+                0 | 1 => self.step_broker(),
                 2 | 3 => self.response_arrives(),
-                _ if self.chance(50) => self.init_works(),
-                _ => self.time_passes(),
+                _ if self.chance(50) => self.step_init_producer(),
+                _ => self.advance_time(),
             }
         }
     }
@@ -574,7 +574,7 @@ fn run(seed: u64) -> HashMap<&'static str, u32> {
     }
     world.check();
     let mut met = world.coverage;
-    met.insert("batch cut", world.cut);
+    met.insert("batch cut", world.split_batches);
     for outcome in world.outcomes.values() {
         let name = match outcome {
             Outcome::Stored(_) => "stored",
@@ -589,7 +589,7 @@ fn run(seed: u64) -> HashMap<&'static str, u32> {
 /// No value is duplicated, lost, reordered, or written after being reported as unwritten, and no
 /// partition stays blocked.
 #[test]
-fn random_faults_never_break_the_promises() {
+fn random_faults_never_violate_the_guarantees() {
     let mut met: HashMap<&str, u32> = HashMap::new();
     for seed in 0..1500 {
         let found =
@@ -622,7 +622,7 @@ fn random_faults_never_break_the_promises() {
 }
 
 #[test]
-fn sequences_start_over_after_the_largest() {
+fn sequence_numbers_wrap_around() {
     assert_eq!(super::core::sequence_after(i32::MAX, 1), 0);
     assert_eq!(super::core::sequence_after(i32::MAX - 2, 5), 2);
     assert_eq!(super::core::sequence_after(7, 3), 10);
@@ -634,13 +634,13 @@ fn a_missing_sequence_leads_to_a_new_epoch() {
     let mut world = World::new(0);
     world.faults = false;
     world.produce_in(0);
-    world.background_works();
-    world.init_works();
+    world.step_background_tasks();
+    world.step_init_producer();
     world.produce_in(0);
     assert_eq!(world.streams[0].requests.len(), 2);
     // The first batch is lost while the stream stays open.
     world.streams[0].requests.pop_front();
-    world.broker_works_on(0);
+    world.step_broker_on(0);
     world.response_arrives_on(0);
     // The second batch got a sequence error and waits for the first until both expire.
     world.produce_later_in(0);
@@ -655,7 +655,7 @@ fn a_missing_sequence_leads_to_a_new_epoch() {
             epoch: 0
         }))
     );
-    world.init_works();
+    world.step_init_producer();
     let (_, batch) = &world.streams[0].requests[0];
     assert_eq!(
         batch.stamp,
@@ -668,7 +668,7 @@ fn a_missing_sequence_leads_to_a_new_epoch() {
 }
 
 impl World {
-    fn one(&mut self, slot: usize, begun: Instant) {
+    fn enqueue_record(&mut self, slot: usize, begun: Instant) {
         let batch = TestBatch {
             slot,
             first: self.next_value,
@@ -684,16 +684,16 @@ impl World {
     }
 
     fn produce_in(&mut self, slot: usize) {
-        self.one(slot, self.now);
+        self.enqueue_record(slot, self.now);
     }
 
     fn produce_later_in(&mut self, slot: usize) {
-        self.one(slot, self.now + DELIVERY_TIMEOUT / 2);
+        self.enqueue_record(slot, self.now + DELIVERY_TIMEOUT / 2);
     }
 
-    fn broker_works_on(&mut self, route: usize) {
+    fn step_broker_on(&mut self, route: usize) {
         while !self.streams[route].requests.is_empty() {
-            self.broker_works();
+            self.step_broker();
         }
     }
 
@@ -712,9 +712,9 @@ fn only_the_oversized_record_of_a_batch_fails() {
     world.faults = false;
     world.next_value = 13;
     world.produce_in(0);
-    world.background_works();
-    world.init_works();
-    world.broker_works_on(0);
+    world.step_background_tasks();
+    world.step_init_producer();
+    world.step_broker_on(0);
     world.response_arrives_on(0);
     // Values 14 to 17 share a batch, and 17 is oversized. Values 18 and 19 follow.
     let batch = TestBatch {
@@ -730,13 +730,13 @@ fn only_the_oversized_record_of_a_batch_fails() {
     world.produce_in(0);
     world.produce_in(0);
     assert_eq!(world.streams[0].requests.len(), 3);
-    let mut rounds = 0;
+    let mut iterations = 0;
     while world.outcomes.len() < 7 {
-        rounds += 1;
-        assert!(rounds < 10, "{:?}", world.outcomes);
-        world.broker_works_on(0);
+        iterations += 1;
+        assert!(iterations < 10, "{:?}", world.outcomes);
+        world.step_broker_on(0);
         world.response_arrives_on(0);
-        world.init_works();
+        world.step_init_producer();
         world.now += Duration::from_millis(100);
         world.service(0);
     }
@@ -755,8 +755,8 @@ fn a_possibly_written_batch_is_not_split() {
     let mut world = World::new(0);
     world.faults = false;
     world.produce_in(0);
-    world.background_works();
-    world.init_works();
+    world.step_background_tasks();
+    world.step_init_producer();
     let batch = TestBatch {
         slot: 0,
         first: 1,
@@ -770,7 +770,7 @@ fn a_possibly_written_batch_is_not_split() {
     world.core.route_down(0, "stream lost");
     world.streams[0] = Stream::default();
     world.service(0);
-    world.background_works();
+    world.step_background_tasks();
     let (first, _) = world.streams[0].requests.pop_front().unwrap();
     let (second, _) = world.streams[0].requests.pop_front().unwrap();
     let ack = BatchAck {
@@ -778,22 +778,24 @@ fn a_possibly_written_batch_is_not_split() {
         log_append_time_ms: None,
         duplicate: false,
     };
-    let refused = ApiError::new(Reason::RecordTooLarge, "simulated");
+    let rejected = ApiError::new(Reason::RecordTooLarge, "simulated");
     world.streams[0].responses.push_back((first, Ok(ack)));
-    world.streams[0].responses.push_back((second, Err(refused)));
+    world.streams[0]
+        .responses
+        .push_back((second, Err(rejected)));
     world.response_arrives_on(0);
     assert!((1..5).all(|value| world.outcomes[&value] == Outcome::Unknown));
 }
 
 /// The broker has lost the producer's state or has fenced it.
 #[test]
-fn an_unknown_producer_takes_a_new_id() {
+fn an_unknown_producer_requests_a_new_id() {
     for reason in [Reason::UnknownProducer, Reason::ProducerFenced] {
         let mut world = World::new(0);
         world.faults = false;
         world.produce_in(0);
-        world.background_works();
-        world.init_works();
+        world.step_background_tasks();
+        world.step_init_producer();
         let (id, _) = world.streams[0].requests.pop_front().unwrap();
         world.streams[0]
             .responses
@@ -811,8 +813,8 @@ fn a_timeout_reports_the_last_error() {
     let mut world = World::new(0);
     world.faults = false;
     world.produce_in(0);
-    world.background_works();
-    world.init_works();
+    world.step_background_tasks();
+    world.step_init_producer();
     let (id, _) = world.streams[0].requests.pop_front().unwrap();
     let mut out = Vec::new();
     let error = ApiError::new(Reason::StorageFull, "no space");

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use timberline_proto::v1::produce_request::Kind as Up;
-use timberline_proto::v1::produce_response::Kind as CoordinatorMessage;
+use timberline_proto::v1::produce_request::Kind as RequestKind;
+use timberline_proto::v1::produce_response::Kind as ResponseKind;
 use timberline_proto::v1::{ProduceHello, ProduceRequest};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -28,7 +28,7 @@ pub(crate) enum EventKind {
     /// Batches may be sent.
     Ready(Ready),
     /// A message from the broker.
-    Message(CoordinatorMessage),
+    Message(ResponseKind),
     /// The stream has ended. This is its last event.
     Ended(Error),
 }
@@ -83,7 +83,7 @@ async fn run_stream<F: Future<Output = bool>>(
     let connection = Connection::open(address, options).await?;
     let (requests, outgoing) = mpsc::unbounded_channel();
     let greeting = ProduceRequest {
-        kind: Some(Up::Hello(hello(options))),
+        kind: Some(RequestKind::Hello(hello(options))),
     };
     // Cannot fail: the receiver is still in scope.
     let _ = requests.send(greeting);
@@ -97,8 +97,8 @@ async fn run_stream<F: Future<Output = bool>>(
             .map_err(failed)?
             .and_then(|message| message.kind)
         {
-            Some(CoordinatorMessage::Hello(response)) => Ok((incoming, response)),
-            Some(CoordinatorMessage::GoAway(reason)) => Err(Error::Transport {
+            Some(ResponseKind::Hello(response)) => Ok((incoming, response)),
+            Some(ResponseKind::GoAway(reason)) => Err(Error::Transport {
                 address: address.to_owned(),
                 message: format!("the broker is not accepting producers: {}", reason.reason),
             }),

@@ -20,13 +20,16 @@ const PAUSE: Duration = Duration::from_millis(1_800);
 
 /// Polls until the closure returns a value.
 #[track_caller]
-pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
-        if let Some(answer) = ask() {
-            return answer;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(begun.elapsed() < TIMEOUT, "waited too long for {what}");
+        assert!(
+            begun.elapsed() < TIMEOUT,
+            "waited too long for {description}"
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -95,10 +98,10 @@ impl Process {
     #[track_caller]
     pub(crate) fn wait_for_lines(&mut self, lines: usize) -> String {
         wait_for("a line of an example", || {
-            let said = self.output();
+            let output = self.output();
             let ended = self.child.try_wait().unwrap();
-            assert!(ended.is_none(), "ended ({ended:?}): {said}");
-            (said.lines().count() >= lines).then_some(said)
+            assert!(ended.is_none(), "ended ({ended:?}): {output}");
+            (output.lines().count() >= lines).then_some(output)
         })
     }
 
@@ -173,10 +176,11 @@ impl Broker {
             .env("TIMBERLINE_GROUPS__SESSION_TIMEOUT", "1s");
         let process = Process::start(server, self.out("broker"));
         let line = wait_for("the broker to serve", || {
-            let said = process.output();
-            let mut lines = said.lines();
+            let output = process.output();
+            let mut lines = output.lines();
             let line = lines.find(|line| line.contains("gRPC") && line.contains("127.0.0.1:"));
-            line.filter(|_| said.contains("  data ")).map(str::to_owned)
+            line.filter(|_| output.contains("  data "))
+                .map(str::to_owned)
         });
         self.grpc = line.split_whitespace().nth(1).unwrap().to_owned();
         self.process = Some(process);
@@ -277,34 +281,35 @@ pub(crate) fn windows(records: u64) -> BTreeMap<(u64, String), u64> {
 }
 
 /// Runs two instances of an example and kills them alternately, `kills` times in total.
-pub(crate) fn kill_in_turn(
+pub(crate) fn kill_alternately(
     broker: &mut Broker,
     example: &str,
     args: &[&str],
     kills: usize,
 ) -> [Process; 2] {
-    let mut one = broker.example(example, args);
+    let mut first = broker.example(example, args);
     let mut other = broker.example(example, args);
     for _ in 0..kills {
         // Wait until the process is consuming.
-        one.wait_for_lines(5);
-        one.kill();
-        one = other;
+        first.wait_for_lines(5);
+        first.kill();
+        first = other;
         other = broker.example(example, args);
     }
-    one.wait_for_lines(5);
+    first.wait_for_lines(5);
     other.wait_for_lines(5);
-    [one, other]
+    [first, other]
 }
 
-/// Suspends `one` until its partitions have moved to `other`, then resumes it.
-pub(crate) fn pause(one: &mut Process, other: &mut Process) {
+/// Suspends the first process until its partitions have moved to the second, then resumes it.
+pub(crate) fn pause(first: &mut Process, other: &mut Process) {
     let lines = |process: &Process| process.output().lines().count();
-    let (of_one, of_other) = (lines(one), lines(other));
-    one.signal("STOP");
-    // Do not wait for output from `other`, which may be blocked on a lock that `one` holds.
+    let (first_lines, other_lines) = (lines(first), lines(other));
+    first.signal("STOP");
+    // Do not wait for output from `other`, which may be blocked on a lock that the suspended
+    // process holds.
     std::thread::sleep(PAUSE);
-    one.signal("CONT");
-    one.wait_for_lines(of_one + 5);
-    other.wait_for_lines(of_other + 5);
+    first.signal("CONT");
+    first.wait_for_lines(first_lines + 5);
+    other.wait_for_lines(other_lines + 5);
 }

@@ -24,12 +24,12 @@ fn hello_prints_stored_and_consumed_records() {
     assert_eq!(words.len(), 6, "{output}");
     let read = words.iter().filter_map(|words| words.clone().nth(2));
     assert_eq!(read.collect::<Vec<_>>(), ["hello", "from", "timberline"]);
-    let places = |verb: &str| -> Vec<&str> {
+    let positions = |verb: &str| -> Vec<&str> {
         let lines = output.lines().filter_map(|line| line.strip_prefix(verb));
         lines.filter_map(|rest| rest.split(' ').nth(1)).collect()
     };
-    assert_eq!(places("stored").len(), 3);
-    assert_eq!(places("stored"), places("read"));
+    assert_eq!(positions("stored").len(), 3);
+    assert_eq!(positions("stored"), positions("read"));
     // Run again with the existing topic.
     let again = broker.example("hello", &["greetings"]).wait_for_exit();
     assert!(again.contains("/3 hello\n"), "{again}");
@@ -40,8 +40,8 @@ async fn a_graceful_worker_stop_causes_no_redelivery() {
     let mut broker = Broker::start();
     let client = broker.topic("orders", 3).await;
     let numbers = |range: std::ops::Range<u64>| {
-        range.map(|one| {
-            ProducerRecord::value("orders", one.to_string()).with_partition((one % 3) as i32)
+        range.map(|index| {
+            ProducerRecord::value("orders", index.to_string()).with_partition((index % 3) as i32)
         })
     };
     send(&client, numbers(0..300)).await;
@@ -53,8 +53,8 @@ async fn a_graceful_worker_stop_causes_no_redelivery() {
     second.wait_for_lines(300);
     let second = second.stop();
     assert!(first.ends_with("left\n") && second.ends_with("left\n"));
-    let values = |said: &str| -> Vec<u64> {
-        let words = said.lines().filter_map(|line| line.split(' ').nth(2));
+    let values = |output: &str| -> Vec<u64> {
+        let words = output.lines().filter_map(|line| line.split(' ').nth(2));
         let mut values: Vec<u64> = words.map(|word| word.parse().unwrap()).collect();
         values.sort();
         values
@@ -64,7 +64,7 @@ async fn a_graceful_worker_stop_causes_no_redelivery() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_of_which_one_is_killed_handle_every_record() {
+async fn every_record_is_processed_when_a_worker_is_killed() {
     let mut broker = Broker::start();
     let client = broker.topic("orders", 4).await;
     let load = crate::harness::Load::start(client, "orders");
@@ -75,8 +75,8 @@ async fn workers_of_which_one_is_killed_handle_every_record() {
     let first = killed.output();
     killed.kill();
     let sent = load.stop().await;
-    let handled = |said: &str| -> BTreeSet<u64> {
-        let words = said.lines().filter_map(|line| line.split(' ').nth(2));
+    let handled = |output: &str| -> BTreeSet<u64> {
+        let words = output.lines().filter_map(|line| line.split(' ').nth(2));
         words.filter_map(|word| word.parse().ok()).collect()
     };
     let first = handled(&first);
@@ -93,7 +93,7 @@ async fn each_fan_out_group_reads_everything_and_resumes() {
     let mut broker = Broker::start();
     let client = broker.topic("orders", 3).await;
     let records = |count| {
-        (0..count).map(|one: u32| ProducerRecord::keyed("orders", one.to_string(), "order"))
+        (0..count).map(|index: u32| ProducerRecord::keyed("orders", index.to_string(), "order"))
     };
     send(&client, records(300)).await;
     let output = broker
@@ -114,8 +114,8 @@ async fn replay_starts_at_the_requested_time() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let ago = |hours: u64| (now - Duration::from_secs(hours * 3_600)).as_millis() as i64;
     // Partition 2 has no recent records.
-    let old = (0..30).map(|one| (one % 3, "old", ago(5)));
-    let new = (0..20).map(|one| (one % 2, "new", ago(1)));
+    let old = (0..30).map(|index| (index % 3, "old", ago(5)));
+    let new = (0..20).map(|index| (index % 2, "new", ago(1)));
     for part in [old.collect::<Vec<_>>(), new.collect()] {
         let records = part.into_iter().map(|(partition, value, at)| {
             ProducerRecord::value("orders", value)

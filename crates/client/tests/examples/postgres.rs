@@ -9,7 +9,7 @@ use std::process::Command;
 use tempfile::TempDir;
 use tokio_postgres::NoTls;
 
-use crate::harness::{Broker, Load, Process, kill_in_turn, pause, wait_for};
+use crate::harness::{Broker, Load, Process, kill_alternately, pause, wait_for};
 
 /// Finds the server binaries, which Debian does not install in `PATH`.
 fn binaries() -> Option<PathBuf> {
@@ -61,8 +61,8 @@ impl Postgres {
             .current_dir(dir.path());
         let mut server = Process::start(server, dir.path().join("postgres.out"));
         wait_for("Postgres to serve", || {
-            let said = server.wait_for_lines(1);
-            said.contains("ready to accept connections").then_some(())
+            let output = server.wait_for_lines(1);
+            output.contains("ready to accept connections").then_some(())
         });
         Postgres {
             _server: server,
@@ -89,10 +89,10 @@ async fn every_record_is_in_postgres_once_although_sinks_are_killed() {
     let mut broker = Broker::start();
     let load = Load::start(broker.topic("orders", 4).await, "orders");
     let address = postgres.address();
-    let mut sinks = kill_in_turn(&mut broker, "sink_postgres", &["orders", &address], 4);
+    let mut sinks = kill_alternately(&mut broker, "sink_postgres", &["orders", &address], 4);
     for _ in 0..2 {
-        let [one, other] = &mut sinks;
-        pause(one, other);
+        let [first, other] = &mut sinks;
+        pause(first, other);
         sinks.reverse();
     }
     let sent = load.stop().await as i64;

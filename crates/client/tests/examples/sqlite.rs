@@ -2,7 +2,7 @@
 
 use rusqlite::Connection;
 
-use crate::harness::{Broker, Load, kill_in_turn, pause, wait_for};
+use crate::harness::{Broker, Load, kill_alternately, pause, wait_for};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_record_is_in_sqlite_once_although_sinks_and_broker_are_killed() {
@@ -10,15 +10,15 @@ async fn every_record_is_in_sqlite_once_although_sinks_and_broker_are_killed() {
     let load = Load::start(broker.topic("orders", 4).await, "orders");
     let path = broker.path("orders.db");
     let args = ["orders", path.to_str().unwrap()];
-    let mut sinks = kill_in_turn(&mut broker, "sink_sqlite", &args, 4);
+    let mut sinks = kill_alternately(&mut broker, "sink_sqlite", &args, 4);
     broker.kill_and_restart();
     for sink in &mut sinks {
         let lines = sink.output().lines().count();
         sink.wait_for_lines(lines + 5);
     }
     for _ in 0..2 {
-        let [one, other] = &mut sinks;
-        pause(one, other);
+        let [first, other] = &mut sinks;
+        pause(first, other);
         sinks.reverse();
     }
     let sent = load.stop().await as i64;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::harness::{Broker, Load, kill_in_turn, pause, wait_for, windows};
+use crate::harness::{Broker, Load, kill_alternately, pause, wait_for, windows};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_record_is_counted_once_although_counters_are_killed() {
@@ -11,10 +11,10 @@ async fn every_record_is_counted_once_although_counters_are_killed() {
     let load = Load::start(client.clone(), "orders");
     let path = broker.path("counts");
     let args = ["orders", path.to_str().unwrap()];
-    let mut counters = kill_in_turn(&mut broker, "windowed_count", &args, 5);
+    let mut counters = kill_alternately(&mut broker, "windowed_count", &args, 5);
     for _ in 0..2 {
-        let [one, other] = &mut counters;
-        pause(one, other);
+        let [first, other] = &mut counters;
+        pause(first, other);
         counters.reverse();
     }
     let sent = load.stop().await;
@@ -25,14 +25,14 @@ async fn every_record_is_counted_once_although_counters_are_killed() {
     wait_for("all records", || {
         let offsets = admin.group_offsets("windowed-count", &[]);
         let offsets = tokio::task::block_in_place(|| runtime.block_on(offsets)).unwrap();
-        let done: i64 = offsets.iter().map(|one| one.offset.unwrap_or(0)).sum();
+        let done: i64 = offsets.iter().map(|first| first.offset.unwrap_or(0)).sum();
         (done as u64 >= sent).then_some(())
     });
     for counter in counters {
         counter.stop();
     }
-    let shown = broker.example("windowed_count", &[args[0], args[1], "--show"]);
-    let counted: BTreeMap<(u64, String), u64> = shown
+    let output = broker.example("windowed_count", &[args[0], args[1], "--show"]);
+    let counted: BTreeMap<(u64, String), u64> = output
         .wait_for_exit()
         .lines()
         .map(|line| {

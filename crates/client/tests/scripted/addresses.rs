@@ -7,10 +7,10 @@ use timberline_client::{Client, ClientOptions};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::broker::Broker;
-use crate::soon;
+use crate::with_timeout;
 
 /// Returns an address that drops connection attempts, because its accept backlog is full.
-async fn silent() -> (SocketAddr, TcpListener, Vec<TcpStream>) {
+async fn unresponsive_address() -> (SocketAddr, TcpListener, Vec<TcpStream>) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(1).unwrap();
@@ -25,12 +25,12 @@ async fn silent() -> (SocketAddr, TcpListener, Vec<TcpStream>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_address_does_not_hold_up_the_next_one() {
+async fn an_unresponsive_address_does_not_delay_the_next() {
     let broker = Broker::start(1).await;
-    let (address, _listener, _waiting) = silent().await;
+    let (address, _listener, _waiting) = unresponsive_address().await;
     let options = ClientOptions::default()
         .bootstrap([address.to_string(), broker.state.address.to_string()])
         // The test would hang if the client waited for this timeout.
         .connect_timeout(Duration::from_secs(3600));
-    soon(Client::connect(options)).await.unwrap();
+    with_timeout(Client::connect(options)).await.unwrap();
 }

@@ -12,7 +12,7 @@ use timberline_proto::v1::admin_service_server::AdminService;
 use tonic::{Request, Response, Status};
 
 use crate::broker::Broker;
-use crate::{client, soon};
+use crate::{client, with_timeout};
 
 /// The requests that the admin service received, and its scripted responses.
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(crate) struct Script {
     changes: Vec<v1::ConfigChange>,
     info: Option<v1::ClusterInfoResponse>,
     /// The next cluster status request gets no response.
-    silent: bool,
+    ignore_next_status: bool,
 }
 
 #[derive(Clone, Default)]
@@ -148,7 +148,7 @@ impl AdminService for Admin {
         &self,
         _: Request<v1::ClusterInfoRequest>,
     ) -> Result<Response<v1::ClusterInfoResponse>, Status> {
-        let silent = std::mem::take(&mut self.0.lock().silent);
+        let silent = std::mem::take(&mut self.0.lock().ignore_next_status);
         if silent {
             std::future::pending::<()>().await;
         }
@@ -295,7 +295,7 @@ async fn changes_are_retried_under_one_request_id() {
     let script = &broker.state.admin.0;
     script.lock().reject = vec![Reason::Overloaded, Reason::Draining];
     let new = NewTopic::new("orders", 3).config("retention.ms", "5");
-    let created = soon(admin.create_topic(new)).await.unwrap();
+    let created = with_timeout(admin.create_topic(new)).await.unwrap();
     assert_eq!(
         (created.name.as_str(), created.topic_id.0),
         ("orders", [9; 16])
@@ -306,7 +306,7 @@ async fn changes_are_retried_under_one_request_id() {
     assert!(creations.iter().all(|creation| *creation == creations[0]));
 
     script.lock().reject = vec![Reason::TopicExists];
-    let error = soon(admin.create_topic(NewTopic::new("orders", 3)))
+    let error = with_timeout(admin.create_topic(NewTopic::new("orders", 3)))
         .await
         .unwrap_err();
     assert_eq!(error.reason(), Some(Reason::TopicExists));
@@ -347,9 +347,9 @@ async fn responses_are_typed() {
         (config[0].value.as_str(), config[0].source),
         ("5", ConfigSource::Topic)
     );
-    let asked = broker.state.admin.0.lock().changes.clone();
+    let requests = broker.state.admin.0.lock().changes.clone();
     assert_eq!(
-        (asked[0].value.as_deref(), asked[1].value.as_deref()),
+        (requests[0].value.as_deref(), requests[1].value.as_deref()),
         (Some("5"), None)
     );
     let target = |partition, before_offset| TrimTarget {
@@ -384,8 +384,8 @@ async fn responses_are_typed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_requests_to_a_live_broker_are_retried() {
-    let (one, other) = (Broker::start(1).await, Broker::start(1).await);
-    one.faults(|faults| faults.leader = Some((other.state.address, 2)));
+    let (first, other) = (Broker::start(1).await, Broker::start(1).await);
+    first.faults(|faults| faults.leader = Some((other.state.address, 2)));
     let broker = |broker_id| v1::BrokerInfo {
         broker_id,
         live: true,
@@ -403,17 +403,20 @@ async fn status_requests_to_a_live_broker_are_retried() {
         }],
         ..Default::default()
     };
-    one.state.admin.0.lock().info = Some(info(1));
+    first.state.admin.0.lock().info = Some(info(1));
     *other.state.admin.0.lock() = Script {
         info: Some(info(2)),
-        silent: true,
+        ignore_next_status: true,
         ..Script::default()
     };
-    let admin = client(&one).await.admin();
-    let status = soon(admin.cluster_info()).await.unwrap();
-    let told = status.brokers.iter().map(|state| state.broker.broker_id);
-    assert_eq!(told.collect::<Vec<_>>(), [1, 2]);
-    assert!(!other.state.admin.0.lock().silent, "it was asked twice");
+    let admin = client(&first).await.admin();
+    let status = with_timeout(admin.cluster_info()).await.unwrap();
+    let reported = status.brokers.iter().map(|state| state.broker.broker_id);
+    assert_eq!(reported.collect::<Vec<_>>(), [1, 2]);
+    assert!(
+        !other.state.admin.0.lock().ignore_next_status,
+        "it was asked twice"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -427,10 +430,13 @@ async fn calls_survive_a_restart_and_a_wrong_address_fails_fast() {
     });
     tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     broker.restart().await;
-    assert_eq!(soon(call).await.unwrap().unwrap().cluster_id, "test");
+    assert_eq!(
+        with_timeout(call).await.unwrap().unwrap().cluster_id,
+        "test"
+    );
     let nobody =
         timberline_client::ClientOptions::default().bootstrap(["127.0.0.1:1, 127.0.0.1:2"]);
-    let error = soon(timberline_client::Client::connect(nobody))
+    let error = with_timeout(timberline_client::Client::connect(nobody))
         .await
         .err()
         .unwrap();
@@ -446,7 +452,7 @@ async fn brokers_and_leaders_are_moved() {
     let broker = Broker::start(1).await;
     let admin = client(&broker).await.admin();
     broker.state.admin.0.lock().reject = vec![Reason::NoLeader];
-    let leader = soon(admin.transfer_leader("t", 0, Some(3))).await;
+    let leader = with_timeout(admin.transfer_leader("t", 0, Some(3))).await;
     assert_eq!(leader.unwrap(), 3);
     let drain = admin.drain_broker(2).await.unwrap();
     assert_eq!(

@@ -18,8 +18,8 @@ use timberline_proto::v1::fetch_request::Kind as FetchUp;
 use timberline_proto::v1::fetch_response::Kind as FetchDown;
 use timberline_proto::v1::group_service_server::GroupServiceServer;
 use timberline_proto::v1::metadata_service_server::{MetadataService, MetadataServiceServer};
-use timberline_proto::v1::produce_request::Kind as Up;
-use timberline_proto::v1::produce_response::Kind as CoordinatorMessage;
+use timberline_proto::v1::produce_request::Kind as RequestKind;
+use timberline_proto::v1::produce_response::Kind as ResponseKind;
 use timberline_proto::v1::producer_service_server::{ProducerService, ProducerServiceServer};
 use timberline_record::{Batch, BatchHeader, Limits};
 use tokio::sync::{Notify, mpsc};
@@ -40,7 +40,7 @@ pub(crate) struct Faults {
     /// The delay before each acknowledgement.
     pub(crate) ack_delay: Duration,
     /// Batches are discarded without a response.
-    pub(crate) swallow: bool,
+    pub(crate) discard_batches: bool,
     /// A go-away is sent after this many more batches.
     pub(crate) go_away_after: Option<usize>,
     /// Errors for the next fetch assignments.
@@ -52,7 +52,7 @@ pub(crate) struct Faults {
     /// The leader and leader epoch that metadata reports for all partitions.
     pub(crate) leader: Option<(SocketAddr, i32)>,
     /// An additional replica in rack "near" that metadata reports, and whether it is in sync.
-    pub(crate) near: Option<(SocketAddr, bool)>,
+    pub(crate) local_replica: Option<(SocketAddr, bool)>,
     /// Partitions that have no leader.
     pub(crate) leaderless: Vec<i32>,
     /// Metadata lists no controller.
@@ -315,7 +315,7 @@ fn count_down(counter: &mut Option<usize>) -> bool {
     }
 }
 
-fn down(kind: CoordinatorMessage) -> Result<v1::ProduceResponse, Status> {
+fn down(kind: ResponseKind) -> Result<v1::ProduceResponse, Status> {
     Ok(v1::ProduceResponse { kind: Some(kind) })
 }
 
@@ -358,7 +358,7 @@ impl ProducerService for Services {
             let mut greeted = false;
             while let Ok(Some(request)) = requests.message().await {
                 let batch = match request.kind {
-                    Some(Up::Hello(_)) if !greeted => {
+                    Some(RequestKind::Hello(_)) if !greeted => {
                         greeted = true;
                         let hello = v1::ProduceHello {
                             hello: Some(v1::Hello::default()),
@@ -366,17 +366,17 @@ impl ProducerService for Services {
                             max_in_flight_per_partition: 5,
                             max_in_flight_bytes: 8 << 20,
                         };
-                        let _ = sender.send(down(CoordinatorMessage::Hello(hello))).await;
+                        let _ = sender.send(down(ResponseKind::Hello(hello))).await;
                         continue;
                     }
-                    Some(Up::Batch(batch)) if greeted => batch,
+                    Some(RequestKind::Batch(batch)) if greeted => batch,
                     _ => {
                         let error = ApiError::new(Reason::HandshakeRequired, "one hello, first");
                         let _ = sender.send(Err(error.into())).await;
                         return;
                     }
                 };
-                let (swallow, refusal, delay) = {
+                let (discard_batches, rejection, delay) = {
                     let mut faults = state.faults.lock();
                     let too_large = faults
                         .max_message_bytes
@@ -385,13 +385,13 @@ impl ProducerService for Services {
                             let error = ApiError::new(Reason::RecordTooLarge, "too large");
                             error.with("max_message_bytes", limit)
                         });
-                    let refusal = too_large.or_else(|| faults.reject.pop_front());
-                    (faults.swallow, refusal, faults.ack_delay)
+                    let rejection = too_large.or_else(|| faults.reject.pop_front());
+                    (faults.discard_batches, rejection, faults.ack_delay)
                 };
-                if swallow {
+                if discard_batches {
                     continue;
                 }
-                let written = match refusal {
+                let written = match rejection {
                     Some(error) => Err(error),
                     None => state.logs.lock()[batch.partition as usize].write(&batch.batch),
                 };
@@ -401,8 +401,8 @@ impl ProducerService for Services {
                     return;
                 }
                 tokio::time::sleep(delay).await;
-                let answer = match written {
-                    Ok((base_offset, duplicate)) => CoordinatorMessage::Ack(v1::ProduceAck {
+                let response = match written {
+                    Ok((base_offset, duplicate)) => ResponseKind::Ack(v1::ProduceAck {
                         correlation_id: batch.correlation_id,
                         topic_id: batch.topic_id,
                         partition: batch.partition,
@@ -410,18 +410,18 @@ impl ProducerService for Services {
                         duplicate,
                         ..Default::default()
                     }),
-                    Err(error) => CoordinatorMessage::Failure(v1::ProduceFailure {
+                    Err(error) => ResponseKind::Failure(v1::ProduceFailure {
                         correlation_id: batch.correlation_id,
                         topic_id: batch.topic_id,
                         partition: batch.partition,
                         error: Some(error.to_item()),
                     }),
                 };
-                let _ = sender.send(down(answer)).await;
+                let _ = sender.send(down(response)).await;
                 if count_down(&mut state.faults.lock().go_away_after) {
                     let reason = "draining".to_owned();
                     let _ = sender
-                        .send(down(CoordinatorMessage::GoAway(v1::GoAway { reason })))
+                        .send(down(ResponseKind::GoAway(v1::GoAway { reason })))
                         .await;
                 }
             }
@@ -449,7 +449,7 @@ impl MetadataService for Services {
                 return Err(error.into());
             }
             let partitions_max = faults.partitions_max.unwrap_or(usize::MAX);
-            let (led, near) = (faults.leader, faults.near);
+            let (led, near) = (faults.leader, faults.local_replica);
             (faults.hang, led, near, faults.omits_topic, partitions_max)
         };
         let leaderless = self.0.faults.lock().leaderless.clone();
@@ -457,8 +457,8 @@ impl MetadataService for Services {
             std::future::pending::<()>().await;
         }
         let (leader_id, leader_epoch) = led.map_or((1, 1), |(_, epoch)| (2, epoch));
-        let asked = request.into_inner().topics;
-        let is_ours = |topic: &v1::TopicRef| matches!(&topic.r#ref, Some(v1::topic_ref::Ref::Name(name)) if name == "t" && !denies);
+        let requested = request.into_inner().topics;
+        let is_test_topic = |topic: &v1::TopicRef| matches!(&topic.r#ref, Some(v1::topic_ref::Ref::Name(name)) if name == "t" && !denies);
         let partitions = self.0.logs.lock().len().min(partitions_max);
         let partitions = (0..partitions as i32).map(|partition| v1::PartitionInfo {
             partition,
@@ -467,7 +467,7 @@ impl MetadataService for Services {
             replicas: [1].into_iter().chain(near.map(|_| 3)).collect(),
             in_sync: [1]
                 .into_iter()
-                .chain(near.filter(|one| one.1).map(|_| 3))
+                .chain(near.filter(|replica| replica.1).map(|_| 3))
                 .collect(),
             ..Default::default()
         });
@@ -500,14 +500,14 @@ impl MetadataService for Services {
                 .collect(),
                 ..Default::default()
             }),
-            topics: asked
+            topics: requested
                 .iter()
-                .filter(|topic| is_ours(topic))
+                .filter(|topic| is_test_topic(topic))
                 .map(|_| topic.clone())
                 .collect(),
-            unknown: asked
+            unknown: requested
                 .iter()
-                .filter(|topic| !is_ours(topic))
+                .filter(|topic| !is_test_topic(topic))
                 .cloned()
                 .collect(),
             ..Default::default()
@@ -525,7 +525,7 @@ impl MetadataService for Services {
 }
 
 /// A partition assigned on a fetch stream.
-struct Reading {
+struct FetchAssignment {
     partition: i32,
     offset: i64,
     id: u64,
@@ -536,13 +536,13 @@ impl ScriptedBroker {
     /// Sends as much data as the credit allows. Returns false if the stream is lost.
     async fn serve(
         &self,
-        reading: &mut Vec<Reading>,
+        reading: &mut Vec<FetchAssignment>,
         credit: &mut i64,
         sender: &mpsc::Sender<Result<v1::FetchResponse, Status>>,
     ) -> bool {
         let mut at = 0;
         while at < reading.len() {
-            let refusal = reading[at].rejection.take();
+            let rejection = reading[at].rejection.take();
             let (partition, offset, id) =
                 (reading[at].partition, reading[at].offset, reading[at].id);
             let (log_start, end, found) = {
@@ -561,7 +561,7 @@ impl ScriptedBroker {
                     .with("high_watermark", end)
             };
             let bad = offset < log_start || offset > end;
-            if let Some(error) = refusal.or_else(|| bad.then(range)) {
+            if let Some(error) = rejection.or_else(|| bad.then(range)) {
                 reading.remove(at);
                 let failure = FetchDown::Failure(v1::FetchFailure {
                     topic_id: TOPIC_ID.to_vec().into(),
@@ -624,7 +624,7 @@ impl ConsumerService for Services {
         let mut requests = request.into_inner();
         let (sender, receiver) = mpsc::channel(1024);
         tokio::spawn(async move {
-            let mut reading: Vec<Reading> = Vec::new();
+            let mut reading: Vec<FetchAssignment> = Vec::new();
             let mut credit = 0;
             loop {
                 let appended = state.appended.notified();
@@ -646,7 +646,7 @@ impl ConsumerService for Services {
                     FetchUp::Assign(assign) => {
                         state.assigned.lock().push(assign.any_replica);
                         reading.retain(|reading| reading.partition != assign.partition);
-                        reading.push(Reading {
+                        reading.push(FetchAssignment {
                             partition: assign.partition,
                             offset: assign.offset,
                             id: assign.assignment_id,
@@ -678,23 +678,23 @@ impl ConsumerService for Services {
         request: Request<v1::ListOffsetsRequest>,
     ) -> Result<Response<v1::ListOffsetsResponse>, Status> {
         use v1::list_offsets_item::At;
-        let refusal = self.0.faults.lock().reject_offsets.pop_front();
+        let rejection = self.0.faults.lock().reject_offsets.pop_front();
         let leaderless = self.0.faults.lock().leaderless.clone();
         let logs = self.0.logs.lock();
-        let answer = |item: v1::ListOffsetsItem| {
-            let refused = |error: &ApiError| v1::ListOffsetsResult {
+        let response = |item: v1::ListOffsetsItem| {
+            let rejected = |error: &ApiError| v1::ListOffsetsResult {
                 partition: item.partition,
                 error: Some(error.to_item()),
                 ..Default::default()
             };
-            if let Some(error) = &refusal {
-                return refused(error);
+            if let Some(error) = &rejection {
+                return rejected(error);
             }
             if leaderless.contains(&item.partition) {
-                return refused(&ApiError::new(Reason::NoLeader, "nobody leads it"));
+                return rejected(&ApiError::new(Reason::NoLeader, "nobody leads it"));
             }
             let Some(log) = logs.get(item.partition as usize) else {
-                return refused(&ApiError::new(
+                return rejected(&ApiError::new(
                     Reason::UnknownPartition,
                     "no such partition",
                 ));
@@ -716,7 +716,12 @@ impl ConsumerService for Services {
                 ..Default::default()
             }
         };
-        let results = request.into_inner().items.into_iter().map(answer).collect();
+        let results = request
+            .into_inner()
+            .items
+            .into_iter()
+            .map(response)
+            .collect();
         Ok(Response::new(v1::ListOffsetsResponse { results }))
     }
 }

@@ -7,7 +7,7 @@ use timberline_client::{
 };
 
 use crate::broker::Broker;
-use crate::{client, soon};
+use crate::{client, with_timeout};
 
 async fn consumer(broker: &Broker, options: ConsumerOptions) -> Consumer {
     client(broker).await.consumer(options).await.unwrap()
@@ -26,7 +26,7 @@ fn fill(broker: &Broker, partition: usize, batches: std::ops::Range<usize>) {
 
 async fn expect(consumer: &mut Consumer, offsets: std::ops::Range<i64>) {
     for offset in offsets {
-        let record = soon(consumer.recv()).await.unwrap();
+        let record = with_timeout(consumer.recv()).await.unwrap();
         assert_eq!(record.offset, offset);
         assert_eq!(record.value.as_deref(), Some(offset.to_string().as_bytes()));
         assert_eq!(consumer.position("t", record.partition), Some(offset + 1));
@@ -45,7 +45,7 @@ async fn reads_from_any_position_and_seeks() {
     consumer.seek("t", 0, Position::Earliest).await.unwrap();
     expect(&mut consumer, 0..5).await;
     // `recv_batch` returns the rest of the current batch, and then whole batches.
-    let batch = soon(consumer.recv_batch()).await.unwrap();
+    let batch = with_timeout(consumer.recv_batch()).await.unwrap();
     assert_eq!((batch.first_offset(), batch.next_offset()), (5, 6));
     assert_eq!(
         batch
@@ -54,7 +54,7 @@ async fn reads_from_any_position_and_seeks() {
             .collect::<Vec<_>>(),
         [5]
     );
-    let batch = soon(consumer.recv_batch()).await.unwrap();
+    let batch = with_timeout(consumer.recv_batch()).await.unwrap();
     assert_eq!(
         batch
             .records()
@@ -103,14 +103,18 @@ async fn resumes_after_lost_streams_and_killed_brokers() {
     }
     let mut outages = consumer.outages();
     broker.kill();
-    soon(outages.wait_for(Option::is_some)).await.unwrap();
+    with_timeout(outages.wait_for(Option::is_some))
+        .await
+        .unwrap();
     broker.restart().await;
-    soon(outages.wait_for(Option::is_none)).await.unwrap();
+    with_timeout(outages.wait_for(Option::is_none))
+        .await
+        .unwrap();
     expect(&mut consumer, 600..900).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prefetch_is_bounded_by_what_is_granted() {
+async fn prefetch_is_bounded_by_granted_credit() {
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..1000);
     let options = ConsumerOptions::default().prefetch_bytes(8192_usize);
@@ -131,7 +135,7 @@ async fn a_position_out_of_range_follows_the_policy() {
     broker.state.logs.lock()[0].log_start = 6;
     let mut strict = consumer(&broker, ConsumerOptions::default()).await;
     strict.assign("t", 0, Position::Offset(2)).await.unwrap();
-    let error = soon(strict.recv()).await.unwrap_err();
+    let error = with_timeout(strict.recv()).await.unwrap_err();
     let expected = Error::OffsetOutOfRange {
         topic: "t".to_owned(),
         partition: 0,
@@ -175,7 +179,7 @@ async fn corruption_is_reported_and_can_be_skipped() {
     let mut reader = consumer(&broker, ConsumerOptions::default()).await;
     reader.assign("t", 0, Position::Earliest).await.unwrap();
     expect(&mut reader, 0..6).await;
-    match soon(reader.recv()).await.unwrap_err() {
+    match with_timeout(reader.recv()).await.unwrap_err() {
         Error::CorruptBatch { from: 6, to: 9, .. } => {}
         other => panic!("{other}"),
     }
@@ -188,7 +192,7 @@ async fn corruption_is_reported_and_can_be_skipped() {
         .with("damaged_to", 12);
     broker.faults(|faults| faults.reject_fetch.push_back(error));
     reader.seek("t", 0, Position::Offset(3)).await.unwrap();
-    match soon(reader.recv()).await.unwrap_err() {
+    match with_timeout(reader.recv()).await.unwrap_err() {
         Error::DataDamaged {
             from: 3, to: 12, ..
         } => {}
@@ -222,7 +226,7 @@ async fn retriable_errors_are_retried_and_others_returned() {
     reader.unassign("t", 0).unwrap();
     reader.assign("t", 1, Position::Earliest).await.unwrap();
     assert_eq!(
-        soon(reader.recv()).await.unwrap_err().reason(),
+        with_timeout(reader.recv()).await.unwrap_err().reason(),
         Some(Reason::Internal)
     );
     reader.seek("t", 1, Position::Earliest).await.unwrap();
@@ -236,14 +240,17 @@ async fn a_transaction_marker_has_an_offset_but_no_record() {
     broker.end_transaction(0);
     let mut consumer = consumer(&broker, ConsumerOptions::default()).await;
     consumer.assign("t", 0, Position::Earliest).await.unwrap();
-    let batch = soon(consumer.recv_batch()).await.unwrap();
+    let batch = with_timeout(consumer.recv_batch()).await.unwrap();
     assert_eq!((batch.records().count(), batch.next_offset()), (3, 3));
     // `recv_batch` returns an empty batch, so the caller sees that it reached the end.
-    let batch = soon(consumer.recv_batch()).await.unwrap();
+    let batch = with_timeout(consumer.recv_batch()).await.unwrap();
     assert_eq!((batch.records().count(), batch.next_offset()), (0, 4));
     // `recv` skips the transaction marker.
     consumer.seek("t", 0, Position::Offset(2)).await.unwrap();
     broker.fill(0, &[&["behind"]]);
-    let offsets = [soon(consumer.recv()).await, soon(consumer.recv()).await];
-    assert_eq!(offsets.map(|one| one.unwrap().offset), [2, 4]);
+    let offsets = [
+        with_timeout(consumer.recv()).await,
+        with_timeout(consumer.recv()).await,
+    ];
+    assert_eq!(offsets.map(|record| record.unwrap().offset), [2, 4]);
 }

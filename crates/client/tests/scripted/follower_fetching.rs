@@ -7,13 +7,13 @@ use timberline_client::{
 };
 
 use crate::broker::Broker;
-use crate::soon;
+use crate::with_timeout;
 
 /// Starts a leader and an in-sync follower in the consumer's rack, "near". Both have records 0
 /// to 3.
 async fn cluster() -> (Broker, Broker) {
     let (leader, near) = (Broker::start(1).await, Broker::start(1).await);
-    leader.faults(|faults| faults.near = Some((near.state.address, true)));
+    leader.faults(|faults| faults.local_replica = Some((near.state.address, true)));
     for broker in [&leader, &near] {
         broker.fill(0, &[&["0", "1"], &["2"], &["3"]]);
     }
@@ -33,7 +33,7 @@ async fn consumer(leader: &Broker, rack: &str) -> Consumer {
 
 async fn expect(consumer: &mut Consumer, offsets: std::ops::Range<i64>) {
     for offset in offsets {
-        let record = soon(consumer.recv()).await.unwrap();
+        let record = with_timeout(consumer.recv()).await.unwrap();
         assert_eq!(record.offset, offset);
         assert_eq!(record.value.unwrap(), offset.to_string());
     }
@@ -50,7 +50,7 @@ fn sent(broker: &Broker) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_replica_in_the_rack_is_read_from_and_no_other() {
+async fn only_the_same_rack_replica_is_fetched_from() {
     let (leader, near) = cluster().await;
     let mut consumer = consumer(&leader, "near").await;
     expect(&mut consumer, 0..4).await;
@@ -61,13 +61,13 @@ async fn the_replica_in_the_rack_is_read_from_and_no_other() {
     near.fill(0, &[&["4"]]);
     expect(&mut consumer, 4..5).await;
     // A client in another rack fetches only from the leader.
-    let mut far = self::consumer(&leader, "elsewhere").await;
-    expect(&mut far, 0..4).await;
+    let mut remote = self::consumer(&leader, "elsewhere").await;
+    expect(&mut remote, 0..4).await;
     assert_eq!(*leader.state.assigned.lock(), [false]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_dies_is_left_without_an_outage_and_nothing_is_missed() {
+async fn replica_failure_causes_no_outage_or_missed_records() {
     let (leader, mut near) = cluster().await;
     let mut consumer = consumer(&leader, "near").await;
     let outages = consumer.outages();
@@ -80,7 +80,7 @@ async fn a_replica_that_dies_is_left_without_an_outage_and_nothing_is_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_not_in_sync_is_left_and_read_from_again_later() {
+async fn an_out_of_sync_replica_is_avoided_and_retried_later() {
     let (leader, near) = cluster().await;
     near.faults(|faults| faults.reject_fetch.push_back(not_leader(&leader)));
     let mut consumer = consumer(&leader, "near").await;
@@ -96,7 +96,7 @@ async fn a_replica_that_is_not_in_sync_is_left_and_read_from_again_later() {
         }
     };
     tokio::select! {
-        () = soon(again) => {}
+        () = with_timeout(again) => {}
         _ = consumer.recv() => panic!("there is nothing more"),
     }
     near.fill(0, &[&["4"]]);
@@ -106,11 +106,11 @@ async fn a_replica_that_is_not_in_sync_is_left_and_read_from_again_later() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_comes_into_sync_later() {
     let (leader, near) = cluster().await;
-    leader.faults(|faults| faults.near = Some((near.state.address, false)));
+    leader.faults(|faults| faults.local_replica = Some((near.state.address, false)));
     let mut consumer = consumer(&leader, "near").await;
     expect(&mut consumer, 0..4).await;
     assert!(near.state.assigned.lock().is_empty());
-    leader.faults(|faults| faults.near = Some((near.state.address, true)));
+    leader.faults(|faults| faults.local_replica = Some((near.state.address, true)));
     near.fill(0, &[&["4"]]);
     expect(&mut consumer, 4..5).await;
 }
@@ -133,7 +133,7 @@ async fn only_the_leader_can_report_offset_out_of_range() {
     assert!(sent(&leader) > 0);
     leader.state.logs.lock()[0].log_start = 3;
     let mut late = self::consumer(&leader, "near").await;
-    let error = soon(late.recv()).await.unwrap_err();
+    let error = with_timeout(late.recv()).await.unwrap_err();
     assert!(matches!(
         error,
         timberline_client::Error::OffsetOutOfRange { log_start: 3, .. }

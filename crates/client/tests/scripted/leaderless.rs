@@ -9,7 +9,7 @@ use timberline_client::{
 
 use crate::broker::Broker;
 use crate::group::service::Received;
-use crate::{client, soon};
+use crate::{client, with_timeout};
 
 /// Starts a broker that has three partitions with two records each. The middle partition has no
 /// leader.
@@ -31,11 +31,13 @@ async fn consumer_reads_other_partitions_until_the_leader_returns() {
     let mut outages = consumer.outages();
     for partition in 0..3 {
         let from = Position::Earliest;
-        soon(consumer.assign("t", partition, from)).await.unwrap();
+        with_timeout(consumer.assign("t", partition, from))
+            .await
+            .unwrap();
     }
     let mut read = BTreeSet::new();
     for _ in 0..4 {
-        let record = soon(consumer.recv()).await.unwrap();
+        let record = with_timeout(consumer.recv()).await.unwrap();
         read.insert((record.partition, record.offset));
     }
     assert_eq!(read, BTreeSet::from([(0, 0), (0, 1), (2, 0), (2, 1)]));
@@ -43,16 +45,20 @@ async fn consumer_reads_other_partitions_until_the_leader_returns() {
     // Pausing and resuming keeps the requested start position.
     consumer.pause("t", 1).unwrap();
     consumer.resume("t", 1).unwrap();
-    let told = soon(outages.wait_for(Option::is_some)).await.unwrap();
-    let why = told.as_ref().unwrap().error.reason();
-    assert_eq!(why, Some(Reason::NoLeader));
-    drop(told);
+    let reported = with_timeout(outages.wait_for(Option::is_some))
+        .await
+        .unwrap();
+    let message = reported.as_ref().unwrap().error.reason();
+    assert_eq!(message, Some(Reason::NoLeader));
+    drop(reported);
     broker.faults(|faults| faults.leaderless.clear());
     for offset in 0..2 {
-        let record = soon(consumer.recv()).await.unwrap();
+        let record = with_timeout(consumer.recv()).await.unwrap();
         assert_eq!((record.partition, record.offset), (1, offset));
     }
-    soon(outages.wait_for(Option::is_none)).await.unwrap();
+    with_timeout(outages.wait_for(Option::is_none))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,13 +72,13 @@ async fn new_group_reads_other_partitions_until_the_leader_returns() {
     groups.assign(1, &[0, 1, 2], &[0, 1, 2]);
     let mut read = BTreeSet::new();
     for _ in 0..4 {
-        let record = soon(consumer.recv()).await.unwrap();
+        let record = with_timeout(consumer.recv()).await.unwrap();
         read.insert((record.partition, record.offset));
     }
     assert_eq!(read, BTreeSet::from([(0, 0), (0, 1), (2, 0), (2, 1)]));
     broker.faults(|faults| faults.leaderless.clear());
     for offset in 0..2 {
-        let record = soon(consumer.recv()).await.unwrap();
+        let record = with_timeout(consumer.recv()).await.unwrap();
         assert_eq!((record.partition, record.offset), (1, offset));
     }
 }
@@ -99,10 +105,10 @@ async fn reset_to_latest_proceeds_in_partitions_with_a_leader() {
     });
     tokio::select! {
         read = &mut next => panic!("{read:?} was there before"),
-        () = soon(begun) => {}
+        () = with_timeout(begun) => {}
     }
     broker.fill(0, &[&["c"]]);
-    assert_eq!(soon(next).await, (0, 2));
+    assert_eq!(with_timeout(next).await, (0, 2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -116,13 +122,13 @@ async fn keyless_records_avoid_a_partition_until_its_leader_returns() {
         count += 1;
         let record = ProducerRecord::value("t", count.to_string());
         let delivery = producer.send(record).await.unwrap();
-        soon(delivery).await.unwrap().partition
+        with_timeout(delivery).await.unwrap().partition
     };
     for _ in 0..50 {
         assert_ne!(send().await, 1);
     }
     broker.faults(|faults| faults.leaderless.clear());
-    soon(async { while send().await != 1 {} }).await;
+    with_timeout(async { while send().await != 1 {} }).await;
     producer.close().await.unwrap();
 }
 
@@ -131,21 +137,23 @@ async fn offsets_are_returned_for_partitions_with_a_leader() {
     let broker = broker().await;
     let client = client(&broker).await;
     let items = [0, 1, 2].map(|partition| (partition, Position::Latest));
-    let told = soon(client.admin().offsets_now("t", &items)).await.unwrap();
-    let reason = |at: usize| told[at].as_ref().err().and_then(|error| error.reason());
-    assert_eq!(told[0].as_ref().unwrap().offset, 2);
+    let reported = with_timeout(client.admin().offsets_now("t", &items))
+        .await
+        .unwrap();
+    let reason = |at: usize| reported[at].as_ref().err().and_then(|error| error.reason());
+    assert_eq!(reported[0].as_ref().unwrap().offset, 2);
     assert_eq!(reason(1), Some(Reason::NoLeader));
-    assert_eq!(told[2].as_ref().unwrap().offset, 2);
+    assert_eq!(reported[2].as_ref().unwrap().offset, 2);
     // `list_offsets` waits for all partitions.
-    let asking = client.clone();
-    let all = tokio::spawn(async move { asking.admin().list_offsets("t", &items).await });
+    let task_client = client.clone();
+    let all = tokio::spawn(async move { task_client.admin().list_offsets("t", &items).await });
     tokio::time::sleep(Duration::from_millis(50)).await;
     broker.faults(|faults| faults.leaderless.clear());
-    assert_eq!(soon(all).await.unwrap().unwrap().len(), 3);
-    let gone = [(7, Position::Latest)];
-    let told = client.admin().offsets_now("t", &gone).await.unwrap();
-    let reason = told[0].as_ref().unwrap_err().reason();
+    assert_eq!(with_timeout(all).await.unwrap().unwrap().len(), 3);
+    let missing = [(7, Position::Latest)];
+    let reported = client.admin().offsets_now("t", &missing).await.unwrap();
+    let reason = reported[0].as_ref().unwrap_err().reason();
     assert_eq!(reason, Some(Reason::UnknownPartition));
-    let gone = client.admin().offsets_now("nope", &gone).await;
-    assert_eq!(gone.unwrap_err().reason(), Some(Reason::UnknownTopic));
+    let missing = client.admin().offsets_now("nope", &missing).await;
+    assert_eq!(missing.unwrap_err().reason(), Some(Reason::UnknownTopic));
 }

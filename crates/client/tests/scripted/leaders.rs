@@ -9,9 +9,9 @@ use timberline_client::{
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::broker::Broker;
-use crate::{client, soon};
+use crate::{client, with_timeout};
 
-fn elsewhere(to: &Broker, epoch: i32) -> ApiError {
+fn redirect_to(to: &Broker, epoch: i32) -> ApiError {
     ApiError::new(Reason::NotLeader, "somebody else leads")
         .with("leader_id", 2)
         .with("leader_address", to.state.address)
@@ -29,7 +29,7 @@ async fn send(producer: &timberline_client::Producer, numbers: std::ops::Range<u
         deliveries.push(producer.send(record).await.unwrap());
     }
     for delivery in deliveries {
-        soon(delivery).await.unwrap();
+        with_timeout(delivery).await.unwrap();
     }
 }
 
@@ -43,7 +43,7 @@ async fn a_producer_follows_a_leader_hint_without_a_metadata_request() {
     let producer = client(&old).await.producer(options()).await.unwrap();
     producer.prepare("t").await.unwrap();
     old.faults(|faults| {
-        faults.reject = (0..100).map(|_| elsewhere(&new, 5)).collect();
+        faults.reject = (0..100).map(|_| redirect_to(&new, 5)).collect();
         faults.hang = true;
     });
     send(&producer, 0..50).await;
@@ -53,12 +53,12 @@ async fn a_producer_follows_a_leader_hint_without_a_metadata_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn circular_leader_hints_do_not_loop() {
-    let (one, other) = (Broker::start(1).await, Broker::start(1).await);
-    let producer = client(&one).await.producer(options()).await.unwrap();
-    one.faults(|faults| faults.reject = (0..3).map(|_| elsewhere(&other, 5)).collect());
-    other.faults(|faults| faults.reject = (0..3).map(|_| elsewhere(&one, 5)).collect());
+    let (first, other) = (Broker::start(1).await, Broker::start(1).await);
+    let producer = client(&first).await.producer(options()).await.unwrap();
+    first.faults(|faults| faults.reject = (0..3).map(|_| redirect_to(&other, 5)).collect());
+    other.faults(|faults| faults.reject = (0..3).map(|_| redirect_to(&first, 5)).collect());
     send(&producer, 0..1).await;
-    let written = one.values(0).len() + other.values(0).len();
+    let written = first.values(0).len() + other.values(0).len();
     assert_eq!(written, 1);
 }
 
@@ -69,7 +69,7 @@ async fn a_producer_fails_over_from_an_unresponsive_leader() {
     send(&producer, 0..1).await;
     // Like a suspended process, the broker keeps its connections but does not respond.
     silent.faults(|faults| {
-        faults.swallow = true;
+        faults.discard_batches = true;
         faults.leader = Some((new.state.address, 2));
     });
     // The new leader has the records that the old leader acknowledged.
@@ -88,38 +88,41 @@ async fn failover_from_a_killed_leader_writes_no_duplicates() {
     let producer = client.producer(options()).await.unwrap();
     send(&producer, 0..10).await;
     // The leader dies before it responds.
-    old.faults(|faults| faults.swallow = true);
+    old.faults(|faults| faults.discard_batches = true);
     let record = ProducerRecord::value("t", "10").with_partition(0);
     let open = producer.send(record).await.unwrap();
     let log = std::mem::take(&mut old.state.logs.lock()[0]);
     new.state.logs.lock()[0] = log;
     new.faults(|faults| faults.leader = Some((new.state.address, 2)));
     old.kill();
-    assert_eq!(soon(open).await.unwrap().offset, 10);
+    assert_eq!(with_timeout(open).await.unwrap().offset, 10);
     send(&producer, 11..30).await;
     assert_eq!(new.values(0), values(0..30));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_that_hangs_is_left_for_another() {
+async fn client_fails_over_from_a_hung_broker() {
     let (hung, well) = (Broker::start(1).await, Broker::start(1).await);
     hung.faults(|faults| faults.hang = true);
     let both = ClientOptions::default()
         .bootstrap([hung.state.address, well.state.address].map(|address| address.to_string()));
-    let client = soon(Client::connect(both.clone())).await.unwrap();
-    assert_eq!(soon(client.cluster()).await.unwrap().cluster_id, "test");
+    let client = with_timeout(Client::connect(both.clone())).await.unwrap();
+    assert_eq!(
+        with_timeout(client.cluster()).await.unwrap().cluster_id,
+        "test"
+    );
     // The client also queries another broker if a broker hangs after the client has connected.
     hung.faults(|faults| faults.hang = false);
-    let client = soon(Client::connect(both)).await.unwrap();
+    let client = with_timeout(Client::connect(both)).await.unwrap();
     hung.faults(|faults| faults.hang = true);
-    soon(client.metadata("t")).await.unwrap();
+    with_timeout(client.metadata("t")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consumer_follows_a_leader_hint() {
     let (old, new) = (Broker::start(1).await, Broker::start(1).await);
     new.fill(0, &[&["0", "1"], &["2"]]);
-    old.faults(|faults| faults.reject_fetch.push_back(elsewhere(&new, 5)));
+    old.faults(|faults| faults.reject_fetch.push_back(redirect_to(&new, 5)));
     let mut consumer = client(&old)
         .await
         .consumer(ConsumerOptions::default())
@@ -127,7 +130,7 @@ async fn a_consumer_follows_a_leader_hint() {
         .unwrap();
     consumer.assign("t", 0, Position::Offset(0)).await.unwrap();
     for offset in 0..3 {
-        assert_eq!(soon(consumer.recv()).await.unwrap().offset, offset);
+        assert_eq!(with_timeout(consumer.recv()).await.unwrap().offset, offset);
     }
 }
 
@@ -143,13 +146,13 @@ async fn a_consumer_follows_a_killed_leader_without_an_error() {
     let mut consumer = client.consumer(ConsumerOptions::default()).await.unwrap();
     consumer.assign("t", 0, Position::Earliest).await.unwrap();
     for offset in 0..2 {
-        assert_eq!(soon(consumer.recv()).await.unwrap().offset, offset);
+        assert_eq!(with_timeout(consumer.recv()).await.unwrap().offset, offset);
     }
     new.faults(|faults| faults.leader = Some((new.state.address, 2)));
     new.fill(0, &[&["2"], &["3"]]);
     old.kill();
     for offset in 2..4 {
-        assert_eq!(soon(consumer.recv()).await.unwrap().offset, offset);
+        assert_eq!(with_timeout(consumer.recv()).await.unwrap().offset, offset);
     }
 }
 
@@ -164,7 +167,7 @@ async fn offsets_are_requested_from_the_leader() {
     assert_eq!([found[0].offset, found[1].offset], [0, 3]);
     // A former leader redirects the request.
     other.fill(1, &[&["0"], &["1"], &["2"], &["3"]]);
-    leader.faults(|faults| faults.reject_offsets.push_back(elsewhere(&other, 3)));
+    leader.faults(|faults| faults.reject_offsets.push_back(redirect_to(&other, 3)));
     let found = client.admin().list_offsets("t", &ends[1..]).await.unwrap();
     assert_eq!(found[0].offset, 4);
 }
@@ -182,23 +185,25 @@ async fn client_fails_over_from_an_isolated_broker() {
 
 /// Starts a leader with one record. The first connection to its address reaches another broker,
 /// which rejects everything.
-async fn leader_behind_a_stale_name() -> (Broker, Broker) {
+async fn leader_with_stale_dns() -> (Broker, Broker) {
     let (leader, other) = (Broker::start(1).await, Broker::start(1).await);
     leader.fill(0, &[&["first"]]);
     let name = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = name.local_addr().unwrap();
     leader.faults(|faults| faults.leader = Some((address, 2)));
-    let refusal = elsewhere(&leader, 2).with("leader_address", address);
+    let rejection = redirect_to(&leader, 2).with("leader_address", address);
     other.faults(|faults| {
-        faults.reject = vec![refusal; 10_000].into();
+        faults.reject = vec![rejection; 10_000].into();
         faults.reject_fetch = faults.reject.clone();
         faults.reject_offsets = faults.reject.clone();
     });
     let (mut to, right) = (other.state.address, leader.state.address);
     tokio::spawn(async move {
         while let Ok((mut near, _)) = name.accept().await {
-            let mut far = TcpStream::connect(to).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+            let mut upstream = TcpStream::connect(to).await.unwrap();
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut near, &mut upstream).await },
+            );
             to = right;
         }
     });
@@ -207,7 +212,7 @@ async fn leader_behind_a_stale_name() -> (Broker, Broker) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_misdirected_connection_is_reopened() {
-    let (leader, other) = leader_behind_a_stale_name().await;
+    let (leader, other) = leader_with_stale_dns().await;
     let producer = client(&leader).await.producer(options()).await.unwrap();
     send(&producer, 0..1).await;
     assert_eq!(leader.values(0), ["first", "0"]);
@@ -215,10 +220,12 @@ async fn a_misdirected_connection_is_reopened() {
 
     // An explicit offset needs no lookup, so the fetch stream is the first connection.
     for position in [Position::Offset(0), Position::Earliest] {
-        let (leader, _other) = leader_behind_a_stale_name().await;
+        let (leader, _other) = leader_with_stale_dns().await;
         let client = client(&leader).await;
         let mut consumer = client.consumer(ConsumerOptions::default()).await.unwrap();
-        soon(consumer.assign("t", 0, position)).await.unwrap();
-        assert_eq!(soon(consumer.recv()).await.unwrap().offset, 0);
+        with_timeout(consumer.assign("t", 0, position))
+            .await
+            .unwrap();
+        assert_eq!(with_timeout(consumer.recv()).await.unwrap().offset, 0);
     }
 }

@@ -31,7 +31,7 @@ async fn client(broker: &Broker) -> Client {
 }
 
 /// Fails a test that hangs.
-async fn soon<T>(future: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(30), future)
         .await
         .expect("it hangs")

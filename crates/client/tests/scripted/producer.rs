@@ -10,7 +10,7 @@ use timberline_client::{
 };
 
 use crate::broker::Broker;
-use crate::{client, soon};
+use crate::{client, with_timeout};
 
 fn options() -> ProducerOptions {
     ProducerOptions::default()
@@ -41,7 +41,7 @@ async fn send(
 async fn check_all(broker: &Broker, partition: usize, deliveries: Vec<Delivery>) {
     let count = deliveries.len();
     for (number, delivery) in deliveries.into_iter().enumerate() {
-        let stored = soon(delivery).await.unwrap();
+        let stored = with_timeout(delivery).await.unwrap();
         assert_eq!(
             (stored.partition, stored.offset),
             (partition as i32, number as i64)
@@ -59,10 +59,10 @@ async fn delivers_in_order_at_the_reported_offsets() {
     let broker = Broker::start(3).await;
     let producer = client(&broker).await.producer(options()).await.unwrap();
     let deliveries = send(&producer, 1, 0..20_000).await;
-    soon(producer.flush()).await.unwrap();
+    with_timeout(producer.flush()).await.unwrap();
     assert_eq!(producer.buffered_bytes(), 0);
     check_all(&broker, 1, deliveries).await;
-    soon(producer.close()).await.unwrap();
+    with_timeout(producer.close()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -76,7 +76,7 @@ async fn linger_gathers_records_into_one_batch_per_partition() {
     let mut deliveries = send(&producer, 0, 0..50).await;
     deliveries.extend(send(&producer, 1, 50..100).await);
     for delivery in deliveries {
-        soon(delivery).await.unwrap();
+        with_timeout(delivery).await.unwrap();
     }
     let logs = broker.state.logs.lock();
     assert!(
@@ -97,9 +97,9 @@ async fn a_full_batch_does_not_linger_and_every_codec_is_read_back() {
         let mut deliveries = send(&producer, 0, 0..1000).await;
         // Full batches are acknowledged immediately; the last batch waits for the flush.
         let last = deliveries.pop().unwrap();
-        soon(deliveries.remove(0)).await.unwrap();
+        with_timeout(deliveries.remove(0)).await.unwrap();
         assert!(last.try_result().is_none());
-        soon(producer.flush()).await.unwrap();
+        with_timeout(producer.flush()).await.unwrap();
         assert_eq!(last.try_result().unwrap().unwrap().offset, 999);
     }
 }
@@ -119,7 +119,7 @@ async fn keys_and_sticky_partitions() {
         .send(ProducerRecord::keyed("t", "21", "v"))
         .await
         .unwrap();
-    assert_eq!(soon(delivery).await.unwrap().partition, expected);
+    assert_eq!(with_timeout(delivery).await.unwrap().partition, expected);
     for number in 0..2000 {
         drop(
             producer
@@ -128,7 +128,7 @@ async fn keys_and_sticky_partitions() {
                 .unwrap(),
         );
     }
-    soon(producer.flush()).await.unwrap();
+    with_timeout(producer.flush()).await.unwrap();
     let counts: Vec<_> = broker.state.logs.lock().iter().map(|log| log.end).collect();
     assert_eq!(counts.iter().sum::<i64>(), 2001);
     assert!(counts.iter().all(|&count| count > 200), "{counts:?}");
@@ -147,9 +147,11 @@ async fn retry_after_a_lost_acknowledgement_writes_no_duplicate() {
     for round in 0..20 {
         broker.faults(|faults| faults.lose_stream_after = Some(1 + round % 4));
         deliveries.extend(send(&producer, 0, round * 300..(round + 1) * 300).await);
-        soon(producer.flush()).await.unwrap();
-        let told = deliveries.iter().filter_map(Delivery::try_result);
-        duplicates = told.filter(|told| told.as_ref().unwrap().duplicate).count();
+        with_timeout(producer.flush()).await.unwrap();
+        let reported = deliveries.iter().filter_map(Delivery::try_result);
+        duplicates = reported
+            .filter(|reported| reported.as_ref().unwrap().duplicate)
+            .count();
     }
     assert!(duplicates > 0, "no stream was lost at the right moment");
     check_all(&broker, 0, deliveries).await;
@@ -182,7 +184,7 @@ async fn a_rejected_batch_and_later_batches_are_resent_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rides_out_killed_brokers() {
+async fn survives_broker_kills() {
     let mut broker = Broker::start(2).await;
     let producer = client(&broker)
         .await
@@ -211,7 +213,7 @@ async fn rides_out_killed_brokers() {
         tokio::time::sleep(Duration::from_millis(60)).await;
         broker.restart().await;
     }
-    let [first, second] = soon(sender).await.unwrap();
+    let [first, second] = with_timeout(sender).await.unwrap();
     check_all(&broker, 0, first).await;
     check_all(&broker, 1, second).await;
 }
@@ -233,7 +235,7 @@ async fn follows_a_go_away() {
 async fn a_permanently_rejected_batch_fails_alone() {
     let broker = Broker::start(1).await;
     let producer = client(&broker).await.producer(options()).await.unwrap();
-    soon(send(&producer, 0, 0..1).await.remove(0))
+    with_timeout(send(&producer, 0, 0..1).await.remove(0))
         .await
         .unwrap();
     broker.faults(|faults| {
@@ -242,16 +244,16 @@ async fn a_permanently_rejected_batch_fails_alone() {
             .reject
             .push_back(ApiError::new(Reason::RecordTooLarge, "too large"));
     });
-    let refused = send(&producer, 0, 1..2).await.remove(0);
-    let mut behind = Vec::new();
+    let rejected = send(&producer, 0, 1..2).await.remove(0);
+    let mut subsequent = Vec::new();
     for number in 2..6 {
         tokio::time::sleep(Duration::from_millis(2)).await;
-        behind.extend(send(&producer, 0, number..number + 1).await);
+        subsequent.extend(send(&producer, 0, number..number + 1).await);
     }
-    let error = soon(refused).await.unwrap_err();
+    let error = with_timeout(rejected).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::RecordTooLarge));
-    for delivery in behind {
-        soon(delivery).await.unwrap();
+    for delivery in subsequent {
+        with_timeout(delivery).await.unwrap();
     }
     let expected: Vec<_> = [0, 2, 3, 4, 5].map(value).to_vec();
     assert_eq!(broker.values(0), expected);
@@ -298,10 +300,10 @@ async fn only_the_oversized_record_of_a_batch_fails() {
             let record = ProducerRecord::value("t", value.clone()).with_partition(0);
             deliveries.push(producer.send(record).await.unwrap());
         }
-        soon(producer.flush()).await.unwrap_err();
+        with_timeout(producer.flush()).await.unwrap_err();
         let mut next = 0;
         for (number, delivery) in deliveries.into_iter().enumerate() {
-            match soon(delivery).await {
+            match with_timeout(delivery).await {
                 Ok(stored) => {
                     assert_eq!(stored.offset, next, "{codec:?}: record {number}");
                     next += 1;
@@ -319,11 +321,11 @@ async fn only_the_oversized_record_of_a_batch_fails() {
         let batches = broker.state.logs.lock()[0].batches.len();
         let deliveries = send(&producer, 0, 0..200).await;
         for delivery in deliveries {
-            soon(delivery).await.unwrap();
+            with_timeout(delivery).await.unwrap();
         }
         let logs = broker.state.logs.lock();
-        let behind = logs[0].batches[batches..].iter();
-        let largest = behind.map(|(_, bytes)| bytes.len()).max();
+        let subsequent = logs[0].batches[batches..].iter();
+        let largest = subsequent.map(|(_, bytes)| bytes.len()).max();
         assert!(codec != Codec::None || largest > Some(1500), "{largest:?}");
     }
 }
@@ -333,14 +335,14 @@ async fn delivery_timeout_reports_whether_outcome_is_known_and_does_not_block() 
     let mut broker = Broker::start(2).await;
     let short = options().delivery_timeout(Duration::from_millis(300));
     let producer = client(&broker).await.producer(short).await.unwrap();
-    soon(send(&producer, 0, 0..1).await.remove(0))
+    with_timeout(send(&producer, 0, 0..1).await.remove(0))
         .await
         .unwrap();
 
     // The broker receives the batch but never responds.
-    broker.faults(|faults| faults.swallow = true);
+    broker.faults(|faults| faults.discard_batches = true);
     let swallowed = send(&producer, 0, 1..2).await.remove(0);
-    let error = soon(swallowed).await.unwrap_err();
+    let error = with_timeout(swallowed).await.unwrap_err();
     assert!(
         matches!(
             error,
@@ -353,11 +355,11 @@ async fn delivery_timeout_reports_whether_outcome_is_known_and_does_not_block() 
     );
 
     // The sequence gap does not block this partition or any other.
-    broker.faults(|faults| faults.swallow = false);
-    soon(send(&producer, 0, 2..3).await.remove(0))
+    broker.faults(|faults| faults.discard_batches = false);
+    with_timeout(send(&producer, 0, 2..3).await.remove(0))
         .await
         .unwrap();
-    soon(send(&producer, 1, 3..4).await.remove(0))
+    with_timeout(send(&producer, 1, 3..4).await.remove(0))
         .await
         .unwrap();
     assert_eq!(*broker.state.init_calls.lock(), 2);
@@ -366,7 +368,7 @@ async fn delivery_timeout_reports_whether_outcome_is_known_and_does_not_block() 
     broker.kill();
     tokio::time::sleep(Duration::from_millis(50)).await;
     let unsent = send(&producer, 0, 4..5).await.remove(0);
-    let error = soon(unsent).await.unwrap_err();
+    let error = with_timeout(unsent).await.unwrap_err();
     assert!(
         matches!(
             error,
@@ -380,16 +382,16 @@ async fn delivery_timeout_reports_whether_outcome_is_known_and_does_not_block() 
     assert_eq!(producer.buffered_bytes(), 0);
 
     broker.restart().await;
-    soon(send(&producer, 0, 5..6).await.remove(0))
+    with_timeout(send(&producer, 0, 5..6).await.remove(0))
         .await
         .unwrap();
     assert_eq!(broker.values(0), [0, 2, 5].map(value).to_vec());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_buffer_is_bounded_and_gives_records_back() {
+async fn the_buffer_is_bounded_and_returns_rejected_records() {
     let broker = Broker::start(1).await;
-    broker.faults(|faults| faults.swallow = true);
+    broker.faults(|faults| faults.discard_batches = true);
     let small = options()
         .buffer_bytes(8_192_usize)
         .batch_bytes(1024_usize)
@@ -400,22 +402,22 @@ async fn the_buffer_is_bounded_and_gives_records_back() {
     assert!(matches!(unknown.error, Error::TopicNotReady { .. }));
     producer.prepare("t").await.unwrap();
     let mut taken = 0;
-    let refused = loop {
+    let rejected = loop {
         match producer.try_send(record.clone()) {
             Ok(_) => taken += 1,
-            Err(refused) => break refused,
+            Err(rejected) => break rejected,
         }
     };
     assert_eq!(taken, 7);
     assert_eq!(
-        (refused.error, refused.record),
+        (rejected.error, rejected.record),
         (Error::BufferFull, record.clone())
     );
     // This send waits until the earlier records have failed.
     let waiting = producer.send(record);
-    broker.faults(|faults| faults.swallow = false);
-    let delivery = soon(waiting).await.unwrap();
-    soon(delivery).await.unwrap();
+    broker.faults(|faults| faults.discard_batches = false);
+    let delivery = with_timeout(waiting).await.unwrap();
+    with_timeout(delivery).await.unwrap();
     let large = ProducerRecord::value("t", vec![0; 9000]);
     assert!(matches!(
         producer.send(large).await,
@@ -424,7 +426,7 @@ async fn the_buffer_is_bounded_and_gives_records_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn errors_name_what_is_wrong() {
+async fn errors_identify_the_problem() {
     let broker = Broker::start(1).await;
     let client = client(&broker).await;
     let producer = client.producer(options()).await.unwrap();
@@ -439,7 +441,7 @@ async fn errors_name_what_is_wrong() {
         .unwrap_err();
     assert_eq!(error.reason(), Some(Reason::UnknownPartition));
     let other = producer.clone();
-    soon(producer.close()).await.unwrap();
+    with_timeout(producer.close()).await.unwrap();
     assert_eq!(
         other
             .send(ProducerRecord::value("t", "v"))
@@ -469,7 +471,7 @@ async fn dropping_the_producer_still_delivers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_idempotence_nothing_is_stamped() {
+async fn non_idempotent_batches_have_no_producer_id() {
     let broker = Broker::start(1).await;
     let producer = client(&broker)
         .await
@@ -509,14 +511,16 @@ async fn a_custom_partitioner_is_used_and_validated() {
     let producer = client(&broker).await.producer(options).await.unwrap();
     let send = async |value: &'static str| producer.send(ProducerRecord::value("t", value)).await;
     for (value, partition) in [("a", 1), ("b", 2), ("c", 0), ("d", 1)] {
-        let stored = soon(send(value).await.unwrap()).await.unwrap();
+        let stored = with_timeout(send(value).await.unwrap()).await.unwrap();
         assert_eq!(stored.partition, partition, "{value}");
     }
-    soon(send("-").await.unwrap()).await.unwrap();
+    with_timeout(send("-").await.unwrap()).await.unwrap();
     let error = send("?").await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::UnknownPartition));
     let named = ProducerRecord::value("t", "?").with_partition(2);
-    let stored = soon(producer.send(named).await.unwrap()).await.unwrap();
+    let stored = with_timeout(producer.send(named).await.unwrap())
+        .await
+        .unwrap();
     assert_eq!(stored.partition, 2, "who names one is not asked about");
 }
 
@@ -534,9 +538,9 @@ impl ProducerObserver for Counts {
         self.bytes.fetch_add(batch.bytes as u64, Ordering::SeqCst);
     }
 
-    fn batch_acknowledged(&self, batch: &BatchInfo<'_>, took: Duration) {
+    fn batch_acknowledged(&self, batch: &BatchInfo<'_>, elapsed: Duration) {
         assert_eq!((batch.topic, batch.partition), ("t", 0));
-        assert!(took < Duration::from_secs(20));
+        assert!(elapsed < Duration::from_secs(20));
         let records = u64::from(batch.records);
         self.acknowledged.fetch_add(records, Ordering::SeqCst);
     }
@@ -556,7 +560,7 @@ async fn sent_without_responses(
     expected: impl Fn(u64) -> u64,
 ) -> u64 {
     let broker = Broker::start(partitions as usize).await;
-    broker.faults(|faults| faults.swallow = true);
+    broker.faults(|faults| faults.discard_batches = true);
     let counts = Arc::new(Counts::default());
     let options = options.observer(Observer::shared(counts.clone()));
     let patient = ClientOptions::default().bootstrap([broker.state.address.to_string()]);
@@ -567,7 +571,7 @@ async fn sent_without_responses(
         for partition in 0..partitions {
             send(&producer, partition, 0..1).await;
         }
-        soon(async {
+        with_timeout(async {
             while sent() < expected(round) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
@@ -596,13 +600,13 @@ async fn an_observer_is_notified_of_every_batch() {
     let options = options().observer(Observer::shared(counts.clone()));
     let producer = client(&broker).await.producer(options).await.unwrap();
     for delivery in send(&producer, 0, 0..100).await {
-        soon(delivery).await.unwrap();
+        with_timeout(delivery).await.unwrap();
     }
     broker.kill();
     let late = ProducerRecord::value("t", "late")
         .with_partition(0)
         .with_delivery_timeout(Duration::from_millis(100));
-    let failed = soon(producer.send(late).await.unwrap()).await;
+    let failed = with_timeout(producer.send(late).await.unwrap()).await;
     assert!(matches!(failed, Err(Error::DeliveryTimeout { .. })));
     let count = |counter: &AtomicU64| counter.load(Ordering::SeqCst);
     assert_eq!([&counts.acknowledged, &counts.failed].map(count), [100, 1]);
@@ -611,11 +615,11 @@ async fn an_observer_is_notified_of_every_batch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_has_a_deadline_of_its_own() {
+async fn a_record_can_override_the_delivery_timeout() {
     let mut broker = Broker::start(1).await;
     let producer = client(&broker).await.producer(options()).await.unwrap();
     for delivery in send(&producer, 0, 0..1).await {
-        soon(delivery).await.unwrap();
+        with_timeout(delivery).await.unwrap();
     }
     broker.kill();
     let patient = send(&producer, 0, 1..3).await;
@@ -623,8 +627,8 @@ async fn a_record_has_a_deadline_of_its_own() {
         .with_partition(0)
         .with_delivery_timeout(Duration::from_millis(150));
     let hurried = producer.send(soon_wanted).await.unwrap();
-    let behind = send(&producer, 0, 3..5).await;
-    let error = soon(hurried).await.unwrap_err();
+    let subsequent = send(&producer, 0, 3..5).await;
+    let error = with_timeout(hurried).await.unwrap_err();
     let Error::DeliveryTimeout {
         outcome_unknown,
         after,
@@ -636,8 +640,8 @@ async fn a_record_has_a_deadline_of_its_own() {
     assert_eq!(after, Duration::from_millis(150));
     broker.restart().await;
     let mut stored = vec![value(0)];
-    for (number, delivery) in (1..).zip(patient.into_iter().chain(behind)) {
-        match soon(delivery).await {
+    for (number, delivery) in (1..).zip(patient.into_iter().chain(subsequent)) {
+        match with_timeout(delivery).await {
             Ok(_) => stored.push(value(number)),
             // These batches were in flight after the batch that may have left a sequence gap.
             Err(Error::OutcomeUnknown { .. }) if outcome_unknown => {}

@@ -8,7 +8,7 @@ use timberline_client::{
 };
 
 use crate::broker::Broker;
-use crate::{client, soon};
+use crate::{client, with_timeout};
 
 fn denial(reason: Reason) -> ApiError {
     ApiError::new(reason, "never heard of it")
@@ -21,7 +21,7 @@ async fn client_of(brokers: [&Broker; 2], request_timeout: Duration) -> Client {
         .retry_backoff(Duration::from_millis(5))
         .retry_backoff_max(Duration::from_millis(50))
         .request_timeout(request_timeout);
-    soon(Client::connect(options)).await.unwrap()
+    with_timeout(Client::connect(options)).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,17 +45,17 @@ async fn unknown_topic_from_a_leader_is_retried() {
         deliveries.push(producer.send(record).await.unwrap());
     }
     for delivery in deliveries {
-        soon(delivery).await.unwrap();
+        with_timeout(delivery).await.unwrap();
     }
     let expected: Vec<String> = (0..20).map(|number| number.to_string()).collect();
     assert_eq!(broker.values(0), expected, "in order, each once");
 
     let mut consumer = client.consumer(ConsumerOptions::default()).await.unwrap();
-    soon(consumer.assign("t", 1, Position::Earliest))
+    with_timeout(consumer.assign("t", 1, Position::Earliest))
         .await
         .unwrap();
     for offset in 0..2 {
-        assert_eq!(soon(consumer.recv()).await.unwrap().offset, offset);
+        assert_eq!(with_timeout(consumer.recv()).await.unwrap().offset, offset);
     }
 }
 
@@ -63,11 +63,17 @@ async fn unknown_topic_from_a_leader_is_retried() {
 async fn metadata_older_than_the_cache_is_rejected() {
     let (lagging, healthy) = (Broker::start(3).await, Broker::start(3).await);
     let client = client_of([&lagging, &healthy], Duration::from_secs(20)).await;
-    soon(client.metadata("t")).await.unwrap();
+    with_timeout(client.metadata("t")).await.unwrap();
     let partitions = async || {
         // `trim` always refreshes the metadata.
-        soon(client.admin().trim("t", &[], false)).await.unwrap();
-        soon(client.metadata("t")).await.unwrap().partitions.len()
+        with_timeout(client.admin().trim("t", &[], false))
+            .await
+            .unwrap();
+        with_timeout(client.metadata("t"))
+            .await
+            .unwrap()
+            .partitions
+            .len()
     };
     lagging.faults(|faults| faults.omits_topic = true);
     for _ in 0..4 {
@@ -84,22 +90,24 @@ async fn metadata_older_than_the_cache_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_unknown_to_all_brokers_counts_as_deleted() {
-    let (one, other) = (Broker::start(1).await, Broker::start(1).await);
-    let client = client_of([&one, &other], Duration::from_secs(1)).await;
+    let (first, other) = (Broker::start(1).await, Broker::start(1).await);
+    let client = client_of([&first, &other], Duration::from_secs(1)).await;
     let producer = client.producer(ProducerOptions::default()).await.unwrap();
     let record = || ProducerRecord::value("t", "0");
-    soon(producer.send(record()).await.unwrap()).await.unwrap();
-    for broker in [&one, &other] {
+    with_timeout(producer.send(record()).await.unwrap())
+        .await
+        .unwrap();
+    for broker in [&first, &other] {
         broker.faults(|faults| {
             faults.omits_topic = true;
             let denials = std::iter::repeat_with(|| denial(Reason::UnknownTopic));
             faults.reject = denials.take(10_000).collect();
         });
     }
-    let error = soon(producer.send(record()).await.unwrap()).await;
+    let error = with_timeout(producer.send(record()).await.unwrap()).await;
     let reason = error.unwrap_err().reason();
     assert_eq!(reason, Some(Reason::UnknownTopic));
-    let error = soon(client.metadata("nosuch")).await.unwrap_err();
+    let error = with_timeout(client.metadata("nosuch")).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::UnknownTopic));
 }
 
@@ -112,8 +120,10 @@ async fn client_fails_over_from_a_broker_without_metadata() {
     });
     let client = client_of([&starting, &healthy], Duration::from_secs(20)).await;
     for _ in 0..4 {
-        soon(client.metadata("t")).await.unwrap();
-        soon(client.admin().trim("t", &[], false)).await.unwrap();
+        with_timeout(client.metadata("t")).await.unwrap();
+        with_timeout(client.admin().trim("t", &[], false))
+            .await
+            .unwrap();
     }
 }
 
@@ -128,11 +138,11 @@ async fn connect_can_wait_for_brokers_to_start() {
     // This delay is usually long enough for one connection attempt to fail.
     tokio::time::sleep(Duration::from_millis(50)).await;
     broker.restart().await;
-    soon(connecting).await.unwrap().unwrap();
+    with_timeout(connecting).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_partition_that_was_added_is_looked_for_at_every_broker() {
+async fn an_added_partition_is_looked_up_on_every_broker() {
     let (lagging, healthy) = (Broker::start(3).await, Broker::start(3).await);
     for broker in [&lagging, &healthy] {
         broker.fill(2, &[&["0"]]);
@@ -142,16 +152,16 @@ async fn a_partition_that_was_added_is_looked_for_at_every_broker() {
     let producer = client.producer(ProducerOptions::default()).await.unwrap();
     let mut consumer = client.consumer(ConsumerOptions::default()).await.unwrap();
     let record = |partition| ProducerRecord::value("t", "1").with_partition(partition);
-    let error = soon(producer.send(record(2))).await.unwrap_err();
+    let error = with_timeout(producer.send(record(2))).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::UnknownPartition));
     // One broker now knows the new partition.
     healthy.faults(|faults| faults.partitions_max = None);
-    soon(consumer.assign("t", 2, Position::Earliest))
+    with_timeout(consumer.assign("t", 2, Position::Earliest))
         .await
         .unwrap();
-    assert_eq!(soon(consumer.recv()).await.unwrap().partition, 2);
-    let stored = soon(producer.send(record(2))).await.unwrap();
-    assert_eq!(soon(stored).await.unwrap().partition, 2);
-    let error = soon(producer.send(record(3))).await.unwrap_err();
+    assert_eq!(with_timeout(consumer.recv()).await.unwrap().partition, 2);
+    let stored = with_timeout(producer.send(record(2))).await.unwrap();
+    assert_eq!(with_timeout(stored).await.unwrap().partition, 2);
+    let error = with_timeout(producer.send(record(3))).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::UnknownPartition));
 }

@@ -38,7 +38,7 @@ impl<S: LogStore> Group<S> {
             Some((at, _)) if index <= at => self.raw.raft.mut_store().deferred = None,
             Some((at, _)) => {
                 let written = self.write_deferred(now_ms);
-                let written = self.note_space(written);
+                let written = self.record_write_result(written);
                 written.map_err(|error| format!("appending entry {at}: {error}"))?;
             }
         }
@@ -50,7 +50,7 @@ impl<S: LogStore> Group<S> {
         if let Some((index, term)) = self.raw.raft.raft_log.store.deferred {
             self.write_noop(term, now_ms)?;
             self.raw.raft.mut_store().deferred = None;
-            self.noop_waits = Some(index);
+            self.unsynced_noop = Some(index);
         }
         Ok(())
     }

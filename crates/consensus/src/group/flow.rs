@@ -55,14 +55,14 @@ pub(super) struct Flow {
     needs_probe: bool,
     /// Whether sending is paused, either during a disk read or from a failed read until the next
     /// heartbeat.
-    held: bool,
+    paused: bool,
     /// Consecutive failed reads.
     failed_reads: u32,
 }
 
 impl Flow {
-    fn takes_more(&self) -> bool {
-        !self.held && self.bytes < IN_FLIGHT_BYTES_MAX
+    fn has_capacity(&self) -> bool {
+        !self.paused && self.bytes < IN_FLIGHT_BYTES_MAX
     }
 
     fn sent(&mut self, last: u64, bytes: u64) {
@@ -89,7 +89,7 @@ impl Flow {
 
     /// Resumes sending.
     pub(super) fn resume(&mut self) {
-        self.held = false;
+        self.paused = false;
     }
 
     /// Records a heartbeat response without progress. Probes back off exponentially.
@@ -109,27 +109,29 @@ pub(super) struct PriorProgress {
 
 impl<S: LogStore> Group<S> {
     /// Followers to which [`Group::next_entries`] has something to send.
-    pub fn lacking(&self) -> impl Iterator<Item = NodeId> {
+    pub fn lagging_followers(&self) -> impl Iterator<Item = NodeId> {
         // The term must be durable before sending.
-        let speaks = self.is_leader() && self.log().durability().hard_version >= self.hard_version;
-        let members = speaks.then(|| self.raw.raft.prs().iter());
+        let may_send =
+            self.is_leader() && self.log().durability().hard_version >= self.hard_version;
+        let members = may_send.then(|| self.raw.raft.prs().iter());
         let members = members.into_iter().flatten();
-        members.filter_map(move |(&node, progress)| self.is_lacking(node, progress).then_some(node))
+        members
+            .filter_map(move |(&node, progress)| self.needs_entries(node, progress).then_some(node))
     }
 
-    fn is_lacking(&self, node: NodeId, progress: &Progress) -> bool {
+    fn needs_entries(&self, node: NodeId, progress: &Progress) -> bool {
         if node == self.options.node || progress.state != ProgressState::Replicate {
             return false;
         }
         let flow = self.flows.get(&node);
         let has_more = progress.next_idx <= self.log().last_index();
-        flow.is_some_and(|flow| flow.needs_probe) || has_more && flow.is_none_or(Flow::takes_more)
+        flow.is_some_and(|flow| flow.needs_probe) || has_more && flow.is_none_or(Flow::has_capacity)
     }
 
     /// Whether sending is paused until the follower responds.
-    pub(super) fn is_held(&self, node: NodeId, progress: &Progress) -> bool {
+    pub(super) fn is_paused(&self, node: NodeId, progress: &Progress) -> bool {
         match progress.state {
-            ProgressState::Replicate => self.flows.get(&node).is_some_and(|f| !f.takes_more()),
+            ProgressState::Replicate => self.flows.get(&node).is_some_and(|f| !f.has_capacity()),
             _ => progress.is_paused(),
         }
     }
@@ -144,22 +146,22 @@ impl<S: LogStore> Group<S> {
     ) -> Option<Envelope> {
         let (next, _) = self.next_of(to, false)?;
         let store = &self.raw.raft.raft_log.store;
-        if store.is_shipped(next) || self.raw.raft.raft_log.term(next - 1).is_err() {
+        if store.needs_segment_transfer(next) || self.raw.raft.raft_log.term(next - 1).is_err() {
             self.probe(to);
             out.due = true;
             return None;
         }
         let last = self.log().last_index();
-        let takes_more = self.flows.get(&to).is_none_or(Flow::takes_more);
+        let takes_more = self.flows.get(&to).is_none_or(Flow::has_capacity);
         if next > last || !takes_more {
             return self.entries(to, next, Vec::new());
         }
         match self.log().frames(next, last, max_bytes) {
             Ok(Frames::Ready(frames)) => return self.entries(to, next, frames),
-            Ok(Frames::Cold(cold)) => out.cold.push((to, cold)),
+            Ok(Frames::Cold(cold)) => out.cold_reads.push((to, cold)),
             Err(error) => self.read_failed(to, next, &error, out),
         }
-        self.flows.entry(to).or_default().held = true;
+        self.flows.entry(to).or_default().paused = true;
         None
     }
 
@@ -201,8 +203,8 @@ impl<S: LogStore> Group<S> {
 
     /// Probes a follower's log end if messages may have been lost.
     pub fn probe_log_end(&mut self, to: NodeId) -> Option<Envelope> {
-        let asks = self.flows.get(&to).is_some_and(|flow| flow.needs_probe);
-        let (next, _) = asks.then(|| self.next_of(to, false)).flatten()?;
+        let needs_probe = self.flows.get(&to).is_some_and(|flow| flow.needs_probe);
+        let (next, _) = needs_probe.then(|| self.next_of(to, false)).flatten()?;
         self.entries(to, next, Vec::new())
     }
 
@@ -213,18 +215,18 @@ impl<S: LogStore> Group<S> {
         if next > last {
             return Some(Vec::new());
         }
-        let room = PRIORITY_BYTES.checked_sub(in_flight)?;
-        let Ok(Frames::Ready(frames)) = self.log().frames(next, last, room as usize) else {
+        let available = PRIORITY_BYTES.checked_sub(in_flight)?;
+        let Ok(Frames::Ready(frames)) = self.log().frames(next, last, available as usize) else {
             return None;
         };
         let end = frames.last().map(|frame| frame.header.index);
-        (end == Some(last) && bytes_of(&frames) <= room).then_some(frames)
+        (end == Some(last) && bytes_of(&frames) <= available).then_some(frames)
     }
 
     /// The follower's next index and in-flight bytes, if the given connection may be used.
     fn next_of(&self, to: NodeId, priority: bool) -> Option<(u64, u64)> {
         let progress = self.raw.raft.prs().get(to)?;
-        if !self.is_leader() || !self.is_lacking(to, progress) {
+        if !self.is_leader() || !self.needs_entries(to, progress) {
             return None;
         }
         let Some(flow) = self.flows.get(&to) else {
@@ -267,7 +269,7 @@ impl<S: LogStore> Group<S> {
     /// Makes raft-rs probe the follower or offer it a snapshot.
     fn probe(&mut self, to: NodeId) {
         self.flows.remove(&to);
-        self.contained("probing", |group| {
+        self.run_guarded("probing", |group| {
             let raft = &mut group.raw.raft;
             if let Some(progress) = raft.mut_prs().get_mut(to) {
                 progress.become_probe();
@@ -338,17 +340,17 @@ impl<S: LogStore> Group<S> {
             return;
         };
         let matched = progress.matched;
-        let goes_on = [before.state, progress.state] == [ProgressState::Replicate; 2];
-        if goes_on && matched > before.matched {
+        let still_replicating = [before.state, progress.state] == [ProgressState::Replicate; 2];
+        if still_replicating && matched > before.matched {
             if let Some(flow) = self.flows.get_mut(&from) {
                 flow.accepted(matched);
             }
-        } else if goes_on && accepted.is_none() && matched < last {
+        } else if still_replicating && accepted.is_none() && matched < last {
             if sends_again {
                 progress.next_idx = matched + 1;
             }
             self.flows.entry(from).or_default().on_heartbeat();
-        } else if !goes_on {
+        } else if !still_replicating {
             // raft-rs ignores the response to an empty probe that confirms the known log end, so
             // resume replication here.
             let ends = [before.state, progress.state] == [ProgressState::Probe; 2]
@@ -378,14 +380,14 @@ mod tests {
         let mut flow = Flow::default();
         let large = IN_FLIGHT_BYTES_MAX / 4;
         for last in 1..=4 {
-            assert!(flow.takes_more());
+            assert!(flow.has_capacity());
             flow.sent(last, large);
         }
-        assert!(!flow.takes_more());
+        assert!(!flow.has_capacity());
         flow.accepted(0);
-        assert!(!flow.takes_more());
+        assert!(!flow.has_capacity());
         flow.accepted(2);
-        assert!(flow.takes_more());
+        assert!(flow.has_capacity());
         assert_eq!((flow.bytes, flow.in_flight.len()), (2 * large, 2));
         flow.accepted(9);
         assert_eq!((flow.bytes, flow.in_flight.len()), (0, 0));
@@ -407,14 +409,14 @@ mod tests {
     fn probes_of_a_stalled_follower_back_off() {
         let mut flow = Flow::default();
         flow.sent(1, 1);
-        let mut asked = Vec::new();
-        for beat in 1..=20 {
+        let mut probes = Vec::new();
+        for heartbeat in 1..=20 {
             flow.on_heartbeat();
             if std::mem::take(&mut flow.needs_probe) {
-                asked.push(beat);
+                probes.push(heartbeat);
             }
         }
-        assert_eq!(asked, [2, 4, 8, 16]);
+        assert_eq!(probes, [2, 4, 8, 16]);
         flow.accepted(1);
         flow.on_heartbeat();
         assert!(!flow.needs_probe);

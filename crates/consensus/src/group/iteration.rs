@@ -19,7 +19,7 @@ impl<S: LogStore> Group<S> {
     /// Returns whether the commit index advanced.
     pub fn run_iteration(&mut self, now_ms: i64, out: &mut Output) -> bool {
         let before = self.committed;
-        self.contained("working", |group| {
+        self.run_guarded("working", |group| {
             loop {
                 group.release_durable(out);
                 if !group.raw.has_ready() {
@@ -78,7 +78,7 @@ impl<S: LogStore> Group<S> {
             self.raw.advance_apply_to(index);
         }
         for message in free {
-            if !self.is_overtaken(&message) {
+            if !self.is_stale_ack(&message) {
                 self.post(message, out);
             }
         }
@@ -97,9 +97,9 @@ impl<S: LogStore> Group<S> {
         let mut ready = self.raw.ready();
         let number = ready.number();
         if let Some(hard) = ready.hs()
-            && (hard.term, hard.vote) != self.hard
+            && (hard.term, hard.vote) != self.term_and_vote
         {
-            self.hard = (hard.term, hard.vote);
+            self.term_and_vote = (hard.term, hard.vote);
             let hard = HardState {
                 term: hard.term,
                 vote: hard.vote,
@@ -129,14 +129,14 @@ impl<S: LogStore> Group<S> {
         let term_is_durable = self.has_bug(Bug::SpeakEarly)
             || self.log().durability().hard_version >= self.hard_version;
         for message in messages {
-            if self.is_overtaken(&message) {
+            if self.is_stale_ack(&message) {
                 continue;
             }
-            match self.promise(&message) {
-                Promise::Nothing => self.post(message, out),
-                Promise::Term if term_is_durable => self.post(message, out),
-                Promise::Term => self.term_waits.push((self.hard_version, message)),
-                Promise::All => waiting.push(message),
+            match self.required_durability(&message) {
+                RequiredDurability::Nothing => self.post(message, out),
+                RequiredDurability::Term if term_is_durable => self.post(message, out),
+                RequiredDurability::Term => self.term_waits.push((self.hard_version, message)),
+                RequiredDurability::All => waiting.push(message),
             }
         }
         self.stages.push_back(Stage {
@@ -160,7 +160,7 @@ impl<S: LogStore> Group<S> {
 
     /// Whether this is an acknowledgment to a deposed leader, whose entries may be truncated in
     /// this iteration.
-    fn is_overtaken(&self, message: &Message) -> bool {
+    fn is_stale_ack(&self, message: &Message) -> bool {
         message.term < self.raw.raft.term
             && message.get_msg_type() == MessageType::MsgAppendResponse
             && !message.reject
@@ -180,7 +180,7 @@ impl<S: LogStore> Group<S> {
             self.log()
                 .truncate_after(index - 1)
                 .map_err(|error| format!("truncating entries after {}: {error}", index - 1))?;
-            self.cut(index - 1);
+            self.discard_after(index - 1);
         }
         let failed = |error| format!("appending entry {index}: {error}");
         let Some(frame) = self.incoming.remove(&(index, term)) else {
@@ -191,10 +191,10 @@ impl<S: LogStore> Group<S> {
                 return Ok(());
             }
             let written = self.write_noop(term, now_ms);
-            return self.note_space(written).map_err(failed);
+            return self.record_write_result(written).map_err(failed);
         };
         let written = self.log().append_frame(&frame);
-        self.note_space(written).map_err(failed)?;
+        self.record_write_result(written).map_err(failed)?;
         if frame.header.kind == EntryKind::Config {
             let store = self.raw.raft.mut_store();
             store.configs.insert(index, frame.payload);
@@ -204,25 +204,29 @@ impl<S: LogStore> Group<S> {
 
     /// Records whether a failed write can be retried. In that case nothing was written, because a
     /// partial write makes the data directory unwritable.
-    pub(super) fn note_space<T>(&mut self, written: Result<T, Error>) -> Result<T, Error> {
+    pub(super) fn record_write_result<T>(&mut self, written: Result<T, Error>) -> Result<T, Error> {
         let may_pass = |error: &Error| error.is_shortage() || matches!(error, Error::Io { .. });
         self.transient_failure = written.as_ref().is_err_and(may_pass);
         written
     }
 
-    /// [`promise`], with injected bugs.
-    fn promise(&self, message: &Message) -> Promise {
+    /// [`required_durability`], with injected bugs.
+    fn required_durability(&self, message: &Message) -> RequiredDurability {
         match message.get_msg_type() {
-            MessageType::MsgAppendResponse if self.has_bug(Bug::AcceptEarly) => Promise::Nothing,
-            MessageType::MsgRequestVoteResponse if self.has_bug(Bug::VoteEarly) => Promise::Nothing,
-            _ => promise(message),
+            MessageType::MsgAppendResponse if self.has_bug(Bug::AcceptEarly) => {
+                RequiredDurability::Nothing
+            }
+            MessageType::MsgRequestVoteResponse if self.has_bug(Bug::VoteEarly) => {
+                RequiredDurability::Nothing
+            }
+            _ => required_durability(message),
         }
     }
 
     /// Drops pending waits and acknowledgments for truncated entries after `index`.
-    pub(super) fn cut(&mut self, index: u64) {
+    pub(super) fn discard_after(&mut self, index: u64) {
         self.raw.raft.mut_store().configs.split_off(&(index + 1));
-        if self.has_bug(Bug::TellCut) {
+        if self.has_bug(Bug::ReportTruncated) {
             for stage in &mut self.stages {
                 stage.last_index = stage.last_index.map(|last| last.min(index));
             }
@@ -250,7 +254,7 @@ impl<S: LogStore> Group<S> {
             return Ok(());
         };
         let entry = ConfigEntry::decode(&payload).map_err(|error| error.to_string())?;
-        let applied = if entry.is_set() {
+        let applied = if entry.is_forced() {
             // In a bootstrap or an unclean recovery, raft-rs requires the membership changes to be
             // applied one at a time.
             let mut last = Err(raft::Error::ProposalDropped);
@@ -314,7 +318,7 @@ impl<S: LogStore> Group<S> {
     /// committed immediately, but a power loss could remove it after a learner has received it.
     pub(super) fn confirmed_commit(&self, committed: u64) -> u64 {
         let deferred = self.raw.raft.raft_log.store.deferred.map(|(noop, _)| noop);
-        let unsynced = self.noop_waits;
+        let unsynced = self.unsynced_noop;
         let unsynced = unsynced.filter(|noop| self.log().durability().index < *noop);
         let first = deferred.or(unsynced);
         first.map_or(committed, |noop| committed.min(noop - 1))
@@ -324,8 +328,8 @@ impl<S: LogStore> Group<S> {
     /// The log must already match the state of raft-rs.
     fn note_commit(&mut self) {
         let mut committed = self.confirmed_commit(self.raw.raft.raft_log.committed);
-        if self.noop_waits.is_some_and(|noop| committed >= noop) {
-            self.noop_waits = None;
+        if self.unsynced_noop.is_some_and(|noop| committed >= noop) {
+            self.unsynced_noop = None;
         }
         if self.has_bug(Bug::CommitAll) {
             committed = self.raw.raft.raft_log.last_index();
@@ -338,7 +342,7 @@ impl<S: LogStore> Group<S> {
 }
 
 /// The state that must be durable before a message is sent.
-enum Promise {
+enum RequiredDurability {
     /// No durable state is required.
     Nothing,
     /// The sender's term must be durable.
@@ -347,17 +351,19 @@ enum Promise {
     All,
 }
 
-fn promise(message: &Message) -> Promise {
+fn required_durability(message: &Message) -> RequiredDurability {
     match message.get_msg_type() {
-        MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse => Promise::Nothing,
+        MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse => {
+            RequiredDurability::Nothing
+        }
         // An elected leader's term is already durable, but a sole voter's may not be.
         MessageType::MsgAppend
         | MessageType::MsgHeartbeat
         | MessageType::MsgTimeoutNow
         | MessageType::MsgSnapshot
-        | MessageType::MsgHeartbeatResponse => Promise::Term,
-        MessageType::MsgAppendResponse if message.reject => Promise::Term,
-        _ => Promise::All,
+        | MessageType::MsgHeartbeatResponse => RequiredDurability::Term,
+        MessageType::MsgAppendResponse if message.reject => RequiredDurability::Term,
+        _ => RequiredDurability::All,
     }
 }
 

@@ -22,7 +22,7 @@ impl<S: LogStore> Group<S> {
         proposal: &Proposal,
         now_ms: i64,
     ) -> Result<Appended, ProposalRejection> {
-        self.check_leads()?;
+        self.check_leader()?;
         self.wake();
         self.write_deferred(now_ms)?;
         let log = self.log();
@@ -31,7 +31,7 @@ impl<S: LogStore> Group<S> {
             log.reserve(proposal.len() as u64)?;
         }
         let appended = log.append(self.term(), proposal, now_ms)?;
-        self.stub(appended, EntryType::EntryNormal, bytes::Bytes::new())?;
+        self.propose_stub(appended, EntryType::EntryNormal, bytes::Bytes::new())?;
         Ok(appended)
     }
 
@@ -39,9 +39,9 @@ impl<S: LogStore> Group<S> {
     ///
     /// # Errors
     /// [`ProposalRejection`].
-    pub fn check_leads(&self) -> Result<(), ProposalRejection> {
-        if let Some(why) = &self.stopped {
-            return Err(ProposalRejection::Stopped(why.clone()));
+    pub fn check_leader(&self) -> Result<(), ProposalRejection> {
+        if let Some(reason) = &self.stopped {
+            return Err(ProposalRejection::Stopped(reason.clone()));
         }
         if !self.is_leader() {
             return Err(ProposalRejection::NotLeader {
@@ -59,7 +59,7 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Passes an appended entry, without its payload, to raft-rs.
-    fn stub(
+    fn propose_stub(
         &mut self,
         appended: Appended,
         kind: EntryType,
@@ -72,7 +72,7 @@ impl<S: LogStore> Group<S> {
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.options.node;
         message.set_entries(vec![entry].into());
-        self.contained("proposing", |group| {
+        self.run_guarded("proposing", |group| {
             group.raw.raft.step(message).map_err(|e| e.to_string())?;
             let last = group.raw.raft.raft_log.last_index();
             if last != appended.index {
@@ -82,7 +82,7 @@ impl<S: LogStore> Group<S> {
         });
         match &self.stopped {
             None => Ok(()),
-            Some(why) => Err(ProposalRejection::Stopped(why.clone())),
+            Some(reason) => Err(ProposalRejection::Stopped(reason.clone())),
         }
     }
 
@@ -98,7 +98,7 @@ impl<S: LogStore> Group<S> {
         changes: Vec<Change>,
         now_ms: i64,
     ) -> Result<u64, ProposalRejection> {
-        self.check_leads()?;
+        self.check_leader()?;
         self.wake();
         if revision < self.revision {
             return Err(ProposalRejection::Membership(format!(
@@ -109,7 +109,7 @@ impl<S: LogStore> Group<S> {
         let raft = &self.raw.raft;
         if raft.pending_conf_index > raft.raft_log.applied {
             return Err(ProposalRejection::Membership(
-                "another change is under way".into(),
+                "another change is in progress".into(),
             ));
         }
         if self.membership.is_joint() != changes.is_empty() {
@@ -121,8 +121,8 @@ impl<S: LogStore> Group<S> {
                 .into(),
             ));
         }
-        let result = after(&self.membership, &changes)
-            .map_err(|why| ProposalRejection::Membership(why.to_owned()))?;
+        let result = apply_changes(&self.membership, &changes)
+            .map_err(|reason| ProposalRejection::Membership(reason.to_owned()))?;
         let entry = ConfigEntry {
             revision,
             changes,
@@ -140,7 +140,7 @@ impl<S: LogStore> Group<S> {
                 .append_internal(self.term(), EntryKind::Config, payload.clone(), now_ms)?;
         let store = self.raw.raft.mut_store();
         store.configs.insert(appended.index, payload);
-        self.stub(appended, EntryType::EntryConfChangeV2, data.into())?;
+        self.propose_stub(appended, EntryType::EntryConfChangeV2, data.into())?;
         Ok(appended.index)
     }
 
@@ -165,7 +165,7 @@ impl<S: LogStore> Group<S> {
     pub fn transfer(&mut self, to: NodeId) {
         if self.is_leader() && self.membership.is_voter(to) && to != self.options.node {
             self.wake();
-            self.contained("transferring leadership", |group| {
+            self.run_guarded("transferring leadership", |group| {
                 group.raw.transfer_leader(to);
                 Ok(())
             });
@@ -197,7 +197,10 @@ pub(super) fn conf_change(changes: &[Change]) -> ConfChangeV2 {
 }
 
 /// The members after the changes.
-pub(super) fn after(before: &Membership, changes: &[Change]) -> Result<Membership, &'static str> {
+pub(super) fn apply_changes(
+    before: &Membership,
+    changes: &[Change],
+) -> Result<Membership, &'static str> {
     let mut next = before.clone();
     if changes.is_empty() {
         next.outgoing.clear();

@@ -1,8 +1,8 @@
 //! Quiescence: an idle group stops sending heartbeats and relies on shard heartbeats.
 //!
 //! ```text
-//! leader     No ──request──► Asked ──all agree──► Leads ──2 s──► Asked …
-//! follower   No ──request, caught up──► Follows ──leader's shard times out──► election timer
+//! leader     Active ──request──► Requested ──all agree──► Leader ──2 s──► Requested …
+//! follower   Active ──request, caught up──► Follower ──leader's shard times out──► election timer
 //! ```
 //!
 //! The election timer counts from the shard's last heartbeat. Any activity wakes a leader; a leader
@@ -23,15 +23,15 @@ const QUIESCE_REQUESTS_MAX: u8 = 3;
 
 /// The quiescence state of a group.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Quiet {
+pub(super) enum Quiescence {
     /// The group is active.
-    No,
-    /// The leader has sent `times` requests, and the members in `yes` agreed.
-    Asked { times: u8, yes: Vec<NodeId> },
+    Active,
+    /// The leader has sent `times` requests, and the members in `agreed` accepted them.
+    Requested { times: u8, agreed: Vec<NodeId> },
     /// The leader is quiescent until this tick.
-    Leads { until: u64 },
+    Leader { until: u64 },
     /// The follower is quiescent and expects the leader to renew quiescence before this tick.
-    Follows { until: u64 },
+    Follower { until: u64 },
 }
 
 /// The outcome of a tick.
@@ -43,7 +43,7 @@ pub enum Tick {
     Due,
     /// No work is due before this tick, unless a message or proposal arrives or a member's shard
     /// times out.
-    Quiet {
+    Quiescent {
         /// The caller's tick number.
         until: u64,
     },
@@ -52,29 +52,32 @@ pub enum Tick {
 impl<S: LogStore> Group<S> {
     /// Whether the group is quiescent and needs no ticks.
     pub fn is_quiescent(&self) -> bool {
-        matches!(self.quiet, Quiet::Leads { .. } | Quiet::Follows { .. })
+        matches!(
+            self.quiescence,
+            Quiescence::Leader { .. } | Quiescence::Follower { .. }
+        )
     }
 
     /// Ends quiescence.
     pub(super) fn wake(&mut self) {
-        self.quiet = Quiet::No;
+        self.quiescence = Quiescence::Active;
     }
 
     /// Returns the term, the leader and this replica's role.
-    pub(super) fn reign(&self) -> (u64, NodeId, StateRole) {
+    pub(super) fn leadership(&self) -> (u64, NodeId, StateRole) {
         let raft = &self.raw.raft;
         (raft.term, raft.leader_id, raft.state)
     }
 
     /// Wakes the group if leadership changed.
-    pub(super) fn wake_unless_same(&mut self, reign: (u64, NodeId, StateRole)) {
-        if self.reign() != reign {
+    pub(super) fn wake_if_leadership_changed(&mut self, leadership: (u64, NodeId, StateRole)) {
+        if self.leadership() != leadership {
             self.wake();
         }
     }
 
     /// Handles a tick for a quiescent or quiescing group. Returns `None` for normal processing.
-    pub(super) fn tick_quiet(
+    pub(super) fn tick_quiescent(
         &mut self,
         number: u64,
         silent_for: impl Fn(Member) -> u64,
@@ -82,29 +85,29 @@ impl<S: LogStore> Group<S> {
     ) -> Option<Tick> {
         let timing = self.options.timing;
         let is_silent = |silent: u64| silent >= timing.silent_ticks as u64;
-        match &self.quiet {
-            Quiet::Follows { until } => {
+        match &self.quiescence {
+            Quiescence::Follower { until } => {
                 let until = *until;
                 if self.has_bug(Bug::QuietForever) {
-                    return Some(Tick::Quiet { until: u64::MAX });
+                    return Some(Tick::Quiescent { until: u64::MAX });
                 }
                 let silent = self.silence(self.raw.raft.leader_id, silent_for);
                 let raft = &mut self.raw.raft;
                 // If the time of the leader's failure is unknown, treat the timeout as just
                 // expired, so that voters campaign in succession order.
-                if number >= until || silent >= timing.forget_ticks as u64 {
+                if number >= until || silent >= timing.quiescence_expiry_ticks as u64 {
                     raft.election_elapsed = raft.election_elapsed.max(timing.election_ticks);
                     self.wake();
                     return None;
                 }
                 if !is_silent(silent) {
                     raft.election_elapsed = 0;
-                    return Some(Tick::Quiet { until });
+                    return Some(Tick::Quiescent { until });
                 }
                 raft.election_elapsed = silent as usize - 1;
                 None
             }
-            Quiet::Leads { until } => {
+            Quiescence::Leader { until } => {
                 let until = *until;
                 if self
                     .others_silence(&silent_for)
@@ -115,38 +118,38 @@ impl<S: LogStore> Group<S> {
                     return None;
                 }
                 if number < until {
-                    return Some(Tick::Quiet { until });
+                    return Some(Tick::Quiescent { until });
                 }
                 self.request_quiescence(0, out);
                 Some(Tick::Idle)
             }
-            Quiet::Asked { times, yes } => {
+            Quiescence::Requested { times, agreed: yes } => {
                 let times = *times;
                 if self.others().all(|node| yes.contains(&node)) {
                     // All leaders on a shard renew quiescence together, so their requests are
                     // batched and wake each peer only once.
                     let renew = timing.renew_ticks as u64;
                     let until = (number / renew + 1) * renew;
-                    self.quiet = Quiet::Leads { until };
-                    return Some(Tick::Quiet { until });
+                    self.quiescence = Quiescence::Leader { until };
+                    return Some(Tick::Quiescent { until });
                 }
                 if !self.is_heartbeat(number) {
                     return Some(Tick::Idle);
                 }
                 if times >= QUIESCE_REQUESTS_MAX || !self.may_quiesce(&silent_for) {
-                    self.ask_at = number + timing.renew_ticks as u64;
+                    self.next_quiesce_tick = number + timing.renew_ticks as u64;
                     self.note_silence(silent_for);
                     return None;
                 }
                 self.request_quiescence(times, out);
                 Some(Tick::Idle)
             }
-            Quiet::No => {
-                let asks = number >= self.ask_at
+            Quiescence::Active => {
+                let should_request = number >= self.next_quiesce_tick
                     && self.is_heartbeat(number)
                     && self.is_leader()
                     && self.may_quiesce(silent_for);
-                if !asks {
+                if !should_request {
                     return None;
                 }
                 self.request_quiescence(0, out);
@@ -183,7 +186,7 @@ impl<S: LogStore> Group<S> {
         let silent_ticks = self.options.timing.silent_ticks as u64;
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
-        self.is_settled()
+        self.has_no_pending_work()
             && !self.is_transferring_leadership()
             && !self.membership.is_joint()
             && raft.prs().iter().all(|(&id, progress)| {
@@ -199,7 +202,7 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Whether everything is committed, durable and sent.
-    fn is_settled(&self) -> bool {
+    fn has_no_pending_work(&self) -> bool {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
         let durable = self.log().durability();
@@ -210,7 +213,7 @@ impl<S: LogStore> Group<S> {
             self.committed,
         ] == [last; 4]
             && durable.hard_version >= self.hard_version
-            && (raft.term, raft.vote) == self.hard
+            && (raft.term, raft.vote) == self.term_and_vote
             && self.stages.is_empty()
             && self.term_waits.is_empty()
             && self.incoming.is_empty()
@@ -225,32 +228,34 @@ impl<S: LogStore> Group<S> {
             from,
             to,
             term,
-            body: Body::Beat {
+            body: Body::Heartbeat {
                 commit,
                 quiesce: true,
             },
         }));
-        self.quiet = Quiet::Asked {
+        self.quiescence = Quiescence::Requested {
             times: times + 1,
-            yes: Vec::new(),
+            agreed: Vec::new(),
         };
     }
 
     /// Records whether a member agreed to quiesce.
     pub(super) fn note_quiesced(&mut self, from: NodeId, quiesced: bool) {
-        match &mut self.quiet {
-            Quiet::Asked { yes, .. } if quiesced && !yes.contains(&from) => yes.push(from),
-            Quiet::Leads { .. } if !quiesced => self.wake(),
+        match &mut self.quiescence {
+            Quiescence::Requested { agreed: yes, .. } if quiesced && !yes.contains(&from) => {
+                yes.push(from)
+            }
+            Quiescence::Leader { .. } if !quiesced => self.wake(),
             _ => {}
         }
     }
 
     /// Returns the tick until which this follower may stay quiescent, or `None` if it must stay
     /// active.
-    pub(super) fn may_follow_quietly(&self, number: u64, silent_for: u64) -> Option<u64> {
+    pub(super) fn follower_quiescence_deadline(&self, number: u64, silent_for: u64) -> Option<u64> {
         let timing = &self.options.timing;
-        let may = silent_for < timing.silent_ticks as u64 && self.is_settled();
-        may.then(|| number + timing.forget_ticks as u64)
+        let may = silent_for < timing.silent_ticks as u64 && self.has_no_pending_work();
+        may.then(|| number + timing.quiescence_expiry_ticks as u64)
     }
 
     /// Wakes the leader, which then has one election timeout to reach a majority. For each

@@ -11,8 +11,8 @@ use crate::message::{Body, Envelope, NodeId};
 
 impl<S: LogStore> Group<S> {
     /// Sets whether this replica serves reads and so needs immediate commit notifications.
-    pub fn set_read(&mut self, read: bool) {
-        self.is_read = read;
+    pub fn set_serves_reads(&mut self, read: bool) {
+        self.serves_reads = read;
     }
 
     /// Records whether an acknowledging member has readers.
@@ -26,8 +26,8 @@ impl<S: LogStore> Group<S> {
 
     /// Records the commit index sent with entries up to `last`.
     pub(super) fn record_sent_commit(&mut self, node: NodeId, commit: u64, last: u64) {
-        if let Some(told) = self.sent_commits.get_mut(&node) {
-            *told = commit.min(last).max(*told);
+        if let Some(sent_commit) = self.sent_commits.get_mut(&node) {
+            *sent_commit = commit.min(last).max(*sent_commit);
         }
     }
 
@@ -45,8 +45,8 @@ impl<S: LogStore> Group<S> {
             return;
         }
         let (group, from, term) = (self.options.tag, self.options.node, self.term());
-        let mut beat = |to, commit| {
-            let body = Body::Beat {
+        let mut send_heartbeat = |to, commit| {
+            let body = Body::Heartbeat {
                 commit,
                 quiesce: false,
             };
@@ -60,16 +60,16 @@ impl<S: LogStore> Group<S> {
         };
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
-        let tells_all = std::mem::take(&mut self.broadcast_commit);
+        let broadcast = std::mem::take(&mut self.broadcast_commit);
         for (&to, progress) in raft.prs().iter().filter(|(to, _)| **to != from) {
-            if tells_all {
-                beat(to, progress.matched.min(self.committed));
-            } else if let Some(told) = self.sent_commits.get_mut(&to)
+            if broadcast {
+                send_heartbeat(to, progress.matched.min(self.committed));
+            } else if let Some(sent_commit) = self.sent_commits.get_mut(&to)
                 && progress.matched == last
-                && self.committed > *told
+                && self.committed > *sent_commit
             {
-                *told = self.committed;
-                beat(to, self.committed);
+                *sent_commit = self.committed;
+                send_heartbeat(to, self.committed);
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::message::{AppendReply, Body, Candidacy, Envelope, Mismatch, VoteReply
 impl<S: LogStore> Group<S> {
     pub(super) fn post(&mut self, message: Message, out: &mut Output) {
         // Report only the durable commit index; the leader relies on it to release removed members.
-        let kept = |group: &Self| message.commit.min(group.log().durability().commit);
+        let durable_commit = |group: &Self| message.commit.min(group.log().durability().commit);
         let body = match message.get_msg_type() {
             MessageType::MsgAppend => return self.post_probe(&message, out),
             MessageType::MsgAppendResponse => Body::AppendReply(AppendReply {
@@ -19,23 +19,23 @@ impl<S: LogStore> Group<S> {
                     true => self.log().durability().index,
                     false => message.index,
                 },
-                refused: message.reject.then_some(Mismatch {
+                rejected: message.reject.then_some(Mismatch {
                     hint: message.reject_hint,
                     hint_term: message.log_term,
                 }),
-                commit: kept(self),
-                read: self.is_read,
+                commit: durable_commit(self),
+                read: self.serves_reads,
             }),
             MessageType::MsgRequestVote => Body::Vote(candidacy(&message)),
             MessageType::MsgRequestPreVote => Body::PreVote(candidacy(&message)),
             MessageType::MsgRequestVoteResponse => Body::VoteReply(vote_reply(&message)),
             MessageType::MsgRequestPreVoteResponse => Body::PreVoteReply(vote_reply(&message)),
-            MessageType::MsgHeartbeat => Body::Beat {
+            MessageType::MsgHeartbeat => Body::Heartbeat {
                 commit: self.confirmed_commit(message.commit),
                 quiesce: false,
             },
-            MessageType::MsgHeartbeatResponse => Body::BeatReply {
-                commit: kept(self),
+            MessageType::MsgHeartbeatResponse => Body::HeartbeatReply {
+                commit: durable_commit(self),
                 quiesced: false,
             },
             MessageType::MsgTimeoutNow => Body::TimeoutNow,

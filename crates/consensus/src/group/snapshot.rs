@@ -55,13 +55,15 @@ impl<S: LogStore> Group<S> {
     pub(super) fn bound_if_stuck(&mut self) {
         let (now, committed) = (self.awake_ticks, self.committed);
         if committed == self.log().last_index() || self.has_bug(Bug::WaitForSeal) {
-            self.unbounded = None;
+            self.stalled_commit = None;
             return;
         }
-        let since = self.unbounded.filter(|(index, _)| *index == committed);
-        let (_, since) = *self.unbounded.insert(since.unwrap_or((committed, now)));
+        let since = self.stalled_commit.filter(|(index, _)| *index == committed);
+        let (_, since) = *self
+            .stalled_commit
+            .insert(since.unwrap_or((committed, now)));
         if now >= since + self.options.timing.election_ticks as u64 {
-            self.unbounded = None;
+            self.stalled_commit = None;
             self.log().bound_at_commit();
         }
     }
@@ -70,7 +72,7 @@ impl<S: LogStore> Group<S> {
     /// replication resumes after the snapshot. Otherwise it is offered again after a heartbeat.
     pub fn snapshot_sent(&mut self, node: NodeId, ok: bool) {
         self.wake();
-        self.contained("reporting a snapshot", |group| {
+        self.run_guarded("reporting a snapshot", |group| {
             let status = match ok {
                 true => SnapshotStatus::Finish,
                 false => SnapshotStatus::Failure,
@@ -84,10 +86,10 @@ impl<S: LogStore> Group<S> {
     /// lost.
     pub(super) fn note_installed(&mut self, from: NodeId, commit: u64) {
         let progress = self.raw.raft.prs().get(from);
-        let has_it = progress.is_some_and(|progress| {
+        let installed = progress.is_some_and(|progress| {
             progress.state == ProgressState::Snapshot && progress.pending_snapshot <= commit
         });
-        if has_it && self.is_leader() {
+        if installed && self.is_leader() {
             self.snapshot_sent(from, true);
         }
     }
@@ -107,7 +109,7 @@ impl<S: LogStore> Group<S> {
             return Err(NotInstalled::Stopped);
         }
         let mark = staged.mark();
-        let Some(entry) = self.names_me(&mark) else {
+        let Some(entry) = self.includes_this_replica(&mark) else {
             return Err(NotInstalled::Foreign);
         };
         let raft = &self.raw.raft;
@@ -128,7 +130,7 @@ impl<S: LogStore> Group<S> {
         (message.from, message.to, message.term) = (from, node, term);
         message.set_snapshot(raft_storage::snapshot(&mark, &entry.result));
         self.wake();
-        self.contained("installing a snapshot", |group| {
+        self.run_guarded("installing a snapshot", |group| {
             group.apply_snapshot(message, &mark, entry, staged)
         });
         match self.stopped {
@@ -137,7 +139,7 @@ impl<S: LogStore> Group<S> {
         }
     }
 
-    fn names_me(&self, mark: &SnapshotMark) -> Option<ConfigEntry> {
+    fn includes_this_replica(&self, mark: &SnapshotMark) -> Option<ConfigEntry> {
         let entry = ConfigEntry::decode(&mark.membership).ok()?;
         let me = self.options.node;
         entry.result.broker_of(me).map(|_| entry)
@@ -167,7 +169,7 @@ impl<S: LogStore> Group<S> {
         let store = self.raw.raft.mut_store();
         store.configs.clear();
         self.incoming.clear();
-        self.cut(before);
+        self.discard_after(before);
         self.membership = entry.result;
         self.revision = self.revision.max(entry.revision);
         self.timeout = (0, 0, 0);

@@ -60,14 +60,14 @@ impl<S: LogStore> Group<S> {
         if matches!(body, Body::TimeoutNow) && (!self.may_campaign() || self.is_withheld()) {
             return Ok(());
         }
-        if let Body::BeatReply { commit, .. } = body {
+        if let Body::HeartbeatReply { commit, .. } = body {
             self.note_installed(from, commit);
         }
         let accepted = match &body {
-            Body::AppendReply(reply) if reply.refused.is_none() => Some((reply.index, reply.read)),
+            Body::AppendReply(reply) if reply.rejected.is_none() => Some((reply.index, reply.read)),
             _ => None,
         };
-        let is_response = matches!(body, Body::AppendReply(_) | Body::BeatReply { .. });
+        let is_response = matches!(body, Body::AppendReply(_) | Body::HeartbeatReply { .. });
         let rejection = match &body {
             Body::PreVoteReply(reply) => Some(*reply),
             _ => None,
@@ -94,10 +94,12 @@ impl<S: LogStore> Group<S> {
             self.learn_commit(term, &rejection);
         }
         self.inject_bugs(&mut message);
-        let of = self.reign();
-        let answers = is_response && term == self.term();
-        let before = answers.then(|| self.before_response(from)).flatten();
-        self.contained("stepping", |group| {
+        let of = self.leadership();
+        let is_current_response = is_response && term == self.term();
+        let before = is_current_response
+            .then(|| self.before_response(from))
+            .flatten();
+        self.run_guarded("stepping", |group| {
             match group.raw.step(message) {
                 Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => {}
                 Err(error) => return Err(error.to_string()),
@@ -108,7 +110,7 @@ impl<S: LogStore> Group<S> {
             }
             Ok(())
         });
-        self.wake_unless_same(of);
+        self.wake_if_leadership_changed(of);
         if is_lagging {
             self.campaign_instead();
         }
@@ -126,9 +128,9 @@ impl<S: LogStore> Group<S> {
     /// form a majority, and this replica's own election timeout may be seconds away.
     fn campaign_instead(&mut self) {
         let raft = &self.raw.raft;
-        let asks = matches!(raft.state, StateRole::Follower | StateRole::PreCandidate);
+        let is_campaigning = matches!(raft.state, StateRole::Follower | StateRole::PreCandidate);
         let is_due = raft.election_elapsed >= self.options.timing.election_ticks;
-        if raft.leader_id == INVALID_ID && asks && is_due {
+        if raft.leader_id == INVALID_ID && is_campaigning && is_due {
             self.campaign();
         }
     }
@@ -149,13 +151,15 @@ impl<S: LogStore> Group<S> {
             {
                 (message.index, message.log_term) = (last, message.term);
             }
-            MessageType::MsgAppend if self.has_bug(Bug::CutByOldAppend) => self.cut_by(message),
+            MessageType::MsgAppend if self.has_bug(Bug::CutByOldAppend) => {
+                self.truncate_at_stale_append(message)
+            }
             MessageType::MsgTimeoutNow
                 if self.has_bug(Bug::CrownSuccessor)
                     && message.term == term
                     && raft.promotable() =>
             {
-                self.contained("taking over", |group| {
+                self.run_guarded("taking over", |group| {
                     group.raw.raft.become_candidate();
                     group.raw.raft.become_leader();
                     Ok(())
@@ -166,7 +170,7 @@ impl<S: LogStore> Group<S> {
     }
 
     /// Injected bug: truncates the log at the end of a stale append.
-    fn cut_by(&mut self, message: &Message) {
+    fn truncate_at_stale_append(&mut self, message: &Message) {
         let log = &self.raw.raft.raft_log;
         let entries = message.get_entries();
         let known = entries.iter().all(|e| log.match_term(e.index, e.term));
@@ -175,10 +179,10 @@ impl<S: LogStore> Group<S> {
         let cuts = message.term == self.term() && known && settled && !self.is_leader();
         if cuts && !entries.is_empty() && message.index >= log.committed && end < log.last_index() {
             let entries = entries.to_vec();
-            self.contained("cutting", |group| {
+            self.run_guarded("cutting", |group| {
                 let cut = group.log().truncate_after(end);
                 cut.map_err(|error| error.to_string())?;
-                group.cut(end);
+                group.discard_after(end);
                 group.raw.raft.mut_store().last_index = end;
                 group.raw.raft.raft_log.persisted = group.raw.raft.raft_log.persisted.min(end);
                 group.raw.raft.raft_log.append(&entries);
@@ -215,7 +219,7 @@ impl<S: LogStore> Group<S> {
                 append_reply_of(message, &reply, sent)?;
                 message.commit = message.commit.min(last);
             }
-            Body::Beat { commit, .. } => {
+            Body::Heartbeat { commit, .. } => {
                 message.set_msg_type(MessageType::MsgHeartbeat);
                 // The leader's commit index covers only entries this replica acknowledged, so
                 // missing ones were lost locally (INV-6).
@@ -228,7 +232,7 @@ impl<S: LogStore> Group<S> {
                 }
                 message.commit = commit;
             }
-            Body::BeatReply { commit, .. } => {
+            Body::HeartbeatReply { commit, .. } => {
                 message.set_msg_type(MessageType::MsgHeartbeatResponse);
                 message.commit = commit.min(last);
             }
@@ -316,7 +320,7 @@ impl<S: LogStore> Group<S> {
         if reply.granted || term >= raft.term || !stands || index > raft.raft_log.last_index() {
             return;
         }
-        self.contained("processing a commit notification", |group| {
+        self.run_guarded("processing a commit notification", |group| {
             let raft = &mut group.raw.raft;
             if raft.raft_log.maybe_commit(index, reply.commit_term) {
                 // A committed membership change must be applied before campaigning again.
@@ -365,7 +369,7 @@ fn append_reply_of(message: &mut Message, reply: &AppendReply, sent: u64) -> Res
     message.set_msg_type(MessageType::MsgAppendResponse);
     message.index = reply.index;
     message.commit = reply.commit;
-    match reply.refused {
+    match reply.rejected {
         None if reply.index > sent => {
             return Err(Dropped::Malformed("more acknowledged than was sent"));
         }

@@ -56,14 +56,14 @@ pub struct View {
     /// The metadata revision that requested this membership.
     pub revision: u64,
     /// Removed members are no longer needed; see [`Group::is_membership_durable`].
-    pub membership_kept: bool,
+    pub membership_durable: bool,
     /// The members as the leader sees them. Empty on other replicas.
     pub peers: Vec<PeerView>,
     /// The entry index and hard state version that must be durable before the oldest held responses
     /// are sent.
     pub waits_for: Option<(Option<u64>, u64)>,
     /// The group is quiescent.
-    pub quiet: bool,
+    pub quiescent: bool,
     /// The replica is currently barred from campaigning.
     pub withheld: bool,
     /// The reason the group stopped.
@@ -137,7 +137,7 @@ impl<S: LogStore> Group<S> {
             && !(self.is_sole_voter() && self.is_leader() && self.membership.learners.is_empty())
     }
 
-    /// Whether a leadership transfer is under way.
+    /// Whether a leadership transfer is in progress.
     pub fn is_transferring_leadership(&self) -> bool {
         self.raw.raft.lead_transferee.is_some()
     }
@@ -170,7 +170,7 @@ impl<S: LogStore> Group<S> {
                 active: id == node || self.responded_recently(id),
                 in_snapshot: progress.state == ProgressState::Snapshot,
                 next: progress.next_idx,
-                paused: self.is_held(id, progress),
+                paused: self.is_paused(id, progress),
             })
             .collect();
         peers.sort_by_key(|peer| peer.node);
@@ -192,15 +192,15 @@ impl<S: LogStore> Group<S> {
             return false;
         }
         let (index, _) = self.log().membership();
-        let (knows, unsure): (Vec<_>, Vec<_>) = self
+        let (aware, unaware): (Vec<_>, Vec<_>) = self
             .peers()
             .into_iter()
             .partition(|peer| peer.committed >= index);
-        let voters = knows
+        let voters = aware
             .iter()
             .filter(|peer| self.membership.is_voter(peer.node));
         let majority = self.membership.voters.len() / 2 + 1;
-        let mut waits = unsure
+        let mut waits = unaware
             .iter()
             .filter(|peer| peer.active && !peer.in_snapshot);
         voters.count() >= majority && !waits.any(|peer| self.membership.is_voter(peer.node))
@@ -216,13 +216,13 @@ impl<S: LogStore> Group<S> {
             last_index: self.raw.raft.raft_log.last_index(),
             membership: self.membership.clone(),
             revision: self.revision,
-            membership_kept: self.is_membership_durable(),
+            membership_durable: self.is_membership_durable(),
             peers: self.peers(),
             waits_for: self
                 .stages
                 .front()
-                .map(|one| (one.last_index, one.hard_version)),
-            quiet: self.is_quiescent(),
+                .map(|stage| (stage.last_index, stage.hard_version)),
+            quiescent: self.is_quiescent(),
             withheld: self.withheld,
             stopped: self.stopped.clone(),
         }

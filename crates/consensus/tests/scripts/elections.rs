@@ -32,7 +32,7 @@ fn bootstrap_leader_retries_until_peers_exist() {
         .map(|node| (node, world.groups.remove(&node).unwrap()))
         .into();
     world.group(1).bootstrap();
-    world.turn(1);
+    world.run_iteration(1);
     world.pass(3);
     assert_eq!(world.leader(), None);
     world.groups.extend(later.pop());
@@ -47,12 +47,12 @@ fn a_new_groups_preferred_leader_waits_for_slow_votes() {
     let mut world = World::of(&[1, 2, 3]);
     world.slow.extend([2, 3]);
     world.group(1).bootstrap();
-    world.turn(1);
+    world.run_iteration(1);
     world.settle();
     assert_eq!(world.group(1).role(), Role::Candidate);
     world.pass(5);
     world.slow.clear();
-    world.turn(2);
+    world.run_iteration(2);
     world.settle();
     assert_eq!((world.leader(), world.group(1).term()), (Some(1), 2));
 }
@@ -62,7 +62,7 @@ fn vote_is_sent_only_after_sync() {
     let mut world = World::of(&[1, 2, 3]);
     world.slow.extend([2, 3]);
     world.group(1).campaign();
-    world.turn(1);
+    world.run_iteration(1);
     world.settle();
     // Both followers have voted, but must not respond until their votes are durable (INV-5).
     assert_eq!(world.group(1).role(), Role::Candidate);
@@ -74,7 +74,7 @@ fn vote_is_sent_only_after_sync() {
             .any(|line| line.contains("VoteReply") && !line.contains("PreVoteReply"))
     );
     world.slow.clear();
-    world.turn(2);
+    world.run_iteration(2);
     world.settle();
     assert_eq!(world.leader(), Some(1));
 }
@@ -82,17 +82,17 @@ fn vote_is_sent_only_after_sync() {
 #[test]
 fn unsynced_vote_may_be_recast_after_power_loss() {
     let mut world = World::of(&[1, 2, 3]);
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     world.slow.insert(2);
     world.group(1).campaign();
-    world.turn(1);
+    world.run_iteration(1);
     world.settle();
     world.restart(2);
     world.slow.clear();
     world.wire.clear();
     assert_eq!(world.group(2).term(), 1);
-    world.cut_off.clear();
-    world.cut_off.insert(1);
+    world.isolated.clear();
+    world.isolated.insert(1);
     world.elect(3);
     assert_eq!(world.group(3).term(), 2);
 }
@@ -101,24 +101,24 @@ fn unsynced_vote_may_be_recast_after_power_loss() {
 fn isolated_replica_campaigns_when_a_lagging_peer_returns() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     world.propose(1, "a").unwrap();
     world.settle();
     // Replica 2 has the entry and is isolated.
     world.groups.remove(&1);
     world.pass(600);
     assert_eq!(world.leader(), None);
-    world.cut_off.clear();
+    world.isolated.clear();
     // A replica that has just requested votes waits a full timeout before requesting them again.
     world.pass(12);
     world.group(3).campaign();
-    world.turn(3);
+    world.run_iteration(3);
     world.settle();
     assert_eq!(world.leader(), Some(2));
 }
 
 #[test]
-fn successors_stand_by_rank_and_the_first_one_wins() {
+fn successors_campaign_by_rank_and_the_first_wins() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(2);
     world.pass(1);
@@ -138,25 +138,25 @@ fn a_broken_connection_to_the_leader_cuts_the_wait_short() {
     world.pass(1);
     world.groups.remove(&1);
     for node in [2, 3] {
-        world.group(node).lost(|lost| lost == 1);
+        world.group(node).peers_lost(|lost| lost == 1);
     }
     world.pass(2);
     assert_eq!(world.leader(), Some(2));
 }
 
 #[test]
-fn a_majority_that_is_there_again_elects_a_leader_at_once() {
+fn restored_majority_elects_a_leader_immediately() {
     // Cover every phase of the replicas' election timeouts.
     for away in 200..220 {
         let mut world = World::of(&[1, 2, 3]);
         world.elect(1);
-        world.cut_off.extend([1, 2, 3]);
+        world.isolated.extend([1, 2, 3]);
         world.pass(away);
         assert_eq!(world.leader(), None);
-        world.cut_off.remove(&1);
-        world.cut_off.remove(&2);
+        world.isolated.remove(&1);
+        world.isolated.remove(&2);
         for (node, other) in [(1, 2), (2, 1)] {
-            world.group(node).returned(|back| back == other);
+            world.group(node).peers_reconnected(|back| back == other);
         }
         world.pass(7);
         assert!(world.leader().is_some(), "after {away} ticks");
@@ -167,13 +167,13 @@ fn a_majority_that_is_there_again_elects_a_leader_at_once() {
 fn isolated_leader_steps_down() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
-    world.cut_off.insert(1);
+    world.isolated.insert(1);
     world.pass(30);
     assert_eq!(world.group(1).role(), Role::Follower);
     // The other replicas have elected a leader in a later term, and the old leader rejoins without
     // disrupting the new one.
     let term = world.groups[&world.leader().unwrap()].term();
-    world.cut_off.clear();
+    world.isolated.clear();
     world.pass(30);
     assert_eq!(world.groups[&world.leader().unwrap()].term(), term);
 }
@@ -182,9 +182,9 @@ fn isolated_leader_steps_down() {
 fn an_isolated_replica_rejoins_without_disruption() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     world.pass(100);
-    world.cut_off.clear();
+    world.isolated.clear();
     world.pass(20);
     assert_eq!(world.leader(), Some(1));
     assert_eq!(world.group(1).term(), 2);
@@ -208,13 +208,13 @@ fn heartbeat_gets_a_response_during_a_sync() {
 }
 
 #[test]
-fn leadership_goes_over_on_request_without_a_timeout() {
+fn leadership_transfer_needs_no_timeout() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.propose(1, "a").unwrap();
     world.settle();
     world.group(1).transfer(3);
-    world.turn(1);
+    world.run_iteration(1);
     world.settle();
     assert_eq!(world.leader(), Some(3));
     assert_eq!(world.group(1).role(), Role::Follower);
@@ -237,9 +237,9 @@ fn a_sole_voter_leads_at_once_and_needs_no_ticks() {
 fn transfer_to_a_dead_replica_is_aborted() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
-    world.cut_off.insert(2);
+    world.isolated.insert(2);
     world.group(1).transfer(2);
-    world.turn(1);
+    world.run_iteration(1);
     assert!(world.propose(1, "a").is_err(), "it is being handed over");
     world.pass(6);
     world.propose(1, "b").unwrap();
@@ -247,7 +247,7 @@ fn transfer_to_a_dead_replica_is_aborted() {
     assert_eq!(world.committed(1), ["b"]);
     // When notified that the successor is lost, the leader stops waiting immediately.
     world.group(1).transfer(2);
-    world.group(1).lost(|node| node == 2);
+    world.group(1).peers_lost(|node| node == 2);
     world.propose(1, "c").unwrap();
 }
 
@@ -263,12 +263,12 @@ fn withheld_replica_votes_but_does_not_campaign() {
     assert_eq!(world.leader(), Some(3));
     // A replica that is barred from campaigning does not accept a leadership transfer either.
     world.group(3).transfer(2);
-    world.turn(3);
+    world.run_iteration(3);
     world.pass(40);
     assert_eq!(world.leader(), Some(3));
     world.group(2).withhold(false);
     world.group(3).transfer(2);
-    world.turn(3);
+    world.run_iteration(3);
     world.settle();
     assert_eq!(world.leader(), Some(2));
     // A replica that is already the leader remains the leader.

@@ -19,24 +19,24 @@ fn envelope(from: u64, to: u64, term: u64, body: Body) -> Envelope {
 #[test]
 fn messages_for_others_are_dropped() {
     let mut world = World::of(&[1, 2, 3]);
-    let beat = |from, to| {
+    let heartbeat = |from, to| {
         envelope(
             from,
             to,
             2,
-            Body::Beat {
+            Body::Heartbeat {
                 commit: 0,
                 quiesce: false,
             },
         )
     };
     for bad in [
-        beat(2, 3),
-        beat(1, 1),
-        beat(0, 1),
+        heartbeat(2, 3),
+        heartbeat(1, 1),
+        heartbeat(0, 1),
         Envelope {
             group: 5,
-            ..beat(2, 1)
+            ..heartbeat(2, 1)
         },
     ] {
         assert_eq!(world.group(1).step(bad), Err(Dropped::Misaddressed));
@@ -58,16 +58,16 @@ fn a_replica_that_lost_what_it_acknowledged_stops_instead_of_voting() {
         disk.committed = 1;
     }
     world.open(2);
-    let beat = envelope(
+    let heartbeat = envelope(
         1,
         2,
         2,
-        Body::Beat {
+        Body::Heartbeat {
             commit: 3,
             quiesce: false,
         },
     );
-    assert_eq!(world.group(2).step(beat), Err(Dropped::Stopped));
+    assert_eq!(world.group(2).step(heartbeat), Err(Dropped::Stopped));
     assert!(world.group(2).stopped().unwrap().contains("lost"));
 }
 
@@ -90,9 +90,9 @@ fn impossible_numbers_stop_nothing() {
         commit: huge,
         commit_term: huge,
     };
-    let refused = |hint| AppendReply {
+    let rejected = |hint| AppendReply {
         index: huge,
-        refused: Some(Mismatch {
+        rejected: Some(Mismatch {
             hint,
             hint_term: huge,
         }),
@@ -110,11 +110,11 @@ fn impossible_numbers_stop_nothing() {
         Body::Vote(candidacy(huge)),
         Body::VoteReply(vote),
         Body::PreVoteReply(vote),
-        Body::AppendReply(refused(huge)),
-        Body::AppendReply(refused(0)),
+        Body::AppendReply(rejected(huge)),
+        Body::AppendReply(rejected(0)),
         Body::AppendReply(AppendReply {
             index: huge,
-            refused: None,
+            rejected: None,
             commit: huge,
             read: true,
         }),
@@ -123,7 +123,7 @@ fn impossible_numbers_stop_nothing() {
         Body::Append(append(1, 1, huge)),
         Body::Append(append(50, 2, huge)),
         Body::Append(append(50, 0, 50)),
-        Body::BeatReply {
+        Body::HeartbeatReply {
             commit: huge,
             quiesced: false,
         },
@@ -135,7 +135,7 @@ fn impossible_numbers_stop_nothing() {
                 for from in [3, 77] {
                     let message = envelope(from, node, term, body.clone());
                     let _ = world.group(node).step(message);
-                    world.turn(node);
+                    world.run_iteration(node);
                     assert_eq!(world.group(node).stopped(), None, "{body:?} in term {term}");
                 }
             }

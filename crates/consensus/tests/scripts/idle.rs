@@ -40,7 +40,7 @@ fn a_new_member_finds_the_no_op_in_the_log() {
     world.add_empty(2);
     let change = vec![Change::AddVoter(member(2))];
     world.group(1).propose_membership(1, change, 0).unwrap();
-    world.turn(1);
+    world.run_iteration(1);
     world.settle();
     world.pass(5);
     assert_eq!(kinds(&world, 1), kinds(&world, 2));

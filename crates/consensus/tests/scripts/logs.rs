@@ -33,7 +33,7 @@ fn unreplicated_tail_is_truncated_when_the_old_leader_returns() {
     world.elect(1);
     world.propose(1, "kept").unwrap();
     world.settle();
-    world.cut_off.insert(1);
+    world.isolated.insert(1);
     world.propose(1, "lost 1").unwrap();
     world.propose(1, "lost 2").unwrap();
     world.wire.clear();
@@ -43,7 +43,7 @@ fn unreplicated_tail_is_truncated_when_the_old_leader_returns() {
     world.propose(leader, "new").unwrap();
     world.settle();
     assert_eq!(world.written(1), ["kept", "lost 1", "lost 2"]);
-    world.cut_off.clear();
+    world.isolated.clear();
     world.pass(10);
     assert_eq!(world.written(1), ["kept", "new"]);
     assert_eq!(world.committed(1), ["kept", "new"]);
@@ -57,25 +57,25 @@ fn a_late_sync_of_a_truncated_entry_does_not_count_for_its_replacement() {
     world.elect(1);
     world.settle();
     world.slow.insert(2);
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     world.propose(1, "old").unwrap();
     world.settle();
     assert_eq!(world.written(2), ["old"]);
-    world.cut_off.clear();
-    world.cut_off.insert(1);
+    world.isolated.clear();
+    world.isolated.insert(1);
     // Replica 3 never saw "old". Replica 2 does not campaign because its sync hangs, but votes on
     // request.
     world.slow.clear();
     world.slow.insert(2);
     for _ in 0..40 {
         world.tick(3);
-        world.turn(3);
+        world.run_iteration(3);
         world.settle();
     }
     // Replica 2's vote waits for its sync, which now completes and covers everything written so
     // far.
     world.logs[&2].sync();
-    world.turn(2);
+    world.run_iteration(2);
     world.settle();
     if world.leader() != Some(3) {
         // The entry "old" makes replica 2's log more complete, so replica 2 became the leader and
@@ -87,7 +87,7 @@ fn a_late_sync_of_a_truncated_entry_does_not_count_for_its_replacement() {
     assert_eq!(world.written(2), ["new"]);
     assert!(world.committed(3).is_empty(), "2 has not synced it");
     world.logs[&2].sync();
-    world.turn(2);
+    world.run_iteration(2);
     world.settle();
     assert_eq!(world.committed(3), ["new"]);
 }
@@ -97,11 +97,11 @@ fn truncated_entries_are_never_acknowledged() {
     let mut world = World::of(&[1, 2, 3, 4, 5]);
     world.elect(1);
     world.slow.insert(2);
-    world.cut_off.extend([3, 4, 5]);
+    world.isolated.extend([3, 4, 5]);
     world.propose(1, "a").unwrap();
     world.propose(1, "b").unwrap();
     world.settle();
-    world.cut_off = [1].into();
+    world.isolated = [1].into();
     world.pass(60);
     let leader = world.leader().filter(|&l| l != 1).unwrap();
     world.propose(leader, "c").unwrap();
@@ -113,8 +113,8 @@ fn truncated_entries_are_never_acknowledged() {
     );
     world.seen.clear();
     world.slow.clear();
-    world.turn(2);
-    world.cut_off.clear();
+    world.run_iteration(2);
+    world.isolated.clear();
     world.settle();
     assert!(
         !world
@@ -127,7 +127,7 @@ fn truncated_entries_are_never_acknowledged() {
 }
 
 #[test]
-fn a_power_loss_of_everybody_keeps_what_was_committed() {
+fn committed_entries_survive_a_power_loss_on_all_replicas() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     for n in 0..20 {
@@ -153,19 +153,19 @@ fn a_power_loss_of_everybody_keeps_what_was_committed() {
 }
 
 #[test]
-fn a_follower_refuses_a_proposal_and_names_the_leader() {
+fn follower_rejects_a_proposal_and_names_the_leader() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(2);
-    let refused = world.propose(1, "a").unwrap_err();
+    let rejected = world.propose(1, "a").unwrap_err();
     assert!(matches!(
-        refused,
+        rejected,
         ProposalRejection::NotLeader { leader: Some(2) }
     ));
     assert!(world.wire.is_empty(), "nothing is forwarded");
 }
 
 #[test]
-fn a_leader_without_space_refuses_and_nothing_is_in_the_log() {
+fn leader_with_a_full_disk_rejects_proposals_without_appending() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.logs[&1].disk().full = true;
@@ -190,7 +190,7 @@ fn a_follower_without_space_drops_entries_and_gets_them_again() {
     while let Some(envelope) = world.wire.pop_front() {
         let to = envelope.to;
         let _ = world.group(to).step(envelope);
-        world.turn(to);
+        world.run_iteration(to);
     }
     assert_eq!(world.committed(1), ["a"]);
     assert!(world.written(3).is_empty());
@@ -204,13 +204,13 @@ fn a_follower_without_space_drops_entries_and_gets_them_again() {
 fn a_big_backlog_goes_in_messages_of_bounded_size() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     let text = "x".repeat(300 << 10);
     for _ in 0..20 {
         world.propose(1, &text).unwrap();
         world.settle();
     }
-    world.cut_off.clear();
+    world.isolated.clear();
     for _ in 0..60 {
         let largest = world.wire.iter().map(|e| e.payload_bytes()).max();
         assert!(largest.unwrap_or(0) < 2 << 20);
@@ -238,7 +238,7 @@ impl World {
     fn elect_other(&mut self, node: u64) {
         let leader = self.leader().unwrap();
         self.group(leader).transfer(node);
-        self.turn(leader);
+        self.run_iteration(leader);
         self.settle();
         assert_eq!(self.leader(), Some(node));
     }
@@ -250,7 +250,7 @@ fn hold_entries_to_3(world: &mut World, ticks: usize) -> Vec<Envelope> {
     for _ in 0..ticks {
         for node in 1..=3 {
             world.tick(node);
-            world.turn(node);
+            world.run_iteration(node);
         }
         loop {
             let is_held =
@@ -293,7 +293,7 @@ fn entries_on_a_slow_link_are_sent_once_however_long_they_take() {
     assert_eq!(world.leader(), Some(1));
     for envelope in held {
         world.group(3).step(envelope).unwrap();
-        world.turn(3);
+        world.run_iteration(3);
     }
     world.settle();
     world.pass(10);
@@ -329,7 +329,7 @@ fn unacknowledged_bytes_are_bounded() {
     assert!((32 << 20..35 << 20).contains(&bytes), "{bytes}");
     for envelope in held {
         world.group(3).step(envelope).unwrap();
-        world.turn(3);
+        world.run_iteration(3);
     }
     world.settle();
     world.pass(10);
@@ -362,11 +362,11 @@ fn small_writes_get_priority_and_in_flight_entries_share_a_connection() {
     assert_eq!([beside(&mut world), behind(&mut world)], [None, None]);
     for envelope in [first, second] {
         world.group(3).step(envelope).unwrap();
-        world.turn(3);
+        world.run_iteration(3);
     }
-    while let Some(answer) = world.wire.pop_front() {
-        if answer.to == 1 {
-            world.group(1).step(answer).unwrap();
+    while let Some(response) = world.wire.pop_front() {
+        if response.to == 1 {
+            world.group(1).step(response).unwrap();
         }
     }
     assert_eq!(beside(&mut world), None, "it is too much");
@@ -406,10 +406,10 @@ fn continuous_small_writer_switches_to_the_priority_connection() {
         "nothing seems to be lost"
     );
     world.group(3).step(behind.unwrap()).unwrap();
-    world.turn(3);
-    while let Some(answer) = world.wire.pop_front() {
-        if answer.to == 1 {
-            world.group(1).step(answer).unwrap();
+    world.run_iteration(3);
+    while let Some(response) = world.wire.pop_front() {
+        if response.to == 1 {
+            world.group(1).step(response).unwrap();
         }
     }
     assert!(!world.group(1).should_switch_to_priority(3));

@@ -6,7 +6,7 @@ use super::world::{TAG, World, member};
 
 fn change(world: &mut World, leader: u64, changes: Vec<Change>) -> Result<u64, ProposalRejection> {
     let index = world.group(leader).propose_membership(5, changes, 0)?;
-    world.turn(leader);
+    world.run_iteration(leader);
     Ok(index)
 }
 
@@ -91,8 +91,8 @@ fn a_joint_configuration_needs_both_majorities() {
     );
     world.slow.clear();
     world.slow.extend([4, 5, 6]);
-    world.turn(2);
-    world.turn(3);
+    world.run_iteration(2);
+    world.run_iteration(3);
     world.propose(1, "b").unwrap();
     world.settle();
     assert!(
@@ -120,11 +120,11 @@ fn whatever_step_a_change_is_interrupted_at_the_next_leader_finishes_it() {
         for _ in 0..deliveries {
             if !world.deliver() {
                 world.tick(1);
-                world.turn(1);
+                world.run_iteration(1);
             }
         }
         world.restart(1);
-        world.cut_off.insert(1);
+        world.isolated.insert(1);
         world.wire.clear();
         world.pass(80);
         let leader = world.leader();
@@ -138,7 +138,7 @@ fn whatever_step_a_change_is_interrupted_at_the_next_leader_finishes_it() {
         world.propose(leader, "after").unwrap();
         world.pass(5);
         assert_eq!(world.committed(leader), ["after"]);
-        world.cut_off.clear();
+        world.isolated.clear();
         world.pass(20);
         assert_eq!(world.committed(1), ["after"]);
     }
@@ -152,7 +152,7 @@ fn a_leader_that_steps_down_inside_a_transfer_leaves_one_leader() {
         world.propose(1, "a").unwrap();
         world.settle();
         world.group(1).transfer(2);
-        world.turn(1);
+        world.run_iteration(1);
         for _ in 0..deliveries {
             world.deliver();
         }
@@ -172,24 +172,24 @@ fn a_leader_that_steps_down_inside_a_transfer_leaves_one_leader() {
 }
 
 #[test]
-fn changes_that_do_not_fit_are_refused_and_leave_nothing_in_the_log() {
+fn invalid_changes_are_rejected_without_appending() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     let last = world.written(1).len();
-    let refused = |result: Result<u64, ProposalRejection>| {
+    let rejected = |result: Result<u64, ProposalRejection>| {
         matches!(result, Err(ProposalRejection::Membership(_)))
     };
     let voter = |node| Change::AddVoter(member(node));
-    assert!(refused(change(&mut world, 1, Vec::new())), "not joint");
+    assert!(rejected(change(&mut world, 1, Vec::new())), "not joint");
     let all = vec![Change::Remove(1), Change::Remove(2), Change::Remove(3)];
-    assert!(refused(change(&mut world, 1, all)), "nobody left");
+    assert!(rejected(change(&mut world, 1, all)), "nobody left");
     change(&mut world, 1, vec![Change::AddLearner(member(4))]).unwrap();
     assert!(
-        refused(change(&mut world, 1, vec![voter(5)])),
+        rejected(change(&mut world, 1, vec![voter(5)])),
         "one at a time"
     );
     world.settle();
-    assert!(refused(world.group(1).propose_membership(
+    assert!(rejected(world.group(1).propose_membership(
         4,
         vec![Change::AddLearner(member(5))],
         0
@@ -202,7 +202,7 @@ fn changes_that_do_not_fit_are_refused_and_leave_nothing_in_the_log() {
 }
 
 #[test]
-fn a_leader_that_is_removed_commits_its_removal_and_hands_over() {
+fn removed_leader_commits_its_removal_and_transfers_leadership() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     change(&mut world, 1, vec![Change::Remove(1)]).unwrap();
@@ -230,7 +230,7 @@ fn the_membership_is_found_again_after_a_restart() {
 
 /// Whether the leader reports that removed members can be deleted.
 fn is_membership_durable(world: &World, leader: u64) -> bool {
-    world.groups[&leader].view().membership_kept
+    world.groups[&leader].view().membership_durable
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn membership_is_not_durable_before_the_leader_applies_it() {
         "4 would be taken for one that left"
     );
     world.slow.clear();
-    world.turn(1);
+    world.run_iteration(1);
     world.pass(20);
     assert!(world.group(1).is_membership_durable());
     assert!(world.group(1).membership().broker_of(4).is_some());
@@ -346,9 +346,9 @@ fn lower_term_vote_rejection_advances_the_commit_index() {
     );
     // A removed replica stays in its last term, and may be the only one that knows of the commit.
     world.group(2).campaign();
-    world.turn(2);
+    world.run_iteration(2);
     let (term, commit) = (world.group(2).term(), index);
-    let refusal = |commit_term| Envelope {
+    let rejection = |commit_term| Envelope {
         group: TAG,
         from: 1,
         to: 2,
@@ -359,14 +359,14 @@ fn lower_term_vote_rejection_advances_the_commit_index() {
             commit_term,
         }),
     };
-    world.group(2).step(refusal(term + 1)).unwrap();
-    world.turn(2);
+    world.group(2).step(rejection(term + 1)).unwrap();
+    world.run_iteration(2);
     assert!(
         world.group(2).commit_index() < index,
         "of another entry than it has"
     );
-    world.group(2).step(refusal(term)).unwrap();
-    world.turn(2);
+    world.group(2).step(rejection(term)).unwrap();
+    world.run_iteration(2);
     assert_eq!(world.group(2).commit_index(), index);
     assert_eq!(world.group(2).role(), Role::Follower);
 }

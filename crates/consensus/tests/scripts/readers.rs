@@ -12,7 +12,7 @@ fn led_by_1() -> World {
 #[test]
 fn only_followers_with_readers_are_notified_immediately() {
     let mut world = led_by_1();
-    world.group(3).set_read(true);
+    world.group(3).set_serves_reads(true);
     for n in 0..3 {
         world.propose(1, &n.to_string()).unwrap();
         world.settle();
@@ -20,7 +20,7 @@ fn only_followers_with_readers_are_notified_immediately() {
         assert_eq!(world.group(3).commit_index(), last);
         assert!(world.group(2).commit_index() < last);
     }
-    world.group(3).set_read(false);
+    world.group(3).set_serves_reads(false);
     world.propose(1, "nobody waits for it").unwrap();
     world.settle();
     let last = world.group(1).commit_index();
@@ -33,9 +33,9 @@ fn only_followers_with_readers_are_notified_immediately() {
 }
 
 #[test]
-fn a_follower_with_readers_whose_disk_is_late_hears_when_it_has_everything() {
+fn slow_follower_with_readers_is_notified_once_caught_up() {
     let mut world = led_by_1();
-    world.group(3).set_read(true);
+    world.group(3).set_serves_reads(true);
     world.propose(1, "first").unwrap();
     world.settle();
     world.slow.insert(3);
@@ -48,7 +48,7 @@ fn a_follower_with_readers_whose_disk_is_late_hears_when_it_has_everything() {
     );
     world.slow.clear();
     world.logs[&3].sync();
-    world.turn(3);
+    world.run_iteration(3);
     world.settle();
     assert_eq!(world.group(3).commit_index(), last);
 }
@@ -56,17 +56,17 @@ fn a_follower_with_readers_whose_disk_is_late_hears_when_it_has_everything() {
 #[test]
 fn deposed_leader_sends_no_commit_notifications() {
     let mut world = led_by_1();
-    world.group(3).set_read(true);
+    world.group(3).set_serves_reads(true);
     world.propose(1, "first").unwrap();
     world.settle();
-    world.cut_off.insert(1);
+    world.isolated.insert(1);
     world.pass(60);
     assert_ne!(world.leader(), Some(1));
     world.seen.clear();
     world.propose(1, "lost").unwrap_err();
-    world.turn(1);
-    world.cut_off.clear();
+    world.run_iteration(1);
+    world.isolated.clear();
     world.settle();
-    let told = world.seen.iter().filter(|line| line.starts_with("1→3"));
-    assert_eq!(told.filter(|line| line.contains("Beat {")).count(), 0);
+    let sent = world.seen.iter().filter(|line| line.starts_with("1→3"));
+    assert_eq!(sent.filter(|line| line.contains("Heartbeat {")).count(), 0);
 }

@@ -55,7 +55,7 @@ fn open_group(node: u64, log: &Arc<Log>) -> Group<Arc<Log>> {
 }
 
 impl Node {
-    fn new(node: u64, founding: Option<ConfigEntry>) -> Node {
+    fn new(node: u64, bootstrap: Option<ConfigEntry>) -> Node {
         let disk = FaultDisk::new(node);
         let store = open_store(&disk);
         let spec = ReplicaSpec {
@@ -64,8 +64,8 @@ impl Node {
             partition: 0,
         };
         let log = store.create_replica(spec, config()).unwrap();
-        if let Some(founding) = founding {
-            log.append(1, EntryKind::Config, founding.encode(), 1)
+        if let Some(bootstrap) = bootstrap {
+            log.append(1, EntryKind::Config, bootstrap.encode(), 1)
                 .unwrap();
             settle(&store);
             log.commit_to(1);
@@ -93,20 +93,20 @@ impl Node {
     }
 
     /// Runs the replica until it is idle, and returns its messages and snapshot offers.
-    fn turn(&mut self) -> (Vec<Envelope>, Vec<SnapshotOffer>) {
+    fn run_until_idle(&mut self) -> (Vec<Envelope>, Vec<SnapshotOffer>) {
         let (mut messages, mut offers) = (Vec::new(), Vec::new());
         for _ in 0..20 {
             let mut out = Output::default();
             self.group.run_iteration(2, &mut out);
             assert_eq!(self.group.stopped(), None);
             messages.extend(std::mem::take(&mut out.messages));
-            for node in self.group.lacking().collect::<Vec<_>>() {
+            for node in self.group.lagging_followers().collect::<Vec<_>>() {
                 let entries =
                     std::iter::from_fn(|| self.group.next_entries(node, MESSAGE_BYTES, &mut out));
                 messages.extend(entries);
             }
             offers.extend(out.snapshots);
-            for (node, cold) in out.cold {
+            for (node, cold) in out.cold_reads {
                 cold.run().unwrap();
                 self.group.cold_done(node);
             }
@@ -132,26 +132,26 @@ fn settle(store: &Store) {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.group_commit {
-            store.run_group_commit(&cycle).unwrap();
-            store.finish_group_commit(cycle);
+        if let Some(group_commit) = work.group_commit {
+            store.run_group_commit(&group_commit).unwrap();
+            store.finish_group_commit(group_commit);
         }
     }
 }
 
 /// Exchanges messages between two nodes until both are idle.
-fn talk(one: &mut Node, two: &mut Node) -> Vec<SnapshotOffer> {
+fn exchange_messages(one: &mut Node, two: &mut Node) -> Vec<SnapshotOffer> {
     let mut offers = Vec::new();
     for number in 0..12 {
         one.group.tick(number, |_| u64::MAX, &mut Output::default());
         two.group.tick(number, |_| u64::MAX, &mut Output::default());
         for _ in 0..4 {
-            let (to_two, offered) = one.turn();
+            let (to_two, offered) = one.run_until_idle();
             offers.extend(offered);
             for envelope in to_two {
                 two.group.step(envelope).unwrap();
             }
-            for envelope in two.turn().0 {
+            for envelope in two.run_until_idle().0 {
                 one.group.step(envelope).unwrap();
             }
         }
@@ -187,20 +187,20 @@ fn ship(from: &Snapshot, to: &Arc<Log>) -> Install {
 #[test]
 fn a_learner_joins_over_segments_and_keeps_them_through_a_power_loss() {
     let mut leader = Node::new(1, Some(ConfigEntry::bootstrap(vec![member(1)])));
-    leader.turn();
+    leader.run_until_idle();
     let propose = |leader: &mut Node, range: std::ops::Range<u32>| {
         for n in range {
             let batch = Proposal::Batch(batch(n));
             leader.group.propose(&batch, 2).unwrap();
         }
-        leader.turn();
+        leader.run_until_idle();
     };
     propose(&mut leader, 0..60);
     leader.log.close_active(1).unwrap();
-    leader.turn();
+    leader.run_until_idle();
     let start = leader.log.high_watermark();
     leader.group.propose(&Proposal::LogStart(start), 2).unwrap();
-    leader.turn();
+    leader.run_until_idle();
     for _ in 0..3 {
         leader.store.checkpoint_now(false).unwrap();
     }
@@ -209,7 +209,7 @@ fn a_learner_joins_over_segments_and_keeps_them_through_a_power_loss() {
     let mut learner = Node::new(2, None);
     let add = vec![Change::AddLearner(member(2))];
     leader.group.propose_membership(7, add, 2).unwrap();
-    let offers = talk(&mut leader, &mut learner);
+    let offers = exchange_messages(&mut leader, &mut learner);
     assert_eq!(offers.len(), 1, "a boundary was made that names it");
     let offer = &offers[0];
     let snapshot = leader.log.snapshot(offer.mark.index).unwrap().unwrap();
@@ -219,14 +219,14 @@ fn a_learner_joins_over_segments_and_keeps_them_through_a_power_loss() {
     leader.group.snapshot_sent(2, true);
     drop(snapshot);
     propose(&mut leader, 60..65);
-    talk(&mut leader, &mut learner);
+    exchange_messages(&mut leader, &mut learner);
     assert_eq!(learner.log.last_chain(), leader.log.last_chain());
     assert_eq!(learner.group.revision(), 7);
     assert_eq!(learner.log.commit_index(), leader.log.commit_index());
 
     learner.lose_power(2);
     propose(&mut leader, 65..70);
-    let offers = talk(&mut leader, &mut learner);
+    let offers = exchange_messages(&mut leader, &mut learner);
     assert!(offers.is_empty(), "entries will do");
     assert_eq!(learner.log.last_chain(), leader.log.last_chain());
     assert_eq!(learner.group.membership(), leader.group.membership());

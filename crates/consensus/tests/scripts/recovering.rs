@@ -42,7 +42,7 @@ fn heal(world: &mut World, leader: u64, new: &[u64]) {
                 .group(leader)
                 .propose_membership(50, changes, 0)
                 .unwrap();
-            world.turn(leader);
+            world.run_iteration(leader);
             world.pass(10);
         }
     }
@@ -54,13 +54,13 @@ fn voters(world: &World, node: u64) -> Vec<u64> {
 }
 
 #[test]
-fn the_survivor_goes_on_alone_and_is_healed() {
+fn survivor_continues_alone_and_regains_replicas() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     world.propose(1, "a").unwrap();
     world.settle();
     // Entries that only the survivor has were never committed, but are preserved.
-    world.cut_off.extend([2, 3]);
+    world.isolated.extend([2, 3]);
     world.propose(1, "b").unwrap();
     world.settle();
     for node in [2, 3] {
@@ -109,7 +109,7 @@ fn a_returning_old_majority_cannot_affect_the_new_incarnation() {
     for _ in 0..5 {
         for node in [2, 3] {
             world.group(node).campaign();
-            world.turn(node);
+            world.run_iteration(node);
             world.settle();
         }
         world.pass(60);
@@ -138,11 +138,11 @@ fn recovery_discards_a_pending_membership_change() {
         world.add_empty(4);
         let learner = vec![Change::AddLearner(member(4))];
         world.group(1).propose_membership(5, learner, 0).unwrap();
-        world.turn(1);
+        world.run_iteration(1);
         world.pass(10);
         let joint = vec![Change::AddVoter(member(4)), Change::Remove(3)];
         world.group(1).propose_membership(6, joint, 0).unwrap();
-        world.turn(1);
+        world.run_iteration(1);
         if committed {
             // The joint configuration is in effect, and no leader will end it.
             world.settle();

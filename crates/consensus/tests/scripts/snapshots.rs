@@ -33,12 +33,12 @@ fn lagging() -> World {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     propose_all(&mut world, 1, 0..3);
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     propose_all(&mut world, 1, 3..10);
     seal_and_trim(&world, 1, 2);
     propose_all(&mut world, 1, 10..12);
     world.wire.clear();
-    world.cut_off.clear();
+    world.isolated.clear();
     world.pass(8);
     world
 }
@@ -63,7 +63,7 @@ fn a_follower_beyond_the_logs_start_gets_a_snapshot_and_the_tail_as_entries() {
     assert_eq!(last(&world, 3), last(&world, 1));
     assert!(!world.groups[&1].peers()[2].in_snapshot);
     // The replica counts toward the quorum again.
-    world.cut_off.insert(2);
+    world.isolated.insert(2);
     propose_all(&mut world, 1, 12..13);
     assert_eq!(world.committed(1).last().unwrap(), "12");
 }
@@ -77,7 +77,7 @@ fn small_gaps_use_entries_and_large_gaps_use_segments() {
         let mut world = World::of(&[1, 2, 3]);
         world.elect(1);
         propose_all(&mut world, 1, 0..3);
-        world.cut_off.insert(3);
+        world.isolated.insert(3);
         propose_all(&mut world, 1, 3..10);
         {
             let mut disk = world.logs[&1].disk();
@@ -85,7 +85,7 @@ fn small_gaps_use_entries_and_large_gaps_use_segments() {
             disk.sealed = vec![(1, first_bytes), (6, 100 * MIB)];
         }
         world.wire.clear();
-        world.cut_off.clear();
+        world.isolated.clear();
         world.pass(8);
         assert_eq!(world.offers.len(), usize::from(segments));
         assert_eq!(last(&world, 3) == last(&world, 1), !segments);
@@ -97,12 +97,12 @@ fn a_leader_that_commits_nothing_without_the_follower_offers_what_is_committed()
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);
     propose_all(&mut world, 1, 0..3);
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     propose_all(&mut world, 1, 3..10);
     seal_and_trim(&world, 1, 2);
     world.logs[&1].disk().boundary = None;
     world.wire.clear();
-    world.cut_off = [2].into();
+    world.isolated = [2].into();
     // The segment that the leader closes is never sealed, because committing its tail requires
     // replica 3.
     world.closes = false;
@@ -128,7 +128,7 @@ fn a_learner_is_added_long_after_the_logs_beginning_is_gone() {
     world.add_empty(4);
     let learner = vec![Change::AddLearner(member(4))];
     world.group(1).propose_membership(5, learner, 0).unwrap();
-    world.turn(1);
+    world.run_iteration(1);
     // The membership at the existing boundary does not include the new replica, so no snapshot is
     // offered.
     world.closes = false;
@@ -143,7 +143,7 @@ fn a_learner_is_added_long_after_the_logs_beginning_is_gone() {
     assert_eq!(last(&world, 4), last(&world, 1));
     let voter = vec![Change::AddVoter(member(4))];
     world.group(1).propose_membership(6, voter, 0).unwrap();
-    world.turn(1);
+    world.run_iteration(1);
     world.pass(8);
     for node in [1, 2, 3, 4] {
         assert!(world.groups[&node].membership().is_voter(4));
@@ -153,7 +153,7 @@ fn a_learner_is_added_long_after_the_logs_beginning_is_gone() {
     world.restart(4);
     world.pass(4);
     world.group(1).transfer(4);
-    world.turn(1);
+    world.run_iteration(1);
     world.settle();
     assert_eq!(world.leader(), Some(4));
     propose_all(&mut world, 4, 12..13);
@@ -168,19 +168,19 @@ fn snapshot_response_waits_for_sync() {
     world.seen.clear();
     world.ship();
     world.pass(4);
-    let answered = |world: &World| {
+    let responded = |world: &World| {
         world
             .seen
             .iter()
             .any(|l| l.starts_with("3→1") && l.contains("AppendReply"))
     };
-    assert!(!answered(&world), "{:?}", world.seen);
+    assert!(!responded(&world), "{:?}", world.seen);
     assert_eq!(world.groups[&1].peers()[2].matched, 5);
     world.slow.clear();
-    world.turn(3);
+    world.run_iteration(3);
     world.settle();
     world.pass(8);
-    assert!(answered(&world));
+    assert!(responded(&world));
     assert_eq!(last(&world, 3), last(&world, 1));
 }
 
@@ -189,24 +189,24 @@ fn replica_with_an_unsynced_snapshot_does_not_campaign() {
     let mut world = lagging();
     world.slow.insert(3);
     world.ship();
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     world.pass(40);
     let term = world.groups[&3].term();
-    let asked = Envelope {
+    let request = Envelope {
         group: TAG,
         from: 1,
         to: 3,
         term,
         body: Body::TimeoutNow,
     };
-    world.group(3).step(asked).unwrap();
-    world.turn(3);
+    world.group(3).step(request).unwrap();
+    world.run_iteration(3);
     assert_eq!(world.groups[&3].role(), Role::Follower);
     world.slow.clear();
-    world.turn(3);
+    world.run_iteration(3);
     world.pass(40);
     assert_eq!(world.groups[&3].role(), Role::Candidate);
-    world.cut_off.clear();
+    world.isolated.clear();
     world.wire.clear();
     world.pass(40);
     let leader = world.leader().unwrap();
@@ -221,7 +221,7 @@ fn a_change_of_the_members_counts_though_it_is_trimmed_before_it_is_synced() {
     world.add_empty(4);
     let learner = vec![Change::AddLearner(member(4))];
     world.group(1).propose_membership(5, learner, 0).unwrap();
-    world.turn(1);
+    world.run_iteration(1);
     world.settle();
     propose_all(&mut world, 1, 0..5);
     world.pass(8);
@@ -229,29 +229,29 @@ fn a_change_of_the_members_counts_though_it_is_trimmed_before_it_is_synced() {
     seal_and_trim(&world, 3, 1);
     // Campaigning would make raft-rs read deleted entries.
     world.group(3).campaign();
-    world.turn(3);
+    world.run_iteration(3);
     assert_eq!(world.groups[&3].role(), Role::Follower);
     assert!(world.groups[&3].membership().learners.is_empty());
     world.slow.clear();
-    world.turn(3);
+    world.run_iteration(3);
     assert_eq!(world.groups[&3].membership().learners, [member(4)]);
 }
 
 /// Creates a group in which replica 3 has installed the offered snapshot, but the leader has not
 /// been notified.
-fn unheard() -> (World, SnapshotOffer) {
+fn installed_but_unacknowledged() -> (World, SnapshotOffer) {
     let mut world = lagging();
     let (from, offer) = the_offer(&mut world);
     let staged = world.staged(from, &offer);
     world.group(3).install(from, offer.term, staged).unwrap();
-    world.turn(3);
+    world.run_iteration(3);
     world.wire.clear();
     (world, offer)
 }
 
 #[test]
 fn heartbeat_response_reveals_an_installed_snapshot() {
-    let (mut world, _) = unheard();
+    let (mut world, _) = installed_but_unacknowledged();
     assert!(world.groups[&1].peers()[2].in_snapshot);
     world.pass(12);
     assert!(world.offers.is_empty());
@@ -260,7 +260,7 @@ fn heartbeat_response_reveals_an_installed_snapshot() {
 
 #[test]
 fn an_offer_of_committed_entries_gets_a_response() {
-    let (mut world, offer) = unheard();
+    let (mut world, offer) = installed_but_unacknowledged();
     let again = Envelope {
         group: TAG,
         from: 1,
@@ -269,7 +269,7 @@ fn an_offer_of_committed_entries_gets_a_response() {
         body: Body::Snapshot(offer.mark),
     };
     world.group(3).step(again).unwrap();
-    world.turn(3);
+    world.run_iteration(3);
     world.settle();
     assert!(!world.groups[&1].peers()[2].in_snapshot);
     assert_eq!(last(&world, 3), last(&world, 1));
@@ -280,7 +280,7 @@ fn a_snapshot_replaces_an_unreplicated_tail() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(3);
     propose_all(&mut world, 3, 0..2);
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     for text in ["lost 1", "lost 2"] {
         world.propose(3, text).unwrap();
     }
@@ -289,7 +289,7 @@ fn a_snapshot_replaces_an_unreplicated_tail() {
     let leader = world.leader().filter(|&l| l != 3).unwrap();
     propose_all(&mut world, leader, 2..9);
     seal_and_trim(&world, leader, 1);
-    world.cut_off.clear();
+    world.isolated.clear();
     world.pass(8);
     assert_eq!(world.written(3), ["0", "1", "lost 1", "lost 2"]);
     world.ship();
@@ -308,14 +308,14 @@ fn the_leader_changes_while_a_snapshot_is_shipped() {
     let staged = world.staged(from, &offer);
     seal_and_trim(&world, 2, 2);
     world.group(1).transfer(2);
-    world.turn(1);
+    world.run_iteration(1);
     world.settle();
     assert_eq!(world.leader(), Some(2));
     propose_all(&mut world, 2, 12..13);
     // Staged entries are committed regardless of the leader, so the response goes to the new
     // leader.
     world.group(3).install(from, offer.term, staged).unwrap();
-    world.turn(3);
+    world.run_iteration(3);
     assert!(world.wire.iter().any(|e| (e.from, e.to) == (3, 2)));
     world.pass(8);
     assert!(last(&world, 3).1 >= offer.mark.index);
@@ -341,21 +341,21 @@ fn without_a_leader_a_snapshot_waits() {
     let mut world = lagging();
     let (from, offer) = the_offer(&mut world);
     let staged = world.staged(from, &offer);
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     // Replica 3 campaigns alone, in its own term.
     world.group(3).campaign();
-    world.turn(3);
+    world.run_iteration(3);
     world.wire.clear();
     world.restart(3);
     let term = world.groups[&3].term();
     let outcome = world.group(3).install(from, 1, staged);
     match (outcome, term) {
         (Err(NotInstalled::NoLeader(staged)), _) => {
-            world.cut_off.clear();
+            world.isolated.clear();
             world.pass(40);
             let outcome = world.group(3).install(from, 1, staged);
             assert!(outcome.is_ok(), "{outcome:?}");
-            world.turn(3);
+            world.run_iteration(3);
             world.pass(40);
         }
         (outcome, term) => panic!("{outcome:?} in term {term}"),
@@ -374,7 +374,7 @@ fn the_follower_restarts_at_every_step() {
             world.slow.insert(3);
         }
         world.group(3).install(from, offer.term, staged).unwrap();
-        world.turn(3);
+        world.run_iteration(3);
         world.slow.clear();
         world.wire.clear();
         world.restart(3);
@@ -398,7 +398,7 @@ fn a_failed_snapshot_is_offered_again() {
     for _ in 0..3 {
         let (from, offer) = the_offer(&mut world);
         world.group(from).snapshot_sent(offer.to, false);
-        world.turn(from);
+        world.run_iteration(from);
         world.settle();
         world.pass(12);
     }
@@ -414,7 +414,7 @@ fn an_old_snapshot_that_arrives_late_is_ignored() {
     let late = world.staged(from, &offer);
     let staged = late.clone();
     world.group(3).install(from, offer.term, staged).unwrap();
-    world.turn(3);
+    world.run_iteration(3);
     world.group(1).snapshot_sent(3, true);
     world.pass(8);
     let before = last(&world, 3);
@@ -443,7 +443,7 @@ fn a_snapshot_of_entries_that_are_there_commits_them() {
     world.wire.retain(|e| e.to != 3);
     let to_others: Vec<_> = world.wire.iter().map(|e| e.to).collect();
     assert!(to_others.contains(&1));
-    world.cut_off.insert(3);
+    world.isolated.insert(3);
     world.settle();
     let (index, committed) = last(&world, 1);
     assert_eq!(index, committed);
@@ -457,7 +457,7 @@ fn a_snapshot_of_entries_that_are_there_commits_them() {
     };
     let staged = world.staged(1, &offer);
     world.group(3).install(1, offer.term, staged).unwrap();
-    world.turn(3);
+    world.run_iteration(3);
     assert_eq!(last(&world, 3), (index, committed));
     assert_eq!(world.committed(3), texts(0..5));
 }

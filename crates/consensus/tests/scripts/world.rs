@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use timberline_consensus::{
-    ConfigEntry, Envelope, Frame, Frames, Group, GroupOptions, LogStore, Member, NodeId,
-    NotInstalled, Output, Proposal, ProposalRejection, Pulse, Role, SnapshotMark, SnapshotOffer,
+    ConfigEntry, Envelope, Frame, Frames, Group, GroupOptions, HeartbeatOutcome, LogStore, Member,
+    NodeId, NotInstalled, Output, Proposal, ProposalRejection, Role, SnapshotMark, SnapshotOffer,
     Staged, Tick, Timing,
 };
 use timberline_storage::{Appended, Durability, EntryKind, Error, FrameHeader, HardState};
@@ -203,10 +203,10 @@ impl LogStore for MemLog {
 
     fn uncommitted_memberships(&self) -> Vec<(u64, Bytes)> {
         let disk = self.disk();
-        let behind = disk.frames.iter().filter(|frame| {
+        let later = disk.frames.iter().filter(|frame| {
             frame.header.kind == EntryKind::Config && frame.header.index > disk.committed
         });
-        behind
+        later
             .map(|frame| (frame.header.index, frame.payload.clone()))
             .collect()
     }
@@ -250,8 +250,8 @@ impl LogStore for MemLog {
     fn truncate_after(&self, index: u64) -> Result<(), Error> {
         let mut disk = self.disk();
         assert!(index >= disk.committed, "a committed entry is never cut");
-        let kept = (index - disk.base.index) as usize;
-        disk.frames.truncate(kept);
+        let retained = (index - disk.base.index) as usize;
+        disk.frames.truncate(retained);
         disk.durable = disk.durable.min(index);
         Ok(())
     }
@@ -293,8 +293,8 @@ impl LogStore for MemLog {
 
     fn sealed_bytes_from(&self, index: u64) -> u64 {
         let disk = self.disk();
-        let behind = disk.sealed.iter().filter(|(first, _)| *first >= index);
-        behind.map(|(_, bytes)| bytes).sum()
+        let later = disk.sealed.iter().filter(|(first, _)| *first >= index);
+        later.map(|(_, bytes)| bytes).sum()
     }
 
     fn boundary(&self) -> Option<SnapshotMark> {
@@ -324,13 +324,13 @@ pub(crate) const MESSAGE_BYTES: usize = 256 << 10;
 
 /// Collects an iteration's messages and as many entries as followers accept.
 pub(crate) fn outgoing_messages(group: &mut Group<MemLog>, out: &mut Output) -> Vec<Envelope> {
-    let mut said = std::mem::take(&mut out.messages);
-    for node in group.lacking().collect::<Vec<_>>() {
+    let mut messages = std::mem::take(&mut out.messages);
+    for node in group.lagging_followers().collect::<Vec<_>>() {
         while let Some(entries) = group.next_entries(node, MESSAGE_BYTES, out) {
-            said.push(entries);
+            messages.push(entries);
         }
     }
-    said
+    messages
 }
 
 /// The replicas and their network.
@@ -339,7 +339,7 @@ pub(crate) struct World {
     pub(crate) logs: BTreeMap<NodeId, MemLog>,
     pub(crate) wire: VecDeque<Envelope>,
     /// Isolated replicas, which neither send nor receive messages.
-    pub(crate) cut_off: BTreeSet<NodeId>,
+    pub(crate) isolated: BTreeSet<NodeId>,
     /// Replicas whose syncs never complete.
     pub(crate) slow: BTreeSet<NodeId>,
     /// Pending snapshot offers from leaders.
@@ -355,8 +355,15 @@ pub(crate) struct World {
     ticks: u64,
 }
 
-fn silence(heard: &BTreeMap<(NodeId, NodeId), u64>, at: NodeId, of: NodeId, now: u64) -> u64 {
-    heard.get(&(at, of)).map_or(u64::MAX, |then| now - then)
+fn silence(
+    last_contact: &BTreeMap<(NodeId, NodeId), u64>,
+    at: NodeId,
+    of: NodeId,
+    now: u64,
+) -> u64 {
+    last_contact
+        .get(&(at, of))
+        .map_or(u64::MAX, |then| now - then)
 }
 
 pub(crate) fn member(node: NodeId) -> Member {
@@ -382,7 +389,7 @@ impl World {
             groups: BTreeMap::new(),
             logs: BTreeMap::new(),
             wire: VecDeque::new(),
-            cut_off: BTreeSet::new(),
+            isolated: BTreeSet::new(),
             slow: BTreeSet::new(),
             offers: Vec::new(),
             closes: true,
@@ -391,12 +398,12 @@ impl World {
             last_contact: BTreeMap::new(),
             ticks: 0,
         };
-        let founding = ConfigEntry::bootstrap(nodes.iter().copied().map(member).collect());
+        let bootstrap = ConfigEntry::bootstrap(nodes.iter().copied().map(member).collect());
         for &node in nodes {
             let log = MemLog::default();
             {
                 let mut disk = log.disk();
-                disk.push(EntryKind::Config, 1, founding.encode());
+                disk.push(EntryKind::Config, 1, bootstrap.encode());
                 disk.hard.term = 1;
                 disk.committed = 1;
             }
@@ -417,7 +424,7 @@ impl World {
         let log = self.logs[&node].clone();
         let group = Group::open(options(node), log).unwrap();
         self.groups.insert(node, group);
-        self.turn(node);
+        self.run_iteration(node);
     }
 
     /// Simulates a power loss, which discards the replica's unsynced data.
@@ -429,8 +436,8 @@ impl World {
             *disk = *before;
         }
         let durable = disk.durable;
-        let kept = (durable - disk.base.index) as usize;
-        disk.frames.truncate(kept);
+        let retained = (durable - disk.base.index) as usize;
+        disk.frames.truncate(retained);
         disk.hard = disk.hard_durable.1;
         let last = disk.frames.last().map_or(disk.base.term, |f| f.header.term);
         disk.hard.term = disk.hard.term.max(last);
@@ -443,7 +450,7 @@ impl World {
     }
 
     /// Runs one replica's iteration and queues its messages.
-    pub(crate) fn turn(&mut self, node: NodeId) {
+    pub(crate) fn run_iteration(&mut self, node: NodeId) {
         let Some(group) = self.groups.get_mut(&node) else {
             return;
         };
@@ -451,9 +458,9 @@ impl World {
             let mut out = Output::default();
             group.run_iteration(0, &mut out);
             assert_eq!(group.stopped(), None, "replica {node}");
-            let said = self::outgoing_messages(group, &mut out);
-            let mut idle = said.is_empty() && !out.due;
-            self.wire.extend(said);
+            let messages = self::outgoing_messages(group, &mut out);
+            let mut idle = messages.is_empty() && !out.due;
+            self.wire.extend(messages);
             let offers = out.snapshots.into_iter().map(|offer| (node, offer));
             self.offers.extend(offers);
             if out.close_after.is_some() && self.closes {
@@ -466,9 +473,9 @@ impl World {
             if idle {
                 let mut out = Output::default();
                 group.run_iteration(0, &mut out);
-                let said = self::outgoing_messages(group, &mut out);
-                idle = said.is_empty() && !out.due;
-                self.wire.extend(said);
+                let messages = self::outgoing_messages(group, &mut out);
+                idle = messages.is_empty() && !out.due;
+                self.wire.extend(messages);
                 if idle {
                     break;
                 }
@@ -486,10 +493,10 @@ impl World {
         for (from, offer) in std::mem::take(&mut self.offers) {
             let staged = self.staged(from, &offer);
             let installed = self.group(offer.to).install(from, offer.term, staged);
-            self.turn(offer.to);
-            let has_it = matches!(installed, Ok(()) | Err(NotInstalled::Stale));
-            self.group(from).snapshot_sent(offer.to, has_it);
-            self.turn(from);
+            self.run_iteration(offer.to);
+            let succeeded = matches!(installed, Ok(()) | Err(NotInstalled::Stale));
+            self.group(from).snapshot_sent(offer.to, succeeded);
+            self.run_iteration(from);
         }
         self.settle();
     }
@@ -500,7 +507,7 @@ impl World {
             return false;
         };
         let (from, to) = (envelope.from, envelope.to);
-        if self.cut_off.contains(&from) || self.cut_off.contains(&to) {
+        if self.isolated.contains(&from) || self.isolated.contains(&to) {
             return true;
         }
         self.seen.push(line(&envelope));
@@ -508,17 +515,17 @@ impl World {
             if self.shard_heartbeats {
                 let silent = silence(&self.last_contact, to, from, self.ticks);
                 match group.try_heartbeat(&envelope, self.ticks, silent) {
-                    Pulse::Beat(reply) => self.wire.push_back(reply),
-                    Pulse::Reply => {}
-                    Pulse::Other => {
+                    HeartbeatOutcome::Heartbeat(reply) => self.wire.push_back(reply),
+                    HeartbeatOutcome::Reply => {}
+                    HeartbeatOutcome::Other => {
                         group.step(envelope).unwrap();
-                        self.turn(to);
+                        self.run_iteration(to);
                     }
                 }
                 return true;
             }
             group.step(envelope).unwrap();
-            self.turn(to);
+            self.run_iteration(to);
         }
         true
     }
@@ -538,10 +545,10 @@ impl World {
         self.ticks += 1;
         let number = self.ticks;
         let mut out = Output::default();
-        let heard = self.last_contact.clone();
+        let last_contact = self.last_contact.clone();
         self.group(node).tick(
             number,
-            |of| silence(&heard, node, of.node, number),
+            |of| silence(&last_contact, node, of.node, number),
             &mut out,
         );
         self.wire.extend(out.messages);
@@ -553,10 +560,10 @@ impl World {
             self.ticks += 1;
             let nodes: Vec<_> = self.logs.keys().copied().collect();
             if self.shard_heartbeats {
-                let up = |node: &&NodeId| !self.cut_off.contains(node);
+                let up = |node: &&NodeId| !self.isolated.contains(node);
                 for from in nodes.iter().filter(up) {
-                    let heard = nodes.iter().filter(up).map(|to| ((*to, *from), self.ticks));
-                    self.last_contact.extend(heard);
+                    let last_contact = nodes.iter().filter(up).map(|to| ((*to, *from), self.ticks));
+                    self.last_contact.extend(last_contact);
                 }
             }
             for node in nodes {
@@ -567,7 +574,7 @@ impl World {
                     let tick = group.tick(self.ticks, silent_for, &mut out);
                     self.wire.extend(out.messages);
                     if tick == Tick::Due {
-                        self.turn(node);
+                        self.run_iteration(node);
                     }
                 }
             }
@@ -579,7 +586,7 @@ impl World {
     pub(crate) fn elect(&mut self, node: NodeId) {
         // Leader leases must expire first.
         self.groups.get_mut(&node).unwrap().campaign();
-        self.turn(node);
+        self.run_iteration(node);
         self.settle();
         assert_eq!(self.leader(), Some(node));
     }
@@ -594,7 +601,7 @@ impl World {
         let proposal = Proposal::Command(Bytes::copy_from_slice(text.as_bytes()));
         let group = self.groups.get_mut(&node).unwrap();
         let appended = group.propose(&proposal, 0)?;
-        self.turn(node);
+        self.run_iteration(node);
         Ok(appended.index)
     }
 

@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes};
 use super::Error;
 
 /// Memory limit for a decoded message, excluding its frame.
-pub const ROOM: usize = 64 << 20;
+pub const PREALLOCATED_MAX: usize = 64 << 20;
 /// Maximum tagged fields per structure.
 const TAGS_MAX: usize = 10_000;
 /// Maximum elements per array, as in Kafka.
@@ -27,7 +27,7 @@ impl Input {
             bytes,
             version,
             flexible,
-            budget: ROOM,
+            budget: PREALLOCATED_MAX,
         }
     }
 
@@ -109,10 +109,12 @@ impl Input {
         if count > left {
             return Err(Error::Count { count, left });
         }
-        let room = count
+        let needed = count
             .checked_mul(each)
             .and_then(|taken| self.budget.checked_sub(taken));
-        self.budget = room.filter(|_| count <= ELEMENTS_MAX).ok_or(Error::Parts)?;
+        self.budget = needed
+            .filter(|_| count <= ELEMENTS_MAX)
+            .ok_or(Error::Parts)?;
         Ok(())
     }
 

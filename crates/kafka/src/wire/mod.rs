@@ -6,7 +6,7 @@ mod output;
 pub(crate) mod schema;
 mod values;
 
-pub use input::{Input, ROOM};
+pub use input::{Input, PREALLOCATED_MAX};
 pub use output::{Output, total};
 pub use values::Records;
 

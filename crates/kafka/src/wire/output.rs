@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// Slices smaller than this are copied, which is cheaper than keeping a separate buffer.
-const PIECE_MIN: usize = 1024;
+const ZERO_COPY_BYTES_MIN: usize = 1024;
 
 /// A message being encoded.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Output {
 
     /// Appends bytes, without copying unless they are small.
     pub fn piece(&mut self, bytes: Bytes) {
-        if bytes.len() < PIECE_MIN {
+        if bytes.len() < ZERO_COPY_BYTES_MIN {
             return self.put(&bytes);
         }
         self.close();

@@ -123,8 +123,8 @@ impl<T: Wire> Nullable for Vec<T> {
 
     fn write_option(value: Option<&Self>, output: &mut Output) {
         output.length(value.map(Vec::len), false);
-        for one in value.into_iter().flatten() {
-            one.write(output);
+        for element in value.into_iter().flatten() {
+            element.write(output);
         }
     }
 }

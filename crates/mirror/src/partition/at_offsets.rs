@@ -10,18 +10,18 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::{
-    ACK_TIMEOUT, BUFFER_BYTES, CODEC, Halt, Partition, RESEND_MAX, RESEND_PAUSE, Sent, Target,
-    size_of,
+    ACK_TIMEOUT, BUFFER_BYTES, CODEC, Halt, InFlightWrite, Partition, RESEND_DELAY, RESEND_MAX,
+    Target, size_of,
 };
 use crate::Error;
 use crate::source::DecodedBatch;
-use crate::written::UncheckpointedRecords;
+use crate::uncheckpointed::UncheckpointedRecords;
 
 /// The preferred batch size. A larger record or a lower topic limit overrides it.
 const BATCH_BYTES: usize = 256 << 10;
 /// The preferred request size. A single larger batch may exceed it.
-const CALL_BYTES: usize = 1 << 20;
-const CALL_BATCHES_MAX: usize = 1024;
+const REQUEST_BYTES: usize = 1 << 20;
+const REQUEST_BATCHES_MAX: usize = 1024;
 /// The maximum offset span of a batch.
 const OFFSETS_MAX: i64 = i32::MAX as i64;
 /// Larger offset gaps are rejected as implausible, because a gap needs one batch per
@@ -92,7 +92,7 @@ impl Partition {
         target: &Target<'_>,
     ) -> Result<(), Error> {
         let end = self
-            .written
+            .uncheckpointed
             .as_ref()
             .map_or(self.positions.target, UncheckpointedRecords::end);
         let next = parts
@@ -127,7 +127,7 @@ impl Partition {
                     }
                 }
                 Err(reason) if from < part.next_offset => {
-                    self.left_out += (part.next_offset - from) as u64;
+                    self.skipped += (part.next_offset - from) as u64;
                     self.note(&format!(
                         "offsets {from} to {} cannot be read in the source: {reason}",
                         part.next_offset - 1
@@ -141,7 +141,7 @@ impl Partition {
             self.halt(Halt::Temporary(error.to_string()));
         }
         self.positions.target = next;
-        self.written.take_if(|written| written.end() <= next);
+        self.uncheckpointed.take_if(|written| written.end() <= next);
         if self.halted.is_none() {
             self.send_batches(batches, target).await;
         }
@@ -155,18 +155,18 @@ impl Partition {
         target: &Target<'_>,
     ) -> Result<(), Error> {
         if let Some(written) = self
-            .written
+            .uncheckpointed
             .as_mut()
             .filter(|written| record.offset < written.end())
         {
-            if written.has_other_than(record) {
+            if written.conflicts_with(record) {
                 self.halt_on_foreign_records();
             }
             self.positions.copied(record.offset);
             return Ok(());
         }
         let rejection = match size_of(record) > self.bytes_max {
-            true => self.make_room_for(record, target).await?,
+            true => self.ensure_record_fits(record, target).await?,
             false => None,
         };
         match rejection.or_else(|| {
@@ -180,7 +180,7 @@ impl Partition {
                 self.positions.copied(record.offset);
             }
             Some(reason) => {
-                self.left_out += 1;
+                self.skipped += 1;
                 self.note(&format!(
                     "the record at source offset {} is not copied: {reason}",
                     record.offset
@@ -222,7 +222,7 @@ impl Partition {
         });
         let delivery = Box::pin(async { sending.await.unwrap_or(Err(ClientError::Closed)) });
         // Count zero bytes so that the next fetch always overlaps this write.
-        self.sent.push_back(Sent {
+        self.sent.push_back(InFlightWrite {
             target_offset: last,
             delivery,
             bytes: 0,
@@ -239,10 +239,13 @@ async fn append(
     let mut resent = 0;
     while !batches.is_empty() {
         let mut bytes = 0;
-        let fitting = batches.iter().take(CALL_BATCHES_MAX).take_while(|batch| {
-            bytes += batch.len();
-            bytes <= CALL_BYTES
-        });
+        let fitting = batches
+            .iter()
+            .take(REQUEST_BATCHES_MAX)
+            .take_while(|batch| {
+                bytes += batch.len();
+                bytes <= REQUEST_BYTES
+            });
         let (call, rest) = batches.split_at(fitting.count().max(1));
         match admin.append_copy(topic, partition, call).await {
             Ok(_) => batches = rest,
@@ -255,7 +258,7 @@ async fn append(
                     ) =>
             {
                 resent += 1;
-                tokio::time::sleep(RESEND_PAUSE).await;
+                tokio::time::sleep(RESEND_DELAY).await;
             }
             Err(error) => return Err(error),
         }

@@ -30,7 +30,7 @@ pub(crate) struct Connection {
     pub(super) broker: i32,
     address: String,
     stream: Outgoing<TcpStream>,
-    last_id: i32,
+    last_correlation_id: i32,
     /// The broker's supported version range for each API.
     supported: HashMap<i16, (i16, i16)>,
 }
@@ -59,7 +59,7 @@ impl Connection {
             broker,
             address: address.to_owned(),
             stream,
-            last_id: 0,
+            last_correlation_id: 0,
             supported: HashMap::new(),
         };
         let request = api_versions::Request::default();
@@ -67,7 +67,7 @@ impl Connection {
             .request_with_version(&request, VERSIONS_VERSION)
             .await?;
         let supported = response.api_keys.iter();
-        let supported = supported.map(|one| (one.api_key, (one.min_version, one.max_version)));
+        let supported = supported.map(|api| (api.api_key, (api.min_version, api.max_version)));
         connection.supported = supported.collect();
         Ok(connection)
     }
@@ -96,11 +96,11 @@ impl Connection {
         request: &R,
         version: i16,
     ) -> Result<R::Response, Error> {
-        self.last_id = self.last_id.wrapping_add(1);
-        let pieces = frame::request(request, version, self.last_id, CLIENT);
+        self.last_correlation_id = self.last_correlation_id.wrapping_add(1);
+        let pieces = frame::request(request, version, self.last_correlation_id, CLIENT);
         let result = timeout(RESPONSE_TIMEOUT, self.exchange(pieces)).await;
         let result = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        let unreadable = |cause: String| Error::Unreadable {
+        let unreadable = |cause: String| Error::InvalidResponse {
             address: self.address.clone(),
             cause,
         };
@@ -110,7 +110,7 @@ impl Connection {
         })?;
         let (id, response) = frame::read_response::<R>(body, version)
             .map_err(|error| unreadable(error.to_string()))?;
-        match id == self.last_id {
+        match id == self.last_correlation_id {
             true => Ok(response),
             false => Err(unreadable(
                 "the correlation ID does not match the request".to_owned(),

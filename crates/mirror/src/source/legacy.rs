@@ -40,7 +40,7 @@ struct Message {
 }
 
 /// Decodes a message, expanding it if it is compressed.
-pub(super) fn part(message: Bytes) -> DecodedBatch {
+pub(super) fn decode_batch(message: Bytes) -> DecodedBatch {
     let offset = message.as_ref().get_i64();
     let records = read(message).and_then(|message| match message.attributes & 7 {
         0 => Ok(vec![record(message)]),
@@ -215,23 +215,25 @@ mod tests {
         out.finish().unwrap()
     }
 
-    fn shown(part: DecodedBatch) -> (i64, i64, Vec<(i64, i64)>) {
+    fn summarize(part: DecodedBatch) -> (i64, i64, Vec<(i64, i64)>) {
         let records = part.records.unwrap().into_iter();
-        let records = records.map(|one| (one.offset, one.timestamp)).collect();
+        let records = records
+            .map(|record| (record.offset, record.timestamp))
+            .collect();
         (part.first_offset, part.next_offset, records)
     }
 
     #[test]
     fn both_formats_are_read() {
-        let plain = shown(part(message(7, 0, None, b"a")));
+        let plain = summarize(decode_batch(message(7, 0, None, b"a")));
         assert_eq!(plain, (7, 8, vec![(7, -1)]));
-        let timed = shown(part(message(7, 0, Some(5), b"a")));
+        let timed = summarize(decode_batch(message(7, 0, Some(5), b"a")));
         assert_eq!(timed, (7, 8, vec![(7, 5)]));
         // Inner offsets are relative in format 1.
         let inner = [message(0, 0, Some(5), b"a"), message(1, 0, Some(6), b"b")].concat();
-        let packed = shown(part(message(9, 1, Some(6), &gzip(&inner))));
+        let packed = summarize(decode_batch(message(9, 1, Some(6), &gzip(&inner))));
         assert_eq!(packed, (8, 10, vec![(8, 5), (9, 6)]));
-        let packed = shown(part(message(
+        let packed = summarize(decode_batch(message(
             9,
             1 | LOG_APPEND_TIME,
             Some(70),
@@ -239,7 +241,7 @@ mod tests {
         )));
         assert_eq!(packed.2, [(8, 70), (9, 70)]);
         let inner = [message(8, 0, None, b"a"), message(9, 0, None, b"b")].concat();
-        let packed = shown(part(message(9, 1, None, &gzip(&inner))));
+        let packed = summarize(decode_batch(message(9, 1, None, &gzip(&inner))));
         assert_eq!(packed, (8, 10, vec![(8, -1), (9, -1)]));
     }
 
@@ -249,12 +251,16 @@ mod tests {
         for at in 12..whole.len() {
             let mut damaged = whole.to_vec();
             damaged[at] ^= 1;
-            assert!(part(damaged.into()).records.is_err(), "{at}");
+            assert!(decode_batch(damaged.into()).records.is_err(), "{at}");
         }
         for length in 12..whole.len() {
-            let cut = part(whole.slice(..length));
+            let cut = decode_batch(whole.slice(..length));
             assert!(cut.records.is_err() && cut.next_offset == 8, "{length}");
         }
-        assert!(part(message(7, 1, None, b"no gzip")).records.is_err());
+        assert!(
+            decode_batch(message(7, 1, None, b"no gzip"))
+                .records
+                .is_err()
+        );
     }
 }

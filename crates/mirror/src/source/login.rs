@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use timberline_client::ClientTls;
 use timberline_kafka::messages::{sasl_authenticate, sasl_handshake};
-use timberline_login::{Mechanism, Prover, ScramError};
+use timberline_login::{Mechanism, ScramClient, ScramError};
 
 use super::connection::Connection;
 use crate::Error;
@@ -30,7 +30,7 @@ pub enum Login {
         /// The user's password.
         password: String,
         /// Allows PLAIN without TLS, which exposes the password on the network.
-        in_clear: bool,
+        allows_plaintext: bool,
     },
     /// A token signed by an issuer that the source trusts (OAUTHBEARER).
     Token(String),
@@ -69,7 +69,10 @@ impl Login {
     fn mechanisms(&self, is_encrypted: bool) -> Vec<SaslMechanism> {
         match self {
             Login::Token(_) => vec![SaslMechanism::Token],
-            Login::Password { in_clear, .. } => {
+            Login::Password {
+                allows_plaintext: in_clear,
+                ..
+            } => {
                 let scram = [Mechanism::Sha512, Mechanism::Sha256].map(SaslMechanism::Scram);
                 let plain = (is_encrypted || *in_clear).then_some(SaslMechanism::Plain);
                 scram.into_iter().chain(plain).collect()
@@ -86,7 +89,7 @@ pub(super) async fn open(broker: i32, address: &str, access: &Access) -> Result<
     };
     let mut offered: Option<Vec<String>> = None;
     for sasl in login.mechanisms(tls.is_some()) {
-        let is_offered = |offered: &Vec<String>| offered.iter().any(|one| one == sasl.name());
+        let is_offered = |offered: &Vec<String>| offered.iter().any(|name| name == sasl.name());
         if !offered.as_ref().is_none_or(is_offered) {
             continue;
         }
@@ -103,14 +106,16 @@ pub(super) async fn open(broker: i32, address: &str, access: &Access) -> Result<
         offered = Some(response.mechanisms);
     }
     let offered = offered.unwrap_or_default();
-    let is_plain = offered.iter().any(|one| one == SaslMechanism::Plain.name());
+    let is_plain = offered
+        .iter()
+        .any(|name| name == SaslMechanism::Plain.name());
     let reason = match matches!(login, Login::Password { .. }) && is_plain {
         true => {
             "the broker requires SASL PLAIN, and a plain password is sent over TLS only".to_owned()
         }
         false => format!("the broker supports only {}", offered.join(", ")),
     };
-    Err(Error::Login(reason))
+    Err(Error::Authentication(reason))
 }
 
 async fn authenticate(
@@ -120,8 +125,8 @@ async fn authenticate(
 ) -> Result<(), Error> {
     match (login, sasl) {
         (Login::Password { user, password, .. }, SaslMechanism::Scram(mechanism)) => {
-            let mut prover = Prover::new(mechanism, user, password);
-            let malformed = |reason: ScramError| Error::Login(reason.to_string());
+            let mut prover = ScramClient::new(mechanism, user, password);
+            let malformed = |reason: ScramError| Error::Authentication(reason.to_string());
             let challenge = sasl_exchange(connection, prover.first()).await?;
             let reply = prover.respond(&challenge).map_err(malformed)?;
             let last = sasl_exchange(connection, reply).await?;
@@ -137,7 +142,7 @@ async fn authenticate(
             match response.is_empty() {
                 true => Ok(()),
                 // A non-empty challenge carries the reason for the rejection.
-                false => Err(Error::Login(
+                false => Err(Error::Authentication(
                     String::from_utf8_lossy(&response).into_owned(),
                 )),
             }
@@ -152,6 +157,8 @@ async fn sasl_exchange(connection: &mut Connection, message: String) -> Result<B
     let response = connection.request_with_version(&request, VERSION).await?;
     match response.error_code {
         0 => Ok(response.auth_bytes),
-        _ => Err(Error::Login(response.error_message.unwrap_or_default())),
+        _ => Err(Error::Authentication(
+            response.error_message.unwrap_or_default(),
+        )),
     }
 }

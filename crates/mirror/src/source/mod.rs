@@ -58,7 +58,7 @@ const PARTITION_BYTES: i32 = 4 << 20;
 const WAIT_MS: i32 = 500;
 
 /// The source cluster's metadata.
-pub(crate) struct View {
+pub(crate) struct SourceMetadata {
     pub(crate) cluster: String,
     pub(crate) topics: BTreeMap<Arc<str>, Topic>,
 }
@@ -72,7 +72,7 @@ pub(crate) struct Topic {
     pub(crate) leaders: Vec<i32>,
 }
 
-impl View {
+impl SourceMetadata {
     pub(crate) fn has(&self, topic: &str, partition: i32) -> bool {
         let topic = self.topics.get(topic);
         topic.is_some_and(|topic| (0..topic.leaders.len() as i32).contains(&partition))
@@ -103,7 +103,7 @@ impl Source {
     }
 
     /// Fetches metadata from the first broker that responds.
-    pub(crate) async fn view(&mut self) -> Result<View, Error> {
+    pub(crate) async fn fetch_metadata(&mut self) -> Result<SourceMetadata, Error> {
         let request = metadata::Request {
             topics: None,
             allow_auto_topic_creation: false,
@@ -136,25 +136,25 @@ impl Source {
         Err(last)
     }
 
-    fn apply_metadata(&mut self, response: metadata::Response) -> View {
-        let address = |one: &metadata::MetadataResponseBroker| {
-            (one.node_id, format!("{}:{}", one.host, one.port))
+    fn apply_metadata(&mut self, response: metadata::Response) -> SourceMetadata {
+        let address = |item: &metadata::MetadataResponseBroker| {
+            (item.node_id, format!("{}:{}", item.host, item.port))
         };
         let addresses: BTreeMap<_, _> = response.brokers.iter().map(address).collect();
         self.connections
             .retain(|id, _| self.addresses.get(id) == addresses.get(id));
         self.addresses = addresses;
-        let topic = |one: metadata::MetadataResponseTopic| {
-            let mut partitions = one.partitions;
+        let topic = |item: metadata::MetadataResponseTopic| {
+            let mut partitions = item.partitions;
             partitions.sort_by_key(|partition| partition.partition_index);
             let topic = Topic {
-                id: one.topic_id.as_u128(),
-                is_internal: one.is_internal,
-                leaders: partitions.iter().map(|one| one.leader_id).collect(),
+                id: item.topic_id.as_u128(),
+                is_internal: item.is_internal,
+                leaders: partitions.iter().map(|item| item.leader_id).collect(),
             };
-            one.name.map(|name| (Arc::from(name), topic))
+            item.name.map(|name| (Arc::from(name), topic))
         };
-        View {
+        SourceMetadata {
             cluster: response.cluster_id.unwrap_or_default(),
             topics: response.topics.into_iter().filter_map(topic).collect(),
         }
@@ -237,13 +237,13 @@ impl Source {
         let mut data = response
             .responses
             .into_iter()
-            .flat_map(|one| one.partitions);
+            .flat_map(|item| item.partitions);
         let parts = data.next().map(committed).unwrap_or_default();
         let mut records = parts
             .into_iter()
             .filter_map(|part| part.records.ok())
             .flatten();
-        Ok(records.find(|one| one.offset == offset))
+        Ok(records.find(|item| item.offset == offset))
     }
 
     async fn send_request<R: timberline_kafka::Request>(
@@ -277,15 +277,15 @@ impl Source {
             "the request for a topic's configuration",
             response.error_code,
         )?;
-        let setting = |one: describe_configs::DescribeConfigsResourceResult| {
-            let origin = match one.config_source {
+        let setting = |item: describe_configs::DescribeConfigsResourceResult| {
+            let origin = match item.config_source {
                 SET_ON_TOPIC => Origin::Topic,
                 BUILT_IN_DEFAULT => Origin::BuiltIn,
                 _ => Origin::Brokers,
             };
             Some(Setting {
-                key: one.name,
-                value: one.value?,
+                key: item.name,
+                value: item.value?,
                 origin,
             })
         };
@@ -328,7 +328,7 @@ impl Source {
             .send_request(any, &request, version::DESCRIBE_USERS)
             .await?;
         check("the request for users", response.error_code)?;
-        Ok(response.results.into_iter().map(|one| one.user).collect())
+        Ok(response.results.into_iter().map(|item| item.user).collect())
     }
 
     fn any_broker(&self) -> Result<i32, Error> {
@@ -358,16 +358,16 @@ impl Source {
             if let Err(error) = check("the request to list groups", response.error_code) {
                 tracing::debug!(broker, %error, "the group listing is incomplete");
             }
-            let group = |one: list_groups::ListedGroup| {
+            let group = |item: list_groups::ListedGroup| {
                 // A group that only stores offsets has no protocol type.
-                let is_shared = match one.protocol_type.as_str() {
+                let is_shared = match item.protocol_type.as_str() {
                     "" | "consumer" | "streams" => false,
                     "share" => true,
                     _ => return None,
                 };
                 Some(Group {
-                    name: one.group_id,
-                    is_shared,
+                    name: item.group_id,
+                    is_share_group: is_shared,
                 })
             };
             groups.extend(response.groups.into_iter().filter_map(group));
@@ -398,14 +398,14 @@ impl Source {
         let offsets = response.topics.into_iter().flat_map(|topic| {
             let name: Arc<str> = topic.name.into();
             let found = topic.partitions.into_iter();
-            found.map(move |one| Committed {
+            found.map(move |item| Committed {
                 topic: Arc::clone(&name),
-                partition: one.partition_index,
-                offset: one.committed_offset,
-                metadata: one.metadata.unwrap_or_default(),
+                partition: item.partition_index,
+                offset: item.committed_offset,
+                metadata: item.metadata.unwrap_or_default(),
             })
         });
-        Ok(offsets.filter(|one| one.offset >= 0).collect())
+        Ok(offsets.filter(|item| item.offset >= 0).collect())
     }
 }
 
@@ -414,7 +414,7 @@ impl Source {
 pub(crate) struct Group {
     pub(crate) name: String,
     /// Whether this is a share group, which has no committed offsets.
-    pub(crate) is_shared: bool,
+    pub(crate) is_share_group: bool,
 }
 
 /// A group's committed offset in one partition.
@@ -428,10 +428,10 @@ pub(crate) struct Committed {
     pub(crate) metadata: String,
 }
 
-fn check(what: &'static str, code: i16) -> Result<(), Error> {
+fn check(request: &'static str, code: i16) -> Result<(), Error> {
     match code {
         0 => Ok(()),
-        _ => Err(Error::rejected(what, code)),
+        _ => Err(Error::rejected(request, code)),
     }
 }
 
@@ -483,7 +483,7 @@ pub(crate) async fn fetch_from(
     leader: &mut Connection,
     wanted: Vec<(Arc<str>, i32, i64)>,
 ) -> Result<fetch::Response, Error> {
-    let one = |(topic, partition, offset): (Arc<str>, i32, i64)| fetch::FetchTopic {
+    let item = |(topic, partition, offset): (Arc<str>, i32, i64)| fetch::FetchTopic {
         topic: topic.to_string(),
         partitions: vec![fetch::FetchPartition {
             partition,
@@ -498,7 +498,7 @@ pub(crate) async fn fetch_from(
         min_bytes: 1,
         max_bytes: FETCH_BYTES,
         isolation_level: READ_COMMITTED,
-        topics: wanted.into_iter().map(one).collect(),
+        topics: wanted.into_iter().map(item).collect(),
         ..fetch::Request::default()
     };
     let response = leader.request(&request, version::FETCH).await?;

@@ -27,22 +27,25 @@ pub(crate) struct DecodedBatch {
 /// Returns the committed records of one partition, in order.
 pub(crate) fn committed(mut data: PartitionData) -> Vec<DecodedBatch> {
     let mut aborted = data.aborted_transactions.take().unwrap_or_default();
-    aborted.sort_by_key(|one| std::cmp::Reverse(one.first_offset));
+    aborted.sort_by_key(|transaction| std::cmp::Reverse(transaction.first_offset));
     let mut aborting = HashSet::new();
     let mut found = Vec::new();
     for mut bytes in data.records.into_iter().flat_map(|records| records.0) {
-        while let Some(one) = take_batch(&mut bytes) {
-            if matches!(one.get(MAGIC_AT), Some(0 | 1)) {
-                found.push(legacy::part(one));
+        while let Some(transaction) = take_batch(&mut bytes) {
+            if matches!(transaction.get(MAGIC_AT), Some(0 | 1)) {
+                found.push(legacy::decode_batch(transaction));
                 continue;
             }
-            let first_offset = one.as_ref().get_i64();
-            let header = match BatchHeader::decode(&one) {
+            let first_offset = transaction.as_ref().get_i64();
+            let header = match BatchHeader::decode(&transaction) {
                 Ok(header) => header,
                 Err(error) => {
-                    let delta = one.get(LAST_DELTA_AT..).filter(|rest| rest.len() >= 4);
+                    let delta = transaction
+                        .get(LAST_DELTA_AT..)
+                        .filter(|rest| rest.len() >= 4);
                     let delta = delta.map_or(0, |mut rest| i64::from(rest.get_i32()));
-                    let is_whole = one.get(MAGIC_AT) == Some(&2) && (0..DELTA_MAX).contains(&delta);
+                    let is_whole =
+                        transaction.get(MAGIC_AT) == Some(&2) && (0..DELTA_MAX).contains(&delta);
                     found.push(DecodedBatch {
                         first_offset,
                         next_offset: first_offset + 1 + if is_whole { delta } else { 0 },
@@ -51,13 +54,15 @@ pub(crate) fn committed(mut data: PartitionData) -> Vec<DecodedBatch> {
                     continue;
                 }
             };
-            while let Some(one) = aborted.pop_if(|one| one.first_offset <= header.last_offset()) {
-                aborting.insert(one.producer_id);
+            while let Some(transaction) =
+                aborted.pop_if(|transaction| transaction.first_offset <= header.last_offset())
+            {
+                aborting.insert(transaction.producer_id);
             }
             let is_dropped = header.is_transactional() && aborting.contains(&header.producer_id);
             let records = match header.is_control() || is_dropped {
                 true => Ok(Vec::new()),
-                false => read(one).map_err(|error| error.to_string()),
+                false => read(transaction).map_err(|error| error.to_string()),
             };
             if header.is_control() {
                 // Both commit and abort markers end the transaction.

@@ -17,7 +17,7 @@ use serde::Serialize;
 use crate::{Error, clock};
 
 /// Maximum queued lines.
-const WAITING_MAX: usize = 4096;
+const QUEUED_MAX: usize = 4096;
 /// Maximum number of distinct denials written to the broker's log per hour. Each denial is logged
 /// once.
 const LOGGED_MAX: usize = 1000;
@@ -25,9 +25,9 @@ const LOGGED_MAX: usize = 1000;
 const LOG_WINDOW: Duration = Duration::from_secs(3600);
 /// Maximum number of user names logged per host for failed authentications, so that invented names
 /// cannot crowd out other events.
-const NAMES_OF_HOST_MAX: u32 = 20;
+const NAMES_PER_HOST_MAX: u32 = 20;
 /// Maximum unauthenticated connections logged per client name and host.
-const CONNECTIONS_OF_CLIENT_MAX: u32 = 5;
+const CONNECTIONS_PER_CLIENT_MAX: u32 = 5;
 /// Maximum number of authentications tracked for deduplication. Above this limit, some
 /// authentications are audited more than once.
 const LOGINS_MAX: usize = 10_000;
@@ -74,17 +74,17 @@ impl<'a> Entry<'a> {
     pub(crate) fn new(
         user: &'a str,
         source: Source<'a>,
-        what: String,
+        action: String,
         outcome: &'a str,
-        why: &'a str,
+        reason: &'a str,
     ) -> Entry<'a> {
         Entry {
             time_ms: clock::now_ms(),
             user,
             source,
-            what,
+            what: action,
             outcome,
-            why,
+            why: reason,
             left_out: 0,
         }
     }
@@ -93,7 +93,7 @@ impl<'a> Entry<'a> {
 /// The audit trail writer.
 pub(crate) struct Audit {
     lines: Option<SyncSender<String>>,
-    left_out: AtomicU64,
+    dropped_lines: AtomicU64,
     logged: Mutex<LoggedDenials>,
     /// User and connection pairs whose login has been audited.
     logins: Mutex<HashSet<String>>,
@@ -123,7 +123,7 @@ impl Audit {
             std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
             let path = path.to_owned();
             let file = options.open(&path).map_err(failed)?;
-            let (sender, receiver) = sync_channel(WAITING_MAX);
+            let (sender, receiver) = sync_channel(QUEUED_MAX);
             let writer = std::thread::Builder::new().name("audit".to_owned());
             writer
                 .spawn(move || write(file, (&path, &options), &receiver))
@@ -132,7 +132,7 @@ impl Audit {
         }
         Ok(Audit {
             lines,
-            left_out: AtomicU64::new(0),
+            dropped_lines: AtomicU64::new(0),
             logged: Mutex::new(LoggedDenials {
                 since: Instant::now(),
                 rejections: HashSet::new(),
@@ -164,7 +164,7 @@ impl Audit {
 
     pub(crate) fn write(&self, entry: &Entry<'_>) {
         let Some(lines) = &self.lines else { return };
-        let left_out = self.left_out.swap(0, Ordering::Relaxed);
+        let left_out = self.dropped_lines.swap(0, Ordering::Relaxed);
         let entry = Entry {
             what: entry.what.clone(),
             left_out,
@@ -172,7 +172,8 @@ impl Audit {
         };
         let sent = serde_json::to_string(&entry).is_ok_and(|line| lines.try_send(line).is_ok());
         if !sent {
-            self.left_out.fetch_add(left_out + 1, Ordering::Relaxed);
+            self.dropped_lines
+                .fetch_add(left_out + 1, Ordering::Relaxed);
         }
     }
 
@@ -183,11 +184,11 @@ impl Audit {
         let (key, bound) = match entry.what == LOGIN {
             true if user.is_empty() => {
                 let key = format!("{} {client}", source.connection);
-                (key, Some((client, CONNECTIONS_OF_CLIENT_MAX)))
+                (key, Some((client, CONNECTIONS_PER_CLIENT_MAX)))
             }
             true => {
                 let host = source.host.to_owned();
-                (format!("{user} {host}"), Some((host, NAMES_OF_HOST_MAX)))
+                (format!("{user} {host}"), Some((host, NAMES_PER_HOST_MAX)))
             }
             false => (format!("{user} {client} {}", entry.what), None),
         };
@@ -200,9 +201,9 @@ impl Audit {
             }
             let mut is_new =
                 logged.rejections.len() < LOGGED_MAX && !logged.rejections.contains(&key);
-            if let Some((of, most)) = bound.filter(|_| is_new) {
+            if let Some((of, limit)) = bound.filter(|_| is_new) {
                 let count = logged.counts.entry(of).or_default();
-                is_new = *count < most;
+                is_new = *count < limit;
                 *count += u32::from(is_new);
             }
             if is_new {
@@ -232,7 +233,7 @@ fn write(mut file: File, (path, options): (&Path, &OpenOptions), lines: &Receive
     let mut was_ok = true;
     while let Ok(mut text) = lines.recv() {
         text.push('\n');
-        for line in lines.try_iter().take(WAITING_MAX) {
+        for line in lines.try_iter().take(QUEUED_MAX) {
             text.push_str(&line);
             text.push('\n');
         }

@@ -32,20 +32,20 @@ pub(crate) struct User {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Validity {
     /// Valid for the lifetime of the connection.
-    Connected,
+    WhileConnected,
     /// Valid while the user exists in the metadata. Used for passwords.
-    Listed,
+    WhileUserExists,
     /// Valid until this time, in milliseconds since the Unix epoch. Used for tokens.
     Until(i64),
 }
 
 impl User {
     /// The reason the authentication is no longer valid, if any.
-    pub(crate) fn expiry_reason(&self, rights: &AclIndex) -> Option<String> {
+    pub(crate) fn expiry_reason(&self, acls: &AclIndex) -> Option<String> {
         match self.validity {
-            Validity::Connected => None,
-            Validity::Listed if rights.access().users.contains_key(&*self.name) => None,
-            Validity::Listed => Some(format!("user {} no longer exists", self.name)),
+            Validity::WhileConnected => None,
+            Validity::WhileUserExists if acls.access().users.contains_key(&*self.name) => None,
+            Validity::WhileUserExists => Some(format!("user {} no longer exists", self.name)),
             Validity::Until(until_ms) if clock::now_ms() < until_ms => None,
             Validity::Until(_) => Some("the token has expired".to_owned()),
         }
@@ -61,15 +61,15 @@ pub(crate) struct AccessControl {
     pub(crate) password_cache: PasswordCache,
     /// Limits concurrent password hashing (about 1 ms of CPU time per hash), so that password
     /// guessing cannot occupy every core.
-    pub(crate) hashes: Semaphore,
+    pub(crate) hash_permits: Semaphore,
     pub(crate) audit: Audit,
     pub(crate) throttles: Throttles,
     pub(crate) tokens: Option<Tokens>,
 }
 
 /// The error for an unauthenticated caller.
-pub(crate) fn unauthenticated(why: &str) -> ApiError {
-    ApiError::new(Reason::Unauthenticated, why)
+pub(crate) fn unauthenticated(reason: &str) -> ApiError {
+    ApiError::new(Reason::Unauthenticated, reason)
 }
 
 impl AccessControl {
@@ -87,7 +87,7 @@ impl AccessControl {
             super_users: access.super_users.0.clone(),
             metrics_users: access.metrics_users.0.clone(),
             password_cache: PasswordCache::default(),
-            hashes: Semaphore::new(1),
+            hash_permits: Semaphore::new(1),
             audit: Audit::open(access.audit_file.0.as_deref())?,
             throttles: Throttles::default(),
             tokens: Tokens::load(access)?,
@@ -105,35 +105,35 @@ impl AccessControl {
     }
 
     pub(crate) fn is_super(&self, user: &str) -> bool {
-        self.super_users.iter().any(|one| one == user)
+        self.super_users.iter().any(|name| name == user)
     }
 
     /// Whether the user may read all metrics regardless of ACLs.
     pub(crate) fn reads_metrics(&self, user: &str) -> bool {
-        self.metrics_users.iter().any(|one| one == user)
+        self.metrics_users.iter().any(|name| name == user)
     }
 
     /// Authorizes an operation by the super user list and the ACLs.
     pub(crate) fn decide(
         &self,
-        rights: &AclIndex,
-        question: &AccessRequest<'_>,
+        acls: &AclIndex,
+        request: &AccessRequest<'_>,
     ) -> Result<(), String> {
-        if self.is_super(question.user) {
+        if self.is_super(request.user) {
             return Ok(());
         }
-        let user = question.user;
-        match rights.decide(question) {
+        let user = request.user;
+        match acls.decide(request) {
             Decision::Allowed(_) => Ok(()),
-            Decision::Denied(None) => Err(format!("no ACL allows {user} to {question}")),
+            Decision::Denied(None) => Err(format!("no ACL allows {user} to {request}")),
             Decision::Denied(Some(acl)) => Err(format!("an ACL states that {acl}")),
         }
     }
 
     /// Audits an unauthenticated caller while authentication is not enforced.
     pub(crate) fn audit_unauthenticated(&self, source: Source<'_>) {
-        let why = "the client does not log in";
-        let entry = Entry::new("", source, LOGIN.to_owned(), "would be refused", why);
+        let reason = "the client does not log in";
+        let entry = Entry::new("", source, LOGIN.to_owned(), "would be refused", reason);
         // Deduplicate the entries, because an unauthenticated caller triggers one on every request.
         if self.audit.log_once(&entry) {
             self.audit.write(&entry);
@@ -141,7 +141,7 @@ impl AccessControl {
     }
 
     /// Audits a connection that a listener has rejected and already logged.
-    pub(crate) fn note_connection(&self, listener: &str, peer: SocketAddr, why: &str) {
+    pub(crate) fn audit_rejected_connection(&self, listener: &str, peer: SocketAddr, reason: &str) {
         let connection = peer.to_string();
         let source = Source {
             host: &peer.ip().to_canonical().to_string(),
@@ -149,7 +149,7 @@ impl AccessControl {
             connection: &connection,
             ..Source::default()
         };
-        let entry = Entry::new("", source, "connect".to_owned(), "refused", why);
+        let entry = Entry::new("", source, "connect".to_owned(), "refused", reason);
         self.audit.write(&entry);
     }
 
@@ -159,25 +159,25 @@ impl AccessControl {
     /// `PERMISSION_DENIED`, unless denials are only logged.
     pub(crate) fn enforce(
         &self,
-        question: &AccessRequest<'_>,
+        request: &AccessRequest<'_>,
         source: Source<'_>,
         decided: Result<(), String>,
     ) -> Result<(), ApiError> {
-        let Err(why) = decided else {
+        let Err(reason) = decided else {
             return Ok(());
         };
         let outcome = match self.is_enforced() {
             true => "refused",
             false => "would be refused",
         };
-        let what = question.to_string();
+        let action = request.to_string();
         self.audit
-            .record_denial(&Entry::new(question.user, source, what, outcome, &why));
+            .record_denial(&Entry::new(request.user, source, action, outcome, &reason));
         match self.is_enforced() {
             false => Ok(()),
             true => {
-                let kind = question.resource.as_str_name();
-                Err(ApiError::new(Reason::PermissionDenied, why).with("resource", kind))
+                let kind = request.resource.as_str_name();
+                Err(ApiError::new(Reason::PermissionDenied, reason).with("resource", kind))
             }
         }
     }

@@ -13,7 +13,7 @@ const BURST_S: f64 = 1.0;
 /// Maximum throttle time. Excess usage that would need a longer delay is ignored, because the
 /// delayed request would time out. Fetches are charged in full, because they can be completed
 /// without records.
-const WAIT_MAX: Duration = Duration::from_secs(30);
+const THROTTLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// When there are more token buckets than this, those with a non-negative balance are evicted.
 const BUCKETS_MAX: usize = 10_000;
 
@@ -24,8 +24,8 @@ struct Bucket {
     /// When the balance was last updated. The balance grows by `rate` per second.
     at: Instant,
     rate: f64,
-    /// Whether excess usage is charged in full, even beyond [`WAIT_MAX`].
-    keeps_debt: bool,
+    /// Whether excess usage is charged in full, even beyond [`THROTTLE_TIME_MAX`].
+    charges_in_full: bool,
 }
 
 impl Bucket {
@@ -37,14 +37,14 @@ impl Bucket {
     /// Charges `amount` and returns the throttle time.
     fn take(&mut self, rate: f64, amount: f64, now: Instant) -> Duration {
         self.rate = rate;
-        let least = -rate * WAIT_MAX.as_secs_f64();
+        let balance_min = -rate * THROTTLE_TIME_MAX.as_secs_f64();
         self.amount = self.left(now) - amount;
-        if !self.keeps_debt {
-            self.amount = self.amount.max(least);
+        if !self.charges_in_full {
+            self.amount = self.amount.max(balance_min);
         }
         self.at = now;
         match self.amount < 0.0 {
-            true => Duration::from_secs_f64(-self.amount.max(least) / rate),
+            true => Duration::from_secs_f64(-self.amount.max(balance_min) / rate),
             false => Duration::ZERO,
         }
     }
@@ -58,7 +58,7 @@ pub(crate) struct Throttles(Mutex<Buckets>);
 struct Buckets {
     all: HashMap<(Flow, Entity), Bucket>,
     /// Number of buckets left after the last eviction.
-    kept: usize,
+    len_after_eviction: usize,
 }
 
 impl Throttles {
@@ -78,15 +78,15 @@ impl Throttles {
         };
         let (rate, now) = (rate as f64, Instant::now());
         let mut buckets = self.0.lock();
-        if buckets.all.len() >= BUCKETS_MAX.max(2 * buckets.kept) {
+        if buckets.all.len() >= BUCKETS_MAX.max(2 * buckets.len_after_eviction) {
             buckets.all.retain(|_, bucket| bucket.left(now) < 0.0);
-            buckets.kept = buckets.all.len();
+            buckets.len_after_eviction = buckets.all.len();
         }
         let full = || Bucket {
             amount: rate * BURST_S,
             at: now,
             rate,
-            keeps_debt: flow == Flow::Consume,
+            charges_in_full: flow == Flow::Consume,
         };
         let bucket = buckets.all.entry((flow, entity)).or_insert_with(full);
         bucket.take(rate, amount as f64, now)
@@ -105,7 +105,7 @@ mod tests {
             amount: 1000.0,
             at: begin,
             rate: 1000.0,
-            keeps_debt: false,
+            charges_in_full: false,
         };
         assert_eq!(bucket.take(1000.0, 1000.0, at(0)), Duration::ZERO);
         assert_eq!(
@@ -118,11 +118,17 @@ mod tests {
         );
         // Idle time earns at most one second of credit.
         assert_eq!(bucket.take(1000.0, 1000.0, at(60_000)), Duration::ZERO);
-        assert_eq!(bucket.take(1000.0, 100_000.0, at(60_000)), WAIT_MAX);
+        assert_eq!(
+            bucket.take(1000.0, 100_000.0, at(60_000)),
+            THROTTLE_TIME_MAX
+        );
         // After the throttle time has passed, the balance is no longer negative.
         assert_eq!(bucket.take(1000.0, 0.0, at(90_000)), Duration::ZERO);
-        bucket.keeps_debt = true;
-        assert_eq!(bucket.take(1000.0, 100_000.0, at(90_000)), WAIT_MAX);
+        bucket.charges_in_full = true;
+        assert_eq!(
+            bucket.take(1000.0, 100_000.0, at(90_000)),
+            THROTTLE_TIME_MAX
+        );
         assert_eq!(
             bucket.take(1000.0, 0.0, at(180_000)),
             Duration::from_secs(10)

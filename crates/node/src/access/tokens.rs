@@ -36,9 +36,9 @@ impl Tokens {
         let Some(file) = &access.token_keys_file.0 else {
             return Ok(None);
         };
-        let keys = read(file).map_err(|why| Error::System {
+        let keys = read(file).map_err(|reason| Error::System {
             what: "the token keys (access.token_keys_file)",
-            why,
+            why: reason,
         })?;
         let tokens = Tokens {
             file: file.clone(),

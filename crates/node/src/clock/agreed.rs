@@ -19,13 +19,13 @@ pub(crate) const NEAR_MS: i64 = 500;
 /// A clock difference of more than this many ms counts as a clock jump.
 pub(crate) const JUMP_MS: i64 = 60_000;
 /// Gradual correction is limited to the elapsed time divided by this value.
-const CATCH_UP: i64 = 10;
+const CORRECTION_DIVISOR: i64 = 10;
 /// The cluster time follows a clock jump once the jump has lasted this many ms.
 const FOLLOW_AFTER_MS: i64 = 5 * 60_000;
 /// Delay after startup, in ms, before the broker's downtime counts toward the age of stored data.
-const START_MS: i64 = 3_600_000;
+const STARTUP_GRACE_MS: i64 = 3_600_000;
 /// Without peers, the local clock overrides log timestamps after this many ms without a jump.
-const ALONE_MS: i64 = 24 * 3_600_000;
+const STANDALONE_TRUST_MS: i64 = 24 * 3_600_000;
 
 /// One set of clock readings.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,7 @@ pub enum Change {
     /// Nothing to report.
     None,
     /// The clocks jumped ahead by this many ms. The jump is not adopted yet.
-    Doubted(i64),
+    JumpPending(i64),
     /// The cluster time jumped ahead by this many ms.
     Jumped(i64),
 }
@@ -57,7 +57,7 @@ pub enum Change {
 pub(crate) struct AgreedTime {
     offset_ms: i64,
     /// Whether a majority of the brokers has agreed on the time.
-    settled: bool,
+    has_majority: bool,
     /// Whether a majority that includes other brokers has agreed on the time.
     compared: bool,
     updated_ms: i64,
@@ -71,7 +71,7 @@ pub(crate) struct AgreedTime {
     ages_ms: i64,
     /// See [`Ages::since_ms`].
     since_ms: i64,
-    off_ms: i64,
+    skew_ms: i64,
 }
 
 impl AgreedTime {
@@ -81,16 +81,16 @@ impl AgreedTime {
         let offset_ms = own_ms - steady_ms;
         AgreedTime {
             offset_ms,
-            settled: false,
+            has_majority: false,
             compared: false,
             updated_ms: steady_ms,
             jump: None,
             jumped_ms: steady_ms,
-            start: before.map(|before| (steady_ms + START_MS, before.now_ms - steady_ms)),
+            start: before.map(|before| (steady_ms + STARTUP_GRACE_MS, before.now_ms - steady_ms)),
             ages_ms: offset_ms,
             // A time in the future came from a wrong clock.
             since_ms: before.map_or(i64::MIN, |before| before.since_ms.min(own_ms)),
-            off_ms: 0,
+            skew_ms: 0,
         }
     }
 
@@ -100,14 +100,14 @@ impl AgreedTime {
     }
 
     /// Whether a majority of the brokers has agreed on the time.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.settled
+    pub(crate) fn has_majority(&self) -> bool {
+        self.has_majority
     }
 
     /// How far the local clock is ahead of the cluster time. If the brokers do not agree, the
     /// comparison is with the clock that differs most.
-    pub(crate) fn off_ms(&self) -> i64 {
-        self.off_ms
+    pub(crate) fn skew_ms(&self) -> i64 {
+        self.skew_ms
     }
 
     /// The reference time for computing the age of stored data.
@@ -121,8 +121,8 @@ impl AgreedTime {
     }
 
     /// Whether the agreed time takes precedence over later timestamps in a log.
-    pub(crate) fn is_sure(&self, steady_ms: i64) -> bool {
-        self.compared || steady_ms - self.jumped_ms >= ALONE_MS
+    pub(crate) fn is_authoritative(&self, steady_ms: i64) -> bool {
+        self.compared || steady_ms - self.jumped_ms >= STANDALONE_TRUST_MS
     }
 
     /// Applies new clock readings.
@@ -134,20 +134,20 @@ impl AgreedTime {
         offsets.push(own_ms);
         offsets.sort_unstable();
         let agreed = majority(&offsets, readings.brokers);
-        let first = agreed.is_some() && !self.settled;
+        let first = agreed.is_some() && !self.has_majority;
         let first_compared = agreed.is_some() && offsets.len() > 1 && !self.compared;
         let change = match agreed {
             Some(agreed_ms) if first || first_compared => {
                 self.jump_to(agreed_ms, readings.steady_ms)
             }
             Some(agreed_ms) => self.follow(agreed_ms, readings.steady_ms, elapsed_ms),
-            None if self.settled => Change::None,
+            None if self.has_majority => Change::None,
             None => self.follow(own_ms, readings.steady_ms, elapsed_ms),
         };
-        self.settled |= agreed.is_some();
+        self.has_majority |= agreed.is_some();
         self.compared |= first_compared;
         // While the clocks disagree, use the earliest.
-        let ages_ms = match self.settled {
+        let ages_ms = match self.has_majority {
             true => self.offset_ms,
             false => self.offset_ms.min(offsets[0]),
         };
@@ -157,7 +157,7 @@ impl AgreedTime {
             self.since_ms = readings.steady_ms + ages_ms;
         }
         self.ages_ms = ages_ms;
-        self.off_ms = match self.settled {
+        self.skew_ms = match self.has_majority {
             true => own_ms - self.offset_ms,
             false => {
                 let off = offsets.iter().map(|other| own_ms - other);
@@ -171,10 +171,10 @@ impl AgreedTime {
         let off_ms = reported_ms - self.offset_ms;
         if off_ms.abs() <= JUMP_MS {
             self.jump = None;
-            let most_ms = elapsed_ms / CATCH_UP;
+            let max_step_ms = elapsed_ms / CORRECTION_DIVISOR;
             self.offset_ms += match off_ms.abs() <= NEAR_MS {
                 true => off_ms,
-                false => off_ms.clamp(-most_ms, most_ms),
+                false => off_ms.clamp(-max_step_ms, max_step_ms),
             };
             return Change::None;
         }
@@ -187,7 +187,7 @@ impl AgreedTime {
             }
             _ => {
                 self.jump = Some((reported_ms, steady_ms));
-                Change::Doubted(off_ms)
+                Change::JumpPending(off_ms)
             }
         }
     }
@@ -223,9 +223,9 @@ mod tests {
     const DAY: i64 = 24 * HOUR;
     const YEAR: i64 = 365 * DAY;
     /// The correct wall-clock time when the monotonic clock is zero.
-    const BEGAN: i64 = 56 * YEAR;
+    const ORIGIN_MS: i64 = 56 * YEAR;
 
-    /// A simulated broker that updates its time every second. The true time is `BEGAN` plus the
+    /// A simulated broker that updates its time every second. The true time is `ORIGIN_MS` plus the
     /// monotonic clock.
     struct World {
         agreed: AgreedTime,
@@ -239,9 +239,9 @@ mod tests {
 
     impl World {
         fn new(own: i64, brokers: usize, known: Option<i64>) -> World {
-            let before = known.map(|known| Ages::at(BEGAN + known));
+            let before = known.map(|known| Ages::at(ORIGIN_MS + known));
             World {
-                agreed: AgreedTime::new(0, BEGAN + own, before),
+                agreed: AgreedTime::new(0, ORIGIN_MS + own, before),
                 steady_ms: 0,
                 brokers,
                 own,
@@ -254,10 +254,10 @@ mod tests {
             let until = self.steady_ms + for_ms;
             while self.steady_ms < until {
                 self.steady_ms += SECOND;
-                let others: Vec<i64> = self.others.iter().map(|off| BEGAN + off).collect();
+                let others: Vec<i64> = self.others.iter().map(|off| ORIGIN_MS + off).collect();
                 let change = self.agreed.update(&ClockReadings {
                     steady_ms: self.steady_ms,
-                    own_ms: BEGAN + self.steady_ms + self.own,
+                    own_ms: ORIGIN_MS + self.steady_ms + self.own,
                     others_ms: &others,
                     brokers: self.brokers,
                 });
@@ -268,63 +268,66 @@ mod tests {
         }
 
         /// The error of the agreed time.
-        fn off(&self) -> i64 {
-            self.agreed.offset_ms() - BEGAN
+        fn error_ms(&self) -> i64 {
+            self.agreed.offset_ms() - ORIGIN_MS
         }
 
-        /// Whether a record with the timestamp `stamped`, relative to `BEGAN`, has expired.
-        fn is_over(&self, stamped: i64, kept: i64) -> bool {
+        /// Whether a record with the timestamp `stamped`, relative to `ORIGIN_MS`, has expired.
+        fn is_expired(&self, stamped: i64, retention_ms: i64) -> bool {
             let ages = self.agreed.ages(self.steady_ms);
-            ages.is_over(BEGAN + stamped, kept as u64)
+            ages.is_over(ORIGIN_MS + stamped, retention_ms as u64)
         }
     }
 
     #[test]
-    fn a_jump_of_seconds_is_not_followed_and_ages_nothing() {
+    fn a_brief_jump_is_ignored_and_does_not_age_data() {
         for jump in [-30 * YEAR, -30 * DAY, 30 * DAY, 30 * YEAR] {
             let mut world = World::new(0, 1, None);
             world.run(HOUR);
             world.own = jump;
             world.run(FOLLOW_AFTER_MS);
-            assert_eq!(world.off(), 0);
-            assert!(!world.is_over(0, 2 * HOUR));
-            assert!(world.is_over(0, HOUR), "ages go on meanwhile");
+            assert_eq!(world.error_ms(), 0);
+            assert!(!world.is_expired(0, 2 * HOUR));
+            assert!(world.is_expired(0, HOUR), "ages go on meanwhile");
             world.own = 0;
             world.run(DAY);
-            assert_eq!(world.changes, [Change::Doubted(jump)]);
-            assert_eq!(world.off(), 0);
+            assert_eq!(world.changes, [Change::JumpPending(jump)]);
+            assert_eq!(world.error_ms(), 0);
         }
     }
 
     #[test]
-    fn a_jump_that_lasts_is_followed_and_ages_begin_there() {
+    fn a_lasting_jump_is_adopted_and_ages_count_from_it() {
         for jump in [-30 * YEAR, 30 * YEAR] {
             let mut world = World::new(0, 1, None);
             world.run(HOUR);
             world.own = jump;
             world.run(FOLLOW_AFTER_MS + SECOND);
-            assert_eq!(world.off(), jump);
+            assert_eq!(world.error_ms(), jump);
             let followed = world.steady_ms;
             world.run(2 * HOUR);
-            assert!(!world.is_over(0, 2 * HOUR), "written before the jump");
+            assert!(!world.is_expired(0, 2 * HOUR), "written before the jump");
             world.run(SECOND);
             // A record with a future timestamp ages from when it was first seen; see the log's
             // tests.
-            assert!(jump < 0 || world.is_over(0, 2 * HOUR));
-            assert!(world.is_over(followed + jump, 2 * HOUR));
-            assert_eq!(world.changes, [Change::Doubted(jump), Change::Jumped(jump)]);
+            assert!(jump < 0 || world.is_expired(0, 2 * HOUR));
+            assert!(world.is_expired(followed + jump, 2 * HOUR));
+            assert_eq!(
+                world.changes,
+                [Change::JumpPending(jump), Change::Jumped(jump)]
+            );
         }
     }
 
     #[test]
-    fn seconds_are_caught_up_with_slowly() {
+    fn small_differences_are_corrected_gradually() {
         let mut world = World::new(0, 1, None);
         world.run(MINUTE);
         world.own = 10 * SECOND;
         world.run(10 * SECOND);
-        assert_eq!(world.off(), SECOND);
+        assert_eq!(world.error_ms(), SECOND);
         world.run(2 * MINUTE);
-        assert_eq!(world.off(), 10 * SECOND);
+        assert_eq!(world.error_ms(), 10 * SECOND);
         assert_eq!(world.changes, []);
     }
 
@@ -336,111 +339,111 @@ mod tests {
                 let mut world = World::new(own, 3, None);
                 world.others = others;
                 world.run(SECOND);
-                assert_eq!(world.off(), 0, "{own}");
-                assert_eq!(world.agreed.off_ms(), own);
-                assert!(!world.is_over(0, HOUR));
+                assert_eq!(world.error_ms(), 0, "{own}");
+                assert_eq!(world.agreed.skew_ms(), own);
+                assert!(!world.is_expired(0, HOUR));
                 // The agreed time keeps advancing without a majority.
                 world.others.clear();
                 world.run(3 * HOUR);
-                assert_eq!(world.off(), 0, "{own}");
-                assert!(world.is_over(0, HOUR));
+                assert_eq!(world.error_ms(), 0, "{own}");
+                assert!(world.is_expired(0, HOUR));
             }
         }
     }
 
     #[test]
-    fn two_that_disagree_age_nothing_by_the_difference() {
+    fn skew_between_two_brokers_does_not_age_data() {
         for (own, other) in [(30 * DAY, 0), (0, 30 * DAY)] {
             let mut world = World::new(own, 2, None);
             world.others = vec![other];
             world.run(HOUR);
-            assert!(!world.is_over(0, 2 * HOUR), "{own} {other}");
-            assert_eq!(world.agreed.off_ms(), own - other);
+            assert!(!world.is_expired(0, 2 * HOUR), "{own} {other}");
+            assert_eq!(world.agreed.skew_ms(), own - other);
             // The other broker goes down.
             world.others.clear();
             world.run(HOUR);
-            assert!(!world.is_over(0, 2 * HOUR + SECOND), "{own} {other}");
+            assert!(!world.is_expired(0, 2 * HOUR + SECOND), "{own} {other}");
         }
     }
 
     #[test]
-    fn a_start_counts_the_time_down_as_age_after_an_hour() {
+    fn downtime_counts_as_age_an_hour_after_startup() {
         // Either the broker was down for ten days, or its clock is ten days ahead.
         let mut world = World::new(0, 1, Some(-10 * DAY));
-        world.run(START_MS - SECOND);
-        assert!(!world.is_over(-11 * DAY, 2 * DAY));
-        assert!(world.is_over(-11 * DAY, DAY), "that much is certain");
+        world.run(STARTUP_GRACE_MS - SECOND);
+        assert!(!world.is_expired(-11 * DAY, 2 * DAY));
+        assert!(world.is_expired(-11 * DAY, DAY), "that much is certain");
         world.run(SECOND);
-        assert!(world.is_over(-11 * DAY, 2 * DAY));
-        assert!(world.is_over(-11 * DAY, 10 * DAY));
+        assert!(world.is_expired(-11 * DAY, 2 * DAY));
+        assert!(world.is_expired(-11 * DAY, 10 * DAY));
     }
 
     #[test]
-    fn a_clock_that_is_set_right_after_the_start_ages_nothing() {
+    fn a_clock_correction_after_startup_does_not_age_data() {
         // A clock without a battery starts in 1970.
-        let mut world = World::new(-BEGAN, 1, Some(-DAY));
+        let mut world = World::new(-ORIGIN_MS, 1, Some(-DAY));
         world.run(MINUTE);
         world.own = 0;
         world.run(DAY);
-        assert_eq!(world.off(), 0);
+        assert_eq!(world.error_ms(), 0);
         assert!(
-            !world.is_over(-BEGAN, 2 * DAY),
+            !world.is_expired(-ORIGIN_MS, 2 * DAY),
             "written by the wrong clock"
         );
-        assert!(!world.agreed.is_sure(world.steady_ms));
+        assert!(!world.agreed.is_authoritative(world.steady_ms));
         world.run(DAY);
-        assert!(world.agreed.is_sure(world.steady_ms));
+        assert!(world.agreed.is_authoritative(world.steady_ms));
     }
 
     #[test]
-    fn a_restart_with_a_clock_ahead_ages_nothing_however_often() {
+    fn repeated_restarts_with_a_fast_clock_do_not_age_data() {
         let mut world = World::new(30 * DAY, 1, Some(0));
         let mut since = world.steady_ms;
         for _ in 0..5 {
             world.run(10 * MINUTE);
             let before = world.agreed.ages(world.steady_ms);
-            let own = BEGAN + world.steady_ms + world.own;
+            let own = ORIGIN_MS + world.steady_ms + world.own;
             world.agreed = AgreedTime::new(world.steady_ms, own, Some(before));
-            assert!(!world.is_over(0, HOUR));
+            assert!(!world.is_expired(0, HOUR));
             since += 10 * MINUTE;
-            assert_eq!(before.now_ms, BEGAN + since);
+            assert_eq!(before.now_ms, ORIGIN_MS + since);
         }
     }
 
     #[test]
-    fn ages_go_on_after_a_restart_from_a_jump_that_was_none() {
+    fn aging_resumes_after_a_restart_following_a_spurious_jump() {
         let before = Ages {
-            now_ms: BEGAN + YEAR,
-            since_ms: BEGAN + YEAR,
+            now_ms: ORIGIN_MS + YEAR,
+            since_ms: ORIGIN_MS + YEAR,
         };
-        let agreed = AgreedTime::new(0, BEGAN, Some(before));
-        assert!(agreed.ages(HOUR + 1).is_over(BEGAN, HOUR as u64));
+        let agreed = AgreedTime::new(0, ORIGIN_MS, Some(before));
+        assert!(agreed.ages(HOUR + 1).is_over(ORIGIN_MS, HOUR as u64));
     }
 
     #[test]
-    fn what_was_written_before_the_first_majority_is_not_aged_by_it() {
+    fn the_first_majority_does_not_age_earlier_records() {
         // One of three brokers is down, and this broker's clock starts in 1970.
-        let mut world = World::new(-BEGAN, 3, Some(-MINUTE));
+        let mut world = World::new(-ORIGIN_MS, 3, Some(-MINUTE));
         world.others = vec![0];
         world.run(10 * MINUTE);
-        assert!(!world.agreed.is_settled());
+        assert!(!world.agreed.has_majority());
         world.others = vec![0, 0];
         world.run(2 * HOUR);
-        assert_eq!(world.off(), 0);
-        assert!(!world.is_over(-BEGAN, 2 * HOUR), "written meanwhile");
+        assert_eq!(world.error_ms(), 0);
+        assert!(!world.is_expired(-ORIGIN_MS, 2 * HOUR), "written meanwhile");
         world.run(2 * SECOND);
-        assert!(world.is_over(-BEGAN, 2 * HOUR));
+        assert!(world.is_expired(-ORIGIN_MS, 2 * HOUR));
     }
 
     #[test]
-    fn a_late_majority_is_believed_at_once() {
+    fn a_late_majority_is_adopted_immediately() {
         let mut world = World::new(YEAR, 3, None);
         world.run(MINUTE);
-        assert_eq!(world.off(), YEAR);
+        assert_eq!(world.error_ms(), YEAR);
         world.others = vec![0, 0];
         world.run(SECOND);
-        assert_eq!(world.off(), 0);
-        assert!(world.agreed.is_sure(world.steady_ms));
+        assert_eq!(world.error_ms(), 0);
+        assert!(world.agreed.is_authoritative(world.steady_ms));
         assert_eq!(world.changes, [Change::Jumped(-YEAR)]);
     }
 }

@@ -85,20 +85,20 @@ impl Comparison {
     }
 
     /// Whether a majority of the brokers has agreed on the time.
-    pub fn is_settled(&self) -> bool {
-        self.agreed.is_settled()
+    pub fn has_majority(&self) -> bool {
+        self.agreed.has_majority()
     }
 
     /// How far the local clock is ahead of the agreed time.
-    pub(super) fn off_ms(&self) -> i64 {
-        self.agreed.off_ms()
+    pub(super) fn skew_ms(&self) -> i64 {
+        self.agreed.skew_ms()
     }
 
     /// The reference time for computing the age of stored data.
     pub fn ages(&self, steady_ms: i64) -> Ages {
         match self.injected_bug {
             Some(Bug::AgeByOwnClock) => {
-                Ages::at(steady_ms + self.offset_ms() + self.agreed.off_ms())
+                Ages::at(steady_ms + self.offset_ms() + self.agreed.skew_ms())
             }
             _ => self.agreed.ages(steady_ms),
         }
@@ -107,39 +107,45 @@ impl Comparison {
     /// Returns the append time of a new record, given the previous record's time `last_ms`. The
     /// result is never earlier than `last_ms`, unless `last_ms` came from a wrong clock.
     pub fn append_time_ms(&self, steady_ms: i64, now_ms: i64, last_ms: i64) -> i64 {
-        match last_ms - now_ms > JUMP_MS && self.agreed.is_sure(steady_ms) {
+        match last_ms - now_ms > JUMP_MS && self.agreed.is_authoritative(steady_ms) {
             true => now_ms,
             false => now_ms.max(last_ms),
         }
     }
 
     /// Brokers whose clock differs from the agreed time by seconds, possibly including `me`.
-    pub(super) fn clocks_off(&self, me: i32) -> Vec<i32> {
+    pub(super) fn skewed_brokers(&self, me: i32) -> Vec<i32> {
         let agreed_ms = self.agreed.offset_ms();
-        let others = self.peer_clocks.iter().filter(|(_, heard)| {
-            let off_ms = heard.offset_ms.map_or(0, |offset| offset - agreed_ms);
+        let others = self.peer_clocks.iter().filter(|(_, reading)| {
+            let off_ms = reading.offset_ms.map_or(0, |offset| offset - agreed_ms);
             off_ms.abs() > SKEW_WARNING_MS
         });
-        let mine = (self.agreed.off_ms().abs() > SKEW_WARNING_MS).then_some(me);
-        others.map(|(id, _)| *id).chain(mine).collect()
+        let local = (self.agreed.skew_ms().abs() > SKEW_WARNING_MS).then_some(me);
+        others.map(|(id, _)| *id).chain(local).collect()
     }
 
     /// Records a peer's wall clock, read between the two monotonic times. 0 means not reported.
-    pub fn record_peer_time(&mut self, broker: i32, wall_ms: i64, asked_ms: i64, answered_ms: i64) {
-        let middle_ms = asked_ms + (answered_ms - asked_ms) / 2;
-        let heard = PeerReading {
-            at_ms: answered_ms,
+    pub fn record_peer_time(
+        &mut self,
+        broker: i32,
+        wall_ms: i64,
+        requested_ms: i64,
+        responded_ms: i64,
+    ) {
+        let middle_ms = requested_ms + (responded_ms - requested_ms) / 2;
+        let reading = PeerReading {
+            at_ms: responded_ms,
             offset_ms: (wall_ms != 0).then_some(wall_ms - middle_ms),
         };
-        self.peer_clocks.insert(broker, heard);
+        self.peer_clocks.insert(broker, reading);
     }
 
     /// Applies a local clock reading. `brokers` is the cluster size.
     pub fn update(&mut self, steady_ms: i64, own_ms: i64, brokers: usize) -> Change {
         self.peer_clocks
-            .retain(|_, heard| steady_ms - heard.at_ms <= READING_VALID_MS);
-        let told = self.peer_clocks.values().filter_map(|one| one.offset_ms);
-        let others_ms: Vec<i64> = told.collect();
+            .retain(|_, reading| steady_ms - reading.at_ms <= READING_VALID_MS);
+        let reported = self.peer_clocks.values().filter_map(|peer| peer.offset_ms);
+        let others_ms: Vec<i64> = reported.collect();
         let mute = self.peer_clocks.len() - others_ms.len();
         self.agreed.update(&ClockReadings {
             steady_ms,

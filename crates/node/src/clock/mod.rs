@@ -33,7 +33,7 @@ pub fn now_ms() -> i64 {
 pub(crate) struct Clock {
     started: Instant,
     /// Milliseconds that the host was suspended since startup, which [`Instant`] does not count.
-    slept_ms: AtomicI64,
+    suspended_ms: AtomicI64,
     /// The cluster time minus the monotonic clock, in ms.
     offset_ms: AtomicI64,
     state: Mutex<ClockState>,
@@ -55,12 +55,12 @@ impl Clock {
         let started = Instant::now();
         let own_ms = now_ms();
         if let Some(newest_ms) = newest_ms.filter(|newest| newest - own_ms > JUMP_MS) {
-            tracing::warn!(behind = %span(newest_ms - own_ms),
+            tracing::warn!(behind = %format_duration(newest_ms - own_ms),
                 "the newest record has a timestamp in the future; this host's clock is or was wrong");
         }
         Clock {
             started,
-            slept_ms: AtomicI64::new(0),
+            suspended_ms: AtomicI64::new(0),
             offset_ms: AtomicI64::new(own_ms),
             state: Mutex::new(ClockState {
                 comparison: Comparison::new(0, own_ms, before),
@@ -72,7 +72,7 @@ impl Clock {
 
     pub(crate) fn steady_ms(&self) -> i64 {
         let awake_ms = i64::try_from(self.started.elapsed().as_millis()).unwrap_or(i64::MAX);
-        awake_ms.saturating_add(self.slept_ms.load(Ordering::Relaxed))
+        awake_ms.saturating_add(self.suspended_ms.load(Ordering::Relaxed))
     }
 
     /// The agreed time, in milliseconds since the Unix epoch.
@@ -104,13 +104,13 @@ impl Clock {
 
     /// How far this host's clock is ahead of the agreed time.
     pub(crate) fn skew_seconds(&self) -> f64 {
-        self.state.lock().comparison.off_ms() as f64 / 1000.0
+        self.state.lock().comparison.skew_ms() as f64 / 1000.0
     }
 
     /// Brokers whose clocks differ from the cluster time by several seconds, possibly including
     /// `me`.
-    pub(crate) fn clocks_off(&self, me: i32) -> Vec<i32> {
-        self.state.lock().comparison.clocks_off(me)
+    pub(crate) fn skewed_brokers(&self, me: i32) -> Vec<i32> {
+        self.state.lock().comparison.skewed_brokers(me)
     }
 
     /// Records another broker's wall clock, read between the two given times. 0 means not reported.
@@ -118,13 +118,13 @@ impl Clock {
         &self,
         broker: i32,
         wall_ms: i64,
-        asked_ms: i64,
-        answered_ms: i64,
+        requested_ms: i64,
+        responded_ms: i64,
     ) {
         let mut state = self.state.lock();
         state
             .comparison
-            .record_peer_time(broker, wall_ms, asked_ms, answered_ms);
+            .record_peer_time(broker, wall_ms, requested_ms, responded_ms);
     }
 
     /// Updates the cluster time. `brokers` is the cluster size. Returns false until a majority has
@@ -142,20 +142,20 @@ impl Clock {
             .store(state.comparison.offset_ms(), Ordering::Relaxed);
         match change {
             Change::None => {}
-            Change::Doubted(by) => tracing::warn!(by = %span(by),
+            Change::JumpPending(by) => tracing::warn!(by = %format_duration(by),
                 "the clock jumped; the new time will be adopted if it persists for several minutes"),
-            Change::Jumped(by) => tracing::warn!(by = %span(by), "the time jumped"),
+            Change::Jumped(by) => tracing::warn!(by = %format_duration(by), "the time jumped"),
         }
-        let off_ms = state.comparison.off_ms();
+        let off_ms = state.comparison.skew_ms();
         let is_off = off_ms.abs() > SKEW_WARNING_MS;
         if is_off != std::mem::replace(&mut state.skew_logged, is_off) {
             match is_off {
-                true => tracing::warn!(off = %span(off_ms),
+                true => tracing::warn!(off = %format_duration(off_ms),
                     "this host's clock differs from the cluster time"),
                 false => tracing::info!("this host's clock is right again"),
             }
         }
-        state.comparison.is_settled()
+        state.comparison.has_majority()
     }
 
     /// Detects a suspend by comparing the host's uptime with this process's running time.
@@ -165,9 +165,9 @@ impl Clock {
         };
         let awake_ms = self.started.elapsed().as_millis() as i64;
         let slept_ms = up_ms - booted_ms - awake_ms;
-        if slept_ms - self.slept_ms.load(Ordering::Relaxed) > NEAR_MS {
-            self.slept_ms.store(slept_ms, Ordering::Relaxed);
-            tracing::info!(slept = %span(slept_ms), "the host has been suspended since the broker started");
+        if slept_ms - self.suspended_ms.load(Ordering::Relaxed) > NEAR_MS {
+            self.suspended_ms.store(slept_ms, Ordering::Relaxed);
+            tracing::info!(slept = %format_duration(slept_ms), "the host has been suspended since the broker started");
         }
     }
 }
@@ -180,7 +180,7 @@ fn host_uptime_ms() -> Option<i64> {
 }
 
 /// Formats a duration for logging: `-2.5s`, `30.0 days`.
-fn span(ms: i64) -> String {
+fn format_duration(ms: i64) -> String {
     const DAY_MS: f64 = 86_400_000.0;
     match ms as f64 / DAY_MS {
         days if days.abs() >= 1.0 => format!("{days:.1} days"),

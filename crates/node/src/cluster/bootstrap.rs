@@ -27,7 +27,7 @@ use timberline_state::metadata::plan::directory_abandoned;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval for logging why the broker is waiting. It is a duration rather than a number of polls,
 /// because each poll takes a second if a firewall drops packets.
-const LOGGED_EVERY: Duration = Duration::from_secs(3);
+const LOG_INTERVAL: Duration = Duration::from_secs(3);
 /// Delay before reporting that the broker is waiting for seeds, so that starting brokers one after
 /// another produces no reports.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
@@ -35,7 +35,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(2);
 const METADATA_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the broker keeps retrying after a seed rejects it with a permanent error. A broker with
 /// a new disk may return before the keepalive has detected that it left.
-pub(super) const REFUSED_FOR: Duration = Duration::from_secs(5);
+pub(super) const REJECTION_GRACE: Duration = Duration::from_secs(5);
 /// Timeout for the seeds to report their cluster ID at startup.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// A duplicate of this broker counts as running if the seeds report it for this long. The seeds
@@ -44,7 +44,7 @@ const DUPLICATE_GRACE: Duration = Duration::from_secs(2);
 /// Number of voters in the metadata group.
 pub(super) const VOTERS: usize = 3;
 /// The number of voters in clusters with at least this many brokers.
-pub(super) const VOTERS_MANY: usize = 5;
+pub(super) const VOTERS_LARGE_CLUSTER: usize = 5;
 
 /// A seed and its response. `None` on timeout or error.
 type SeedResponse<'a> = Option<(&'a str, pb::StatusResponse)>;
@@ -63,7 +63,7 @@ pub(crate) enum Discovery {
 /// # Errors
 /// [`Error::Start`] if the seeds can never agree (duplicate broker IDs, different seed lists). Also
 /// fails if a seed keeps rejecting this broker with a permanent error.
-pub(crate) async fn find(
+pub(crate) async fn discover(
     node: &Arc<Identity>,
     peers: &Peers,
     seeds: &[String],
@@ -71,14 +71,16 @@ pub(crate) async fn find(
     report: impl Fn(Option<String>),
 ) -> Result<Discovery, Error> {
     let me = node.identity();
-    let began = Instant::now();
+    let started = Instant::now();
     let mut refused_since = None;
-    let mut logged = began;
+    let mut logged = started;
     loop {
         let responses = poll_seeds(node, peers, seeds, &me).await;
         let known: Vec<&pb::StatusResponse> = responses.iter().flatten().collect();
-        let waits_for = if let Some(founded) = known.iter().find(|one| !one.founded.is_empty()) {
-            match enter(node, peers, &responses, seeds, founded, directory).await {
+        let waits_for = if let Some(bootstrapped) =
+            known.iter().find(|peer| !peer.founded.is_empty())
+        {
+            match enter(node, peers, &responses, seeds, bootstrapped, directory).await {
                 Ok(Some(begin)) => {
                     report(None);
                     return Ok(begin);
@@ -89,10 +91,10 @@ pub(crate) async fn find(
                 }
                 Err(error) => {
                     let since: &mut Instant = refused_since.get_or_insert_with(|| {
-                        tracing::warn!(%error, "rejected by the cluster; retrying for {REFUSED_FOR:?}");
+                        tracing::warn!(%error, "rejected by the cluster; retrying for {REJECTION_GRACE:?}");
                         Instant::now()
                     });
-                    if since.elapsed() >= REFUSED_FOR {
+                    if since.elapsed() >= REJECTION_GRACE {
                         return Err(Error::NotLetIn(Box::new(error)));
                     }
                     format!("the cluster rejects this broker: {error}")
@@ -104,7 +106,7 @@ pub(crate) async fn find(
             reason
         } else if let Some(reason) = ambiguity(&responses, seeds, &me).await {
             reason
-        } else if let Some(entry) = agree(&known, &me)? {
+        } else if let Some(entry) = initial_membership(&known, &me)? {
             for response in &known {
                 trust_responder(node, response);
             }
@@ -124,7 +126,7 @@ pub(crate) async fn find(
         } else {
             "the seeds have no cluster yet, and this broker is not one of them".to_owned()
         };
-        if logged.elapsed() >= LOGGED_EVERY {
+        if logged.elapsed() >= LOG_INTERVAL {
             let answering = known.len();
             let silent = seed_errors(node, peers, seeds, &me).await;
             tracing::warn!(
@@ -135,7 +137,7 @@ pub(crate) async fn find(
             );
             logged = Instant::now();
         }
-        if began.elapsed() >= REPORT_DELAY {
+        if started.elapsed() >= REPORT_DELAY {
             report(Some(waits_for));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -180,13 +182,13 @@ fn bootstrap_blocker(responses: &[Option<pb::StatusResponse>], seeds: &[String])
     }
     // The original data directories together recreate the same cluster. If one directory were new,
     // they would create a different cluster.
-    let had_one =
+    let had_cluster =
         requests.filter(|(response, _)| response.as_ref().is_some_and(|a| a.has_lost_cluster));
-    let had_one: Vec<&str> = had_one.map(|(_, seed)| seed.as_str()).collect();
-    (!had_one.is_empty() && had_one.len() < seeds.len()).then(|| {
-        let had_one = had_one.join(", ");
+    let had_cluster: Vec<&str> = had_cluster.map(|(_, seed)| seed.as_str()).collect();
+    (!had_cluster.is_empty() && had_cluster.len() < seeds.len()).then(|| {
+        let had_cluster = had_cluster.join(", ");
         format!(
-            "a new cluster is not bootstrapped because damage hides the cluster ID in the data directories of these seeds: {had_one}"
+            "a new cluster is not bootstrapped because damage hides the cluster ID in the data directories of these seeds: {had_cluster}"
         )
     })
 }
@@ -197,8 +199,8 @@ fn shared_address(responses: &[&pb::StatusResponse]) -> Option<String> {
     let mut identities = responses
         .iter()
         .filter_map(|response| response.answerer.as_ref());
-    identities.find_map(|one| {
-        let (id, address) = (one.broker_id, &one.peer_address);
+    identities.find_map(|peer| {
+        let (id, address) = (peer.broker_id, &peer.peer_address);
         let other = brokers.insert(address, id).filter(|other| *other != id)?;
         Some(format!(
             "brokers {other} and {id} both advertise the address {address}; give each its own listen.peer_advertise"
@@ -222,12 +224,12 @@ async fn poll_seeds(
     me: &pb::PeerIdentity,
 ) -> Vec<Option<pb::StatusResponse>> {
     let requests = seeds.iter().map(|seed| async move {
-        if !node.is_reached_as(seed) {
+        if !node.is_own_seed(seed) {
             return peers.status(seed, status_request(me, seed)).await.ok();
         }
         Some(pb::StatusResponse {
             answerer: Some(node.identity()),
-            has_lost_cluster: node.past().await == DirectoryHistory::Hidden,
+            has_lost_cluster: node.history().await == DirectoryHistory::Hidden,
             ..pb::StatusResponse::default()
         })
     });
@@ -241,7 +243,7 @@ async fn seed_errors(
     seeds: &[String],
     me: &pb::PeerIdentity,
 ) -> Vec<String> {
-    let others = seeds.iter().filter(|seed| !node.is_reached_as(seed));
+    let others = seeds.iter().filter(|seed| !node.is_own_seed(seed));
     let requests = others.map(|seed| peers.status(seed, status_request(me, seed)));
     let responses = futures::future::join_all(requests).await;
     let errors = responses.into_iter().filter_map(Result::err);
@@ -349,9 +351,9 @@ fn check_responses(me: &pb::PeerIdentity, responses: &[SeedResponse<'_>]) -> Res
         return Err(Error::NotLetIn(Box::new(directory_abandoned(me.broker_id))));
     }
     let others = responses.iter().flatten().filter(|(_, response)| {
-        let answerer = response.answerer.as_ref();
+        let responder = response.answerer.as_ref();
         !response.founded.is_empty()
-            && answerer.is_some_and(|other| other.directory_id != me.directory_id)
+            && responder.is_some_and(|other| other.directory_id != me.directory_id)
     });
     let (ours, theirs): (Vec<_>, Vec<_>) =
         others.partition(|(_, response)| response.founded == me.cluster_id);
@@ -378,17 +380,17 @@ async fn enter(
     peers: &Peers,
     responses: &[Option<pb::StatusResponse>],
     seeds: &[String],
-    founded: &pb::StatusResponse,
+    bootstrapped: &pb::StatusResponse,
     directory: Uuid,
 ) -> Result<Option<Discovery>, ApiError> {
-    let founding = ConfigEntry::decode(&founded.membership).ok();
+    let bootstrap_entry = ConfigEntry::decode(&bootstrapped.membership).ok();
     let me = metadata_node(directory);
     let found = OwnCluster {
-        cluster_id: founded.founded.clone(),
-        bootstrap_entry: founded.membership.clone(),
+        cluster_id: bootstrapped.founded.clone(),
+        bootstrap_entry: bootstrapped.membership.clone(),
     };
     let known: Vec<&pb::StatusResponse> = responses.iter().flatten().collect();
-    if let Some(entry) = founding.filter(|entry| entry.result.is_voter(me)) {
+    if let Some(entry) = bootstrap_entry.filter(|entry| entry.result.is_voter(me)) {
         known
             .iter()
             .for_each(|response| trust_responder(node, response));
@@ -397,14 +399,14 @@ async fn enter(
         return Ok(Some(Discovery::Bootstrap(entry)));
     }
     let mut hopeless = None;
-    let in_it = responses.iter().zip(seeds);
-    let in_it = in_it.filter(|(response, _)| {
-        let founded = response.as_ref().map(|response| response.founded.as_str());
-        founded == Some(found.cluster_id.as_str())
+    let cluster_seeds = responses.iter().zip(seeds);
+    let cluster_seeds = cluster_seeds.filter(|(response, _)| {
+        let bootstrapped = response.as_ref().map(|response| response.founded.as_str());
+        bootstrapped == Some(found.cluster_id.as_str())
     });
-    for (_, seed) in in_it {
+    for (_, seed) in cluster_seeds {
         let request = pb::JoinRequest {
-            broker: Some(node.without_start()),
+            broker: Some(node.without_boot()),
         };
         match peers.join(seed, request).await {
             Ok(joined) if joined.cluster_id == found.cluster_id => {
@@ -414,9 +416,9 @@ async fn enter(
                     .iter()
                     .for_each(|response| trust_responder(node, response));
                 node.set_own_cluster(found);
-                let mut there = addresses(known.iter().copied());
+                let mut peer_addresses = addresses(known.iter().copied());
                 for peer in joined.peers {
-                    if !there.contains_key(&peer.broker_id) {
+                    if !peer_addresses.contains_key(&peer.broker_id) {
                         node.trust(&pb::PeerIdentity {
                             broker_id: peer.broker_id,
                             directory_id: peer.directory_id,
@@ -424,12 +426,12 @@ async fn enter(
                             ..pb::PeerIdentity::default()
                         });
                     }
-                    there.entry(peer.broker_id).or_insert(PeerInfo {
+                    peer_addresses.entry(peer.broker_id).or_insert(PeerInfo {
                         address: peer.address,
                         rack: String::new(),
                     });
                 }
-                peers.set_known(there);
+                peers.set_known(peer_addresses);
                 return Ok(Some(Discovery::Joined));
             }
             Ok(_) => {}
@@ -446,7 +448,7 @@ async fn enter(
 
 /// Builds the initial membership after all seeds have reported no cluster. `None` if this broker is
 /// not a seed.
-fn agree(
+fn initial_membership(
     responses: &[&pb::StatusResponse],
     me: &pb::PeerIdentity,
 ) -> Result<Option<ConfigEntry>, Error> {
@@ -455,13 +457,13 @@ fn agree(
         .filter_map(|response| response.answerer.as_ref())
         .map(|identity| identity.seeds.iter().collect())
         .collect();
-    let mine: BTreeSet<&String> = me.seeds.iter().collect();
-    if lists.iter().any(|list| *list != mine) {
+    let own_seeds: BTreeSet<&String> = me.seeds.iter().collect();
+    if lists.iter().any(|list| *list != own_seeds) {
         return Err(Error::Start(format!(
             "the seeds disagree on the seed list: {lists:?}; give every broker the same --seeds"
         )));
     }
-    let mut founders: BTreeMap<i32, (&str, Uuid)> = BTreeMap::new();
+    let mut initial_brokers: BTreeMap<i32, (&str, Uuid)> = BTreeMap::new();
     for identity in responses
         .iter()
         .filter_map(|response| response.answerer.as_ref())
@@ -469,8 +471,8 @@ fn agree(
         let Some(directory) = directory_of(identity) else {
             continue;
         };
-        let place = (identity.rack.as_str(), directory);
-        let before = founders.insert(identity.broker_id, place);
+        let location = (identity.rack.as_str(), directory);
+        let before = initial_brokers.insert(identity.broker_id, location);
         if before.is_some_and(|(_, other)| other != directory) {
             return Err(Error::Start(format!(
                 "two seeds have the broker id {}; give each broker an id of its own",
@@ -479,26 +481,26 @@ fn agree(
         }
     }
     let directory = directory_of(me);
-    let is_seed = founders
+    let is_seed = initial_brokers
         .get(&me.broker_id)
         .is_some_and(|(_, d)| Some(*d) == directory);
     if !is_seed {
         return Ok(None);
     }
-    let members = choose(&founders);
+    let members = choose_voters(&initial_brokers);
     Ok(Some(ConfigEntry::bootstrap(members)))
 }
 
 /// Chooses metadata voters round-robin across racks, so that no rack has a majority if there are
 /// enough racks.
-fn choose(founders: &BTreeMap<i32, (&str, Uuid)>) -> Vec<Member> {
-    let count = match founders.len() {
-        many if many >= VOTERS_MANY => VOTERS_MANY,
+fn choose_voters(initial_brokers: &BTreeMap<i32, (&str, Uuid)>) -> Vec<Member> {
+    let count = match initial_brokers.len() {
+        many if many >= VOTERS_LARGE_CLUSTER => VOTERS_LARGE_CLUSTER,
         few => few.min(VOTERS),
     };
     let mut in_rack: BTreeMap<&str, usize> = BTreeMap::new();
     let mut ranked: Vec<(usize, i32)> = Vec::new();
-    for (broker, (rack, _)) in founders {
+    for (broker, (rack, _)) in initial_brokers {
         let taken = in_rack.entry(rack).or_default();
         ranked.push((*taken, *broker));
         *taken += 1;
@@ -509,7 +511,7 @@ fn choose(founders: &BTreeMap<i32, (&str, Uuid)>) -> Vec<Member> {
     chosen
         .into_iter()
         .filter_map(|broker| {
-            let (_, directory) = founders.get(&broker)?;
+            let (_, directory) = initial_brokers.get(&broker)?;
             Some(Member {
                 node: metadata_node(*directory),
                 broker,
@@ -537,7 +539,7 @@ mod tests {
 
     fn agreed(responses: &[pb::StatusResponse], me: usize) -> Result<Option<ConfigEntry>, Error> {
         let me = responses[me].answerer.clone().unwrap();
-        agree(&responses.iter().collect::<Vec<_>>(), &me)
+        initial_membership(&responses.iter().collect::<Vec<_>>(), &me)
     }
 
     #[test]
@@ -555,9 +557,9 @@ mod tests {
 
     #[test]
     fn seeds_that_disagree_do_not_bootstrap() {
-        let one = status_response(1, "a", &["a:1", "b:1"]);
+        let peer = status_response(1, "a", &["a:1", "b:1"]);
         let two = status_response(2, "b", &["a:1"]);
-        assert!(agreed(&[one, two], 0).is_err());
+        assert!(agreed(&[peer, two], 0).is_err());
         let mut twin = status_response(1, "b", &["a:1"]);
         if let Some(identity) = &mut twin.answerer {
             identity.directory_id = Uuid::from_u128(77).as_bytes().to_vec().into();
@@ -571,14 +573,14 @@ mod tests {
         let mut responses =
             [1, 2, 3].map(|id| Some(status_response(id, "a", &["a:1", "b:1", "c:1"])));
         assert_eq!(bootstrap_blocker(&responses, &seeds), None);
-        let had_one = |response: &mut Option<pb::StatusResponse>| {
+        let had_cluster = |response: &mut Option<pb::StatusResponse>| {
             response.as_mut().unwrap().has_lost_cluster = true;
         };
-        had_one(&mut responses[1]);
+        had_cluster(&mut responses[1]);
         let reason = bootstrap_blocker(&responses, &seeds).unwrap();
         assert!(reason.ends_with(": b:1"), "{reason}");
         // Together, these seeds are the brokers that originally bootstrapped the cluster.
-        responses.iter_mut().for_each(had_one);
+        responses.iter_mut().for_each(had_cluster);
         assert_eq!(bootstrap_blocker(&responses, &seeds), None);
         responses[0] = None;
         let reason = bootstrap_blocker(&responses, &seeds).unwrap();
@@ -592,10 +594,10 @@ mod tests {
             address.clone_into(&mut response.answerer.as_mut().unwrap().peer_address);
             response
         };
-        let (one, two, three) = (at(1, "a:1"), at(2, "b:1"), at(3, "a:1"));
+        let (peer, two, three) = (at(1, "a:1"), at(2, "b:1"), at(3, "a:1"));
         // Several seed addresses may refer to the same broker.
-        assert_eq!(shared_address(&[&one, &two, &one]), None);
-        let reason = shared_address(&[&one, &two, &three]).unwrap();
+        assert_eq!(shared_address(&[&peer, &two, &peer]), None);
+        let reason = shared_address(&[&peer, &two, &three]).unwrap();
         assert!(
             reason.starts_with("brokers 1 and 3 both advertise the address a:1"),
             "{reason}"
@@ -603,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn no_rack_has_a_majority_of_the_voters_where_there_are_racks_enough() {
+    fn no_rack_has_a_voter_majority_given_enough_racks() {
         let racks = ["a", "a", "a", "b", "c"];
         let seeds = ["x:1"];
         let responses: Vec<_> = (0..5)

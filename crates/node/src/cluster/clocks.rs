@@ -18,8 +18,8 @@ const UPDATES_PER_POLL: u32 = 10;
 /// Bounds, in seconds, on how often the time is saved; the interval is derived from
 /// `log.housekeeping_interval`. After a restart, retention and compaction resume from the last
 /// saved time.
-const SAVE_EVERY_MIN: u64 = 5;
-const SAVE_EVERY_MAX: u64 = 600;
+const SAVE_INTERVAL_MIN: u64 = 5;
+const SAVE_INTERVAL_MAX: u64 = 600;
 /// Request timeout. A slow response gives an imprecise reading.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -38,10 +38,10 @@ pub(crate) async fn run(core: Arc<Core>) {
     tokio::pin!(draining);
     let mut settled = false;
     let housekeeping_s = core.config.log.housekeeping_interval.0 / 1000;
-    let save_every = housekeeping_s.clamp(SAVE_EVERY_MIN, SAVE_EVERY_MAX) as u32;
+    let save_every = housekeeping_s.clamp(SAVE_INTERVAL_MIN, SAVE_INTERVAL_MAX) as u32;
     let mut saved = Ages::default();
-    for round in 0u32.. {
-        if !settled || round.is_multiple_of(UPDATES_PER_POLL) {
+    for iteration in 0u32.. {
+        if !settled || iteration.is_multiple_of(UPDATES_PER_POLL) {
             poll_peers(&core).await;
         }
         // During bootstrap, brokers register one at a time.
@@ -50,7 +50,7 @@ pub(crate) async fn run(core: Arc<Core>) {
             .clock
             .update(brokers.max(core.config.cluster.seeds.0.len()));
         let ages = core.clock.ages();
-        if round.is_multiple_of(save_every) || ages.since_ms != saved.since_ms {
+        if iteration.is_multiple_of(save_every) || ages.since_ms != saved.since_ms {
             saved = ages;
             core.store.save_ages(ages);
         }
@@ -79,7 +79,7 @@ async fn poll_peer(
     me: i32,
     status: impl Future<Output = Result<pb::StatusResponse, ApiError>>,
 ) {
-    let asked_ms = clock.steady_ms();
+    let requested_ms = clock.steady_ms();
     let Ok(Ok(response)) = tokio::time::timeout(TIMEOUT, status).await else {
         return;
     };
@@ -87,7 +87,7 @@ async fn poll_peer(
         clock.record_peer_time(
             other.broker_id,
             response.wall_ms,
-            asked_ms,
+            requested_ms,
             clock.steady_ms(),
         );
     }

@@ -15,7 +15,7 @@ use timberline_consensus::{ConfigEntry, Member};
 use timberline_proto::v1;
 use timberline_state::metadata::plan::COMPACTION_LEVEL;
 use timberline_state::topic::config::TopicConfig;
-use timberline_storage::{CompactionPolicy, CompactionReport, OtherReplica, Reached, ReplicaId};
+use timberline_storage::{CompactionPolicy, CompactionReport, OtherReplica, PassResult, ReplicaId};
 
 use crate::core::Core;
 use crate::partition::{Partition, TopicHandle};
@@ -67,7 +67,7 @@ struct CompactedReplica {
 pub(crate) struct CompactionPasses {
     /// For each local replica, the last compaction result that was compared with all other
     /// replicas.
-    compared: HashMap<ReplicaId, Reached>,
+    compared: HashMap<ReplicaId, PassResult>,
 }
 
 impl CompactionPasses {
@@ -78,35 +78,40 @@ impl CompactionPasses {
         if replicas.is_empty() {
             return;
         }
-        let is_compared = |one: &CompactedReplica, reached: &Reached| {
-            reached.digest.is_none() || before.get(&one.partition.replica) == Some(reached)
+        let is_compared = |candidate: &CompactedReplica, reached: &PassResult| {
+            reached.digest.is_none() || before.get(&candidate.partition.replica) == Some(reached)
         };
         let mut wanted: BTreeMap<i32, Vec<u64>> = BTreeMap::new();
-        for one in &replicas {
-            let state = one.partition.log.compaction();
-            let waits = one.partition.lead().is_local
+        for candidate in &replicas {
+            let state = candidate.partition.log.compaction();
+            let waits = candidate.partition.leader_state().is_local
                 && state.decision.cleaned.offset < state.decision.goal.compact_below;
-            for other in one
+            for other in candidate
                 .others
                 .iter()
-                .filter(|_| waits || !is_compared(one, &state.reached))
+                .filter(|_| waits || !is_compared(candidate, &state.reached))
             {
                 wanted.entry(other.broker).or_default().push(other.node);
             }
         }
-        let asked = wanted
+        let requests = wanted
             .iter()
             .map(|(broker, replicas)| reports::fetch(core, *broker, replicas));
-        let reports: Reports = join_all(asked).await.into_iter().flatten().collect();
-        for one in &replicas {
-            let own = one.partition.log.compaction_report();
-            if is_compared(one, &own.state.reached) || one.compare(core, &own, &reports) {
+        let reports: Reports = join_all(requests).await.into_iter().flatten().collect();
+        for candidate in &replicas {
+            let own = candidate.partition.log.compaction_report();
+            if is_compared(candidate, &own.state.reached) || candidate.compare(core, &own, &reports)
+            {
                 self.compared
-                    .insert(one.partition.replica, own.state.reached);
+                    .insert(candidate.partition.replica, own.state.reached);
             }
         }
         let core = Arc::clone(core);
-        let decide = move || replicas.iter().for_each(|one| one.decide(&core, &reports));
+        let decide = move || {
+            replicas
+                .iter()
+                .for_each(|candidate| candidate.decide(&core, &reports))
+        };
         // The task fails only during shutdown.
         let _ = tokio::task::spawn_blocking(decide).await;
     }
@@ -134,23 +139,23 @@ impl CompactedReplica {
     /// Compares this replica's digest with those of the other replicas. A replica that differs from
     /// a majority counts as damaged. Returns false if reports are still missing.
     fn compare(&self, core: &Core, own: &CompactionReport, reports: &Reports) -> bool {
-        let is_as_far =
+        let has_same_progress =
             |other: &&CompactionReport| other.state.reached.goal.covers(&own.state.reached.goal);
-        let heard = self
+        let reported = self
             .others
             .iter()
             .filter_map(|other| reports.get(&other.node))
-            .filter(is_as_far);
-        let differing = heard
+            .filter(has_same_progress);
+        let differing = reported
             .clone()
             .filter(|other| own.agrees_with(other) == Some(false));
-        let is_outvoted = differing.clone().any(|one| {
-            let alike = heard
+        let is_outvoted = differing.clone().any(|candidate| {
+            let alike = reported
                 .clone()
-                .filter(|other| one.agrees_with(other) == Some(true));
+                .filter(|other| candidate.agrees_with(other) == Some(true));
             alike.count() * 2 > self.others.len() + 1
         });
-        let is_final = is_outvoted || heard.count() == self.others.len();
+        let is_final = is_outvoted || reported.count() == self.others.len();
         if is_final && differing.count() > 0 {
             tracing::error!(topic = %self.topic.name, partition = self.partition.number, repairs_itself = is_outvoted, "replicas have different records after compaction");
             core.metrics.compaction_mismatches.inc();
@@ -165,9 +170,10 @@ impl CompactedReplica {
     /// Proposes the next compaction decision, if one is due and this replica is the leader.
     /// Blocking.
     fn decide(&self, core: &Core, reports: &Reports) {
-        let (partition, lead) = (&self.partition, self.partition.lead());
+        let (partition, leadership) = (&self.partition, self.partition.leader_state());
         let policy = core.compaction_policy(&self.topic.config.load());
-        let Some(policy) = policy.filter(|_| lead.is_local && lead.committed_in_term) else {
+        let Some(policy) = policy.filter(|_| leadership.is_local && leadership.committed_in_term)
+        else {
             return;
         };
         let connected = core.cluster.connected_brokers();
@@ -176,11 +182,13 @@ impl CompactedReplica {
             .map(|progress| progress.followers)
             .unwrap_or_default();
         let other = |member: &Member| {
-            let follower = followers.iter().find(|one| one.broker == member.broker);
+            let follower = followers
+                .iter()
+                .find(|candidate| candidate.broker == member.broker);
             OtherReplica {
                 matched: connected
                     .contains(&member.broker)
-                    .then(|| follower.map_or(0, |one| one.matched)),
+                    .then(|| follower.map_or(0, |candidate| candidate.matched)),
                 report: reports.get(&member.node).copied(),
             }
         };
@@ -190,7 +198,7 @@ impl CompactedReplica {
                 .log
                 .plan_compaction(&policy, core.clock.now_ms(), &core.clock.ages(), &others)
         {
-            let (replica, term) = (partition.replica, lead.term);
+            let (replica, term) = (partition.replica, leadership.term);
             core.shards.submit(
                 replica,
                 Work::Compact {

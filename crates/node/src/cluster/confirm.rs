@@ -21,7 +21,7 @@ use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 
-use super::terms::{self, RESPONSE_TIMEOUT, is_older};
+use super::terms::{self, RESPONSE_TIMEOUT, is_unsupported};
 use crate::core::Core;
 use crate::leadership::Confirmed;
 use crate::partition::{METADATA, Partition};
@@ -35,11 +35,11 @@ pub(crate) const CONFIRM: &str = "internal.Confirm";
 pub(crate) const REGISTERED: &str = "internal.Registered";
 
 /// Interval between background checks that the local metadata is current.
-const RENEW_EVERY: Duration = Duration::from_secs(2);
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the local metadata to reach the controller's revision.
-const TABLE_WAIT: Duration = Duration::from_secs(1);
+const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for peers to report this broker's registration status.
-const STANDING_WAIT: Duration = Duration::from_secs(1);
+const REGISTRATION_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Retry interval. A cluster state change triggers an earlier retry.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -56,8 +56,8 @@ impl Core {
             loop {
                 match self
                     .cluster
-                    .currency()
-                    .confirm_once(self.ask_controller())
+                    .freshness()
+                    .confirm_once(self.fetch_controller_revision())
                     .await
                 {
                     Ok(confirmed) => return confirmed,
@@ -70,7 +70,7 @@ impl Core {
         confirmed.map_err(|_| unconfirmed_error(&cause))
     }
 
-    async fn ask_controller(&self) -> Result<u64, ApiError> {
+    async fn fetch_controller_revision(&self) -> Result<u64, ApiError> {
         let revision = if self.metadata.is_controller() {
             self.confirm_as_controller().await?
         } else if self.cluster.peers().is_none() && self.store.poisoned().is_some() {
@@ -78,11 +78,11 @@ impl Core {
             // current.
             *self.metadata.revisions().borrow()
         } else {
-            self.ask_other_controller().await?
+            self.fetch_remote_revision().await?
         };
         match self
             .metadata
-            .reaches_revision_within(revision, TABLE_WAIT)
+            .reaches_revision_within(revision, REVISION_TIMEOUT)
             .await
         {
             true => {
@@ -97,7 +97,7 @@ impl Core {
         }
     }
 
-    async fn ask_other_controller(&self) -> Result<u64, ApiError> {
+    async fn fetch_remote_revision(&self) -> Result<u64, ApiError> {
         let controller = self.cluster.controller();
         let controller = controller.filter(|broker| *broker != self.cluster.me());
         let (Some(controller), Some(peers)) = (controller, self.cluster.peers()) else {
@@ -110,7 +110,7 @@ impl Core {
         match response.outcome {
             Some(pb::forward_response::Outcome::Error(error)) => {
                 let error = ApiError::from_item(&error);
-                match is_older(&error) {
+                match is_unsupported(&error) {
                     true => Ok(response.revision),
                     false => Err(error),
                 }
@@ -129,15 +129,15 @@ impl Core {
         let metadata = self.cluster.hosted(topic, number);
         let metadata = metadata.filter(|_| self.metadata.is_controller());
         let metadata = metadata.ok_or_else(|| {
-            let lead = self.cluster.metadata_lead();
-            self.cluster.not_leader(topic, number, Some(lead))
+            let leadership = self.cluster.metadata_leadership();
+            self.cluster.not_leader(topic, number, Some(leadership))
         })?;
         let revision = metadata.log.commit_index();
         match self.confirm_leadership(&[metadata]).await.as_slice() {
             [true]
                 if self
                     .metadata
-                    .reaches_revision_within(revision, TABLE_WAIT)
+                    .reaches_revision_within(revision, REVISION_TIMEOUT)
                     .await =>
             {
                 Ok(revision)
@@ -161,11 +161,15 @@ impl Core {
         loop {
             let renewed = self
                 .cluster
-                .currency()
-                .confirm_once(self.ask_controller())
+                .freshness()
+                .confirm_once(self.fetch_controller_revision())
                 .await
                 .is_ok();
-            let pause = if renewed { RENEW_EVERY } else { RETRY_INTERVAL };
+            let pause = if renewed {
+                RENEW_INTERVAL
+            } else {
+                RETRY_INTERVAL
+            };
             tokio::time::sleep(pause).await;
         }
     }
@@ -202,7 +206,7 @@ pub(crate) async fn registration_status(core: &Core, me: &pb::PeerIdentity) -> R
             Box::pin(peers.request_within(
                 *broker,
                 internal_request(REGISTERED, me.clone()),
-                STANDING_WAIT,
+                REGISTRATION_STATUS_TIMEOUT,
             ))
         })
         .collect();
@@ -210,17 +214,17 @@ pub(crate) async fn registration_status(core: &Core, me: &pb::PeerIdentity) -> R
         true => return RegistrationStatus::Unavailable,
         false => futures::future::select_ok(requests).await,
     };
-    let why_not = match result {
-        Ok((why_not, _)) => String::from_utf8_lossy(&why_not).into_owned(),
+    let rejection = match result {
+        Ok((rejection, _)) => String::from_utf8_lossy(&rejection).into_owned(),
         Err(error) if error.reason == Some(Reason::NotSupported) => {
             return RegistrationStatus::Unavailable;
         }
         Err(_) => return RegistrationStatus::Unconfirmed,
     };
-    match why_not.as_str() {
+    match rejection.as_str() {
         "" => RegistrationStatus::Registered,
-        REMOVED => RegistrationStatus::Removed(why_not),
-        _ => RegistrationStatus::Replaced(why_not),
+        REMOVED => RegistrationStatus::Removed(rejection),
+        _ => RegistrationStatus::Replaced(rejection),
     }
 }
 
@@ -231,12 +235,12 @@ pub(crate) async fn registration_status(core: &Core, me: &pb::PeerIdentity) -> R
 /// `NO_LEADER`: the metadata cannot be verified now.
 pub(crate) async fn handle_registered(
     core: &Core,
-    asker: &pb::PeerIdentity,
+    requester: &pb::PeerIdentity,
 ) -> Result<&'static str, ApiError> {
     core.confirm(RESPONSE_TIMEOUT).await?;
     let table = core.metadata.table();
-    Ok(match table.brokers().get(&asker.broker_id) {
-        Some(known) if known.directory.as_bytes()[..] == asker.directory_id[..] => "",
+    Ok(match table.brokers().get(&requester.broker_id) {
+        Some(known) if known.directory.as_bytes()[..] == requester.directory_id[..] => "",
         Some(_) => REPLACED,
         None => REMOVED,
     })

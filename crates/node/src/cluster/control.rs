@@ -14,15 +14,15 @@ use timberline_storage::ReplicaId;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use super::bootstrap::{self, REFUSED_FOR};
+use super::bootstrap::{self, REJECTION_GRACE};
 use super::cleanup::Cleanup;
 use super::confirm::{self, RegistrationStatus};
 use super::controller;
 use super::identity::Identity;
 use super::links::Links;
 use super::members;
-use super::reach::Reach;
-use super::reassign::{idle, reassign_led, view};
+use super::reach::ReachabilityCheck;
+use super::reassign::{no_longer_needed, reassign_led, view};
 use crate::core::Core;
 use crate::partition::{METADATA, METADATA_REPLICA};
 use crate::shard::Work;
@@ -37,15 +37,15 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay that lets one reconciliation pass handle several changes made in quick succession.
 const RECONCILE_DELAY: Duration = Duration::from_millis(100);
 /// Interval between leadership transfers to preferred leaders.
-const LEADERS_EVERY: Duration = Duration::from_secs(3);
+const LEADER_BALANCE_INTERVAL: Duration = Duration::from_secs(3);
 /// A replica on disk that is missing from the metadata for this long is logged once.
-const UNKNOWN_FOR: Duration = Duration::from_secs(10);
+const UNKNOWN_REPLICA_GRACE: Duration = Duration::from_secs(10);
 /// Timeout for registering this broker through another broker.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a leadership transfer.
-const TRANSFER_WAIT: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum concurrent leadership transfers.
-const TRANSFERS_AT_ONCE: usize = 16;
+const CONCURRENT_TRANSFERS: usize = 16;
 
 /// Runs reconciliation passes until the broker drains.
 pub(crate) async fn run(core: Arc<Core>, node: Arc<Identity>) {
@@ -83,13 +83,13 @@ struct Reconciler {
     /// The metadata has listed this broker at some point.
     was_known: bool,
     /// When the cluster started rejecting this data directory.
-    refused_since: Option<Instant>,
+    rejected_since: Option<Instant>,
     /// Replicas on disk but not in the metadata: when each was first seen, and whether it was
     /// logged.
     unknown: BTreeMap<ReplicaId, (Instant, bool)>,
-    reach: Reach,
+    reach: ReachabilityCheck,
     links: Links,
-    tidy: Cleanup,
+    cleanup: Cleanup,
     /// Leadership transfers in progress.
     transfers: JoinSet<()>,
 }
@@ -108,12 +108,12 @@ impl Reconciler {
         } else if judged && !controller::is_registered(core, &node.identity()) {
             register_self(core, &node.identity()).await;
         }
-        for (replica, node) in core.sends.sweep() {
+        for (replica, node) in core.outgoing_snapshots.sweep() {
             core.shards
-                .submit(replica, Work::SendEnded { replica, node });
+                .submit(replica, Work::SnapshotSendEnded { replica, node });
         }
         reassign_led(core).await;
-        self.tidy.round(core).await;
+        self.cleanup.run_pass(core).await;
         if !core.metadata.is_controller() {
             self.missing_since.clear();
             self.leaders_at = None;
@@ -137,7 +137,7 @@ impl Reconciler {
         for replica in unknown {
             let new = (Instant::now(), false);
             let (since, logged) = self.unknown.entry(replica).or_insert(new);
-            if since.elapsed() < UNKNOWN_FOR || std::mem::replace(logged, true) {
+            if since.elapsed() < UNKNOWN_REPLICA_GRACE || std::mem::replace(logged, true) {
                 continue;
             }
             if let Some(log) = core.store.log(replica) {
@@ -156,12 +156,12 @@ impl Reconciler {
         self.was_known |= known;
         if was_removed {
             core.lifecycle
-                .give_up("this broker was removed from the cluster");
+                .fail("this broker was removed from the cluster");
         }
         let is_replaced = known && core.metadata.is_admitted() && !core.is_registered_directory();
         if is_replaced {
             core.lifecycle
-                .give_up("another data directory has taken this broker's place in the cluster");
+                .fail("another data directory has taken this broker's place in the cluster");
         }
         was_removed || is_replaced
     }
@@ -171,12 +171,12 @@ impl Reconciler {
     async fn stop_or_rejoin(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
         // If this data directory was already accepted since startup, the broker was hung or
         // disconnected. Otherwise the broker was stopped.
-        let was_here = core.metadata.is_admitted();
+        let was_admitted = core.metadata.is_admitted();
         match confirm::registration_status(core, &node.identity()).await {
             RegistrationStatus::Registered => node.set_replaced(false),
-            RegistrationStatus::Removed(reason) => core.lifecycle.give_up(&reason),
-            RegistrationStatus::Replaced(reason) if was_here => core.lifecycle.give_up(&reason),
-            RegistrationStatus::Unavailable if was_here => {}
+            RegistrationStatus::Removed(reason) => core.lifecycle.fail(&reason),
+            RegistrationStatus::Replaced(reason) if was_admitted => core.lifecycle.fail(&reason),
+            RegistrationStatus::Unavailable if was_admitted => {}
             // The next pass retries.
             RegistrationStatus::Unconfirmed => {}
             RegistrationStatus::Replaced(_) | RegistrationStatus::Unavailable => {
@@ -189,7 +189,7 @@ impl Reconciler {
     /// The other directory's data is lost, and the local directory joins as if it were new. Peers
     /// ignore this broker until it has rejoined.
     async fn rejoin(&mut self, core: &Arc<Core>, node: &Arc<Identity>, seeds: &[String]) {
-        let me = node.without_start();
+        let me = node.without_boot();
         // The local metadata may list no brokers yet.
         let brokers = core.cluster.brokers();
         let known = brokers.values().map(|broker| &broker.peer);
@@ -202,20 +202,20 @@ impl Reconciler {
         };
         tracing::debug!(%error, "this data directory has not been admitted yet");
         if !bootstrap::is_permanent(&error) {
-            self.refused_since = None;
+            self.rejected_since = None;
         } else if self
-            .refused_since
+            .rejected_since
             .get_or_insert_with(Instant::now)
             .elapsed()
-            >= REFUSED_FOR
+            >= REJECTION_GRACE
         {
-            core.lifecycle.give_up(&error.to_string());
+            core.lifecycle.fail(&error.to_string());
         }
     }
 
     async fn control(&mut self, core: &Arc<Core>, voters: &BTreeSet<i32>) {
         let live = core.cluster.live_brokers();
-        let gone = self.gone(core, &live);
+        let lost = self.lost_brokers(core, &live);
         let now_ms = core.clock.now_ms();
         while self.transfers.try_join_next().is_some() {}
         let is_free = self.transfers.is_empty();
@@ -231,7 +231,7 @@ impl Reconciler {
             let soft = SoftState {
                 view: moves::View {
                     live: &live,
-                    gone: &gone,
+                    gone: &lost,
                 },
                 leaders: &leaders,
                 in_sync: &in_sync,
@@ -239,7 +239,7 @@ impl Reconciler {
             };
             let due = self
                 .leaders_at
-                .is_none_or(|at| at.elapsed() >= LEADERS_EVERY);
+                .is_none_or(|at| at.elapsed() >= LEADER_BALANCE_INTERVAL);
             let draining = table.brokers().values().any(|broker| !broker.is_active());
             let transfers = match is_free && (due || draining) {
                 true => rounds::transfers(&table, &soft),
@@ -251,7 +251,7 @@ impl Reconciler {
             (rounds::actions(&table, &soft, now_ms), transfers)
         };
         for action in actions {
-            self.act(core, &action, now_ms).await;
+            self.execute_action(core, &action, now_ms).await;
         }
         core.raise_level_for_topics().await;
         let better = core.cluster.better_controller().filter(|_| is_free);
@@ -268,7 +268,7 @@ impl Reconciler {
     }
 
     /// Brokers that have been disconnected long enough for their replicas to be rebuilt elsewhere.
-    fn gone(&mut self, core: &Core, live: &BTreeSet<i32>) -> BTreeSet<i32> {
+    fn lost_brokers(&mut self, core: &Core, live: &BTreeSet<i32>) -> BTreeSet<i32> {
         let brokers = core.cluster.brokers();
         self.missing_since
             .retain(|id, _| brokers.contains_key(id) && !live.contains(id));
@@ -277,13 +277,13 @@ impl Reconciler {
         }
         let after = core.config.cluster.replacement_after.duration();
         let missing = self.missing_since.iter();
-        let gone = missing.filter(|(_, since)| since.elapsed() >= after);
-        gone.map(|(id, _)| *id).collect()
+        let lost = missing.filter(|(_, since)| since.elapsed() >= after);
+        lost.map(|(id, _)| *id).collect()
     }
 
-    async fn act(&self, core: &Arc<Core>, action: &Action, now_ms: i64) {
+    async fn execute_action(&self, core: &Arc<Core>, action: &Action, now_ms: i64) {
         // Plan again on the current cluster metadata, which may have changed.
-        let plan = |table: &Table| action.plan(table, now_ms).ok_or_else(idle);
+        let plan = |table: &Table| action.plan(table, now_ms).ok_or_else(no_longer_needed);
         match core.metadata.change("", plan).await {
             Ok(_) => tracing::info!(?action, "controller"),
             Err(error) => tracing::debug!(?action, %error, "controller"),
@@ -294,10 +294,10 @@ impl Reconciler {
 /// Transfers leadership in the background, so that a hung broker does not delay reconciliation.
 async fn transfer_leaderships(core: Arc<Core>, transfers: Vec<LeaderMove>) {
     let core = &core;
-    for some in transfers.chunks(TRANSFERS_AT_ONCE) {
-        let all = some.iter().map(|one| async move {
+    for chunk in transfers.chunks(CONCURRENT_TRANSFERS) {
+        let all = chunk.iter().map(|one| async move {
             let moved = core.transfer(one.topic, one.partition, one.to);
-            match tokio::time::timeout(TRANSFER_WAIT, moved).await {
+            match tokio::time::timeout(TRANSFER_TIMEOUT, moved).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
                     tracing::debug!(?one, %error, "leadership transfer failed");
@@ -335,24 +335,24 @@ async fn join_anywhere(
     others: impl Iterator<Item = &String>,
 ) -> Option<Result<(), ApiError>> {
     let peers = core.cluster.peers()?;
-    let mut refused = None;
+    let mut rejected = None;
     for other in others {
         let broker = Some(me.clone());
         let join = peers.join(other, pb::JoinRequest { broker });
         match tokio::time::timeout(REGISTER_TIMEOUT, join).await {
             Ok(Ok(_)) => return Some(Ok(())),
-            Ok(Err(error)) => refused = Some(Err(error)),
+            Ok(Err(error)) => rejected = Some(Err(error)),
             Err(_) => {}
         }
     }
-    refused
+    rejected
 }
 
 /// Proposes the bootstrap command once all initial brokers are registered. From then on, only
 /// brokers in the metadata are members.
 async fn bootstrap_cluster(core: &Arc<Core>, node: &Identity) -> Result<(), ApiError> {
-    for founder in node.trusted() {
-        controller::register(core, &founder).await?;
+    for initial_broker in node.trusted() {
+        controller::register(core, &initial_broker).await?;
     }
     let Some(view) = view(core, METADATA_REPLICA).await else {
         return Ok(());

@@ -6,19 +6,19 @@ use bytes::Bytes;
 use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
-use timberline_state::metadata::plan::{self, KEPT_LEVEL, Registration};
+use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL, Registration};
 use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
 use uuid::Uuid;
 
 use crate::core::Core;
 use crate::partition::METADATA;
-use crate::peer::{KNOWS_KAFKA, internal_request};
+use crate::peer::{KAFKA_VERSION, internal_request};
 
 /// The feature levels that this version supports.
 const FEATURES: (u32, u32) = (FEATURE_LEVEL_MIN, FEATURE_LEVEL_MAX);
 /// The feature levels assumed for a broker that is newer than the first release but does not report
 /// its levels.
-const FEATURES_UNREPORTED: (u32, u32) = (FEATURE_LEVEL_MIN, KEPT_LEVEL);
+const FEATURES_UNREPORTED: (u32, u32) = (FEATURE_LEVEL_MIN, PERSISTED_GENERATIONS_LEVEL);
 
 /// Internal RPC that registers a broker in the metadata.
 pub(crate) const REGISTER: &str = "internal.Register";
@@ -33,7 +33,7 @@ fn features_of(core: &Core, identity: &pb::PeerIdentity) -> (u32, u32) {
     let id = identity.broker_id;
     let spoken = core.cluster.peers().and_then(|peers| peers.version_of(id));
     let is_of_first_release = match spoken {
-        Some(version) => version < KNOWS_KAFKA,
+        Some(version) => version < KAFKA_VERSION,
         // The first release does not report a boot number either.
         None => identity.boot == 0,
     };
@@ -63,7 +63,7 @@ fn registration(identity: &pb::PeerIdentity, features: (u32, u32)) -> Option<Reg
 
 /// Whether the broker's registration in the local metadata is up to date.
 pub(crate) fn is_registered(core: &Core, identity: &pb::PeerIdentity) -> bool {
-    registration(identity, FEATURES).is_some_and(|one| one.is_known(&core.metadata.table()))
+    registration(identity, FEATURES).is_some_and(|entry| entry.is_known(&core.metadata.table()))
 }
 
 /// Registers a broker. Runs on the controller.
@@ -102,33 +102,34 @@ impl Core {
         method: &str,
         payload: Bytes,
     ) -> Result<Bytes, ApiError> {
-        self.at_controller(internal_request(method, payload)).await
+        self.forward_to_controller(internal_request(method, payload))
+            .await
     }
 
     /// Like [`Core::to_controller`], for a forwarded request.
     ///
     /// # Errors
     /// See [`Core::to_controller`].
-    pub(crate) async fn at_controller(
+    pub(crate) async fn forward_to_controller(
         &self,
         request: pb::ForwardRequest,
     ) -> Result<Bytes, ApiError> {
         let (topic, number) = METADATA;
-        let lead = self.cluster.metadata_lead();
+        let leadership = self.cluster.metadata_leadership();
         let controller = self.cluster.controller();
         let controller = controller.filter(|broker| *broker != self.cluster.me());
         let peers = self.cluster.peers();
         let controller =
             controller.filter(|id| peers.and_then(|p| p.state(*id)).is_some_and(|s| s.priority));
         let (Some(controller), Some(peers)) = (controller, peers) else {
-            let error = self.cluster.not_leader(topic, number, Some(lead));
-            return Err(self.poisoned_first(error));
+            let error = self.cluster.not_leader(topic, number, Some(leadership));
+            return Err(self.prefer_storage_error(error));
         };
         let (payload, revision) = tokio::select! {
-            answer = peers.request(controller, request) => answer?,
+            response = peers.request(controller, request) => response?,
             () = self.controller_lost(controller) => {
-                let why = format!("broker {controller} is no longer the controller; whether it made the change is unknown");
-                return Err(ApiError::new(Reason::PeerUnreachable, why));
+                let message = format!("broker {controller} is no longer the controller; whether it made the change is unknown");
+                return Err(ApiError::new(Reason::PeerUnreachable, message));
             }
         };
         self.metadata.wait_for_revision(revision).await;
@@ -138,13 +139,13 @@ impl Core {
     /// Completes when the controller changes or disconnects. A hung controller would never respond.
     async fn controller_lost(&self, controller: i32) {
         let mut changes = self.cluster.changes();
-        let gone = |_: &u64| {
+        let is_lost = |_: &u64| {
             let known = self.cluster.controller();
             known.is_some_and(|known| known != controller)
                 || !self.cluster.connected_brokers().contains(&controller)
         };
         // The sender lives as long as the broker.
-        let _ = changes.wait_for(gone).await;
+        let _ = changes.wait_for(is_lost).await;
     }
 
     /// Registers a broker, forwarding the request if another broker is the controller.

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use crate::leadership::Cluster;
 use crate::partition::{is_node_of, metadata_node};
-use crate::peer::{KNOWS_BOOTS, PeerInfo, Peers};
+use crate::peer::{BOOTS_VERSION, PeerInfo, Peers};
 use timberline_state::metadata::table::Boot;
 
 /// A broker's identity, before and after it joins a cluster.
@@ -29,7 +29,7 @@ pub(crate) struct Identity {
     own_cluster: RwLock<Option<OwnCluster>>,
     /// Whether the data directory has belonged to a cluster. `None` until the directory has been
     /// read.
-    past: watch::Sender<Option<DirectoryHistory>>,
+    history: watch::Sender<Option<DirectoryHistory>>,
     /// Whether a peer does not know this broker, or has a different data directory registered under
     /// its ID.
     is_replaced: AtomicBool,
@@ -78,7 +78,7 @@ impl Identity {
             metadata_node: AtomicU64::new(metadata_node(directory)),
             cluster,
             own_cluster: RwLock::default(),
-            past: watch::Sender::new(None),
+            history: watch::Sender::new(None),
             is_replaced: AtomicBool::new(false),
             was_registered: AtomicBool::new(false),
             metadata: OnceLock::new(),
@@ -125,14 +125,14 @@ impl Identity {
 
     /// Records, once, whether the directory has belonged to a cluster. For a known cluster, call
     /// [`Identity::set_own_cluster`] first.
-    pub(crate) fn set_past(&self, past: DirectoryHistory) {
-        self.past.send_replace(Some(past));
+    pub(crate) fn set_history(&self, past: DirectoryHistory) {
+        self.history.send_replace(Some(past));
     }
 
     /// Waits until it is known whether the directory has belonged to a cluster. Reporting "no
     /// cluster" earlier could let other seeds bootstrap a new cluster.
-    pub(crate) async fn past(&self) -> DirectoryHistory {
-        let mut past = self.past.subscribe();
+    pub(crate) async fn history(&self) -> DirectoryHistory {
+        let mut past = self.history.subscribe();
         let known = past.wait_for(Option::is_some).await;
         // The sender lives as long as `self`.
         known
@@ -169,7 +169,7 @@ impl Identity {
 
     /// Removes the brokers that the metadata lists from the provisionally trusted set. From then
     /// on, only the metadata determines whether they are members.
-    pub(crate) fn leave_to_metadata(&self, known: impl Fn(i32) -> bool) {
+    pub(crate) fn prune_trusted(&self, known: impl Fn(i32) -> bool) {
         self.trusted.write().retain(|broker, _| !known(*broker));
     }
 
@@ -191,13 +191,13 @@ impl Identity {
     /// Whether to report the boot number. An older controller would never register it.
     pub(crate) fn reports_boot(&self) -> bool {
         let versions = self.cluster.peers().map(Peers::versions);
-        versions.is_some_and(|versions| versions.common >= KNOWS_BOOTS)
+        versions.is_some_and(|versions| versions.common >= BOOTS_VERSION)
     }
 
     /// Like [`Identity::identity`], without the boot number. The registered boot number must not be
     /// overwritten before it has been checked, because the check detects an outdated copy of the
     /// data directory.
-    pub(crate) fn without_start(&self) -> pb::PeerIdentity {
+    pub(crate) fn without_boot(&self) -> pb::PeerIdentity {
         pb::PeerIdentity {
             boot: 0,
             boot_id: 0,
@@ -214,7 +214,7 @@ impl Identity {
         pb::PeerIdentity {
             boot: boot.number,
             boot_id: boot.id,
-            kafka: match self.cluster.knows_kafka() {
+            kafka: match self.cluster.supports_kafka() {
                 true => self.identity.kafka.clone(),
                 false => None,
             },
@@ -243,14 +243,14 @@ impl Identity {
     }
 
     /// Records that a peer reached this broker through a seed address.
-    pub(crate) fn reached_as(&self, seed: String) {
+    pub(crate) fn record_own_seed(&self, seed: String) {
         if self.identity.seeds.contains(&seed) {
             self.own_seeds.lock().insert(seed);
         }
     }
 
     /// Whether a seed is known to be this broker.
-    pub(crate) fn is_reached_as(&self, seed: &str) -> bool {
+    pub(crate) fn is_own_seed(&self, seed: &str) -> bool {
         self.own_seeds.lock().contains(seed)
     }
 

@@ -8,27 +8,29 @@
 use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_state::metadata::plan::{self, KEPT_LEVEL};
+use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::table::{Table, Topic};
-use timberline_state::topic::config::keeps_all;
+use timberline_state::topic::config::is_compact_policy;
 
 use crate::core::Core;
 
-/// Internal RPC that makes the controller raise the feature level to [`KEPT_LEVEL`].
+/// Internal RPC that makes the controller raise the feature level to
+/// [`PERSISTED_GENERATIONS_LEVEL`].
 pub(crate) const RAISE: &str = "internal.RaiseLevel";
 /// Timeout for raising the feature level.
-const RAISED_WITHIN: Duration = Duration::from_secs(2);
+const RAISE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Retry interval while some broker does not support the feature level.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 fn is_compact_only(topic: &Topic) -> bool {
     let mut config = topic.config.iter();
-    config.any(|(name, value)| keeps_all(name, value))
+    config.any(|(name, value)| is_compact_policy(name, value))
 }
 
 /// Whether a broker of the first release could delete data that must be retained.
-pub(crate) fn outdates_first_release(table: &Table) -> bool {
-    table.feature_level() >= KEPT_LEVEL || table.topics().any(|topic| is_compact_only(topic))
+pub(crate) fn is_unsafe_for_first_release(table: &Table) -> bool {
+    table.feature_level() >= PERSISTED_GENERATIONS_LEVEL
+        || table.topics().any(|topic| is_compact_only(topic))
 }
 
 /// Returns the feature level of a new cluster. This is `wanted`, except if an initial broker is too
@@ -41,7 +43,7 @@ pub(crate) fn at_bootstrap(table: &Table, wanted: u32) -> u32 {
 impl Core {
     /// Whether the feature level excludes brokers of the first release.
     pub(crate) fn excludes_first_release(&self) -> bool {
-        self.metadata.table().feature_level() >= KEPT_LEVEL
+        self.metadata.table().feature_level() >= PERSISTED_GENERATIONS_LEVEL
     }
 
     /// Raises the feature level to `level` if it is lower. Must run on the controller.
@@ -55,10 +57,12 @@ impl Core {
         }
         let plan = |table: &Table| plan::raise_feature_level(table, level);
         let raised = match self.metadata.check_only(plan) {
-            Ok(_) if self.cluster.knows_kafka() => self.metadata.change("", plan).await.map(drop),
+            Ok(_) if self.cluster.supports_kafka() => {
+                self.metadata.change("", plan).await.map(drop)
+            }
             Ok(_) => {
-                let why = "a connected broker is running an older version";
-                Err(ApiError::new(Reason::UnsupportedVersion, why))
+                let message = "a connected broker is running an older version";
+                Err(ApiError::new(Reason::UnsupportedVersion, message))
             }
             Err(error) => Err(error),
         };
@@ -76,7 +80,7 @@ impl Core {
             return;
         }
         // One attempt at a time is enough. Other callers do not wait for it.
-        let Ok(mut tried) = self.level_tried.try_lock() else {
+        let Ok(mut tried) = self.level_attempted_at.try_lock() else {
             return;
         };
         if tried.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
@@ -85,14 +89,14 @@ impl Core {
         *tried = Some(tokio::time::Instant::now());
         let raise = async {
             match self.metadata.is_controller() {
-                true => self.raise_level(KEPT_LEVEL).await,
+                true => self.raise_level(PERSISTED_GENERATIONS_LEVEL).await,
                 false => self
                     .to_controller(RAISE, bytes::Bytes::new())
                     .await
                     .map(drop),
             }
         };
-        if let Ok(Err(error)) = tokio::time::timeout(RAISED_WITHIN, raise).await {
+        if let Ok(Err(error)) = tokio::time::timeout(RAISE_TIMEOUT, raise).await {
             tracing::debug!(%error, "group generations cannot be persisted yet");
         }
     }
@@ -102,11 +106,11 @@ impl Core {
     pub(crate) async fn raise_level_for_topics(&self) {
         let is_due = {
             let table = self.metadata.table();
-            table.feature_level() < KEPT_LEVEL
-                && outdates_first_release(&table)
-                && plan::raise_feature_level(&table, KEPT_LEVEL).is_ok()
+            table.feature_level() < PERSISTED_GENERATIONS_LEVEL
+                && is_unsafe_for_first_release(&table)
+                && plan::raise_feature_level(&table, PERSISTED_GENERATIONS_LEVEL).is_ok()
         };
-        if is_due && let Err(error) = self.raise_level(KEPT_LEVEL).await {
+        if is_due && let Err(error) = self.raise_level(PERSISTED_GENERATIONS_LEVEL).await {
             tracing::debug!(%error, "could not raise the feature level");
         }
     }

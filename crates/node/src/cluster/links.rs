@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Links {
     /// For each broker, the address that it advertised and the address that was registered for it
     /// at that time. An entry is valid until the registered address changes.
-    found: BTreeMap<i32, (PeerInfo, String)>,
+    discovered: BTreeMap<i32, (PeerInfo, String)>,
     /// Pending seed requests, in separate tasks so that a hung seed blocks nothing.
     status_requests: JoinSet<Option<pb::StatusResponse>>,
     requested_at: Option<Instant>,
@@ -38,7 +38,7 @@ impl Links {
             return;
         };
         let brokers = core.cluster.brokers();
-        node.leave_to_metadata(|broker| brokers.contains_key(&broker));
+        node.prune_trusted(|broker| brokers.contains_key(&broker));
         let generation = core.metadata.table().generation().clone();
         let mut known: BTreeMap<i32, PeerInfo> = brokers
             .iter()
@@ -54,39 +54,43 @@ impl Links {
             })
             .collect();
         let trusted = node.trusted().into_iter();
-        for founder in trusted.filter(|one| !is_abandoned(&generation, one)) {
-            known.entry(founder.broker_id).or_insert(PeerInfo {
-                address: founder.peer_address,
-                rack: founder.rack,
+        for initial_broker in trusted.filter(|peer| !is_abandoned(&generation, peer)) {
+            known.entry(initial_broker.broker_id).or_insert(PeerInfo {
+                address: initial_broker.peer_address,
+                rack: initial_broker.rack,
             });
         }
         let registered = |id: &i32| brokers.get(id).map_or("", |broker| broker.peer.as_str());
-        self.found
+        self.discovered
             .retain(|id, (_, before)| registered(id) == before.as_str());
         for (id, info) in node.take_advertised() {
             // A broker that moved is unreachable, so it cannot learn which controller could
             // register its new address.
             match known.get(&id) {
-                Some(one) if one.address == info.address => drop(self.found.remove(&id)),
-                _ => drop(self.found.insert(id, (info, registered(&id).to_owned()))),
+                Some(peer) if peer.address == info.address => drop(self.discovered.remove(&id)),
+                _ => drop(
+                    self.discovered
+                        .insert(id, (info, registered(&id).to_owned())),
+                ),
             }
         }
         let live = core.cluster.connected_brokers();
-        let mine = node.identity();
-        while let Some(answer) = self.status_requests.try_join_next() {
-            let answer = answer.ok().flatten();
-            let answer = answer.filter(|answer| {
-                let answerer = answer.answerer.as_ref();
-                answer.founded == mine.cluster_id
-                    && !answerer.is_some_and(|one| is_abandoned(&generation, one))
+        let own_identity = node.identity();
+        while let Some(response) = self.status_requests.try_join_next() {
+            let response = response.ok().flatten();
+            let response = response.filter(|response| {
+                let responder = response.answerer.as_ref();
+                response.founded == own_identity.cluster_id
+                    && !responder.is_some_and(|peer| is_abandoned(&generation, peer))
             });
-            for (id, info) in bootstrap::addresses(&answer) {
+            for (id, info) in bootstrap::addresses(&response) {
                 if !live.contains(&id) {
-                    self.found.insert(id, (info, registered(&id).to_owned()));
+                    self.discovered
+                        .insert(id, (info, registered(&id).to_owned()));
                 }
             }
         }
-        for (id, (info, _)) in &self.found {
+        for (id, (info, _)) in &self.discovered {
             known.insert(*id, info.clone());
         }
         let is_missing = known.keys().any(|id| !live.contains(id)) || known.is_empty();
@@ -97,21 +101,27 @@ impl Links {
         if is_missing && is_due && self.status_requests.is_empty() {
             self.requested_at = Some(Instant::now());
             for seed in seeds {
-                self.ask(&core.cluster, peers, seed, &mine);
+                self.poll_seeds(&core.cluster, peers, seed, &own_identity);
             }
         }
     }
 
-    fn ask(&mut self, cluster: &Arc<Cluster>, peers: &Peers, seed: &str, me: &pb::PeerIdentity) {
+    fn poll_seeds(
+        &mut self,
+        cluster: &Arc<Cluster>,
+        peers: &Peers,
+        seed: &str,
+        me: &pb::PeerIdentity,
+    ) {
         let (cluster, peers, seed) = (Arc::clone(cluster), peers.clone(), seed.to_owned());
         let request = pb::StatusRequest {
             asker: Some(me.clone()),
             seed: seed.clone(),
         };
         self.status_requests.spawn(async move {
-            let answer = peers.status(&seed, request).await.ok();
+            let response = peers.status(&seed, request).await.ok();
             cluster.changed();
-            answer
+            response
         });
     }
 }

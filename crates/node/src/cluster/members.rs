@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use timberline_consensus::{Change, Member, NodeId, View};
 
-use super::bootstrap::{VOTERS, VOTERS_MANY};
+use super::bootstrap::{VOTERS, VOTERS_LARGE_CLUSTER};
 use super::reassign::{change_members, has, view};
 use crate::core::Core;
 use crate::partition::METADATA;
@@ -15,11 +15,11 @@ use crate::partition::metadata_node_of;
 use timberline_state::metadata::table::{Broker, BrokerState};
 
 /// A broker as a candidate for membership in the metadata group.
-struct Seat {
+struct Candidate {
     node: NodeId,
     rack: String,
     /// The broker is being decommissioned, so another broker should replace it as a voter.
-    leaves: bool,
+    is_leaving: bool,
 }
 
 /// Reconciles the membership: three or five brokers vote, and the rest are learners. Returns the
@@ -27,31 +27,35 @@ struct Seat {
 pub(super) async fn reconcile(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
     let view = view(core, METADATA_REPLICA).await?;
     let generation = core.metadata.table().generation().clone();
-    let seat = |broker: &Broker| Seat {
+    let candidate = |broker: &Broker| Candidate {
         node: metadata_node_of(broker.directory, generation.of(broker.directory)),
         rack: broker.rack.clone(),
-        leaves: broker.state == BrokerState::Decommissioning,
+        is_leaving: broker.state == BrokerState::Decommissioning,
     };
     let brokers = core.cluster.brokers();
     let taking_part = brokers
         .iter()
-        .filter(|(_, one)| !generation.is_abandoned(one.directory));
-    let seats: BTreeMap<i32, Seat> = taking_part.map(|(id, one)| (*id, seat(one))).collect();
+        .filter(|(_, entry)| !generation.is_abandoned(entry.directory));
+    let candidates: BTreeMap<i32, Candidate> = taking_part
+        .map(|(id, entry)| (*id, candidate(entry)))
+        .collect();
     let membership = &view.membership;
     let voters = membership.voters.iter().chain(&membership.outgoing);
-    let voters = match view.membership_kept {
+    let voters = match view.membership_durable {
         true => voters.map(|member| member.broker).collect(),
         // Voters that were just removed may still be needed for a quorum.
-        false => seats.keys().copied().collect(),
+        false => candidates.keys().copied().collect(),
     };
-    let changes = next_change(&view, &seats);
+    let changes = next_change(&view, &candidates);
     if changes.is_empty() {
         return Some(voters);
     }
     // The leader should not commit its own demotion.
     let me = core.cluster.me();
-    if seats.get(&me).is_some_and(|seat| seat.leaves)
-        && let Some(next) = successor(&view, &seats)
+    if candidates
+        .get(&me)
+        .is_some_and(|candidate| candidate.is_leaving)
+        && let Some(next) = successor(&view, &candidates)
     {
         let handed = core.transfer(METADATA.0, METADATA.1, next);
         let handed = handed.await;
@@ -79,10 +83,10 @@ fn is_ready(view: &View, member: &Member) -> bool {
 }
 
 /// A voter that is not leaving and could become the metadata leader.
-fn successor(view: &View, seats: &BTreeMap<i32, Seat>) -> Option<i32> {
+fn successor(view: &View, candidates: &BTreeMap<i32, Candidate>) -> Option<i32> {
     let stays = |member: &&Member| {
-        let seat = seats.get(&member.broker);
-        seat.is_some_and(|seat| !seat.leaves && seat.node == member.node)
+        let candidate = candidates.get(&member.broker);
+        candidate.is_some_and(|candidate| !candidate.is_leaving && candidate.node == member.node)
     };
     let mut staying = view.membership.voters.iter().filter(stays);
     let next = staying.find(|member| is_ready(view, member));
@@ -91,36 +95,50 @@ fn successor(view: &View, seats: &BTreeMap<i32, Seat>) -> Option<i32> {
 
 /// The next change that reconciles the metadata group's membership with the registered brokers.
 /// Empty while another change is in progress.
-fn next_change(view: &View, brokers: &BTreeMap<i32, Seat>) -> Vec<Change> {
+fn next_change(view: &View, brokers: &BTreeMap<i32, Candidate>) -> Vec<Change> {
     let membership = &view.membership;
     if membership.is_joint() || brokers.is_empty() {
         return Vec::new();
     }
-    let seat = |member: &Member| {
+    let candidate = |member: &Member| {
         let known = brokers.get(&member.broker);
-        known.filter(|seat| seat.node == member.node)
+        known.filter(|candidate| candidate.node == member.node)
     };
-    let stale = |members: &[Member]| members.iter().find(|one| seat(one).is_none()).copied();
+    let stale = |members: &[Member]| {
+        members
+            .iter()
+            .find(|entry| candidate(entry).is_none())
+            .copied()
+    };
     if let Some(learner) = stale(&membership.learners) {
         return vec![Change::Remove(learner.node)];
     }
-    let new = brokers.iter().find(|(_, seat)| !has(membership, seat.node));
-    if let Some((broker, seat)) = new {
+    let new = brokers
+        .iter()
+        .find(|(_, candidate)| !has(membership, candidate.node));
+    if let Some((broker, candidate)) = new {
         return vec![Change::AddLearner(Member {
-            node: seat.node,
+            node: candidate.node,
             broker: *broker,
         })];
     }
-    let staying = brokers.values().filter(|seat| !seat.leaves).count();
+    let staying = brokers
+        .values()
+        .filter(|candidate| !candidate.is_leaving)
+        .count();
     let want = match staying {
-        many if many >= VOTERS_MANY => VOTERS_MANY,
+        many if many >= VOTERS_LARGE_CLUSTER => VOTERS_LARGE_CLUSTER,
         few => few.clamp(1, VOTERS),
     };
-    let leaves = |member: &Member| seat(member).is_some_and(|seat| seat.leaves);
+    let leaves = |member: &Member| candidate(member).is_some_and(|candidate| candidate.is_leaving);
     let (going, step) = match stale(&membership.voters) {
-        Some(gone) => (Some(gone), Some(Change::Remove(gone.node))),
+        Some(missing) => (Some(missing), Some(Change::Remove(missing.node))),
         None => {
-            let going = membership.voters.iter().find(|one| leaves(one)).copied();
+            let going = membership
+                .voters
+                .iter()
+                .find(|entry| leaves(entry))
+                .copied();
             // The broker must still receive metadata.
             (going, going.map(Change::AddLearner))
         }
@@ -128,13 +146,17 @@ fn next_change(view: &View, brokers: &BTreeMap<i32, Seat>) -> Vec<Change> {
     if membership.voters.len() >= want && going.is_none() {
         return Vec::new();
     }
-    let rack = |member: &Member| brokers.get(&member.broker).map(|seat| seat.rack.as_str());
+    let rack = |member: &Member| {
+        brokers
+            .get(&member.broker)
+            .map(|candidate| candidate.rack.as_str())
+    };
     let voters_in = |name: Option<&str>| {
         let staying = membership.voters.iter().filter(|v| Some(**v) != going);
         staying.filter(|voter| rack(voter) == name).count()
     };
     let learners = membership.learners.iter();
-    let learners = learners.filter(|one| is_ready(view, one) && !leaves(one));
+    let learners = learners.filter(|entry| is_ready(view, entry) && !leaves(entry));
     let best = learners.min_by_key(|learner| (voters_in(rack(learner)), learner.broker));
     let voters = membership.voters.len();
     match (best, step) {
@@ -189,44 +211,44 @@ mod tests {
                 ..Membership::default()
             },
             revision: 1,
-            membership_kept: true,
+            membership_durable: true,
             waits_for: None,
-            quiet: false,
+            quiescent: false,
             withheld: false,
             stopped: None,
         }
     }
 
     /// Creates brokers in separate racks and marks some as leaving.
-    fn seats(brokers: &[i32], leaving: &[i32]) -> BTreeMap<i32, Seat> {
-        let seat = |id: &i32| Seat {
+    fn candidates(brokers: &[i32], leaving: &[i32]) -> BTreeMap<i32, Candidate> {
+        let candidate = |id: &i32| Candidate {
             node: member(*id).node,
             rack: format!("r{id}"),
-            leaves: leaving.contains(id),
+            is_leaving: leaving.contains(id),
         };
-        brokers.iter().map(|id| (*id, seat(id))).collect()
+        brokers.iter().map(|id| (*id, candidate(id))).collect()
     }
 
     #[test]
-    fn a_group_that_is_as_it_should_be_stays_so() {
-        let fits = next_change(&group(&[1, 2, 3], &[4]), &seats(&[1, 2, 3, 4], &[]));
+    fn a_correct_membership_is_unchanged() {
+        let fits = next_change(&group(&[1, 2, 3], &[4]), &candidates(&[1, 2, 3, 4], &[]));
         assert_eq!(fits, []);
-        let alone = next_change(&group(&[1], &[]), &seats(&[1], &[1]));
+        let alone = next_change(&group(&[1], &[]), &candidates(&[1], &[1]));
         assert_eq!(alone, []);
     }
 
     #[test]
-    fn a_newcomer_learns_before_it_votes() {
-        let four = seats(&[1, 2, 3, 4], &[]);
+    fn a_new_broker_is_a_learner_before_it_votes() {
+        let four = candidates(&[1, 2, 3, 4], &[]);
         let step = next_change(&group(&[1, 2, 3], &[]), &four);
         assert_eq!(step, [Change::AddLearner(member(4))]);
-        let step = next_change(&group(&[1, 2], &[4]), &seats(&[1, 2, 4], &[]));
+        let step = next_change(&group(&[1, 2], &[4]), &candidates(&[1, 2, 4], &[]));
         assert_eq!(step, [Change::AddVoter(member(4))]);
     }
 
     #[test]
-    fn a_broker_that_leaves_gives_its_vote_to_one_that_stays() {
-        let four = seats(&[1, 2, 3, 4], &[2]);
+    fn a_leaving_voter_is_replaced_by_a_remaining_broker() {
+        let four = candidates(&[1, 2, 3, 4], &[2]);
         let step = next_change(&group(&[1, 2, 3], &[4]), &four);
         assert_eq!(
             step,
@@ -238,26 +260,29 @@ mod tests {
         lags.peers[3].matched = 6;
         assert_eq!(next_change(&lags, &four), []);
         // No other broker exists, so only two voters remain.
-        let step = next_change(&group(&[1, 2, 3], &[]), &seats(&[1, 2, 3], &[2]));
+        let step = next_change(&group(&[1, 2, 3], &[]), &candidates(&[1, 2, 3], &[2]));
         assert_eq!(step, [Change::AddLearner(member(2))]);
         assert_eq!(
-            successor(&group(&[1, 2, 3], &[]), &seats(&[1, 2, 3], &[1])),
+            successor(&group(&[1, 2, 3], &[]), &candidates(&[1, 2, 3], &[1])),
             Some(2)
         );
-        assert_eq!(successor(&group(&[1], &[2]), &seats(&[1, 2], &[1])), None);
+        assert_eq!(
+            successor(&group(&[1], &[2]), &candidates(&[1, 2], &[1])),
+            None
+        );
     }
 
     #[test]
-    fn one_that_is_gone_is_replaced_or_left_out() {
-        let step = next_change(&group(&[1, 2, 3], &[4]), &seats(&[1, 3, 4], &[]));
+    fn a_missing_voter_is_replaced_or_removed() {
+        let step = next_change(&group(&[1, 2, 3], &[4]), &candidates(&[1, 3, 4], &[]));
         assert_eq!(
             step,
             [Change::AddVoter(member(4)), Change::Remove(member(2).node)]
         );
-        let step = next_change(&group(&[1, 2, 3], &[]), &seats(&[1, 3], &[]));
+        let step = next_change(&group(&[1, 2, 3], &[]), &candidates(&[1, 3], &[]));
         assert_eq!(step, [Change::Remove(member(2).node)]);
         let mut joint = group(&[1, 2, 3], &[4]);
         joint.membership.outgoing = members(&[1, 2]);
-        assert_eq!(next_change(&joint, &seats(&[1, 3], &[])), []);
+        assert_eq!(next_change(&joint, &candidates(&[1, 3], &[])), []);
     }
 }

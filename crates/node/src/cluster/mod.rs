@@ -6,8 +6,8 @@
 //!   metadata voters. `confirm`: whether local metadata is current. `terms`: whether this broker
 //!   still leads its partitions. `level`: feature levels. `reach`: whether peers can reach this
 //!   broker.
-//! - `handover`: leadership transfer. `reassign`: replica reassignment. `transfer`: sending sealed
-//!   segments to followers. `repair`: repairing damaged replicas. `survivor`: recovering a
+//! - `leader_transfer`: leadership transfer. `reassign`: replica reassignment. `transfer`: sending
+//!   sealed segments to followers. `repair`: repairing damaged replicas. `survivor`: recovering a
 //!   partition that lost its majority. `cleanup`: removing obsolete metadata.
 
 pub(crate) mod bootstrap;
@@ -17,8 +17,8 @@ pub(crate) mod compaction;
 pub(crate) mod confirm;
 pub(crate) mod control;
 pub(crate) mod controller;
-pub(crate) mod handover;
 pub(crate) mod identity;
+pub(crate) mod leader_transfer;
 pub(crate) mod level;
 mod links;
 mod members;

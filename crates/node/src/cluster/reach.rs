@@ -17,12 +17,12 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// State kept between checks.
 #[derive(Default)]
-pub(super) struct Reach {
+pub(super) struct ReachabilityCheck {
     /// When to log next, while there is no inbound connection.
     unreached_at: Option<Instant>,
 }
 
-impl Reach {
+impl ReachabilityCheck {
     pub(super) fn check(&mut self, core: &Core) {
         self.check_inbound_streams(core);
         let (me, brokers) = (core.cluster.me(), core.cluster.brokers());

@@ -13,8 +13,8 @@ use timberline_storage::ReplicaId;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
+use crate::api_errors;
 use crate::core::Core;
-use crate::refusals;
 use crate::shard::Work;
 use timberline_state::metadata::control::Action;
 use timberline_state::metadata::table::{Partition, Replica, Table, id_bytes};
@@ -23,7 +23,7 @@ use timberline_state::metadata::table::{Partition, Replica, Table, id_bytes};
 pub(crate) const FINISH_REASSIGN: &str = "internal.FinishReassign";
 
 /// The error for a plan that is no longer needed.
-pub(super) fn idle() -> ApiError {
+pub(super) fn no_longer_needed() -> ApiError {
     ApiError::new(
         timberline_proto::error::Reason::InvalidArgument,
         "the change is no longer needed",
@@ -56,9 +56,9 @@ pub(crate) async fn finish_reassign(
         let known = change(&core.metadata.table());
         let current = known.filter(|(revision, _)| *revision == finish.revision);
         if current.map(|(_, change)| change) != change(ahead).map(|(_, change)| change) {
-            return Err(idle());
+            return Err(no_longer_needed());
         }
-        action.plan(ahead, now_ms).ok_or_else(idle)
+        action.plan(ahead, now_ms).ok_or_else(no_longer_needed)
     };
     core.metadata.change("", plan).await.map(drop)
 }
@@ -85,7 +85,7 @@ pub(super) async fn change_members(
             reply,
         },
     );
-    changed.await.map_err(|_| refusals::gone())?
+    changed.await.map_err(|_| api_errors::task_ended())?
 }
 
 /// Advances by one step the reassignment of each partition that this broker leads.
@@ -102,7 +102,7 @@ pub(super) async fn reassign_led(core: &Arc<Core>) {
         let Some(hosted) = core.cluster.hosted(topic, number) else {
             continue;
         };
-        if !hosted.lead().committed_in_term {
+        if !hosted.leader_state().committed_in_term {
             continue;
         }
         let Some(view) = view(core, hosted.replica).await else {
@@ -110,7 +110,7 @@ pub(super) async fn reassign_led(core: &Arc<Core>) {
         };
         match next_step(&view, hosted.replica.0, &partition) {
             Step::Wait => {}
-            Step::HandOver(broker) => {
+            Step::TransferLeadership(broker) => {
                 let handed = core
                     .transfer_local_leadership(Arc::clone(&hosted), broker)
                     .await;
@@ -154,7 +154,7 @@ async fn report_finished(core: &Arc<Core>, topic: Uuid, number: i32, partition: 
 pub(crate) enum Step {
     Wait,
     /// Transfer leadership to this broker.
-    HandOver(i32),
+    TransferLeadership(i32),
     Change(Vec<Change>),
     Done,
 }
@@ -172,7 +172,10 @@ pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> S
     };
     let replicas = partition.target().iter();
     // Skip a replica that was lost meanwhile. The next reassignment replaces it.
-    let target: Vec<Member> = replicas.filter(|one| !one.lost).map(member).collect();
+    let target: Vec<Member> = replicas
+        .filter(|assigned| !assigned.lost)
+        .map(member)
+        .collect();
     let missing = target.iter().find(|wanted| !has(membership, wanted.node));
     if let Some(wanted) = missing {
         return Step::Change(vec![Change::AddLearner(*wanted)]);
@@ -190,12 +193,17 @@ pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> S
         return Step::Wait;
     }
     let mut changes: Vec<Change> = new.into_iter().map(Change::AddVoter).collect();
-    let wanted = |node: NodeId| partition.target().iter().any(|one| one.id == node);
+    let wanted = |node: NodeId| {
+        partition
+            .target()
+            .iter()
+            .any(|assigned| assigned.id == node)
+    };
     if !wanted(leader) {
         // A leader that removed itself would leave the group leaderless until an election.
         let stays = |member: &&Member| membership.is_voter(member.node) && caught_up(member);
         if let Some(next) = target.iter().find(stays) {
-            return Step::HandOver(next.broker);
+            return Step::TransferLeadership(next.broker);
         }
     }
     let members = membership.members().into_iter();
@@ -211,7 +219,7 @@ pub(crate) fn next_step(view: &View, leader: NodeId, partition: &Partition) -> S
     }
     match changes.is_empty() {
         false => Step::Change(changes),
-        true if view.membership_kept => Step::Done,
+        true if view.membership_durable => Step::Done,
         // Recording completion deletes the removed replicas' files.
         true => Step::Wait,
     }
@@ -247,7 +255,7 @@ mod tests {
     }
 
     /// A reassignment from replicas 1, 2 and 3 to `target`.
-    fn to(target: &[u64]) -> Partition {
+    fn reassigning_to(target: &[u64]) -> Partition {
         Partition {
             replicas: [1, 2, 3].map(replica).into(),
             revision: 5,
@@ -256,16 +264,16 @@ mod tests {
                 abandoned: Box::default(),
                 operation: None,
             }),
-            founding: false,
+            bootstrap: false,
             recovery: None,
         }
     }
 
     /// A leader's view of voters 1, 2 and 3 and learner 4. The given nodes are lagging.
-    fn group(behind: &[u64]) -> View {
+    fn group(lagging: &[u64]) -> View {
         let peer = |node: u64| PeerView {
             node,
-            matched: if behind.contains(&node) { 3 } else { 7 },
+            matched: if lagging.contains(&node) { 3 } else { 7 },
             committed: 7,
             active: true,
             in_snapshot: false,
@@ -285,9 +293,9 @@ mod tests {
                 ..Membership::default()
             },
             revision: 4,
-            membership_kept: true,
+            membership_durable: true,
             waits_for: None,
-            quiet: false,
+            quiescent: false,
             withheld: false,
             stopped: None,
         }
@@ -297,15 +305,15 @@ mod tests {
     /// reassignment is reverted.
     #[test]
     fn a_change_ends_without_a_replica_that_was_lost() {
-        let mut partition = to(&[1, 2, 3]);
+        let mut partition = reassigning_to(&[1, 2, 3]);
         let mut without = group(&[]);
         let reassign = partition.reassign.as_mut().unwrap();
         reassign.abandoned = [replica(4)].into();
         reassign.target[0].lost = true;
         without.membership.voters = [2, 3, 4].map(member).into();
         without.membership.learners.clear();
-        let gone = Step::Change(vec![Change::Remove(4)]);
-        assert_eq!(next_step(&without, 2, &partition), gone);
+        let removal = Step::Change(vec![Change::Remove(4)]);
+        assert_eq!(next_step(&without, 2, &partition), removal);
         without.membership.voters.pop();
         without.revision = 5;
         assert_eq!(next_step(&without, 2, &partition), Step::Done);
@@ -314,10 +322,13 @@ mod tests {
     #[test]
     fn a_leader_transfers_leadership_before_its_removal() {
         let change = Step::Change(vec![Change::AddVoter(member(4)), Change::Remove(1)]);
-        assert_eq!(next_step(&group(&[]), 2, &to(&[4, 2, 3])), change);
-        let step = |behind: &[u64]| next_step(&group(behind), 1, &to(&[4, 2, 3]));
-        assert_eq!(step(&[]), Step::HandOver(2));
-        assert_eq!(step(&[2]), Step::HandOver(3));
+        assert_eq!(
+            next_step(&group(&[]), 2, &reassigning_to(&[4, 2, 3])),
+            change
+        );
+        let step = |lagging: &[u64]| next_step(&group(lagging), 1, &reassigning_to(&[4, 2, 3]));
+        assert_eq!(step(&[]), Step::TransferLeadership(2));
+        assert_eq!(step(&[2]), Step::TransferLeadership(3));
         assert_eq!(step(&[4]), Step::Wait);
         // No replica can take over now, but the leader is removed anyway.
         assert_eq!(step(&[2, 3]), change);

@@ -33,9 +33,9 @@ use uuid::Uuid;
 pub(crate) use frames::handle_request;
 
 use super::transfer::Pull;
+use crate::api_errors;
 use crate::core::Core;
 use crate::partition::{METADATA, metadata_node_of};
-use crate::refusals;
 use timberline_state::metadata::table::id_bytes;
 
 /// Internal RPC that fetches the entries missing from a damaged replica.
@@ -47,15 +47,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum concurrent repairs.
 const CONCURRENT_REPAIRS: usize = 4;
 /// Maximum number of fetched bytes buffered for one gap in a log until they can be verified.
-const WHOLE_BYTES_MAX: usize = 64 << 20;
+const UNVERIFIED_BYTES_MAX: usize = 64 << 20;
 /// Read rate of the segment scan after startup.
-const CHECKED_BYTES_PER_SECOND: f64 = (64 << 20) as f64;
+const SCAN_BYTES_PER_SECOND: f64 = (64 << 20) as f64;
 /// Delay before the scan, which is less urgent than startup work.
-const CHECKED_AFTER: Duration = Duration::from_secs(2);
+const SCAN_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for an entry to reach stable storage.
-const DURABLE_WITHIN: Duration = Duration::from_secs(30);
+const DURABILITY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between durability checks.
-const DURABLE_EVERY: Duration = Duration::from_millis(5);
+const DURABILITY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Repairs damaged replicas until the broker stops.
 pub(crate) async fn run(core: Arc<Core>) {
@@ -99,7 +99,7 @@ fn is_replaced(core: &Core, log: &Log) -> bool {
     let partition = table.topic(topic).and_then(|topic| topic.partition(number));
     partition.is_some_and(|partition| {
         let mut replicas = partition.all();
-        replicas.any(|one| one.id == log.spec().replica.0 && one.lost)
+        replicas.any(|entry| entry.id == log.spec().replica.0 && entry.lost)
     })
 }
 
@@ -135,16 +135,16 @@ async fn report_damage(core: &Core, damaged: &[Arc<Log>]) {
 async fn repair_replica(core: &Arc<Core>, log: Arc<Log>) {
     let replica = log.spec().replica;
     let others = others(core, &log);
-    let has_help = log.broken().is_none() || source_of_end(core, &log, &others).is_some();
+    let has_help = log.broken().is_none() || tail_source(core, &log, &others).is_some();
     if others.is_empty() || !has_help {
         return core.damage.postpone(replica);
     }
     transfer_leadership(core, &log).await;
-    let began = Instant::now();
+    let started = Instant::now();
     match repair_log(core, &log, &others).await {
         Ok(bytes) => {
             core.damage.mark_repaired(replica);
-            tracing::info!(%replica, bytes, took = ?began.elapsed(), "a damaged replica was repaired");
+            tracing::info!(%replica, bytes, took = ?started.elapsed(), "a damaged replica was repaired");
         }
         Err(error) => core.damage.mark_repair_failed(replica, &error.to_string()),
     }
@@ -175,7 +175,7 @@ fn others(core: &Core, log: &Log) -> Vec<i32> {
 async fn transfer_leadership(core: &Core, log: &Log) {
     let (topic, number) = partition_of(log);
     let hosted = core.cluster.hosted(topic, number);
-    let Some(hosted) = hosted.filter(|hosted| hosted.lead().is_local) else {
+    let Some(hosted) = hosted.filter(|hosted| hosted.leader_state().is_local) else {
         return;
     };
     let live = core.cluster.connected_brokers();
@@ -193,19 +193,21 @@ async fn transfer_leadership(core: &Core, log: &Log) {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let done = spawn_blocking(work).await.map_err(|_| refusals::gone())?;
-    done.map_err(|error| refusals::from_storage(&error))
+    let done = spawn_blocking(work)
+        .await
+        .map_err(|_| api_errors::task_ended())?;
+    done.map_err(|error| api_errors::from_storage(&error))
 }
 
-fn still_damaged(what: &str) -> ApiError {
-    ApiError::new(Reason::DataDamaged, what)
+fn still_damaged(message: &str) -> ApiError {
+    ApiError::new(Reason::DataDamaged, message)
 }
 
 /// Repairs a log and returns the number of bytes that were missing.
 async fn repair_log(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
     let mut bytes = 0;
     if log.broken().is_some() {
-        bytes += refill(core, log, others).await?;
+        bytes += fetch_lost_tail(core, log, others).await?;
     }
     // If this fails, a replica that has not been compacted yet may still have the entries.
     let repaired = batches::repair(
@@ -215,18 +217,18 @@ async fn repair_log(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<
         others,
     )
     .await;
-    match (repaired, fill_files(core, log, others).await) {
+    match (repaired, fill_segments(core, log, others).await) {
         (repaired, Ok(filled)) => bytes += filled + repaired.unwrap_or(0),
         // Outside its Raft group the replica receives no compaction decisions, and its peers have
         // compacted the missing data.
         (_, Err(error))
             if error.reason == Some(Reason::OffsetOutOfRange) && log.unverified().is_some() =>
         {
-            let (leader, _) = source_of_end(core, log, others).ok_or(error)?;
+            let (leader, _) = tail_source(core, log, others).ok_or(error)?;
             log.mark_tail_lost(
                 "the replica is being replaced: its peers have trimmed or compacted the damaged range".to_owned(),
             );
-            bytes += replace(core, log, leader).await? + refill(core, log, others).await?;
+            bytes += replace(core, log, leader).await? + fetch_lost_tail(core, log, others).await?;
         }
         // The peers' compacted segments extend past the compaction decision. The local segment can
         // be replaced once an entry follows it.
@@ -258,7 +260,7 @@ async fn repair_log(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<
 }
 
 /// Fills the gaps in damaged segments with entries from peers. Returns the number of bytes filled.
-async fn fill_files(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
+async fn fill_segments(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
     let mut bytes = 0;
     let mut files = log.file_ids();
     if files.iter().any(|file| !log.is_intact(*file)) {
@@ -328,7 +330,7 @@ async fn fill_from(
                 Ok(part)
             };
             *gap = blocking(repaired).await?;
-        } else if waiting_bytes > WHOLE_BYTES_MAX {
+        } else if waiting_bytes > UNVERIFIED_BYTES_MAX {
             return Err(still_damaged(
                 "too many of the missing entries are uncommitted",
             ));
@@ -338,15 +340,15 @@ async fn fill_from(
 }
 
 /// Whether a partition is known to have exactly two replicas.
-fn is_of_two(core: &Core, topic: Uuid, number: i32) -> bool {
+fn has_two_replicas(core: &Core, topic: Uuid, number: i32) -> bool {
     let table = core.metadata.table();
     let partition = table.topic(topic).and_then(|topic| topic.partition(number));
-    let two = partition.is_some_and(|one| one.replicas.len() == 2 && one.reassign.is_none());
-    two && core.cluster.currency().is_current()
+    let two = partition.is_some_and(|entry| entry.replicas.len() == 2 && entry.reassign.is_none());
+    two && core.cluster.freshness().is_current()
 }
 
 /// The broker that can supply a log's lost tail, and the minimum term in which it must lead.
-fn source_of_end(core: &Core, log: &Log, others: &[i32]) -> Option<(i32, Option<u64>)> {
+fn tail_source(core: &Core, log: &Log, others: &[i32]) -> Option<(i32, Option<u64>)> {
     let (topic, number) = partition_of(log);
     let leader = core.cluster.leader_of(topic, number).map(|(_, id)| id);
     let leader = leader.filter(|broker| *broker != core.cluster.me());
@@ -354,15 +356,15 @@ fn source_of_end(core: &Core, log: &Log, others: &[i32]) -> Option<(i32, Option<
         (Some(leader), _) => Some((leader, Some(log.hard_state().term))),
         // In a partition with two replicas, both have every committed entry, and no leader can be
         // elected without the local replica.
-        (None, [other]) if is_of_two(core, topic, number) => Some((*other, None)),
+        (None, [other]) if has_two_replicas(core, topic, number) => Some((*other, None)),
         _ => None,
     }
 }
 
 /// Fetches a log's lost tail from its leader. The replica is outside its Raft group meanwhile.
-async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
+async fn fetch_lost_tail(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
     let (topic, number) = partition_of(log);
-    let (source, term) = source_of_end(core, log, others)
+    let (source, term) = tail_source(core, log, others)
         .ok_or_else(|| still_damaged("no leader is available to supply the lost entries"))?;
     let mut fetcher = frames::FrameFetcher::new(core, source, (topic, number), term);
     let (mut until, mut bytes, mut cut) = (None, 0, false);
@@ -409,14 +411,14 @@ async fn refill(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiE
             break;
         }
     }
-    let deadline = Instant::now() + DURABLE_WITHIN;
+    let deadline = Instant::now() + DURABILITY_TIMEOUT;
     while log.durable_index() < log.last_index() {
         if Instant::now() > deadline {
             return Err(still_damaged("the fetched entries are not durable yet"));
         }
-        tokio::time::sleep(DURABLE_EVERY).await;
+        tokio::time::sleep(DURABILITY_POLL_INTERVAL).await;
     }
-    log.refilled();
+    log.finish_refill();
     Ok(bytes)
 }
 
@@ -435,8 +437,8 @@ async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiErr
         false => {
             let table = core.metadata.table();
             let partition = table.topic(topic).and_then(|topic| topic.partition(number));
-            let mut replicas = partition.iter().flat_map(|one| one.replicas.iter());
-            let from = replicas.find(|one| one.broker == leader);
+            let mut replicas = partition.iter().flat_map(|entry| entry.replicas.iter());
+            let from = replicas.find(|entry| entry.broker == leader);
             from.map(|from| (from.id, log.spec().replica.0))
         }
     };
@@ -461,20 +463,20 @@ async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiErr
 }
 
 /// Scans all segments once after startup, to find damage before the data is needed.
-pub(crate) async fn check_all(core: Arc<Core>) {
-    tokio::time::sleep(CHECKED_AFTER).await;
+pub(crate) async fn scan_segments(core: Arc<Core>) {
+    tokio::time::sleep(SCAN_DELAY).await;
     for log in core.store.logs() {
         let replica = log.spec().replica;
         // Scan the newest segments first, because a crash is most likely to damage them.
         for file in log.file_ids().into_iter().rev() {
             let log = Arc::clone(&log);
-            let began = Instant::now();
+            let started = Instant::now();
             let mut read = 0;
             let gaps = blocking(move || {
                 log.check_file(file, |bytes| {
                     read += bytes;
-                    let due = Duration::from_secs_f64(read as f64 / CHECKED_BYTES_PER_SECOND);
-                    std::thread::sleep(due.saturating_sub(began.elapsed()));
+                    let due = Duration::from_secs_f64(read as f64 / SCAN_BYTES_PER_SECOND);
+                    std::thread::sleep(due.saturating_sub(started.elapsed()));
                 })
             });
             match gaps.await {

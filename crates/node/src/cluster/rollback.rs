@@ -32,7 +32,7 @@ use crate::shard::Work;
 pub(crate) const OLDER_COPY: &str =
     "local replicas will rejoin after their lost entries are recovered from peers";
 
-const REFUSED: &str =
+const REJECTED_BY_PEER: &str =
     "the data directory is an older copy: another broker has seen a newer state of it";
 
 impl Core {
@@ -47,14 +47,14 @@ impl Core {
             let me = me.filter(|me| me.directory == self.store.directory_id());
             me.map_or_else(Boot::default, |me| me.boot)
         };
-        let was_refused = self.cluster.peers().is_some_and(Peers::is_older);
+        let was_refused = self.cluster.peers().is_some_and(Peers::is_rolled_back);
         let why = match self.boot.check(known) {
             Err(error) => Some(error.message),
-            Ok(()) => was_refused.then(|| REFUSED.to_owned()),
+            Ok(()) => was_refused.then(|| REJECTED_BY_PEER.to_owned()),
         };
         if let Some(why) = why {
             tracing::error!(why, "{OLDER_COPY}");
-            self.cluster.peers().map(Peers::note_older);
+            self.cluster.peers().map(Peers::mark_rolled_back);
             let why: Arc<str> = why.into();
             self.metadata.mark_possibly_stale(&why);
             // Skip the metadata replica, which was just confirmed to have all committed entries.
@@ -63,8 +63,8 @@ impl Core {
                 log.mark_tail_lost(why.to_string());
             }
             self.shards
-                .submit_all(|| Work::LoseEnds(Arc::clone(&why), false));
-            self.serve_only_replicas();
+                .submit_all(|| Work::RolledBack(Arc::clone(&why), false));
+            self.make_sole_replicas_read_only();
         }
         self.shards.submit_all(|| Work::MayVote);
         self.boot_verified.store(true, Ordering::Relaxed);
@@ -72,17 +72,17 @@ impl Core {
 
     /// Makes partitions without another replica read-only, because their lost entries cannot be
     /// recovered.
-    fn serve_only_replicas(&self) {
+    fn make_sole_replicas_read_only(&self) {
         let table = self.metadata.table();
         for (topic, number, partition) in table.partitions() {
             let is_only = partition.all().count() == 1;
             let handle = self.directory.by_id(topic.id).filter(|_| is_only);
-            if let Some(hosted) = handle.and_then(|handle| handle.hosted_here(number)) {
+            if let Some(hosted) = handle.and_then(|handle| handle.local_partition(number)) {
                 tracing::error!(topic = topic.name, partition = number, replica = %hosted.replica,
                     "this was the only replica: its remaining records can be read, but it accepts no more writes");
                 // This replica alone is the majority.
                 hosted.log.commit_to(hosted.log.last_index());
-                hosted.serve_what_is_left();
+                hosted.make_read_only();
                 hosted.advanced();
             }
         }
@@ -98,7 +98,7 @@ impl Core {
 
     /// Whether the local metadata lists this data directory for this broker.
     pub(crate) fn is_registered_directory(&self) -> bool {
-        let (me, mine) = (self.cluster.me(), self.store.directory_id());
-        self.metadata.table().has_directory(me, mine)
+        let (me, own_directory) = (self.cluster.me(), self.store.directory_id());
+        self.metadata.table().has_directory(me, own_directory)
     }
 }

@@ -16,70 +16,74 @@ use timberline_tls::{is_this_host, resolve};
 struct Seed<'a> {
     name: &'a str,
     /// Addresses of this host.
-    here: Vec<SocketAddr>,
+    local: Vec<SocketAddr>,
     /// Addresses of other hosts.
-    elsewhere: Vec<SocketAddr>,
+    remote: Vec<SocketAddr>,
 }
 
 /// Returns the reason not to bootstrap, if a seed name that resolves to this broker may refer to
 /// another broker.
 pub(super) async fn ambiguity(
-    answers: &[Option<pb::StatusResponse>],
+    responses: &[Option<pb::StatusResponse>],
     seeds: &[String],
     me: &pb::PeerIdentity,
 ) -> Option<String> {
     let mut resolved = Vec::new();
-    for name in leading_here(answers, seeds, me) {
+    for name in resolving_to_self(responses, seeds, me) {
         let addresses = resolve(name).await.unwrap_or_default();
-        let (here, elsewhere) = addresses.into_iter().partition(|one| is_this_host(*one));
+        let (local, remote) = addresses
+            .into_iter()
+            .partition(|address| is_this_host(*address));
         resolved.push(Seed {
             name,
-            here,
-            elsewhere,
+            local,
+            remote,
         });
     }
     let Seed {
         name,
-        here,
-        elsewhere,
+        local,
+        remote,
     } = ambiguous(&resolved, seeds.len(), &me.peer_address)?;
     Some(format!(
-        "the seed {name} resolves to this broker at {here:?}, but also has the addresses {elsewhere:?} of other hosts. Start the brokers there, list each broker as a separate seed, or, if the name means only this broker, set listen.peer_advertise to {name}"
+        "the seed {name} resolves to this broker at {local:?}, but also has the addresses {remote:?} of other hosts. Start the brokers there, list each broker as a separate seed, or, if the name means only this broker, set listen.peer_advertise to {name}"
     ))
 }
 
 /// The seeds for which the response came from this broker itself.
-fn leading_here<'a>(
-    answers: &[Option<pb::StatusResponse>],
+fn resolving_to_self<'a>(
+    responses: &[Option<pb::StatusResponse>],
     seeds: &'a [String],
     me: &pb::PeerIdentity,
 ) -> Vec<&'a str> {
-    let is_own = |answer: &Option<pb::StatusResponse>| {
-        let answerer = answer.as_ref().and_then(|answer| answer.answerer.as_ref());
-        answerer.is_some_and(|answerer| answerer.directory_id == me.directory_id)
+    let is_own = |response: &Option<pb::StatusResponse>| {
+        let responder = response
+            .as_ref()
+            .and_then(|response| response.answerer.as_ref());
+        responder.is_some_and(|responder| responder.directory_id == me.directory_id)
     };
-    let own = answers
+    let own = responses
         .iter()
         .zip(seeds)
-        .filter(|(answer, _)| is_own(answer));
+        .filter(|(response, _)| is_own(response));
     own.map(|(_, seed)| seed.as_str()).collect()
 }
 
 fn ambiguous<'a>(
-    leading_here: &'a [Seed<'a>],
+    own_seeds: &'a [Seed<'a>],
     seeds: usize,
     advertised: &str,
 ) -> Option<&'a Seed<'a>> {
-    let mut others = leading_here.iter().filter(|seed| seed.name != advertised);
+    let mut others = own_seeds.iter().filter(|seed| seed.name != advertised);
     others.find(|seed| {
         // A broker may have both an IPv4 and an IPv6 address while its host knows only one of them.
-        let has_rival = seed.elsewhere.iter().any(|other| {
-            let mut here = seed.here.iter();
-            here.any(|own| own.is_ipv4() == other.is_ipv4())
+        let has_rival = seed.remote.iter().any(|other| {
+            let mut local = seed.local.iter();
+            local.any(|own| own.is_ipv4() == other.is_ipv4())
         });
         // If the remaining seeds are other brokers, this seed is this broker, and the extra address
         // is its public one.
-        has_rival && (seeds == 1 || leading_here.len() > 1)
+        has_rival && (seeds == 1 || own_seeds.len() > 1)
     })
 }
 
@@ -87,21 +91,21 @@ fn ambiguous<'a>(
 mod tests {
     use super::*;
 
-    fn seed<'a>(name: &'a str, here: &[&str], elsewhere: &[&str]) -> Seed<'a> {
-        let parsed = |all: &[&str]| all.iter().map(|one| one.parse().unwrap()).collect();
+    fn seed<'a>(name: &'a str, local: &[&str], remote: &[&str]) -> Seed<'a> {
+        let parsed = |all: &[&str]| all.iter().map(|address| address.parse().unwrap()).collect();
         Seed {
             name,
-            here: parsed(here),
-            elsewhere: parsed(elsewhere),
+            local: parsed(local),
+            remote: parsed(remote),
         }
     }
 
-    fn named(leading_here: &[Seed<'_>], seeds: usize, advertised: &str) -> Option<String> {
-        ambiguous(leading_here, seeds, advertised).map(|seed| seed.name.to_owned())
+    fn named(own_seeds: &[Seed<'_>], seeds: usize, advertised: &str) -> Option<String> {
+        ambiguous(own_seeds, seeds, advertised).map(|seed| seed.name.to_owned())
     }
 
     #[test]
-    fn a_seed_that_leads_here_by_an_address_of_every_host_is_waited_for() {
+    fn a_seed_that_resolves_to_an_address_common_to_all_hosts_blocks_bootstrap() {
         let both = [
             seed("a:1", &["172.17.0.1:1", "10.0.0.1:1"], &[]),
             seed("b:1", &["172.17.0.1:1"], &["10.0.0.2:1"]),

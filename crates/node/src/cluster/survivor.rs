@@ -42,21 +42,22 @@ pub(crate) async fn respond(
         (spec.topic, i64::from(spec.partition)) == (topic, i64::from(wanted.partition))
     });
     let log = log.ok_or_else(|| {
-        let why = format!("replica {} is not on this disk", wanted.replica_id);
-        ApiError::new(Reason::NoSurvivor, why)
+        let message = format!("replica {} is not on this disk", wanted.replica_id);
+        ApiError::new(Reason::NoSurvivor, message)
     })?;
     let unproven = core
         .store
         .poisoned()
-        .map(|why| format!("the broker's disk is read-only until a restart: {why}"))
+        .map(|message| format!("the broker's disk is read-only until a restart: {message}"))
         .or_else(|| log.unverified());
     let hosted = core.cluster.hosted(topic, wanted.partition);
     let leads = hosted.is_some_and(|hosted| {
-        let lead = hosted.lead();
-        hosted.replica == log.spec().replica && lead.is_local && lead.committed_in_term
+        let leadership = hosted.leader_state();
+        hosted.replica == log.spec().replica && leadership.is_local && leadership.committed_in_term
     });
-    let told = tokio::task::spawn_blocking(move || describe(&log, &wanted, unproven, leads));
-    told.await
+    let response = tokio::task::spawn_blocking(move || describe(&log, &wanted, unproven, leads));
+    response
+        .await
         .map_err(|error| ApiError::new(Reason::Internal, error.to_string()))
 }
 
@@ -96,7 +97,7 @@ fn describe(
 /// Reads the log from the start. Returns the index of the last entry in its intact, contiguous
 /// prefix.
 fn check(log: &Arc<Log>, last: u64) -> u64 {
-    let began = Instant::now();
+    let started = Instant::now();
     // Compacted segments contain no Raft entries and precede all segments that do.
     for file in log
         .file_ids()
@@ -104,12 +105,12 @@ fn check(log: &Arc<Log>, last: u64) -> u64 {
         .filter(|file| log.is_compacted(*file))
     {
         let is_whole = |gaps: Vec<_>| gaps.is_empty() && log.is_intact(file);
-        if began.elapsed() >= CHECK_TIME || !log.check_file(file, |_| {}).is_ok_and(is_whole) {
+        if started.elapsed() >= CHECK_TIME || !log.check_file(file, |_| {}).is_ok_and(is_whole) {
             return 0;
         }
     }
     let mut next = log.first_index();
-    while next <= last && began.elapsed() < CHECK_TIME {
+    while next <= last && started.elapsed() < CHECK_TIME {
         match log.frames(next, last, CHECK_BYTES) {
             Ok(FramesOutcome::Frames(frames)) if !frames.is_empty() => {
                 next += frames.len() as u64;
@@ -144,7 +145,7 @@ fn chain_at(log: &Arc<Log>, index: u64) -> u64 {
 }
 
 /// Requests the state of a replica from a live broker.
-async fn ask(
+async fn fetch_replica_state(
     core: &Arc<Core>,
     broker: i32,
     request: pb::SurvivorRequest,
@@ -177,25 +178,28 @@ pub(crate) async fn gather(
     partition: &Partition,
 ) -> Result<Vec<SurvivingReplica>, ApiError> {
     let live = core.cluster.live_brokers();
-    let there = partition
+    let live_replicas = partition
         .all()
-        .filter(|one| !one.lost && live.contains(&one.broker));
-    let asked = there.map(|one| async move {
+        .filter(|candidate| !candidate.lost && live.contains(&candidate.broker));
+    let requests = live_replicas.map(|candidate| async move {
         let request = pb::SurvivorRequest {
             topic_id: id_bytes(topic),
             partition: number,
-            replica_id: one.id,
+            replica_id: candidate.id,
             indexes: Vec::new(),
             check: true,
         };
-        (one.broker, ask(core, one.broker, request).await)
+        (
+            candidate.broker,
+            fetch_replica_state(core, candidate.broker, request).await,
+        )
     });
     let mut left = Vec::new();
-    for (broker, told) in futures::future::join_all(asked).await {
-        match told {
-            Ok(told) => left.push(SurvivingReplica {
+    for (broker, response) in futures::future::join_all(requests).await {
+        match response {
+            Ok(response) => left.push(SurvivingReplica {
                 broker,
-                report: told,
+                report: response,
             }),
             Err(error) if error.reason == Some(Reason::NoSurvivor) => {}
             Err(error) => return Err(error.with("broker_id", broker)),
@@ -222,5 +226,5 @@ pub(crate) async fn chains(
         indexes,
         check: false,
     };
-    Ok(ask(core, broker, request).await?.chains)
+    Ok(fetch_replica_state(core, broker, request).await?.chains)
 }

@@ -34,33 +34,36 @@ pub(crate) async fn confirm_leadership(
     cluster: &Cluster,
     partitions: &[Arc<Partition>],
 ) -> Vec<bool> {
-    let mut asked: BTreeMap<i32, Vec<pb::Leadership>> = BTreeMap::new();
+    let mut requested: BTreeMap<i32, Vec<pb::Leadership>> = BTreeMap::new();
     let mut polls = Vec::with_capacity(partitions.len());
     for partition in partitions {
-        let poll = Poll::new(cluster, partition);
-        for broker in poll.iter().flat_map(Poll::others) {
-            let place = (partition.topic, partition.number);
-            let place = leadership(place, 0, cluster.me(), Vec::new());
-            asked.entry(broker).or_default().push(place);
+        let poll = LeadershipCheck::new(cluster, partition);
+        for broker in poll.iter().flat_map(LeadershipCheck::others) {
+            let topic_partition = (partition.topic, partition.number);
+            let topic_partition = leadership(topic_partition, 0, cluster.me(), Vec::new());
+            requested.entry(broker).or_default().push(topic_partition);
         }
         polls.push(poll);
     }
     let Some(peers) = cluster.peers() else {
         return polls.iter().map(Option::is_some).collect();
     };
-    let requests = asked.into_iter().flat_map(|(broker, places)| {
-        let pieces = places.chunks(PARTITIONS_MAX).map(<[_]>::to_vec);
-        let pieces: Vec<Vec<pb::Leadership>> = pieces.collect();
-        pieces
-            .into_iter()
-            .map(move |places| terms_of(peers, broker, places))
-    });
+    let requests = requested
+        .into_iter()
+        .flat_map(|(broker, topic_partitions)| {
+            let pieces = topic_partitions.chunks(PARTITIONS_MAX).map(<[_]>::to_vec);
+            let pieces: Vec<Vec<pb::Leadership>> = pieces.collect();
+            pieces
+                .into_iter()
+                .map(move |topic_partitions| terms_of(peers, broker, topic_partitions))
+        });
     let mut terms: BTreeMap<(i32, Uuid, i32), u64> = BTreeMap::new();
     let mut requests: FuturesUnordered<_> = requests.collect();
     loop {
         let confirmed = partitions.iter().zip(&polls).map(|(partition, poll)| {
             let term_at = |broker| terms.get(&(broker, partition.topic, partition.number));
-            poll.as_ref().map(|poll| poll.is_won(partition, term_at))
+            poll.as_ref()
+                .map(|poll| poll.is_confirmed(partition, term_at))
         });
         let confirmed: Vec<Option<bool>> = confirmed.collect();
         // A majority is enough, so do not wait for an unresponsive broker.
@@ -69,7 +72,10 @@ pub(crate) async fn confirm_leadership(
             true => requests.next().await,
             false => None,
         }) else {
-            return confirmed.into_iter().map(|one| one == Some(true)).collect();
+            return confirmed
+                .into_iter()
+                .map(|result| result == Some(true))
+                .collect();
         };
         for reported in reported {
             if let Ok(topic) = Uuid::from_slice(&reported.topic_id) {
@@ -80,13 +86,16 @@ pub(crate) async fn confirm_leadership(
 }
 
 /// Returns the terms of the local replicas to their leader.
-pub(crate) fn handle_terms(cluster: &Cluster, asked: &pb::PartitionTerms) -> pb::PartitionTerms {
-    let known = asked.partitions.iter().filter_map(|place| {
-        let topic = Uuid::from_slice(&place.topic_id).ok()?;
-        let hosted = cluster.hosted(topic, place.partition)?;
+pub(crate) fn handle_terms(
+    cluster: &Cluster,
+    requested: &pb::PartitionTerms,
+) -> pb::PartitionTerms {
+    let known = requested.partitions.iter().filter_map(|topic_partition| {
+        let topic = Uuid::from_slice(&topic_partition.topic_id).ok()?;
+        let hosted = cluster.hosted(topic, topic_partition.partition)?;
         Some(pb::Leadership {
-            term: hosted.lead().term,
-            ..place.clone()
+            term: hosted.leader_state().term,
+            ..topic_partition.clone()
         })
     });
     pb::PartitionTerms {
@@ -95,24 +104,24 @@ pub(crate) fn handle_terms(cluster: &Cluster, asked: &pb::PartitionTerms) -> pb:
 }
 
 /// A partition that this broker leads, and the voters that can confirm its leadership.
-struct Poll {
+struct LeadershipCheck {
     term: u64,
     /// The voters' broker IDs. Holds both the old and the new set during a membership change.
     voters: Vec<Vec<i32>>,
     me: i32,
 }
 
-impl Poll {
+impl LeadershipCheck {
     /// Returns `None` if this broker does not lead the partition or has not committed an entry in
     /// its term.
-    fn new(cluster: &Cluster, partition: &Partition) -> Option<Poll> {
-        let lead = partition.lead();
+    fn new(cluster: &Cluster, partition: &Partition) -> Option<LeadershipCheck> {
+        let leadership = partition.leader_state();
         let (_, payload) = partition.log.last_membership();
         let membership = ConfigEntry::decode(&payload).ok()?.result;
         let groups = [&membership.voters, &membership.outgoing].into_iter();
         let brokers = |group: &Vec<Member>| group.iter().map(|member| member.broker).collect();
-        (lead.is_local && lead.committed_in_term).then(|| Poll {
-            term: lead.term,
+        (leadership.is_local && leadership.committed_in_term).then(|| LeadershipCheck {
+            term: leadership.term,
             voters: groups
                 .filter(|group| !group.is_empty())
                 .map(brokers)
@@ -131,13 +140,17 @@ impl Poll {
 
     /// Whether a majority confirms this broker's leadership. `term_at` returns the replica's term
     /// on a broker that responded.
-    fn is_won<'a>(&self, partition: &Partition, term_at: impl Fn(i32) -> Option<&'a u64>) -> bool {
-        let lead = partition.lead();
+    fn is_confirmed<'a>(
+        &self,
+        partition: &Partition,
+        term_at: impl Fn(i32) -> Option<&'a u64>,
+    ) -> bool {
+        let leadership = partition.leader_state();
         let agrees = |broker: &&i32| {
             **broker == self.me || term_at(**broker).is_some_and(|at| *at <= self.term)
         };
-        lead.is_local
-            && lead.term == self.term
+        leadership.is_local
+            && leadership.term == self.term
             && self
                 .voters
                 .iter()
@@ -151,21 +164,21 @@ async fn terms_of(
     broker: i32,
     partitions: Vec<pb::Leadership>,
 ) -> (i32, Vec<pb::Leadership>) {
-    let asked = pb::PartitionTerms { partitions };
-    let request = internal_request(TERMS, asked.encode_to_vec().into());
+    let requested = pb::PartitionTerms { partitions };
+    let request = internal_request(TERMS, requested.encode_to_vec().into());
     let response = peers
         .request_within(broker, request, RESPONSE_TIMEOUT)
         .await;
     let reported = match response {
         Ok(payload) => pb::PartitionTerms::decode(payload).map(|reported| reported.partitions),
         // Rely on heartbeat responses instead: the leader steps down without them.
-        Err(error) if is_older(&error) => Ok(asked.partitions),
+        Err(error) if is_unsupported(&error) => Ok(requested.partitions),
         Err(_) => Ok(Vec::new()),
     };
     (broker, reported.unwrap_or_default())
 }
 
 /// Whether the peer is too old to support the request.
-pub(super) fn is_older(error: &ApiError) -> bool {
+pub(super) fn is_unsupported(error: &ApiError) -> bool {
     error.reason == Some(Reason::NotSupported)
 }

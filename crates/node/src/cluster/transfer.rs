@@ -20,33 +20,33 @@ use timberline_storage::{
 };
 use uuid::Uuid;
 
+use crate::api_errors;
 use crate::leadership::Cluster;
 use crate::metrics::Metrics;
-use crate::peer::Segments;
-use crate::refusals;
+use crate::peer::SegmentConnection;
 use timberline_state::metadata::table::id_bytes;
 
 /// Size of a snapshot chunk in bytes.
-const PIECE_BYTES: u64 = 256 << 10;
+const CHUNK_BYTES: u64 = 256 << 10;
 /// Number of chunks that a follower requests concurrently.
-const PIECES_AHEAD: usize = 4;
+const CHUNKS_IN_FLIGHT: usize = 4;
 /// A snapshot transfer is abandoned if the follower sends no request for this long.
-const SILENT_AFTER: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval for notifying the leader's shard that a snapshot transfer is still active.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum idle time that the rate limiter may compensate for by sending faster.
 const SLACK_MAX: Duration = Duration::from_millis(100);
 /// Up to this many bytes after a snapshot are replicated as entries.
-const FURTHER_FROM_BYTES: u64 = 8 << 20;
+const CATCH_UP_THRESHOLD_BYTES: u64 = 8 << 20;
 /// Maximum number of times a follower requests a newer snapshot. Each transfer takes a fraction of
 /// the time of the previous one, unless writes outpace the transfer.
-const FURTHER_MAX: usize = 8;
+const CATCH_UP_SNAPSHOTS_MAX: usize = 8;
 /// Timeout and poll interval for sealing the active segment.
-const SEALED_WITHIN: Duration = Duration::from_secs(2);
-const SEALED_EVERY: Duration = Duration::from_millis(5);
+const SEAL_TIMEOUT: Duration = Duration::from_secs(2);
+const SEAL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of concurrent outgoing snapshots. Further requests are rejected, and the
 /// followers retry.
-const SENDS_MAX: usize = 16;
+const OUTGOING_SNAPSHOTS_MAX: usize = 16;
 
 /// What a follower needs to pull a snapshot.
 pub(crate) struct Pull {
@@ -65,10 +65,10 @@ impl Pull {
     /// Pulls and stages the snapshot. Returns `None` on failure.
     pub(crate) async fn run(mut self) -> Option<Box<Install>> {
         let replica = self.log.spec().replica;
-        let began = Instant::now();
+        let started = Instant::now();
         match self.pull().await {
             Ok(staged) => {
-                tracing::info!(%replica, index = self.mark.index, took = ?began.elapsed(), "snapshot received");
+                tracing::info!(%replica, index = self.mark.index, took = ?started.elapsed(), "snapshot received");
                 Some(Box::new(staged))
             }
             Err(error) => {
@@ -96,7 +96,7 @@ impl Pull {
     /// Transfer or storage errors. The log is then unchanged.
     pub(crate) async fn replace(mut self) -> Result<(), ApiError> {
         let install = self.pull().await?;
-        let storage = |error: timberline_storage::Error| refusals::from_storage(&error);
+        let storage = |error: timberline_storage::Error| api_errors::from_storage(&error);
         let (_, _, membership) = install.end();
         let members = ConfigEntry::decode(&membership).map(|entry| entry.result);
         if !members.is_ok_and(|members| members.broker_of(self.node).is_some()) {
@@ -109,7 +109,7 @@ impl Pull {
     }
 
     async fn pull(&mut self) -> Result<Install, ApiError> {
-        let peers = self.cluster.peers().ok_or_else(refusals::gone)?;
+        let peers = self.cluster.peers().ok_or_else(api_errors::task_ended)?;
         let segments = peers.segments(self.broker).await?;
         let response = segments
             .request(pb::SnapshotRequest {
@@ -117,23 +117,23 @@ impl Pull {
                 ..self.request()
             })
             .await?;
-        let manifest = response.manifest.as_ref().and_then(manifest_from);
+        let manifest = response.manifest.as_ref().and_then(decode_manifest);
         let manifest = manifest.ok_or_else(|| {
             ApiError::new(Reason::MalformedMessage, "the snapshot has no manifest")
         })?;
-        let storage = |error: timberline_storage::Error| refusals::from_storage(&error);
+        let storage = |error: timberline_storage::Error| api_errors::from_storage(&error);
         self.mark.index = manifest.last().index;
         let install = self.log.begin_install(manifest).map_err(storage)?;
         let mut install = self.fetch(&segments, install).await?;
         // While enough data was written during the transfer, fetch that data as segments too.
         // Replicating it as entries costs the leader far more.
-        for _ in 0..FURTHER_MAX {
+        for _ in 0..CATCH_UP_SNAPSHOTS_MAX {
             let further = segments.request(pb::SnapshotRequest {
                 further: Some(true),
                 ..self.request()
             });
             let response = further.await.ok().and_then(|response| response.manifest);
-            let Some(manifest) = response.as_ref().and_then(manifest_from) else {
+            let Some(manifest) = response.as_ref().and_then(decode_manifest) else {
                 break;
             };
             let end = manifest.last().index;
@@ -147,7 +147,7 @@ impl Pull {
         let finished = tokio::task::spawn_blocking(move || install.finish().map(|()| install));
         let install = finished
             .await
-            .map_err(|_| refusals::gone())?
+            .map_err(|_| api_errors::task_ended())?
             .map_err(storage)?;
         let ended = segments.request(pb::SnapshotRequest {
             ended: Some(true),
@@ -159,14 +159,18 @@ impl Pull {
     }
 
     /// Stages all missing data. Requests are pipelined so that latency does not limit throughput.
-    async fn fetch(&self, segments: &Segments, mut install: Install) -> Result<Install, ApiError> {
-        let storage = |error: timberline_storage::Error| refusals::from_storage(&error);
+    async fn fetch(
+        &self,
+        segments: &SegmentConnection,
+        mut install: Install,
+    ) -> Result<Install, ApiError> {
+        let storage = |error: timberline_storage::Error| api_errors::from_storage(&error);
         loop {
             let missing = install.missing();
             if missing.iter().all(|segment| segment.ranges.is_empty()) {
                 return Ok(install);
             }
-            let requests = missing.into_iter().flat_map(pieces);
+            let requests = missing.into_iter().flat_map(chunks);
             let requests = requests.map(|piece| async move {
                 let response = segments.request(pb::SnapshotRequest {
                     segment: Some(piece.segment as u32),
@@ -176,9 +180,9 @@ impl Pull {
                 });
                 response.await.map(|response| (piece, response.data))
             });
-            let mut coming = futures::stream::iter(requests).buffered(PIECES_AHEAD);
-            while let Some(came) = coming.next().await {
-                let (piece, data) = came?;
+            let mut pending = futures::stream::iter(requests).buffered(CHUNKS_IN_FLIGHT);
+            while let Some(received) = pending.next().await {
+                let (piece, data) = received?;
                 if data.is_empty() {
                     return Err(ApiError::new(
                         Reason::MalformedMessage,
@@ -191,7 +195,7 @@ impl Pull {
                 });
                 install = written
                     .await
-                    .map_err(|_| refusals::gone())?
+                    .map_err(|_| api_errors::task_ended())?
                     .map_err(storage)?;
             }
         }
@@ -200,25 +204,25 @@ impl Pull {
 
 /// A byte range of a segment, fetched in one request.
 #[derive(Clone, Copy)]
-struct Piece {
+struct Chunk {
     segment: usize,
     position: u64,
     length: u64,
 }
 
-fn pieces(missing: Missing) -> impl Iterator<Item = Piece> {
+fn chunks(missing: Missing) -> impl Iterator<Item = Chunk> {
     let segment = missing.segment;
     missing.ranges.into_iter().flat_map(move |range| {
-        let positions = range.clone().step_by(PIECE_BYTES as usize);
-        positions.map(move |position| Piece {
+        let positions = range.clone().step_by(CHUNK_BYTES as usize);
+        positions.map(move |position| Chunk {
             segment,
             position,
-            length: (range.end - position).min(PIECE_BYTES),
+            length: (range.end - position).min(CHUNK_BYTES),
         })
     })
 }
 
-struct Send {
+struct OutgoingSnapshot {
     index: u64,
     snapshot: Arc<Snapshot>,
     replica: ReplicaId,
@@ -228,17 +232,17 @@ struct Send {
 }
 
 /// The snapshots that this broker sends.
-pub(crate) struct Sends {
-    in_progress: Mutex<HashMap<(u64, NodeId), Send>>,
+pub(crate) struct OutgoingSnapshots {
+    in_progress: Mutex<HashMap<(u64, NodeId), OutgoingSnapshot>>,
     /// The earliest time at which the next byte may be sent.
     next: Mutex<Instant>,
     bytes_per_second: u64,
     metrics: Arc<Metrics>,
 }
 
-impl Sends {
-    pub(crate) fn new(bytes_per_second: u64, metrics: Arc<Metrics>) -> Sends {
-        Sends {
+impl OutgoingSnapshots {
+    pub(crate) fn new(bytes_per_second: u64, metrics: Arc<Metrics>) -> OutgoingSnapshots {
+        OutgoingSnapshots {
             metrics,
             in_progress: Mutex::default(),
             next: Mutex::new(Instant::now()),
@@ -262,8 +266,8 @@ impl Sends {
         }
         let Some(segment) = request.segment else {
             let index = match (request.further, request.newest) {
-                (Some(true), _) => further(&log, request.index).await,
-                (_, Some(true)) => newest(&log).await,
+                (Some(true), _) => boundary_after(&log, request.index).await,
+                (_, Some(true)) => latest_boundary(&log).await,
                 _ => Some(request.index),
             };
             let Some(index) = index else {
@@ -271,25 +275,25 @@ impl Sends {
             };
             let snapshot = self.begin(key, log, index).await?;
             return Ok(pb::SnapshotResponse {
-                manifest: Some(manifest_to(snapshot.manifest())),
+                manifest: Some(encode_manifest(snapshot.manifest())),
                 ..pb::SnapshotResponse::default()
             });
         };
         let snapshot = {
-            let mut under_way = self.in_progress.lock();
-            let send = under_way.get_mut(&key);
+            let mut in_progress = self.in_progress.lock();
+            let send = in_progress.get_mut(&key);
             let send = send.filter(|send| send.index == request.index);
-            let send = send.ok_or_else(gone)?;
+            let send = send.ok_or_else(snapshot_unavailable)?;
             send.used = Instant::now();
             Arc::clone(&send.snapshot)
         };
-        let length = u64::from(request.length).min(PIECE_BYTES);
+        let length = u64::from(request.length).min(CHUNK_BYTES);
         self.throttle(length).await;
         let read = tokio::task::spawn_blocking(move || {
             snapshot.read(segment as usize, request.position, length as usize)
         });
-        let data = read.await.map_err(|_| refusals::gone())?;
-        let data = data.map_err(|error| refusals::from_storage(&error))?;
+        let data = read.await.map_err(|_| api_errors::task_ended())?;
+        let data = data.map_err(|error| api_errors::from_storage(&error))?;
         Ok(pb::SnapshotResponse {
             data: data.into(),
             ..pb::SnapshotResponse::default()
@@ -303,10 +307,10 @@ impl Sends {
         index: u64,
     ) -> Result<Arc<Snapshot>, ApiError> {
         {
-            let mut under_way = self.in_progress.lock();
+            let mut in_progress = self.in_progress.lock();
             // When a transfer restarts, release the previous transfer first.
-            under_way.remove(&key);
-            if under_way.len() >= SENDS_MAX {
+            in_progress.remove(&key);
+            if in_progress.len() >= OUTGOING_SNAPSHOTS_MAX {
                 return Err(ApiError::new(
                     Reason::Overloaded,
                     "this broker has reached its limit of concurrent snapshot transfers",
@@ -315,12 +319,12 @@ impl Sends {
         }
         let replica = log.spec().replica;
         let taken = tokio::task::spawn_blocking(move || log.snapshot(index));
-        let taken = taken.await.map_err(|_| refusals::gone())?;
+        let taken = taken.await.map_err(|_| api_errors::task_ended())?;
         let snapshot = taken
-            .map_err(|error| refusals::from_storage(&error))?
-            .ok_or_else(gone)?;
+            .map_err(|error| api_errors::from_storage(&error))?
+            .ok_or_else(snapshot_unavailable)?;
         let snapshot = Arc::new(snapshot);
-        let send = Send {
+        let send = OutgoingSnapshot {
             index,
             snapshot: Arc::clone(&snapshot),
             replica,
@@ -348,8 +352,8 @@ impl Sends {
 
     /// Whether it is time to notify the leader's shard that this snapshot transfer is still active.
     pub(crate) fn should_notify(&self, group: u64, to: NodeId) -> bool {
-        let mut under_way = self.in_progress.lock();
-        let send = under_way.get_mut(&(group, to));
+        let mut in_progress = self.in_progress.lock();
+        let send = in_progress.get_mut(&(group, to));
         let due = send.filter(|send| send.notified_at.elapsed() > NOTIFY_INTERVAL);
         due.map(|send| send.notified_at = Instant::now()).is_some()
     }
@@ -358,7 +362,7 @@ impl Sends {
     pub(crate) fn sweep(&self) -> Vec<(ReplicaId, NodeId)> {
         let mut abandoned = Vec::new();
         self.in_progress.lock().retain(|(_, node), send| {
-            let silent = send.used.elapsed() > SILENT_AFTER;
+            let silent = send.used.elapsed() > IDLE_TIMEOUT;
             if silent {
                 abandoned.push((send.replica, *node));
             }
@@ -369,55 +373,57 @@ impl Sends {
 }
 
 /// Creates a segment boundary after `index`, if that adds enough data to the snapshot.
-async fn further(log: &Arc<Log>, index: u64) -> Option<u64> {
-    if log.bytes_from(index + 1) < FURTHER_FROM_BYTES {
+async fn boundary_after(log: &Arc<Log>, index: u64) -> Option<u64> {
+    if log.bytes_from(index + 1) < CATCH_UP_THRESHOLD_BYTES {
         return None;
     }
-    newest(log).await.filter(|boundary| *boundary > index)
+    latest_boundary(log)
+        .await
+        .filter(|boundary| *boundary > index)
 }
 
 /// Returns a segment boundary at the commit index if one can be created in time. Otherwise returns
 /// the latest existing boundary.
-async fn newest(log: &Arc<Log>) -> Option<u64> {
+async fn latest_boundary(log: &Arc<Log>) -> Option<u64> {
     let committed = log.commit_index();
     log.close_active(committed)
         .inspect_err(|error| tracing::debug!(%error, "closing the active segment for a snapshot"))
         .ok()?;
-    let until = Instant::now() + SEALED_WITHIN;
+    let until = Instant::now() + SEAL_TIMEOUT;
     loop {
         let boundary = log.boundary().map(|boundary| boundary.index);
         if boundary.is_some_and(|boundary| boundary >= committed) || Instant::now() > until {
             return boundary;
         }
-        tokio::time::sleep(SEALED_EVERY).await;
+        tokio::time::sleep(SEAL_POLL_INTERVAL).await;
     }
 }
 
-fn gone() -> ApiError {
+fn snapshot_unavailable() -> ApiError {
     ApiError::new(Reason::NotLeader, "the snapshot is no longer available")
 }
 
-fn encode_position(place: &EntryPosition) -> pb::EntryPlace {
+fn encode_position(position: &EntryPosition) -> pb::EntryPlace {
     pb::EntryPlace {
-        index: place.index,
-        term: place.term,
-        chain: place.chain,
-        next_offset: place.next_offset,
-        time_ms: place.time_ms,
+        index: position.index,
+        term: position.term,
+        chain: position.chain,
+        next_offset: position.next_offset,
+        time_ms: position.time_ms,
     }
 }
 
-fn decode_position(place: &pb::EntryPlace) -> EntryPosition {
+fn decode_position(position: &pb::EntryPlace) -> EntryPosition {
     EntryPosition {
-        index: place.index,
-        term: place.term,
-        chain: place.chain,
-        next_offset: place.next_offset,
-        time_ms: place.time_ms,
+        index: position.index,
+        term: position.term,
+        chain: position.chain,
+        next_offset: position.next_offset,
+        time_ms: position.time_ms,
     }
 }
 
-fn manifest_to(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
+fn encode_manifest(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
     let segment = |segment: &SegmentManifest| pb::SnapshotSegment {
         first: Some(encode_position(&segment.first)),
         last: Some(encode_position(&segment.last)),
@@ -438,7 +444,7 @@ fn manifest_to(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
 }
 
 /// Converts a snapshot manifest from its wire form. The log validates the contents.
-fn manifest_from(manifest: &pb::SnapshotManifest) -> Option<SnapshotManifest> {
+fn decode_manifest(manifest: &pb::SnapshotManifest) -> Option<SnapshotManifest> {
     let segment = |segment: &pb::SnapshotSegment| {
         Some(SegmentManifest {
             first: decode_position(segment.first.as_ref()?),

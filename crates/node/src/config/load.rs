@@ -360,7 +360,7 @@ fn unknown(section: &str, key: Option<&str>, place: String) -> ConfigError {
 }
 
 /// Whether the listener requires a client certificate or authentication over TLS.
-fn is_closed(config: &BrokerConfig, listener: &str) -> bool {
+fn requires_authentication(config: &BrokerConfig, listener: &str) -> bool {
     let tls = &config.tls;
     let taken = match listener {
         "listen.grpc" => tls.grpc,
@@ -379,7 +379,7 @@ fn check_tls(tls: &TlsSection) -> Result<(), ConfigError> {
         Err(ConfigError::Conflict { key, message })
     };
     let uses = [tls.grpc, tls.kafka, tls.http, tls.peer];
-    if uses.iter().all(|one| *one == TlsUse::Off) {
+    if uses.iter().all(|mode| *mode == TlsUse::Off) {
         return Ok(());
     }
     if tls.certificate_file.0.is_none() {
@@ -395,12 +395,12 @@ fn check_tls(tls: &TlsSection) -> Result<(), ConfigError> {
         );
     }
     if tls.ca_file.0.is_none() && tls.peer != TlsUse::Off {
-        let why = "brokers verify each other's certificates, so a CA file is required";
-        return conflict("tls.ca_file", why);
+        let reason = "brokers verify each other's certificates, so a CA file is required";
+        return conflict("tls.ca_file", reason);
     }
     if tls.ca_file.0.is_none() && tls.client_certificates {
-        let why = "client certificates cannot be verified without tls.ca_file; name the CA file in that key, or set this one to false";
-        return conflict("tls.client_certificates", why);
+        let reason = "client certificates cannot be verified without tls.ca_file; name the CA file in that key, or set this one to false";
+        return conflict("tls.client_certificates", reason);
     }
     Ok(())
 }
@@ -421,7 +421,10 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
         .into_iter()
         .filter_map(|(key, address)| Some((key, address?)));
     for (key, address) in required.into_iter().chain(kafka) {
-        if !address.ip().is_loopback() && !config.listen.insecure && !is_closed(config, key) {
+        if !address.ip().is_loopback()
+            && !config.listen.insecure
+            && !requires_authentication(config, key)
+        {
             return Err(ConfigError::Conflict {
                 key,
                 message: format!(

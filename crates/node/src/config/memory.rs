@@ -11,7 +11,7 @@ use super::{BrokerConfig, ByteSize};
 /// The minimum supported memory for a broker.
 pub const MEMORY_MIN: u64 = 256 << 20;
 /// The memory used by an idle broker.
-const OWN: u64 = 64 << 20;
+const IDLE_BROKER_BYTES: u64 = 64 << 20;
 /// The number of connections assumed to fill their HTTP/2 receive windows at the same time.
 const BUSY_CONNECTIONS: u64 = 100;
 /// The smallest window advertised, which is the HTTP/2 default.
@@ -31,7 +31,10 @@ fn limit_below(root: &Path, groups: &str) -> Option<u64> {
         let (controllers, path) = (fields.next()?, fields.next()?);
         let (base, file) = match controllers {
             "" => (root.to_owned(), "memory.max"),
-            _ if controllers.split(',').any(|one| one == "memory") => {
+            _ if controllers
+                .split(',')
+                .any(|controller| controller == "memory") =>
+            {
                 (root.join("memory"), "memory.limit_in_bytes")
             }
             _ => return None,
@@ -42,7 +45,10 @@ fn limit_below(root: &Path, groups: &str) -> Option<u64> {
         // A container may have its own cgroup mounted as the root while the reported path is the
         // host's.
         let path = PathBuf::from(path);
-        let groups: Vec<PathBuf> = path.ancestors().map(|one| base.join(one)).collect();
+        let groups: Vec<PathBuf> = path
+            .ancestors()
+            .map(|controller| base.join(controller))
+            .collect();
         groups.into_iter().filter_map(move |group| {
             let text = std::fs::read_to_string(group.join(file)).ok()?;
             text.trim().parse::<u64>().ok()
@@ -55,7 +61,7 @@ fn limit_below(root: &Path, groups: &str) -> Option<u64> {
 impl BrokerConfig {
     /// Lowers limits to fit in `memory` bytes. Returns the changed keys and their new values.
     pub fn fit_into(&mut self, memory: u64) -> Vec<(&'static str, ByteSize)> {
-        let free = memory.saturating_sub(OWN).max(memory / 4);
+        let free = memory.saturating_sub(IDLE_BROKER_BYTES).max(memory / 4);
         let (limits, kafka) = (&mut self.limits, &mut self.kafka);
         let window = (free / 4 / BUSY_CONNECTIONS).max(WINDOW_MIN);
         let bounds = [
@@ -82,8 +88,8 @@ impl BrokerConfig {
             ),
         ];
         // Always leave room for the largest batch that a topic can accept.
-        let least = limits.message_bytes_max.0 + REQUEST_OVERHEAD;
-        let bounds = bounds.map(|(key, value, share)| (key, value, share.max(least)));
+        let minimum = limits.message_bytes_max.0 + REQUEST_OVERHEAD;
+        let bounds = bounds.map(|(key, value, share)| (key, value, share.max(minimum)));
         let windows = [
             ("limits.stream_window", &mut limits.stream_window, window),
             (
@@ -119,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_all_groups_counts() {
+    fn the_lowest_cgroup_limit_applies() {
         let groups = "0::/pods/one\n";
         let files = [
             ("memory.max", "max\n"),

@@ -4,10 +4,10 @@
 //! Keys are declared once, in `schema`. The reference (`docs/configuration.md`), [`explain`] and
 //! validation are derived from that declaration. The configuration is read only at startup.
 
+mod derived;
 mod load;
 mod memory;
 mod reference;
-mod rules;
 mod schema;
 mod setting;
 mod units;

@@ -9,7 +9,7 @@ fn from_text(text: &str) -> Result<BrokerConfig, String> {
     Ok(config)
 }
 
-fn refused(text: &str, expected: &[&str]) {
+fn rejected(text: &str, expected: &[&str]) {
     let error = from_text(text).expect_err(text);
     for part in expected {
         assert!(error.contains(part), "{error:?} does not name {part:?}");
@@ -18,35 +18,35 @@ fn refused(text: &str, expected: &[&str]) {
 
 #[test]
 fn errors_name_the_key_its_location_and_the_nearest_key() {
-    refused(
+    rejected(
         "[broker]\nid = 1\nrak = 'a'\n",
         &["broker.toml:3", "broker.rak", "broker.rack"],
     );
-    refused(
+    rejected(
         "\n[brokr]\nid = 1\n",
         &["broker.toml:2", "brokr", "[broker]"],
     );
-    refused("data_dir = 'x'\n", &["broker.toml:1", "storage.data_dir"]);
-    refused(
+    rejected("data_dir = 'x'\n", &["broker.toml:1", "storage.data_dir"]);
+    rejected(
         "[broker]\nid = 0\n",
         &["broker.toml:2", "broker.id", "out of range"],
     );
-    refused(
+    rejected(
         "[broker]\nid = 99999999999999999999\n",
         &["broker.toml:2", "broker.id"],
     );
-    refused("[broker]\nid = [1]\n", &["broker.toml:2", "array"]);
-    refused(
+    rejected("[broker]\nid = [1]\n", &["broker.toml:2", "array"]);
+    rejected(
         "[storage]\njournal_bytes = '1 parsec'\n",
         &["storage.journal_bytes", "units"],
     );
-    refused("[storage]\njournal_bytes = '99999999TiB'\n", &["too large"]);
-    refused("[listen\n", &["broker.toml:1"]);
-    refused(
+    rejected("[storage]\njournal_bytes = '99999999TiB'\n", &["too large"]);
+    rejected("[listen\n", &["broker.toml:1"]);
+    rejected(
         "[listen]\ngrpc = 'localhost'\n",
         &["listen.grpc", "IP:PORT"],
     );
-    refused("[logging]\nformat = 'xml'\n", &["logging.format", "human"]);
+    rejected("[logging]\nformat = 'xml'\n", &["logging.format", "human"]);
 }
 
 #[test]
@@ -82,20 +82,20 @@ fn seeds_are_a_list_in_the_file_and_separated_by_commas_elsewhere() {
     };
     let flags = load(None, [], &overrides).unwrap();
     assert_eq!(flags.cluster.seeds, expected);
-    refused(
+    rejected(
         "[cluster]\nseeds = ['a']\n",
         &["broker.toml:2", "cluster.seeds", "HOST:PORT"],
     );
-    refused(
+    rejected(
         "[cluster]\nseeds = [7072]\n",
         &["cluster.seeds", "in quotes"],
     );
-    refused(
+    rejected(
         "[cluster]\nseeds = 7072\n",
         &["cluster.seeds", "found a integer"],
     );
     let many = vec!["'a:1'"; 65].join(",");
-    refused(
+    rejected(
         &format!("[cluster]\nseeds = [{many}]\n"),
         &["cluster.seeds", "more than 64"],
     );
@@ -181,13 +181,13 @@ fn variables_with_one_underscore_are_reported() {
         "TIMBERLINE_BOOTSTRAP",
         "HOME",
     ];
-    let told = misspelt_variables(names.map(str::to_owned));
+    let reported = misspelt_variables(names.map(str::to_owned));
     let pair = |a: &str, b: &str| (a.to_owned(), b.to_owned());
-    assert_eq!(told, [pair(names[0], names[1])]);
+    assert_eq!(reported, [pair(names[0], names[1])]);
 }
 
 #[test]
-fn environment_goes_over_the_file_and_flags_over_both() {
+fn environment_overrides_the_file_and_flags_override_both() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("broker.toml");
     std::fs::write(
@@ -246,7 +246,7 @@ fn an_open_listener_without_tls_needs_consent() {
 }
 
 #[test]
-fn values_that_contradict_each_other_are_refused() {
+fn conflicting_values_are_rejected() {
     let set = |pairs: &[(&str, &str)]| {
         let overrides = Overrides {
             set: pairs
@@ -311,7 +311,7 @@ fn arbitrary_text_never_panics() {
 }
 
 /// Checks that a generated file in the repository is up to date. `UPDATE_DOCS=1` rewrites it.
-fn file_is(path: &str, expected: &str) {
+fn assert_file_is_current(path: &str, expected: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("../..")
         .join(path);
@@ -328,12 +328,12 @@ fn file_is(path: &str, expected: &str) {
 
 #[test]
 fn the_reference_page_has_not_drifted() {
-    file_is("docs/configuration.md", &reference_markdown());
+    assert_file_is_current("docs/configuration.md", &reference_markdown());
 }
 
 #[test]
 fn the_default_file_has_not_drifted_and_equals_the_defaults() {
-    file_is("config/timberline.toml", &default_file());
+    assert_file_is_current("config/timberline.toml", &default_file());
     assert_eq!(from_text(&default_file()).unwrap(), BrokerConfig::default());
 }
 

@@ -95,22 +95,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_queue_is_bounded_and_ends_after_what_is_in_it() {
+    async fn a_queue_is_bounded_and_drains_before_it_ends() {
         let (sender, mut receiver) = link();
         for _ in 0..QUEUE_MAX {
-            assert!(sender.send(Message::Beat));
+            assert!(sender.send(Message::Heartbeat));
         }
-        assert!(!sender.send(Message::Beat));
-        assert_eq!(receiver.next().await, Some(Message::Beat));
+        assert!(!sender.send(Message::Heartbeat));
+        assert_eq!(receiver.next().await, Some(Message::Heartbeat));
         assert!(sender.send(Message::Left));
         drop(sender);
         for _ in 1..QUEUE_MAX {
-            assert_eq!(receiver.next().await, Some(Message::Beat));
+            assert_eq!(receiver.next().await, Some(Message::Heartbeat));
         }
         assert_eq!(receiver.next().await, Some(Message::Left));
         assert_eq!(receiver.next().await, None);
         let (sender, receiver) = link();
         drop(receiver);
-        assert!(!sender.send(Message::Beat));
+        assert!(!sender.send(Message::Heartbeat));
     }
 }

@@ -7,10 +7,10 @@ use timberline_state::groups::limits::Settings;
 use timberline_state::groups::record::Record;
 use timberline_state::groups::topic::{PARTITIONS, TOPIC, config};
 
-use crate::state_machines::{self, MachineTopic};
+use crate::state_machines::{self, StateMachineTopic};
 
 /// The internal topic that stores groups.
-pub(crate) const GROUPS_TOPIC: MachineTopic = MachineTopic {
+pub(crate) const GROUPS_TOPIC: StateMachineTopic = StateMachineTopic {
     name: TOPIC,
     partitions: PARTITIONS,
     config,
@@ -43,15 +43,16 @@ impl GroupReplay {
 impl state_machines::Replay for GroupReplay {
     fn apply(&mut self, bytes: &[u8]) {
         let (record, in_snapshot) = match Record::read(bytes) {
-            Ok((Record::Unread { group, .. }, _))
-                if MachineTopic::partition_of(&group, self.partition_count) != self.partition =>
+            Ok((Record::Unreadable { group, .. }, _))
+                if StateMachineTopic::partition_of(&group, self.partition_count)
+                    != self.partition =>
             {
                 return self.skip("a record belongs to a group of another partition");
             }
             Ok(read) => read,
             Err(_) => return self.skip("a record cannot be decoded"),
         };
-        if matches!(record, Record::ImageBegin) {
+        if matches!(record, Record::SnapshotBegin) {
             (self.bytes, self.snapshot_bytes) = (0, 0);
         }
         match in_snapshot {

@@ -24,7 +24,7 @@ pub(crate) use self::log::GROUPS_TOPIC;
 use self::view::View;
 use crate::core::Core;
 use crate::state_machines::{
-    self, Coordinator, Location, MachineTopic, Running, leads, moving, supervise,
+    self, Coordinator, Location, Running, StateMachineTopic, leads, moving, supervise,
 };
 use timberline_state::groups::core::Groups;
 use timberline_state::groups::core::api::GroupResponse;
@@ -48,9 +48,9 @@ impl From<oneshot::Sender<GroupResponse>> for Reply {
 }
 
 impl Coordinator for Groups {
-    type Answer = GroupResponse;
+    type Response = GroupResponse;
     type Reply = Reply;
-    const OF: &'static str = "the group";
+    const ENTITY_NAME: &'static str = "the group";
 }
 
 pub(crate) type Envelope = state_machines::Envelope<Groups>;
@@ -94,10 +94,10 @@ impl Coordinators {
             broken: self.running.unreadable().into_keys().collect(),
             damaged: {
                 let damaged = self.damaged.lock();
-                let here = damaged
+                let local = damaged
                     .iter()
                     .filter(|(number, _)| self.running.at(**number).is_some());
-                here.flat_map(|(_, groups)| groups).cloned().collect()
+                local.flat_map(|(_, groups)| groups).cloned().collect()
             },
         }
     }
@@ -126,14 +126,14 @@ impl Coordinators {
         self.find(group).await?;
         let topic = GROUPS_TOPIC.find(&self.core);
         let (_, count) = topic.ok_or_else(moving::<Groups>)?;
-        Ok(MachineTopic::partition_of(group, count))
+        Ok(StateMachineTopic::partition_of(group, count))
     }
 
     /// The groups topic partitions that are missing from the given list.
-    pub(crate) fn not_among(&self, answered: &[i32]) -> Vec<i32> {
+    pub(crate) fn missing_partitions(&self, responded: &[i32]) -> Vec<i32> {
         let count = GROUPS_TOPIC.find(&self.core).map_or(0, |(_, count)| count);
         (0..count)
-            .filter(|number| !answered.contains(number))
+            .filter(|number| !responded.contains(number))
             .collect()
     }
 
@@ -157,7 +157,7 @@ impl Coordinators {
         let Some((_, count)) = GROUPS_TOPIC.find(&self.core) else {
             return false;
         };
-        self.is_confirmed(MachineTopic::partition_of(group, count), term)
+        self.is_confirmed(StateMachineTopic::partition_of(group, count), term)
             .await
     }
 
@@ -170,7 +170,7 @@ impl Coordinators {
         let topic = match GROUPS_TOPIC.find(core) {
             Some(known) => known,
             None => {
-                let _one = self.creating.lock().await;
+                let _guard = self.creating.lock().await;
                 let made = GROUPS_TOPIC.ensure(core).await?;
                 made.ok_or_else(moving::<Groups>)?
             }

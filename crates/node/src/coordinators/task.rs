@@ -13,17 +13,17 @@ use tokio::sync::oneshot;
 use super::log::GroupReplay;
 use super::{Coordinators, Envelope, GROUPS_TOPIC, Handle, LinkSender, Reply};
 use crate::core::Core;
-use crate::state_machines::{Driver, MachineTopic, Running, Service, now};
+use crate::state_machines::{Driver, Running, Service, StateMachineTopic, now};
 
 /// Logs inconsistencies found during replay. Returns whether there were any.
 fn log_inconsistencies(core: &Core, partition: i32, replay: &Replay) -> bool {
     let (first, count) = replay.inconsistencies();
-    for one in first {
-        let group = one.group.as_deref();
+    for inconsistency in first {
+        let group = inconsistency.group.as_deref();
         tracing::warn!(
             partition,
             group,
-            what = one.what,
+            what = inconsistency.description,
             "the groups' log is inconsistent"
         );
     }
@@ -44,7 +44,7 @@ impl Service for GroupService {
     type Shared = Coordinators;
     type Machine = Groups;
     type Replay = GroupReplay;
-    const TOPIC: MachineTopic = GROUPS_TOPIC;
+    const TOPIC: StateMachineTopic = GROUPS_TOPIC;
 
     fn core(shared: &Coordinators) -> &Arc<Core> {
         &shared.core
@@ -116,10 +116,10 @@ impl Service for GroupService {
             }
             _ => {}
         }
-        if let Input::Broken { link } = &request.input {
+        if let Input::Disconnected { link } = &request.input {
             self.links.remove(link);
         }
-        let upgrades = driver.core.cluster.knows_upgrades();
+        let upgrades = driver.core.cluster.supports_mixed_groups();
         driver.runner.machine().allow_upgrades(upgrades);
         let repairs = matches!(
             request.input,
@@ -137,11 +137,11 @@ impl Service for GroupService {
         let mut slow = Vec::new();
         for effect in effects {
             match effect {
-                Effect::Answer { call, answer } => {
+                Effect::Respond { call, response } => {
                     // The caller may have disconnected.
-                    self.calls.remove(&call).map(|call| call.send(answer));
+                    self.calls.remove(&call).map(|call| call.send(response));
                 }
-                Effect::Tell { link, message } => {
+                Effect::Send { link, message } => {
                     let last = matches!(message, Message::End(_) | Message::Left);
                     let Some(stream) = self.links.get(&link) else {
                         continue;
@@ -158,7 +158,7 @@ impl Service for GroupService {
         // Disconnect members that do not read their streams. Their sessions continue.
         for link in slow {
             if self.links.remove(&link).is_some() {
-                driver.input(Input::Broken { link });
+                driver.input(Input::Disconnected { link });
             }
         }
     }

@@ -9,7 +9,7 @@ use timberline_state::metadata::table::{BrokerState, Operation, OperationResult,
 
 /// The state of the cluster metadata at the last check. The state at startup produces no events.
 #[derive(Default)]
-pub(crate) struct Followed {
+pub(crate) struct MetadataBaseline {
     states: BTreeMap<i32, BrokerState>,
     /// The result of each operation, or `None` if it has not ended. Bounded by the number of
     /// operations in the cluster metadata.
@@ -20,33 +20,35 @@ fn ended(operation: &Operation) -> Option<OperationResult> {
     operation.ended.as_ref().map(|ended| ended.result)
 }
 
-impl Followed {
+impl MetadataBaseline {
     /// Captures the state against which later metadata is compared.
-    pub(crate) fn of(table: &Table) -> Followed {
+    pub(crate) fn of(table: &Table) -> MetadataBaseline {
         let brokers = table.brokers().iter();
         let operations = table.operations().iter();
-        Followed {
+        MetadataBaseline {
             states: brokers.map(|(id, broker)| (*id, broker.state)).collect(),
-            operations: operations.map(|one| (one.id, ended(one))).collect(),
+            operations: operations
+                .map(|operation| (operation.id, ended(operation)))
+                .collect(),
         }
     }
 
     /// Records events for the changes since the last check.
     pub(crate) fn record_changes(&mut self, table: &Table, events: &Events) {
-        let now = Followed::of(table);
+        let now = MetadataBaseline::of(table);
         if now.states != self.states {
             self.record_broker_changes(&now.states, events);
         }
         if now.operations != self.operations {
-            for one in table.operations().iter() {
+            for operation in table.operations().iter() {
                 // An operation that began and ended between two checks is reported as ended.
-                if self.operations.get(&one.id) != Some(&ended(one)) {
+                if self.operations.get(&operation.id) != Some(&ended(operation)) {
                     events.record(Kind::Operation {
-                        id: one.id,
-                        what: one.kind,
-                        broker: one.broker,
-                        partition: one.partition,
-                        ended: ended(one),
+                        id: operation.id,
+                        operation_kind: operation.kind,
+                        broker: operation.broker,
+                        partition: operation.partition,
+                        ended: ended(operation),
                     });
                 }
             }

@@ -5,7 +5,7 @@
 //! once per cluster, with the partition's downtime. Liveness events reflect each broker's own view.
 //!
 //! **Invariants.** Sequence numbers are consecutive and restart at 1 with the process.
-//! [`Since::oldest`] reveals overwritten events.
+//! [`EventsSince::oldest`] reveals overwritten events.
 //!
 //! Events are kept only in memory, and nothing depends on them.
 
@@ -20,7 +20,7 @@ use uuid::Uuid;
 use crate::clock;
 use timberline_state::metadata::table::{OperationKind, OperationResult};
 
-pub(crate) use metadata::Followed;
+pub(crate) use metadata::MetadataBaseline;
 pub(crate) use timberline_replica::{Election, Reason};
 
 /// Maximum number of events retained. The oldest is evicted first.
@@ -53,7 +53,7 @@ pub(crate) enum Kind {
     /// An operation began or ended.
     Operation {
         id: Uuid,
-        what: OperationKind,
+        operation_kind: OperationKind,
         broker: Option<i32>,
         /// Topic and partition.
         partition: Option<(Uuid, i32)>,
@@ -73,7 +73,7 @@ pub(crate) struct Event {
 
 /// The events after a sequence number.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Since {
+pub(crate) struct EventsSince {
     /// The events, oldest first.
     pub(crate) events: Vec<Event>,
     /// Sequence number of the oldest retained event, or of the next event if there are none. A
@@ -116,12 +116,12 @@ impl Events {
     }
 
     /// Returns the events with sequence numbers above `seq`.
-    pub(crate) fn since(&self, seq: u64) -> Since {
+    pub(crate) fn since(&self, seq: u64) -> EventsSince {
         let ring = self.ring.lock();
         let next = *self.newest.borrow() + 1;
         let oldest = ring.front().map_or(next, |event| event.seq);
         let skipped = usize::try_from((seq + 1).saturating_sub(oldest)).unwrap_or(usize::MAX);
-        Since {
+        EventsSince {
             events: ring.iter().skip(skipped).cloned().collect(),
             oldest,
         }
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn the_newest_events_are_retained_in_order_and_gaps_are_detectable() {
         let events = Events::default();
-        let none = Since {
+        let none = EventsSince {
             events: Vec::new(),
             oldest: 1,
         };

@@ -23,9 +23,9 @@ fn settle(store: &Store) {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.group_commit {
-            store.run_group_commit(&cycle).unwrap();
-            store.finish_group_commit(cycle);
+        if let Some(group_commit) = work.group_commit {
+            store.run_group_commit(&group_commit).unwrap();
+            store.finish_group_commit(group_commit);
         }
     }
 }
@@ -118,8 +118,8 @@ fn recover(disk: &FaultDisk, lost: &[i32]) -> Result<Recovered, Error> {
 
 /// The replica IDs of the metadata voters, and the hard state.
 fn voters(disk: &FaultDisk) -> (Vec<u64>, HardState) {
-    let opened = Opened::new(disk_of(disk), Path::new(DIR)).unwrap();
-    let voters = opened.membership.voters.iter().map(|one| one.node);
+    let opened = OpenDirectory::new(disk_of(disk), Path::new(DIR)).unwrap();
+    let voters = opened.membership.voters.iter().map(|entry| entry.node);
     (voters.collect(), opened.log.hard_state())
 }
 
@@ -134,8 +134,8 @@ fn a_directory_is_inspected_and_recovered() {
     let voting: Vec<i32> = before
         .brokers
         .iter()
-        .filter(|one| one.votes)
-        .map(|one| one.id)
+        .filter(|entry| entry.votes)
+        .map(|entry| entry.id)
         .collect();
     assert_eq!(voting, [1, 2, 3]);
     // Neither inspection nor a dry run writes anything.
@@ -168,29 +168,29 @@ fn unnecessary_recovery_is_rejected() {
     let disk = written();
     let before = inspect_test_disk(&disk);
     for lost in [&[][..], &[2], &[4], &[1, 2], &[2, 3, 9]] {
-        let refused = recover(&disk, lost);
+        let rejected = recover(&disk, lost);
         assert!(
-            matches!(refused, Err(Error::Refused(_))),
-            "{lost:?}: {refused:?}"
+            matches!(rejected, Err(Error::Refused(_))),
+            "{lost:?}: {rejected:?}"
         );
     }
     assert_eq!(inspect_test_disk(&disk), before);
     // A running broker holds the directory lock.
     let store = Store::open(disk_of(&disk), Path::new(DIR), StoreOptions::default());
     let running = store.unwrap();
-    let refused = recover(&disk, &[2, 3]);
+    let rejected = recover(&disk, &[2, 3]);
     assert!(
         matches!(
-            &refused,
+            &rejected,
             Err(Error::Storage(timberline_storage::Error::Locked { .. }))
         ),
-        "{refused:?}"
+        "{rejected:?}"
     );
     drop(running);
     // Inspection does not create a data directory.
     let empty = FaultDisk::new(5);
-    let refused = inspect(disk_of(&empty), Path::new("/elsewhere"));
-    assert!(matches!(refused, Err(Error::Metadata(_))), "{refused:?}");
+    let rejected = inspect(disk_of(&empty), Path::new("/elsewhere"));
+    assert!(matches!(rejected, Err(Error::Metadata(_))), "{rejected:?}");
     assert!(disk_of(&empty).list(Path::new("/elsewhere")).is_err());
 }
 
@@ -211,7 +211,8 @@ fn recovery_is_atomic_under_power_loss() {
             0 => {
                 nothing += 1;
                 assert!(done.is_err(), "told to be done at {point}");
-                let facts = |one: &MetadataReplica| (one.last_index, one.last_term, one.chain);
+                let facts =
+                    |entry: &MetadataReplica| (entry.last_index, entry.last_term, entry.chain);
                 assert_eq!(facts(&after), facts(&before), "at {point}");
                 assert_eq!(voters(&disk).0.len(), 3);
                 recover(&disk, &[2, 3]).unwrap();

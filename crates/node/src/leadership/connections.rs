@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 
 /// A broker that has been connected to other peers, but not to this broker, for this long counts as
 /// live. All peers detect a real failure sooner.
-const LIVES_AFTER: Duration = Duration::from_secs(1);
+const INDIRECTLY_LIVE_AFTER: Duration = Duration::from_secs(1);
 
 /// This broker's view of the connections between brokers.
 pub(super) struct Connections {
     me: i32,
     /// Brokers that this one is connected to, itself included.
-    here: BTreeSet<i32>,
+    connected: BTreeSet<i32>,
     /// The connections that each peer last reported. Older brokers report none.
     reported: BTreeMap<i32, BTreeSet<i32>>,
     /// When each pair of otherwise reachable brokers became disconnected. The lower ID comes first.
-    cut: BTreeMap<(i32, i32), Instant>,
-    /// `here` plus the brokers that are connected only to peers.
+    disconnected_since: BTreeMap<(i32, i32), Instant>,
+    /// `connected` plus the brokers that are connected only to peers.
     live: BTreeSet<i32>,
 }
 
@@ -27,20 +27,20 @@ impl Connections {
     pub(super) fn new(me: i32) -> Connections {
         Connections {
             me,
-            here: BTreeSet::from([me]),
+            connected: BTreeSet::from([me]),
             reported: BTreeMap::new(),
-            cut: BTreeMap::new(),
+            disconnected_since: BTreeMap::new(),
             live: BTreeSet::from([me]),
         }
     }
 
     /// Records an opened or closed connection. Returns whether anything changed.
-    pub(super) fn set(&mut self, broker: i32, is_there: bool, now: Instant) -> bool {
-        let changed = match is_there {
-            true => self.here.insert(broker),
-            false => self.here.remove(&broker),
+    pub(super) fn set(&mut self, broker: i32, is_connected: bool, now: Instant) -> bool {
+        let changed = match is_connected {
+            true => self.connected.insert(broker),
+            false => self.connected.remove(&broker),
         };
-        if !is_there {
+        if !is_connected {
             self.reported.remove(&broker);
         }
         self.refresh(now);
@@ -54,7 +54,7 @@ impl Connections {
         connected: BTreeSet<i32>,
         now: Instant,
     ) -> bool {
-        if self.here.contains(&from) && from != self.me {
+        if self.connected.contains(&from) && from != self.me {
             self.reported.insert(from, connected);
         }
         self.refresh(now)
@@ -63,27 +63,30 @@ impl Connections {
     /// Recomputes the set of live brokers and returns whether it changed.
     pub(super) fn refresh(&mut self, now: Instant) -> bool {
         let known: BTreeSet<i32> = self.reported.values().flatten().copied().collect();
-        let known: BTreeSet<i32> = known.union(&self.here).copied().collect();
+        let known: BTreeSet<i32> = known.union(&self.connected).copied().collect();
         let mut cut = BTreeMap::new();
-        let mine = (self.me, &self.here);
+        let local = (self.me, &self.connected);
         let all = self.reported.iter().map(|(id, others)| (*id, others));
-        for (id, others) in all.chain([mine]) {
+        for (id, others) in all.chain([local]) {
             for other in known.difference(others).filter(|other| **other != id) {
                 let pair = (id.min(*other), id.max(*other));
-                cut.insert(pair, self.cut.get(&pair).copied().unwrap_or(now));
+                cut.insert(
+                    pair,
+                    self.disconnected_since.get(&pair).copied().unwrap_or(now),
+                );
             }
         }
-        self.cut = cut;
-        let mut live = self.here.clone();
-        live.extend(self.cut_off_from(self.me, now));
+        self.disconnected_since = cut;
+        let mut live = self.connected.clone();
+        live.extend(self.disconnected_from(self.me, now));
         let changed = self.live != live;
         self.live = live;
         changed
     }
 
     /// Live brokers that have been disconnected from `broker` for some time.
-    pub(super) fn cut_off_from(&self, broker: i32, now: Instant) -> Vec<i32> {
-        let pairs = self.cut(now);
+    pub(super) fn disconnected_from(&self, broker: i32, now: Instant) -> Vec<i32> {
+        let pairs = self.disconnected_pairs(now);
         let others = pairs.filter_map(|(a, b)| match broker {
             _ if a == broker => Some(b),
             _ if b == broker => Some(a),
@@ -93,15 +96,18 @@ impl Connections {
     }
 
     /// Pairs of live brokers that have been disconnected from each other for some time.
-    pub(super) fn cut(&self, now: Instant) -> impl Iterator<Item = (i32, i32)> {
-        let is_old = move |since: &Instant| now.duration_since(*since) >= LIVES_AFTER;
-        let pairs = self.cut.iter().filter(move |(_, since)| is_old(since));
+    pub(super) fn disconnected_pairs(&self, now: Instant) -> impl Iterator<Item = (i32, i32)> {
+        let is_old = move |since: &Instant| now.duration_since(*since) >= INDIRECTLY_LIVE_AFTER;
+        let pairs = self
+            .disconnected_since
+            .iter()
+            .filter(move |(_, since)| is_old(since));
         pairs.map(|(pair, _)| *pair)
     }
 
     /// Brokers that this one is connected to, itself included.
-    pub(super) fn here(&self) -> &BTreeSet<i32> {
-        &self.here
+    pub(super) fn connected(&self) -> &BTreeSet<i32> {
+        &self.connected
     }
 
     /// Live brokers, whether or not they are connected to this broker.
@@ -113,7 +119,7 @@ impl Connections {
     pub(super) fn best_connected(&self, brokers: &[i32]) -> Option<i32> {
         let count = |id: &i32| self.reported.get(id).map_or(0, BTreeSet::len);
         let best = brokers.iter().copied().max_by_key(count)?;
-        (self.live != self.here && count(&best) > self.here.len()).then_some(best)
+        (self.live != self.connected && count(&best) > self.connected.len()).then_some(best)
     }
 }
 
@@ -121,70 +127,88 @@ impl Connections {
 mod tests {
     use super::*;
 
-    const LATER: Duration = LIVES_AFTER;
+    const LATER: Duration = INDIRECTLY_LIVE_AFTER;
 
-    fn three(now: Instant) -> Connections {
-        let mut one = Connections::new(1);
+    fn three_brokers(now: Instant) -> Connections {
+        let mut connections = Connections::new(1);
         for other in [2, 3] {
-            one.set(other, true, now);
-            one.record_report(other, BTreeSet::from([1, 2, 3]), now);
+            connections.set(other, true, now);
+            connections.record_report(other, BTreeSet::from([1, 2, 3]), now);
         }
-        assert_eq!(one.cut(now + LATER).count(), 0);
-        one
+        assert_eq!(connections.disconnected_pairs(now + LATER).count(), 0);
+        connections
     }
 
     #[test]
     fn a_broker_connected_only_to_peers_is_live() {
-        let began = Instant::now();
-        let mut one = three(began);
-        one.set(3, false, began);
-        assert_eq!(one.live(), &BTreeSet::from([1, 2]), "it may be dead");
-        assert!(one.refresh(began + LATER));
-        assert_eq!(one.live(), &BTreeSet::from([1, 2, 3]));
-        assert_eq!(one.here(), &BTreeSet::from([1, 2]));
-        assert_eq!(one.cut(began + LATER).collect::<Vec<_>>(), [(1, 3)]);
-        assert_eq!(one.best_connected(&[1, 2]), Some(2));
+        let started = Instant::now();
+        let mut connections = three_brokers(started);
+        connections.set(3, false, started);
+        assert_eq!(
+            connections.live(),
+            &BTreeSet::from([1, 2]),
+            "it may be dead"
+        );
+        assert!(connections.refresh(started + LATER));
+        assert_eq!(connections.live(), &BTreeSet::from([1, 2, 3]));
+        assert_eq!(connections.connected(), &BTreeSet::from([1, 2]));
+        assert_eq!(
+            connections
+                .disconnected_pairs(started + LATER)
+                .collect::<Vec<_>>(),
+            [(1, 3)]
+        );
+        assert_eq!(connections.best_connected(&[1, 2]), Some(2));
         // Broker 3 eventually fails, and broker 2 notices.
-        assert!(one.record_report(2, BTreeSet::from([1, 2]), began + LATER));
-        assert_eq!(one.live(), &BTreeSet::from([1, 2]));
-        assert_eq!(one.best_connected(&[1, 2]), None);
+        assert!(connections.record_report(2, BTreeSet::from([1, 2]), started + LATER));
+        assert_eq!(connections.live(), &BTreeSet::from([1, 2]));
+        assert_eq!(connections.best_connected(&[1, 2]), None);
     }
 
     #[test]
-    fn others_that_are_cut_off_from_each_other_are_known() {
-        let began = Instant::now();
-        let mut one = three(began);
-        one.record_report(2, BTreeSet::from([1, 2]), began);
-        assert!(one.cut_off_from(2, began).is_empty(), "it may just be new");
-        one.record_report(3, BTreeSet::from([1, 3]), began);
-        assert_eq!(one.cut_off_from(2, began + LATER), [3]);
-        assert_eq!(one.cut_off_from(3, began + LATER), [2]);
-        assert_eq!(one.best_connected(&[2, 3]), None);
+    fn disconnections_between_peers_are_tracked() {
+        let started = Instant::now();
+        let mut connections = three_brokers(started);
+        connections.record_report(2, BTreeSet::from([1, 2]), started);
+        assert!(
+            connections.disconnected_from(2, started).is_empty(),
+            "it may just be new"
+        );
+        connections.record_report(3, BTreeSet::from([1, 3]), started);
+        assert_eq!(connections.disconnected_from(2, started + LATER), [3]);
+        assert_eq!(connections.disconnected_from(3, started + LATER), [2]);
+        assert_eq!(connections.best_connected(&[2, 3]), None);
         // The first report of a reconnection counts, because the other broker's report is older.
-        one.record_report(2, BTreeSet::from([1, 2, 3]), began + LATER);
-        one.record_report(3, BTreeSet::from([1, 2, 3]), began + LATER);
-        assert_eq!(one.cut(began + LATER * 2).count(), 0);
+        connections.record_report(2, BTreeSet::from([1, 2, 3]), started + LATER);
+        connections.record_report(3, BTreeSet::from([1, 2, 3]), started + LATER);
+        assert_eq!(
+            connections.disconnected_pairs(started + LATER * 2).count(),
+            0
+        );
     }
 
     #[test]
     fn a_broker_disconnected_from_all_is_dead() {
-        let began = Instant::now();
-        let mut one = three(began);
-        one.set(3, false, began);
-        one.record_report(2, BTreeSet::from([1, 2]), began);
-        assert!(!one.refresh(began + LATER * 9));
-        assert_eq!(one.live(), &BTreeSet::from([1, 2]));
+        let started = Instant::now();
+        let mut connections = three_brokers(started);
+        connections.set(3, false, started);
+        connections.record_report(2, BTreeSet::from([1, 2]), started);
+        assert!(!connections.refresh(started + LATER * 9));
+        assert_eq!(connections.live(), &BTreeSet::from([1, 2]));
     }
 
     #[test]
     fn brokers_that_send_no_reports_are_not_considered_disconnected() {
-        let began = Instant::now();
-        let mut one = Connections::new(1);
-        one.set(2, true, began);
-        one.set(3, true, began);
-        one.set(3, false, began);
-        one.refresh(began + LATER * 9);
-        assert_eq!(one.live(), &BTreeSet::from([1, 2]));
-        assert_eq!(one.cut(began + LATER * 9).count(), 0);
+        let started = Instant::now();
+        let mut connections = Connections::new(1);
+        connections.set(2, true, started);
+        connections.set(3, true, started);
+        connections.set(3, false, started);
+        connections.refresh(started + LATER * 9);
+        assert_eq!(connections.live(), &BTreeSet::from([1, 2]));
+        assert_eq!(
+            connections.disconnected_pairs(started + LATER * 9).count(),
+            0
+        );
     }
 }

@@ -19,7 +19,7 @@ const GOSSIP_INTERVAL: Duration = Duration::from_secs(5);
 impl Cluster {
     pub(super) fn report_connected(&self) {
         if let Some(peers) = &self.peers {
-            peers.report_connected(self.connections.read().here());
+            peers.report_connected(self.connections.read().connected());
         }
     }
 
@@ -49,7 +49,7 @@ impl Cluster {
                 continue;
             }
             sent_at = Instant::now();
-            self.forget_unknown(&mut unknown);
+            self.evict_unknown_topics(&mut unknown);
             self.report_connected();
             for &broker in self.brokers.load().keys() {
                 if broker != self.me {
@@ -64,7 +64,7 @@ impl Cluster {
     fn check_connections(&self, before: &mut BTreeSet<(i32, i32)>) {
         let now = Instant::now();
         let changed = self.connections.write().refresh(now);
-        let cut: BTreeSet<(i32, i32)> = self.connections.read().cut(now).collect();
+        let cut: BTreeSet<(i32, i32)> = self.connections.read().disconnected_pairs(now).collect();
         for (one, other) in cut.difference(before) {
             tracing::warn!(
                 one,
@@ -83,7 +83,7 @@ impl Cluster {
 
     /// Drops the leadership claims of topics that were missing from the metadata in two consecutive
     /// checks. A lagging peer may still report deleted topics.
-    fn forget_unknown(&self, before: &mut HashSet<Uuid>) {
+    fn evict_unknown_topics(&self, before: &mut HashSet<Uuid>) {
         let mut claims = self.claims.write();
         let topics: HashSet<Uuid> = claims.keys().map(|(topic, _)| *topic).collect();
         let is_unknown = |id: &Uuid| *id != METADATA.0 && self.directory.by_id(*id).is_none();
@@ -104,21 +104,26 @@ impl Cluster {
     /// those led by brokers disconnected from `to`.
     pub(crate) fn announce_all(&self, to: i32) {
         let Some(peers) = &self.peers else { return };
-        let cut_off = self.connections.read().cut_off_from(to, Instant::now());
-        let is_told = |broker: i32| broker == self.me || cut_off.contains(&broker);
+        let cut_off = self
+            .connections
+            .read()
+            .disconnected_from(to, Instant::now());
+        let should_announce = |broker: i32| broker == self.me || cut_off.contains(&broker);
         let claims = self.claims.read();
-        let mine = claims
+        let announced = claims
             .iter()
-            .filter(|(_, claim)| claim.broker.is_some_and(is_told) || claim.led_in.is_some())
-            .map(|(place, claim)| pb::Leadership {
+            .filter(|(_, claim)| {
+                claim.broker.is_some_and(should_announce) || claim.led_in.is_some()
+            })
+            .map(|(topic_partition, claim)| pb::Leadership {
                 stepped_down: claim.led_in.is_some(),
                 ..leadership(
-                    *place,
+                    *topic_partition,
                     claim.led_in.unwrap_or(claim.term),
                     claim.broker.unwrap_or(self.me),
                     claim.in_sync.clone(),
                 )
             });
-        peers.gossip(to, mine.collect());
+        peers.gossip(to, announced.collect());
     }
 }

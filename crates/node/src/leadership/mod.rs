@@ -1,14 +1,14 @@
 //! This broker's view of partition leaders, live brokers and in-sync replicas. None of it is in the
 //! metadata log.
 //!
-//! `currency` tracks whether the local metadata is current, `connections` which brokers are
+//! `freshness` tracks whether the local metadata is current, `connections` tracks which brokers are
 //! connected, and `gossip` sends this state to peers.
 //!
 //! **Invariants.** Of two claims to a partition's leadership, the higher term wins. This state is
 //! never persisted.
 
 mod connections;
-mod currency;
+mod freshness;
 mod gossip;
 #[cfg(test)]
 mod tests;
@@ -28,10 +28,10 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use self::connections::Connections;
-pub(crate) use self::currency::{Confirmed, MetadataFreshness};
+pub(crate) use self::freshness::{Confirmed, MetadataFreshness};
 use crate::events::{Events, Kind};
-use crate::partition::{Directory, LeaderState, METADATA, Partition, ReadHere};
-use crate::peer::{KNOWS_EPOCHS, KNOWS_KAFKA, KNOWS_UPGRADES, Peers};
+use crate::partition::{Directory, LeaderState, LocalReader, METADATA, Partition};
+use crate::peer::{KAFKA_VERSION, MIXED_GROUPS_VERSION, Peers, TRANSACTION_EPOCHS_VERSION};
 use timberline_state::metadata::leadership::Leadership;
 use timberline_state::metadata::table::{self, Boot, Broker, id_bytes};
 
@@ -55,7 +55,7 @@ pub(crate) struct Cluster {
     /// The registered brokers.
     brokers: ArcSwap<BTreeMap<i32, Broker>>,
     /// Broker starts recorded in metadata entries that were not known to be committed at startup.
-    later_starts: OnceLock<BTreeMap<i32, (Uuid, Boot)>>,
+    uncommitted_boots: OnceLock<BTreeMap<i32, (Uuid, Boot)>>,
     claims: RwLock<HashMap<(Uuid, i32), Claim>>,
     /// Incremented whenever a leadership claim or a broker changes.
     changes: watch::Sender<u64>,
@@ -67,9 +67,9 @@ pub(crate) struct Cluster {
     directory: Arc<Directory>,
     /// The local metadata replica. It is permanently marked as having a reader, so that the
     /// metadata leader reports commits immediately.
-    metadata: OnceLock<(Arc<Partition>, ReadHere)>,
+    metadata: OnceLock<(Arc<Partition>, LocalReader)>,
     events: Arc<Events>,
-    currency: MetadataFreshness,
+    freshness: MetadataFreshness,
     /// The broker is stopping and accepts no new leadership.
     leaving: AtomicBool,
 }
@@ -79,7 +79,7 @@ impl Cluster {
         Arc::new(Cluster {
             me,
             brokers: ArcSwap::default(),
-            later_starts: OnceLock::new(),
+            uncommitted_boots: OnceLock::new(),
             claims: RwLock::default(),
             changes: watch::Sender::new(0),
             connections: RwLock::new(Connections::new(me)),
@@ -88,7 +88,7 @@ impl Cluster {
             directory,
             metadata: OnceLock::new(),
             events: Arc::default(),
-            currency: MetadataFreshness::default(),
+            freshness: MetadataFreshness::default(),
             leaving: AtomicBool::new(false),
         })
     }
@@ -104,8 +104,8 @@ impl Cluster {
     }
 
     /// Tracks when the local metadata was last confirmed to be current.
-    pub(crate) fn currency(&self) -> &MetadataFreshness {
-        &self.currency
+    pub(crate) fn freshness(&self) -> &MetadataFreshness {
+        &self.freshness
     }
 
     /// Recent events.
@@ -123,7 +123,7 @@ impl Cluster {
     pub(crate) fn set_metadata(&self, partition: &Arc<Partition>) {
         let _ = self
             .metadata
-            .set((Arc::clone(partition), partition.read_here()));
+            .set((Arc::clone(partition), partition.register_local_reader()));
     }
 
     /// The local metadata replica, once it is set.
@@ -132,10 +132,10 @@ impl Cluster {
     }
 
     /// The metadata group's leader, as known to the local replica.
-    pub(crate) fn metadata_lead(&self) -> LeaderState {
+    pub(crate) fn metadata_leadership(&self) -> LeaderState {
         self.metadata
             .get()
-            .map(|(partition, _)| partition.lead())
+            .map(|(partition, _)| partition.leader_state())
             .unwrap_or_default()
     }
 
@@ -149,22 +149,22 @@ impl Cluster {
 
     /// Whether all connected brokers support the Kafka protocol and the log entries that it
     /// introduces.
-    pub(crate) fn knows_kafka(&self) -> bool {
-        self.all_speak(KNOWS_KAFKA)
+    pub(crate) fn supports_kafka(&self) -> bool {
+        self.all_support(KAFKA_VERSION)
     }
 
     /// Whether all connected brokers support consumer groups whose members use different group
     /// protocols.
-    pub(crate) fn knows_upgrades(&self) -> bool {
-        self.all_speak(KNOWS_UPGRADES)
+    pub(crate) fn supports_mixed_groups(&self) -> bool {
+        self.all_support(MIXED_GROUPS_VERSION)
     }
 
     /// Whether all connected brokers support per-transaction epochs.
-    pub(crate) fn knows_epochs(&self) -> bool {
-        self.all_speak(KNOWS_EPOCHS)
+    pub(crate) fn supports_transaction_epochs(&self) -> bool {
+        self.all_support(TRANSACTION_EPOCHS_VERSION)
     }
 
-    fn all_speak(&self, version: u32) -> bool {
+    fn all_support(&self, version: u32) -> bool {
         let peers = self.peers.as_ref();
         peers.is_none_or(|peers| peers.versions().common >= version)
     }
@@ -184,8 +184,8 @@ impl Cluster {
 
     /// Stores the recorded broker starts that are used to detect rolled-back data directories until
     /// the metadata is current. Called once.
-    pub(crate) fn set_later_starts(&self, starts: BTreeMap<i32, (Uuid, Boot)>) {
-        let _ = self.later_starts.set(starts);
+    pub(crate) fn set_uncommitted_boots(&self, starts: BTreeMap<i32, (Uuid, Boot)>) {
+        let _ = self.uncommitted_boots.set(starts);
     }
 
     /// Checks that a peer's current start (boot) is a valid successor of the starts known for its
@@ -193,16 +193,25 @@ impl Cluster {
     ///
     /// # Errors
     /// `DIRECTORY_IS_OLDER`.
-    pub(crate) fn check_start(
+    pub(crate) fn check_boot(
         &self,
         broker: i32,
         directory: Uuid,
         start: Boot,
     ) -> Result<(), ApiError> {
         let brokers = self.brokers();
-        let known = brokers.get(&broker).map(|one| (one.directory, one.boot));
-        let later = self.later_starts.get().and_then(|all| all.get(&broker));
-        for (_, boot) in known.iter().chain(later).filter(|one| one.0 == directory) {
+        let known = brokers
+            .get(&broker)
+            .map(|entry| (entry.directory, entry.boot));
+        let later = self
+            .uncommitted_boots
+            .get()
+            .and_then(|all| all.get(&broker));
+        for (_, boot) in known
+            .iter()
+            .chain(later)
+            .filter(|entry| entry.0 == directory)
+        {
             start.check(*boot)?;
         }
         Ok(())
@@ -218,11 +227,14 @@ impl Cluster {
     }
 
     /// Records that a peer's priority connection opened or closed.
-    pub(crate) fn set_live(&self, broker: i32, lives: bool) {
-        let changed = self.connections.write().set(broker, lives, Instant::now());
+    pub(crate) fn set_live(&self, broker: i32, is_live: bool) {
+        let changed = self
+            .connections
+            .write()
+            .set(broker, is_live, Instant::now());
         self.report_connected();
         if changed {
-            self.events.record(match lives {
+            self.events.record(match is_live {
                 true => Kind::BrokerUp { broker },
                 false => Kind::BrokerDown { broker },
             });
@@ -275,17 +287,17 @@ impl Cluster {
 
     /// Records a local replica's view of its leader. Returns the update for peers if this broker
     /// leads or has stepped down.
-    pub(crate) fn note_lead(
+    pub(crate) fn record_leadership(
         &self,
         partition: &Partition,
         lead: LeaderState,
     ) -> Option<pb::Leadership> {
-        let place = (partition.topic, partition.number);
-        let led_in = self.claim(place, lead.term, lead.leader, partition.in_sync());
+        let topic_partition = (partition.topic, partition.number);
+        let led_in = self.claim(topic_partition, lead.term, lead.leader, partition.in_sync());
         let term = led_in.or(lead.is_local.then_some(lead.term))?;
         Some(pb::Leadership {
             stepped_down: led_in.is_some(),
-            ..leadership(place, term, self.me, partition.in_sync())
+            ..leadership(topic_partition, term, self.me, partition.in_sync())
         })
     }
 
@@ -293,17 +305,17 @@ impl Cluster {
     /// which this broker was the leader.
     fn claim(
         &self,
-        place: (Uuid, i32),
+        topic_partition: (Uuid, i32),
         term: u64,
         broker: Option<i32>,
         in_sync: Vec<i32>,
     ) -> Option<u64> {
-        let told = !in_sync.is_empty();
+        let has_in_sync = !in_sync.is_empty();
         let mut claim = Claim {
             term,
             broker,
             // The in-sync set always includes the leader.
-            in_sync: if told {
+            in_sync: if has_in_sync {
                 in_sync
             } else {
                 broker.into_iter().collect()
@@ -313,7 +325,7 @@ impl Cluster {
         let mut led_in = None;
         {
             let mut claims = self.claims.write();
-            match claims.get_mut(&place) {
+            match claims.get_mut(&topic_partition) {
                 Some(known) if known.term > term => return None,
                 // Within a term, an unknown leader does not replace a known one, unless this broker
                 // has stepped down.
@@ -324,7 +336,7 @@ impl Cluster {
                 }
                 // Only the leader knows the in-sync set, so a follower's view must not overwrite
                 // it.
-                Some(known) if known.term == term && known.broker == broker && !told => {
+                Some(known) if known.term == term && known.broker == broker && !has_in_sync => {
                     return None;
                 }
                 Some(known) => {
@@ -341,7 +353,7 @@ impl Cluster {
                     *known = claim;
                 }
                 None => {
-                    claims.insert(place, claim);
+                    claims.insert(topic_partition, claim);
                 }
             }
         }
@@ -350,11 +362,12 @@ impl Cluster {
     }
 
     /// Records that a peer stepped down in this term. Claims from later terms remain.
-    fn forget_lead(&self, place: (Uuid, i32), term: u64, broker: i32) {
+    fn record_step_down(&self, topic_partition: (Uuid, i32), term: u64, broker: i32) {
         {
             let mut claims = self.claims.write();
-            let known = claims.get_mut(&place);
-            let Some(known) = known.filter(|one| one.broker == Some(broker) && one.term <= term)
+            let known = claims.get_mut(&topic_partition);
+            let Some(known) =
+                known.filter(|entry| entry.broker == Some(broker) && entry.term <= term)
             else {
                 return;
             };
@@ -366,21 +379,31 @@ impl Cluster {
     /// Applies a peer's leadership claims and relays them to brokers that are disconnected from
     /// that peer.
     pub(crate) fn receive_claims(&self, from: i32, leaderships: Vec<pb::Leadership>) {
-        let cut_off = self.connections.read().cut_off_from(from, Instant::now());
+        let cut_off = self
+            .connections
+            .read()
+            .disconnected_from(from, Instant::now());
         if let (Some(peers), false) = (&self.peers, cut_off.is_empty()) {
-            let its_own = leaderships.iter().filter(|one| one.broker_id == from);
-            let its_own: Vec<pb::Leadership> = its_own.cloned().collect();
+            let sender_claims = leaderships.iter().filter(|entry| entry.broker_id == from);
+            let sender_claims: Vec<pb::Leadership> = sender_claims.cloned().collect();
             for broker in cut_off.into_iter().filter(|id| *id != self.me) {
-                peers.gossip(broker, its_own.clone());
+                peers.gossip(broker, sender_claims.clone());
             }
         }
-        for heard in leaderships {
-            if let Ok(topic) = Uuid::from_slice(&heard.topic_id) {
-                let place = (topic, heard.partition);
-                match heard.stepped_down {
-                    true => self.forget_lead(place, heard.term, heard.broker_id),
+        for reported in leaderships {
+            if let Ok(topic) = Uuid::from_slice(&reported.topic_id) {
+                let topic_partition = (topic, reported.partition);
+                match reported.stepped_down {
+                    true => {
+                        self.record_step_down(topic_partition, reported.term, reported.broker_id)
+                    }
                     false => {
-                        self.claim(place, heard.term, Some(heard.broker_id), heard.in_sync);
+                        self.claim(
+                            topic_partition,
+                            reported.term,
+                            Some(reported.broker_id),
+                            reported.in_sync,
+                        );
                     }
                 }
             }
@@ -402,11 +425,11 @@ impl Cluster {
     }
 
     /// Removes the leadership claims of a deleted topic.
-    pub(crate) fn forget(&self, topic: Uuid) {
+    pub(crate) fn remove_topic(&self, topic: Uuid) {
         self.claims.write().retain(|(id, _), _| *id != topic);
     }
 
-    /// Builds a `NOT_LEADER` error with a leader hint, or `NO_LEADER`. `lead` is the local
+    /// Builds a `NOT_LEADER` error with a leader hint, or `NO_LEADER`. `leader_state` is the local
     /// replica's leadership state, if there is a local replica.
     pub(crate) fn not_leader(
         &self,
@@ -414,14 +437,14 @@ impl Cluster {
         number: i32,
         lead: Option<LeaderState>,
     ) -> ApiError {
-        let heard = self.claims.read().get(&(topic, number)).cloned();
+        let reported = self.claims.read().get(&(topic, number)).cloned();
         let local = lead.map(|lead| (lead.term, lead.leader));
-        let heard = heard.map(|claim| (claim.term, claim.broker));
-        let best = local.into_iter().chain(heard).max();
+        let reported = reported.map(|claim| (claim.term, claim.broker));
+        let best = local.into_iter().chain(reported).max();
         let (term, leader) = best.unwrap_or_default();
         // Never redirect a client to a dead broker.
-        let there = |leader: &i32| *leader != self.me && self.lives(*leader);
-        let Some(leader) = leader.filter(there) else {
+        let is_live_peer = |leader: &i32| *leader != self.me && self.is_live(*leader);
+        let Some(leader) = leader.filter(is_live_peer) else {
             return ApiError::new(
                 Reason::NoLeader,
                 format!("no leader is known for partition {number} at the moment"),
@@ -445,7 +468,7 @@ impl Cluster {
     /// `UNKNOWN_TOPIC`, `NOT_LEADER` or `NO_LEADER`, unless this broker leads the partition.
     pub(crate) fn check_leads(&self, partition: &Partition) -> Result<(), ApiError> {
         partition.check_open()?;
-        let lead = partition.lead();
+        let lead = partition.leader_state();
         match lead.is_local {
             true => Ok(()),
             false => Err(self.not_leader(partition.topic, partition.number, Some(lead))),
@@ -453,11 +476,11 @@ impl Cluster {
     }
 
     /// Whether a live leader reports this broker's replica as in sync.
-    pub(crate) fn is_in_sync_here(&self, partition: &Partition) -> bool {
+    pub(crate) fn is_local_replica_in_sync(&self, partition: &Partition) -> bool {
         let claims = self.claims.read();
         let claim = claims.get(&(partition.topic, partition.number));
         claim.is_some_and(|claim| {
-            claim.broker.is_some_and(|leader| self.lives(leader))
+            claim.broker.is_some_and(|leader| self.is_live(leader))
                 && claim.in_sync.contains(&self.me)
         })
     }
@@ -469,20 +492,20 @@ impl Cluster {
                 .get()
                 .map(|(partition, _)| Arc::clone(partition));
         }
-        self.directory.by_id(topic)?.hosted_here(number)
+        self.directory.by_id(topic)?.local_partition(number)
     }
 }
 
 /// Builds the wire form of a leadership claim.
 pub(crate) fn leadership(
-    place: (Uuid, i32),
+    topic_partition: (Uuid, i32),
     term: u64,
     broker: i32,
     in_sync: Vec<i32>,
 ) -> pb::Leadership {
     pb::Leadership {
-        topic_id: id_bytes(place.0),
-        partition: place.1,
+        topic_id: id_bytes(topic_partition.0),
+        partition: topic_partition.1,
         term,
         broker_id: broker,
         in_sync,
@@ -499,7 +522,7 @@ impl Cluster {
         let claim = claims.get(&(topic, partition))?;
         // A leadership claim is kept after its broker fails, but a failed broker does not count as
         // the leader.
-        let broker = claim.broker.filter(|id| self.lives(*id))?;
+        let broker = claim.broker.filter(|id| self.is_live(*id))?;
         Some((claim.term, broker))
     }
 
@@ -521,9 +544,9 @@ impl Cluster {
         partition: &table::Partition,
     ) -> Vec<i32> {
         let mut brokers = self.in_sync(topic, number);
-        brokers.retain(|broker| partition.all().any(|one| one.broker == *broker));
+        brokers.retain(|broker| partition.all().any(|entry| entry.broker == *broker));
         if self.leader_of(topic, number).is_none() {
-            brokers.retain(|broker| self.lives(*broker));
+            brokers.retain(|broker| self.is_live(*broker));
         }
         brokers
     }
@@ -534,18 +557,21 @@ impl Cluster {
     }
 
     /// Whether a broker is live.
-    pub(crate) fn lives(&self, broker: i32) -> bool {
+    pub(crate) fn is_live(&self, broker: i32) -> bool {
         self.connections.read().live().contains(&broker)
     }
 
     /// The brokers that this broker is connected to, including itself.
     pub(crate) fn connected_brokers(&self) -> BTreeSet<i32> {
-        self.connections.read().here().clone()
+        self.connections.read().connected().clone()
     }
 
     /// Pairs of live brokers that are disconnected from each other.
-    pub(crate) fn cut(&self) -> Vec<(i32, i32)> {
-        self.connections.read().cut(Instant::now()).collect()
+    pub(crate) fn disconnected_pairs(&self) -> Vec<(i32, i32)> {
+        self.connections
+            .read()
+            .disconnected_pairs(Instant::now())
+            .collect()
     }
 
     /// Returns a broker that has an in-sync metadata replica and more connections than this broker.

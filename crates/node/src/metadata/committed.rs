@@ -7,12 +7,12 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
-use timberline_storage::free_memory::{self, RETURN_EVERY};
+use timberline_storage::free_memory::{self, RELEASE_INTERVAL};
 use timberline_storage::{ReplicaId, Store};
 use tokio::sync::{oneshot, watch};
 
 use super::snapshots::Snapshots;
-use super::waiting::Waiting;
+use super::waiting::PendingRetries;
 use timberline_state::access::AclIndex;
 use timberline_state::metadata::table::Table;
 
@@ -21,7 +21,7 @@ pub(crate) struct Committed {
     /// The cluster metadata as of index `applied`.
     pub(crate) table: RwLock<Table>,
     /// The ACLs from the cluster metadata, indexed for authorization checks.
-    pub(crate) rights: ArcSwap<AclIndex>,
+    pub(crate) acls: ArcSwap<AclIndex>,
     /// Index of the last entry applied; also the revision that clients see.
     pub(crate) applied: watch::Sender<u64>,
     /// Replicas found on disk that are not (yet) in the cluster metadata. They are left untouched.
@@ -29,7 +29,7 @@ pub(crate) struct Committed {
     /// The applied snapshots.
     pub(crate) snapshots: Mutex<Snapshots>,
     /// Metadata changes that failed locally and must be retried.
-    pub(crate) waiting: Waiting,
+    pub(crate) waiting: PendingRetries,
     /// Whether entries were permanently lost, in which case the retention settings in the metadata
     /// may be wrong.
     pub(super) lacks_entries: AtomicBool,
@@ -55,11 +55,11 @@ impl Committed {
     pub(crate) fn new() -> Arc<Committed> {
         Arc::new(Committed {
             table: RwLock::default(),
-            rights: ArcSwap::default(),
+            acls: ArcSwap::default(),
             applied: watch::Sender::new(0),
             quarantined: Mutex::default(),
             snapshots: Mutex::default(),
-            waiting: Waiting::default(),
+            waiting: PendingRetries::default(),
             lacks_entries: AtomicBool::new(false),
             possible_loss: Mutex::default(),
             inbox: Mutex::default(),
@@ -74,10 +74,10 @@ impl Committed {
     }
 
     /// Pings the backend thread. The sender is dropped if the thread has stopped.
-    pub(crate) fn ping(&self, turned: oneshot::Sender<()>) {
+    pub(crate) fn ping(&self, reply: oneshot::Sender<()>) {
         let mut inbox = self.inbox.lock();
         if !inbox.stop {
-            inbox.pings.push(turned);
+            inbox.pings.push(reply);
             self.filled.notify_one();
         }
     }
@@ -98,8 +98,8 @@ impl Committed {
 
     /// Records that the directory may have lost replicas with acknowledged entries. Call before
     /// allowing replica creation.
-    pub(crate) fn mark_possibly_stale(&self, why: Arc<str>) {
-        self.possible_loss.lock().get_or_insert(why);
+    pub(crate) fn mark_possibly_stale(&self, reason: Arc<str>) {
+        self.possible_loss.lock().get_or_insert(reason);
     }
 
     pub(super) fn stale_reason(&self) -> Option<Arc<str>> {
@@ -130,7 +130,7 @@ impl Committed {
         let partition = topic.and_then(|topic| topic.partition(log.spec().partition as i32));
         let is_known = partition.is_some_and(|partition| {
             let mut all = partition.all();
-            all.any(|one| one.id == replica.0)
+            all.any(|entry| entry.id == replica.0)
         });
         !is_known && replica.0 < table.next_replica_id()
     }
@@ -139,8 +139,8 @@ impl Committed {
     pub(crate) fn deleted_replicas(&self, broker: i32, store: &Store, max: usize) -> Vec<u64> {
         let mut dead: Vec<u64> = {
             let table = self.table.read();
-            let mine = table.tombstones().iter().filter(|(_, of)| **of == broker);
-            mine.map(|(replica, _)| *replica).collect()
+            let own_tombstones = table.tombstones().iter().filter(|(_, of)| **of == broker);
+            own_tombstones.map(|(replica, _)| *replica).collect()
         };
         dead.retain(|replica| store.log(ReplicaId(*replica)).is_none());
         dead.truncate(max);
@@ -163,19 +163,19 @@ impl Committed {
     pub(super) fn wait(&self, next: u64, was_admitted: bool, until: Option<Instant>) -> bool {
         let mut inbox = self.inbox.lock();
         loop {
-            for turned in inbox.pings.drain(..) {
+            for reply in inbox.pings.drain(..) {
                 // The caller may have stopped waiting.
-                let _ = turned.send(());
+                let _ = reply.send(());
             }
             if inbox.committed >= next || inbox.admitted != was_admitted || inbox.stop {
                 return !inbox.stop;
             }
             match until {
-                None => drop(self.filled.wait_for(&mut inbox, RETURN_EVERY)),
+                None => drop(self.filled.wait_for(&mut inbox, RELEASE_INTERVAL)),
                 Some(at) if at <= Instant::now() => return true,
                 Some(at) => drop(self.filled.wait_until(&mut inbox, at)),
             }
-            MutexGuard::unlocked(&mut inbox, free_memory::return_if_due);
+            MutexGuard::unlocked(&mut inbox, free_memory::release_if_due);
         }
     }
 }

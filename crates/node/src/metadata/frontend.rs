@@ -23,12 +23,12 @@ use uuid::Uuid;
 
 use super::committed::Committed;
 use super::snapshots;
+use crate::api_errors;
 use crate::clock;
 use crate::leadership::Cluster;
 use crate::partition::Directory;
 use crate::partition::METADATA;
 use crate::partition::METADATA_REPLICA;
-use crate::refusals;
 use crate::shard::{Shards, Work};
 use timberline_state::access::AclIndex;
 use timberline_state::metadata::plan::{self, Bounds, PRODUCER_IDS_RESERVED};
@@ -44,7 +44,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// IDs, and new batches would be taken for duplicates. The IDs still fit JSON's 53 bits.
 const PRODUCER_IDS_PER_MS: i64 = 1000;
 /// How long a call waits for the local metadata to reflect a change made by another broker.
-const SHOW_TIMEOUT: Duration = Duration::from_secs(5);
+const REVISION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The only interface for reading and changing the metadata.
 pub(crate) struct Frontend {
@@ -64,13 +64,13 @@ pub(crate) struct Frontend {
 
 struct Pipeline {
     /// The speculative metadata: the committed metadata with all pending proposals applied.
-    ahead: Table,
+    speculative: Table,
     in_progress: usize,
-    /// Set when a proposal was rejected, which invalidates the speculative metadata in `ahead`
-    /// until it is rebuilt.
+    /// Set when a proposal was rejected, which invalidates the speculative metadata until it is
+    /// rebuilt.
     stale: bool,
-    /// The term in which the speculative metadata in `ahead` was built. Other leaders may have
-    /// proposed changes since.
+    /// The term in which the speculative metadata was built. Other leaders may have proposed
+    /// changes since.
     term: u64,
 }
 
@@ -82,7 +82,7 @@ impl Frontend {
         shards: Arc<Shards>,
         directory: Arc<Directory>,
         bounds: Bounds,
-        image_commands: u64,
+        snapshot_commands: u64,
     ) -> Arc<Frontend> {
         let ahead = committed.table.read().clone();
         Arc::new(Frontend {
@@ -92,9 +92,9 @@ impl Frontend {
             shards,
             directory,
             bounds,
-            snapshot_commands: image_commands as usize,
+            snapshot_commands: snapshot_commands as usize,
             pipeline: Mutex::new(Pipeline {
-                ahead,
+                speculative: ahead,
                 in_progress: 0,
                 stale: false,
                 term: 0,
@@ -106,8 +106,8 @@ impl Frontend {
     }
 
     /// Pings the metadata thread.
-    pub(crate) fn ping(&self, turned: oneshot::Sender<()>) {
-        self.committed.ping(turned);
+    pub(crate) fn ping(&self, reply: oneshot::Sender<()>) {
+        self.committed.ping(reply);
     }
 
     /// The committed cluster metadata. Hold the guard only briefly.
@@ -127,13 +127,13 @@ impl Frontend {
     }
 
     /// See [`Committed::mark_possibly_stale`].
-    pub(crate) fn mark_possibly_stale(&self, why: &Arc<str>) {
-        self.committed.mark_possibly_stale(Arc::clone(why));
+    pub(crate) fn mark_possibly_stale(&self, reason: &Arc<str>) {
+        self.committed.mark_possibly_stale(Arc::clone(reason));
     }
 
     /// The committed ACLs.
-    pub(crate) fn rights(&self) -> Arc<AclIndex> {
-        self.committed.rights.load_full()
+    pub(crate) fn acls(&self) -> Arc<AclIndex> {
+        self.committed.acls.load_full()
     }
 
     /// Subscribes to the revision of the committed metadata.
@@ -143,13 +143,14 @@ impl Frontend {
 
     /// Whether this broker leads the metadata group and has committed in its term.
     pub(crate) fn is_controller(&self) -> bool {
-        let lead = self.cluster.metadata_lead();
-        lead.is_local && lead.committed_in_term
+        let leadership = self.cluster.metadata_leadership();
+        leadership.is_local && leadership.committed_in_term
     }
 
     /// Waits, up to a timeout, until the committed metadata reaches `revision`.
     pub(crate) async fn wait_for_revision(&self, revision: u64) {
-        self.reaches_revision_within(revision, SHOW_TIMEOUT).await;
+        self.reaches_revision_within(revision, REVISION_TIMEOUT)
+            .await;
     }
 
     /// Returns whether the committed metadata reaches this revision within the timeout.
@@ -161,7 +162,7 @@ impl Frontend {
 
     /// Deletes tombstoned replicas found at startup, if the metadata is confirmed to be current.
     pub(crate) async fn delete_obsolete(&self, store: &Store) {
-        let current = self.cluster.currency().is_current();
+        let current = self.cluster.freshness().is_current();
         if !current || self.committed.quarantined.lock().is_empty() {
             return;
         }
@@ -172,7 +173,7 @@ impl Frontend {
     /// Replicas on disk but not in the metadata. Empty without a controller, because the metadata
     /// may be stale.
     pub(crate) fn quarantined(&self) -> HashSet<ReplicaId> {
-        match self.cluster.metadata_lead().leader {
+        match self.cluster.metadata_leadership().leader {
             Some(_) => self.committed.quarantined.lock().clone(),
             None => HashSet::new(),
         }
@@ -233,7 +234,11 @@ impl Frontend {
         plan: impl FnOnce(&Table) -> Result<Command, ApiError>,
     ) -> Result<Uuid, ApiError> {
         plan::check_request_id(request_id)?;
-        let slot = self.slots.acquire().await.map_err(|_| refusals::gone())?;
+        let slot = self
+            .slots
+            .acquire()
+            .await
+            .map_err(|_| api_errors::task_ended())?;
         // Every change needs an ID, by which its outcome is looked up.
         let request = if request_id.is_empty() {
             Uuid::new_v4().to_string()
@@ -259,17 +264,17 @@ impl Frontend {
     ) -> Result<Uuid, ApiError> {
         let mut plan = Some(plan);
         loop {
-            let lead = self.cluster.metadata_lead();
-            if !lead.is_local || !lead.committed_in_term {
+            let leadership = self.cluster.metadata_leadership();
+            if !leadership.is_local || !leadership.committed_in_term {
                 let (topic, number) = METADATA;
-                return Err(self.cluster.not_leader(topic, number, Some(lead)));
+                return Err(self.cluster.not_leader(topic, number, Some(leadership)));
             }
-            if self.pipeline.lock().term != lead.term {
+            if self.pipeline.lock().term != leadership.term {
                 // Plans in a new term must build on everything committed in earlier terms.
                 self.wait_for_revision(self.log.commit_index()).await;
                 let mut pipeline = self.pipeline.lock();
-                pipeline.stale |= pipeline.term != lead.term;
-                pipeline.term = lead.term;
+                pipeline.stale |= pipeline.term != leadership.term;
+                pipeline.term = leadership.term;
             }
             let ended = self.ended.notified();
             let reply = {
@@ -281,14 +286,14 @@ impl Frontend {
                     .is_due(self.snapshot_commands);
                 let drained = pipeline.in_progress == 0;
                 if drained && pipeline.stale {
-                    pipeline.ahead = self.committed.table.read().clone();
+                    pipeline.speculative = self.committed.table.read().clone();
                     pipeline.stale = false;
                 }
                 if drained && snapshot_due {
                     self.propose_snapshot(&mut pipeline);
                 }
                 if !drained && (pipeline.stale || snapshot_due)
-                    || pipeline.ahead.applied_request(request).is_some()
+                    || pipeline.speculative.applied_request(request).is_some()
                 {
                     if let Some(topic) = self.committed.table.read().applied_request(request) {
                         return Ok(topic);
@@ -296,9 +301,9 @@ impl Frontend {
                     None
                 } else {
                     let Some(plan) = plan.take() else {
-                        return Err(refusals::gone());
+                        return Err(api_errors::task_ended());
                     };
-                    let command = plan(&pipeline.ahead)?;
+                    let command = plan(&pipeline.speculative)?;
                     Some(self.propose(&mut pipeline, command, request)?)
                 }
             };
@@ -324,12 +329,12 @@ impl Frontend {
             request_id: request.to_owned(),
         };
         pipeline
-            .ahead
+            .speculative
             .apply(INDEX_UNKNOWN, &command)
-            .map_err(|why| {
+            .map_err(|reason| {
                 ApiError::new(
                     Reason::Internal,
-                    format!("the planned change cannot be applied: {why}"),
+                    format!("the planned change cannot be applied: {reason}"),
                 )
             })?;
         Ok(self.submit(pipeline, &command))
@@ -338,15 +343,15 @@ impl Frontend {
     /// Takes a snapshot while the controller is idle, if it is worthwhile. Otherwise only a
     /// metadata change would trigger a snapshot, and every startup would replay the same commands.
     pub(crate) fn snapshot_if_idle(self: &Arc<Self>) {
-        let lead = self.cluster.metadata_lead();
+        let leadership = self.cluster.metadata_leadership();
         let mut pipeline = self.pipeline.lock();
         // The first change in a term ensures that all earlier entries are applied.
-        let is_at_rest = lead.is_local
-            && lead.committed_in_term
-            && pipeline.term == lead.term
+        let is_idle = leadership.is_local
+            && leadership.committed_in_term
+            && pipeline.term == leadership.term
             && pipeline.in_progress == 0
             && !pipeline.stale;
-        if is_at_rest && self.committed.snapshots.lock().is_worthwhile(&self.log) {
+        if is_idle && self.committed.snapshots.lock().is_worthwhile(&self.log) {
             self.propose_snapshot(&mut pipeline);
         }
     }
@@ -364,7 +369,10 @@ impl Frontend {
         };
         // Applying the broker's own snapshot should succeed. If it fails, the next change rebuilds
         // the speculative metadata.
-        pipeline.stale |= pipeline.ahead.apply(INDEX_UNKNOWN, &snapshot).is_err();
+        pipeline.stale |= pipeline
+            .speculative
+            .apply(INDEX_UNKNOWN, &snapshot)
+            .is_err();
         drop(self.submit(pipeline, &snapshot));
     }
 
@@ -389,7 +397,7 @@ impl Frontend {
         pipeline.in_progress += 1;
         let this = Arc::clone(self);
         tokio::spawn(async move {
-            let result = this.see_through(committed).await;
+            let result = this.wait_until_applied(committed).await;
             {
                 let mut pipeline = this.pipeline.lock();
                 pipeline.in_progress -= 1;
@@ -402,19 +410,19 @@ impl Frontend {
     }
 
     /// Waits until the command is committed and applied to the local metadata.
-    async fn see_through(
+    async fn wait_until_applied(
         &self,
         committed: oneshot::Receiver<crate::partition::Outcome>,
     ) -> Result<u64, ApiError> {
         let acked = committed
             .await
-            .map_err(|_| refusals::gone())?
+            .map_err(|_| api_errors::task_ended())?
             .map_err(|error| *error)?;
         let mut applied = self.committed.applied.subscribe();
         let wait = applied.wait_for(|index| *index >= acked.index);
         match tokio::time::timeout(CHANGE_TIMEOUT, wait).await {
             Ok(Ok(_)) => Ok(acked.index),
-            _ => Err(refusals::gone()),
+            _ => Err(api_errors::task_ended()),
         }
     }
 
@@ -423,7 +431,7 @@ impl Frontend {
         reply: oneshot::Receiver<Result<u64, ApiError>>,
         request: &str,
     ) -> Result<Uuid, ApiError> {
-        reply.await.map_err(|_| refusals::gone())??;
+        reply.await.map_err(|_| api_errors::task_ended())??;
         self.table().applied_request(request).ok_or_else(|| {
             ApiError::new(
                 Reason::Overloaded,
@@ -464,7 +472,7 @@ impl Frontend {
         };
         self.change("", plan).await?;
         *ids = reserved;
-        ids.next().ok_or_else(refusals::gone)
+        ids.next().ok_or_else(api_errors::task_ended)
     }
 
     /// Grants the next epoch of a producer ID exclusively to this caller, or a new ID with epoch 0

@@ -17,14 +17,14 @@ use timberline_replica::LogGroup;
 /// The append failed.
 pub(crate) fn bootstrap_group(
     log: &Arc<Log>,
-    founders: Vec<Member>,
+    initial_members: Vec<Member>,
     now_ms: i64,
 ) -> Result<(), Error> {
     if log.last_membership().0 > 0 {
         return Ok(());
     }
     let term = log.hard_state().term.max(log.last_term()).max(1);
-    let payload = ConfigEntry::bootstrap(founders).encode();
+    let payload = ConfigEntry::bootstrap(initial_members).encode();
     let appended = log.append(term, EntryKind::Config, payload, now_ms)?;
     log.set_hard_state(HardState {
         term,
@@ -59,16 +59,16 @@ pub(crate) fn open_group(log: &Arc<Log>, node: u64, timing: Timing) -> Result<Lo
         seed: tag,
         timing,
     };
-    let refused = match spec.replica == METADATA_REPLICA {
+    let rejected = match spec.replica == METADATA_REPLICA {
         true => Error::Metadata,
         false => Error::Refused,
     };
-    if let Some(why) = log.unverified() {
-        let why = format!("replica {} cannot be verified: {why}", spec.replica);
-        return Err(refused(why));
+    if let Some(reason) = log.unverified() {
+        let reason = format!("replica {} cannot be verified: {reason}", spec.replica);
+        return Err(rejected(reason));
     }
     Group::open(options, Arc::clone(log))
-        .map_err(|error| refused(format!("replica {}: {error}", spec.replica)))
+        .map_err(|error| rejected(format!("replica {}: {error}", spec.replica)))
 }
 
 /// The replica spec of the metadata log, which is the same on every broker.

@@ -3,7 +3,7 @@
 //!
 //! - `frontend` validates a change against all earlier proposals, proposes it and waits.
 //! - `backend` applies committed entries to the in-memory metadata, the local logs and the topic
-//!   directory. `recover` handles unclean recovery, `regain` restores partitions lost from damaged
+//!   directory. `recover` handles unclean recovery, `restore` restores partitions lost from damaged
 //!   metadata, and `waiting` tracks work to retry.
 //! - `snapshots` decides when a full metadata snapshot is written to the log and what can then be
 //!   trimmed.
@@ -18,7 +18,7 @@ pub(crate) mod committed;
 pub(crate) mod frontend;
 pub(crate) mod group;
 pub(crate) mod recover;
-mod regain;
+mod restore;
 #[cfg(feature = "simulation")]
 pub mod simulated;
 pub(crate) mod snapshots;

@@ -18,9 +18,9 @@ use crate::{Error, clock};
 use timberline_state::metadata::table::Recovery;
 
 /// How long to wait for syncs in progress.
-const SETTLE_WAIT: Duration = Duration::from_secs(30);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Retry interval.
-const SETTLE_EVERY: Duration = Duration::from_millis(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Transfers the surviving replica's log, already released by its Raft group, to the new replica.
 /// Blocks while disk writes are pending.
@@ -28,12 +28,12 @@ const SETTLE_EVERY: Duration = Duration::from_millis(5);
 /// # Errors
 /// Any log error, in which case the log is unchanged.
 pub(crate) fn take_over(store: &Store, recovery: &Recovery) -> Result<Arc<Log>, StorageError> {
-    let deadline = Instant::now() + SETTLE_WAIT;
+    let deadline = Instant::now() + SYNC_TIMEOUT;
     let (old, new) = (ReplicaId(recovery.survivor), ReplicaId(recovery.replica));
     loop {
         match store.rename_replica(old, new) {
             Err(StorageError::InUse { .. }) if Instant::now() < deadline => {
-                std::thread::sleep(SETTLE_EVERY);
+                std::thread::sleep(RETRY_INTERVAL);
             }
             renamed => return renamed,
         }
@@ -57,7 +57,7 @@ pub(crate) fn begin(log: &Arc<Log>, recovery: &Recovery, broker: i32) -> Result<
     if log.last_term() >= recovery.term {
         // If a later membership change exists, the recovery's change is committed, and the Raft
         // group detects that itself.
-        if last.is_set_to(recovery.replica) {
+        if last.is_forced_to(recovery.replica) {
             log.commit_to(index);
         }
         return Ok(());
@@ -113,7 +113,7 @@ mod tests {
     use crate::metadata::group::bootstrap_group;
 
     #[test]
-    fn a_recovery_is_begun_once_wherever_the_replica_went_since() {
+    fn a_recovery_is_not_repeated_after_the_replica_moves() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions {
             journal_bytes: JOURNAL_BYTES_MIN,

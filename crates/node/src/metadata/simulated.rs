@@ -10,7 +10,7 @@ use timberline_state::topic::config::Defaults;
 use timberline_storage::{Log, LogConfig, ReplicaId, ReplicaSpec, Store};
 use uuid::Uuid;
 
-use super::backend::{Backend, Hosts};
+use super::backend::{Backend, ReplicaHost};
 use super::committed::Committed;
 use super::group::{metadata_log_config, metadata_spec};
 use crate::cluster::reassign;
@@ -36,7 +36,7 @@ pub enum Step {
     /// No action is possible yet.
     Wait,
     /// Transfers leadership to this broker.
-    HandOver(i32),
+    TransferLeadership(i32),
     /// Changes the membership.
     Change(Vec<Change>),
     /// Reports that the reassignment is complete.
@@ -47,7 +47,7 @@ pub enum Step {
 pub fn next_step(view: &View, leader: NodeId, partition: &Replicas) -> Step {
     match reassign::next_step(view, leader, partition) {
         reassign::Step::Wait => Step::Wait,
-        reassign::Step::HandOver(broker) => Step::HandOver(broker),
+        reassign::Step::TransferLeadership(broker) => Step::TransferLeadership(broker),
         reassign::Step::Change(changes) => Step::Change(changes),
         reassign::Step::Done => Step::Done,
     }
@@ -64,10 +64,10 @@ pub enum ShardRequest {
 #[derive(Default)]
 struct Shards(Mutex<Vec<ShardRequest>>);
 
-impl Hosts for Shards {
+impl ReplicaHost for Shards {
     fn adopt(&self, group: LogGroup, partition: &Arc<Partition>, _: Option<OnCommit>) {
-        let asked = ShardRequest::Adopt(partition.replica, Box::new(group));
-        self.0.lock().push(asked);
+        let request = ShardRequest::Adopt(partition.replica, Box::new(group));
+        self.0.lock().push(request);
     }
 
     fn release(&self, replica: ReplicaId, then: Box<dyn FnOnce() + Send>) {
@@ -92,7 +92,7 @@ impl Follower {
         store: &Store,
         log: &Arc<Log>,
         others: Vec<Arc<Log>>,
-        planted: Option<Bug>,
+        injected_bug: Option<Bug>,
     ) -> Result<Follower, String> {
         let directory = Arc::new(Directory::default());
         let shards = Arc::new(Shards::default());
@@ -103,17 +103,17 @@ impl Follower {
             committed: Committed::new(),
             cluster: Cluster::new(broker, None, Arc::clone(&directory)),
             directory,
-            shards: Arc::clone(&shards) as Arc<dyn Hosts>,
+            shards: Arc::clone(&shards) as Arc<dyn ReplicaHost>,
             has_peers: true,
             timing: Timing::default(),
             defaults: Defaults::default(),
             producer_expiry_ms: u64::MAX,
             next_index: 1,
-            jumps: false,
+            skipped_entries: false,
             joining: None,
             is_admitted: false,
             possible_loss: None,
-            injected_bug: planted,
+            injected_bug,
         };
         let recovered = backend.recover(others);
         recovered.map_err(|error| error.to_string())?;
@@ -121,15 +121,15 @@ impl Follower {
     }
 
     /// Applies committed entries and returns whether all succeeded.
-    pub fn follow(&mut self) -> bool {
-        let is_followed = self.backend.follow();
+    pub fn apply_committed(&mut self) -> bool {
+        let is_followed = self.backend.apply_committed();
         self.backend.publish();
         is_followed
     }
 
     /// Retries work that failed earlier.
-    pub fn try_again(&mut self) {
-        self.backend.try_again();
+    pub fn retry_pending(&mut self) {
+        self.backend.retry_pending();
     }
 
     /// Called when the local metadata is verified to be current. Creates missing replicas if this
@@ -138,18 +138,18 @@ impl Follower {
     pub fn confirm(&mut self) {
         if self.backend.is_registered() {
             self.backend.committed.admit();
-            self.backend.make_missing();
+            self.backend.create_missing();
         }
         self.backend.committed.delete_obsolete(&self.backend.store);
     }
 
     /// Trims the metadata log regardless of its size.
-    pub fn cut(&self) {
-        self.backend.cut();
+    pub fn trim(&self) {
+        self.backend.trim();
     }
 
     /// This broker's tombstones that can be removed from the cluster metadata.
-    pub fn buried(&self) -> Vec<u64> {
+    pub fn deleted_replicas(&self) -> Vec<u64> {
         let backend = &self.backend;
         let committed = &backend.committed;
         committed.deleted_replicas(backend.broker_id, &backend.store, usize::MAX)
@@ -172,7 +172,11 @@ impl Follower {
 
     /// The local replica that serves requests for a partition, if any.
     pub fn hosted(&self, topic: Uuid, number: i32) -> Option<ReplicaId> {
-        let hosted = self.backend.directory.by_id(topic)?.hosted_here(number)?;
+        let hosted = self
+            .backend
+            .directory
+            .by_id(topic)?
+            .local_partition(number)?;
         Some(hosted.replica)
     }
 

@@ -16,20 +16,20 @@ use timberline_proto::internal as pb;
 use timberline_storage::{EntryKind, EntryRef, Error as StorageError, Log};
 
 /// A snapshot is due once this many bytes of commands follow the previous snapshot.
-const BETWEEN_BYTES: u64 = 2 << 20;
-/// For large snapshots, the `BETWEEN_BYTES` threshold rises to the snapshot size divided by this
+const INTERVAL_BYTES: u64 = 2 << 20;
+/// For large snapshots, the `INTERVAL_BYTES` threshold rises to the snapshot size divided by this
 /// value.
-const BETWEEN_SHARE: u64 = 4;
+const INTERVAL_DIVISOR: u64 = 4;
 /// Number of commands after which an idle controller takes a snapshot, to shorten the next startup.
-const AT_REST_COMMANDS: usize = 1_000;
+const IDLE_COMMANDS: usize = 1_000;
 /// An idle controller skips a snapshot that is this many times larger than the commands it would
 /// replace.
-const AT_REST_SHARE: u64 = 4;
+const IDLE_SIZE_RATIO: u64 = 4;
 /// The metadata log is trimmed when it exceeds this size.
-const CUT_FROM_BYTES: u64 = 8 << 20;
+const TRIM_THRESHOLD_BYTES: u64 = 8 << 20;
 /// The metadata log is also trimmed when it has more than this many segments. Each crash recovery
 /// adds a segment.
-const CUT_FROM_FILES: usize = 32;
+const TRIM_THRESHOLD_SEGMENTS: usize = 32;
 
 /// The applied snapshots and the commands since the last one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,8 +46,8 @@ pub(crate) struct Snapshots {
 
 impl Snapshots {
     /// Records that an entry was applied or read.
-    pub(crate) fn note(&mut self, index: u64, bytes: usize, is_image: bool) {
-        if is_image {
+    pub(crate) fn record_entry(&mut self, index: u64, bytes: usize, is_snapshot: bool) {
+        if is_snapshot {
             *self = Snapshots {
                 last: index,
                 before_last: self.last,
@@ -67,27 +67,27 @@ impl Snapshots {
 
     /// Whether changes must wait for a new snapshot.
     pub(crate) fn is_due(&self, commands_max: usize) -> bool {
-        let bytes = BETWEEN_BYTES.max(self.bytes / BETWEEN_SHARE);
+        let bytes = INTERVAL_BYTES.max(self.bytes / INTERVAL_DIVISOR);
         self.commands >= commands_max || self.command_bytes >= bytes
     }
 
     /// Whether a snapshot is worthwhile while idle.
     pub(crate) fn is_worthwhile(&self, log: &Log) -> bool {
         let many =
-            self.commands >= AT_REST_COMMANDS && self.command_bytes >= self.bytes / AT_REST_SHARE;
-        many || self.commands > 0 && log.segments() > CUT_FROM_FILES
+            self.commands >= IDLE_COMMANDS && self.command_bytes >= self.bytes / IDLE_SIZE_RATIO;
+        many || self.commands > 0 && log.segments() > TRIM_THRESHOLD_SEGMENTS
     }
 
     /// The index before which the log may be trimmed. Two snapshots are kept in case the last is
     /// damaged.
-    pub(crate) fn cut(&self) -> Option<u64> {
+    pub(crate) fn trim_index(&self) -> Option<u64> {
         (self.before_last > 0).then_some(self.before_last)
     }
 }
 
 /// Whether the log is large enough to be trimmed.
 pub(crate) fn is_long(log: &Log) -> bool {
-    log.size_bytes() > CUT_FROM_BYTES || log.segments() > CUT_FROM_FILES
+    log.size_bytes() > TRIM_THRESHOLD_BYTES || log.segments() > TRIM_THRESHOLD_SEGMENTS
 }
 
 /// Returns the index from which to replay: that of the last committed snapshot, or 1 if there is
@@ -95,21 +95,21 @@ pub(crate) fn is_long(log: &Log) -> bool {
 ///
 /// # Errors
 /// Read errors. Damaged entries are skipped.
-pub(crate) fn begin(log: &Arc<Log>) -> Result<u64, StorageError> {
+pub(crate) fn replay_start(log: &Arc<Log>) -> Result<u64, StorageError> {
     let mut end = log.commit_index();
     for first in log.segment_first_indexes().into_iter().rev() {
-        let mut image = 0;
+        let mut snapshot = 0;
         if first <= end {
             log.replay_part(first..=end, |entry: EntryRef| {
                 if entry.kind == EntryKind::Command && is_snapshot(entry.payload) {
-                    image = entry.index;
+                    snapshot = entry.index;
                 }
                 Ok(())
             })?;
             end = first - 1;
         }
-        if image > 0 {
-            return Ok(image);
+        if snapshot > 0 {
+            return Ok(snapshot);
         }
     }
     Ok(1)
@@ -120,14 +120,14 @@ pub(crate) fn begin(log: &Arc<Log>) -> Result<u64, StorageError> {
 /// # Errors
 /// Any read error other than damage.
 pub(crate) fn bootstrap_entry(log: &Arc<Log>) -> Result<Option<Bytes>, StorageError> {
-    let mut founding = None;
+    let mut bootstrap = None;
     if log.first_stored_index() == 1 && log.commit_index() > 0 {
         log.replay_part(1..=1, |entry| {
-            founding = (entry.kind == EntryKind::Config).then_some(entry.payload);
+            bootstrap = (entry.kind == EntryKind::Config).then_some(entry.payload);
             Ok(())
         })?;
     }
-    Ok(founding)
+    Ok(bootstrap)
 }
 
 /// Whether a command is a snapshot, without decoding its contents.
@@ -143,12 +143,12 @@ mod tests {
 
     #[test]
     fn a_snapshot_is_distinguished_from_other_commands() {
-        let image = Command::Image(pb::MetadataImage::default());
+        let snapshot = Command::Image(pb::MetadataImage::default());
         let found = Command::FoundCluster(pb::FoundCluster {
             cluster_id: "x".repeat(300),
             ..Default::default()
         });
-        for (command, expected) in [(image, true), (found, false)] {
+        for (command, expected) in [(snapshot, true), (found, false)] {
             let command = pb::MetadataCommand {
                 command: Some(command),
                 request_id: "r".to_owned(),
@@ -160,22 +160,22 @@ mod tests {
 
     #[test]
     fn a_snapshot_is_triggered_by_command_count_or_bytes_and_two_are_retained() {
-        let mut images = Snapshots::default();
-        assert_eq!((images.is_due(3), images.cut()), (false, None));
-        (2..5).for_each(|index| images.note(index, 100, false));
-        assert!(images.is_due(3) && !images.is_due(4));
-        images.proposed();
-        assert!(!images.is_due(3));
-        images.note(5, 40 << 20, true);
-        assert_eq!(images.cut(), None);
+        let mut snapshots = Snapshots::default();
+        assert_eq!((snapshots.is_due(3), snapshots.trim_index()), (false, None));
+        (2..5).for_each(|index| snapshots.record_entry(index, 100, false));
+        assert!(snapshots.is_due(3) && !snapshots.is_due(4));
+        snapshots.proposed();
+        assert!(!snapshots.is_due(3));
+        snapshots.record_entry(5, 40 << 20, true);
+        assert_eq!(snapshots.trim_index(), None);
         // Large snapshots are taken less often.
-        images.note(6, 9 << 20, false);
-        assert!(!images.is_due(3));
-        images.note(7, 1 << 20, false);
-        assert!(images.is_due(3));
-        images.note(8, 100, true);
-        assert_eq!((images.last, images.cut()), (8, Some(5)));
-        images.note(9, 4 << 20, false);
-        assert!(images.is_due(3));
+        snapshots.record_entry(6, 9 << 20, false);
+        assert!(!snapshots.is_due(3));
+        snapshots.record_entry(7, 1 << 20, false);
+        assert!(snapshots.is_due(3));
+        snapshots.record_entry(8, 100, true);
+        assert_eq!((snapshots.last, snapshots.trim_index()), (8, Some(5)));
+        snapshots.record_entry(9, 4 << 20, false);
+        assert!(snapshots.is_due(3));
     }
 }

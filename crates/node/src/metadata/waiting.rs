@@ -12,20 +12,26 @@ use uuid::Uuid;
 use crate::Error;
 
 /// Retry interval.
-pub(super) const TRY_EVERY: Duration = Duration::from_secs(2);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The errors of metadata changes that are waiting to be retried, with at most one entry per
 /// partition.
 #[derive(Default)]
-pub(crate) struct Waiting {
+pub(crate) struct PendingRetries {
     replicas: Mutex<BTreeMap<(Uuid, i32), String>>,
     /// The error for the metadata log entry that cannot be applied, if any.
     metadata: Mutex<Option<String>>,
 }
 
-impl Waiting {
+impl PendingRetries {
     /// Records that a replica cannot be opened.
-    pub(super) fn replica(&self, topic: Uuid, number: i32, replica: ReplicaId, error: &Error) {
+    pub(super) fn record_open_failure(
+        &self,
+        topic: Uuid,
+        number: i32,
+        replica: ReplicaId,
+        error: &Error,
+    ) {
         let why = error.to_string();
         let before = self.replicas.lock().insert((topic, number), why.clone());
         if before.as_ref() != Some(&why) {
@@ -52,7 +58,7 @@ impl Waiting {
         topics
     }
 
-    pub(super) fn forget(&self, topic: Uuid) {
+    pub(super) fn remove_topic(&self, topic: Uuid) {
         self.replicas.lock().retain(|(id, _), _| *id != topic);
     }
 
@@ -62,12 +68,12 @@ impl Waiting {
     }
 
     /// Whether the last replay succeeded.
-    pub(super) fn is_followed(&self) -> bool {
+    pub(super) fn is_replay_ok(&self) -> bool {
         self.metadata.lock().is_none()
     }
 
     /// Records and returns whether the metadata log was applied to its end.
-    pub(super) fn followed(&self, result: &Result<(), Error>) -> bool {
+    pub(super) fn record_replay(&self, result: &Result<(), Error>) -> bool {
         let why = result.as_ref().err().map(ToString::to_string);
         let mut known = self.metadata.lock();
         if let Some(why) = why.as_ref().filter(|_| *known != why) {

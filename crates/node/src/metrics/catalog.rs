@@ -46,7 +46,7 @@ impl Page {
         }
     }
 
-    fn about(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             Page::Broker => "The default scrape target. All labels have bounded cardinality.",
             Page::Detailed => {
@@ -171,7 +171,7 @@ metrics! {
     PEER_DROPPED: Counter "timberline_peer_messages_dropped_total" [] Broker ("1")
         "Messages to other brokers dropped because of a full queue or a missing connection.";
     PEER_BYTES_DROPPED: Counter "timberline_peer_bytes_dropped_total" [] Broker ("1") "Bytes of log entries in dropped messages to other brokers.";
-    PEER_NEWS_DROPPED: Counter "timberline_peer_leaderships_dropped_total" [] Broker ("1")
+    PEER_UPDATES_DROPPED: Counter "timberline_peer_leaderships_dropped_total" [] Broker ("1")
         "Leadership updates dropped because of a full queue. They are resent later.";
     PEER_MALFORMED: Counter "timberline_peer_malformed_total" [] Broker ("1")
         "Streams ended because of a malformed message.";
@@ -293,7 +293,7 @@ pub fn reference_markdown() -> String {
         "# Metrics\n\nGenerated from `crates/node/src/metrics/catalog.rs`; do not edit by hand. Regenerate it with `UPDATE_DOCS=1 cargo test -p timberline-node`.\n\nEvery broker serves metrics on its HTTP port in the Prometheus text format. Unknown values are omitted. Some values are reported by only one broker (the partition leader, the group coordinator or the controller), so sums over all brokers are correct. *Series* is the maximum number of series per broker, and per bucket for a histogram.\n\n- The cost of scraping is bounded: one page is rendered at a time, and concurrent requests share the result.\n- Consumer lag is updated in the background every `metrics.group_interval` while metrics are being scraped, so the first scrape does not include it. Partitions without a committed offset add no lag. Lag in records and in seconds is as of the last update.\n- `metrics.groups_max` and `metrics.group_partitions_max` limit the group series. Groups with members come first, then the most recently active. `timberline_groups_left_out` counts the rest. Set `metrics.groups_max` to 0 to disable group series.\n- `timberline_partition_unavailable_seconds` is an upper bound, because a leader's last message can precede its failure by one heartbeat interval. It excludes the time, at most 0.1 s, that a leadership transfer waits for the successor to catch up.\n",
     );
     for page in Page::ALL {
-        let _ = writeln!(text, "\n## `{}`\n\n{}\n", page.path(), page.about());
+        let _ = writeln!(text, "\n## `{}`\n\n{}\n", page.path(), page.description());
         text.push_str("| metric | type | labels | unit | series | what it says |\n|---|---|---|---|---|---|\n");
         for spec in ALL.iter().filter(|spec| spec.page == page) {
             let labels: Vec<String> = spec
@@ -331,18 +331,19 @@ mod tests {
     }
 
     #[test]
-    fn names_follow_the_rules_and_are_given_once() {
+    fn names_follow_the_conventions_and_are_unique() {
         let mut seen = std::collections::BTreeSet::new();
         for spec in ALL {
             assert!(seen.insert(spec.name), "{} is there twice", spec.name);
             let counts = spec.kind == Type::Counter;
             assert_eq!(counts, spec.name.ends_with("_total"), "{}", spec.name);
-            let ours = spec.name.starts_with("timberline_") || spec.name.starts_with("process_");
-            let theirs = spec.name.starts_with("kafka_");
+            let is_native =
+                spec.name.starts_with("timberline_") || spec.name.starts_with("process_");
+            let is_compatible = spec.name.starts_with("kafka_");
             assert!(if spec.page == Page::Kafka {
-                theirs
+                is_compatible
             } else {
-                ours
+                is_native
             });
             assert!(spec.help.ends_with('.') && !spec.help.contains(['\n', '\\', '|']));
         }

@@ -68,9 +68,9 @@ fn options(spec: &Spec) -> Opts {
 }
 
 /// Creates and registers metrics.
-struct Maker<'a>(&'a Registry);
+struct Registrar<'a>(&'a Registry);
 
-impl Maker<'_> {
+impl Registrar<'_> {
     fn register<C: prometheus::core::Collector + Clone + 'static>(
         &self,
         metric: prometheus::Result<C>,
@@ -100,7 +100,7 @@ impl Metrics {
     /// Fails only if two metrics have the same name.
     pub fn new() -> Result<Metrics, prometheus::Error> {
         let registry = Registry::new();
-        let make = Maker(&registry);
+        let make = Registrar(&registry);
         let requests = make.histograms(&catalog::REQUESTS, LATENCY_SECONDS)?;
         let fsync = make.histograms(&catalog::FSYNC, LATENCY_SECONDS)?;
         let elections: IntCounterVec = make.register(IntCounterVec::new(
@@ -203,7 +203,7 @@ impl Metrics {
     }
 
     /// Drops the canary metrics of a removed broker.
-    pub(crate) fn forget_canary(&self, broker: i32) {
+    pub(crate) fn remove_canary(&self, broker: i32) {
         let broker = broker.to_string();
         // The series may not exist.
         let _ = self.canary_latency.remove_label_values(&[&broker]);
@@ -211,20 +211,20 @@ impl Metrics {
     }
 
     /// Records a completed request.
-    pub(crate) fn record_request(&self, api: &str, code: Code, took: Duration) {
+    pub(crate) fn record_request(&self, api: &str, code: Code, elapsed: Duration) {
         self.requests
             .with_label_values(&[api, code_name(code)])
-            .observe(took.as_secs_f64());
+            .observe(elapsed.as_secs_f64());
     }
 
     /// Records the response to a produced batch.
-    pub(crate) fn committed(&self, code: Code, took: Duration) {
+    pub(crate) fn committed(&self, code: Code, elapsed: Duration) {
         if code == Code::Ok {
-            let seconds = took.as_secs_f64();
+            let seconds = elapsed.as_secs_f64();
             self.produced_ok.observe(seconds);
             self.commit.observe(seconds);
         } else {
-            self.record_request("Produce", code, took);
+            self.record_request("Produce", code, elapsed);
         }
     }
 
@@ -241,8 +241,8 @@ impl Metrics {
         self.bytes_out.inc_by(bytes);
     }
 
-    pub(crate) fn synced(&self, kind: SyncKind, took: Duration) {
-        let seconds = took.as_secs_f64();
+    pub(crate) fn synced(&self, kind: SyncKind, elapsed: Duration) {
+        let seconds = elapsed.as_secs_f64();
         match kind {
             SyncKind::Journal => self.fsync_journal.observe(seconds),
             SyncKind::Direct => self.fsync_direct.observe(seconds),
@@ -273,7 +273,7 @@ impl Metrics {
             for metric in family.get_metric() {
                 let histogram = metric.get_histogram();
                 let own = histogram.get_bucket().iter();
-                let own = own.map(|one| (one.upper_bound(), one.cumulative_count()));
+                let own = own.map(|bucket| (bucket.upper_bound(), bucket.cumulative_count()));
                 let all = (f64::INFINITY, histogram.get_sample_count());
                 for (at, (bound, count)) in own.chain([all]).enumerate() {
                     match sums.get_mut(at) {

@@ -22,10 +22,10 @@ pub(super) fn write(core: &Core, stats: &StoreStats, text: &mut Text) {
             pending += u64::from(status.pending);
         }
     }
-    text.one(&COMPACTION_DIRTY, dirty);
-    text.one(&COMPACTION_SAVED, saved);
-    text.one(&COMPACTION_PENDING, pending);
-    text.one(&COMPACTION_BYTES, stats.compaction_bytes);
-    text.one(&COMPACTION_PASSES, stats.compaction_passes);
-    text.one(&COMPACTION_FAILURES, stats.compaction_failures);
+    text.unlabeled(&COMPACTION_DIRTY, dirty);
+    text.unlabeled(&COMPACTION_SAVED, saved);
+    text.unlabeled(&COMPACTION_PENDING, pending);
+    text.unlabeled(&COMPACTION_BYTES, stats.compaction_bytes);
+    text.unlabeled(&COMPACTION_PASSES, stats.compaction_passes);
+    text.unlabeled(&COMPACTION_FAILURES, stats.compaction_failures);
 }

@@ -48,14 +48,14 @@ pub(super) fn detailed(pages: &Pages) -> String {
     column(&mut text, &PARTITION_SIZE, &all, |p| p.log.size_bytes());
     column(&mut text, &PARTITION_SEGMENTS, &all, |p| p.log.segments());
     column(&mut text, &LEADER_EPOCH, &all, Partition::leader_epoch);
-    column(&mut text, &LEADS, &all, |p| p.lead().is_local);
+    column(&mut text, &LEADS, &all, |p| p.leader_state().is_local);
     let mut lags = text.metric(&PARTITION_LAG);
-    for one in &all {
-        for (broker, records) in replicas::lags(&one.partition) {
-            lags.add(&[&one.topic, &one.number, &broker.to_string()], records);
+    for entry in &all {
+        for (broker, records) in replicas::lags(&entry.partition) {
+            lags.add(&[&entry.topic, &entry.number, &broker.to_string()], records);
         }
     }
-    if let Some(found) = pages.figures.latest() {
+    if let Some(found) = pages.group_lag.latest() {
         pairs(&mut text, &found);
     }
     text.finish()
@@ -68,8 +68,8 @@ fn column<N: Number>(
     value: impl Fn(&Partition) -> N,
 ) {
     let mut samples = text.metric(spec);
-    for one in all {
-        samples.add(&[&one.topic, &one.number], value(&one.partition));
+    for entry in all {
+        samples.add(&[&entry.topic, &entry.number], value(&entry.partition));
     }
 }
 
@@ -77,7 +77,7 @@ fn pairs(text: &mut Text, found: &CurrentSample) {
     let groups = found.groups();
     let mut samples = text.metric(&PAIR_LAG_RECORDS);
     for group in &groups {
-        for pair in &group.pairs {
+        for pair in &group.offsets {
             if let Some(lag) = &pair.lag {
                 let labels = [&*group.id, &*pair.topic, pair.number.as_str()];
                 samples.add(&labels, lag.records);
@@ -86,7 +86,7 @@ fn pairs(text: &mut Text, found: &CurrentSample) {
     }
     let mut samples = text.metric(&PAIR_LAG_SECONDS);
     for group in &groups {
-        for pair in &group.pairs {
+        for pair in &group.offsets {
             if let Some(lag) = &pair.lag {
                 let labels = [&*group.id, &*pair.topic, pair.number.as_str()];
                 samples.add(&labels, lag.seconds);

@@ -23,7 +23,7 @@ use crate::positions::{PositionQuery, fetch_positions};
 use timberline_state::groups::core::api::{GroupResponse, Input, Measured};
 
 /// How long consumer lag updates continue after the last scrape.
-const WANTED_FOR: Duration = Duration::from_secs(120);
+const ACTIVE_AFTER_SCRAPE: Duration = Duration::from_secs(120);
 /// Consumer lag results expire once they are older than both of these limits.
 const STALE_INTERVALS: u32 = 3;
 const STALE_AFTER: Duration = Duration::from_secs(15);
@@ -38,7 +38,7 @@ pub(crate) struct Lag {
 
 /// A group's committed offset for one partition.
 #[derive(Clone, Debug)]
-pub(crate) struct Pair {
+pub(crate) struct PartitionOffset {
     pub(crate) topic: Arc<str>,
     pub(crate) number: String,
     pub(crate) committed: i64,
@@ -52,20 +52,20 @@ pub(crate) struct GroupMetrics {
     pub(crate) id: Arc<str>,
     pub(crate) members: usize,
     pub(crate) rebalances: u64,
-    pub(crate) pairs: Vec<Pair>,
+    pub(crate) offsets: Vec<PartitionOffset>,
 }
 
 impl GroupMetrics {
     /// Total lag over all partitions, or `None` if any partition's lag is unknown.
     pub(crate) fn lag_records(&self) -> Option<i64> {
-        let records = self.pairs.iter().map(|pair| Some(pair.lag?.records));
+        let records = self.offsets.iter().map(|pair| Some(pair.lag?.records));
         records.sum()
     }
 
     /// The largest time lag of any partition, or `None` if any partition's lag is unknown.
     pub(crate) fn lag_seconds(&self) -> Option<f64> {
-        let mut seconds = self.pairs.iter().map(|pair| Some(pair.lag?.seconds));
-        seconds.try_fold(0.0, |most: f64, seconds| Some(most.max(seconds?)))
+        let mut seconds = self.offsets.iter().map(|pair| Some(pair.lag?.seconds));
+        seconds.try_fold(0.0, |max: f64, seconds| Some(max.max(seconds?)))
     }
 }
 
@@ -73,9 +73,9 @@ impl GroupMetrics {
 struct CoordinatorMetrics {
     term: u64,
     groups: Vec<GroupMetrics>,
-    left_out: usize,
+    omitted: usize,
     /// The number of groups that have members but are omitted from the metrics.
-    busy_left_out: usize,
+    active_omitted: usize,
 }
 
 struct LagSample {
@@ -85,15 +85,17 @@ struct LagSample {
 }
 
 impl LagSample {
-    fn busy_left_out(&self) -> usize {
+    fn active_omitted(&self) -> usize {
         let coordinators = self.coordinators.values();
-        coordinators.map(|one| one.busy_left_out).sum()
+        coordinators
+            .map(|coordinator| coordinator.active_omitted)
+            .sum()
     }
 }
 
 /// The collected metrics of the groups that this broker coordinates.
 pub(crate) struct CurrentSample {
-    round: Arc<LagSample>,
+    sample: Arc<LagSample>,
     /// Partitions of the consumer groups topic whose coordinator has not changed since collection.
     valid: Vec<i32>,
 }
@@ -101,20 +103,29 @@ pub(crate) struct CurrentSample {
 impl CurrentSample {
     fn coordinators(&self) -> impl Iterator<Item = &CoordinatorMetrics> {
         let valid = self.valid.iter();
-        valid.filter_map(|number| self.round.coordinators.get(number))
+        valid.filter_map(|number| self.sample.coordinators.get(number))
     }
 
     /// The groups, sorted by name.
     pub(crate) fn groups(&self) -> Vec<&GroupMetrics> {
-        let mut groups: Vec<_> = self.coordinators().flat_map(|one| &one.groups).collect();
+        let mut groups: Vec<_> = self
+            .coordinators()
+            .flat_map(|coordinator| &coordinator.groups)
+            .collect();
         groups.sort_by(|a, b| a.id.cmp(&b.id));
         groups
     }
 
     /// Returns the number of groups omitted from the metrics, and how many of them have members.
-    pub(crate) fn left_out(&self) -> (usize, usize) {
-        let all = self.coordinators().map(|one| one.left_out).sum();
-        let busy = self.coordinators().map(|one| one.busy_left_out).sum();
+    pub(crate) fn omitted(&self) -> (usize, usize) {
+        let all = self
+            .coordinators()
+            .map(|coordinator| coordinator.omitted)
+            .sum();
+        let busy = self
+            .coordinators()
+            .map(|coordinator| coordinator.active_omitted)
+            .sum();
         (all, busy)
     }
 }
@@ -124,8 +135,8 @@ pub(crate) struct GroupLagMonitor {
     coordinators: Arc<Coordinators>,
     last: Mutex<Option<Arc<LagSample>>>,
     /// The time of the last scrape.
-    wanted_at: Mutex<Option<Instant>>,
-    wanted: Notify,
+    scraped_at: Mutex<Option<Instant>>,
+    scraped: Notify,
 }
 
 impl GroupLagMonitor {
@@ -133,17 +144,17 @@ impl GroupLagMonitor {
         Arc::new(GroupLagMonitor {
             coordinators: Arc::clone(coordinators),
             last: Mutex::default(),
-            wanted_at: Mutex::default(),
-            wanted: Notify::new(),
+            scraped_at: Mutex::default(),
+            scraped: Notify::new(),
         })
     }
 
     /// Returns the latest consumer lag result, unless it has expired. Each call keeps the
     /// background updates running.
     pub(crate) fn latest(&self) -> Option<CurrentSample> {
-        *self.wanted_at.lock() = Some(Instant::now());
-        self.wanted.notify_one();
-        let round = self.last.lock().clone()?;
+        *self.scraped_at.lock() = Some(Instant::now());
+        self.scraped.notify_one();
+        let sample = self.last.lock().clone()?;
         let interval = self
             .coordinators
             .core
@@ -151,42 +162,42 @@ impl GroupLagMonitor {
             .metrics
             .group_interval
             .duration();
-        if round.at.elapsed() > STALE_AFTER.max(interval * STALE_INTERVALS) {
+        if sample.at.elapsed() > STALE_AFTER.max(interval * STALE_INTERVALS) {
             return None;
         }
         let handles = self.coordinators.running.all();
         let valid = handles.into_iter().filter(|(number, handle)| {
-            let known = round.coordinators.get(number);
+            let known = sample.coordinators.get(number);
             known.is_some_and(|known| known.term == handle.term)
         });
         Some(CurrentSample {
             valid: valid.map(|(number, _)| number).collect(),
-            round,
+            sample,
         })
     }
 
-    fn is_wanted(&self) -> bool {
-        let at = *self.wanted_at.lock();
-        at.is_some_and(|at| at.elapsed() < WANTED_FOR)
+    fn is_being_scraped(&self) -> bool {
+        let at = *self.scraped_at.lock();
+        at.is_some_and(|at| at.elapsed() < ACTIVE_AFTER_SCRAPE)
     }
 
     /// Runs consumer lag updates until the broker stops.
     pub(crate) async fn run(self: Arc<Self>) {
         let core = &self.coordinators.core;
         let stopped = core.lifecycle.reached(Phase::Stopped);
-        let rounds = async {
+        let updates = async {
             let interval = core.config.metrics.group_interval.duration();
-            let wants_some = core.config.metrics.groups_max > 0;
+            let is_enabled = core.config.metrics.groups_max > 0;
             loop {
-                while !self.is_wanted() {
-                    self.wanted.notified().await;
+                while !self.is_being_scraped() {
+                    self.scraped.notified().await;
                 }
-                let round = sample_lag(&self.coordinators).await;
-                let left_out = round.busy_left_out();
-                let before = self.last.lock().replace(Arc::new(round));
-                if wants_some
+                let sample = sample_lag(&self.coordinators).await;
+                let left_out = sample.active_omitted();
+                let before = self.last.lock().replace(Arc::new(sample));
+                if is_enabled
                     && left_out > 0
-                    && before.is_none_or(|before| before.busy_left_out() == 0)
+                    && before.is_none_or(|before| before.active_omitted() == 0)
                 {
                     tracing::warn!(
                         groups = left_out,
@@ -197,7 +208,7 @@ impl GroupLagMonitor {
             }
         };
         tokio::select! {
-            () = rounds => {}
+            () = updates => {}
             () = stopped => {}
         }
     }
@@ -208,7 +219,7 @@ async fn sample_lag(served: &Coordinators) -> LagSample {
     let core = &served.core;
     let config = &core.config.metrics;
     let mut coordinators = HashMap::new();
-    let mut asked = Vec::new();
+    let mut selected = Vec::new();
     for (number, handle) in served.running.all() {
         let input = |call| Input::Measure {
             call,
@@ -217,38 +228,38 @@ async fn sample_lag(served: &Coordinators) -> LagSample {
         };
         if let Ok(GroupResponse::Measured {
             groups,
-            left_out,
-            busy_left_out,
+            omitted: left_out,
+            active_omitted: busy_left_out,
         }) = handle.call(input).await
         {
-            asked.extend(groups.into_iter().map(|group| (number, group)));
+            selected.extend(groups.into_iter().map(|group| (number, group)));
             let known = CoordinatorMetrics {
                 term: handle.term,
                 groups: Vec::new(),
-                left_out,
-                busy_left_out,
+                omitted: left_out,
+                active_omitted: busy_left_out,
             };
             coordinators.insert(number, known);
         }
     }
     // Each coordinator's result is within the limits, but the combined results may exceed them.
-    asked.sort_by(|a, b| a.1.rank().cmp(&b.1.rank()));
-    let mut room = (config.groups_max, config.group_partitions_max);
-    asked.retain(|(number, group)| {
-        let fits = room.0 > 0 && group.offsets.len() <= room.1;
+    selected.sort_by(|a, b| a.1.rank().cmp(&b.1.rank()));
+    let mut remaining = (config.groups_max, config.group_partitions_max);
+    selected.retain(|(number, group)| {
+        let fits = remaining.0 > 0 && group.offsets.len() <= remaining.1;
         match fits {
-            true => room = (room.0 - 1, room.1 - group.offsets.len()),
+            true => remaining = (remaining.0 - 1, remaining.1 - group.offsets.len()),
             false => {
                 if let Some(known) = coordinators.get_mut(number) {
-                    known.left_out += 1;
-                    known.busy_left_out += usize::from(group.members > 0);
+                    known.omitted += 1;
+                    known.active_omitted += usize::from(group.members > 0);
                 }
             }
         }
         fits
     });
-    let figures = figures(core, &asked).await;
-    for ((number, _), figure) in asked.iter().zip(figures) {
+    let figures = collect_group_metrics(core, &selected).await;
+    for ((number, _), figure) in selected.iter().zip(figures) {
         if let Some(known) = coordinators.get_mut(number) {
             known.groups.push(figure);
         }
@@ -259,9 +270,12 @@ async fn sample_lag(served: &Coordinators) -> LagSample {
     }
 }
 
-async fn figures(core: &Arc<Core>, asked: &[(i32, Measured)]) -> Vec<GroupMetrics> {
-    let offsets = asked.iter().flat_map(|(_, group)| &group.offsets);
-    let questions: Vec<PositionQuery> = offsets
+async fn collect_group_metrics(
+    core: &Arc<Core>,
+    selected: &[(i32, Measured)],
+) -> Vec<GroupMetrics> {
+    let offsets = selected.iter().flat_map(|(_, group)| &group.offsets);
+    let queries: Vec<PositionQuery> = offsets
         .map(|(tp, committed)| PositionQuery {
             topic: Uuid::from_u128(tp.topic.0),
             partition: tp.partition as i32,
@@ -269,7 +283,7 @@ async fn figures(core: &Arc<Core>, asked: &[(i32, Measured)]) -> Vec<GroupMetric
             time_ms: None,
         })
         .collect();
-    let mut answers = fetch_positions(core, &questions).await.into_iter();
+    let mut responses = fetch_positions(core, &queries).await.into_iter();
     let mut names: HashMap<Uuid, Option<Arc<str>>> = HashMap::new();
     let mut name_of = |topic: Uuid| {
         let known = names.entry(topic).or_insert_with(|| {
@@ -281,13 +295,13 @@ async fn figures(core: &Arc<Core>, asked: &[(i32, Measured)]) -> Vec<GroupMetric
     let mut figure = |group: &Measured| {
         let mut pairs = Vec::with_capacity(group.offsets.len());
         for (tp, committed) in &group.offsets {
-            let answer = answers.next();
+            let response = responses.next();
             // Offsets of a deleted topic are about to expire.
             let Some(topic) = name_of(Uuid::from_u128(tp.topic.0)) else {
                 continue;
             };
-            let position = answer.and_then(Result::ok);
-            pairs.push(Pair {
+            let position = response.and_then(Result::ok);
+            pairs.push(PartitionOffset {
                 topic,
                 number: tp.partition.to_string(),
                 committed: *committed,
@@ -306,18 +320,18 @@ async fn figures(core: &Arc<Core>, asked: &[(i32, Measured)]) -> Vec<GroupMetric
             id: Arc::clone(&group.group),
             members: group.members,
             rebalances: group.rebalances,
-            pairs,
+            offsets: pairs,
         }
     };
-    asked.iter().map(|(_, group)| figure(group)).collect()
+    selected.iter().map(|(_, group)| figure(group)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn figure(lags: &[Option<(i64, f64)>]) -> GroupMetrics {
-        let pair = |lag: &Option<(i64, f64)>| Pair {
+    fn group_metrics(lags: &[Option<(i64, f64)>]) -> GroupMetrics {
+        let pair = |lag: &Option<(i64, f64)>| PartitionOffset {
             topic: "t".into(),
             number: "0".to_owned(),
             committed: 3,
@@ -327,20 +341,20 @@ mod tests {
             id: "g".into(),
             members: 1,
             rebalances: 0,
-            pairs: lags.iter().map(pair).collect(),
+            offsets: lags.iter().map(pair).collect(),
         }
     }
 
     #[test]
-    fn a_group_is_as_late_as_its_latest_partition_and_unknown_if_one_is() {
-        let known = figure(&[Some((3, 1.5)), Some((0, 0.0)), Some((4, 0.5))]);
+    fn group_time_lag_is_the_maximum_and_unknown_if_any_partition_is_unknown() {
+        let known = group_metrics(&[Some((3, 1.5)), Some((0, 0.0)), Some((4, 0.5))]);
         assert_eq!(
             (known.lag_records(), known.lag_seconds()),
             (Some(7), Some(1.5))
         );
-        let unknown = figure(&[Some((3, 1.5)), None]);
+        let unknown = group_metrics(&[Some((3, 1.5)), None]);
         assert_eq!((unknown.lag_records(), unknown.lag_seconds()), (None, None));
-        let nothing = figure(&[]);
+        let nothing = group_metrics(&[]);
         assert_eq!(
             (nothing.lag_records(), nothing.lag_seconds()),
             (Some(0), Some(0.0))

@@ -16,7 +16,7 @@ use crate::metrics::catalog::{
 use timberline_state::topic::name::is_internal;
 
 /// A partition that this broker leads.
-struct Led {
+struct LedPartition {
     topic: String,
     number: String,
     oldest: i64,
@@ -24,7 +24,7 @@ struct Led {
     preferred: bool,
     in_sync: usize,
     replicas: usize,
-    whole: bool,
+    fully_replicated: bool,
 }
 
 /// Renders `/metrics/kafka`.
@@ -36,14 +36,14 @@ pub(super) fn kafka(pages: &Pages) -> String {
     }
     let led = led(core);
     let me = core.cluster.me();
-    column(&mut text, &K_CURRENT, &led, |one| one.current);
-    column(&mut text, &K_OLDEST, &led, |one| one.oldest);
+    column(&mut text, &K_CURRENT, &led, |entry| entry.current);
+    column(&mut text, &K_OLDEST, &led, |entry| entry.oldest);
     column(&mut text, &K_LEADER, &led, |_| me);
-    column(&mut text, &K_PREFERRED, &led, |one| one.preferred);
-    column(&mut text, &K_IN_SYNC, &led, |one| one.in_sync);
-    column(&mut text, &K_REPLICAS, &led, |one| one.replicas);
-    column(&mut text, &K_UNDER, &led, |one| !one.whole);
-    if let Some(found) = pages.figures.latest() {
+    column(&mut text, &K_PREFERRED, &led, |entry| entry.preferred);
+    column(&mut text, &K_IN_SYNC, &led, |entry| entry.in_sync);
+    column(&mut text, &K_REPLICAS, &led, |entry| entry.replicas);
+    column(&mut text, &K_UNDER, &led, |entry| !entry.fully_replicated);
+    if let Some(found) = pages.group_lag.latest() {
         groups(core, &mut text, &found);
     }
     text.finish()
@@ -53,14 +53,14 @@ fn cluster(core: &Core, text: &mut Text) {
     let live = core.cluster.live_brokers();
     let table = core.metadata.table();
     let connected = table.brokers().keys().filter(|id| live.contains(id));
-    text.one(&K_BROKERS, connected.count());
+    text.unlabeled(&K_BROKERS, connected.count());
     let mut samples = text.metric(&K_PARTITIONS);
     for topic in table.topics().filter(|topic| !is_internal(&topic.name)) {
         samples.add(&[&topic.name], topic.partitions.len());
     }
 }
 
-fn led(core: &Core) -> Vec<Led> {
+fn led(core: &Core) -> Vec<LedPartition> {
     let me = core.cluster.me();
     let table = core.metadata.table();
     let mut led = Vec::new();
@@ -69,16 +69,16 @@ fn led(core: &Core) -> Vec<Led> {
             continue;
         }
         let hosted = core.directory.by_id(topic.id);
-        let hosted = hosted.and_then(|topic| topic.hosted_here(number));
+        let hosted = hosted.and_then(|topic| topic.local_partition(number));
         // A leader does not know the end offset until it has committed in its term.
-        let Some(hosted) = hosted.filter(|hosted| hosted.lead().committed_in_term) else {
+        let Some(hosted) = hosted.filter(|hosted| hosted.leader_state().committed_in_term) else {
             continue;
         };
         let in_sync = hosted.in_sync();
         let replicas = partition.replicas.iter();
-        let whole = replicas.filter(|one| !one.lost && in_sync.contains(&one.broker));
+        let whole = replicas.filter(|entry| !entry.lost && in_sync.contains(&entry.broker));
         let whole = whole.count();
-        led.push(Led {
+        led.push(LedPartition {
             topic: topic.name.clone(),
             number: number.to_string(),
             oldest: hosted.log.log_start(),
@@ -86,31 +86,36 @@ fn led(core: &Core) -> Vec<Led> {
             preferred: partition.replicas.first().is_some_and(|r| r.broker == me),
             in_sync: whole,
             replicas: partition.replicas.len(),
-            whole: whole == partition.replicas.len(),
+            fully_replicated: whole == partition.replicas.len(),
         });
     }
     led
 }
 
-fn column<N: Number>(text: &mut Text, spec: &Spec, led: &[Led], value: impl Fn(&Led) -> N) {
+fn column<N: Number>(
+    text: &mut Text,
+    spec: &Spec,
+    led: &[LedPartition],
+    value: impl Fn(&LedPartition) -> N,
+) {
     let mut samples = text.metric(spec);
-    for one in led {
-        samples.add(&[&one.number, &one.topic], value(one));
+    for entry in led {
+        samples.add(&[&entry.number, &entry.topic], value(entry));
     }
 }
 
 fn groups(core: &Core, text: &mut Text, found: &CurrentSample) {
     let groups = found.groups();
     let partitions = partitions(core);
-    let offsets: usize = groups.iter().map(|group| group.pairs.len()).sum();
-    let mut room = core
+    let offsets: usize = groups.iter().map(|group| group.offsets.len()).sum();
+    let mut remaining = core
         .config
         .metrics
         .group_partitions_max
         .saturating_sub(offsets);
     let mut samples = text.metric(&K_GROUP_OFFSET);
     for group in &groups {
-        for pair in &group.pairs {
+        for pair in &group.offsets {
             samples.add(&[&group.id, &pair.number, &pair.topic], pair.committed);
         }
     }
@@ -122,13 +127,13 @@ fn groups(core: &Core, text: &mut Text, found: &CurrentSample) {
     }
     let mut samples = text.metric(&K_LAG);
     for group in &groups {
-        for pair in &group.pairs {
+        for pair in &group.offsets {
             if let Some(lag) = &pair.lag {
                 samples.add(&[&group.id, &pair.number, &pair.topic], lag.records);
             }
         }
-        for (topic, number) in uncommitted(group, &partitions).take(room) {
-            room -= 1;
+        for (topic, number) in uncommitted(group, &partitions).take(remaining) {
+            remaining -= 1;
             samples.add(&[&group.id, &number.to_string(), topic], -1i64);
         }
     }
@@ -160,7 +165,7 @@ fn uncommitted<'a>(
     partitions: &'a BTreeMap<String, usize>,
 ) -> impl Iterator<Item = (&'a str, usize)> {
     let mut committed: BTreeMap<&str, BTreeSet<usize>> = BTreeMap::new();
-    for pair in &group.pairs {
+    for pair in &group.offsets {
         let numbers = committed.entry(&pair.topic).or_default();
         numbers.extend(pair.number.parse::<usize>());
     }
@@ -174,10 +179,10 @@ fn uncommitted<'a>(
 /// Per-topic sums, for topics in which every partition has a value.
 fn sums(
     group: &GroupMetrics,
-    value: impl Fn(&super::groups::Pair) -> Option<i64>,
+    value: impl Fn(&super::groups::PartitionOffset) -> Option<i64>,
 ) -> impl Iterator<Item = (&str, i64)> {
     let mut sums: BTreeMap<&str, Option<i64>> = BTreeMap::new();
-    for pair in &group.pairs {
+    for pair in &group.offsets {
         let sum = sums.entry(&pair.topic).or_insert(Some(0));
         *sum = sum.zip(value(pair)).map(|(a, b)| a.saturating_add(b));
     }

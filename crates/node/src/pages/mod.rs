@@ -44,7 +44,7 @@ pub(crate) struct Pages {
     coordinators: Arc<Coordinators>,
     transactions: Arc<Transactions>,
     /// Consumer group metrics.
-    pub(crate) figures: Arc<GroupLagMonitor>,
+    pub(crate) group_lag: Arc<GroupLagMonitor>,
     renderer: Renderer,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct Pages {
 #[derive(Default)]
 struct Renderer {
     /// A lock held while any metrics response is rendered, even if its request was cancelled.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    render_lock: Arc<tokio::sync::Mutex<()>>,
     slots: Arc<parking_lot::Mutex<[Slot; 4]>>,
 }
 
@@ -62,7 +62,7 @@ pub enum MetricsPage {
     /// `/metrics`
     Broker,
     /// `/metrics` without consumer group names.
-    Nameless,
+    WithoutGroupNames,
     /// `/metrics/detailed`
     Detailed,
     /// `/metrics/kafka`
@@ -73,7 +73,7 @@ impl MetricsPage {
     fn render(self) -> Render {
         match self {
             MetricsPage::Broker => scrape::scrape,
-            MetricsPage::Nameless => scrape::nameless,
+            MetricsPage::WithoutGroupNames => scrape::scrape_without_group_names,
             MetricsPage::Detailed => detailed::detailed,
             MetricsPage::Kafka => kafka::kafka,
         }
@@ -89,29 +89,29 @@ impl Pages {
             core: Arc::clone(&coordinators.core),
             coordinators: Arc::clone(coordinators),
             transactions: Arc::clone(transactions),
-            figures: GroupLagMonitor::new(coordinators),
+            group_lag: GroupLagMonitor::new(coordinators),
             renderer: Renderer::default(),
         })
     }
 
     /// Returns a metrics endpoint's response, rendered after this call began. Returns `None` if the
     /// broker is stopping.
-    pub(crate) async fn get(self: &Arc<Self>, which: MetricsPage) -> Option<Bytes> {
-        let (render, pages) = (which.render(), Arc::clone(self));
+    pub(crate) async fn get(self: &Arc<Self>, endpoint: MetricsPage) -> Option<Bytes> {
+        let (render, pages) = (endpoint.render(), Arc::clone(self));
         let make = move || render(&pages);
-        self.renderer.get(which, make).await
+        self.renderer.get(endpoint, make).await
     }
 }
 
 impl Renderer {
     async fn get(
         &self,
-        which: MetricsPage,
+        endpoint: MetricsPage,
         make: impl FnOnce() -> String + Send + 'static,
     ) -> Option<Bytes> {
-        let at = which as usize;
+        let at = endpoint as usize;
         let begun = self.slots.lock()[at].begun;
-        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let guard = Arc::clone(&self.render_lock).lock_owned().await;
         {
             let slot = &mut self.slots.lock()[at];
             if slot.begun > begun
@@ -126,7 +126,7 @@ impl Renderer {
         let work = tokio::task::spawn_blocking(move || {
             let text = Bytes::from(make());
             slots.lock()[at].last = Some(text.clone());
-            drop(turn);
+            drop(guard);
             text
         });
         work.await.ok()
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_hundred_scrapes_at_once_make_two_pages_one_after_the_other() {
+    async fn a_hundred_concurrent_scrapes_cause_two_sequential_renderings() {
         let pages = Arc::new(Renderer::default());
         let (made, at_once) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let scrapes = (0..100).map(|_| {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_page_that_fails_is_made_again() {
+    async fn a_failed_rendering_is_retried() {
         let pages = Renderer::default();
         let failed = pages
             .get(MetricsPage::Broker, || panic!("on purpose"))

@@ -16,25 +16,25 @@ pub(super) fn write(text: &mut Text) {
         .unwrap_or_default();
     let number = |at: usize| fields.get(at).and_then(|text| text.parse::<f64>().ok());
     if let (Some(user), Some(system)) = (number(11), number(12)) {
-        text.one(&CPU, (user + system) / TICKS_PER_SECOND);
+        text.unlabeled(&CPU, (user + system) / TICKS_PER_SECOND);
     }
     if let Some(threads) = number(17) {
-        text.one(&THREADS, threads);
+        text.unlabeled(&THREADS, threads);
     }
     if let (Some(ticks), Some(boot)) = (number(19), boot_time()) {
-        text.one(&STARTED, boot + ticks / TICKS_PER_SECOND);
+        text.unlabeled(&STARTED, boot + ticks / TICKS_PER_SECOND);
     }
     if let Some(bytes) = number(20) {
-        text.one(&VIRTUAL, bytes);
+        text.unlabeled(&VIRTUAL, bytes);
     }
     if let Some(bytes) = resident_bytes() {
-        text.one(&RESIDENT, bytes);
+        text.unlabeled(&RESIDENT, bytes);
     }
     if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
-        text.one(&OPEN_FDS, entries.count());
+        text.unlabeled(&OPEN_FDS, entries.count());
     }
     if let Some(limit) = open_files_limit() {
-        text.one(&MAX_FDS, limit);
+        text.unlabeled(&MAX_FDS, limit);
     }
 }
 

@@ -16,7 +16,7 @@ use crate::metrics::catalog::{
     CERTIFICATE_REMAINING, CLOCK_OFFSET, CONTROLLER, DISK_FREE, DISK_SIZE, GROUP_LAG_RECORDS,
     GROUP_LAG_SECONDS, GROUP_MEMBERS, GROUP_REBALANCES, GROUPS, GROUPS_BROKEN, GROUPS_DAMAGED,
     GROUPS_LEFT_OUT, LEARNER_GAP, LOG_SIZE, MAPPED, PARTITIONS, PEER_BATCHES, PEER_BYTES_DROPPED,
-    PEER_CONNECTIONS, PEER_DROPPED, PEER_MALFORMED, PEER_NEWS_DROPPED, PEER_RECEIVED, PEER_SENT,
+    PEER_CONNECTIONS, PEER_DROPPED, PEER_MALFORMED, PEER_RECEIVED, PEER_SENT, PEER_UPDATES_DROPPED,
     POOL_SIZE, PRODUCERS_DROPPED, QUEUE_BYTES, QUEUE_ITEMS, RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS,
     REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED, TOPICS, TRANSACTION_AGE, TRANSACTIONS_OPEN,
     WRITABLE,
@@ -31,7 +31,7 @@ pub(super) fn scrape(pages: &Pages) -> String {
 }
 
 /// Like [`scrape`], but omits series that contain group names.
-pub(super) fn nameless(pages: &Pages) -> String {
+pub(super) fn scrape_without_group_names(pages: &Pages) -> String {
     page(pages, false)
 }
 
@@ -48,9 +48,9 @@ fn page(pages: &Pages, names_groups: bool) -> String {
     partitions(core, &mut text);
     replication(core, &mut text);
     groups(pages, &mut text, names_groups);
-    let (busy, oldest_seconds) = pages.transactions.busy();
-    text.one(&TRANSACTIONS_OPEN, busy);
-    text.one(&TRANSACTION_AGE, oldest_seconds);
+    let (busy, oldest_seconds) = pages.transactions.unfinished_count_and_age();
+    text.unlabeled(&TRANSACTIONS_OPEN, busy);
+    text.unlabeled(&TRANSACTION_AGE, oldest_seconds);
     if let Some(peers) = core.cluster.peers() {
         push_peers(&mut text, &peers.stats());
     }
@@ -62,20 +62,20 @@ fn page(pages: &Pages, names_groups: bool) -> String {
 
 fn disk(core: &Core, text: &mut Text) {
     let stats = core.store.stats();
-    text.one(&LOG_SIZE, stats.log_bytes);
-    text.one(&SEGMENTS, stats.segments);
-    text.one(&MAPPED, stats.mapped_segments);
-    text.one(&POOL_SIZE, stats.pool_bytes);
-    text.one(&SEGMENTS_REUSED, stats.reused_segments);
-    text.one(&PRODUCERS_DROPPED, stats.producers_dropped);
+    text.unlabeled(&LOG_SIZE, stats.log_bytes);
+    text.unlabeled(&SEGMENTS, stats.segments);
+    text.unlabeled(&MAPPED, stats.mapped_segments);
+    text.unlabeled(&POOL_SIZE, stats.pool_bytes);
+    text.unlabeled(&SEGMENTS_REUSED, stats.reused_segments);
+    text.unlabeled(&PRODUCERS_DROPPED, stats.producers_dropped);
     super::compaction::write(core, &stats, text);
     if let Some(bytes) = stats.disk_free_bytes {
-        text.one(&DISK_FREE, bytes);
+        text.unlabeled(&DISK_FREE, bytes);
     }
     if let Some(bytes) = stats.disk_total_bytes {
-        text.one(&DISK_SIZE, bytes);
+        text.unlabeled(&DISK_SIZE, bytes);
     }
-    text.one(&WRITABLE, core.store.poisoned().is_none());
+    text.unlabeled(&WRITABLE, core.store.poisoned().is_none());
     let mut queues = text.metric(&QUEUE_BYTES);
     queues.add(&["in_flight"], core.budget.in_flight());
     queues.add(&["unsynced"], stats.pending_bytes);
@@ -92,8 +92,8 @@ fn certificate(core: &Core, text: &mut Text) {
     let now_s = now_ms() / 1000;
     let valid = core.tls.as_ref().and_then(|tls| tls.validity_s());
     let valid = valid.unwrap_or(now_s..now_s);
-    text.one(&CERTIFICATE_REMAINING, valid.end - now_s);
-    text.one(&CERTIFICATE_LIFETIME, valid.end - valid.start);
+    text.unlabeled(&CERTIFICATE_REMAINING, valid.end - now_s);
+    text.unlabeled(&CERTIFICATE_LIFETIME, valid.end - valid.start);
 }
 
 fn cluster(core: &Core, text: &mut Text) {
@@ -104,11 +104,11 @@ fn cluster(core: &Core, text: &mut Text) {
         let connected = brokers.keys().filter(|id| live.contains(id)).count();
         (brokers.len(), connected, table.topic_count())
     };
-    text.one(&BROKERS, brokers);
-    text.one(&BROKERS_LIVE, connected);
-    text.one(&CLOCK_OFFSET, core.clock.skew_seconds());
-    text.one(&TOPICS, topics);
-    text.one(&CONTROLLER, core.metadata.is_controller());
+    text.unlabeled(&BROKERS, brokers);
+    text.unlabeled(&BROKERS_LIVE, connected);
+    text.unlabeled(&CLOCK_OFFSET, core.clock.skew_seconds());
+    text.unlabeled(&TOPICS, topics);
+    text.unlabeled(&CONTROLLER, core.metadata.is_controller());
 }
 
 /// Each partition is counted once per cluster: by its leader, or by the controller if it has no
@@ -123,18 +123,19 @@ fn partitions(core: &Core, text: &mut Text) {
     let table = core.metadata.table();
     for (topic, number, partition) in table.partitions() {
         let leader = core.cluster.leader_of(topic.id, number);
-        let mine = leader.is_some_and(|(_, leader)| leader == core.cluster.me());
-        if controls || mine {
+        let is_local_leader = leader.is_some_and(|(_, leader)| leader == core.cluster.me());
+        if controls || is_local_leader {
             let mut in_sync = core.cluster.in_sync(topic.id, number);
             // Without a leader, the in-sync list may still contain dead brokers.
             in_sync.retain(|id| live.contains(id));
             in_sync_of.insert((topic.id, number), in_sync);
         }
         match leader {
-            Some(_) if mine => {
+            Some(_) if is_local_leader => {
                 let in_sync = &in_sync_of[&(topic.id, number)];
                 let replicas = partition.replicas.iter();
-                let whole = replicas.filter(|one| !one.lost && in_sync.contains(&one.broker));
+                let whole =
+                    replicas.filter(|replica| !replica.lost && in_sync.contains(&replica.broker));
                 let whole = whole.count();
                 led += 1;
                 under_replicated += u64::from(whole < partition.replicas.len());
@@ -154,13 +155,13 @@ fn partitions(core: &Core, text: &mut Text) {
     states.add(&["damaged"], damaged);
     states.add(&["waiting"], core.metadata.waiting());
     if controls {
-        text.one(&RACK_VIOLATIONS, moves::violations(&table).len());
+        text.unlabeled(&RACK_VIOLATIONS, moves::violations(&table).len());
         let in_sync = |topic: Uuid, number: i32| {
             let known = in_sync_of.get(&(topic, number));
             known.cloned().unwrap_or_default()
         };
         let fragile = rack_loss_survivable(&table, in_sync);
-        text.one(&RACK_LOSS_SURVIVABLE, fragile.is_empty());
+        text.unlabeled(&RACK_LOSS_SURVIVABLE, fragile.is_empty());
     }
 }
 
@@ -170,24 +171,24 @@ fn replication(core: &Core, text: &mut Text) {
     for (broker, records) in lags.records {
         samples.add(&[&broker.to_string()], records);
     }
-    text.one(&LEARNER_GAP, lags.learner_gap_bytes);
+    text.unlabeled(&LEARNER_GAP, lags.learner_gap_bytes);
 }
 
 fn groups(pages: &Pages, text: &mut Text, names: bool) {
-    let troubles = pages.coordinators.problems();
-    text.one(&GROUPS_DAMAGED, troubles.damaged.len());
-    text.one(&GROUPS_BROKEN, troubles.broken.len());
-    let Some(found) = pages.figures.latest() else {
+    let problems = pages.coordinators.problems();
+    text.unlabeled(&GROUPS_DAMAGED, problems.damaged.len());
+    text.unlabeled(&GROUPS_BROKEN, problems.broken.len());
+    let Some(found) = pages.group_lag.latest() else {
         return;
     };
     let groups = found.groups();
     if names {
         named(&groups, text);
     }
-    let (left_out, busy) = found.left_out();
-    text.one(&GROUPS, groups.len() + left_out);
-    text.one(&GROUPS_LEFT_OUT, left_out);
-    text.one(&BUSY_GROUPS_LEFT_OUT, busy);
+    let (left_out, busy) = found.omitted();
+    text.unlabeled(&GROUPS, groups.len() + left_out);
+    text.unlabeled(&GROUPS_LEFT_OUT, left_out);
+    text.unlabeled(&BUSY_GROUPS_LEFT_OUT, busy);
 }
 
 fn named(groups: &[&GroupMetrics], text: &mut Text) {
@@ -214,12 +215,12 @@ fn named(groups: &[&GroupMetrics], text: &mut Text) {
 }
 
 fn push_peers(text: &mut Text, stats: &PeerStats) {
-    text.one(&PEER_SENT, stats.messages_sent);
-    text.one(&PEER_BATCHES, stats.batches_sent);
-    text.one(&PEER_RECEIVED, stats.messages_received);
-    text.one(&PEER_DROPPED, stats.messages_dropped);
-    text.one(&PEER_BYTES_DROPPED, stats.bytes_dropped);
-    text.one(&PEER_NEWS_DROPPED, stats.leaderships_dropped);
-    text.one(&PEER_MALFORMED, stats.malformed);
-    text.one(&PEER_CONNECTIONS, stats.connections);
+    text.unlabeled(&PEER_SENT, stats.messages_sent);
+    text.unlabeled(&PEER_BATCHES, stats.batches_sent);
+    text.unlabeled(&PEER_RECEIVED, stats.messages_received);
+    text.unlabeled(&PEER_DROPPED, stats.messages_dropped);
+    text.unlabeled(&PEER_BYTES_DROPPED, stats.bytes_dropped);
+    text.unlabeled(&PEER_UPDATES_DROPPED, stats.leaderships_dropped);
+    text.unlabeled(&PEER_MALFORMED, stats.malformed);
+    text.unlabeled(&PEER_CONNECTIONS, stats.connections);
 }

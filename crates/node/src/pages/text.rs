@@ -26,7 +26,7 @@ impl Text {
     }
 
     /// Writes a metric without labels.
-    pub(super) fn one(&mut self, spec: &Spec, value: impl Number) {
+    pub(super) fn unlabeled(&mut self, spec: &Spec, value: impl Number) {
         self.metric(spec).add(&[], value);
     }
 
@@ -109,10 +109,10 @@ mod tests {
     use crate::metrics::catalog::{BUILD_INFO, K_GROUP_OFFSET, TOPICS};
 
     #[test]
-    fn samples_follow_their_head_and_hostile_labels_stay_inside() {
+    fn samples_follow_their_header_and_label_values_are_escaped() {
         let mut text = Text::appending_to("# before\n".to_owned());
         text.metric(&BUILD_INFO);
-        text.one(&TOPICS, 3usize);
+        text.unlabeled(&TOPICS, 3usize);
         let mut samples = text.metric(&K_GROUP_OFFSET);
         samples.add(&["a\"b\\c\nd", "0", "t"], -1i64);
         samples.add(&["ü", "1", "t"], 0.5);

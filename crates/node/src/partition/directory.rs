@@ -56,7 +56,7 @@ impl TopicHandle {
     }
 
     /// The partition, if this broker hosts it.
-    pub(crate) fn hosted_here(&self, number: i32) -> Option<Arc<Partition>> {
+    pub(crate) fn local_partition(&self, number: i32) -> Option<Arc<Partition>> {
         let partitions = self.partitions.read();
         partitions.get(usize::try_from(number).ok()?)?.clone()
     }

@@ -3,7 +3,7 @@
 use timberline_proto::error::ApiError;
 
 use super::Partition;
-use crate::refusals;
+use crate::api_errors;
 
 /// A partition's start and end offsets, as known to the local replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,10 +33,10 @@ impl Partition {
     /// # Errors
     /// `OFFSET_NOT_AVAILABLE` if the leader has not committed in its term and may not know all
     /// acknowledged records.
-    pub(crate) fn settled_ends(&self) -> Result<Ends, ApiError> {
-        let lead = self.lead();
-        match lead.is_local && !lead.committed_in_term {
-            true => Err(refusals::end_unknown()),
+    pub(crate) fn authoritative_ends(&self) -> Result<Ends, ApiError> {
+        let leadership = self.leader_state();
+        match leadership.is_local && !leadership.committed_in_term {
+            true => Err(api_errors::end_unknown()),
             false => Ok(self.ends()),
         }
     }

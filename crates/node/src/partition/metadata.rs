@@ -39,7 +39,7 @@ pub(crate) fn metadata_tag() -> u64 {
 }
 
 /// The cluster ID, derived from the bootstrap entry that all initial brokers share.
-pub(crate) fn cluster_id(founding: &ConfigEntry) -> Uuid {
-    let digest = xxh3_128(&founding.encode());
+pub(crate) fn cluster_id(bootstrap_entry: &ConfigEntry) -> Uuid {
+    let digest = xxh3_128(&bootstrap_entry.encode());
     uuid::Builder::from_custom_bytes(digest.to_le_bytes()).into_uuid()
 }

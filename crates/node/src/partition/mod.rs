@@ -38,7 +38,7 @@ pub(crate) struct Partition {
     pub(crate) log: Arc<Log>,
     /// Bytes proposed and still awaiting a response.
     in_flight: AtomicU64,
-    lead: Mutex<LeaderState>,
+    leader_state: Mutex<LeaderState>,
     /// Brokers whose replica has all committed entries. Empty unless this broker is the leader.
     in_sync: Mutex<Vec<i32>>,
     /// The followers' replication progress. `None` unless this broker is the leader and has
@@ -57,9 +57,9 @@ pub(crate) struct Partition {
 
 /// A guard that counts one reader of a local replica, whether that replica is the leader or a
 /// follower.
-pub(crate) struct ReadHere(Arc<Partition>);
+pub(crate) struct LocalReader(Arc<Partition>);
 
-impl Drop for ReadHere {
+impl Drop for LocalReader {
     fn drop(&mut self) {
         self.0.readers.fetch_sub(1, Ordering::Relaxed);
     }
@@ -73,7 +73,7 @@ impl Partition {
             number: spec.partition as i32,
             replica: spec.replica,
             in_flight: AtomicU64::new(0),
-            lead: Mutex::new(LeaderState {
+            leader_state: Mutex::new(LeaderState {
                 term: log.hard_state().term,
                 ..LeaderState::default()
             }),
@@ -89,18 +89,19 @@ impl Partition {
 
     /// The Raft term as the leader epoch that clients see.
     pub(crate) fn leader_epoch(&self) -> i32 {
-        timberline_replica::epoch_of(self.lead.lock().term)
+        timberline_replica::epoch_of(self.leader_state.lock().term)
     }
 
     /// The current leadership.
-    pub(crate) fn lead(&self) -> LeaderState {
-        *self.lead.lock()
+    pub(crate) fn leader_state(&self) -> LeaderState {
+        *self.leader_state.lock()
     }
 
     /// Called by the shard on a leadership change. Wakes readers, which may have to switch brokers.
-    pub(crate) fn set_lead(&self, lead: LeaderState) {
-        let before = std::mem::replace(&mut *self.lead.lock(), lead);
-        if before.is_local != lead.is_local || before.committed_in_term != lead.committed_in_term {
+    pub(crate) fn set_leader_state(&self, state: LeaderState) {
+        let before = std::mem::replace(&mut *self.leader_state.lock(), state);
+        if before.is_local != state.is_local || before.committed_in_term != state.committed_in_term
+        {
             self.waiters.wake();
         }
     }
@@ -147,10 +148,10 @@ impl Partition {
     }
 
     /// Makes a partition permanently read-only because its last records are lost on all replicas.
-    pub(crate) fn serve_what_is_left(&self) {
-        if let Some(why) = self.log.unverified() {
+    pub(crate) fn make_read_only(&self) {
+        if let Some(reason) = self.log.unverified() {
             let _ = self.read_only.set(format!(
-                "this partition is read-only because no replica has its last records: {why}; copy what is left into another topic"
+                "this partition is read-only because no replica has its last records: {reason}; copy what is left into another topic"
             ));
         }
     }
@@ -167,13 +168,13 @@ impl Partition {
     }
 
     /// Registers a reader that does not require leadership.
-    pub(crate) fn read_here(self: &Arc<Self>) -> ReadHere {
+    pub(crate) fn register_local_reader(self: &Arc<Self>) -> LocalReader {
         self.readers.fetch_add(1, Ordering::Relaxed);
-        ReadHere(Arc::clone(self))
+        LocalReader(Arc::clone(self))
     }
 
     /// Whether the partition has a reader that does not require leadership.
-    pub(crate) fn is_read_here(&self) -> bool {
+    pub(crate) fn has_local_reader(&self) -> bool {
         self.readers.load(Ordering::Relaxed) > 0
     }
 
@@ -186,7 +187,7 @@ impl Partition {
     ///
     /// # Errors
     /// `OVERLOADED` if the limit would be exceeded, in which case nothing is reserved.
-    fn take(&self, bytes: u64, max: u64) -> Result<(), ApiError> {
+    fn reserve(&self, bytes: u64, max: u64) -> Result<(), ApiError> {
         let taken = self.in_flight.fetch_add(bytes, Ordering::Relaxed);
         // Always admit one batch, however large.
         if taken > 0 && taken + bytes > max {
@@ -197,10 +198,10 @@ impl Partition {
     }
 }
 
-fn overloaded(who: &str, bytes: u64) -> ApiError {
+fn overloaded(subject: &str, bytes: u64) -> ApiError {
     ApiError::new(
         Reason::Overloaded,
-        format!("{who} {bytes} unacknowledged bytes and has reached its limit"),
+        format!("{subject} {bytes} unacknowledged bytes and has reached its limit"),
     )
     .with_retry_after(RETRY_AFTER_OVERLOAD)
 }
@@ -234,7 +235,7 @@ impl Budget {
     ///
     /// # Errors
     /// `OVERLOADED`.
-    pub(crate) fn take(
+    pub(crate) fn reserve(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
         bytes: u64,
@@ -243,7 +244,7 @@ impl Budget {
         let result = if taken > 0 && taken + bytes > self.broker_max {
             Err(overloaded("this broker has", taken))
         } else {
-            partition.take(bytes, self.partition_max)
+            partition.reserve(bytes, self.partition_max)
         };
         if let Err(error) = result {
             self.in_flight.fetch_sub(bytes, Ordering::Relaxed);

@@ -77,10 +77,14 @@ impl Waiters {
 
     /// Cancels a pending registration, so that a reader that seeks repeatedly does not accumulate
     /// them.
-    pub(crate) fn forget(&self, signal: &Arc<Signal>, key: u64) {
+    pub(crate) fn unregister(&self, signal: &Arc<Signal>, key: u64) {
         let mut list = self.list.lock();
-        let mine = |other: &Weak<Signal>| std::ptr::eq(other.as_ptr(), Arc::as_ptr(signal));
-        if let Some(at) = list.iter().position(|(other, k)| *k == key && mine(other)) {
+        let is_same_signal =
+            |other: &Weak<Signal>| std::ptr::eq(other.as_ptr(), Arc::as_ptr(signal));
+        if let Some(at) = list
+            .iter()
+            .position(|(other, k)| *k == key && is_same_signal(other))
+        {
             list.swap_remove(at);
         }
     }
@@ -109,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registration_is_used_once_and_the_dead_are_swept() {
+    fn a_registration_fires_once_and_dropped_readers_are_purged() {
         let waiters = Waiters::default();
         let signal = Signal::new();
         let waker = futures::task::noop_waker();
@@ -130,7 +134,7 @@ mod tests {
         assert!(waiters.list.lock().len() <= SWEEP_AT);
         for key in 0..1000 {
             waiters.register(&signal, key);
-            waiters.forget(&signal, key);
+            waiters.unregister(&signal, key);
         }
         assert!(waiters.list.lock().len() <= SWEEP_AT);
         waiters.wake();

@@ -27,14 +27,15 @@ impl Peers {
     /// # Errors
     /// `PEER_UNREACHABLE`, because this is not the broker that the caller intended to reach.
     pub(super) fn check_cluster<T>(&self, request: Request<T>) -> Result<T, ApiError> {
-        let mine = self.shared.cluster.borrow();
-        let theirs = request.metadata().get(HEADER);
-        if theirs.is_some_and(|theirs| !mine.is_empty() && theirs != mine.as_str()) {
-            let why = format!(
+        let local_id = self.shared.cluster.borrow();
+        let caller_id = request.metadata().get(HEADER);
+        if caller_id.is_some_and(|caller_id| !local_id.is_empty() && caller_id != local_id.as_str())
+        {
+            let message = format!(
                 "the address belongs to a broker of another cluster, {}",
-                *mine
+                *local_id
             );
-            return Err(ApiError::new(Reason::PeerUnreachable, why));
+            return Err(ApiError::new(Reason::PeerUnreachable, message));
         }
         Ok(request.into_inner())
     }

@@ -21,14 +21,14 @@ use tokio::task::AbortHandle;
 use tonic::body::Body;
 
 use super::limits::{
-    BULK_KEEPALIVE, BULK_KEEPALIVE_TIMEOUT, BULK_SEND_BYTES, BULK_SILENCE_MAX, BULK_UNSENT_BYTES,
+    BULK_ACK_TIMEOUT, BULK_KEEPALIVE, BULK_KEEPALIVE_TIMEOUT, BULK_SEND_BYTES, BULK_UNSENT_BYTES,
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, FRAME_BYTES, HEADER_BYTES_MAX, PRIORITY_KEEPALIVE,
     PRIORITY_KEEPALIVE_TIMEOUT, PRIORITY_SEND_BYTES, SMALL_PACKET_BYTES, STREAM_WINDOW_BYTES,
 };
 
 /// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Use {
+pub(super) enum ConnectionKind {
     Priority,
     /// Carries log entries and unary calls.
     Bulk,
@@ -44,7 +44,7 @@ pub(super) struct PacketSize {
 
 impl PacketSize {
     /// Toggles the size and returns whether packets are now small.
-    fn change(&self) -> bool {
+    fn toggle(&self) -> bool {
         !self.is_small.fetch_xor(true, Ordering::Relaxed)
     }
 }
@@ -97,10 +97,10 @@ impl Drop for Driver {
 }
 
 /// Builds the error for an unreachable broker.
-pub(super) fn unreachable(address: &str, why: impl std::fmt::Display) -> ApiError {
+pub(super) fn unreachable(address: &str, cause: impl std::fmt::Display) -> ApiError {
     ApiError::new(
         Reason::PeerUnreachable,
-        format!("cannot reach the broker at {address}: {why}"),
+        format!("cannot reach the broker at {address}: {cause}"),
     )
     .with("address", address)
 }
@@ -111,16 +111,16 @@ impl Connection {
     pub(super) async fn open(
         address: &str,
         own: Option<SocketAddr>,
-        purpose: Use,
+        purpose: ConnectionKind,
         tls: Option<ClientTls>,
         packets: &Arc<PacketSize>,
     ) -> Result<Connection, Failure> {
-        let failed = |why: &dyn std::fmt::Display| Failure::from(unreachable(address, why));
+        let failed = |cause: &dyn std::fmt::Display| Failure::from(unreachable(address, cause));
         let origin: http::Uri = format!("http://{address}")
             .parse()
             .map_err(|error| failed(&format!("not HOST:PORT: {error}")))?;
         let are_small = packets.is_small.load(Ordering::Relaxed);
-        let (is_resolved, is_there) = (AtomicBool::new(false), AtomicBool::new(false));
+        let (is_resolved, is_connected) = (AtomicBool::new(false), AtomicBool::new(false));
         let connect = async {
             let prepare = |socket: &TcpSocket| {
                 is_resolved.store(true, Ordering::Relaxed);
@@ -134,14 +134,14 @@ impl Connection {
                 refused: error.kind() == io::ErrorKind::ConnectionRefused,
                 ..failed(&error)
             })?;
-            is_there.store(true, Ordering::Relaxed);
+            is_connected.store(true, Ordering::Relaxed);
             socket.set_nodelay(true).map_err(|error| failed(&error))?;
-            if purpose == Use::Bulk {
+            if purpose == ConnectionKind::Bulk {
                 let socket = SockRef::from(&socket);
                 // Ignore errors. Without these socket options, the only effect is that later
                 // messages wait longer.
                 let _ = socket.set_tcp_notsent_lowat(BULK_UNSENT_BYTES);
-                let _ = socket.set_tcp_user_timeout(Some(BULK_SILENCE_MAX));
+                let _ = socket.set_tcp_user_timeout(Some(BULK_ACK_TIMEOUT));
             }
             let socket = match &tls {
                 None => Outgoing::Plain(socket),
@@ -151,12 +151,12 @@ impl Connection {
                 }
             };
             let (send_bytes, interval, timeout) = match purpose {
-                Use::Priority => (
+                ConnectionKind::Priority => (
                     PRIORITY_SEND_BYTES,
                     PRIORITY_KEEPALIVE,
                     PRIORITY_KEEPALIVE_TIMEOUT,
                 ),
-                Use::Bulk => (BULK_SEND_BYTES, BULK_KEEPALIVE, BULK_KEEPALIVE_TIMEOUT),
+                ConnectionKind::Bulk => (BULK_SEND_BYTES, BULK_KEEPALIVE, BULK_KEEPALIVE_TIMEOUT),
             };
             http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
@@ -175,14 +175,14 @@ impl Connection {
             .await
             .map_err(|_| {
                 // The TLS handshake uses large packets, which may have been dropped.
-                if is_there.load(Ordering::Relaxed) {
-                    packets.change();
+                if is_connected.load(Ordering::Relaxed) {
+                    packets.toggle();
                 }
-                let what = match is_resolved.load(Ordering::Relaxed) {
+                let message = match is_resolved.load(Ordering::Relaxed) {
                     true => "no connection",
                     false => "the host name could not be resolved",
                 };
-                failed(&format!("{what} within {CONNECT_TIMEOUT:?}"))
+                failed(&format!("{message} within {CONNECT_TIMEOUT:?}"))
             })??;
         let (packets, to) = (Arc::clone(packets), address.to_owned());
         let task = tokio::spawn(async move {
@@ -190,7 +190,7 @@ impl Connection {
                 // When a broker hangs, its priority connection fails first and closes the bulk
                 // connection. A timeout on the bulk connection therefore means that only entries
                 // were lost.
-                if is_timeout(&error) && packets.change() && purpose == Use::Bulk {
+                if is_timeout(&error) && packets.toggle() && purpose == ConnectionKind::Bulk {
                     tracing::warn!(
                         address = to,
                         "sending entries to a broker timed out; reconnecting with smaller packets in case the network drops large ones"

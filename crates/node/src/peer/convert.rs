@@ -29,8 +29,8 @@ const HEARTBEAT_REPLY: u8 = 1;
 const HEARTBEAT_QUIESCE: u8 = 2;
 const HEARTBEAT_QUIESCED: u8 = 3;
 
-pub(super) fn malformed(why: impl Into<String>) -> ApiError {
-    ApiError::new(Reason::MalformedMessage, why)
+pub(super) fn malformed(message: impl Into<String>) -> ApiError {
+    ApiError::new(Reason::MalformedMessage, message)
 }
 
 pub(super) fn damaged() -> ApiError {
@@ -60,14 +60,14 @@ fn message_to_wire(envelope: Envelope) -> Option<pb::RaftMessage> {
         }),
         Body::AppendReply(reply) => Wire::AppendReply(pb::AppendReply {
             index: reply.index,
-            refused: reply.refused.map(|mismatch| pb::Mismatch {
+            refused: reply.rejected.map(|mismatch| pb::Mismatch {
                 hint: mismatch.hint,
                 hint_term: mismatch.hint_term,
             }),
             commit: reply.commit,
             read: reply.read,
         }),
-        Body::Beat { .. } | Body::BeatReply { .. } => return None,
+        Body::Heartbeat { .. } | Body::HeartbeatReply { .. } => return None,
         Body::TimeoutNow => Wire::TimeoutNow(pb::TimeoutNow {}),
         Body::Snapshot(mark) => Wire::Snapshot(pb::SnapshotMark {
             index: mark.index,
@@ -119,9 +119,9 @@ impl ShardHeartbeats {
 
     /// Whether this set supersedes `others`, either because it contains every shard in `others` or
     /// because it comes from a process with a different shard count.
-    pub(crate) fn cover(&self, others: &ShardHeartbeats) -> bool {
+    pub(crate) fn supersedes(&self, others: &ShardHeartbeats) -> bool {
         let mut bytes = self.alive.iter().zip(others.alive);
-        self.shards != others.shards || bytes.all(|(here, there)| there & !here == 0)
+        self.shards != others.shards || bytes.all(|(own, other)| other & !own == 0)
     }
 
     fn to_wire(self) -> Bytes {
@@ -135,20 +135,20 @@ impl ShardHeartbeats {
     /// # Errors
     /// `MALFORMED_MESSAGE` if the message refers to shards that the sender cannot have.
     fn from_wire(shards: u32, alive: &[u8]) -> Result<ShardHeartbeats, ApiError> {
-        let mut beats = ShardHeartbeats::default();
+        let mut heartbeats = ShardHeartbeats::default();
         let shards = u16::try_from(shards).ok().filter(|n| *n <= SHARDS_MAX);
-        let (Some(shards), true) = (shards, alive.len() <= beats.alive.len()) else {
+        let (Some(shards), true) = (shards, alive.len() <= heartbeats.alive.len()) else {
             return Err(malformed("heartbeats for too many shards"));
         };
-        beats.alive[..alive.len()].copy_from_slice(alive);
-        let last = beats.alive.iter().rposition(|byte| *byte != 0);
-        beats.shards = shards;
+        heartbeats.alive[..alive.len()].copy_from_slice(alive);
+        let last = heartbeats.alive.iter().rposition(|byte| *byte != 0);
+        heartbeats.shards = shards;
         if last.is_some_and(|last| {
-            last * 8 + beats.alive[last].ilog2() as usize >= usize::from(shards)
+            last * 8 + heartbeats.alive[last].ilog2() as usize >= usize::from(shards)
         }) {
             return Err(malformed("a heartbeat from a nonexistent shard"));
         }
-        Ok(beats)
+        Ok(heartbeats)
     }
 }
 
@@ -156,28 +156,28 @@ impl ShardHeartbeats {
 pub(super) fn to_wire(
     envelopes: Vec<Envelope>,
     leaderships: Vec<pb::Leadership>,
-    shard_beats: ShardHeartbeats,
+    shard_heartbeats: ShardHeartbeats,
     connected: Vec<i32>,
 ) -> pb::PeerBatch {
-    let mut beats = Vec::new();
+    let mut heartbeats = Vec::new();
     let mut messages = Vec::with_capacity(envelopes.len());
     for envelope in envelopes {
         match envelope.body {
-            Body::Beat { commit, quiesce } => {
+            Body::Heartbeat { commit, quiesce } => {
                 let kind = if quiesce {
                     HEARTBEAT_QUIESCE
                 } else {
                     HEARTBEAT
                 };
-                push_heartbeat(&mut beats, kind, &envelope, commit);
+                push_heartbeat(&mut heartbeats, kind, &envelope, commit);
             }
-            Body::BeatReply { commit, quiesced } => {
+            Body::HeartbeatReply { commit, quiesced } => {
                 let kind = if quiesced {
                     HEARTBEAT_QUIESCED
                 } else {
                     HEARTBEAT_REPLY
                 };
-                push_heartbeat(&mut beats, kind, &envelope, commit);
+                push_heartbeat(&mut heartbeats, kind, &envelope, commit);
             }
             _ => messages.extend(message_to_wire(envelope)),
         }
@@ -185,16 +185,16 @@ pub(super) fn to_wire(
     pb::PeerBatch {
         messages,
         leaderships,
-        beats: beats.into(),
-        shards: shard_beats.shards.into(),
-        shard_beats: shard_beats.to_wire(),
-        synced_cycle: shard_beats.synced_group_commit,
+        beats: heartbeats.into(),
+        shards: shard_heartbeats.shards.into(),
+        shard_beats: shard_heartbeats.to_wire(),
+        synced_cycle: shard_heartbeats.synced_group_commit,
         connected,
     }
 }
 
-fn push_heartbeat(beats: &mut Vec<u8>, kind: u8, envelope: &Envelope, commit: u64) {
-    beats.push(kind);
+fn push_heartbeat(heartbeats: &mut Vec<u8>, kind: u8, envelope: &Envelope, commit: u64) {
+    heartbeats.push(kind);
     let Envelope {
         group,
         from,
@@ -203,7 +203,7 @@ fn push_heartbeat(beats: &mut Vec<u8>, kind: u8, envelope: &Envelope, commit: u6
         ..
     } = *envelope;
     for number in [group, from, to, term, commit] {
-        beats.extend_from_slice(&number.to_le_bytes());
+        heartbeats.extend_from_slice(&number.to_le_bytes());
     }
 }
 
@@ -212,16 +212,16 @@ fn push_heartbeat(beats: &mut Vec<u8>, kind: u8, envelope: &Envelope, commit: u6
 /// # Errors
 /// `MALFORMED_MESSAGE`: invalid or too many heartbeats.
 fn read_heartbeats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), ApiError> {
-    let beats = bytes.chunks_exact(HEARTBEAT_LEN);
-    if !beats.remainder().is_empty() || beats.len() > BATCH_MESSAGES {
+    let heartbeats = bytes.chunks_exact(HEARTBEAT_LEN);
+    if !heartbeats.remainder().is_empty() || heartbeats.len() > BATCH_MESSAGES {
         return Err(malformed(format!(
             "invalid length of packed heartbeats: {} bytes",
             bytes.len()
         )));
     }
-    envelopes.reserve(beats.len());
-    for beat in beats {
-        let (kind, numbers) = (beat[0], &beat[1..]);
+    envelopes.reserve(heartbeats.len());
+    for heartbeat in heartbeats {
+        let (kind, numbers) = (heartbeat[0], &heartbeat[1..]);
         let number = |at: usize| {
             let mut bytes = [0; 8];
             bytes.copy_from_slice(&numbers[at * 8..][..8]);
@@ -232,11 +232,11 @@ fn read_heartbeats(bytes: &[u8], envelopes: &mut Vec<Envelope>) -> Result<(), Ap
             return Err(malformed("a heartbeat without a sender or receiver"));
         }
         let body = match kind {
-            HEARTBEAT | HEARTBEAT_QUIESCE => Body::Beat {
+            HEARTBEAT | HEARTBEAT_QUIESCE => Body::Heartbeat {
                 commit,
                 quiesce: kind == HEARTBEAT_QUIESCE,
             },
-            HEARTBEAT_REPLY | HEARTBEAT_QUIESCED => Body::BeatReply {
+            HEARTBEAT_REPLY | HEARTBEAT_QUIESCED => Body::HeartbeatReply {
                 commit,
                 quiesced: kind == HEARTBEAT_QUIESCED,
             },
@@ -272,7 +272,7 @@ pub(super) fn from_wire(message: pb::RaftMessage) -> Result<Envelope, ApiError> 
         Wire::Append(append) => Body::Append(append_from_wire(append)?),
         Wire::AppendReply(reply) => Body::AppendReply(AppendReply {
             index: reply.index,
-            refused: reply.refused.map(|mismatch| Mismatch {
+            rejected: reply.refused.map(|mismatch| Mismatch {
                 hint: mismatch.hint,
                 hint_term: mismatch.hint_term,
             }),
@@ -410,13 +410,13 @@ pub(super) fn read_batch(bytes: Bytes, checksum: Option<u32>) -> Result<Received
     let messages = batch.messages.into_iter().map(from_wire);
     let mut messages: Vec<Envelope> = messages.collect::<Result<_, _>>()?;
     read_heartbeats(&batch.beats, &mut messages)?;
-    let shard_beats = ShardHeartbeats {
+    let shard_heartbeats = ShardHeartbeats {
         synced_group_commit: batch.synced_cycle,
         ..ShardHeartbeats::from_wire(batch.shards, &batch.shard_beats)?
     };
     Ok(Received {
         messages,
-        shard_heartbeats: shard_beats,
+        shard_heartbeats,
         leaderships: batch.leaderships,
         connected: batch.connected,
     })
@@ -461,10 +461,12 @@ fn count_and_sum(batch: &[u8]) -> Result<u32, ApiError> {
     Ok(crc32c::crc32c_append(checksum, &batch[summed..]))
 }
 
-fn count(so_far: &mut usize, bound: usize, what: &str) -> Result<(), ApiError> {
-    *so_far += 1;
-    if *so_far > bound {
-        return Err(malformed(format!("a batch of more than {bound} {what}")));
+fn count(total: &mut usize, bound: usize, item_name: &str) -> Result<(), ApiError> {
+    *total += 1;
+    if *total > bound {
+        return Err(malformed(format!(
+            "a batch of more than {bound} {item_name}"
+        )));
     }
     Ok(())
 }

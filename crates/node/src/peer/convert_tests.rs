@@ -65,16 +65,17 @@ fn body() -> impl Strategy<Value = Body> {
         candidacy().prop_map(Body::Vote),
         vote().prop_map(Body::VoteReply),
         (0..u64::MAX / 2, vec(vec(any::<u8>(), 0..40), 0..6)).prop_map(|(p, f)| append(p, f)),
-        (any::<u64>(), mismatch, any::<(u64, bool)>()).prop_map(|(index, refused, told)| {
+        (any::<u64>(), mismatch, any::<(u64, bool)>()).prop_map(|(index, rejected, reported)| {
             Body::AppendReply(AppendReply {
                 index,
-                refused,
-                commit: told.0,
-                read: told.1,
+                rejected,
+                commit: reported.0,
+                read: reported.1,
             })
         }),
-        any::<(u64, bool)>().prop_map(|(commit, quiesce)| Body::Beat { commit, quiesce }),
-        any::<(u64, bool)>().prop_map(|(commit, quiesced)| Body::BeatReply { commit, quiesced }),
+        any::<(u64, bool)>().prop_map(|(commit, quiesce)| Body::Heartbeat { commit, quiesce }),
+        any::<(u64, bool)>()
+            .prop_map(|(commit, quiesced)| Body::HeartbeatReply { commit, quiesced }),
         Just(Body::TimeoutNow),
         (any::<u64>(), any::<u64>(), vec(any::<u8>(), 0..40)).prop_map(|(index, term, bytes)| {
             Body::Snapshot(SnapshotMark {
@@ -132,9 +133,9 @@ fn one(body: Body) -> Envelope {
 
 proptest! {
     #[test]
-    fn every_envelope_comes_back(envelopes in vec(envelope(), 0..8)) {
-        let (beats, others): (Vec<_>, Vec<_>) = envelopes.iter().cloned().partition(Envelope::is_heartbeat);
-        let expected = [others, beats].concat();
+    fn every_envelope_round_trips(envelopes in vec(envelope(), 0..8)) {
+        let (heartbeats, others): (Vec<_>, Vec<_>) = envelopes.iter().cloned().partition(Envelope::is_heartbeat);
+        let expected = [others, heartbeats].concat();
         prop_assert_eq!(read_batch(batch(envelopes), None).unwrap().messages, expected);
     }
 
@@ -144,7 +145,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_batch_never_panics_nor_brings_another_payload(
+    fn a_damaged_batch_never_panics_or_yields_a_different_payload(
         envelopes in vec(envelope(), 1..4), at in any::<prop::sample::Index>(), bit in 0..8,
     ) {
         let mut bytes = batch(envelopes).to_vec();
@@ -163,11 +164,11 @@ proptest! {
 }
 
 #[test]
-fn a_batch_cut_anywhere_is_refused_or_shorter() {
+fn a_truncated_batch_is_rejected_or_shorter() {
     let sent = vec![
         one(append(4, vec![b"abc".to_vec(), Vec::new()])),
         one(Body::TimeoutNow),
-        one(Body::Beat {
+        one(Body::Heartbeat {
             commit: 9,
             quiesce: false,
         }),
@@ -216,13 +217,17 @@ fn each_with_a_wrong_bit(bytes: &Bytes) -> impl Iterator<Item = Bytes> {
 }
 
 #[tokio::test]
-async fn no_wrong_bit_of_a_batch_goes_unnoticed() {
+async fn every_bit_flip_in_a_batch_is_detected() {
     let sent = |payloads| {
-        let beat = Body::Beat {
+        let heartbeat = Body::Heartbeat {
             commit: 230,
             quiesce: false,
         };
-        let envelopes = vec![one(append(4, payloads)), one(Body::TimeoutNow), one(beat)];
+        let envelopes = vec![
+            one(append(4, payloads)),
+            one(Body::TimeoutNow),
+            one(heartbeat),
+        ];
         let batch = to_wire(
             envelopes,
             Vec::new(),
@@ -248,7 +253,7 @@ async fn no_wrong_bit_of_a_batch_goes_unnoticed() {
 }
 
 #[tokio::test]
-async fn no_wrong_bit_of_a_hello_goes_unnoticed() {
+async fn every_bit_flip_in_a_hello_is_detected() {
     let hello = pb::PeerHello {
         broker_id: 1,
         boot: 7,
@@ -265,17 +270,17 @@ async fn no_wrong_bit_of_a_hello_goes_unnoticed() {
     }
 }
 
-fn refused(bytes: Bytes, why: &str) {
+fn assert_rejected(bytes: Bytes, expected: &str) {
     let error = read_batch(bytes, None).unwrap_err();
     assert_eq!(error.reason, Some(Reason::MalformedMessage));
     assert!(
-        error.message.contains(why),
-        "{:?} does not say {why:?}",
+        error.message.contains(expected),
+        "{:?} does not say {expected:?}",
         error.message
     );
 }
 
-fn refused_message(change: impl FnOnce(&mut pb::RaftMessage), why: &str) {
+fn assert_message_rejected(change: impl FnOnce(&mut pb::RaftMessage), expected: &str) {
     let append = one(append(4, vec![b"abc".to_vec(), b"de".to_vec()]));
     let mut message = message_to_wire(append).unwrap();
     change(&mut message);
@@ -283,39 +288,39 @@ fn refused_message(change: impl FnOnce(&mut pb::RaftMessage), why: &str) {
         messages: vec![message],
         ..pb::PeerBatch::default()
     };
-    refused(on_the_wire(batch), why);
+    assert_rejected(on_the_wire(batch), expected);
 }
 
-fn refused_frame(change: impl FnOnce(&mut pb::Frame), why: &str) {
-    refused_message(
+fn assert_frame_rejected(change: impl FnOnce(&mut pb::Frame), expected: &str) {
+    assert_message_rejected(
         |message| match &mut message.body {
             Some(Wire::Append(append)) => change(&mut append.frames[1]),
             _ => panic!("an append was made"),
         },
-        why,
+        expected,
     );
 }
 
 #[test]
-fn forged_messages_are_refused() {
-    refused_message(|m| m.body = None, "without a body");
-    refused_message(|m| m.from = 0, "without a sender or receiver");
-    refused_message(|m| m.to = 0, "without a sender or receiver");
-    refused_frame(|f| f.header = Bytes::new(), "header of 0 bytes");
-    refused_frame(
+fn forged_messages_are_rejected() {
+    assert_message_rejected(|m| m.body = None, "without a body");
+    assert_message_rejected(|m| m.from = 0, "without a sender or receiver");
+    assert_message_rejected(|m| m.to = 0, "without a sender or receiver");
+    assert_frame_rejected(|f| f.header = Bytes::new(), "header of 0 bytes");
+    assert_frame_rejected(
         |f| f.header = Bytes::from(vec![0; 65]),
         "header of 65 bytes",
     );
-    refused_frame(
+    assert_frame_rejected(
         |f| f.header = Bytes::from(vec![0; 64]),
         "checksum does not match",
     );
-    refused_frame(|f| f.payload = Bytes::from_static(b"dx"), "entry 6");
-    refused_frame(|f| f.payload = Bytes::from_static(b"d"), "entry 6");
+    assert_frame_rejected(|f| f.payload = Bytes::from_static(b"dx"), "entry 6");
+    assert_frame_rejected(|f| f.payload = Bytes::from_static(b"d"), "entry 6");
     let other = frame(9, b"de".to_vec());
     let header = Bytes::copy_from_slice(&other.header.encode());
-    refused_frame(|f| f.header = header, "entry 9 where 6 is next");
-    refused_message(
+    assert_frame_rejected(|f| f.header = header, "entry 9 where 6 is next");
+    assert_message_rejected(
         |m| {
             if let Some(Wire::Append(append)) = &mut m.body {
                 append.prev_index = u64::MAX;
@@ -331,9 +336,9 @@ fn forged_messages_are_refused() {
         leaderships: vec![leadership],
         ..pb::PeerBatch::default()
     };
-    refused(on_the_wire(batch), "15 bytes");
-    refused(Bytes::from_static(&[0x0b]), "wire type");
-    refused(
+    assert_rejected(on_the_wire(batch), "15 bytes");
+    assert_rejected(Bytes::from_static(&[0x0b]), "wire type");
+    assert_rejected(
         Bytes::from_static(&[
             0x0a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01,
         ]),
@@ -342,10 +347,10 @@ fn forged_messages_are_refused() {
 }
 
 #[test]
-fn counts_are_bounded_before_anything_is_made_of_them() {
+fn counts_are_bounded_before_decoding() {
     // Each item takes two bytes on the wire but would take hundreds of bytes when decoded.
-    refused([0x0a, 0].repeat(1 << 20).into(), "more than 4096 messages");
-    refused(
+    assert_rejected([0x0a, 0].repeat(1 << 20).into(), "more than 4096 messages");
+    assert_rejected(
         [0x12, 0].repeat(1 << 20).into(),
         "more than 8192 leaderships",
     );
@@ -358,11 +363,11 @@ fn counts_are_bounded_before_anything_is_made_of_them() {
     };
     // Split the frames across two messages, then across a repeated body in one message.
     let append = field(0x4a, &frames);
-    refused(
+    assert_rejected(
         field(0x0a, &append).repeat(2).into(),
         "more than 65536 frames",
     );
-    refused(
+    assert_rejected(
         field(0x0a, &append.repeat(2)).into(),
         "more than 65536 frames",
     );
@@ -375,56 +380,59 @@ fn counts_are_bounded_before_anything_is_made_of_them() {
 
 #[test]
 fn invalid_heartbeats_are_rejected() {
-    let beat = one(Body::Beat {
+    let heartbeat = one(Body::Heartbeat {
         commit: 9,
         quiesce: false,
     });
-    let beats = to_wire(
-        vec![beat.clone()],
+    let heartbeats = to_wire(
+        vec![heartbeat.clone()],
         Vec::new(),
         ShardHeartbeats::default(),
         Vec::new(),
     )
     .beats;
-    let with = |beats: Vec<u8>| {
+    let with = |heartbeats: Vec<u8>| {
         read_batch(
             on_the_wire(pb::PeerBatch {
-                beats: beats.into(),
+                beats: heartbeats.into(),
                 ..pb::PeerBatch::default()
             }),
             None,
         )
     };
-    assert_eq!(with(beats.to_vec()).unwrap().messages, [beat]);
-    let (mut kind, mut nobody) = (beats.to_vec(), beats.to_vec());
+    assert_eq!(with(heartbeats.to_vec()).unwrap().messages, [heartbeat]);
+    let (mut kind, mut nobody) = (heartbeats.to_vec(), heartbeats.to_vec());
     kind[0] = 4;
     nobody[9..17].fill(0);
-    let (cut, many) = (beats[1..].to_vec(), beats.repeat(BATCH_MESSAGES + 1));
-    for beats in [kind, nobody, cut, many] {
+    let (cut, many) = (
+        heartbeats[1..].to_vec(),
+        heartbeats.repeat(BATCH_MESSAGES + 1),
+    );
+    for heartbeats in [kind, nobody, cut, many] {
         assert_eq!(
-            with(beats).unwrap_err().reason,
+            with(heartbeats).unwrap_err().reason,
             Some(Reason::MalformedMessage)
         );
     }
 }
 
 #[test]
-fn shards_that_a_broker_cannot_have_are_refused() {
-    let read = |shards, shard_beats: Vec<u8>| {
+fn invalid_shard_counts_are_rejected() {
+    let read = |shards, shard_heartbeats: Vec<u8>| {
         let batch = pb::PeerBatch {
             shards,
-            shard_beats: shard_beats.into(),
+            shard_beats: shard_heartbeats.into(),
             ..pb::PeerBatch::default()
         };
         read_batch(batch.encode_to_vec().into(), None).map(|received| received.shard_heartbeats)
     };
-    let mut beats = ShardHeartbeats::default();
+    let mut heartbeats = ShardHeartbeats::default();
     for shard in [9, 0] {
-        beats.set(shard, 10);
+        heartbeats.set(shard, 10);
     }
-    let wire = to_wire(Vec::new(), Vec::new(), beats, Vec::new());
+    let wire = to_wire(Vec::new(), Vec::new(), heartbeats, Vec::new());
     let received = read(wire.shards, wire.shard_beats.to_vec()).unwrap();
-    assert_eq!(received, beats);
+    assert_eq!(received, heartbeats);
     assert_eq!(
         (received.shards(), received.alive().collect::<Vec<_>>()),
         (10, vec![0, 9])
@@ -453,8 +461,8 @@ fn too_many_connected_brokers_are_rejected() {
         read_batch(batch.encode_to_vec().into(), None).map(|received| received.connected)
     };
     assert_eq!(read(3).unwrap(), [1, 2, 3]);
-    let most = PEER_CONNECTIONS_MAX as i32;
-    assert_eq!(read(most).unwrap().len(), PEER_CONNECTIONS_MAX);
-    let refusal = read(most + 1).unwrap_err();
-    assert_eq!(refusal.reason, Some(Reason::MalformedMessage));
+    let limit = PEER_CONNECTIONS_MAX as i32;
+    assert_eq!(read(limit).unwrap().len(), PEER_CONNECTIONS_MAX);
+    let rejection = read(limit + 1).unwrap_err();
+    assert_eq!(rejection.reason, Some(Reason::MalformedMessage));
 }

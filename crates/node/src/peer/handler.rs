@@ -26,29 +26,29 @@ pub(crate) trait PeerHandler: Send + Sync + 'static {
     fn hello(&self, hello: &Hello) -> Result<(), ApiError>;
 
     /// An admitted peer advertised its address.
-    fn listens_at(&self, _broker: i32, _info: PeerInfo) {}
+    fn address_advertised(&self, _broker: i32, _info: PeerInfo) {}
 
     /// Raft messages from an admitted peer. Payloads have been verified against their headers, but
     /// the claimed groups and replicas must still be checked.
     fn messages(&self, from: i32, batch: Vec<Envelope>);
 
     /// Reports which of another broker's shards are live.
-    fn shard_heartbeats(&self, from: i32, beats: ShardHeartbeats);
+    fn shard_heartbeats(&self, from: i32, heartbeats: ShardHeartbeats);
 
     /// Leadership updates from a peer. Topic IDs have 16 bytes.
     fn leaderships(&self, from: i32, leaderships: Vec<pb::Leadership>);
 
     /// The brokers that a peer is connected to, including itself.
-    fn others_of(&self, _from: i32, _brokers: BTreeSet<i32>) {}
+    fn connections_reported(&self, _from: i32, _brokers: BTreeSet<i32>) {}
 
     /// The priority connection to the broker is up.
     fn connected(&self, broker: i32);
 
     /// Called when the priority connection closes, so messages in flight may be lost. If
-    /// reconnecting is refused, it is called a second time with `refused` set, which means that the
-    /// peer's process is gone and elections need not wait. There are no further calls until the
-    /// next [`PeerHandler::connected`].
-    fn lost(&self, broker: i32, refused: bool);
+    /// reconnecting is refused, it is called a second time with `handshake_rejected` set, which
+    /// means that the peer's process is gone and elections need not wait. There are no further
+    /// calls until the next [`PeerHandler::connected`].
+    fn lost(&self, broker: i32, rejected: bool);
 
     /// Called when messages to the broker were dropped or may have been lost, so leaders should
     /// probe before sending more. Called once per series of consecutive drops.
@@ -59,10 +59,10 @@ pub(crate) trait PeerHandler: Send + Sync + 'static {
     fn capacity_available(&self, _shard: u16) {}
 
     /// Waits until the broker can accept more entries from peers.
-    async fn takes_entries(&self) {}
+    async fn ready_for_entries(&self) {}
 
     /// Called each time a peer rejects this broker's handshake.
-    fn refused(&self, _broker: i32, _error: &ApiError) {}
+    fn handshake_rejected(&self, _broker: i32, _error: &ApiError) {}
 
     /// Returns this broker's identity and cluster.
     async fn status(&self, request: pb::StatusRequest) -> Result<pb::StatusResponse, ApiError>;

@@ -18,14 +18,14 @@ pub(super) const VERSION_MIN: u32 = 3;
 /// - 7: each transaction of a producer may have its own epoch.
 pub(crate) const VERSION_MAX: u32 = 7;
 /// The first protocol version in which controllers register each broker start.
-pub(crate) const KNOWS_BOOTS: u32 = 4;
+pub(crate) const BOOTS_VERSION: u32 = 4;
 /// The first version that supports the Kafka protocol.
-pub(crate) const KNOWS_KAFKA: u32 = 5;
+pub(crate) const KAFKA_VERSION: u32 = 5;
 /// The first protocol version that supports consumer groups whose members use different group
 /// protocols.
-pub(crate) const KNOWS_UPGRADES: u32 = 6;
+pub(crate) const MIXED_GROUPS_VERSION: u32 = 6;
 /// The first version that supports per-transaction epochs and the related client calls.
-pub(crate) const KNOWS_EPOCHS: u32 = 7;
+pub(crate) const TRANSACTION_EPOCHS_VERSION: u32 = 7;
 
 /// The error that a seed returns to peers that finished bootstrapping just before it did. Not
 /// logged as a warning.

@@ -23,12 +23,12 @@ pub(crate) struct Journals(Mutex<BTreeMap<i32, Synced>>);
 
 impl Journals {
     /// Records that the sender of `hello` has synced its journal up to the given group commit.
-    pub(super) fn note(&self, hello: &Hello, cycle: u64) {
+    pub(super) fn record(&self, hello: &Hello, group_commit: u64) {
         let synced = Synced {
             directory: hello.directory,
             boot: hello.boot,
             boot_id: hello.boot_id,
-            group_commit: cycle,
+            group_commit,
         };
         self.0.lock().insert(hello.broker_id, synced);
     }
@@ -47,11 +47,11 @@ impl Journals {
         });
         match before {
             Some(known) if (1..known.group_commit).contains(&hello.recovered_group_commit) => {
-                let why = format!(
+                let message = format!(
                     "the data directory is an older copy: its journal ends with group commit {}, but its broker had synced group commit {}",
                     hello.recovered_group_commit, known.group_commit
                 );
-                Err(ApiError::new(Reason::DirectoryIsOlder, why))
+                Err(ApiError::new(Reason::DirectoryIsOlder, message))
             }
             _ => Ok(()),
         }

@@ -99,7 +99,7 @@ impl Cost {
     }
 
     /// Whether a receiver would reject the envelope even in a batch of its own.
-    fn is_impossible(&self) -> bool {
+    fn is_oversized(&self) -> bool {
         self.bytes > ENVELOPE_BYTES_MAX + ENVELOPE_OVERHEAD_BYTES || self.frames > BATCH_FRAMES
     }
 }
@@ -111,8 +111,8 @@ impl Lane {
     }
 
     /// Creates a bulk queue, which carries log entries.
-    pub(super) fn bulk(has_room: CapacityCallback, counters: Arc<Counters>) -> Arc<Lane> {
-        Lane::new(Kind::Bulk(has_room), counters)
+    pub(super) fn bulk(capacity_available: CapacityCallback, counters: Arc<Counters>) -> Arc<Lane> {
+        Lane::new(Kind::Bulk(capacity_available), counters)
     }
 
     fn new(kind: Kind, counters: Arc<Counters>) -> Arc<Lane> {
@@ -140,7 +140,7 @@ impl Lane {
         let queue = self.queue.lock();
         match queue.down {
             true => 0,
-            false => queue.window.left(queue.bytes),
+            false => queue.window.available(queue.bytes),
         }
     }
 
@@ -148,22 +148,22 @@ impl Lane {
     pub(super) fn request_capacity(&self) {
         let mut queue = self.queue.lock();
         let queued = queue.bytes;
-        let has_room = match queue.down {
+        let capacity_available = match queue.down {
             true => {
-                queue.window.shut();
+                queue.window.request_while_disconnected();
                 false
             }
-            false => queue.window.want(queued, Instant::now()),
+            false => queue.window.request(queued, Instant::now()),
         };
         drop(queue);
-        self.notify_room(has_room);
+        self.notify_capacity(capacity_available);
     }
 
-    fn notify_room(&self, has_room: bool) {
-        if let Kind::Bulk(tell) = &self.kind
-            && has_room
+    fn notify_capacity(&self, capacity_available: bool) {
+        if let Kind::Bulk(callback) = &self.kind
+            && capacity_available
         {
-            tell();
+            callback();
         }
     }
 
@@ -175,7 +175,7 @@ impl Lane {
     /// Queues messages in order, without blocking. Returns true for the first in a series of
     /// dropped messages.
     pub(super) fn offer(&self, messages: Vec<Envelope>) -> bool {
-        let mut began = false;
+        let mut is_first_drop = false;
         let mut queue = self.queue.lock();
         for message in messages {
             let cost = Cost::of(&message);
@@ -187,7 +187,7 @@ impl Lane {
                             && queue.bytes + cost.bytes <= bounds.bytes)
                 }
             };
-            let impossible = cost.is_impossible();
+            let impossible = cost.is_oversized();
             if impossible {
                 // The message exceeds the limits and would be rejected on every attempt.
                 tracing::error!(
@@ -202,7 +202,7 @@ impl Lane {
                 queue.envelopes.push_back(message);
             } else {
                 self.counters.dropped(1, cost.bytes);
-                began |= !std::mem::replace(&mut queue.dropping, true);
+                is_first_drop |= !std::mem::replace(&mut queue.dropping, true);
             }
         }
         if let Kind::Bulk(_) = self.kind {
@@ -210,19 +210,19 @@ impl Lane {
             queue.window.on_enqueue(queued, Instant::now());
         }
         wake(queue);
-        began
+        is_first_drop
     }
 
     /// Queues leadership announcements. Those that do not fit are dropped and only counted, because
     /// they are resent on the next connection.
     pub(super) fn offer_gossip(&self, leaderships: Vec<pb::Leadership>) {
         let mut queue = self.queue.lock();
-        let room = match &self.kind {
+        let capacity = match &self.kind {
             Kind::Priority(bounds) if !queue.down => bounds.gossip - queue.gossip.len(),
             _ => 0,
         };
-        let dropped = leaderships.len().saturating_sub(room);
-        queue.gossip.extend(leaderships.into_iter().take(room));
+        let dropped = leaderships.len().saturating_sub(capacity);
+        queue.gossip.extend(leaderships.into_iter().take(capacity));
         self.counters.gossip_dropped(dropped);
         wake(queue);
     }
@@ -271,9 +271,9 @@ impl Lane {
         let mut queue = self.queue.lock();
         queue.down = false;
         let dropped = std::mem::take(&mut queue.dropping);
-        let has_room = queue.window.open();
+        let capacity_available = queue.window.on_reconnect();
         drop(queue);
-        self.notify_room(has_room);
+        self.notify_capacity(capacity_available);
         dropped
     }
 
@@ -303,7 +303,7 @@ impl Lane {
             return Poll::Pending;
         }
         let before = queue.bytes;
-        let mut has_room = false;
+        let mut capacity_available = false;
         let taken = match &self.kind {
             Kind::Priority(bounds) => {
                 let taken = queue.take(BATCH_BYTES);
@@ -315,12 +315,12 @@ impl Lane {
             Kind::Bulk(_) => {
                 let taken = queue.take(BULK_BATCH_BYTES);
                 let left = queue.bytes;
-                has_room = queue.window.on_send(before - left, left, Instant::now());
+                capacity_available = queue.window.on_send(before - left, left, Instant::now());
                 taken
             }
         };
         drop(queue);
-        self.notify_room(has_room);
+        self.notify_capacity(capacity_available);
         self.counters.sent(taken.envelopes.len());
         Poll::Ready(Some(to_wire(
             taken.envelopes,
@@ -340,7 +340,7 @@ fn wake(mut queue: MutexGuard<'_, Queue>) {
     }
 }
 
-struct Taken {
+struct DequeuedBatch {
     envelopes: Vec<Envelope>,
     gossip: Vec<pb::Leadership>,
     shard_heartbeats: ShardHeartbeats,
@@ -356,7 +356,7 @@ impl Queue {
     }
 
     /// Takes the next batch, with about `bytes` of payload and within the per-batch limits.
-    fn take(&mut self, bytes: usize) -> Taken {
+    fn take(&mut self, bytes: usize) -> DequeuedBatch {
         let mut envelopes = Vec::new();
         let mut total = Cost {
             bytes: 0,
@@ -376,7 +376,7 @@ impl Queue {
         }
         self.bytes -= total.bytes;
         let count = self.gossip.len().min(BATCH_LEADERSHIPS);
-        Taken {
+        DequeuedBatch {
             envelopes,
             gossip: self.gossip.drain(..count).collect(),
             shard_heartbeats: std::mem::take(&mut self.shard_heartbeats),

@@ -23,7 +23,7 @@ fn heartbeat(commit: u64) -> Envelope {
         from: 1,
         to: 2,
         term: 1,
-        body: Body::Beat {
+        body: Body::Heartbeat {
             commit,
             quiesce: false,
         },
@@ -82,7 +82,7 @@ fn commits(batch: &pb::PeerBatch) -> Vec<u64> {
     };
     let received = read_batch(alone.encode_to_vec().into(), None).unwrap();
     let commit = |message: &Envelope| match message.body {
-        Body::Beat { commit, .. } => commit,
+        Body::Heartbeat { commit, .. } => commit,
         ref other => panic!("not a beat: {other:?}"),
     };
     received.messages.iter().map(commit).collect()
@@ -131,15 +131,15 @@ fn batches_are_bounded_and_a_large_envelope_goes_alone() {
     let (lane, _) = lane(Bounds::PRIORITY);
     let mut stream = open(&lane);
     lane.offer(heartbeats(0..BATCH_MESSAGES as u64 + 1));
-    let mut beats = || commits(&next_batch(&mut stream).unwrap()).len();
-    assert_eq!([beats(), beats()], [BATCH_MESSAGES, 1]);
+    let mut next_commits = || commits(&next_batch(&mut stream).unwrap()).len();
+    assert_eq!([next_commits(), next_commits()], [BATCH_MESSAGES, 1]);
     lane.offer(vec![mark(10), mark(3 * BATCH_BYTES), mark(10), mark(10)]);
     let sizes = std::iter::from_fn(|| next_batch(&mut stream)).map(|b| b.messages.len());
     assert_eq!(sizes.collect::<Vec<_>>(), [1, 1, 2]);
 }
 
 #[test]
-fn an_empty_queue_takes_one_that_is_larger_than_it() {
+fn an_empty_queue_accepts_a_message_above_its_capacity() {
     let (lane, counters) = lane(SMALL);
     assert!(!lane.offer(vec![mark(1 << 20)]));
     assert!(lane.offer(heartbeats(0..1)));
@@ -182,7 +182,7 @@ fn oversized_messages_are_not_sent() {
 }
 
 #[test]
-fn a_broker_that_is_down_gets_nothing_old() {
+fn messages_for_a_disconnected_broker_are_dropped() {
     let (lane, counters) = lane(SMALL);
     assert!(
         !lane.offer(heartbeats(0..2)),
@@ -200,7 +200,7 @@ fn a_broker_that_is_down_gets_nothing_old() {
 }
 
 #[test]
-fn nothing_goes_before_the_hello_is_accepted_nor_by_an_old_stream() {
+fn nothing_is_sent_before_the_hello_is_accepted_or_on_an_old_stream() {
     let (lane, _) = lane(SMALL);
     lane.offer(heartbeats(0..1));
     let (accept, accepted) = oneshot::channel();
@@ -213,41 +213,50 @@ fn nothing_goes_before_the_hello_is_accepted_nor_by_an_old_stream() {
     assert_eq!(commits(&next_batch(&mut new).unwrap()), [0]);
     // The peer rejects the stream.
     let (accept, accepted) = oneshot::channel();
-    let mut refused = lane.stream(pb::PeerHello::default(), accepted);
-    assert!(matches!(poll(&mut refused), Poll::Ready(Some(_))));
+    let mut rejected = lane.stream(pb::PeerHello::default(), accepted);
+    assert!(matches!(poll(&mut rejected), Poll::Ready(Some(_))));
     drop(accept);
-    assert!(matches!(poll(&mut refused), Poll::Ready(None)));
+    assert!(matches!(poll(&mut rejected), Poll::Ready(None)));
 }
 
 /// Creates a bulk send queue and a counter of its free-space notifications.
 fn bulk() -> (Arc<Lane>, Arc<AtomicUsize>) {
-    let told = Arc::new(AtomicUsize::new(0));
-    let tell = Arc::clone(&told);
-    let has_room = move || {
-        tell.fetch_add(1, Ordering::Relaxed);
+    let notifications = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&notifications);
+    let on_capacity = move || {
+        counter.fetch_add(1, Ordering::Relaxed);
     };
-    (Lane::bulk(Box::new(has_room), Arc::default()), told)
+    (
+        Lane::bulk(Box::new(on_capacity), Arc::default()),
+        notifications,
+    )
 }
 
 #[test]
 fn a_bulk_lane_notifies_once_and_drops_only_when_disconnected() {
-    let (lane, told) = bulk();
-    let told = || told.load(Ordering::Relaxed);
+    let (lane, notifications) = bulk();
+    let notifications = || notifications.load(Ordering::Relaxed);
     let mut stream = open(&lane);
     while lane.send_capacity() > 0 {
         lane.offer(vec![mark(SEND_WINDOW_BYTES_MIN / 4)]);
     }
     lane.request_capacity();
-    assert_eq!(told(), 0);
+    assert_eq!(notifications(), 0);
     while next_batch(&mut stream).is_some() {}
-    assert_eq!((told(), lane.send_capacity()), (1, SEND_WINDOW_BYTES_MIN));
+    assert_eq!(
+        (notifications(), lane.send_capacity()),
+        (1, SEND_WINDOW_BYTES_MIN)
+    );
     lane.request_capacity();
-    assert_eq!(told(), 2, "there is room already");
+    assert_eq!(notifications(), 2, "there is room already");
     lane.offer(vec![mark(10)]);
     assert!(lane.down());
     assert_eq!((lane.send_capacity(), lane.queued_bytes()), (0, 0));
     lane.request_capacity();
-    assert_eq!(told(), 2);
+    assert_eq!(notifications(), 2);
     lane.up();
-    assert_eq!((told(), lane.send_capacity()), (3, SEND_WINDOW_BYTES_MIN));
+    assert_eq!(
+        (notifications(), lane.send_capacity()),
+        (3, SEND_WINDOW_BYTES_MIN)
+    );
 }

@@ -22,7 +22,7 @@ const PREFIX_BYTES: usize = 5;
 const KEY_AND_LENGTH_BYTES: usize = 1 + 5;
 const HEAD_BYTES: usize = PREFIX_BYTES + KEY_AND_LENGTH_BYTES;
 /// Bytes allowed outside the first field, for the checksum and future fields.
-const BESIDE_BYTES: u64 = 64;
+const OTHER_FIELDS_BYTES_MAX: u64 = 64;
 
 /// Tracks message boundaries in one stream.
 #[derive(Default)]
@@ -53,12 +53,12 @@ impl Lengths {
             return Ok(());
         };
         let length = u32::from_be_bytes(*length);
-        if u64::from(length) > BESIDE_BYTES {
+        if u64::from(length) > OTHER_FIELDS_BYTES_MAX {
             if self.head.len() < HEAD_BYTES {
                 return Ok(());
             }
             let first = prost::encoding::decode_varint(&mut &field[1..]);
-            if !first.is_ok_and(|first| u64::from(length) <= first + BESIDE_BYTES) {
+            if !first.is_ok_and(|first| u64::from(length) <= first + OTHER_FIELDS_BYTES_MAX) {
                 return Err(damaged());
             }
         }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_messages_pass_however_they_are_cut() {
+    fn valid_messages_pass_however_they_are_split() {
         let mut stream = [0, 1, 57, 58, 200, 20_000, 3].map(message).concat();
         // Add a message with no fields.
         stream.extend([0; PREFIX_BYTES]);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_has_grown_is_refused_without_waiting_for_the_rest() {
+    fn an_inflated_length_is_rejected_without_waiting_for_the_body() {
         for byte in 1..PREFIX_BYTES {
             let mut lengths = Lengths::default();
             lengths.take(&message(300)).unwrap();

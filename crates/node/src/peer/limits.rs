@@ -44,7 +44,7 @@ pub(super) const SEND_WINDOW_TIME: Duration = Duration::from_millis(20);
 
 /// Maximum bytes of entries in the priority queue. The limit is low so that entries do not delay
 /// heartbeats.
-pub(super) const BESIDE_BYTES: usize = 64 << 10;
+pub(super) const PRIORITY_ENTRY_BYTES: usize = 64 << 10;
 
 /// HTTP/2 frame size, matching the batch size.
 pub(super) const FRAME_BYTES: u32 = 1 << 20;
@@ -86,7 +86,7 @@ pub(super) const BULK_KEEPALIVE: Duration = Duration::from_secs(5);
 /// entries. The priority connection detects dead peers and then closes the bulk connection too.
 pub(super) const BULK_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A bulk connection fails if sent data stays unacknowledged for this long.
-pub(super) const BULK_SILENCE_MAX: Duration = Duration::from_secs(5);
+pub(super) const BULK_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Payload size of a small packet, which fits the minimum IPv6 MTU including headers.
 pub(super) const SMALL_PACKET_BYTES: u32 = 1200;
 /// Initial reconnect backoff.

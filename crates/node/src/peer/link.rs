@@ -16,11 +16,11 @@ use tokio::task::AbortHandle;
 use uuid::Uuid;
 
 use super::Peers;
-use super::connection::{Connection, Failure, PacketSize, Use, unreachable};
+use super::connection::{Connection, ConnectionKind, Failure, PacketSize, unreachable};
 use super::hello::{LaneId, NO_CLUSTER_YET, VERSION_MIN};
 use super::lane::{Bounds, Lane};
 use super::limits::{BACKOFF_MAX, BACKOFF_MIN, HELLO_TIMEOUT, RESPONSE_BYTES_MAX, STABLE_AFTER};
-use crate::quiet::LogLimiter;
+use crate::log_limiter::LogLimiter;
 
 const EXCHANGE: &str = "/timberline.internal.v1.PeerService/Exchange";
 /// An unreachable broker is logged after this delay, which is longer than a restart, and then every
@@ -31,8 +31,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The connections to one broker. Dropping the link closes them.
 pub(super) struct Link {
     pub(super) address: String,
-    pub(super) priority: Arc<Line>,
-    pub(super) bulk: Arc<Line>,
+    pub(super) priority: Arc<LinkConnection>,
+    pub(super) bulk: Arc<LinkConnection>,
     tasks: [AbortHandle; 2],
 }
 
@@ -49,14 +49,14 @@ impl Link {
     pub(super) fn start(peers: &Peers, broker: i32, address: &str) -> Link {
         let dead = Arc::new(Notify::new());
         let line = |purpose, lanes| {
-            Arc::new(Line {
+            Arc::new(LinkConnection {
                 dead: Arc::clone(&dead),
                 peers: peers.clone(),
                 broker,
                 address: address.to_owned(),
                 purpose,
                 lanes,
-                kick: Notify::new(),
+                reconnect: Notify::new(),
                 connected: AtomicBool::new(false),
                 version: AtomicU32::new(0),
                 directory: Mutex::new(None),
@@ -68,16 +68,19 @@ impl Link {
         };
         let counters = || Arc::clone(peers.counters());
         let lane = Lane::priority(Bounds::PRIORITY, counters());
-        let prompt = line(Use::Priority, vec![(LaneId::Priority, lane)]);
+        let prompt = line(ConnectionKind::Priority, vec![(LaneId::Priority, lane)]);
         let bulk_lane = |shard| {
             let peers = peers.clone();
-            let has_room = move || peers.notify(|handler| handler.capacity_available(shard));
+            let on_capacity = move || peers.notify(|handler| handler.capacity_available(shard));
             (
                 LaneId::Bulk(shard),
-                Lane::bulk(Box::new(has_room), counters()),
+                Lane::bulk(Box::new(on_capacity), counters()),
             )
         };
-        let bulk = line(Use::Bulk, (0..peers.shards()).map(bulk_lane).collect());
+        let bulk = line(
+            ConnectionKind::Bulk,
+            (0..peers.shards()).map(bulk_lane).collect(),
+        );
         let tasks =
             [&prompt, &bulk].map(|line| tokio::spawn(Arc::clone(line).run()).abort_handle());
         Link {
@@ -115,16 +118,16 @@ impl Link {
 }
 
 /// A connection to one broker, with its send queues.
-pub(super) struct Line {
+pub(super) struct LinkConnection {
     peers: Peers,
     broker: i32,
     address: String,
-    purpose: Use,
+    purpose: ConnectionKind,
     lanes: Vec<(LaneId, Arc<Lane>)>,
     /// Signaled when the priority connection closes, so that the bulk connection closes too.
     dead: Arc<Notify>,
     /// Signaled to reconnect immediately.
-    pub(super) kick: Notify,
+    pub(super) reconnect: Notify,
     pub(super) connected: AtomicBool,
     /// The last negotiated protocol version, or 0 if there is none.
     pub(super) version: AtomicU32,
@@ -149,7 +152,7 @@ struct Established {
     dropped: bool,
 }
 
-impl Line {
+impl LinkConnection {
     async fn run(self: Arc<Self>) {
         self.peers.has_cluster().await;
         let mut backoff = Backoff::default();
@@ -161,8 +164,8 @@ impl Line {
                 Ok(established) => {
                     let since = Instant::now();
                     self.up(&established);
-                    let why = self.end(established).await;
-                    self.lost(&why);
+                    let cause = self.end(established).await;
+                    self.lost(&cause);
                     was_up = true;
                     log_at = Instant::now() + LOG_DELAY;
                     if since.elapsed() >= STABLE_AFTER {
@@ -170,26 +173,29 @@ impl Line {
                     }
                 }
                 Err(failure) => {
-                    if self.purpose == Use::Priority && Instant::now() >= log_at {
+                    if self.purpose == ConnectionKind::Priority && Instant::now() >= log_at {
                         log_at = Instant::now() + LOG_INTERVAL;
                         let error = &failure.error;
                         let next = error.reason.unwrap_or(Reason::PeerUnreachable).advice();
                         tracing::warn!(broker = self.broker, address = self.address, %error, next, "a broker is not connected");
                     }
-                    let refused = failure.refused;
+                    let rejected = failure.refused;
                     self.failed(failure);
-                    if refused && std::mem::take(&mut was_up) && self.purpose == Use::Priority {
+                    if rejected
+                        && std::mem::take(&mut was_up)
+                        && self.purpose == ConnectionKind::Priority
+                    {
                         self.peers.notify(|handler| handler.lost(self.broker, true));
                     }
                 }
             }
             let pause = backoff.next();
             // Always wait the minimum backoff, to prevent a reconnect loop.
-            let least = pause.min(BACKOFF_MIN);
-            tokio::time::sleep(least).await;
+            let minimum = pause.min(BACKOFF_MIN);
+            tokio::time::sleep(minimum).await;
             tokio::select! {
-                () = tokio::time::sleep(pause - least) => {}
-                () = self.kick.notified() => {}
+                () = tokio::time::sleep(pause - minimum) => {}
+                () = self.reconnect.notified() => {}
             }
         }
     }
@@ -201,15 +207,16 @@ impl Line {
         let greetings = self
             .lanes
             .iter()
-            .map(|(id, lane)| self.greet(&connection, *id, lane));
+            .map(|(id, lane)| self.open_stream(&connection, *id, lane));
         let mut responses = Vec::with_capacity(self.lanes.len());
         let mut dropped = false;
-        for ((_, lane), (accepted, answer)) in self.lanes.iter().zip(try_join_all(greetings).await?)
+        for ((_, lane), (accepted, response)) in
+            self.lanes.iter().zip(try_join_all(greetings).await?)
         {
             dropped |= lane.up();
             // Fails only if the stream has ended, which its responses will show.
             let _ = accepted.send(());
-            responses.push(answer);
+            responses.push(response);
         }
         Ok(Established {
             connection,
@@ -220,7 +227,7 @@ impl Line {
 
     /// Opens the stream for one send queue. Its batches are held until the returned sender is
     /// signaled.
-    async fn greet(
+    async fn open_stream(
         &self,
         connection: &Connection,
         id: LaneId,
@@ -230,7 +237,7 @@ impl Line {
         let newest = self.peers.newest_version();
         let hello = self.peers.hello(id).to_wire(self.broker, newest);
         let stream = lane.stream(hello, accepted);
-        let refused = |status: tonic::Status| Failure::from(ApiError::from_status(&status));
+        let rejected = |status: tonic::Status| Failure::from(ApiError::from_status(&status));
         let exchange = async {
             let uri = format!("http://{}{EXCHANGE}", self.address);
             let uri = uri
@@ -238,8 +245,8 @@ impl Line {
                 .map_err(|error| unreachable(&self.address, error))?;
             let mut channel = connection.clone();
             let responses = pieces::exchange(&mut channel, uri, stream, RESPONSE_BYTES_MAX);
-            let mut responses: Responses = responses.await.map_err(refused)?;
-            let first = responses.message().await.map_err(refused)?;
+            let mut responses: Responses = responses.await.map_err(rejected)?;
+            let first = responses.message().await.map_err(rejected)?;
             let accepted = self.check_accepted(first)?;
             self.version.store(accepted.version, Ordering::Relaxed);
             *self.directory.lock() = Uuid::from_slice(&accepted.directory_id).ok();
@@ -251,7 +258,7 @@ impl Line {
     }
 
     fn check_accepted(&self, first: Option<pb::PeerAnswer>) -> Result<pb::PeerAccepted, ApiError> {
-        let accepted = match first.and_then(|answer| answer.answer) {
+        let accepted = match first.and_then(|response| response.answer) {
             Some(Answer::Accepted(accepted)) => accepted,
             Some(Answer::Goodbye(goodbye)) => return Err(unreachable(&self.address, goodbye.why)),
             None => return Err(unreachable(&self.address, "no response to the handshake")),
@@ -277,7 +284,7 @@ impl Line {
         *self.last_error.lock() = None;
         self.connected.store(true, Ordering::SeqCst);
         self.peers.counters().connected();
-        if self.purpose == Use::Priority {
+        if self.purpose == ConnectionKind::Priority {
             self.peers.notify(|handler| handler.connected(self.broker));
         } else if established.dropped {
             // A leader that probed over the priority connection may assume that its entries were
@@ -296,19 +303,19 @@ impl Line {
             .map(|responses| Box::pin(end_of(responses, &self.address)));
         let dead = async {
             match self.purpose {
-                Use::Priority => std::future::pending().await,
-                Use::Bulk => self.dead.notified().await,
+                ConnectionKind::Priority => std::future::pending().await,
+                ConnectionKind::Bulk => self.dead.notified().await,
             }
         };
-        let why = tokio::select! {
-            (why, _, _) = select_all(ends) => why,
+        let cause = tokio::select! {
+            (cause, _, _) = select_all(ends) => cause,
             () = dead => unreachable(&self.address, "the priority connection closed"),
         };
         drop(established.connection);
-        if self.purpose == Use::Priority {
+        if self.purpose == ConnectionKind::Priority {
             self.dead.notify_waiters();
         }
-        why
+        cause
     }
 
     /// Handles a closed connection. Messages in flight may be lost.
@@ -317,45 +324,45 @@ impl Line {
         *self.connection.lock() = None;
         *self.last_error.lock() = Some(why.clone());
         self.connected.store(false, Ordering::SeqCst);
-        if self.purpose == Use::Bulk {
+        if self.purpose == ConnectionKind::Bulk {
             // Leaders probe their followers and resend, so queued entries would be duplicates.
             for (_, lane) in &self.lanes {
                 lane.down();
             }
         }
         self.peers.notify(|handler| match self.purpose {
-            Use::Priority => handler.lost(self.broker, false),
-            Use::Bulk => handler.unreachable(self.broker),
+            ConnectionKind::Priority => handler.lost(self.broker, false),
+            ConnectionKind::Bulk => handler.unreachable(self.broker),
         });
     }
 
     fn failed(&self, failure: Failure) {
-        let mut began = false;
+        let mut is_first_drop = false;
         for (_, lane) in &self.lanes {
-            began |= lane.down();
+            is_first_drop |= lane.down();
         }
         *self.last_error.lock() = Some(failure.error.clone());
         let reason = failure.error.reason;
-        let refused = reason != Some(Reason::PeerUnreachable);
-        if refused {
+        let rejected = reason != Some(Reason::PeerUnreachable);
+        if rejected {
             self.peers
-                .notify(|handler| handler.refused(self.broker, &failure.error));
+                .notify(|handler| handler.handshake_rejected(self.broker, &failure.error));
         }
-        let is_news = refused && failure.error.message != NO_CLUSTER_YET;
-        match is_news.then(|| self.rejections.due(reason)).flatten() {
+        let is_new_error = rejected && failure.error.message != NO_CLUSTER_YET;
+        match is_new_error.then(|| self.rejections.due(reason)).flatten() {
             Some(left_out) => {
                 // Only errors returned by a broker carry a reason.
-                let what = match reason {
+                let message = match reason {
                     Some(_) => "refused by a peer",
                     None => "the connection to a peer broke, or no broker responds at its address",
                 };
-                tracing::warn!(broker = self.broker, address = self.address, line = ?self.purpose, error = %failure.error, left_out, "{what}");
+                tracing::warn!(broker = self.broker, address = self.address, line = ?self.purpose, error = %failure.error, left_out, "{message}");
             }
             None => {
                 tracing::debug!(broker = self.broker, error = %failure.error, "no connection to a peer");
             }
         }
-        if began {
+        if is_first_drop {
             self.peers
                 .notify(|handler| handler.unreachable(self.broker));
         }

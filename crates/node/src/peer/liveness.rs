@@ -30,14 +30,14 @@ impl ShardLiveness {
     /// The shards with a heartbeat within `time`.
     pub(super) fn within(&self, time: Duration) -> ShardHeartbeats {
         let oldest = self.now_ms().saturating_sub(time.as_millis() as u64).max(1);
-        let mut beats = ShardHeartbeats::default();
+        let mut heartbeats = ShardHeartbeats::default();
         let count = self.heartbeat_at.len() as u16;
         for (shard, at) in (0..count).zip(&self.heartbeat_at) {
             if at.load(Ordering::Relaxed) >= oldest {
-                beats.set(shard, count);
+                heartbeats.set(shard, count);
             }
         }
-        beats
+        heartbeats
     }
 
     fn now_ms(&self) -> u64 {

@@ -3,11 +3,11 @@
 //! ```text
 //!  shard threads ─ send ─► lane queues ─► two connections to each broker ─► server ─► PeerHandler
 //!        ▲                 priority · bulk per shard   (link: dial, handshake, back off)
-//!        └── has_room ◄────┘
+//!        └── capacity ◄────┘
 //! ```
 //!
-//! - `lane`: bounded send queues. `room`: their capacity for entries. `link`: connects and tracks
-//!   liveness.
+//! - `lane`: bounded send queues. `send_window`: their capacity for entries. `link`: connects and
+//!   tracks liveness.
 //! - `hello`, `sessions`, `cluster_id`: admission. `server`: the listener. `convert`: wire
 //!   encoding. `lengths`: corruption that checksums miss.
 //! - `connection`: one HTTP/2 connection. `liveness`: shard heartbeats. `limits`: all bounds.
@@ -20,8 +20,8 @@
 //! connection. Only intact messages from accepted senders are delivered (INV-11). Every queue is
 //! bounded (INV-12).
 //!
-//! This module knows no groups or metadata. The [`PeerHandler`] admits peers and interprets
-//! messages.
+//! This module is independent of Raft groups and metadata. The [`PeerHandler`] admits peers and
+//! interprets messages.
 
 mod cluster_id;
 mod connection;
@@ -64,10 +64,10 @@ use uuid::Uuid;
 
 use crate::listen::Listener;
 
-use connection::{Connection, Use, unreachable};
+use connection::{Connection, ConnectionKind, unreachable};
 use lane::Lane;
 use limits::{
-    BESIDE_BYTES, CALL_BYTES_MAX, JOIN_TIMEOUT, SEGMENT_TIMEOUT, SHARDS_MAX, STATUS_TIMEOUT,
+    CALL_BYTES_MAX, JOIN_TIMEOUT, PRIORITY_ENTRY_BYTES, SEGMENT_TIMEOUT, SHARDS_MAX, STATUS_TIMEOUT,
 };
 use link::Link;
 use liveness::ShardLiveness;
@@ -76,8 +76,8 @@ use stats::Counters;
 pub(crate) use convert::ShardHeartbeats;
 pub(crate) use handler::PeerHandler;
 pub(crate) use hello::{
-    Hello, KNOWS_BOOTS, KNOWS_EPOCHS, KNOWS_KAFKA, KNOWS_UPGRADES, LaneId, NO_CLUSTER_YET,
-    VERSION_MAX,
+    BOOTS_VERSION, Hello, KAFKA_VERSION, LaneId, MIXED_GROUPS_VERSION, NO_CLUSTER_YET,
+    TRANSACTION_EPOCHS_VERSION, VERSION_MAX,
 };
 pub(crate) use limits::PEER_CONNECTIONS_MAX;
 pub(crate) use requests::internal_request;
@@ -142,13 +142,13 @@ pub(crate) struct PeerState {
 }
 
 /// A connection for fetching segments from one broker.
-pub(crate) struct Segments {
+pub(crate) struct SegmentConnection {
     address: String,
     connection: Connection,
     tls: Option<ClientTls>,
 }
 
-impl Segments {
+impl SegmentConnection {
     /// Sends one snapshot request.
     ///
     /// # Errors
@@ -179,7 +179,7 @@ struct Shared {
     /// TLS for outgoing connections. `None` for plaintext.
     tls: Option<Arc<BrokerTls>>,
     shards: u16,
-    turning: ShardLiveness,
+    shard_liveness: ShardLiveness,
     /// The cluster ID. Empty until the cluster is bootstrapped or joined. No link connects before
     /// then.
     cluster: watch::Sender<String>,
@@ -190,11 +190,11 @@ struct Shared {
     /// The known brokers. The lock also serializes link changes.
     known: Mutex<BTreeMap<i32, PeerInfo>>,
     /// Signaled when the known brokers change, so that admitted peers are checked again.
-    others_known: watch::Sender<()>,
+    known_changed: watch::Sender<()>,
     counters: Arc<Counters>,
     closed: watch::Sender<bool>,
     /// Whether the local data directory is an outdated copy.
-    is_older: AtomicBool,
+    is_rolled_back: AtomicBool,
     journals: journals::Journals,
     sessions: Arc<sessions::Sessions>,
 }
@@ -215,15 +215,15 @@ impl Peers {
                 identity,
                 tls,
                 shards,
-                turning: ShardLiveness::new(shards),
+                shard_liveness: ShardLiveness::new(shards),
                 cluster: watch::Sender::new(String::new()),
                 started: RwLock::new(None),
                 links: ArcSwap::default(),
                 known: Mutex::default(),
-                others_known: watch::Sender::new(()),
+                known_changed: watch::Sender::new(()),
                 counters: Arc::default(),
                 closed: watch::Sender::new(false),
-                is_older: AtomicBool::new(false),
+                is_rolled_back: AtomicBool::new(false),
                 journals: journals::Journals::default(),
                 sessions: Arc::default(),
             }),
@@ -268,7 +268,7 @@ impl Peers {
         let before = std::mem::replace(&mut *self.shared.known.lock(), known.clone());
         self.relink();
         if before != known {
-            self.shared.others_known.send_replace(());
+            self.shared.known_changed.send_replace(());
         }
     }
 
@@ -278,15 +278,15 @@ impl Peers {
         let cut: Vec<i32> = {
             let known = shared.known.lock();
             let before = shared.links.load_full();
-            let mut kept = BTreeMap::clone(&before);
-            kept.retain(|broker, link| {
+            let mut retained = BTreeMap::clone(&before);
+            retained.retain(|broker, link| {
                 known.get(broker).is_some_and(|i| i.address == link.address)
             });
             let cut = before.iter().filter(|(broker, link)| {
-                !kept.contains_key(broker) && link.priority.connected.load(Ordering::SeqCst)
+                !retained.contains_key(broker) && link.priority.connected.load(Ordering::SeqCst)
             });
             let cut = cut.map(|(broker, _)| *broker).collect();
-            shared.links.store(Arc::new(kept));
+            shared.links.store(Arc::new(retained));
             cut
         };
         // Report lost links before a new link can report that it is connected.
@@ -343,7 +343,7 @@ impl Peers {
         let lane = link.and_then(|link| Some((link, link.bulk_lane(shard)?)));
         lane.map_or(NO_CAPACITY, |(link, lane)| SendCapacity {
             bytes: lane.send_capacity(),
-            priority: BESIDE_BYTES.saturating_sub(link.priority_lane().queued_bytes()),
+            priority: PRIORITY_ENTRY_BYTES.saturating_sub(link.priority_lane().queued_bytes()),
         })
     }
 
@@ -358,19 +358,23 @@ impl Peers {
 
     /// Records a shard's heartbeat, which [`Peers::send_heartbeats`] sends to peers.
     pub(crate) fn shard_heartbeat(&self, shard: u16) {
-        self.shared.turning.heartbeat(shard);
+        self.shared.shard_liveness.heartbeat(shard);
     }
 
     /// Periodically sends shard heartbeats on the priority connections, skipping brokers known to
     /// be down.
-    pub(crate) async fn send_heartbeats(self, interval: Duration, synced_cycle: impl Fn() -> u64) {
-        let mut beat = tokio::time::interval(interval);
-        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    pub(crate) async fn send_heartbeats(
+        self,
+        interval: Duration,
+        synced_group_commit: impl Fn() -> u64,
+    ) {
+        let mut ticker = tokio::time::interval(interval);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            beat.tick().await;
+            ticker.tick().await;
             // Shards have their own timers, so a heartbeat may just miss an interval.
-            let mut alive = self.shared.turning.within(interval * 3 / 2);
-            alive.synced_group_commit = synced_cycle();
+            let mut alive = self.shared.shard_liveness.within(interval * 3 / 2);
+            alive.synced_group_commit = synced_group_commit();
             if alive.is_empty() {
                 continue;
             }
@@ -489,14 +493,20 @@ impl Peers {
     ///
     /// # Errors
     /// `UNKNOWN_BROKER`, `PEER_UNREACHABLE`.
-    pub(crate) async fn segments(&self, broker: i32) -> Result<Segments, ApiError> {
+    pub(crate) async fn segments(&self, broker: i32) -> Result<SegmentConnection, ApiError> {
         let link = self.link(broker)?;
         let packets = &link.bulk.packets;
         let own = Some(self.listener());
-        let connection = Connection::open(&link.address, own, Use::Bulk, self.tls(), packets)
-            .await
-            .map_err(|failure| failure.error)?;
-        Ok(Segments {
+        let connection = Connection::open(
+            &link.address,
+            own,
+            ConnectionKind::Bulk,
+            self.tls(),
+            packets,
+        )
+        .await
+        .map_err(|failure| failure.error)?;
+        Ok(SegmentConnection {
             address: link.address.clone(),
             connection,
             tls: self.tls(),
@@ -528,13 +538,13 @@ impl Peers {
 
     /// Marks this directory as rolled back, so that peers may admit it. Returns whether it was
     /// unmarked before.
-    pub(crate) fn note_older(&self) -> bool {
-        !self.shared.is_older.swap(true, Ordering::Relaxed)
+    pub(crate) fn mark_rolled_back(&self) -> bool {
+        !self.shared.is_rolled_back.swap(true, Ordering::Relaxed)
     }
 
     /// Whether this directory is known to be an older copy.
-    pub(crate) fn is_older(&self) -> bool {
-        self.shared.is_older.load(Ordering::Relaxed)
+    pub(crate) fn is_rolled_back(&self) -> bool {
+        self.shared.is_rolled_back.load(Ordering::Relaxed)
     }
 
     /// The sync progress of the peers' journals.
@@ -612,7 +622,7 @@ impl Peers {
     }
 
     /// Calls the handler, if there is one, without holding any lock.
-    fn notify(&self, what: impl FnOnce(&dyn PeerHandler)) {
+    fn notify(&self, callback: impl FnOnce(&dyn PeerHandler)) {
         let handler = self
             .shared
             .started
@@ -620,7 +630,7 @@ impl Peers {
             .as_ref()
             .map(|s| Arc::clone(&s.handler));
         if let Some(handler) = handler {
-            what(&*handler);
+            callback(&*handler);
         }
     }
 
@@ -633,7 +643,7 @@ impl Peers {
             boot: identity.boot,
             boot_id: identity.boot_id,
             recovered_group_commit: identity.recovered_group_commit,
-            is_older: self.is_older(),
+            is_older: self.is_rolled_back(),
             rack: identity.rack.clone(),
             address: identity.address.clone(),
             lane,
@@ -650,10 +660,10 @@ impl Peers {
     }
 
     /// Skips the reconnect backoff for a broker that has shown signs of life.
-    fn nudge(&self, broker: i32) {
+    fn skip_backoff(&self, broker: i32) {
         if let Some(link) = self.shared.links.load().get(&broker) {
-            link.priority.kick.notify_waiters();
-            link.bulk.kick.notify_waiters();
+            link.priority.reconnect.notify_waiters();
+            link.bulk.reconnect.notify_waiters();
         }
     }
 
@@ -663,8 +673,8 @@ impl Peers {
         let _ = cluster.wait_for(|id| !id.is_empty()).await;
     }
 
-    fn others_known(&self) -> watch::Receiver<()> {
-        self.shared.others_known.subscribe()
+    fn known_changed(&self) -> watch::Receiver<()> {
+        self.shared.known_changed.subscribe()
     }
 
     /// Completes once `close` has been called. The future borrows nothing.
@@ -684,14 +694,14 @@ async fn call<R>(
     address: &str,
     timeout: Duration,
     (ready, tls): Transport,
-    ask: impl AsyncFnOnce(
+    send_request: impl AsyncFnOnce(
         PeerCallServiceClient<Connection>,
     ) -> Result<tonic::Response<R>, tonic::Status>,
 ) -> Result<R, ApiError> {
     let work = async {
         let connection = match ready.filter(|connection| !connection.is_closed()) {
             Some(connection) => connection,
-            None => Connection::open(address, None, Use::Bulk, tls, &Arc::default())
+            None => Connection::open(address, None, ConnectionKind::Bulk, tls, &Arc::default())
                 .await
                 .map_err(|failure| failure.error)?,
         };
@@ -699,7 +709,7 @@ async fn call<R>(
         let client = PeerCallServiceClient::with_origin(connection, origin)
             .max_decoding_message_size(CALL_BYTES_MAX)
             .max_encoding_message_size(CALL_BYTES_MAX);
-        match ask(client).await {
+        match send_request(client).await {
             Ok(response) => Ok(response.into_inner()),
             Err(status) => {
                 let error = ApiError::from_status(&status);

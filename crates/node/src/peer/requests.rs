@@ -50,13 +50,13 @@ impl Peers {
             let link = self.link(broker)?;
             // A peer that rejects this broker's streams still serves requests, including the
             // request for the reason for the rejection.
-            let is_away = |state: PeerState| {
-                let refused = state
+            let is_disconnected = |state: PeerState| {
+                let rejected = state
                     .last_error
-                    .is_some_and(|why| why.reason != Some(Reason::PeerUnreachable));
-                !state.priority && !refused
+                    .is_some_and(|error| error.reason != Some(Reason::PeerUnreachable));
+                !state.priority && !rejected
             };
-            if self.state(broker).is_some_and(is_away) {
+            if self.state(broker).is_some_and(is_disconnected) {
                 return Err(unreachable(&link.address, "the broker is not connected"));
             }
             let response = tokio::select! {

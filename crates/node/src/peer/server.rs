@@ -28,7 +28,7 @@ use super::limits::{
 use super::sessions::{Session, Sessions};
 use super::{PeerHandler, PeerInfo, Peers};
 use crate::listen::{Listener, Origin};
-use crate::quiet::LogLimiter;
+use crate::log_limiter::LogLimiter;
 
 /// A stream has two responses: the acceptance and the reason for closing.
 const RESPONSES: usize = 2;
@@ -105,8 +105,8 @@ impl Service {
             .map_err(|status| ApiError::from_status(&status))?;
         let pb::PeerMessage { message, checksum } = first.unwrap_or_default();
         let Some(Message::Hello(hello)) = message else {
-            let why = "the first message of a stream must be a hello";
-            return Err(ApiError::new(Reason::HandshakeRequired, why));
+            let description = "the first message of a stream must be a hello";
+            return Err(ApiError::new(Reason::HandshakeRequired, description));
         };
         let hello = convert::read_hello(hello, checksum)?;
         let (hello, version) =
@@ -154,10 +154,10 @@ impl PeerService for Service {
                 address: hello.address.clone(),
                 rack: hello.rack.clone(),
             };
-            self.handler.listens_at(hello.broker_id, info);
+            self.handler.address_advertised(hello.broker_id, info);
         }
         // The peer is up, so skip any reconnect backoff.
-        self.peers.nudge(hello.broker_id);
+        self.peers.skip_backoff(hello.broker_id);
         let receiver = Receiver {
             service: self.clone(),
             hello,
@@ -185,21 +185,21 @@ impl Receiver {
         let closed = self.service.peers.closed();
         tokio::pin!(closed);
         // Do not miss a change that occurred since the hello was checked.
-        let mut others_known = self.service.peers.others_known();
-        others_known.mark_changed();
+        let mut known_changed = self.service.peers.known_changed();
+        known_changed.mark_changed();
         let mut judged = tokio::time::interval(RECHECK_INTERVAL);
         judged.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let last = loop {
             let is_due = async {
                 tokio::select! {
-                    changed = others_known.changed() => changed.is_ok(),
+                    changed = known_changed.changed() => changed.is_ok(),
                     _ = judged.tick() => true,
                 }
             };
             let next = async {
                 // Read entries only as fast as they are processed.
                 if self.hello.lane != LaneId::Priority {
-                    self.service.handler.takes_entries().await;
+                    self.service.handler.ready_for_entries().await;
                 }
                 inbound.message().await
             };
@@ -219,7 +219,7 @@ impl Receiver {
                 () = self.responses.closed() => break None,
                 message = next => match message {
                     Ok(Some(message)) => {
-                        if let Err(error) = self.take(message) {
+                        if let Err(error) = self.deliver(message) {
                             tracing::warn!(broker = from, %error, "closing a peer stream");
                             self.service.peers.counters().malformed();
                             break Some(Err(error.to_status()));
@@ -240,7 +240,7 @@ impl Receiver {
     }
 
     /// Delivers all of a message's contents, or none.
-    fn take(&self, message: pb::PeerMessage) -> Result<(), ApiError> {
+    fn deliver(&self, message: pb::PeerMessage) -> Result<(), ApiError> {
         self.session.record_activity();
         let bytes = match message.message {
             Some(Message::Batch(bytes)) => bytes,
@@ -264,7 +264,7 @@ impl Receiver {
         }
         if !batch.shard_heartbeats.is_empty() {
             let journals = self.service.peers.journals();
-            journals.note(&self.hello, batch.shard_heartbeats.synced_group_commit);
+            journals.record(&self.hello, batch.shard_heartbeats.synced_group_commit);
             self.service
                 .handler
                 .shard_heartbeats(self.hello.broker_id, batch.shard_heartbeats);
@@ -273,7 +273,7 @@ impl Receiver {
             let brokers = batch.connected.into_iter().collect();
             self.service
                 .handler
-                .others_of(self.hello.broker_id, brokers);
+                .connections_reported(self.hello.broker_id, brokers);
         }
         if !batch.leaderships.is_empty() {
             self.service
@@ -284,10 +284,10 @@ impl Receiver {
     }
 }
 
-fn goodbye(why: &str) -> Result<pb::PeerAnswer, Status> {
+fn goodbye(description: &str) -> Result<pb::PeerAnswer, Status> {
     Ok(pb::PeerAnswer {
         answer: Some(Answer::Goodbye(pb::PeerGoodbye {
-            why: why.to_owned(),
+            why: description.to_owned(),
         })),
     })
 }
@@ -303,10 +303,10 @@ impl PeerCallService for Service {
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let request = request.into_inner();
-        let asker = request.asker.clone();
+        let requester = request.asker.clone();
         let mut response = self.handler.status(request).await;
-        if let (Ok(response), Some(asker)) = (&mut response, asker) {
-            response.asker_runs = self.sessions.has_duplicate(&asker);
+        if let (Ok(response), Some(requester)) = (&mut response, requester) {
+            response.asker_runs = self.sessions.has_duplicate(&requester);
         }
         respond(response)
     }

@@ -18,9 +18,9 @@ use super::hello::{Hello, LaneId};
 
 /// A broker that sent a message this recently is running. Brokers that share partitions send
 /// several per second.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
+const ACTIVE_WITHIN: Duration = Duration::from_secs(1);
 /// Streams idle for this long may be dead, although their connections time out only after a minute.
-const SILENT_AFTER: Duration = Duration::from_secs(3);
+const IDLE_AFTER: Duration = Duration::from_secs(3);
 
 /// All live streams. Bounded by the number of accepted brokers times the streams per broker.
 #[derive(Default)]
@@ -77,19 +77,25 @@ impl Sessions {
     /// has not sent anything yet.
     pub(super) fn has_live_stream(&self) -> bool {
         let brokers = self.brokers.lock();
-        let mut heard = brokers.values().map(|one| *one.last_received.lock());
-        heard.any(|heard| heard.is_none_or(|heard| heard.elapsed() < SILENT_AFTER))
+        let mut received_at = brokers
+            .values()
+            .map(|incarnation| *incarnation.last_received.lock());
+        received_at.any(|received_at| {
+            received_at.is_none_or(|received_at| received_at.elapsed() < IDLE_AFTER)
+        })
     }
 
     /// Whether another process is connected with the requester's data directory or a copy of it.
-    pub(super) fn has_duplicate(&self, asker: &pb::PeerIdentity) -> bool {
+    pub(super) fn has_duplicate(&self, requester: &pb::PeerIdentity) -> bool {
         let brokers = self.brokers.lock();
-        brokers.get(&asker.broker_id).is_some_and(|one| {
-            let heard = *one.last_received.lock();
-            one.directory.as_bytes() == &*asker.directory_id
-                && one.boot_id != asker.boot_id
-                && heard.is_some_and(|heard| heard.elapsed() < SILENCE_TIMEOUT)
-        })
+        brokers
+            .get(&requester.broker_id)
+            .is_some_and(|incarnation| {
+                let received_at = *incarnation.last_received.lock();
+                incarnation.directory.as_bytes() == &*requester.directory_id
+                    && incarnation.boot_id != requester.boot_id
+                    && received_at.is_some_and(|received_at| received_at.elapsed() < ACTIVE_WITHIN)
+            })
     }
 
     /// Registers a stream whose hello was accepted.
@@ -135,11 +141,11 @@ impl Drop for Session {
         let Some(incarnation) = brokers.get_mut(&self.broker_id) else {
             return;
         };
-        let mine = incarnation
+        let is_current = incarnation
             .lanes
             .get(&self.lane)
             .is_some_and(|ended| Arc::ptr_eq(ended, &self.replaced));
-        if mine {
+        if is_current {
             incarnation.lanes.remove(&self.lane);
         }
         if incarnation.lanes.is_empty() {

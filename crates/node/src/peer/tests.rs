@@ -60,7 +60,7 @@ fn a_dead_broker_is_reported_and_reconnected() {
         (lost == [&Event::Lost(2, false), &Event::Lost(2, true)]).then_some(())
     });
     a.wait_down(2);
-    a.seen.forget();
+    a.seen.clear();
     assert_eq!(
         a.peers.send_capacity(2, 0).bytes,
         0,
@@ -99,25 +99,25 @@ fn a_stopping_broker_notifies_its_peers() {
 fn a_stalled_receiver_exhausts_send_capacity_without_delaying_priority_messages() {
     let (a, b) = pair();
     b.seen.stall(true);
-    a.seen.forget();
+    a.seen.clear();
     let payload = 1 << 20;
     // This is more data than the send queue, flow-control windows and socket buffers can hold.
-    let most = 20 * (SEND_WINDOW_BYTES_MAX + STREAM_WINDOW_BYTES as usize) / payload;
+    let limit = 20 * (SEND_WINDOW_BYTES_MAX + STREAM_WINDOW_BYTES as usize) / payload;
     let mut sent = 0;
     loop {
-        a.seen.forget();
+        a.seen.clear();
         while a.peers.send_capacity(2, 0).bytes > 0 {
             sent += 1;
-            assert!(sent < most as u64, "there is always room");
+            assert!(sent < limit as u64, "there is always room");
             a.peers.send_entries(2, 0, vec![append(10, sent, payload)]);
         }
         a.peers.request_capacity(2, 0);
-        if !a.seen.comes(&Event::CapacityAvailable(0)) {
+        if !a.seen.occurs_soon(&Event::CapacityAvailable(0)) {
             break;
         }
     }
     // Bulk entries are blocked, but priority messages and small entries still pass.
-    assert_eq!(a.peers.send_capacity(2, 0).priority, BESIDE_BYTES);
+    assert_eq!(a.peers.send_capacity(2, 0).priority, PRIORITY_ENTRY_BYTES);
     for number in 1..=100 {
         a.peers.send(2, vec![heartbeat(number)]);
     }
@@ -138,7 +138,7 @@ fn a_stalled_receiver_exhausts_send_capacity_without_delaying_priority_messages(
 }
 
 #[test]
-fn entries_are_read_only_as_fast_as_they_are_worked_off() {
+fn entries_are_read_only_as_fast_as_they_are_processed() {
     let (a, b) = pair();
     b.seen.hold(true);
     for number in 1..=20 {
@@ -160,24 +160,24 @@ fn entries_are_read_only_as_fast_as_they_are_worked_off() {
 #[test]
 fn unadmitted_peers_are_rejected_with_a_reason() {
     let b = Node::start(2);
-    let refused = |mut node: Node, expected| {
+    let rejected = |mut node: Node, expected| {
         node.know(&[(2, &b.address)]);
-        let error = node.wait_refused(2);
+        let error = node.wait_rejected(2);
         assert_eq!(error.reason, Some(expected), "{error}");
         assert!(!node.peers.state(2).unwrap().priority);
         node.kill();
     };
     let stranger = Node::prepare(1);
     stranger.peers.set_cluster("another");
-    refused(stranger, Reason::WrongCluster);
-    refused(Node::start(9), Reason::UnknownBroker);
+    rejected(stranger, Reason::WrongCluster);
+    rejected(Node::start(9), Reason::UnknownBroker);
     let mut copy = Node::identity(1);
     copy.directory = uuid::Uuid::from_u128(77);
-    refused(Node::start_as(copy), Reason::DuplicateBroker);
+    rejected(Node::start_as(copy), Reason::DuplicateBroker);
     // The address of broker 3 leads to broker 2.
     let mut lost = Node::start(1);
     lost.know(&[(3, &b.address)]);
-    assert_eq!(lost.wait_refused(3).reason, Some(Reason::WrongReceiver));
+    assert_eq!(lost.wait_rejected(3).reason, Some(Reason::WrongReceiver));
     assert!(b.seen.events().is_empty(), "{:?}", b.seen.events());
 }
 
@@ -187,7 +187,7 @@ fn a_removed_peer_is_rejected_without_a_change_notification() {
     a.know(&[(2, &b.address)]);
     a.wait_state(2, |state| state.priority.then_some(()));
     b.seen.remove(1);
-    assert_eq!(a.wait_refused(2).reason, Some(Reason::UnknownBroker));
+    assert_eq!(a.wait_rejected(2).reason, Some(Reason::UnknownBroker));
 }
 
 #[test]
@@ -204,13 +204,13 @@ fn no_peer_is_dialed_before_the_cluster_id_is_set() {
 }
 
 #[test]
-fn links_follow_what_is_known() {
+fn links_follow_the_known_brokers() {
     let (mut a, b) = pair();
     let c = Node::start(3);
     let mut other = Node::start(2);
     other.know(&[]);
     // Broker 2 has moved, broker 3 is new, and broker 1 does not dial itself.
-    a.seen.forget();
+    a.seen.clear();
     a.know(&[
         (1, &a.address.clone()),
         (2, &other.address),
@@ -262,9 +262,9 @@ fn soft_state_and_calls_pass() {
     };
     let done = forward("echo").unwrap();
     assert_eq!(done.revision, 1 << 20);
-    let refused = forward("other").unwrap_err();
-    assert_eq!(refused.reason, Some(Reason::NotLeader));
-    assert_eq!(refused.metadata["leader_id"], "3");
+    let rejected = forward("other").unwrap_err();
+    assert_eq!(rejected.reason, Some(Reason::NotLeader));
+    assert_eq!(rejected.metadata["leader_id"], "3");
     let never = a.block_on(a.peers.forward(
         2,
         pb::ForwardRequest {
@@ -283,8 +283,8 @@ fn soft_state_and_calls_pass() {
     assert_eq!(join.unwrap().cluster_id, CLUSTER);
     let mut b = b;
     b.kill();
-    let gone = a.block_on(a.peers.status(&b.address, pb::StatusRequest::default()));
-    assert_eq!(gone.unwrap_err().reason, Some(Reason::PeerUnreachable));
+    let result = a.block_on(a.peers.status(&b.address, pb::StatusRequest::default()));
+    assert_eq!(result.unwrap_err().reason, Some(Reason::PeerUnreachable));
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn a_handle_that_is_not_started_drops_and_counts() {
 
 /// A first-release broker is simulated by capping the protocol version.
 #[test]
-fn brokers_speak_what_the_oldest_of_them_does_until_it_is_upgraded() {
+fn brokers_use_the_oldest_brokers_protocol_version_until_it_is_upgraded() {
     let mut a = Node::start(1);
     let mut b = Node::start_as(PeerIdentity {
         version: hello::VERSION_MIN,
@@ -321,8 +321,8 @@ fn brokers_speak_what_the_oldest_of_them_does_until_it_is_upgraded() {
     a.peers.send(2, vec![heartbeat(1)]);
     a.peers.send_entries(2, 0, vec![append(10, 1, 10)]);
     b.seen.wait("messages of a newer broker", |events| {
-        let came = |group| !commits(events, group).is_empty();
-        (came(1) && came(10)).then_some(())
+        let arrived = |group| !commits(events, group).is_empty();
+        (arrived(1) && arrived(10)).then_some(())
     });
     // While the broker is down for its upgrade, its last protocol version still applies.
     b.kill();
@@ -336,14 +336,14 @@ fn brokers_speak_what_the_oldest_of_them_does_until_it_is_upgraded() {
 }
 
 #[test]
-fn a_broker_of_another_cluster_at_a_known_address_takes_no_calls() {
+fn a_broker_of_another_cluster_at_a_known_address_rejects_calls() {
     let (a, b) = pair();
     b.peers.set_cluster("another");
     let request = super::requests::internal_request("echo", bytes::Bytes::new());
     let forwarded = a.block_on(a.peers.forward(2, request, Duration::from_secs(10)));
     let joined = a.block_on(a.peers.join(&b.address, pb::JoinRequest::default()));
-    for refused in [forwarded.unwrap_err(), joined.unwrap_err()] {
-        assert_eq!(refused.reason, Some(Reason::PeerUnreachable));
-        assert!(refused.message.contains("another cluster"), "{refused}");
+    for rejected in [forwarded.unwrap_err(), joined.unwrap_err()] {
+        assert_eq!(rejected.reason, Some(Reason::PeerUnreachable));
+        assert!(rejected.message.contains("another cluster"), "{rejected}");
     }
 }

@@ -49,20 +49,20 @@ impl Session {
         if control.is_off() || self.caller.is_broker {
             return Ok(());
         }
-        let rights = self.core().metadata.rights();
+        let acls = self.core().metadata.acls();
         let login = match self.caller.user() {
             None => Err("authentication is required".to_owned()),
-            Some(user) => match user.expiry_reason(&rights) {
-                Some(why) => Err(why),
+            Some(user) => match user.expiry_reason(&acls) {
+                Some(reason) => Err(reason),
                 None => Ok(user),
             },
         };
         let user = match login {
             Ok(user) => user,
-            Err(why) if control.is_enforced() => return Err(self.reject_login(&why)),
+            Err(reason) if control.is_enforced() => return Err(self.reject_login(&reason)),
             Err(_) => {
                 // A forwarded call was audited by the broker that received it.
-                if !self.is_of_peer() {
+                if !self.is_from_peer() {
                     control.audit_unauthenticated(self.caller.source());
                 }
                 return Ok(());
@@ -75,7 +75,7 @@ impl Session {
             Resource::Topic(name) => (AclResource::Topic, name),
             Resource::Group(name) => (AclResource::Group, name),
             Resource::TransactionalId(name) => (AclResource::TransactionalId, name),
-            Resource::Named(reference) => match reference.and_then(|one| one.r#ref.as_ref()) {
+            Resource::Named(reference) => match reference.and_then(|entry| entry.r#ref.as_ref()) {
                 Some(topic_ref::Ref::Name(name)) => (AclResource::Topic, name.as_str()),
                 Some(topic_ref::Ref::Id(id)) => {
                     // The later lookup rejects an unknown or malformed ID.
@@ -92,19 +92,19 @@ impl Session {
         if kind == AclResource::Topic && name == CANARY && self.caller.is_server() {
             return Ok(());
         }
-        let question = AccessRequest {
+        let access_request = AccessRequest {
             user: &user.name,
             host: self.caller.host(),
             operation,
             resource: kind,
             name,
         };
-        let decided = control.decide(&rights, &question);
-        let noted = control.enforce(&question, self.caller.source(), decided);
+        let decided = control.decide(&acls, &access_request);
+        let noted = control.enforce(&access_request, self.caller.source(), decided);
         match resource {
             Resource::Named(Some(TopicRef {
                 r#ref: Some(topic_ref::Ref::Id(id)),
-            })) if noted.is_err() && !self.sees(name) => {
+            })) if noted.is_err() && !self.may_describe_topic(name) => {
                 Err(plan::unknown_topic(topic_id(id).unwrap_or_default()))
             }
             _ => noted,
@@ -112,17 +112,17 @@ impl Session {
     }
 
     /// Whether the caller may describe a topic. Not audited.
-    pub fn sees(&self, topic: &str) -> bool {
+    pub fn may_describe_topic(&self, topic: &str) -> bool {
         self.may(Operation::Describe, Resource::Topic(topic))
     }
 
     /// Whether the caller may describe a group.
-    pub(super) fn sees_group(&self, group: &str) -> bool {
+    pub(super) fn may_describe_group(&self, group: &str) -> bool {
         self.may(Operation::Describe, Resource::Group(group))
     }
 
     /// Whether the caller may see a topic's configuration.
-    pub fn sees_config(&self, topic: &str) -> bool {
+    pub fn may_describe_config(&self, topic: &str) -> bool {
         self.may(Operation::DescribeConfigs, Resource::Topic(topic))
     }
 
@@ -138,7 +138,7 @@ impl Session {
             }
             Resource::Named(reference) => {
                 let topic = self.core().directory.resolve(reference);
-                topic.is_ok_and(|one| self.is_allowed(operation, AclResource::Topic, &one.name))
+                topic.is_ok_and(|entry| self.is_allowed(operation, AclResource::Topic, &entry.name))
             }
         }
     }
@@ -148,22 +148,22 @@ impl Session {
         if !control.is_enforced() || self.caller.is_broker {
             return true;
         }
-        let rights = self.core().metadata.rights();
+        let acls = self.core().metadata.acls();
         let Some(user) = self
             .caller
             .user()
-            .filter(|user| user.expiry_reason(&rights).is_none())
+            .filter(|user| user.expiry_reason(&acls).is_none())
         else {
             return false;
         };
-        let question = AccessRequest {
+        let access_request = AccessRequest {
             user: &user.name,
             host: self.caller.host(),
             operation,
             resource,
             name,
         };
-        control.decide(&rights, &question).is_ok()
+        control.decide(&acls, &access_request).is_ok()
     }
 
     /// Whether the caller may read metrics that name topics and groups.
@@ -180,7 +180,7 @@ impl Session {
     fn is_metrics_user(&self) -> bool {
         let core = self.core();
         let user = self.caller.user();
-        let user = user.filter(|user| user.expiry_reason(&core.metadata.rights()).is_none());
+        let user = user.filter(|user| user.expiry_reason(&core.metadata.acls()).is_none());
         user.is_some_and(|user| core.access.reads_metrics(&user.name))
     }
 
@@ -200,7 +200,7 @@ impl Session {
 
     /// Whether `/metrics` shows group names to the caller. Without enforcement, audits callers that
     /// would be denied.
-    pub fn sees_group_metrics(&self) -> bool {
+    pub fn may_read_group_metrics(&self) -> bool {
         if !self.hides_groups() {
             return true;
         }
@@ -229,12 +229,12 @@ impl Session {
         if pattern.len() > PATTERN_LEN_MAX {
             return Ok(());
         }
-        let rights = self.core().metadata.rights();
+        let acls = self.core().metadata.acls();
         let host = self.caller.host();
         let begins: BTreeSet<String> = literal_prefixes(pattern).into_iter().collect();
         for begins in begins {
             let may_all = || {
-                rights.may_all(
+                acls.allows_all(
                     &user.name,
                     host,
                     Operation::Read,
@@ -249,14 +249,14 @@ impl Session {
                     user.name
                 )),
             };
-            let question = AccessRequest {
+            let access_request = AccessRequest {
                 user: &user.name,
                 host,
                 operation: Operation::Read,
                 resource: AclResource::Topic,
                 name: &format!("{begins}*"),
             };
-            control.enforce(&question, self.caller.source(), decided)?;
+            control.enforce(&access_request, self.caller.source(), decided)?;
         }
         Ok(())
     }
@@ -268,17 +268,18 @@ impl Session {
     pub(super) fn allow_producer(&self) -> Result<(), ApiError> {
         let control = &self.core().access;
         if let Some(user) = self.caller.user().filter(|_| !control.is_off()) {
-            let rights = self.core().metadata.rights();
+            let acls = self.core().metadata.acls();
             let host = self.caller.host();
-            if rights.may_some(&user.name, host, Operation::Write, AclResource::Topic) {
+            if acls.allows_any(&user.name, host, Operation::Write, AclResource::Topic) {
                 return Ok(());
             }
             let allowed = self.allow(Operation::IdempotentWrite, Resource::Cluster);
-            return allowed.map_err(|mut refused| {
-                if refused.reason == Some(Reason::PermissionDenied) {
-                    refused.message = format!("{} is not allowed to write to any topic", user.name);
+            return allowed.map_err(|mut rejected| {
+                if rejected.reason == Some(Reason::PermissionDenied) {
+                    rejected.message =
+                        format!("{} is not allowed to write to any topic", user.name);
                 }
-                refused
+                rejected
             });
         }
         self.allow(Operation::IdempotentWrite, Resource::Cluster)
@@ -310,10 +311,10 @@ impl Session {
     ) -> Result<Arc<TopicHandle>, ApiError> {
         let topic = self.core().directory.by_id_bytes(id)?;
         check_internal(operation, &topic)?;
-        if let Err(refused) = self.allow(operation, Resource::Topic(&topic.name)) {
-            return Err(match self.sees(&topic.name) {
-                true => refused,
-                false if refused.reason == Some(Reason::Unauthenticated) => refused,
+        if let Err(rejected) = self.allow(operation, Resource::Topic(&topic.name)) {
+            return Err(match self.may_describe_topic(&topic.name) {
+                true => rejected,
+                false if rejected.reason == Some(Reason::Unauthenticated) => rejected,
                 false => plan::unknown_topic(topic.id),
             });
         }
@@ -323,13 +324,13 @@ impl Session {
 
 impl Session {
     /// Describes a change for the audit trail; `None` if the call needs no audit entry.
-    pub(super) fn change_of<C: Call>(&self, request: &C) -> Option<String> {
-        let (operation, resource) = request.needs();
+    pub(super) fn describe_change<C: Call>(&self, request: &C) -> Option<String> {
+        let (operation, resource) = request.required_permission();
         let changes = matches!(
             operation,
             Operation::Create | Operation::Delete | Operation::Alter | Operation::AlterConfigs
         );
-        if !changes || self.is_of_peer() || !self.core().access.audit.is_on() {
+        if !changes || self.is_from_peer() || !self.core().access.audit.is_on() {
             return None;
         }
         let what = match resource {
@@ -346,14 +347,14 @@ impl Session {
     }
 
     /// Audits a change and its outcome.
-    pub(super) fn note_change(&self, what: String, failed: Option<&ApiError>) {
+    pub(super) fn audit_change(&self, subject: String, failed: Option<&ApiError>) {
         let user = self.caller.user();
         let user = user.as_ref().map_or("", |user| &*user.name);
-        let (outcome, why) = match failed {
+        let (outcome, reason) = match failed {
             None => ("done", ""),
             Some(error) => ("failed", error.message.as_str()),
         };
-        let entry = Entry::new(user, self.caller.source(), what, outcome, why);
+        let entry = Entry::new(user, self.caller.source(), subject, outcome, reason);
         self.core().access.audit.write(&entry);
     }
 }
@@ -365,8 +366,9 @@ fn literal_prefixes(pattern: &str) -> Vec<String> {
     // Some clients put each of their patterns into parentheses.
     let inner = pattern.strip_prefix('(');
     let inner = inner.and_then(|rest| rest.strip_suffix(')'));
-    let is_one = |inner: &&str| !inner.starts_with('?') && !inner.contains(['(', ')', '|']);
-    if let Some(inner) = inner.filter(is_one) {
+    let is_single_group =
+        |inner: &&str| !inner.starts_with('?') && !inner.contains(['(', ')', '|']);
+    if let Some(inner) = inner.filter(is_single_group) {
         return vec![literal_prefix(inner.strip_prefix('^').unwrap_or(inner))];
     }
     match pattern.contains('|') {
@@ -386,7 +388,7 @@ fn alternatives(pattern: &str) -> Vec<String> {
     });
     let parts: Vec<&str> = parts.collect();
     match parts[..] {
-        [one] => vec![literal_prefix(one)],
+        [entry] => vec![literal_prefix(entry)],
         _ => parts.into_iter().flat_map(literal_prefixes).collect(),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
 use timberline_proto::internal as pb;
-use timberline_tls::Shown;
+use timberline_tls::PeerCertificate;
 
 use crate::access::{Source, User, Validity};
 use crate::addresses::as_reached;
@@ -22,12 +22,12 @@ pub struct Caller {
     /// The client name, once known.
     pub(super) name: OnceLock<String>,
     /// The local address that the caller connected to.
-    reached: Option<IpAddr>,
+    local_ip: Option<IpAddr>,
     /// The kind of caller.
     pub(super) via: Via,
     /// The TLS handshake's result, including any client certificate identity.
-    handshake: Shown,
-    of_certificate: OnceLock<Arc<User>>,
+    handshake: PeerCertificate,
+    certificate_user: OnceLock<Arc<User>>,
     /// The authenticated user. Reauthentication cannot change the name.
     pub(super) login: ArcSwapOption<User>,
     /// Whether a broker is acting on its own behalf, with all permissions.
@@ -53,12 +53,12 @@ impl Caller {
             address,
             listener: origin.map_or("", |origin| origin.listener),
             name: OnceLock::new(),
-            reached: origin.and_then(|origin| origin.reached),
+            local_ip: origin.and_then(|origin| origin.reached),
             via,
             handshake: origin
-                .map(|origin| origin.shown.clone())
+                .map(|origin| origin.handshake.clone())
                 .unwrap_or_default(),
-            of_certificate: OnceLock::new(),
+            certificate_user: OnceLock::new(),
             login: ArcSwapOption::empty(),
             is_broker: false,
         }
@@ -88,7 +88,7 @@ impl Caller {
     }
 
     /// The caller of a forwarded request.
-    pub(crate) fn of_peer(reported: Option<pb::Caller>) -> Caller {
+    pub(crate) fn forwarded(reported: Option<pb::Caller>) -> Caller {
         let reported = reported.unwrap_or_default();
         let caller = Caller {
             host: host_of(&reported.address),
@@ -99,7 +99,7 @@ impl Caller {
         if !reported.principal.is_empty() {
             caller.login.store(Some(Arc::new(User {
                 name: Arc::from(reported.principal.as_str()),
-                validity: Validity::Connected,
+                validity: Validity::WhileConnected,
             })));
         }
         caller
@@ -122,10 +122,10 @@ impl Caller {
             return Some(user);
         }
         let name = self.handshake.name()?;
-        let user = self.of_certificate.get_or_init(|| {
+        let user = self.certificate_user.get_or_init(|| {
             Arc::new(User {
                 name: Arc::clone(name),
-                validity: Validity::Connected,
+                validity: Validity::WhileConnected,
             })
         });
         Some(Arc::clone(user))
@@ -141,8 +141,8 @@ impl Caller {
     }
 
     /// Converts an address of this broker to one that the caller can reach.
-    pub(super) fn reaches(&self, reported: &str) -> String {
-        as_reached(reported, self.reached)
+    pub(super) fn reachable_address(&self, reported: &str) -> String {
+        as_reached(reported, self.local_ip)
     }
 
     /// The caller's origin, for the audit trail.

@@ -22,18 +22,18 @@ impl Session {
         group: &str,
         question: ClassicRequest,
     ) -> Result<Reply, ApiError> {
-        check_group_id(group).map_err(|why| convert::error(&why))?;
+        check_group_id(group).map_err(|cause| convert::error(&cause))?;
         self.allow(Operation::Read, Resource::Group(group))?;
         let _active = self.begin()?;
         self.core().raise_level_for_groups().await;
-        let handle = self.node.coordinators.find(group).await?.here()?;
+        let handle = self.node.coordinators.find(group).await?.require_local()?;
         let group = Arc::from(group);
-        let answer = handle.call(|call| Input::Classic {
+        let response = handle.call(|call| Input::Classic {
             call,
             group,
-            question,
+            request: question,
         });
-        match answer.await? {
+        match response.await? {
             GroupResponse::Classic(reply) => Ok(reply),
             GroupResponse::Failed(error) => Err(convert::error(&error)),
             _ => Err(ApiError::new(

@@ -60,7 +60,7 @@ impl Session {
     /// Whether this broker is applying metadata changes. It is not if its disk has stalled or
     /// failed.
     pub fn follows_metadata(&self) -> bool {
-        self.core().check_follows().is_ok()
+        self.core().check_follows_metadata().is_ok()
     }
 
     /// Whether this broker has had no controller for longer than an election takes, and so may be
@@ -75,7 +75,7 @@ impl Session {
     /// # Errors
     /// `NO_LEADER` if the confirmation fails.
     pub(super) async fn confirm_metadata(&self) -> Result<(), ApiError> {
-        match self.is_of_client() {
+        match self.is_from_client() {
             true => self.core().await_current_metadata().await,
             false => Ok(()),
         }
@@ -91,9 +91,9 @@ impl Session {
                 return None;
             }
             let topic = self.topic(Operation::Describe, item.topic.as_ref()).ok()?;
-            let partition = topic.hosted_here(item.partition)?;
-            let lead = partition.lead();
-            (lead.is_local && lead.committed_in_term).then_some((at, partition))
+            let partition = topic.local_partition(item.partition)?;
+            let leadership = partition.leader_state();
+            (leadership.is_local && leadership.committed_in_term).then_some((at, partition))
         });
         let (indexes, led): (Vec<usize>, Vec<_>) = led.unzip();
         let mut unconfirmed = vec![false; items.len()];
@@ -117,7 +117,7 @@ impl Core {
     }
 
     async fn confirm_for_call(&self, timeout: Duration) -> Result<(), ApiError> {
-        self.check_follows()?;
+        self.check_follows_metadata()?;
         self.confirm(timeout).await.map(drop)
     }
 
@@ -126,16 +126,16 @@ impl Core {
     ///
     /// # Errors
     /// `NO_LEADER`, with the cause.
-    pub(super) fn check_follows(&self) -> Result<(), ApiError> {
+    pub(super) fn check_follows_metadata(&self) -> Result<(), ApiError> {
         let cause = |_| self.store.poisoned().or_else(|| self.lifecycle.stalled());
         let Some(cause) = self.cluster.peers().and_then(cause) else {
             return Ok(());
         };
-        let why = format!(
+        let message = format!(
             "broker {} does not follow the metadata: {cause}",
             self.cluster.me()
         );
-        Err(ApiError::new(Reason::NoLeader, why).with_retry_after(OVERVIEW_WAIT))
+        Err(ApiError::new(Reason::NoLeader, message).with_retry_after(OVERVIEW_WAIT))
     }
 
     /// Briefly tries to confirm that the metadata is current. Ignores failure, because overviews

@@ -19,7 +19,7 @@ use tonic::Code;
 use super::{Call, Session};
 
 /// Timeout for a call forwarded to a leader, in addition to the call's own wait.
-pub(super) const LEADER_WAIT: Duration = Duration::from_secs(20);
+pub(super) const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a call waits for a controller; a client waits longer.
 const CONTROLLER_WAIT: Duration = Duration::from_secs(5);
 /// Interval between attempts to reach the controller. A cluster change triggers one sooner.
@@ -86,7 +86,7 @@ impl Session {
         (leader, redirect): (i32, &ApiError),
         request: &C,
         timeout: Duration,
-    ) -> Result<C::Answer, ApiError> {
+    ) -> Result<C::Response, ApiError> {
         let peers = self
             .core()
             .cluster
@@ -112,7 +112,7 @@ impl Session {
         broker: i32,
         request: &C,
         timeout: Duration,
-    ) -> Result<C::Answer, ApiError> {
+    ) -> Result<C::Response, ApiError> {
         let peers = self.core().cluster.peers().ok_or_else(|| {
             ApiError::new(Reason::UnknownBroker, "no other brokers are available")
         })?;
@@ -132,12 +132,15 @@ impl Session {
     pub(super) async fn forward_to_controller<C: Call>(
         &self,
         request: &C,
-    ) -> Result<C::Answer, ApiError> {
+    ) -> Result<C::Response, ApiError> {
         let core = self.core();
         let deadline = Instant::now() + CONTROLLER_WAIT;
         let mut changes = core.cluster.changes();
         loop {
-            let error = match core.at_controller(self.forward_request(request)).await {
+            let error = match core
+                .forward_to_controller(self.forward_request(request))
+                .await
+            {
                 Ok(payload) => return decode(payload),
                 Err(error) => error,
             };
@@ -153,7 +156,8 @@ impl Session {
         }
     }
 
-    /// Runs a call at its coordinator. `here` runs it locally, or fails with `NOT_COORDINATOR`.
+    /// Runs a call at its coordinator. The closure runs the call locally, or fails with
+    /// `NOT_COORDINATOR`.
     ///
     /// # Errors
     /// Any error from the call, or `NO_COORDINATOR` after the deadline. After `PEER_UNREACHABLE` or
@@ -161,12 +165,15 @@ impl Session {
     pub(super) async fn at_coordinator<C: Call>(
         &self,
         request: &C,
-        here: impl AsyncFn(&Session, &C) -> Result<C::Answer, ApiError>,
-    ) -> Result<C::Answer, ApiError> {
+        run_locally: impl AsyncFn(&Session, &C) -> Result<C::Response, ApiError>,
+    ) -> Result<C::Response, ApiError> {
         let deadline = coordinator_deadline();
         loop {
-            let response = here(self, request).await;
-            if let Some(response) = self.or_coordinator(request, response, deadline).await {
+            let response = run_locally(self, request).await;
+            if let Some(response) = self
+                .forward_if_redirected(request, response, deadline)
+                .await
+            {
                 return response;
             }
         }
@@ -174,20 +181,20 @@ impl Session {
 
     /// Returns the local result, or forwards the call if that result is a redirect. `None` means
     /// retry.
-    pub(super) async fn or_coordinator<C: Call>(
+    pub(super) async fn forward_if_redirected<C: Call>(
         &self,
         request: &C,
-        mut response: Result<C::Answer, ApiError>,
+        mut response: Result<C::Response, ApiError>,
         deadline: Instant,
-    ) -> Option<Result<C::Answer, ApiError>> {
+    ) -> Option<Result<C::Response, ApiError>> {
         let elsewhere = response.as_ref().err().and_then(coordinator_in);
-        if let Some(broker) = elsewhere.filter(|_| !self.is_of_peer()) {
+        if let Some(broker) = elsewhere.filter(|_| !self.is_from_peer()) {
             response = self.forward_to_coordinator(broker, request).await;
         }
         let reason = response.as_ref().err().and_then(|error| error.reason);
         // Only these errors guarantee that the call had no effect.
         let retry = matches!(reason, Some(Reason::NotCoordinator | Reason::NoCoordinator));
-        if !retry || self.is_of_peer() || Instant::now() >= deadline {
+        if !retry || self.is_from_peer() || Instant::now() >= deadline {
             return Some(response);
         }
         tokio::time::sleep(COORDINATOR_RETRY_INTERVAL).await;
@@ -199,7 +206,7 @@ impl Session {
         &self,
         broker: i32,
         request: &C,
-    ) -> Result<C::Answer, ApiError> {
+    ) -> Result<C::Response, ApiError> {
         let peers = self.core().cluster.peers();
         let peers = peers.ok_or_else(|| {
             ApiError::new(Reason::NoCoordinator, "no other brokers are available")

@@ -25,7 +25,7 @@ impl Session {
     ///
     /// # Errors
     /// `UNSUPPORTED_VERSION` if the protocol version is less than 1.
-    pub fn greet(&self, hello: &Hello) -> Result<Hello, ApiError> {
+    pub fn respond_to_hello(&self, hello: &Hello) -> Result<Hello, ApiError> {
         if hello.protocol_version < 1 {
             return Err(ApiError::new(
                 Reason::UnsupportedVersion,

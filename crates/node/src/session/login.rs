@@ -27,8 +27,8 @@ impl PendingScram {
     }
 }
 
-fn mechanism_of(told: ScramMechanism) -> Option<Mechanism> {
-    match told {
+fn mechanism_of(mechanism: ScramMechanism) -> Option<Mechanism> {
+    match mechanism {
         ScramMechanism::Sha256 => Some(Mechanism::Sha256),
         ScramMechanism::Sha512 => Some(Mechanism::Sha512),
         ScramMechanism::Unspecified => None,
@@ -55,14 +55,14 @@ impl Session {
     pub fn login_has_expired(&self) -> bool {
         let core = self.core();
         let user = self.caller.user().filter(|_| core.access.is_enforced());
-        user.is_some_and(|user| user.expiry_reason(&core.metadata.rights()).is_some())
+        user.is_some_and(|user| user.expiry_reason(&core.metadata.acls()).is_some())
     }
 
     /// Audits a request that lacks the required authentication.
-    pub fn note_no_login(&self) {
+    pub fn audit_missing_login(&self) {
         let reason =
             "the client sends requests without a login; clients need a user and a password";
-        self.note_login("", "refused", reason);
+        self.audit_login("", "refused", reason);
     }
 
     /// Rejects and audits missing or malformed credentials.
@@ -71,7 +71,7 @@ impl Session {
     }
 
     fn credentials(&self, user: &str) -> Vec<Credential> {
-        let rights = self.core().metadata.rights();
+        let rights = self.core().metadata.acls();
         let known = rights.access().users.get(user);
         let stored = known.into_iter().flat_map(|user| &user.credentials);
         stored.filter_map(credential_of).collect()
@@ -94,7 +94,7 @@ impl Session {
             .as_ref()
             .is_some_and(|stored| cache.contains(stored, user, password));
         if !knows {
-            let permit = self.core().access.hashes.acquire().await;
+            let permit = self.core().access.hash_permits.acquire().await;
             let (tried, password_tried) = (stored.clone(), password.to_owned());
             let fits = blocking(move || match tried {
                 Some(stored) => stored.verify(&password_tried),
@@ -111,7 +111,7 @@ impl Session {
                 }
             }
         }
-        self.known_as(user, Validity::Listed)
+        self.set_user(user, Validity::WhileUserExists)
     }
 
     /// Starts SCRAM authentication with the client's first message.
@@ -129,9 +129,11 @@ impl Session {
                 return Err(self.reject_after_delay("", &reason.to_string(), true).await);
             }
         };
-        let rights = self.core().metadata.rights();
+        let rights = self.core().metadata.acls();
         let stored = self.credentials(&first.user);
-        let stored = stored.iter().find(|one| one.mechanism == mechanism);
+        let stored = stored
+            .iter()
+            .find(|credential| credential.mechanism == mechanism);
         Ok(PendingScram {
             user: first.user.clone(),
             challenge: first.challenge(mechanism, stored, &rights.access().secret),
@@ -149,7 +151,7 @@ impl Session {
     ) -> Result<String, ApiError> {
         match pending.challenge.finish(proof) {
             Ok(own) => {
-                self.known_as(&pending.user, Validity::Listed)?;
+                self.set_user(&pending.user, Validity::WhileUserExists)?;
                 Ok(own)
             }
             Err(reason) => Err(self
@@ -173,7 +175,7 @@ impl Session {
             Ok(bearer) => {
                 // Allow the same clock skew as the token check.
                 let until_ms = (bearer.until_s + LEEWAY_S).saturating_mul(1000);
-                self.known_as(&bearer.user, Validity::Until(until_ms))?;
+                self.set_user(&bearer.user, Validity::Until(until_ms))?;
                 Ok((bearer.until_s.saturating_mul(1000) - clock::now_ms()).max(1))
             }
             Err(reason) => Err(self
@@ -184,7 +186,7 @@ impl Session {
 
     /// # Errors
     /// `UNAUTHENTICATED` if the connection is authenticated as another user.
-    fn known_as(&self, name: &str, validity: Validity) -> Result<(), ApiError> {
+    fn set_user(&self, name: &str, validity: Validity) -> Result<(), ApiError> {
         let user = User {
             name: Arc::from(name),
             validity,
@@ -196,22 +198,22 @@ impl Session {
             return Err(self.reject_now(name, reason, required));
         }
         self.caller.login.store(Some(Arc::new(user)));
-        self.note_caller();
+        self.audit_login_once();
         Ok(())
     }
 
     /// Audits a successful login once per connection.
-    pub fn note_caller(&self) {
+    pub fn audit_login_once(&self) {
         let audit = &self.core().access.audit;
         let Some(user) = self.caller.user().filter(|_| audit.is_on()) else {
             return;
         };
         if audit.is_new_login(&user.name, &self.caller.address) {
-            self.note_login(&user.name, "allowed", "");
+            self.audit_login(&user.name, "allowed", "");
         }
     }
 
-    fn note_login(&self, user: &str, outcome: &str, reason: &str) {
+    fn audit_login(&self, user: &str, outcome: &str, reason: &str) {
         let entry = Entry::new(
             user,
             self.caller.source(),
@@ -231,13 +233,13 @@ impl Session {
             true => "refused",
             false => "would be refused",
         };
-        self.note_login(user, outcome, reason);
+        self.audit_login(user, outcome, reason);
         unauthenticated(reason)
     }
 
     async fn reject_after_delay(&self, user: &str, reason: &str, required: bool) -> ApiError {
-        let refused = self.reject_now(user, reason, required);
+        let rejected = self.reject_now(user, reason, required);
         tokio::time::sleep(FAILURE_DELAY).await;
-        refused
+        rejected
     }
 }

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::calls::describe::metadata;
 use super::{Operation, Resource, Session, blocking};
-use crate::refusals;
+use crate::api_errors;
 
 impl Session {
     /// Returns the local, possibly stale metadata, for clients that accept it while the cluster has
@@ -19,7 +19,7 @@ impl Session {
     ///
     /// # Errors
     /// `UNAUTHENTICATED`, or an error if the response would be too large.
-    pub fn metadata_here(
+    pub fn local_metadata(
         &self,
         request: &GetMetadataRequest,
     ) -> Result<GetMetadataResponse, ApiError> {
@@ -33,19 +33,19 @@ impl Session {
     }
 
     /// Whether a broker is live.
-    pub fn lives(&self, broker: i32) -> bool {
-        self.core().cluster.lives(broker)
+    pub fn is_broker_live(&self, broker: i32) -> bool {
+        self.core().cluster.is_live(broker)
     }
 
     /// This broker's ID and Kafka addresses, which may be newer than those in the metadata.
-    pub fn here(&self) -> (i32, &KafkaAddresses) {
+    pub fn local_broker(&self) -> (i32, &KafkaAddresses) {
         (self.core().cluster.me(), &self.core().kafka_addresses)
     }
 
     /// Resolves one of this broker's addresses for the caller. An unspecified host becomes the
     /// address that the caller connected to.
-    pub fn as_reached(&self, address: &str) -> String {
-        self.caller.reaches(address)
+    pub fn address_for_caller(&self, address: &str) -> String {
+        self.caller.reachable_address(address)
     }
 
     /// Subscribes to leader and broker changes.
@@ -69,8 +69,8 @@ impl Session {
             .core()
             .directory
             .by_name(topic)?
-            .hosted_here(partition)?;
-        let leads = partition.lead().is_local;
+            .local_partition(partition)?;
+        let leads = partition.leader_state().is_local;
         leads.then(|| partition.leader_epoch())
     }
 
@@ -79,16 +79,18 @@ impl Session {
         let table = self.core().metadata.table();
         table.topic_named(topic).is_some_and(|topic| {
             let mut settings = topic.config.iter();
-            settings.any(|(name, value)| timberline_state::topic::config::keeps_all(name, value))
+            settings.any(|(name, value)| {
+                timberline_state::topic::config::is_compact_policy(name, value)
+            })
         })
     }
 
     /// The preferred read replica: another broker in the consumer's rack with an in-sync replica.
     pub fn preferred_read_replica(&self, topic: Uuid, partition: i32, rack: &str) -> Option<i32> {
         let brokers = self.brokers();
-        let is_there = |id: &i32| brokers.get(id).is_some_and(|broker| broker.rack == rack);
+        let is_in_rack = |id: &i32| brokers.get(id).is_some_and(|broker| broker.rack == rack);
         let me = self.core().cluster.me();
-        if rack.is_empty() || is_there(&me) {
+        if rack.is_empty() || is_in_rack(&me) {
             return None;
         }
         let cluster = &self.core().cluster;
@@ -100,7 +102,7 @@ impl Session {
         let live = cluster.live_brokers();
         in_sync
             .into_iter()
-            .find(|id| is_there(id) && live.contains(id))
+            .find(|id| is_in_rack(id) && live.contains(id))
     }
 }
 
@@ -141,11 +143,11 @@ impl Session {
             return Ok(None);
         }
         // A leader that has not committed in its term may not know where earlier epochs end.
-        if !partition.lead().committed_in_term {
-            return Err(refusals::end_unknown());
+        if !partition.leader_state().committed_in_term {
+            return Err(api_errors::end_unknown());
         }
         let end = blocking(move || partition.log.end_of_term(term)).await?;
-        let end = end.map_err(|error| refusals::from_storage(&error))?;
+        let end = end.map_err(|error| api_errors::from_storage(&error))?;
         Ok(end.map(|(term, offset)| EpochEnd {
             epoch: i32::try_from(term).unwrap_or(i32::MAX),
             offset,

@@ -28,7 +28,7 @@ pub struct Member {
 impl Drop for Member {
     fn drop(&mut self) {
         let link = self.link;
-        self.handle.notify_later(Input::Broken { link });
+        self.handle.notify_later(Input::Disconnected { link });
     }
 }
 
@@ -82,8 +82,8 @@ impl Session {
     }
 
     async fn join_as(&self, hello: JoinHello, votes: bool) -> Result<Member, ApiError> {
-        self.greet(&hello.hello.clone().unwrap_or_default())?;
-        check_group_id(&hello.group_id).map_err(|why| convert::error(&why))?;
+        self.respond_to_hello(&hello.hello.clone().unwrap_or_default())?;
+        check_group_id(&hello.group_id).map_err(|cause| convert::error(&cause))?;
         self.allow(Operation::Read, Resource::Group(&hello.group_id))?;
         if let Some(wanted) = &hello.subscription {
             self.allow_subscription(wanted)?;
@@ -111,7 +111,7 @@ impl Session {
         epoch: Option<i64>,
         owned: Option<&[TopicPartitions]>,
     ) -> Result<Member, ApiError> {
-        check_group_id(group).map_err(|why| convert::error(&why))?;
+        check_group_id(group).map_err(|cause| convert::error(&cause))?;
         self.allow(Operation::Read, Resource::Group(group))?;
         let owned = owned.map(convert::parts).transpose()?;
         let group: Arc<str> = group.into();
@@ -129,7 +129,7 @@ impl Session {
 
     /// The group's coordinator, if it runs on this broker.
     async fn coordinator(&self, group: &Arc<str>) -> Result<Handle, ApiError> {
-        self.node.coordinators.find(group).await?.here()
+        self.node.coordinators.find(group).await?.require_local()
     }
 
     async fn join_by(
@@ -163,8 +163,9 @@ impl Session {
         if subscription.topics.iter().all(known) {
             return Ok(());
         }
-        let certain = core.await_current_metadata().await;
-        certain.map_err(|unsure| ApiError::new(Reason::NoCoordinator, unsure.message))
+        let confirmed = core.await_current_metadata().await;
+        confirmed
+            .map_err(|confirm_error| ApiError::new(Reason::NoCoordinator, confirm_error.message))
     }
 }
 
@@ -196,10 +197,10 @@ impl Member {
         }
         let link = self.link;
         let input = match kind {
-            Some(join_request::Kind::Heartbeat(beat)) => Input::Heartbeat {
+            Some(join_request::Kind::Heartbeat(heartbeat)) => Input::Heartbeat {
                 link,
-                applied: beat.applied_epoch,
-                since_poll_ms: beat.since_poll_ms,
+                applied: heartbeat.applied_epoch,
+                since_poll_ms: heartbeat.since_poll_ms,
             },
             Some(join_request::Kind::Subscription(wanted)) => {
                 let waits = wanted.wait_for_topics;
@@ -208,7 +209,7 @@ impl Member {
                 Input::Subscribe {
                     link,
                     subscription,
-                    waits,
+                    allows_missing_topics: waits,
                 }
             }
             Some(join_request::Kind::Leave(leave)) => Input::Leave {

@@ -43,12 +43,12 @@ use prost::Message;
 use timberline_proto::error::ApiError;
 use tonic::Code;
 
+use crate::api_errors;
 use crate::config::BrokerConfig;
 use crate::connected::{self, ConnectedClient, CountedConnection};
 use crate::core::Core;
-use crate::lifecycle::{Active, Phase};
+use crate::lifecycle::{ActiveCall, Phase};
 use crate::node::Node;
-use crate::refusals;
 
 pub use access::{Operation, Resource};
 pub use caller::{Caller, Via};
@@ -70,24 +70,24 @@ const ANONYMOUS: &str = "ANONYMOUS";
 /// A unary request. Uses the gRPC message types, into which other protocols translate.
 pub trait Call: Message + Default + Clone + 'static {
     /// The response type.
-    type Answer: Message + Default;
+    type Response: Message + Default;
     /// The call's name in metrics and in forwarded requests.
     const NAME: &'static str;
     /// Whether the controller must serve the call.
-    const IS_LED: bool;
+    const RUNS_ON_CONTROLLER: bool;
 
     /// The required permission. Per-topic permissions are checked as each topic is processed.
-    fn needs(&self) -> (Operation, Resource<'_>);
+    fn required_permission(&self) -> (Operation, Resource<'_>);
 
     /// Executes the call on this broker.
-    fn answer(
+    fn execute(
         self,
         session: &Session,
-    ) -> impl Future<Output = Result<Self::Answer, ApiError>> + Send;
+    ) -> impl Future<Output = Result<Self::Response, ApiError>> + Send;
 
     /// Implements [`Session::call`]. Boxed in this crate, so that calling crates need not compile
     /// every handler.
-    fn call_boxed(self, session: &Session) -> BoxFuture<'_, Result<Self::Answer, ApiError>>;
+    fn call_boxed(self, session: &Session) -> BoxFuture<'_, Result<Self::Response, ApiError>>;
 }
 
 /// One caller's access to this broker.
@@ -110,17 +110,17 @@ impl Session {
         &self.node.core
     }
 
-    fn is_of_client(&self) -> bool {
+    fn is_from_client(&self) -> bool {
         self.caller.via == Via::Client
     }
 
-    fn is_of_peer(&self) -> bool {
+    fn is_from_peer(&self) -> bool {
         self.caller.via == Via::Peer
     }
 
     /// Sets the client name for logs and the audit trail. Only the first call has an effect.
-    pub fn name_caller(&self, name: &str) {
-        let name = || connected::shown(name);
+    pub fn set_client_name(&self, name: &str) {
+        let name = || connected::sanitize(name);
         self.caller.name.get_or_init(name);
     }
 
@@ -137,19 +137,19 @@ impl Session {
     /// Charges usage to the caller's quota and returns the throttle time.
     pub fn charge_quota(&self, flow: Flow, client_id: &str, amount: usize) -> Duration {
         let core = self.core();
-        let rights = core.metadata.rights();
+        let rights = core.metadata.acls();
         let user = self.caller.user();
         let user = user.as_ref().map_or(ANONYMOUS, |user| &*user.name);
-        let who = (user, client_id);
+        let entity = (user, client_id);
         core.access
             .throttles
-            .take(rights.access(), who, flow, amount)
+            .take(rights.access(), entity, flow, amount)
     }
 
     /// Maximum size of a fetch response for this caller: the number of bytes that its quota allows
     /// per second.
     pub fn fetch_bytes_max(&self, client_id: &str) -> usize {
-        let rights = self.core().metadata.rights();
+        let rights = self.core().metadata.acls();
         let quotas = &rights.access().quotas;
         if quotas.is_empty() {
             return usize::MAX;
@@ -162,7 +162,7 @@ impl Session {
 
     /// Waits until the caller is within its quota. Cancelling the wait consumes no quota.
     pub async fn await_quota(&self, flow: Flow, client_id: &str) {
-        while !self.is_of_peer() {
+        while !self.is_from_peer() {
             let throttle = self.charge_quota(flow, client_id, 0);
             if throttle.is_zero() {
                 return;
@@ -175,10 +175,10 @@ impl Session {
     ///
     /// # Errors
     /// `DRAINING` if the broker is shutting down.
-    pub fn begin(&self) -> Result<Active, ApiError> {
+    pub fn begin(&self) -> Result<ActiveCall, ApiError> {
         let lifecycle = &self.core().lifecycle;
         if lifecycle.phase() >= Phase::Draining {
-            return Err(refusals::draining());
+            return Err(api_errors::draining());
         }
         Ok(lifecycle.active())
     }
@@ -187,30 +187,30 @@ impl Session {
     ///
     /// # Errors
     /// Any error from the call or from forwarding it.
-    pub fn call<C: Call>(&self, request: C) -> BoxFuture<'_, Result<C::Answer, ApiError>> {
+    pub fn call<C: Call>(&self, request: C) -> BoxFuture<'_, Result<C::Response, ApiError>> {
         request.call_boxed(self)
     }
 
-    async fn call_unboxed<C: Call>(&self, request: C) -> Result<C::Answer, ApiError> {
+    async fn call_unboxed<C: Call>(&self, request: C) -> Result<C::Response, ApiError> {
         let started = Instant::now();
-        let change = self.change_of(&request);
+        let change = self.describe_change(&request);
         self.count_request(&request);
         let result = self.perform(request).await;
         self.count_response::<C>(&result, started);
         if let Some(change) = change {
-            self.note_change(change, result.as_ref().err());
+            self.audit_change(change, result.as_ref().err());
         }
         result.inspect_err(|error| tracing::debug!(api = C::NAME, %error, "refused"))
     }
 
     fn count_request(&self, request: &impl Call) {
-        if self.is_of_client() {
+        if self.is_from_client() {
             self.count_bytes(request.encoded_len(), 0);
         }
     }
 
-    fn count_response<C: Call>(&self, result: &Result<C::Answer, ApiError>, started: Instant) {
-        if !self.is_of_client() {
+    fn count_response<C: Call>(&self, result: &Result<C::Response, ApiError>, started: Instant) {
+        if !self.is_from_client() {
             return;
         }
         let code = result
@@ -219,34 +219,34 @@ impl Session {
         self.core()
             .metrics
             .record_request(C::NAME, code, started.elapsed());
-        if let Ok(answer) = result {
-            self.count_bytes(0, answer.encoded_len());
+        if let Ok(response) = result {
+            self.count_bytes(0, response.encoded_len());
         }
     }
 
-    async fn perform<C: Call>(&self, request: C) -> Result<C::Answer, ApiError> {
+    async fn perform<C: Call>(&self, request: C) -> Result<C::Response, ApiError> {
         let _active = self.begin()?;
-        let (operation, resource) = request.needs();
+        let (operation, resource) = request.required_permission();
         self.allow(operation, resource)?;
         // Skip this check for forwarded calls: they cannot go elsewhere, and a controller can
         // commit without its own disk.
-        if C::IS_LED && !self.is_of_peer() {
-            let follows = self.core().check_follows();
-            follows.map_err(|error| self.core().poisoned_first(error))?;
+        if C::RUNS_ON_CONTROLLER && !self.is_from_peer() {
+            let follows = self.core().check_follows_metadata();
+            follows.map_err(|error| self.core().prefer_storage_error(error))?;
         }
-        if C::IS_LED && !self.is_of_peer() && !self.core().metadata.is_controller() {
+        if C::RUNS_ON_CONTROLLER && !self.is_from_peer() && !self.core().metadata.is_controller() {
             return self.forward_to_controller(&request).await;
         }
-        match request.clone().answer(self).await {
+        match request.clone().execute(self).await {
             // The error is final only if the metadata is known to be current. The call had no
             // effect, so retry it.
             Err(error) if confirm::may_be_stale(&error) => {
                 match self.core().await_current_metadata().await {
-                    Ok(()) => request.answer(self).await,
-                    Err(unsure) => Err(unsure),
+                    Ok(()) => request.execute(self).await,
+                    Err(confirm_error) => Err(confirm_error),
                 }
             }
-            answered => answered,
+            outcome => outcome,
         }
     }
 
@@ -256,7 +256,7 @@ impl Session {
     }
 
     /// Records how long a produce stream was paused by backpressure.
-    pub fn count_held(&self, span: Duration) {
+    pub fn record_backpressure(&self, span: Duration) {
         self.core().metrics.throttled_produce(span);
     }
 
@@ -283,5 +283,5 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|_| refusals::gone())
+    done.map_err(|_| api_errors::task_ended())
 }

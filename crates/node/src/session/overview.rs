@@ -100,7 +100,7 @@ impl Overview {
     ///
     /// # Errors
     /// As [`Session::call`].
-    pub async fn call<C: Call>(&self, request: C) -> Result<C::Answer, ApiError> {
+    pub async fn call<C: Call>(&self, request: C) -> Result<C::Response, ApiError> {
         self.0.call(request).await
     }
 
@@ -113,7 +113,7 @@ impl Overview {
         broker: i32,
         request: C,
         timeout: Duration,
-    ) -> Result<C::Answer, ApiError> {
+    ) -> Result<C::Response, ApiError> {
         match broker == self.me() {
             true => self.0.call(request).await,
             false => self.0.forward_to_broker(broker, &request, timeout).await,

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{Batch, TimestampType};
-use timberline_replica::WriteRules;
+use timberline_replica::WriteOptions;
 use timberline_state::topic::config::TopicConfig;
 use tokio::sync::oneshot;
 
 use super::{Operation, Session};
 use crate::ack::{AckSink, Ticket};
+use crate::api_errors;
 use crate::core::Core;
 use crate::partition::{Outcome, Partition, TopicHandle};
-use crate::refusals;
 use crate::shard::Work;
 use crate::trace::Arrived;
 
@@ -77,10 +77,13 @@ impl Session {
         let core = self.core();
         let arrived = core.tracing.arrived();
         let topic = self.topic_by_id(Operation::Write, topic_id)?;
-        let partition = match (core.led(&topic, partition), topic.hosted_here(partition)) {
+        let partition = match (
+            core.led_partition(&topic, partition),
+            topic.local_partition(partition),
+        ) {
             // Let the shard decide: it learns of leadership first, and remembers rejected batches.
-            (Err(why), Some(hosted))
-                if mode != ProduceMode::Sequential && why.reason == Some(Reason::NoLeader) =>
+            (Err(reason), Some(hosted))
+                if mode != ProduceMode::Sequential && reason.reason == Some(Reason::NoLeader) =>
             {
                 hosted
             }
@@ -105,10 +108,10 @@ impl Core {
         reply_to: ReplyTo<'_>,
     ) -> Result<(), ApiError> {
         let bytes = batch.bytes().len() as u64;
-        let permit = self.budget.take(partition, bytes)?;
-        let way = self
+        let permit = self.budget.reserve(partition, bytes)?;
+        let trace = self
             .tracing
-            .way(arrived, &topic.name, partition.number, &batch);
+            .begin(arrived, &topic.name, partition.number, &batch);
         let records = u64::from(batch.header().record_count.unsigned_abs());
         let ticket = match reply_to {
             ReplyTo::Stream(sink, number) => {
@@ -120,14 +123,14 @@ impl Core {
             partition.replica,
             Work::Batch {
                 batch,
-                rules: WriteRules {
+                rules: WriteOptions {
                     log_append_time: topic.config.load().log_append_time,
-                    sends_ahead: mode == ProduceMode::Pipelined || mode.transaction().is_some(),
+                    pipelined: mode == ProduceMode::Pipelined || mode.transaction().is_some(),
                     sequences_span_transactions: matches!(mode, ProduceMode::InTransactionV1(_)),
-                    at_its_offset: mode == ProduceMode::AtOriginalOffset,
+                    preserve_offset: mode == ProduceMode::AtOriginalOffset,
                     registered: mode.transaction(),
                 },
-                ticket: ticket.traced(way),
+                ticket: ticket.traced(trace),
             },
         );
         Ok(())
@@ -144,7 +147,7 @@ impl Core {
         if bytes.len() > limit {
             return Err(too_large(bytes.len(), limit));
         }
-        let batch = Batch::parse(bytes).map_err(|error| refusals::from_record(&error))?;
+        let batch = Batch::parse(bytes).map_err(|error| api_errors::from_record(&error))?;
         let header = *batch.header();
         if header.is_control() {
             return Err(ApiError::invalid(
@@ -153,8 +156,8 @@ impl Core {
             ));
         }
         if header.is_transactional() && mode.transaction().is_none() {
-            let why = "a transactional batch requires a transactional id";
-            return Err(ApiError::invalid("batch", why));
+            let reason = "a transactional batch requires a transactional id";
+            return Err(ApiError::invalid("batch", reason));
         }
         if header.timestamp_type() == TimestampType::LogAppendTime {
             return Err(ApiError::invalid(
@@ -175,10 +178,10 @@ impl Core {
             Batch::inspect
         };
         let found = inspect(&batch, &self.batch_limits(config))
-            .map_err(|error| refusals::from_record(&error))?;
+            .map_err(|error| api_errors::from_record(&error))?;
         // A batch copied from another log keeps all its records, even those without a key.
         if found.null_keys > 0 && !is_copy && self.compaction_policy(config).is_some() {
-            return Err(refusals::without_key());
+            return Err(api_errors::without_key());
         }
         if found.max_timestamp == header.max_timestamp {
             return Ok(batch);
@@ -188,7 +191,7 @@ impl Core {
         let corrected = batch.with_max_timestamp(found.max_timestamp);
         batch
             .with_header(corrected)
-            .map_err(|error| refusals::from_record(&error))
+            .map_err(|error| api_errors::from_record(&error))
     }
 }
 

@@ -13,9 +13,9 @@ use timberline_record::BatchHeader;
 use timberline_state::groups::topic::TOPIC as GROUPS;
 use timberline_state::metadata::plan::TRANSACTIONS_LEVEL;
 use timberline_state::transactions::api::{
-    Identity, Input, Listed, Participant, TransactionResponse, View,
+    Identity, Input, ListFilter, Participant, TransactionResponse, View,
 };
-use timberline_state::transactions::record::{identity_to, parts_to};
+use timberline_state::transactions::record::{identity_to, participants_to};
 use timberline_storage::ProducerView;
 use uuid::Uuid;
 
@@ -48,7 +48,7 @@ pub struct TransactionEnd {
 
 /// Timeout and retry interval for a transactional batch's coordinator request.
 const COORDINATOR_WAIT: Duration = Duration::from_secs(1);
-const RETRY_COORDINATOR: Duration = Duration::from_millis(20);
+const COORDINATOR_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Session {
     /// Whether the feature level enables transactions, which implies that all brokers support them.
@@ -57,8 +57,8 @@ impl Session {
     }
 
     /// Whether all brokers support [`Epochs::PerTransaction`].
-    pub fn knows_epochs_of_transactions(&self) -> bool {
-        self.core().cluster.knows_epochs()
+    pub fn supports_per_transaction_epochs(&self) -> bool {
+        self.core().cluster.supports_transaction_epochs()
     }
 
     /// The broker that coordinates a transactional ID.
@@ -90,10 +90,10 @@ impl Session {
             returning,
             is_admitted: false,
         };
-        self.ask_for_producer(id, input).await
+        self.request_producer(id, input).await
     }
 
-    async fn ask_for_producer(
+    async fn request_producer(
         &self,
         id: &str,
         input: impl FnOnce(u64) -> Input,
@@ -136,14 +136,14 @@ impl Session {
             found = partitions.iter().map(resolve).collect();
         }
         if found.iter().any(Result::is_err) {
-            return Ok(found.into_iter().map(|one| one.map(drop)).collect());
+            return Ok(found.into_iter().map(|entry| entry.map(drop)).collect());
         }
         let parts = found.into_iter().flatten().collect();
         let input = |call| Input::Add {
             call,
             name: id.into(),
             producer,
-            parts,
+            participants: parts,
         };
         self.node.transactions.request(id, input).await?;
         Ok(vec![Ok(()); partitions.len()])
@@ -166,7 +166,7 @@ impl Session {
             call,
             name: id.into(),
             producer,
-            parts: vec![Participant::Offsets(part)],
+            participants: vec![Participant::Offsets(part)],
         };
         self.node.transactions.request(id, input).await.map(drop)
     }
@@ -224,21 +224,21 @@ impl Session {
         let request = pb::RegisterTransactionRequest {
             transactional_id: id.to_owned(),
             producer: Some(identity_to(producer)),
-            parts: parts_to(parts.iter()).parts,
+            parts: participants_to(parts.iter()).parts,
             begins: epochs == Epochs::PerTransaction,
         };
         let until = Instant::now() + COORDINATOR_WAIT;
         loop {
             match self.node.transactions.register(request.clone()).await {
-                Err(why)
+                Err(reason)
                     if matches!(
-                        why.reason,
+                        reason.reason,
                         Some(Reason::NoCoordinator | Reason::NotCoordinator)
                     ) && Instant::now() < until =>
                 {
-                    tokio::time::sleep(RETRY_COORDINATOR).await;
+                    tokio::time::sleep(COORDINATOR_RETRY_INTERVAL).await;
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     }
@@ -259,10 +259,10 @@ impl Session {
             name: id.into(),
             producer,
             commits: end.commits,
-            raises: end.raises_epoch,
+            bumps_epoch: end.raises_epoch,
             waits: end.waits_for_markers,
         };
-        self.ask_for_producer(id, input).await
+        self.request_producer(id, input).await
     }
 
     /// Aborts the open transaction of a transactional ID.
@@ -288,9 +288,9 @@ impl Session {
     /// replica.
     pub fn producers(&self, topic: &str, partition: i32) -> Result<Vec<ProducerView>, ApiError> {
         let topic = self.topic_named(Operation::Read, topic)?;
-        let hosted = match topic.hosted_here(partition) {
+        let hosted = match topic.local_partition(partition) {
             Some(hosted) => hosted,
-            None => self.core().led(&topic, partition)?,
+            None => self.core().led_partition(&topic, partition)?,
         };
         Ok(hosted.log.producers())
     }
@@ -307,7 +307,7 @@ impl Session {
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `PERMISSION_DENIED`;
     /// `INVALID_TRANSACTION_STATE` if the producer has no open transaction; the errors of
     /// [`Session::begin_producer`].
-    pub async fn abort_in(
+    pub async fn abort_in_partition(
         &self,
         topic: &str,
         partition: i32,
@@ -315,12 +315,12 @@ impl Session {
     ) -> Result<(), ApiError> {
         self.allow(Operation::Alter, Resource::Cluster)?;
         let topic = self.topic_named(Operation::Describe, topic)?;
-        let partition = self.core().led(&topic, partition)?;
+        let partition = self.core().led_partition(&topic, partition)?;
         let mut known = partition.log.producers().into_iter();
-        let is_open = |one: &ProducerView| one.id == producer && one.open_since.is_some();
+        let is_open = |entry: &ProducerView| entry.id == producer && entry.open_since.is_some();
         let Some(open) = known.find(is_open) else {
-            let why = "the producer has no transaction open in this partition";
-            return Err(ApiError::new(Reason::InvalidTransactionState, why));
+            let reason = "the producer has no transaction open in this partition";
+            return Err(ApiError::new(Reason::InvalidTransactionState, reason));
         };
         let part = Participant::Records(partition.topic, partition.number);
         match self.node.transactions.owner(producer, part).await? {
@@ -343,10 +343,11 @@ impl Session {
     ///
     /// # Errors
     /// `NO_COORDINATOR`, `OVERLOADED`.
-    pub async fn transactions(&self, listed: Listed) -> Result<Vec<View>, ApiError> {
+    pub async fn transactions(&self, listed: ListFilter) -> Result<Vec<View>, ApiError> {
         let mut all = self.node.transactions.list(listed).await?;
-        let sees = |one: &View| self.may(Operation::Describe, Resource::TransactionalId(&one.name));
-        all.retain(sees);
+        let may_describe =
+            |entry: &View| self.may(Operation::Describe, Resource::TransactionalId(&entry.name));
+        all.retain(may_describe);
         Ok(all)
     }
 
@@ -364,20 +365,20 @@ impl Session {
             TransactionResponse::List(found) => found.into_iter().next(),
             _ => None,
         };
-        let why = "no producer has this transactional ID";
-        found.ok_or_else(|| ApiError::new(Reason::UnknownTransactionalId, why))
+        let reason = "no producer has this transactional ID";
+        found.ok_or_else(|| ApiError::new(Reason::UnknownTransactionalId, reason))
     }
 
     /// A transaction's partitions by topic, omitting deleted topics and those the caller may not
     /// see.
     pub fn topics_of(&self, transaction: &View) -> BTreeMap<String, Vec<i32>> {
         let mut topics: BTreeMap<String, Vec<i32>> = BTreeMap::new();
-        for part in &transaction.parts {
+        for part in &transaction.participants {
             let (topic, partition) = match part {
                 Participant::Offsets(partition) => (Some(GROUPS.to_owned()), *partition),
                 Participant::Records(topic, partition) => {
                     let topic = self.core().directory.by_id(*topic);
-                    let topic = topic.filter(|topic| self.sees(&topic.name));
+                    let topic = topic.filter(|topic| self.may_describe_topic(&topic.name));
                     (topic.map(|topic| topic.name.to_string()), *partition)
                 }
             };
@@ -444,7 +445,7 @@ impl Session {
     ) -> Result<Option<i32>, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
         let hosted = self.core().cluster.hosted(topic, partition);
-        let Some(hosted) = hosted.filter(|hosted| hosted.lead().is_local) else {
+        let Some(hosted) = hosted.filter(|hosted| hosted.leader_state().is_local) else {
             // Only the partition's leader queries the coordinator.
             return Ok(Some(0));
         };

@@ -8,10 +8,10 @@ use tokio::sync::watch;
 
 use super::calls::describe::{self, check_count};
 use super::{Operation, Resource, Session};
-use crate::lifecycle::{Active, Phase};
+use crate::lifecycle::{ActiveCall, Phase};
 
 /// Minimum interval between responses, which coalesces changes.
-const PAUSE: Duration = Duration::from_millis(50);
+const RESPONSE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// A metadata subscription.
 pub struct Watch {
@@ -21,7 +21,7 @@ pub struct Watch {
     /// Leadership and liveness changes, which are not in the metadata log and have no revision.
     changes: watch::Receiver<u64>,
     last_sent: Option<GetMetadataResponse>,
-    _active: Active,
+    _active: ActiveCall,
 }
 
 impl Session {
@@ -61,7 +61,7 @@ impl Watch {
                 () = core.lifecycle.reached(Phase::Draining) => return None,
             }
             if self.last_sent.is_some() {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RESPONSE_INTERVAL_MIN).await;
             }
             let revision = *self.revisions.borrow_and_update();
             self.changes.mark_unchanged();

@@ -14,15 +14,15 @@ use tokio::sync::Notify;
 
 use super::Work;
 use super::large::LargeWrites;
+use crate::api_errors;
 use crate::peer::ShardHeartbeats;
-use crate::refusals;
 
 /// Maximum number of queued items. `partition::Budget` limits their bytes; this limits the overhead
 /// of many tiny items.
 const INBOX_ITEMS_MAX: usize = 262_144;
 /// The broker stops reading entries from peers once this many bytes are queued; see
-/// [`Inbox::takes_entries`].
-const PEER_BYTES_ENOUGH: usize = 16 << 20;
+/// [`Inbox::ready_for_entries`].
+const PEER_BYTES_PAUSE_THRESHOLD: usize = 16 << 20;
 /// Hard limit on queued entry bytes from peers, allowing for one more message per stream after
 /// reading stops. Excess entries are dropped, and their leaders resend them.
 const PEER_BYTES_MAX: usize = 64 << 20;
@@ -53,11 +53,11 @@ struct Queue {
 
 impl Queue {
     fn add(&mut self, work: Work) {
-        if self.large.must_end_before(&work) {
+        if self.large.must_drain_before(&work) {
             self.release_large(usize::MAX);
         }
         if let Some(work) = self.large.offer(work) {
-            self.burst.began.get_or_insert_with(Instant::now);
+            self.burst.first_arrival.get_or_insert_with(Instant::now);
             self.burst.work.push(work);
         }
     }
@@ -65,8 +65,8 @@ impl Queue {
     /// Adds about `bytes` of large writes to the work for the next iteration of the shard loop.
     fn release_large(&mut self, bytes: usize) {
         for write in self.large.take(bytes) {
-            let began = self.burst.began.get_or_insert(write.arrived);
-            *began = write.arrived.min(*began);
+            let first_arrival = self.burst.first_arrival.get_or_insert(write.arrived);
+            *first_arrival = write.arrived.min(*first_arrival);
             self.burst.work.push(write.work);
         }
     }
@@ -110,7 +110,7 @@ pub(super) struct Burst {
     pub(super) poisoned: Option<String>,
     pub(super) stop: bool,
     /// When the first work item arrived, or `None` if there is no work.
-    pub(super) began: Option<Instant>,
+    pub(super) first_arrival: Option<Instant>,
 }
 
 impl Burst {
@@ -140,14 +140,12 @@ impl Inbox {
         if state.stopped {
             return Err(Box::new(RejectedWork {
                 work,
-                error: refusals::draining(),
+                error: api_errors::draining(),
             }));
         }
-        let (bytes, beats) = match &work {
+        let (bytes, heartbeats) = match &work {
             Work::Messages { bytes, .. } => (Some(*bytes), 0),
-            Work::Heartbeats {
-                heartbeats: beats, ..
-            } => (None, beats.len()),
+            Work::Heartbeats { heartbeats, .. } => (None, heartbeats.len()),
             _ => (None, 0),
         };
         if state.peer_bytes > 0
@@ -159,7 +157,7 @@ impl Inbox {
             );
             return Err(Box::new(RejectedWork { work, error }));
         }
-        if state.burst.heartbeats + beats > HEARTBEATS_MAX {
+        if state.burst.heartbeats + heartbeats > HEARTBEATS_MAX {
             let error = ApiError::new(
                 Reason::Overloaded,
                 "too many heartbeats from other brokers are queued",
@@ -172,7 +170,7 @@ impl Inbox {
             return Err(Box::new(RejectedWork { work, error }));
         }
         state.peer_bytes += bytes.unwrap_or(0);
-        state.burst.heartbeats += beats;
+        state.burst.heartbeats += heartbeats;
         state.add(work);
         self.wake(state);
         Ok(())
@@ -189,13 +187,13 @@ impl Inbox {
         }
     }
 
-    pub(super) fn note_alive(&self, from: i32, beats: &ShardHeartbeats) {
+    pub(super) fn record_live_shards(&self, from: i32, heartbeats: &ShardHeartbeats) {
         let mut state = self.state.lock();
-        let heard = state.burst.alive.entry(from).or_default();
+        let received = state.burst.alive.entry(from).or_default();
         // Each remaining entry has the latest heartbeat of some shard, so the shard count bounds
         // the list.
-        heard.retain(|(earlier, _)| !beats.cover(earlier));
-        heard.push((*beats, Instant::now()));
+        received.retain(|(earlier, _)| !heartbeats.supersedes(earlier));
+        received.push((*heartbeats, Instant::now()));
     }
 
     pub(super) fn notify_capacity(&self) {
@@ -206,21 +204,21 @@ impl Inbox {
 
     /// Waits until the backlog of peer entries is small. This applies backpressure to their
     /// senders.
-    pub(super) async fn takes_entries(&self) {
+    pub(super) async fn ready_for_entries(&self) {
         loop {
             let emptied = self.emptied.notified();
             tokio::pin!(emptied);
             emptied.as_mut().enable();
-            if self.peer_bytes() < PEER_BYTES_ENOUGH {
+            if self.peer_bytes() < PEER_BYTES_PAUSE_THRESHOLD {
                 return;
             }
             emptied.await;
         }
     }
 
-    pub(super) fn poison(&self, why: &str) {
+    pub(super) fn poison(&self, reason: &str) {
         let mut state = self.state.lock();
-        state.burst.poisoned = Some(why.to_owned());
+        state.burst.poisoned = Some(reason.to_owned());
         self.wake(state);
     }
 

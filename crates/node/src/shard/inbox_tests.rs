@@ -63,7 +63,7 @@ fn work(item: Item, number: usize) -> Work {
             from,
             heartbeats: Vec::new(),
         },
-        Item::ForOne { replica } => Work::ColdDone {
+        Item::ForOne { replica } => Work::DiskReadDone {
             replica: ReplicaId(replica),
             node: number as u64,
         },
@@ -75,7 +75,7 @@ fn work(item: Item, number: usize) -> Work {
                 commits: true,
             },
             partitions: replicas
-                .map(|one| (ReplicaId(one), oneshot::channel().0))
+                .map(|id| (ReplicaId(id), oneshot::channel().0))
                 .into(),
         },
         Item::ForAll => Work::PeerLost(from),
@@ -102,7 +102,7 @@ impl Filled {
             Work::Messages { from, .. } | Work::Heartbeats { from, .. } | Work::PeerLost(from) => {
                 *from as usize
             }
-            Work::ColdDone { node, .. } => *node as usize,
+            Work::DiskReadDone { node, .. } => *node as usize,
             Work::EndTransaction { marker, .. } => marker.producer_id as usize,
             _ => unreachable!("no test puts that in"),
         };
@@ -144,7 +144,7 @@ fn small_writes_heartbeats_and_responses_wait_for_one_portion_at_most() {
 }
 
 #[test]
-fn large_writes_get_as_much_as_has_passed_them() {
+fn large_writes_get_as_many_bytes_as_bypassed_them() {
     let mut filled = with_large_writes(100);
     for _ in 0..10 * PORTION_BYTES / (LARGE_BYTES - 1) {
         filled.push(write(2, LARGE_BYTES - 1));
@@ -207,12 +207,12 @@ fn steps() -> impl Strategy<Value = Vec<Option<Item>>> {
 
 /// Whether the later item must follow the earlier one.
 fn follows(earlier: Item, later: Item) -> bool {
-    let (Item::Write { replica: one, .. } | Item::ForOne { replica: one }) = earlier else {
+    let (Item::Write { replica: id, .. } | Item::ForOne { replica: id }) = earlier else {
         return true;
     };
     match later {
-        Item::Write { replica, .. } | Item::ForOne { replica } => replica == one,
-        Item::EndTransaction { replicas } => replicas.contains(&one),
+        Item::Write { replica, .. } | Item::ForOne { replica } => replica == id,
+        Item::EndTransaction { replicas } => replicas.contains(&id),
         Item::Response { .. } | Item::Heartbeats => false,
         Item::ForAll => true,
     }

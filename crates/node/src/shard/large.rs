@@ -31,7 +31,7 @@ pub(super) struct LargeWrites {
     /// Number of queued items per replica.
     counts: HashMap<ReplicaId, usize>,
     /// Bytes of work that have overtaken the queue since large writes were last released.
-    passed_bytes: usize,
+    bypassed_bytes: usize,
 }
 
 pub(super) struct QueuedWrite {
@@ -42,7 +42,7 @@ pub(super) struct QueuedWrite {
 }
 
 /// The earlier work that a work item must be ordered after.
-enum Follows<'a> {
+enum OrderedAfter<'a> {
     Nothing,
     /// The item must follow earlier work for this replica. The second field is the number of bytes
     /// to write.
@@ -51,44 +51,46 @@ enum Follows<'a> {
     Everything,
 }
 
-impl Follows<'_> {
-    fn of(work: &Work) -> Follows<'_> {
+impl OrderedAfter<'_> {
+    fn of(work: &Work) -> OrderedAfter<'_> {
         let brings_entries =
-            |one: &Envelope| matches!(one.body, Body::Append(_) | Body::Snapshot(_));
+            |item: &Envelope| matches!(item.body, Body::Append(_) | Body::Snapshot(_));
         match work {
             Work::Batch { batch, ticket, .. } => {
-                Follows::Replica(ticket.partition().replica, batch.bytes().len())
+                OrderedAfter::Replica(ticket.partition().replica, batch.bytes().len())
             }
             Work::Messages {
                 replica,
                 envelopes,
                 bytes,
                 ..
-            } if envelopes.iter().any(brings_entries) => Follows::Replica(*replica, *bytes),
+            } if envelopes.iter().any(brings_entries) => OrderedAfter::Replica(*replica, *bytes),
             // Heartbeats, votes and responses overtake entries on the network too, and elections
             // and transfers are urgent.
-            Work::Messages { .. } | Work::Heartbeats { .. } | Work::Ping(_) => Follows::Nothing,
-            Work::Adopt { partition, .. } => Follows::Replica(partition.replica, 0),
+            Work::Messages { .. } | Work::Heartbeats { .. } | Work::Ping(_) => {
+                OrderedAfter::Nothing
+            }
+            Work::Adopt { partition, .. } => OrderedAfter::Replica(partition.replica, 0),
             Work::Compact { replica, .. }
             | Work::Command { replica, .. }
             | Work::Trim { replica, .. }
             | Work::Release { replica, .. }
-            | Work::ColdDone { replica, .. }
+            | Work::DiskReadDone { replica, .. }
             | Work::Staged { replica, .. }
-            | Work::SendGoesOn { replica, .. }
-            | Work::SendEnded { replica, .. }
+            | Work::SnapshotSendActive { replica, .. }
+            | Work::SnapshotSendEnded { replica, .. }
             | Work::Transfer { replica, .. }
             | Work::ChangeMembers { replica, .. }
-            | Work::View { replica, .. } => Follows::Replica(*replica, 0),
-            Work::EndTransaction { partitions, .. } => Follows::Replicas(partitions),
+            | Work::View { replica, .. } => OrderedAfter::Replica(*replica, 0),
+            Work::EndTransaction { partitions, .. } => OrderedAfter::Replicas(partitions),
             Work::Resign
             | Work::PeerLost(_)
             | Work::PeerReturned(_)
             | Work::PeerUnreachable(_)
             | Work::Housekeep(_)
-            | Work::LoseEnds(..)
+            | Work::RolledBack(..)
             | Work::MayVote
-            | Work::Barrier(_) => Follows::Everything,
+            | Work::Barrier(_) => OrderedAfter::Everything,
         }
     }
 }
@@ -96,29 +98,31 @@ impl Follows<'_> {
 impl LargeWrites {
     /// Whether the queue must be drained before `work` is offered, because `work` spans several
     /// replicas and must follow some queued items.
-    pub(super) fn must_end_before(&self, work: &Work) -> bool {
-        match Follows::of(work) {
-            Follows::Nothing | Follows::Replica(..) => false,
-            Follows::Replicas(all) => all.iter().any(|(one, _)| self.counts.contains_key(one)),
-            Follows::Everything => true,
+    pub(super) fn must_drain_before(&self, work: &Work) -> bool {
+        match OrderedAfter::of(work) {
+            OrderedAfter::Nothing | OrderedAfter::Replica(..) => false,
+            OrderedAfter::Replicas(all) => {
+                all.iter().any(|(item, _)| self.counts.contains_key(item))
+            }
+            OrderedAfter::Everything => true,
         }
     }
 
     /// Queues the work, or returns it if it may overtake the queue.
     pub(super) fn offer(&mut self, work: Work) -> Option<Work> {
-        let bytes = match Follows::of(&work) {
-            Follows::Replica(replica, bytes)
+        let bytes = match OrderedAfter::of(&work) {
+            OrderedAfter::Replica(replica, bytes)
                 if bytes >= LARGE_BYTES || self.counts.contains_key(&replica) =>
             {
                 self.push(replica, bytes, work);
                 return None;
             }
-            Follows::Replica(_, bytes) => bytes,
+            OrderedAfter::Replica(_, bytes) => bytes,
             _ => 0,
         };
-        self.passed_bytes = match self.is_empty() {
+        self.bypassed_bytes = match self.is_empty() {
             true => 0,
-            false => self.passed_bytes + bytes + ITEM_BYTES,
+            false => self.bypassed_bytes + bytes + ITEM_BYTES,
         };
         Some(work)
     }
@@ -126,7 +130,7 @@ impl LargeWrites {
     /// Returns the number of bytes to dequeue next. This is at least the number that bypassed the
     /// queue, so that large writes get half the capacity of a shard that is busy with small ones.
     pub(super) fn next_portion(&mut self) -> usize {
-        std::mem::take(&mut self.passed_bytes).max(PORTION_BYTES)
+        std::mem::take(&mut self.bypassed_bytes).max(PORTION_BYTES)
     }
 
     fn push(&mut self, replica: ReplicaId, bytes: usize, work: Work) {

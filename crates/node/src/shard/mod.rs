@@ -6,10 +6,10 @@
 //! replicated groups, the next tick. Each iteration of the shard loop processes all work taken from
 //! the inbox before it ticks, sends messages or wakes other tasks.
 
+mod context;
 mod inbox;
 mod large;
-mod outside;
-mod refused;
+mod rejection;
 mod run;
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use timberline_consensus::{Change, Envelope, NodeId, Timing, View, shard_for_replica};
 use timberline_proto::error::ApiError;
 pub(crate) use timberline_replica::{LogGroup, TICK};
-use timberline_replica::{Settings, WriteRules};
+use timberline_replica::{Settings, WriteOptions};
 use timberline_storage::{Install, Listener, Marker, ReplicaId, SyncKind};
 use tokio::sync::oneshot;
 
@@ -31,8 +31,8 @@ use crate::partition::Outcome;
 use crate::partition::Partition;
 use crate::peer::ShardHeartbeats;
 
+use context::ShardContext;
 use inbox::Inbox;
-use outside::ShardContext;
 
 /// A callback that receives the commit index of a state machine's log. Called on the shard; must
 /// not block.
@@ -46,7 +46,7 @@ pub(crate) enum Work {
     /// Write a client's batch; the ticket holds the partition.
     Batch {
         batch: timberline_record::Batch,
-        rules: WriteRules,
+        rules: WriteOptions,
         ticket: Ticket,
     },
     /// Propose a compaction, provided that the replica still leads in the term in which it was
@@ -100,7 +100,7 @@ pub(crate) enum Work {
         heartbeats: Vec<(ReplicaId, Envelope)>,
     },
     /// A disk read of entries for a follower has completed.
-    ColdDone { replica: ReplicaId, node: NodeId },
+    DiskReadDone { replica: ReplicaId, node: NodeId },
     /// A snapshot pull succeeded or failed.
     Staged {
         replica: ReplicaId,
@@ -109,9 +109,9 @@ pub(crate) enum Work {
         staged: Option<Box<Install>>,
     },
     /// A follower is still pulling a snapshot.
-    SendGoesOn { replica: ReplicaId, node: NodeId },
+    SnapshotSendActive { replica: ReplicaId, node: NodeId },
     /// A follower abandoned a snapshot transfer.
-    SendEnded { replica: ReplicaId, node: NodeId },
+    SnapshotSendEnded { replica: ReplicaId, node: NodeId },
     /// Transfer leadership to broker `to`, or else to the best candidate.
     Transfer {
         replica: ReplicaId,
@@ -142,7 +142,7 @@ pub(crate) enum Work {
     Housekeep(Option<Confirmed>),
     /// The data directory was rolled back. Holds the reason and whether the metadata replica is
     /// affected.
-    LoseEnds(Arc<str>, bool),
+    RolledBack(Arc<str>, bool),
     /// The broker has checked against the metadata that its data directory is not an older copy, so
     /// replicas may vote.
     MayVote,
@@ -220,18 +220,15 @@ impl Shards {
     }
 
     /// Routes heartbeats to their groups' shards.
-    pub(crate) fn submit_heartbeats(&self, from: i32, beats: Vec<(ReplicaId, Envelope)>) {
+    pub(crate) fn submit_heartbeats(&self, from: i32, heartbeats: Vec<(ReplicaId, Envelope)>) {
         let mut by_shard: Vec<Vec<_>> = self.inboxes.iter().map(|_| Vec::new()).collect();
-        for (replica, beat) in beats {
-            by_shard[self.shard_index(replica)].push((replica, beat));
+        for (replica, heartbeat) in heartbeats {
+            by_shard[self.shard_index(replica)].push((replica, heartbeat));
         }
-        for (inbox, beats) in self.inboxes.iter().zip(by_shard) {
-            if !beats.is_empty() {
+        for (inbox, heartbeats) in self.inboxes.iter().zip(by_shard) {
+            if !heartbeats.is_empty() {
                 // Dropped heartbeats are sent again.
-                let _ = inbox.push(Work::Heartbeats {
-                    from,
-                    heartbeats: beats,
-                });
+                let _ = inbox.push(Work::Heartbeats { from, heartbeats });
             }
         }
     }
@@ -258,9 +255,9 @@ impl Shards {
     }
 
     /// Reports which of a peer's shards are live to all local shards, without waking them.
-    pub(crate) fn note_alive(&self, from: i32, beats: &ShardHeartbeats) {
+    pub(crate) fn record_live_shards(&self, from: i32, heartbeats: &ShardHeartbeats) {
         for inbox in &self.inboxes {
-            inbox.note_alive(from, beats);
+            inbox.record_live_shards(from, heartbeats);
         }
     }
 
@@ -272,9 +269,9 @@ impl Shards {
     }
 
     /// Waits until every shard's backlog of peer entries is small.
-    pub(crate) async fn take_entries(&self) {
+    pub(crate) async fn ready_for_entries(&self) {
         for inbox in &self.inboxes {
-            inbox.takes_entries().await;
+            inbox.ready_for_entries().await;
         }
     }
 
@@ -292,9 +289,9 @@ impl Shards {
     }
 
     /// Pings a shard. A stopping shard drops the sender.
-    pub(crate) fn ping(&self, shard: usize, turned: oneshot::Sender<()>) {
+    pub(crate) fn ping(&self, shard: usize, reply: oneshot::Sender<()>) {
         if let Some(inbox) = self.inboxes.get(shard) {
-            let _ = inbox.push(Work::Ping(turned));
+            let _ = inbox.push(Work::Ping(reply));
         }
     }
 
@@ -406,7 +403,7 @@ impl Listener for Shards {
         }
     }
 
-    fn synced(&self, kind: SyncKind, took: std::time::Duration) {
-        self.metrics.synced(kind, took);
+    fn synced(&self, kind: SyncKind, elapsed: std::time::Duration) {
+        self.metrics.synced(kind, elapsed);
     }
 }

@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use timberline_replica::{Now, Rejection, Replicas, Settings};
 use timberline_storage::ReplicaId;
-use timberline_storage::free_memory::{self, RETURN_EVERY};
+use timberline_storage::free_memory::{self, RELEASE_INTERVAL};
 
+use super::context::{Hosted, ShardContext, Waiter};
 use super::inbox::Burst;
-use super::outside::{Hosted, ShardContext, Waiter};
-use super::refused::refused;
+use super::rejection::rejection_error;
 use super::{Reply, Work};
 
 /// Work buffers larger than this are not reused by later iterations of the shard loop.
@@ -17,47 +17,47 @@ const REUSED_BURST_MAX: usize = 4096;
 
 pub(super) struct Shard {
     replicas: Replicas<ShardContext>,
-    outside: ShardContext,
+    context: ShardContext,
 }
 
 impl Shard {
-    pub(super) fn new(settings: Settings, outside: ShardContext) -> Shard {
+    pub(super) fn new(settings: Settings, context: ShardContext) -> Shard {
         let at = Instant::now();
         let now = Now {
             began: at,
             at,
-            ms: outside.clock.now_ms(),
+            ms: context.clock.now_ms(),
         };
         Shard {
             replicas: Replicas::new(settings, now),
-            outside,
+            context,
         }
     }
 
     pub(super) fn run(mut self) {
         let mut burst = Burst::default();
         loop {
-            let inbox = Arc::clone(&self.outside.inbox);
-            free_memory::return_if_due();
+            let inbox = Arc::clone(&self.context.inbox);
+            free_memory::release_if_due();
             let tick = self.replicas.next_tick();
             inbox.take(
                 &mut burst,
-                tick.unwrap_or_else(|| Instant::now() + RETURN_EVERY),
+                tick.unwrap_or_else(|| Instant::now() + RELEASE_INTERVAL),
             );
             let at = Instant::now();
             self.replicas.begin(Now {
-                began: burst.began.take().unwrap_or(at),
+                began: burst.first_arrival.take().unwrap_or(at),
                 at,
-                ms: self.outside.clock.now_ms(),
+                ms: self.context.clock.now_ms(),
             });
             for (replica, _) in burst.durable.drain() {
                 self.replicas.touch(replica);
             }
-            for (broker, heard) in std::mem::take(&mut burst.alive) {
-                for (beats, at) in heard {
-                    let alive: Vec<usize> = beats.alive().collect();
+            for (broker, received) in std::mem::take(&mut burst.alive) {
+                for (heartbeats, at) in received {
+                    let alive: Vec<usize> = heartbeats.alive().collect();
                     self.replicas
-                        .receive_shard_heartbeats(broker, beats.shards(), alive, at);
+                        .receive_shard_heartbeats(broker, heartbeats.shards(), alive, at);
                 }
             }
             for work in burst.work.drain(..) {
@@ -66,19 +66,19 @@ impl Shard {
             burst.heartbeats = 0;
             burst.has_capacity = false;
             // Tick only after processing the inbox, which may have held a heartbeat.
-            self.replicas.tick(Instant::now(), &mut self.outside);
+            self.replicas.tick(Instant::now(), &mut self.context);
             while let Some(replica) = self.replicas.next_scheduled() {
-                self.replicas.run_iteration(replica, &mut self.outside);
+                self.replicas.run_iteration(replica, &mut self.context);
             }
-            if let Some(why) = burst.poisoned.take() {
-                self.replicas.step_down(&why, &mut self.outside);
+            if let Some(cause) = burst.poisoned.take() {
+                self.replicas.step_down(&cause, &mut self.context);
             }
             self.send();
-            self.outside.wakes.wake();
+            self.context.wakes.wake();
             if burst.stop {
                 self.replicas
-                    .reject_all(|| Rejection::Stopping, &mut self.outside);
-                self.outside.wakes.wake();
+                    .reject_all(|| Rejection::Stopping, &mut self.context);
+                self.context.wakes.wake();
                 return;
             }
             if burst.work.capacity() > REUSED_BURST_MAX {
@@ -88,11 +88,13 @@ impl Shard {
     }
 
     fn send(&mut self) {
-        let (cluster, number) = (Arc::clone(&self.outside.cluster), self.outside.number);
-        for broker in self.replicas.lacking() {
-            cluster.send_entries(broker, number, |room| {
-                let entries = self.replicas.take_entries(broker, room, &mut self.outside);
-                (entries, self.replicas.is_lacking(broker))
+        let (cluster, number) = (Arc::clone(&self.context.cluster), self.context.number);
+        for broker in self.replicas.brokers_with_backlog() {
+            cluster.send_entries(broker, number, |capacity| {
+                let entries = self
+                    .replicas
+                    .take_entries(broker, capacity, &mut self.context);
+                (entries, self.replicas.has_backlog(broker))
             });
         }
         for (broker, messages) in self.replicas.take_messages() {
@@ -101,26 +103,27 @@ impl Shard {
         if self.replicas.take_heartbeat() {
             cluster.shard_heartbeat(number);
         }
-        cluster.announce(std::mem::take(&mut self.outside.leaderships));
+        cluster.announce(std::mem::take(&mut self.context.leaderships));
     }
 
     /// Sends the response, unless the replica is not on this shard.
     fn reply<T>(
         &self,
         replica: ReplicaId,
-        answer: Option<Result<T, Rejection>>,
+        response: Option<Result<T, Rejection>>,
         reply: Option<Reply<T>>,
     ) {
         let replica = self.replicas.get(replica);
-        if let (Some(replica), Some(answer), Some(reply)) = (replica, answer, reply) {
+        if let (Some(replica), Some(response), Some(reply)) = (replica, response, reply) {
             let partition = &replica.partition().partition;
-            let answer = answer.map_err(|why| refused(&self.outside.cluster, partition, why));
-            let _ = reply.send(answer);
+            let response =
+                response.map_err(|cause| rejection_error(&self.context.cluster, partition, cause));
+            let _ = reply.send(response);
         }
     }
 
     fn perform(&mut self, work: Work) {
-        let (replicas, outside) = (&mut self.replicas, &mut self.outside);
+        let (replicas, context) = (&mut self.replicas, &mut self.context);
         match work {
             Work::Batch {
                 batch,
@@ -130,11 +133,11 @@ impl Shard {
                 ticket.trace_mut().taken();
                 let replica = ticket.partition().replica;
                 let waiter = Waiter::Ticket(ticket);
-                let written = replicas.write(replica, batch, rules, waiter, outside);
+                let written = replicas.write(replica, batch, rules, waiter, context);
                 if let Err(Waiter::Ticket(ticket)) = written {
                     let topic = ticket.partition().topic;
                     let error = timberline_state::metadata::plan::unknown_topic(topic);
-                    ticket.complete(Err(Box::new(error)), &outside.metrics, &mut outside.wakes);
+                    ticket.complete(Err(Box::new(error)), &context.metrics, &mut context.wakes);
                 }
             }
             Work::Command {
@@ -142,20 +145,20 @@ impl Shard {
                 term,
                 payload,
                 reply,
-            } => replicas.command(replica, term, payload, Waiter::Call(reply), outside),
+            } => replicas.command(replica, term, payload, Waiter::Call(reply), context),
             Work::Compact {
                 replica,
                 term,
                 decision,
-            } => replicas.compact(replica, term, decision, outside),
+            } => replicas.compact(replica, term, decision, context),
             Work::Trim {
                 replica,
                 before,
                 reply,
-            } => replicas.trim(replica, before, Waiter::Call(reply), outside),
+            } => replicas.trim(replica, before, Waiter::Call(reply), context),
             Work::EndTransaction { marker, partitions } => {
                 for (replica, reply) in partitions {
-                    replicas.end_transaction(replica, marker, Waiter::Call(reply), outside);
+                    replicas.end_transaction(replica, marker, Waiter::Call(reply), context);
                 }
             }
             Work::Messages {
@@ -163,13 +166,10 @@ impl Shard {
                 from,
                 envelopes,
                 ..
-            } => replicas.step(replica, from, envelopes, outside),
-            Work::Heartbeats {
-                from,
-                heartbeats: beats,
-            } => {
-                for (replica, beat) in beats {
-                    replicas.step(replica, from, [beat], outside);
+            } => replicas.step(replica, from, envelopes, context),
+            Work::Heartbeats { from, heartbeats } => {
+                for (replica, heartbeat) in heartbeats {
+                    replicas.step(replica, from, [heartbeat], context);
                 }
             }
             Work::Adopt {
@@ -184,20 +184,24 @@ impl Shard {
                 replicas.adopt(*group, hosted);
             }
             Work::Release { replica, then } => {
-                replicas.release(replica, outside);
+                replicas.release(replica, context);
                 then();
             }
-            Work::ColdDone { replica, node } => replicas.cold_done(replica, node, outside),
+            Work::DiskReadDone { replica, node } => replicas.cold_done(replica, node, context),
             Work::Staged {
                 replica,
                 from,
                 term,
                 staged,
-            } => replicas.staged(replica, from, term, staged, outside),
-            Work::SendGoesOn { replica, node } => replicas.snapshot_progressed(replica, node),
-            Work::SendEnded { replica, node } => replicas.send_ended(replica, node, outside),
+            } => replicas.staged(replica, from, term, staged, context),
+            Work::SnapshotSendActive { replica, node } => {
+                replicas.snapshot_progressed(replica, node)
+            }
+            Work::SnapshotSendEnded { replica, node } => {
+                replicas.send_ended(replica, node, context)
+            }
             Work::Transfer { replica, to, reply } => {
-                let handed_over = replicas.transfer(replica, to, outside);
+                let handed_over = replicas.transfer(replica, to, context);
                 self.reply(replica, handed_over, reply);
             }
             Work::ChangeMembers {
@@ -206,7 +210,7 @@ impl Shard {
                 changes,
                 reply,
             } => {
-                let changed = replicas.change_members(replica, revision, changes, outside);
+                let changed = replicas.change_members(replica, revision, changes, context);
                 self.reply(replica, changed, Some(reply));
             }
             Work::View { replica, reply } => {
@@ -214,15 +218,15 @@ impl Shard {
                     let _ = reply.send(view);
                 }
             }
-            Work::PeerLost(broker) => replicas.lost(broker),
-            Work::PeerReturned(broker) => replicas.returned(broker),
+            Work::PeerLost(broker) => replicas.broker_lost(broker),
+            Work::PeerReturned(broker) => replicas.broker_reconnected(broker),
             Work::PeerUnreachable(broker) => replicas.unreachable(broker),
-            Work::LoseEnds(why, of_metadata) => replicas.lose_ends(&why, of_metadata),
-            Work::MayVote => outside.may_vote = true,
+            Work::RolledBack(cause, of_metadata) => replicas.lose_ends(&cause, of_metadata),
+            Work::MayVote => context.may_vote = true,
             Work::Resign => replicas.resign(),
             Work::Housekeep(confirmed) => {
-                outside.confirmed = confirmed;
-                replicas.housekeep(&outside.clock.ages(), outside);
+                context.confirmed = confirmed;
+                replicas.housekeep(&context.clock.ages(), context);
             }
             Work::Ping(turned) => {
                 // The caller may have stopped waiting.

@@ -10,12 +10,12 @@ use crate::peer::PEER_CONNECTIONS_MAX;
 
 /// File descriptors reserved for listeners, the journal and checkpoint tables, peer connections and
 /// briefly opened files.
-const OTHERS: usize = 128;
+const RESERVED: usize = 128;
 /// Bounds on the number of descriptors that clients may not use.
-const LEFT_MAX: usize = 1024;
-const LEFT_MIN: usize = 32;
+const HEADROOM_MAX: usize = 1024;
+const HEADROOM_MIN: usize = 32;
 /// A file descriptor limit high enough never to be reached.
-const PLENTY: usize = 1 << 17;
+const SUFFICIENT_LIMIT: usize = 1 << 17;
 
 /// The process's file descriptor limit.
 #[derive(Clone, Copy, Debug)]
@@ -27,26 +27,30 @@ impl Descriptors {
         Descriptors(timberline_storage::raise_limit())
     }
 
-    fn left(self) -> usize {
-        (self.0 / 8).clamp(LEFT_MIN, LEFT_MAX)
+    fn headroom(self) -> usize {
+        (self.0 / 8).clamp(HEADROOM_MIN, HEADROOM_MAX)
     }
 
     /// Client connections may use descriptors below this number.
     pub fn for_clients(self) -> usize {
-        self.0.saturating_sub(self.left())
+        self.0.saturating_sub(self.headroom())
     }
 
     /// Probes, scrapes and segments may use descriptors below this number.
     pub fn for_probes(self) -> usize {
-        self.0.saturating_sub(self.left() / 2)
+        self.0.saturating_sub(self.headroom() / 2)
     }
 
     /// Limits open segment files to the descriptors not needed for connections, but allows at least
     /// half of all descriptors.
-    pub(super) fn share(self, config: &BrokerConfig, options: StoreOptions) -> StoreOptions {
+    pub(super) fn limit_open_segments(
+        self,
+        config: &BrokerConfig,
+        options: StoreOptions,
+    ) -> StoreOptions {
         let limit = self.0;
         let connections = config.listen.connections_max + config.listen.http_connections_max;
-        let taken = connections + PEER_CONNECTIONS_MAX + OTHERS;
+        let taken = connections + PEER_CONNECTIONS_MAX + RESERVED;
         let descriptors_max = limit.saturating_sub(taken).max(limit / 2);
         // Leave headroom, so that files are closed before one has to be synced just to free its
         // descriptor.
@@ -62,7 +66,7 @@ impl Descriptors {
         StoreOptions {
             open_files_max,
             descriptors_max,
-            descriptors_below: match limit < PLENTY {
+            descriptors_below: match limit < SUFFICIENT_LIMIT {
                 true => self.for_probes(),
                 false => usize::MAX,
             },
@@ -79,7 +83,7 @@ mod tests {
     fn segments_leave_descriptors_for_connections() {
         let config = BrokerConfig::default();
         let share = |limit| {
-            let shared = Descriptors(limit).share(&config, StoreOptions::default());
+            let shared = Descriptors(limit).limit_open_segments(&config, StoreOptions::default());
             (shared.open_files_max, shared.descriptors_max)
         };
         let wanted = StoreOptions::default().open_files_max;

@@ -26,7 +26,7 @@ pub(super) fn known_cluster(
     let mut cluster_id_found = None;
     let mut generation = 0;
     // A snapshot contains both the cluster ID and the generation.
-    let from = snapshots::begin(log)?.max(log.first_stored_index());
+    let from = snapshots::replay_start(log)?.max(log.first_stored_index());
     let replayed = log.replay_readable(from, |entry| {
         if entry.kind == EntryKind::Command {
             if cluster_id_found.is_none() {
@@ -37,19 +37,19 @@ pub(super) fn known_cluster(
         Ok(())
     });
     let is_whole = replayed.map_err(|error| Error::Metadata(error.to_string()))?;
-    let founding = snapshots::bootstrap_entry(log)?;
-    if cluster_id_found.is_none() && founding.is_none() && !is_whole {
+    let bootstrap_entry = snapshots::bootstrap_entry(log)?;
+    if cluster_id_found.is_none() && bootstrap_entry.is_none() && !is_whole {
         // Startup can continue: the seeds know the cluster, and the initial brokers derive the same
         // bootstrap entry again.
         tracing::warn!("the metadata log is damaged, and its cluster ID cannot be read");
     }
-    let computed = founding
+    let computed = bootstrap_entry
         .as_ref()
         .and_then(|payload| ConfigEntry::decode(payload).ok())
         .map(|entry| cluster_id(&entry).to_string());
     let found = cluster_id_found.or(computed).map(|cluster_id| OwnCluster {
         cluster_id,
-        bootstrap_entry: founding.unwrap_or_default(),
+        bootstrap_entry: bootstrap_entry.unwrap_or_default(),
     });
     Ok(found.map(|found| (found, generation)))
 }
@@ -57,22 +57,22 @@ pub(super) fn known_cluster(
 /// Lets a standalone broker recover its directory ID from its registration. Unsafe in a cluster,
 /// where the last registration on disk may belong to an earlier directory.
 pub(super) fn directory_of(me: i32) -> Identify {
-    let look = move |kind, payload: &[u8]| {
+    let inspect = move |kind, payload: &[u8]| {
         let command = match kind {
             EntryKind::Command => pb::MetadataCommand::decode(payload).ok()?.command?,
             _ => return None,
         };
         let registered = match command {
             Command::RegisterBroker(register) => vec![register],
-            Command::Image(image) => image.brokers,
+            Command::Image(snapshot) => snapshot.brokers,
             _ => return None,
         };
-        let mut mine = registered.iter().filter(|one| one.broker_id == me);
-        Uuid::from_slice(&mine.next()?.directory_id).ok()
+        let mut own = registered.iter().filter(|entry| entry.broker_id == me);
+        Uuid::from_slice(&own.next()?.directory_id).ok()
     };
     Identify {
         replica: METADATA_REPLICA,
-        look: Arc::new(look),
+        look: Arc::new(inspect),
     }
 }
 
@@ -80,13 +80,15 @@ pub(super) fn directory_of(me: i32) -> Identify {
 /// records it.
 fn renamed_in(payload: &[u8], directory: Uuid) -> Option<u32> {
     let command = pb::MetadataCommand::decode(payload).ok()?.command?;
-    let is_it = |id: &[u8]| id == directory.as_bytes();
+    let is_own_directory = |id: &[u8]| id == directory.as_bytes();
     match command {
-        Command::BeginGeneration(begin) => is_it(&begin.directory_id).then_some(begin.generation),
-        Command::Image(image) => {
-            let mut renamed = image.renamed_metadata.iter();
-            let mine = renamed.find(|one| is_it(&one.directory_id));
-            mine.map(|one| one.generation)
+        Command::BeginGeneration(begin) => {
+            is_own_directory(&begin.directory_id).then_some(begin.generation)
+        }
+        Command::Image(snapshot) => {
+            let mut renamed = snapshot.renamed_metadata.iter();
+            let own = renamed.find(|entry| is_own_directory(&entry.directory_id));
+            own.map(|entry| entry.generation)
         }
         _ => None,
     }
@@ -97,7 +99,7 @@ fn cluster_id_in(payload: &[u8]) -> Option<String> {
     let command = pb::MetadataCommand::decode(payload).ok()?.command?;
     match command {
         Command::FoundCluster(found) => Some(found.cluster_id),
-        Command::Image(image) => image.cluster.map(|found| found.cluster_id),
+        Command::Image(snapshot) => snapshot.cluster.map(|found| found.cluster_id),
         _ => None,
     }
 }
@@ -123,8 +125,8 @@ pub(super) fn check_identity(
     let (_, members) = log.last_membership();
     let members = ConfigEntry::decode(&members).map(|entry| entry.result.members());
     let mut members = members.unwrap_or_default().into_iter();
-    let mine = members.find(|member| is_node_of(directory, member.node));
-    if let Some(member) = mine.filter(|member| member.broker != me) {
+    let own = members.find(|member| is_node_of(directory, member.node));
+    if let Some(member) = own.filter(|member| member.broker != me) {
         return Err(Error::WrongBroker {
             found: member.broker,
             configured: me,
@@ -143,8 +145,9 @@ pub(super) fn check_identity(
 /// Whether the log records the removal of this directory's broker, which is the last change that a
 /// removed broker receives.
 fn was_removed(log: &Arc<Log>, directory: Uuid) -> Result<bool, Error> {
-    let is_it = |broker: &pb::RegisterBroker| broker.directory_id == directory.as_bytes()[..];
-    let mut had = None;
+    let is_own_directory =
+        |broker: &pb::RegisterBroker| broker.directory_id == directory.as_bytes()[..];
+    let mut registered_id = None;
     let mut removed = false;
     let replayed = log.replay_readable(log.first_stored_index(), |entry| {
         if entry.kind != EntryKind::Command {
@@ -152,15 +155,19 @@ fn was_removed(log: &Arc<Log>, directory: Uuid) -> Result<bool, Error> {
         }
         let command = pb::MetadataCommand::decode(entry.payload).ok();
         match command.and_then(|command| command.command) {
-            Some(Command::RegisterBroker(broker)) if is_it(&broker) => had = Some(broker.broker_id),
-            Some(Command::Image(image)) => {
-                had = image
+            Some(Command::RegisterBroker(broker)) if is_own_directory(&broker) => {
+                registered_id = Some(broker.broker_id)
+            }
+            Some(Command::Image(snapshot)) => {
+                registered_id = snapshot
                     .brokers
                     .iter()
-                    .find(|one| is_it(one))
+                    .find(|one| is_own_directory(one))
                     .map(|one| one.broker_id);
             }
-            Some(Command::RemoveBroker(gone)) => removed |= had == Some(gone.broker_id),
+            Some(Command::RemoveBroker(removal)) => {
+                removed |= registered_id == Some(removal.broker_id)
+            }
             _ => {}
         }
         Ok(())

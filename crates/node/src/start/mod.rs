@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use timberline_state::metadata::table::KafkaAddresses;
 use timberline_storage::Running;
 use timberline_storage::disk::Disk;
-use timberline_tls::{BrokerTls, Purpose, Takes};
+use timberline_tls::{Accepts, BrokerTls, Purpose};
 use tokio::task::JoinHandle;
 
 use crate::Error;
@@ -39,7 +39,7 @@ use crate::peer::PEER_CONNECTIONS_MAX;
 /// How long each retention pass waits for confirmation that the metadata is current.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 /// Interval between checks that the data directory still exists.
-const DIRECTORY_EVERY: Duration = Duration::from_secs(1);
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The inputs for starting a broker.
 pub struct Start {
@@ -62,7 +62,7 @@ pub struct Start {
     /// The metrics registry.
     pub metrics: Arc<Metrics>,
     /// When startup began.
-    pub began: Instant,
+    pub started: Instant,
 }
 
 /// The advertised addresses.
@@ -108,7 +108,7 @@ impl RunningNode {
                     &start.lifecycle,
                 )
                 .await?;
-                let takes = takes(&start.tls, Purpose::Peer, start.config.tls.peer);
+                let takes = listener_tls(&start.tls, Purpose::Peer, start.config.tls.peer);
                 let advertised = start.own_host.advertised(&listen.peer_advertise, bound);
                 (Some(listener.with_tls(takes)), advertised)
             }
@@ -144,12 +144,16 @@ impl RunningNode {
 }
 
 /// A listener's TLS settings. `None` for plaintext only.
-pub fn takes(tls: &Option<Arc<BrokerTls>>, purpose: Purpose, how: TlsUse) -> Option<Takes> {
-    let tls = tls.as_ref().filter(|_| how != TlsUse::Off)?;
-    Some(Takes {
+pub fn listener_tls(
+    tls: &Option<Arc<BrokerTls>>,
+    purpose: Purpose,
+    mode: TlsUse,
+) -> Option<Accepts> {
+    let tls = tls.as_ref().filter(|_| mode != TlsUse::Off)?;
+    Some(Accepts {
         tls: Arc::clone(tls),
         purpose,
-        plain: how != TlsUse::Required,
+        plain: mode != TlsUse::Required,
     })
 }
 
@@ -159,7 +163,7 @@ async fn watch_directory(core: Arc<Core>) {
     tokio::pin!(draining);
     loop {
         tokio::select! {
-            () = tokio::time::sleep(DIRECTORY_EVERY) => {}
+            () = tokio::time::sleep(DIRECTORY_CHECK_INTERVAL) => {}
             () = &mut draining => return,
         }
         let store = core.store.clone();
@@ -198,11 +202,11 @@ async fn housekeep(core: Arc<Core>) {
 /// Returns whether the disk is full and logs any change.
 async fn check_disk(core: &Core, was_full: bool) -> bool {
     let store = core.store.clone();
-    let look = move || {
+    let check = move || {
         store.refill_spare();
         store.is_full()
     };
-    let is_full = tokio::task::spawn_blocking(look).await;
+    let is_full = tokio::task::spawn_blocking(check).await;
     let is_full = is_full.unwrap_or(was_full);
     match (was_full, is_full) {
         (false, true) => tracing::error!("{DISK_IS_FULL}"),

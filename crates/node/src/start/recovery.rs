@@ -22,16 +22,16 @@ use crate::access::AccessControl;
 use crate::clock::Clock;
 use crate::cluster::bootstrap::{self, Discovery};
 use crate::cluster::identity::{DirectoryHistory, Identity, OwnCluster};
-use crate::cluster::transfer::Sends;
+use crate::cluster::transfer::OutgoingSnapshots;
 use crate::cluster::{clocks, control, repair};
 use crate::config::BrokerConfig;
 use crate::coordinators;
-use crate::core::{Core, POLLS_ELSEWHERE_MAX};
+use crate::core::{Core, FORWARDED_POLLS_MAX};
 use crate::damage::Damage;
 use crate::leadership::Cluster;
 use crate::lifecycle::Lifecycle;
 use crate::listen::Listener;
-use crate::metadata::backend::{Backend, Hosts, Joining};
+use crate::metadata::backend::{Backend, Joining, ReplicaHost};
 use crate::metadata::committed::Committed;
 use crate::metadata::frontend::Frontend;
 use crate::metadata::group::{bootstrap_group, metadata_log_config, metadata_spec};
@@ -51,9 +51,9 @@ use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_M
 /// Disk space reserved so that topics can be deleted when the disk is full.
 const SPARE_BYTES: u64 = 4 << 20;
 /// Retry interval for registration.
-const REGISTER_EVERY: Duration = Duration::from_millis(20);
+const REGISTER_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a standalone broker waits at startup for its partitions to elect leaders.
-const ALONE_WAIT: Duration = Duration::from_secs(2);
+const STANDALONE_ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long startup waits for confirmation that the metadata is current. Without a majority, the
 /// broker serves only what it knows to be correct.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 const LOGS_LOST: &str = "the list of logs was lost to damage, and this log may have been lost too";
 
 /// The components created before the metadata is read.
-struct Basis {
+struct BaseComponents {
     tls: Option<Arc<BrokerTls>>,
     config: BrokerConfig,
     addresses: Addresses,
@@ -88,13 +88,13 @@ pub(super) async fn run(
         disk,
         lifecycle,
         metrics,
-        began,
+        started,
         tls,
         ..
     } = start;
     let opened = open_store(&config, disk).await?;
     let clock = Arc::new(Clock::new(&opened.store, &opened.logs));
-    let basis = Basis::new(
+    let basis = BaseComponents::new(
         config,
         (addresses, tls),
         opened.store.clone(),
@@ -122,7 +122,7 @@ pub(super) async fn run(
             return Err(error);
         }
     };
-    let core = basis.core(&committed, log, began, &metrics, &lifecycle)?;
+    let core = basis.core(&committed, log, started, &metrics, &lifecycle)?;
     let node = Node::new(Arc::clone(&core));
     basis.reception.set_node(&node);
     let identity = Arc::clone(&basis.identity);
@@ -146,9 +146,9 @@ pub(super) async fn run(
     tasks.push(tokio::spawn(transactions::hanging::run(Arc::clone(
         &node.transactions,
     ))));
-    tasks.push(tokio::spawn(Arc::clone(&node.pages.figures).run()));
+    tasks.push(tokio::spawn(Arc::clone(&node.pages.group_lag).run()));
     tasks.push(tokio::spawn(repair::run(Arc::clone(&core))));
-    tasks.push(tokio::spawn(repair::check_all(Arc::clone(&core))));
+    tasks.push(tokio::spawn(repair::scan_segments(Arc::clone(&core))));
     tasks.push(tokio::spawn(control::run(
         Arc::clone(&core),
         Arc::clone(&identity),
@@ -160,7 +160,7 @@ pub(super) async fn run(
         storage,
         tasks,
     };
-    match registered(&core, &identity).await {
+    match wait_until_registered(&core, &identity).await {
         Ok(()) => Ok(running),
         Err(error) => {
             running.abort_startup();
@@ -184,7 +184,7 @@ impl RunningNode {
     }
 }
 
-impl Basis {
+impl BaseComponents {
     fn new(
         config: BrokerConfig,
         (addresses, tls): (Addresses, Option<Arc<BrokerTls>>),
@@ -192,7 +192,7 @@ impl Basis {
         metrics: &Arc<Metrics>,
         clock: &Arc<Clock>,
         lifecycle: &Arc<Lifecycle>,
-    ) -> Result<Basis, Error> {
+    ) -> Result<BaseComponents, Error> {
         let me = config.broker.id;
         let data = store.directory_id();
         let count = shard_count(config.broker.shards);
@@ -238,7 +238,7 @@ impl Basis {
                 what: "starting the shard threads",
                 why: error.to_string(),
             })?;
-        Ok(Basis {
+        Ok(BaseComponents {
             tls,
             lifecycle: Arc::clone(lifecycle),
             clock: Arc::clone(clock),
@@ -272,10 +272,10 @@ impl Basis {
         if ends_lost {
             committed.mark_possibly_stale(LOGS_LOST.into());
         }
-        let (mine, others): (Vec<Arc<Log>>, Vec<Arc<Log>>) = logs
+        let (metadata_logs, others): (Vec<Arc<Log>>, Vec<Arc<Log>>) = logs
             .into_iter()
             .partition(|log| log.spec().replica == METADATA_REPLICA);
-        let log = match mine.into_iter().next() {
+        let log = match metadata_logs.into_iter().next() {
             Some(log) => log,
             None => {
                 let spec = metadata_spec();
@@ -295,12 +295,12 @@ impl Basis {
         let mut backend = Backend {
             broker_id: self.config.broker.id,
             next_index: 1,
-            jumps: false,
+            skipped_entries: false,
             log: Arc::clone(&log),
             store: self.store.clone(),
             committed: Arc::clone(&committed),
             directory: Arc::clone(&self.directory),
-            shards: Arc::clone(&self.shards) as Arc<dyn Hosts>,
+            shards: Arc::clone(&self.shards) as Arc<dyn ReplicaHost>,
             cluster: Arc::clone(&self.cluster),
             has_peers: self.cluster.peers().is_some(),
             timing: self.timing,
@@ -366,7 +366,7 @@ impl Basis {
             self.identity
                 .set_metadata_node(metadata_node_of(directory, generation));
             self.identity.set_own_cluster(found);
-            self.identity.set_past(DirectoryHistory::Known);
+            self.identity.set_history(DirectoryHistory::Known);
             return match self.cluster.peers() {
                 Some(peers) => bootstrap::check_seeds(&self.identity, peers, seeds).await,
                 None => Ok(()),
@@ -381,12 +381,12 @@ impl Basis {
             return bootstrap_group(log, vec![me], self.clock.now_ms());
         };
         let is_new = log.last_index() == 0 && log.unverified().is_none();
-        self.identity.set_past(match is_new {
+        self.identity.set_history(match is_new {
             true => DirectoryHistory::New,
             false => DirectoryHistory::Hidden,
         });
-        let report = |waits_for| self.lifecycle.wait_for(waits_for);
-        match bootstrap::find(&self.identity, peers, seeds, directory, report).await? {
+        let report = |waits_for| self.lifecycle.set_wait_reason(waits_for);
+        match bootstrap::discover(&self.identity, peers, seeds, directory, report).await? {
             // The repair will fetch this entry with the other lost entries.
             Discovery::Bootstrap(_) if log.broken().is_some() => Ok(()),
             // Use time 0, because the entry must be identical on all brokers.
@@ -437,10 +437,13 @@ impl Basis {
             boot: self.identity.boot(),
             boot_verified: AtomicBool::new(false),
             is_unreached: AtomicBool::new(false),
-            level_tried: Default::default(),
+            level_attempted_at: Default::default(),
             damage: Damage::default(),
-            polls_elsewhere: Semaphore::new(POLLS_ELSEWHERE_MAX),
-            sends: Sends::new(config.cluster.transfer_rate.0, Arc::clone(metrics)),
+            forwarded_polls: Semaphore::new(FORWARDED_POLLS_MAX),
+            outgoing_snapshots: OutgoingSnapshots::new(
+                config.cluster.transfer_rate.0,
+                Arc::clone(metrics),
+            ),
             metrics: Arc::clone(metrics),
             lifecycle: Arc::clone(lifecycle),
             started,
@@ -451,10 +454,11 @@ impl Basis {
             connected: Arc::default(),
             config,
         });
-        let told = Arc::downgrade(&core);
-        lifecycle.note_refused(Box::new(move |listener, peer, why| {
-            if let Some(core) = told.upgrade() {
-                core.access.note_connection(listener, peer, why);
+        let weak_core = Arc::downgrade(&core);
+        lifecycle.set_rejection_callback(Box::new(move |listener, peer, reason| {
+            if let Some(core) = weak_core.upgrade() {
+                core.access
+                    .audit_rejected_connection(listener, peer, reason);
             }
         }));
         Ok(core)
@@ -472,46 +476,46 @@ fn timing(config: &BrokerConfig) -> Timing {
 
 /// Waits until the broker is registered and its metadata is current. A standalone broker also waits
 /// until it leads its partitions.
-async fn registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Error> {
+async fn wait_until_registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Error> {
     if core.store.poisoned().is_some() {
         return Ok(());
     }
-    let telling = async {
+    let reporting = async {
         let Some(peers) = core.cluster.peers() else {
             return std::future::pending().await;
         };
-        let report = |waits_for| core.lifecycle.wait_for(waits_for);
+        let report = |waits_for| core.lifecycle.set_wait_reason(waits_for);
         bootstrap::report_waiting(identity, peers, &core.config.cluster.seeds.0, report).await
     };
     let known = tokio::select! {
-        known = in_metadata(core, identity) => known,
-        never = Box::pin(telling) => match never {},
+        known = wait_until_listed(core, identity) => known,
+        never = Box::pin(reporting) => match never {},
     };
-    core.lifecycle.wait_for(None);
+    core.lifecycle.set_wait_reason(None);
     known?;
     if let Err(error) = core.confirm(CONFIRM_WAIT).await {
         tracing::warn!(%error, "serving with metadata that may be out of date; unknown resources are not reported as nonexistent");
     }
     if core.cluster.peers().is_none() {
-        let all_lead = async {
+        let all_elected = async {
             let leads = || {
                 let topics = core.directory.topics();
                 let mut hosted = topics.iter().flat_map(|topic| topic.hosted());
                 core.metadata.is_controller()
-                    && hosted.all(|partition| partition.lead().committed_in_term)
+                    && hosted.all(|partition| partition.leader_state().committed_in_term)
             };
             // Poll, because a leader's first commit triggers no notification.
             while !leads() {
-                tokio::time::sleep(REGISTER_EVERY).await;
+                tokio::time::sleep(REGISTER_RETRY_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(ALONE_WAIT, all_lead).await;
+        let _ = tokio::time::timeout(STANDALONE_ELECTION_TIMEOUT, all_elected).await;
     }
     Ok(())
 }
 
 /// Waits until the local metadata lists this broker and its data directory.
-async fn in_metadata(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Error> {
+async fn wait_until_listed(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Error> {
     let me = core.config.broker.id;
     let directory = core.store.directory_id();
     loop {
@@ -528,7 +532,7 @@ async fn in_metadata(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), E
         if known && identity.reports_boot() {
             return Ok(());
         }
-        let result = core.register_anywhere(&identity.without_start()).await;
+        let result = core.register_anywhere(&identity.without_boot()).await;
         if known {
             return Ok(());
         }
@@ -537,19 +541,19 @@ async fn in_metadata(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), E
         {
             return Err(Error::NotLetIn(Box::new(error)));
         }
-        tokio::time::sleep(REGISTER_EVERY).await;
+        tokio::time::sleep(REGISTER_RETRY_INTERVAL).await;
     }
 }
 
 async fn open_store(config: &BrokerConfig, disk: Arc<dyn Disk>) -> Result<Opened, Error> {
-    let began = Instant::now();
+    let started = Instant::now();
     let alone = config.cluster.seeds.0.is_empty();
     let options = StoreOptions {
         journal_bytes: config.storage.journal_bytes.0,
         direct_sync_bytes: config.storage.direct_sync_bytes.0,
         checkpoint_bytes: config.storage.checkpoint_bytes.0,
         open_files_max: config.storage.open_files_max,
-        cycle_interval: config.storage.sync_interval.duration(),
+        group_commit_interval: config.storage.sync_interval.duration(),
         sync_threads: config.storage.sync_threads,
         compaction_threads: config.compaction.threads,
         compaction_memory_bytes: config.compaction.memory.0,
@@ -561,7 +565,7 @@ async fn open_store(config: &BrokerConfig, disk: Arc<dyn Disk>) -> Result<Opened
         identify: alone.then(|| directory_of(config.broker.id)),
         ..StoreOptions::default()
     };
-    let options = Descriptors::of_process().share(config, options);
+    let options = Descriptors::of_process().limit_open_segments(config, options);
     let dir = config.storage.data_dir.clone();
     let open = move || Store::open(disk, &dir, options);
     let opened = tokio::task::spawn_blocking(open)
@@ -583,7 +587,7 @@ async fn open_store(config: &BrokerConfig, disk: Arc<dyn Disk>) -> Result<Opened
     let report = &opened.report;
     tracing::info!(
         directory = %opened.store.directory_id(), boot = opened.store.boot(), replicas = opened.logs.len(),
-        cycles = report.cycles, bytes_read = report.bytes_walked, took = ?began.elapsed(), "data directory opened"
+        cycles = report.group_commits, bytes_read = report.bytes_scanned, took = ?started.elapsed(), "data directory opened"
     );
     Ok(opened)
 }

@@ -41,9 +41,10 @@ impl RunningNode {
             let topics = core.directory.topics();
             let mut hosted = topics.iter().flat_map(|topic| topic.hosted());
             let (topic, number) = METADATA;
-            let metadata = core.cluster.metadata_lead().is_local;
+            let metadata = core.cluster.metadata_leadership().is_local;
             let metadata = metadata && others(core.cluster.in_sync(topic, number));
-            let partitions = hosted.any(|one| one.lead().is_local && others(one.in_sync()));
+            let partitions = hosted
+                .any(|partition| partition.leader_state().is_local && others(partition.in_sync()));
             !(metadata || partitions)
         };
         if tokio::time::timeout(RESIGN_WAIT, changes.wait_for(leads_nothing))
@@ -54,8 +55,9 @@ impl RunningNode {
                 "not all leadership could be transferred; the remaining partitions will hold elections"
             );
         }
-        let told = tokio::time::timeout(REDIRECT_WAIT, core.lifecycle.all_aware()).await;
-        if told.is_err() {
+        let redirected =
+            tokio::time::timeout(REDIRECT_WAIT, core.lifecycle.all_producers_redirected()).await;
+        if redirected.is_err() {
             tracing::debug!("some producers were not redirected before shutdown");
         }
     }
@@ -109,7 +111,7 @@ impl RunningNode {
         if let Some(peers) = core.cluster.peers() {
             peers.close();
         }
-        core.lifecycle.hang_up.notify_waiters();
+        core.lifecycle.close_connections.notify_waiters();
         core.lifecycle.enter(Phase::Stopped);
         self.committed.stop();
         let _ = self.backend.join();

@@ -5,8 +5,8 @@
 
 use timberline_state::topic::config;
 
+use crate::api_errors::PERMISSION_ADVICE;
 use crate::core::Core;
-use crate::refusals::WHY_FORBIDDEN;
 use crate::warnings::WarningSubject;
 
 /// Raises the warnings that apply and clears the rest.
@@ -20,7 +20,7 @@ fn failed_writes(core: &Core) -> Option<String> {
     let failed = core.store.failed_writes();
     let (count, error) = (failed.len(), failed.first()?);
     Some(format!(
-        "the last write to {count} of its replicas has failed: {error}. Each new write retries; check dmesg, and {WHY_FORBIDDEN}"
+        "the last write to {count} of its replicas has failed: {error}. Each new write retries; check dmesg, and {PERMISSION_ADVICE}"
     ))
 }
 
@@ -33,11 +33,11 @@ fn batch_size(core: &Core) -> Option<String> {
         let is_too_large = config::check(KEY, value, &core.defaults).is_err();
         is_too_large.then_some((&topic.name, value))
     })?;
-    let (most, default) = (
+    let (limit, default) = (
         core.config.limits.message_bytes_max,
         core.defaults.max_message_bytes,
     );
     Some(format!(
-        "topic {topic} has {KEY}={value}, more than this broker's limits.message_bytes_max of {most}: as a leader, this broker rejects batches above {default} bytes. Give all brokers the same limit"
+        "topic {topic} has {KEY}={value}, more than this broker's limits.message_bytes_max of {limit}: as a leader, this broker rejects batches above {default} bytes. Give all brokers the same limit"
     ))
 }

@@ -11,7 +11,7 @@ use timberline_state::machine::StateMachine;
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
-use super::MachineTopic;
+use super::StateMachineTopic;
 use crate::core::Core;
 
 /// Capacity of a coordinator's inbox. Senders wait while it is full.
@@ -23,11 +23,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A state machine that serves requests.
 pub(crate) trait Coordinator: StateMachine<Input: Send> + 'static {
-    type Answer: Send;
+    type Response: Send;
     /// The destination of an input's result. The default discards it.
-    type Reply: From<oneshot::Sender<Self::Answer>> + Default + Send;
+    type Reply: From<oneshot::Sender<Self::Response>> + Default + Send;
     /// The coordinated entity's name in error messages.
-    const OF: &'static str;
+    const ENTITY_NAME: &'static str;
 }
 
 /// An input and its reply channel.
@@ -64,7 +64,7 @@ impl<M: Coordinator> Handle<M> {
         sent.map_err(|error| match error {
             mpsc::error::SendTimeoutError::Closed(_) => moving::<M>(),
             mpsc::error::SendTimeoutError::Timeout(_) => {
-                let message = format!("{}'s coordinator is overloaded", M::OF);
+                let message = format!("{}'s coordinator is overloaded", M::ENTITY_NAME);
                 ApiError::new(Reason::Overloaded, message).with_retry_after(SEND_TIMEOUT)
             }
         })
@@ -78,7 +78,7 @@ impl<M: Coordinator> Handle<M> {
     pub(crate) async fn call(
         &self,
         input: impl FnOnce(u64) -> M::Input,
-    ) -> Result<M::Answer, ApiError> {
+    ) -> Result<M::Response, ApiError> {
         self.queue(input).await?.response().await
     }
 
@@ -107,8 +107,8 @@ impl<M: Coordinator> Handle<M> {
     /// Like [`Handle::notify`], for callers that cannot wait.
     pub(crate) fn notify_later(&self, input: M::Input) {
         let reply = M::Reply::default();
-        let refused = self.inbox.try_send(Envelope { input, reply });
-        if let Err(mpsc::error::TrySendError::Full(envelope)) = refused
+        let rejected = self.inbox.try_send(Envelope { input, reply });
+        if let Err(mpsc::error::TrySendError::Full(envelope)) = rejected
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             let inbox = self.inbox.clone();
@@ -124,15 +124,15 @@ impl<M: Coordinator> Handle<M> {
 }
 
 /// A call in a coordinator's inbox.
-pub(crate) struct Queued<M: Coordinator>(oneshot::Receiver<M::Answer>);
+pub(crate) struct Queued<M: Coordinator>(oneshot::Receiver<M::Response>);
 
 impl<M: Coordinator> Queued<M> {
     /// # Errors
     /// `TIMEOUT`: the coordinator stepped down meanwhile, and the outcome is unknown.
-    pub(crate) async fn response(self) -> Result<M::Answer, ApiError> {
+    pub(crate) async fn response(self) -> Result<M::Response, ApiError> {
         self.0.await.map_err(|_| {
             let message = "coordinator moved before it could respond; the outcome is unknown";
-            ApiError::new(Reason::Timeout, format!("{}'s {message}", M::OF))
+            ApiError::new(Reason::Timeout, format!("{}'s {message}", M::ENTITY_NAME))
         })
     }
 }
@@ -145,14 +145,14 @@ pub(crate) fn fresh_id() -> u64 {
 
 /// The error returned while a coordinator is moving or replaying its log.
 pub(crate) fn moving<M: Coordinator>() -> ApiError {
-    let message = format!("{}'s coordinator is changing", M::OF);
+    let message = format!("{}'s coordinator is changing", M::ENTITY_NAME);
     ApiError::new(Reason::NoCoordinator, message).with_retry_after(RETRY_DELAY)
 }
 
 /// A coordinator's location.
 pub(crate) enum Location<M: Coordinator> {
-    Here(Handle<M>),
-    Elsewhere(OtherBroker),
+    Local(Handle<M>),
+    Remote(OtherBroker),
 }
 
 /// A remote coordinator's broker and term.
@@ -168,10 +168,10 @@ impl<M: Coordinator> Location<M> {
     ///
     /// # Errors
     /// `NOT_COORDINATOR`, with the coordinator's address.
-    pub(crate) fn here(self) -> Result<Handle<M>, ApiError> {
+    pub(crate) fn require_local(self) -> Result<Handle<M>, ApiError> {
         match self {
-            Location::Here(handle) => Ok(handle),
-            Location::Elsewhere(broker) => Err(broker.redirect::<M>()),
+            Location::Local(handle) => Ok(handle),
+            Location::Remote(broker) => Err(broker.redirect::<M>()),
         }
     }
 }
@@ -179,7 +179,7 @@ impl<M: Coordinator> Location<M> {
 impl OtherBroker {
     /// A `NOT_COORDINATOR` error that redirects to this broker.
     pub(crate) fn redirect<M: Coordinator>(&self) -> ApiError {
-        let message = format!("{} is coordinated by broker {}", M::OF, self.id);
+        let message = format!("{} is coordinated by broker {}", M::ENTITY_NAME, self.id);
         ApiError::new(Reason::NotCoordinator, message)
             .with("coordinator_id", self.id)
             .with("coordinator_address", &self.address)
@@ -248,7 +248,7 @@ impl<M: Coordinator> Running<M> {
         number: i32,
     ) -> Result<Location<M>, ApiError> {
         if let Some(handle) = self.at(number) {
-            return Ok(Location::Here(handle));
+            return Ok(Location::Local(handle));
         }
         if let Some(error) = self.unreadable.lock().get(&number) {
             return Err(ApiError::new(Reason::NoCoordinator, error.clone()));
@@ -256,10 +256,14 @@ impl<M: Coordinator> Running<M> {
         let leader = core.cluster.leader_of(topic, number);
         let leader = leader.filter(|(_, broker)| *broker != core.cluster.me());
         let Some((term, id)) = leader else {
-            return Err(core.poisoned_first(moving::<M>()));
+            return Err(core.prefer_storage_error(moving::<M>()));
         };
-        let address = core.cluster.brokers().get(&id).map(|one| one.grpc.clone());
-        Ok(Location::Elsewhere(OtherBroker {
+        let address = core
+            .cluster
+            .brokers()
+            .get(&id)
+            .map(|entry| entry.grpc.clone());
+        Ok(Location::Remote(OtherBroker {
             id,
             address: address.unwrap_or_default(),
             term,
@@ -276,7 +280,7 @@ impl<M: Coordinator> Running<M> {
         (topic, count): (Uuid, i32),
         key: &str,
     ) -> Result<Location<M>, ApiError> {
-        self.locate(core, topic, MachineTopic::partition_of(key, count))
+        self.locate(core, topic, StateMachineTopic::partition_of(key, count))
     }
 }
 
@@ -293,7 +297,7 @@ impl<M: Coordinator> Drop for Registration<M> {
         // A successor with a later term may already be registered.
         if all
             .get(&self.number)
-            .is_some_and(|one| one.term == self.term)
+            .is_some_and(|entry| entry.term == self.term)
         {
             all.remove(&self.number);
         }

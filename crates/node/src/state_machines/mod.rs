@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{BatchBuilder, BatchOptions, Limits};
-use timberline_replica::WriteRules;
+use timberline_replica::WriteOptions;
 use timberline_state::machine::{Now, Runner, StateMachine};
 use tokio::sync::oneshot;
 
@@ -29,12 +29,12 @@ pub(crate) use self::coordinator::{
 pub(crate) use self::replay::Replay;
 pub(crate) use self::supervisor::supervise;
 pub(crate) use self::task::Service;
-pub(crate) use self::topic::MachineTopic;
+pub(crate) use self::topic::StateMachineTopic;
 use crate::ack::Ticket;
+use crate::api_errors;
 use crate::core::Core;
 use crate::lifecycle::Phase;
 use crate::partition::{Outcome, Partition, Signal};
-use crate::refusals;
 use crate::shard::Work;
 
 /// Maximum size of a batch, and therefore of a record.
@@ -113,7 +113,7 @@ impl<M: StateMachine> Driver<M> {
                     Ok(outcome) => match outcome.await {
                         Ok(Err(error)) => *error,
                         Ok(done) => break done,
-                        Err(_) => refusals::draining(),
+                        Err(_) => api_errors::draining(),
                     },
                     Err(error) => error,
                 };
@@ -135,7 +135,7 @@ impl<M: StateMachine> Driver<M> {
         match &mut self.in_flight {
             Some(outcome) => outcome
                 .await
-                .unwrap_or_else(|_| Err(Box::new(refusals::draining()))),
+                .unwrap_or_else(|_| Err(Box::new(api_errors::draining()))),
             None => std::future::pending().await,
         }
     }
@@ -181,8 +181,8 @@ impl<M: StateMachine> Driver<M> {
 
 /// Whether the local replica is still the leader in `term`.
 pub(crate) fn leads(partition: &Partition, term: u64) -> bool {
-    let lead = partition.lead();
-    lead.is_local && lead.term == term
+    let leadership = partition.leader_state();
+    leadership.is_local && leadership.term == term
 }
 
 /// Waits until the local leader has committed an entry in its term. Returns false if it loses
@@ -194,7 +194,7 @@ async fn await_term_commit<T>(
     term: u64,
 ) -> bool {
     loop {
-        let runs = |one: Arc<T>| core(&one).lifecycle.phase() < Phase::Stopped;
+        let runs = |shared: Arc<T>| core(&shared).lifecycle.phase() < Phase::Stopped;
         if !owner.upgrade().is_some_and(runs) {
             return false;
         }
@@ -203,7 +203,7 @@ async fn await_term_commit<T>(
         if !leads(partition, term) {
             return false;
         }
-        if partition.lead().committed_in_term {
+        if partition.leader_state().committed_in_term {
             return true;
         }
         let _ = tokio::time::timeout(POLL_INTERVAL, signal.wait()).await;
@@ -240,19 +240,19 @@ fn append(
     for record in records {
         builder
             .append(now_ms, None, Some(record), &[])
-            .map_err(|error| refusals::from_record(&error))?;
+            .map_err(|error| api_errors::from_record(&error))?;
     }
     let batch = builder
         .build(None)
-        .map_err(|error| refusals::from_record(&error))?;
+        .map_err(|error| api_errors::from_record(&error))?;
     let bytes = batch.bytes().len() as u64;
-    let permit = core.budget.take(partition, bytes)?;
+    let permit = core.budget.reserve(partition, bytes)?;
     let (sender, outcome) = oneshot::channel();
     core.shards.submit(
         partition.replica,
         Work::Batch {
             batch,
-            rules: WriteRules::default(),
+            rules: WriteOptions::default(),
             ticket: Ticket::for_broker(sender, permit, bytes),
         },
     );

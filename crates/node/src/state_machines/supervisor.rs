@@ -80,23 +80,26 @@ fn start_missing(
     };
     let mut ended = false;
     for partition in topic.hosted() {
-        let lead = partition.lead();
+        let leadership = partition.leader_state();
         let number = partition.number;
-        if !lead.is_local || tasks.contains_key(&number) {
+        if !leadership.is_local || tasks.contains_key(&number) {
             continue;
         }
-        if finished.get(&number).is_some_and(|one| one.0 == lead.term) {
+        if finished
+            .get(&number)
+            .is_some_and(|one| one.0 == leadership.term)
+        {
             ended = true;
             continue;
         }
-        let task = begin(partition, lead.term);
+        let task = begin(partition, leadership.term);
         let task = async move {
             if let Err(defect) = tokio::spawn(task).await {
                 tracing::error!(partition = number, %defect, "a coordinator failed and will be restarted");
                 tokio::time::sleep(PANIC_RESTART_DELAY).await;
             }
         };
-        tasks.insert(number, (lead.term, tokio::spawn(task)));
+        tasks.insert(number, (leadership.term, tokio::spawn(task)));
     }
     ended
 }

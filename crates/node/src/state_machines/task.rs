@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 
 use super::replay::{Replay, Unreadable, replay};
 use super::{
-    Coordinator, Driver, Envelope, Handle, MachineTopic, POLL_INTERVAL, Running, await_term_commit,
-    leads,
+    Coordinator, Driver, Envelope, Handle, POLL_INTERVAL, Running, StateMachineTopic,
+    await_term_commit, leads,
 };
 use crate::core::Core;
 use crate::lifecycle::Phase;
@@ -36,7 +36,7 @@ pub(crate) trait Service: Sized + Send + 'static {
     type Shared: Send + Sync + 'static;
     type Machine: Coordinator<Effect: Send> + Send;
     type Replay: Replay;
-    const TOPIC: MachineTopic;
+    const TOPIC: StateMachineTopic;
 
     fn core(shared: &Self::Shared) -> &Arc<Core>;
 
@@ -165,7 +165,7 @@ async fn load<S: Service>(
 /// Whether no other replica can repair damage in the partition.
 fn is_irreparable(core: &Core, partition: &Partition) -> bool {
     let damage = ApiError::new(Reason::DataDamaged, "");
-    core.damage_first(partition, damage).reason == Some(Reason::DataDamaged)
+    core.retriable_if_repairable(partition, damage).reason == Some(Reason::DataDamaged)
 }
 
 /// Writes a snapshot to a new segment if the log has irreparable damage. The trim that follows a

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::core::Core;
 
 /// An internal topic whose partitions are state machine logs.
-pub(crate) struct MachineTopic {
+pub(crate) struct StateMachineTopic {
     pub(crate) name: &'static str,
     /// The partition count. Must never change, because keys are placed by hash modulo this count.
     pub(crate) partitions: i32,
@@ -19,7 +19,7 @@ pub(crate) struct MachineTopic {
     pub(crate) create: &'static str,
 }
 
-impl MachineTopic {
+impl StateMachineTopic {
     /// The topic's ID and partition count, if it exists.
     pub(crate) fn find(&self, core: &Core) -> Option<(Uuid, i32)> {
         let table = core.metadata.table();
@@ -39,7 +39,7 @@ impl MachineTopic {
     pub(crate) async fn ensure(&self, core: &Core) -> Result<Option<(Uuid, i32)>, ApiError> {
         if self.find(core).is_none() {
             let result = if core.metadata.is_controller() {
-                self.make(core).await
+                self.create_on_controller(core).await
             } else {
                 let made = core.to_controller(self.create, bytes::Bytes::new());
                 made.await.map(drop)
@@ -56,8 +56,8 @@ impl MachineTopic {
     /// Creates the topic. Runs on the controller.
     ///
     /// # Errors
-    /// `TOPIC_EXISTS`, or see [`MachineTopic::ensure`].
-    pub(crate) async fn make(&self, core: &Core) -> Result<(), ApiError> {
+    /// `TOPIC_EXISTS`, or see [`StateMachineTopic::ensure`].
+    pub(crate) async fn create_on_controller(&self, core: &Core) -> Result<(), ApiError> {
         let live = core.cluster.live_brokers();
         let config = (self.config)();
         let new = NewTopic {
@@ -75,7 +75,7 @@ impl MachineTopic {
             .metadata
             .change("", |table| plan::create_topic(table, &new, bounds));
         let id = change.await?;
-        core.all_led(id).await;
+        core.wait_for_leaders(id).await;
         Ok(())
     }
 }

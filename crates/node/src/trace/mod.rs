@@ -19,6 +19,6 @@ mod none;
 mod spans;
 
 #[cfg(not(feature = "otlp"))]
-pub(crate) use none::{Arrived, Tracing, Way};
+pub(crate) use none::{Arrived, BatchTrace, Tracing};
 #[cfg(feature = "otlp")]
-pub(crate) use spans::{Arrived, Tracing, Way};
+pub(crate) use spans::{Arrived, BatchTrace, Tracing};

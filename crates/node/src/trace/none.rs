@@ -12,7 +12,7 @@ pub(crate) struct Arrived;
 
 /// A batch's trace.
 #[derive(Default)]
-pub(crate) struct Way(());
+pub(crate) struct BatchTrace(());
 
 impl Tracing {
     pub(crate) fn new(_: &BrokerConfig) -> Tracing {
@@ -25,12 +25,12 @@ impl Tracing {
     }
 
     #[inline]
-    pub(crate) fn way(&self, _: Arrived, _: &str, _: i32, _: &Batch) -> Way {
-        Way(())
+    pub(crate) fn begin(&self, _: Arrived, _: &str, _: i32, _: &Batch) -> BatchTrace {
+        BatchTrace(())
     }
 }
 
-impl Way {
+impl BatchTrace {
     #[inline]
     pub(crate) fn taken(&mut self) {}
 
@@ -38,5 +38,5 @@ impl Way {
     pub(crate) fn appended(&mut self) {}
 
     #[inline]
-    pub(crate) fn answered(self, _: &Outcome) {}
+    pub(crate) fn acknowledged(self, _: &Outcome) {}
 }

@@ -29,7 +29,7 @@ pub(crate) struct Arrived(Option<SystemTime>);
 
 /// A batch's trace, if it is sampled.
 #[derive(Default)]
-pub(crate) struct Way(Option<Box<Noted>>);
+pub(crate) struct BatchTrace(Option<Box<Noted>>);
 
 struct Noted {
     tracer: Arc<BoxedTracer>,
@@ -56,10 +56,16 @@ impl Tracing {
     }
 
     #[inline]
-    pub(crate) fn way(&self, arrived: Arrived, topic: &str, partition: i32, batch: &Batch) -> Way {
+    pub(crate) fn begin(
+        &self,
+        arrived: Arrived,
+        topic: &str,
+        partition: i32,
+        batch: &Batch,
+    ) -> BatchTrace {
         match (&self.0, arrived.0) {
-            (Some(on), Some(arrived)) => Way(on.note(arrived, topic, partition, batch)),
-            _ => Way(None),
+            (Some(on), Some(arrived)) => BatchTrace(on.note(arrived, topic, partition, batch)),
+            _ => BatchTrace(None),
         }
     }
 }
@@ -75,9 +81,9 @@ impl On {
         // The batch was already validated against stricter limits.
         let first = batch.records(&Limits::stored()).ok()?.next();
         let first = first.and_then(Result::ok);
-        let told = first.and_then(|record| TraceParent::of(&record.headers));
-        let parent = match told {
-            Some(told) if told.is_sampled() => remote(told),
+        let trace_parent = first.and_then(|record| TraceParent::of(&record.headers));
+        let parent = match trace_parent {
+            Some(trace_parent) if trace_parent.is_sampled() => remote(trace_parent),
             Some(_) => return None,
             None if rand::random::<f64>() < self.ratio => Context::new(),
             None => return None,
@@ -103,17 +109,17 @@ impl On {
     }
 }
 
-fn remote(told: TraceParent) -> Context {
+fn remote(trace_parent: TraceParent) -> Context {
     Context::new().with_remote_span_context(SpanContext::new(
-        TraceId::from_bytes(told.trace_id),
-        SpanId::from_bytes(told.span_id),
-        TraceFlags::new(told.flags),
+        TraceId::from_bytes(trace_parent.trace_id),
+        SpanId::from_bytes(trace_parent.span_id),
+        TraceFlags::new(trace_parent.flags),
         true,
         TraceState::default(),
     ))
 }
 
-impl Way {
+impl BatchTrace {
     /// Records that the shard started on the batch.
     #[inline]
     pub(crate) fn taken(&mut self) {
@@ -132,15 +138,15 @@ impl Way {
 
     /// Records the response and emits the spans.
     #[inline]
-    pub(crate) fn answered(self, outcome: &Outcome) {
+    pub(crate) fn acknowledged(self, outcome: &Outcome) {
         if let Some(noted) = self.0 {
-            noted.tell(outcome);
+            noted.export(outcome);
         }
     }
 }
 
 impl Noted {
-    fn tell(mut self, outcome: &Outcome) {
+    fn export(mut self, outcome: &Outcome) {
         let now = SystemTime::now();
         let mut attributes = std::mem::take(&mut self.attributes);
         let status = match outcome {

@@ -12,16 +12,18 @@ use timberline_state::groups::core::Groups;
 use timberline_state::groups::core::api::Input as GroupsInput;
 use timberline_state::groups::core::transactions::InTransaction;
 use timberline_state::transactions::api::{EndOfTransaction, Input, Participant};
-use timberline_state::transactions::record::{identity_of, identity_to, parts_of, parts_to};
+use timberline_state::transactions::record::{
+    identity_of, identity_to, participants_of, participants_to,
+};
 use timberline_storage::Marker;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use uuid::Uuid;
 
 use super::{CONFIRM_TIMEOUT, Handle, malformed};
+use crate::api_errors;
 use crate::coordinators::{Coordinators, GROUPS_TOPIC};
 use crate::core::Core;
 use crate::peer::internal_request;
-use crate::refusals;
 use crate::state_machines::moving;
 
 /// Ends a transaction in partitions that the receiver leads.
@@ -49,15 +51,15 @@ pub(super) async fn end(
         drop(permit.take());
         done.sort_unstable();
         ending
-            .parts
+            .participants
             .retain(|part| done.binary_search(part).is_err());
-        let is_over = ending.parts.is_empty();
+        let is_over = ending.participants.is_empty();
         if !done.is_empty() {
             pause = BACKOFF;
             let ended = Input::Ended {
                 name: Arc::clone(&ending.name),
                 number: ending.number,
-                parts: done,
+                participants: done,
             };
             if !coordinator.notify(ended).await {
                 return;
@@ -82,11 +84,11 @@ async fn try_once(
     let mut by_leader: BTreeMap<i32, Vec<Participant>> = BTreeMap::new();
     let mut unknown = Vec::new();
     let is_known = |topic: Uuid| core.metadata.table().topic(topic).is_some();
-    for part in &ending.parts {
+    for part in &ending.participants {
         let (topic, partition) = match part {
             Participant::Records(topic, partition) => (Some(*topic), *partition),
             Participant::Offsets(partition) => {
-                (GROUPS_TOPIC.find(core).map(|one| one.0), *partition)
+                (GROUPS_TOPIC.find(core).map(|found| found.0), *partition)
             }
         };
         let Some(topic) = topic else {
@@ -104,23 +106,28 @@ async fn try_once(
         if unknown.is_empty() || core.confirm(CONFIRM_TIMEOUT).await.is_err() {
             return Vec::new();
         }
-        let gone = unknown.iter().filter(|(topic, _)| !is_known(*topic));
-        gone.map(|(_, part)| *part).collect()
+        let missing = unknown.iter().filter(|(topic, _)| !is_known(*topic));
+        missing.map(|(_, part)| *part).collect()
     };
-    let requests = by_leader.into_iter().map(|(leader, parts)| async move {
-        let request = pb::EndTransactionPartsRequest {
-            producer: Some(identity_to(ending.producer)),
-            number: ending.number,
-            commits: ending.commits,
-            parts: parts_to(parts.iter()).parts,
-        };
-        (send_to_leader(core, groups, leader, request).await, parts)
-    });
+    let requests = by_leader
+        .into_iter()
+        .map(|(leader, participants)| async move {
+            let request = pb::EndTransactionPartsRequest {
+                producer: Some(identity_to(ending.producer)),
+                number: ending.number,
+                commits: ending.commits,
+                parts: participants_to(participants.iter()).parts,
+            };
+            (
+                send_to_leader(core, groups, leader, request).await,
+                participants,
+            )
+        });
     let (mut done, responses) = join(deleted, join_all(requests)).await;
-    for (answer, parts) in responses {
-        match answer {
-            Ok(answer) => {
-                for (part, error) in parts.into_iter().zip(answer.errors) {
+    for (result, participants) in responses {
+        match result {
+            Ok(result) => {
+                for (part, error) in participants.into_iter().zip(result.errors) {
                     match error.reason.is_empty() {
                         true => done.push(part),
                         false => tracing::debug!(
@@ -148,10 +155,10 @@ async fn send_to_leader(
     if leader == core.cluster.me() {
         return end_locally(core, groups, request).await;
     }
-    let peers = core.cluster.peers().ok_or_else(refusals::draining)?;
+    let peers = core.cluster.peers().ok_or_else(api_errors::draining)?;
     let forwarded = internal_request(END, request.encode_to_vec().into());
-    let answer = peers.request_within(leader, forwarded, END_TIMEOUT).await?;
-    pb::EndTransactionPartsResponse::decode(answer).map_err(|error| malformed(&error.to_string()))
+    let result = peers.request_within(leader, forwarded, END_TIMEOUT).await?;
+    pb::EndTransactionPartsResponse::decode(result).map_err(|error| malformed(&error.to_string()))
 }
 
 /// Ends a transaction in partitions that this broker leads.
@@ -164,10 +171,10 @@ pub(crate) async fn end_locally(
     request: pb::EndTransactionPartsRequest,
 ) -> Result<pb::EndTransactionPartsResponse, ApiError> {
     let producer = identity_of(&request.producer.unwrap_or_default()).map_err(malformed)?;
-    let parts = pb::TransactionParts {
+    let participants = pb::TransactionParts {
         parts: request.parts,
     };
-    let parts = parts_of(&parts).map_err(malformed)?;
+    let participants = participants_of(&participants).map_err(malformed)?;
     let marker = Marker {
         producer_id: producer.id,
         epoch: producer.epoch,
@@ -176,7 +183,7 @@ pub(crate) async fn end_locally(
     };
     let mut partitions = Vec::new();
     let mut of_groups = Vec::new();
-    for part in &parts {
+    for part in &participants {
         match *part {
             Participant::Records(topic, partition) => partitions.push((topic, partition)),
             Participant::Offsets(number) => of_groups.push(end_in_groups(groups, number, marker)),
@@ -188,7 +195,7 @@ pub(crate) async fn end_locally(
     );
     let (in_partitions, in_groups) = ended.await;
     let (mut in_partitions, mut in_groups) = (in_partitions.into_iter(), in_groups.into_iter());
-    let ended = parts.iter().map(|part| match part {
+    let ended = participants.iter().map(|part| match part {
         Participant::Records(..) => in_partitions.next(),
         Participant::Offsets(_) => in_groups.next(),
     });
@@ -208,7 +215,11 @@ async fn end_in_groups(groups: &Coordinators, number: i32, marker: Marker) -> Re
         number: marker.number,
     };
     let commits = marker.commits;
-    let ended = coordinator.call(|call| GroupsInput::EndTransaction { call, of, commits });
+    let ended = coordinator.call(|call| GroupsInput::EndTransaction {
+        call,
+        transaction: of,
+        commits,
+    });
     ended.await.map(drop)
 }
 
@@ -235,7 +246,7 @@ pub(super) async fn end_in_partitions(
         match outcome?.await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(*error),
-            Err(_) => Err(refusals::draining()),
+            Err(_) => Err(api_errors::draining()),
         }
     });
     join_all(ended).await

@@ -11,7 +11,7 @@ use prost::Message;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_state::transactions::api::{Input, Participant, TransactionResponse};
-use timberline_state::transactions::record::{parts_of, parts_to};
+use timberline_state::transactions::record::{participants_of, participants_to};
 use timberline_storage::{Marker, ProducerView};
 use tokio::sync::Notify;
 
@@ -76,7 +76,7 @@ async fn check_periodically(
         }
         for topic in transactions.core.directory.topics() {
             for partition in topic.hosted() {
-                if partition.lead().is_local && partition.lead().committed_in_term {
+                if partition.leader_state().is_local && partition.leader_state().committed_in_term {
                     transactions.check_partition(&partition, after).await;
                 }
             }
@@ -92,9 +92,10 @@ impl Transactions {
         let before_ms = self.core.clock.now_ms() - after.as_millis() as i64;
         let log = Arc::clone(&partition.log);
         let old = tokio::task::spawn_blocking(move || {
-            let began = |one: &ProducerView| log.append_time_of(one.open_since?).ok().flatten();
+            let started_at =
+                |one: &ProducerView| log.append_time_of(one.open_since?).ok().flatten();
             let mut open = log.producers();
-            open.retain(|one| began(one).is_some_and(|at| at < before_ms));
+            open.retain(|one| started_at(one).is_some_and(|at| at < before_ms));
             open
         });
         for producer in old.await.unwrap_or_default() {
@@ -155,15 +156,15 @@ impl Transactions {
         };
         let request = pb::OwnerOfTransactionRequest {
             producer_id: producer,
-            part: parts_to([part].iter()).parts.pop(),
+            part: participants_to([part].iter()).parts.pop(),
         };
         let response = match self.running.locate(&self.core, topic, number)? {
-            Location::Here(_) => self.owner_here(request).await?,
-            Location::Elsewhere(broker) => {
+            Location::Local(_) => self.find_owner_locally(request).await?,
+            Location::Remote(broker) => {
                 let peers = self.core.cluster.peers().ok_or_else(moving::<CoreConfig>)?;
-                let asked = internal_request(OWNER, request.encode_to_vec().into());
+                let query = internal_request(OWNER, request.encode_to_vec().into());
                 let response = peers
-                    .request_within(broker.id, asked, RESPONSE_TIMEOUT)
+                    .request_within(broker.id, query, RESPONSE_TIMEOUT)
                     .await?;
                 let response = pb::OwnerOfTransactionResponse::decode(response);
                 response.map_err(|error| malformed(&error.to_string()))?
@@ -176,7 +177,7 @@ impl Transactions {
     ///
     /// # Errors
     /// `NO_COORDINATOR`, `OVERLOADED`, `MALFORMED_MESSAGE`.
-    pub(crate) async fn owner_here(
+    pub(crate) async fn find_owner_locally(
         &self,
         request: pb::OwnerOfTransactionRequest,
     ) -> Result<pb::OwnerOfTransactionResponse, ApiError> {
@@ -184,14 +185,14 @@ impl Transactions {
         let parts = pb::TransactionParts {
             parts: request.part.into_iter().collect(),
         };
-        let part = parts_of(&parts).map_err(malformed)?.pop();
+        let part = participants_of(&parts).map_err(malformed)?.pop();
         let part = part.ok_or_else(|| malformed("the request names no partition"))?;
         let handle = coordinator_of(producer).and_then(|number| self.running.at(number));
         let handle = handle.ok_or_else(moving::<CoreConfig>)?;
         let input = |call| Input::Owner {
             call,
             producer,
-            part,
+            participant: part,
         };
         match handle.call(input).await? {
             TransactionResponse::Owner(id) => Ok(pb::OwnerOfTransactionResponse {

@@ -27,7 +27,7 @@ use timberline_proto::v1::SetFeatureLevelRequest;
 use timberline_state::groups::topic::config;
 use timberline_state::metadata::plan::TRANSACTIONS_LEVEL;
 use timberline_state::transactions::api::{
-    Call, Input, Listed, Settings, TransactionRejection, TransactionResponse, View,
+    Call, Input, ListFilter, Settings, TransactionRejection, TransactionResponse, View,
 };
 use timberline_state::transactions::{
     PARTICIPANTS_MAX, PARTITIONS, TOPIC, Transactions as CoreConfig, record,
@@ -38,11 +38,11 @@ use crate::coordinators::Coordinators;
 use crate::core::Core;
 use crate::peer::internal_request;
 use crate::state_machines::{
-    self, Coordinator, Location, MachineTopic, Running, moving, supervise,
+    self, Coordinator, Location, Running, StateMachineTopic, moving, supervise,
 };
 
 /// The internal topic that stores transaction state.
-pub(crate) const TRANSACTIONS_TOPIC: MachineTopic = MachineTopic {
+pub(crate) const TRANSACTIONS_TOPIC: StateMachineTopic = StateMachineTopic {
     name: TOPIC,
     partitions: PARTITIONS,
     config,
@@ -56,12 +56,12 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for confirming that the metadata is current before treating a topic as missing.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Rate limit for invalid-timeout warnings, because stream processors restart in a loop.
-const WARN_EVERY: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Coordinator for CoreConfig {
-    type Answer = TransactionResponse;
+    type Response = TransactionResponse;
     type Reply = Option<oneshot::Sender<TransactionResponse>>;
-    const OF: &'static str = "the transactional ID";
+    const ENTITY_NAME: &'static str = "the transactional ID";
 }
 
 type Envelope = state_machines::Envelope<CoreConfig>;
@@ -76,7 +76,7 @@ pub(crate) struct Transactions {
     running: Running<CoreConfig>,
     /// For each partition of the transaction topic: the number of open or completing transactions,
     /// and the start time of the oldest.
-    busy: Mutex<BTreeMap<i32, (usize, Option<i64>)>>,
+    unfinished: Mutex<BTreeMap<i32, (usize, Option<i64>)>>,
     creating: tokio::sync::Mutex<()>,
     warned_at: Mutex<Option<Instant>>,
     /// Signaled when a coordinator has skipped part of its log, so that partitions may have hanging
@@ -91,7 +91,7 @@ impl Transactions {
             groups: Arc::clone(groups),
             settings: Arc::new(core.config.transaction_settings()),
             running: Running::default(),
-            busy: Mutex::default(),
+            unfinished: Mutex::default(),
             creating: tokio::sync::Mutex::default(),
             warned_at: Mutex::default(),
             records_lost: Arc::default(),
@@ -100,13 +100,14 @@ impl Transactions {
 
     /// The number of open or completing transactions on this broker, and the oldest one's age in
     /// seconds.
-    pub(crate) fn busy(&self) -> (usize, f64) {
-        let busy = self.busy.lock();
-        let here = busy
+    pub(crate) fn unfinished_count_and_age(&self) -> (usize, f64) {
+        let busy = self.unfinished.lock();
+        let local = busy
             .iter()
             .filter(|(number, _)| self.running.at(**number).is_some());
-        let (counts, began): (Vec<usize>, Vec<Option<i64>>) = here.map(|(_, one)| *one).unzip();
-        let oldest = began.into_iter().flatten().min();
+        let (counts, start_times): (Vec<usize>, Vec<Option<i64>>) =
+            local.map(|(_, entry)| *entry).unzip();
+        let oldest = start_times.into_iter().flatten().min();
         let age_ms = oldest.map_or(0, |at| (self.core.clock.now_ms() - at).max(0));
         (counts.iter().sum(), age_ms as f64 / 1000.0)
     }
@@ -125,7 +126,7 @@ impl Transactions {
         if is_raised() && TRANSACTIONS_TOPIC.find(core).is_some() {
             return Ok(());
         }
-        let _one = self.creating.lock().await;
+        let _guard = self.creating.lock().await;
         if !is_raised() {
             let request = SetFeatureLevelRequest {
                 level: TRANSACTIONS_LEVEL,
@@ -162,8 +163,8 @@ impl Transactions {
     pub(crate) async fn coordinator(&self, name: &str) -> Result<i32, ApiError> {
         self.enable().await?;
         Ok(match self.find(name)? {
-            Location::Here(_) => self.core.cluster.me(),
-            Location::Elsewhere(broker) => broker.id,
+            Location::Local(_) => self.core.cluster.me(),
+            Location::Remote(broker) => broker.id,
         })
     }
 
@@ -176,12 +177,12 @@ impl Transactions {
         name: &str,
         input: impl FnOnce(Call) -> Input,
     ) -> Result<TransactionResponse, ApiError> {
-        match self.find(name)?.here()?.call(input).await? {
-            TransactionResponse::Refused(why) => {
-                if why == TransactionRejection::Timeout {
+        match self.find(name)?.require_local()?.call(input).await? {
+            TransactionResponse::Rejected(cause) => {
+                if cause == TransactionRejection::Timeout {
                     self.warn_of_timeout(name);
                 }
-                Err(api_error(why, &self.settings))
+                Err(api_error(cause, &self.settings))
             }
             response => Ok(response),
         }
@@ -191,7 +192,7 @@ impl Transactions {
     /// clients refer to a configuration key that Timberline lacks.
     fn warn_of_timeout(&self, name: &str) {
         let mut warned_at = self.warned_at.lock();
-        if warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *warned_at = Some(Instant::now());
             tracing::warn!(
                 transactional_id = name,
@@ -225,10 +226,12 @@ impl Transactions {
     ///
     /// # Errors
     /// `NO_COORDINATOR` while a coordinator is loading its log; `OVERLOADED`.
-    pub(crate) async fn list(&self, listed: Listed) -> Result<Vec<View>, ApiError> {
+    pub(crate) async fn list(&self, listed: ListFilter) -> Result<Vec<View>, ApiError> {
         let topic = self.core.directory.by_name(TOPIC);
         let hosted = topic.map_or_else(Vec::new, |topic| topic.hosted());
-        let led = hosted.iter().filter(|partition| partition.lead().is_local);
+        let led = hosted
+            .iter()
+            .filter(|partition| partition.leader_state().is_local);
         let running: Option<Vec<Handle>> = led
             .map(|partition| self.running.at(partition.number))
             .collect();
@@ -252,8 +255,8 @@ impl Transactions {
         request: pb::RegisterTransactionRequest,
     ) -> Result<i32, ApiError> {
         let broker = match self.find(&request.transactional_id)? {
-            Location::Here(_) => return self.register_here(request).await,
-            Location::Elsewhere(broker) => broker.id,
+            Location::Local(_) => return self.register_locally(request).await,
+            Location::Remote(broker) => broker.id,
         };
         let peers = self.core.cluster.peers().ok_or_else(moving::<CoreConfig>)?;
         let forwarded = internal_request(REGISTER, request.encode_to_vec().into());
@@ -269,7 +272,7 @@ impl Transactions {
     ///
     /// # Errors
     /// See [`Transactions::request`].
-    pub(crate) async fn register_here(
+    pub(crate) async fn register_locally(
         &self,
         request: pb::RegisterTransactionRequest,
     ) -> Result<i32, ApiError> {
@@ -278,14 +281,14 @@ impl Transactions {
         let parts = pb::TransactionParts {
             parts: request.parts,
         };
-        let parts = record::parts_of(&parts).map_err(malformed)?;
+        let parts = record::participants_of(&parts).map_err(malformed)?;
         let name = request.transactional_id;
         let input = |call| Input::Register {
             call,
             name: name.as_str().into(),
             producer,
-            parts,
-            begins: request.begins,
+            participants: parts,
+            may_add: request.begins,
         };
         match self.request(&name, input).await? {
             TransactionResponse::Number(number) => Ok(number),
@@ -294,12 +297,12 @@ impl Transactions {
     }
 }
 
-fn malformed(why: &str) -> ApiError {
-    ApiError::new(Reason::MalformedMessage, why)
+fn malformed(cause: &str) -> ApiError {
+    ApiError::new(Reason::MalformedMessage, cause)
 }
 
-fn api_error(why: TransactionRejection, settings: &Settings) -> ApiError {
-    let (reason, why) = match why {
+fn api_error(cause: TransactionRejection, settings: &Settings) -> ApiError {
+    let (reason, cause) = match cause {
         TransactionRejection::UnknownId => (
             Reason::UnknownTransactionalId,
             "no producer has this transactional ID",
@@ -313,8 +316,9 @@ fn api_error(why: TransactionRejection, settings: &Settings) -> ApiError {
             "another producer has taken over this transactional ID",
         ),
         TransactionRejection::TimedOut => {
-            let why = "the transaction was aborted: it took too long, or an administrator ended it";
-            return ApiError::new(Reason::InvalidTransactionState, why).with(TIMED_OUT, true);
+            let cause =
+                "the transaction was aborted: it took too long, or an administrator ended it";
+            return ApiError::new(Reason::InvalidTransactionState, cause).with(TIMED_OUT, true);
         }
         TransactionRejection::NotRegistered => (
             Reason::NotInTransaction,
@@ -330,15 +334,15 @@ fn api_error(why: TransactionRejection, settings: &Settings) -> ApiError {
         ),
         TransactionRejection::Timeout => {
             let max = Duration::from_millis(settings.timeout_max_ms.into());
-            let why = format!(
+            let cause = format!(
                 "the transaction timeout must be from 1 ms to {max:?}, which is transactions.max_timeout"
             );
-            return ApiError::invalid("transaction_timeout_ms", why);
+            return ApiError::invalid("transaction_timeout_ms", cause);
         }
         // Not retriable.
-        TransactionRejection::TooManyParts => {
-            let why = format!("a transaction can include at most {PARTICIPANTS_MAX} partitions");
-            return ApiError::new(Reason::InvalidTransactionState, why)
+        TransactionRejection::TooManyParticipants => {
+            let cause = format!("a transaction can include at most {PARTICIPANTS_MAX} partitions");
+            return ApiError::new(Reason::InvalidTransactionState, cause)
                 .with("limit", PARTICIPANTS_MAX);
         }
         TransactionRejection::TooManyIds => (
@@ -347,7 +351,7 @@ fn api_error(why: TransactionRejection, settings: &Settings) -> ApiError {
         ),
         TransactionRejection::NoIds => return moving::<CoreConfig>(),
     };
-    ApiError::new(reason, why)
+    ApiError::new(reason, cause)
 }
 
 /// Error metadata key: the producer's transaction timed out and was aborted.

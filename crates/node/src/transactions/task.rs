@@ -13,20 +13,20 @@ use tokio::sync::{Semaphore, oneshot};
 use super::ending::end;
 use super::{Envelope, Handle, TRANSACTIONS_TOPIC, Transactions};
 use crate::core::Core;
-use crate::state_machines::{Driver, MachineTopic, Replay, Running, Service, now};
+use crate::state_machines::{Driver, Replay, Running, Service, StateMachineTopic, now};
 
 /// Maximum number of aborts whose markers are sent concurrently. Commits are already bounded
 /// because each has a waiting request, but any number of transactions may time out together.
 const ABORTS_MAX: usize = 32;
 /// Transactional producer IDs lie above those of idempotent producers, which bump their own epochs.
 /// The low bits identify the coordinator. JSON readers may round IDs above 2^53.
-const PRODUCERS_FROM: i64 = 1 << 52;
+const FIRST_PRODUCER_ID: i64 = 1 << 52;
 const COORDINATOR_BITS: u32 = 4;
 
 /// The partition of the transaction topic whose coordinator allocated this producer ID.
 pub(super) fn coordinator_of(producer: i64) -> Option<i32> {
     let last_bits = producer & ((1 << COORDINATOR_BITS) - 1);
-    (producer >= PRODUCERS_FROM).then_some(last_bits as i32)
+    (producer >= FIRST_PRODUCER_ID).then_some(last_bits as i32)
 }
 
 /// The transactional IDs of one partition while its log is being read.
@@ -38,7 +38,7 @@ pub(super) struct TransactionReplay {
 }
 
 impl TransactionReplay {
-    fn note(&mut self, cause: &'static str) {
+    fn record_inconsistency(&mut self, cause: &'static str) {
         self.inconsistencies += 1;
         self.first_cause.get_or_insert(cause);
     }
@@ -48,13 +48,13 @@ impl Replay for TransactionReplay {
     fn apply(&mut self, record: &[u8]) {
         self.bytes += record.len() as u64;
         if let Err(cause) = self.state.replay(record) {
-            self.note(cause);
+            self.record_inconsistency(cause);
         }
     }
 
     fn skip(&mut self, cause: &'static str) {
         self.state.replay_loss();
-        self.note(cause);
+        self.record_inconsistency(cause);
     }
 }
 
@@ -70,7 +70,7 @@ impl Service for TransactionService {
     type Shared = Transactions;
     type Machine = CoreConfig;
     type Replay = TransactionReplay;
-    const TOPIC: MachineTopic = TRANSACTIONS_TOPIC;
+    const TOPIC: StateMachineTopic = TRANSACTIONS_TOPIC;
 
     fn core(shared: &Transactions) -> &Arc<Core> {
         &shared.core
@@ -141,7 +141,7 @@ impl Service for TransactionService {
             self.perform_one(partition, effect);
         }
         let busy = driver.runner.machine().busy();
-        self.shared.busy.lock().insert(partition, busy);
+        self.shared.unfinished.lock().insert(partition, busy);
     }
 }
 
@@ -149,9 +149,9 @@ impl TransactionService {
     fn perform_one(&mut self, partition: i32, effect: Effect) {
         let (core, handle) = (Arc::clone(&self.shared.core), self.handle.clone());
         match effect {
-            Effect::Answer { call, answer } => {
+            Effect::Respond { call, response } => {
                 // The caller may have disconnected.
-                self.calls.remove(&call).map(|call| call.send(answer));
+                self.calls.remove(&call).map(|call| call.send(response));
             }
             Effect::End(ending) => {
                 let groups = Arc::clone(&self.shared.groups);
@@ -168,7 +168,7 @@ impl TransactionService {
                 });
             }
             Effect::Decided { commits } => core.metrics.transaction_ended(commits),
-            Effect::WantIds(count) => {
+            Effect::RequestIds(count) => {
                 tokio::spawn(async move {
                     let ids = producer_ids(&core, partition, count).await;
                     handle.notify(Input::Ids(ids)).await;
@@ -186,18 +186,19 @@ async fn producer_ids(core: &Core, partition: i32, count: usize) -> Vec<i64> {
             true => core.metadata.next_producer_id().await,
             false => {
                 let request = InitProducerRequest::default().encode_to_vec().into();
-                let answer = core.to_controller("InitProducer", request).await;
-                answer.and_then(|answer| {
-                    let answer = InitProducerResponse::decode(answer);
-                    let answer = answer.map_err(|error| super::malformed(&error.to_string()))?;
-                    Ok(answer.producer_id)
+                let response = core.to_controller("InitProducer", request).await;
+                response.and_then(|response| {
+                    let response = InitProducerResponse::decode(response);
+                    let response =
+                        response.map_err(|error| super::malformed(&error.to_string()))?;
+                    Ok(response.producer_id)
                 })
             }
         };
         match id {
             Ok(id) => {
                 let coordinator = i64::from(partition) & ((1 << COORDINATOR_BITS) - 1);
-                ids.push(PRODUCERS_FROM | id << COORDINATOR_BITS | coordinator);
+                ids.push(FIRST_PRODUCER_ID | id << COORDINATOR_BITS | coordinator);
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot allocate a producer ID for a transaction");

@@ -79,7 +79,7 @@ pub struct Incoming<B, T> {
     status: StatusCode,
     received: Received,
     bytes_max: usize,
-    is_over: bool,
+    is_finished: bool,
     messages: PhantomData<fn() -> T>,
 }
 
@@ -95,7 +95,7 @@ where
             status,
             received: Received::default(),
             bytes_max,
-            is_over: false,
+            is_finished: false,
             messages: PhantomData,
         }
     }
@@ -114,11 +114,11 @@ where
     }
 
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<T>, Status>> {
-        if self.is_over {
+        if self.is_finished {
             return Poll::Ready(Ok(None));
         }
         let next = self.poll_received(cx);
-        self.is_over = matches!(next, Poll::Ready(Ok(None) | Err(_)));
+        self.is_finished = matches!(next, Poll::Ready(Ok(None) | Err(_)));
         next
     }
 
@@ -151,7 +151,7 @@ where
 
     /// Handles a body that ended without a gRPC status.
     fn ended(&self) -> Result<Option<T>, Status> {
-        let why = format!(
+        let message = format!(
             "the stream ended without a status (HTTP status {})",
             self.status
         );
@@ -161,11 +161,11 @@ where
             StatusCode::TOO_MANY_REQUESTS
             | StatusCode::BAD_GATEWAY
             | StatusCode::SERVICE_UNAVAILABLE
-            | StatusCode::GATEWAY_TIMEOUT => Status::unavailable(why),
-            StatusCode::UNAUTHORIZED => Status::unauthenticated(why),
-            StatusCode::FORBIDDEN => Status::permission_denied(why),
-            StatusCode::NOT_FOUND => Status::unimplemented(why),
-            _ => Status::unknown(why),
+            | StatusCode::GATEWAY_TIMEOUT => Status::unavailable(message),
+            StatusCode::UNAUTHORIZED => Status::unauthenticated(message),
+            StatusCode::FORBIDDEN => Status::permission_denied(message),
+            StatusCode::NOT_FOUND => Status::unimplemented(message),
+            _ => Status::unknown(message),
         })
     }
 
@@ -188,9 +188,9 @@ where
             ));
         }
         if length > self.bytes_max {
-            let most = self.bytes_max;
+            let limit = self.bytes_max;
             return Err(Status::out_of_range(format!(
-                "a message has {length} bytes, but at most {most} are allowed"
+                "a message has {length} bytes, but at most {limit} are allowed"
             )));
         }
         if self.received.len < PREFIX_BYTES + length {

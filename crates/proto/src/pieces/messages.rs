@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn prost_reads_what_is_sent_in_pieces() {
+    fn prost_decodes_zero_copy_messages() {
         let fetched = FetchData {
             topic_id: bytes(16),
             partition: 3,
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_reads_its_batch_as_ever() {
+    fn zero_copy_peer_batches_decode_unchanged() {
         let frames = sizes().map(|len| pb::Frame {
             header: bytes(64),
             payload: bytes(len),

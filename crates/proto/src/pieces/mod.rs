@@ -52,8 +52,8 @@ where
     let headers = request.headers_mut();
     headers.insert(TE, HeaderValue::from_static("trailers"));
     headers.insert(CONTENT_TYPE, GRPC);
-    let answer = channel.call(request).await;
-    let (parts, body) = answer
+    let response = channel.call(request).await;
+    let (parts, body) = response
         .map_err(|error| Status::from_error(error.into()))?
         .into_parts();
     match Status::from_header_map(&parts.headers) {

@@ -16,7 +16,7 @@ use super::Pieces;
 
 /// Fields of at least this size get their own buffer. Copying smaller ones is cheaper than another
 /// frame.
-const PIECE_BYTES: usize = 64 << 10;
+const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// Small messages are coalesced up to this size.
 const COALESCE_BYTES: usize = 32 << 10;
 
@@ -62,7 +62,7 @@ impl Gathered {
     /// Writes a `bytes` field.
     pub(super) fn field(&mut self, number: u32, bytes: Bytes) {
         self.begin(number, bytes.len());
-        if bytes.len() < PIECE_BYTES {
+        if bytes.len() < ZERO_COPY_BYTES_MIN {
             self.small.put(bytes);
         } else {
             self.flush();
@@ -91,7 +91,7 @@ pub struct Outgoing<S> {
     gathered: Gathered,
     /// The server's final status, once known.
     trailers: Option<HeaderMap>,
-    is_over: bool,
+    is_finished: bool,
     is_server: bool,
 }
 
@@ -102,7 +102,7 @@ impl<S> Outgoing<S> {
             messages,
             gathered: Gathered::default(),
             trailers: None,
-            is_over: false,
+            is_finished: false,
             is_server: true,
         }
     }
@@ -120,7 +120,7 @@ impl<S> Outgoing<S> {
     }
 
     fn end(&mut self, status: &Status) {
-        self.is_over = true;
+        self.is_finished = true;
         if self.is_server {
             let mut trailers = HeaderMap::new();
             // If the status cannot be encoded as a header, send only its code.
@@ -146,7 +146,7 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
-        while this.gathered.ready.is_empty() && !this.is_over {
+        while this.gathered.ready.is_empty() && !this.is_finished {
             match Pin::new(&mut this.messages).poll_next(cx) {
                 Poll::Ready(Some(Ok(message))) => {
                     this.gathered.small.put_u8(0);

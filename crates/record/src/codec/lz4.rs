@@ -19,8 +19,8 @@ use crate::{Codec, Error, Result};
 const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
 /// The frame descriptor that this encoder writes, like the Java client: version 1, independent 64
 /// KiB blocks, no checksums and no content size.
-const OUR_DESCRIPTOR: [u8; 2] = [0x60, 0x40];
-const OUR_BLOCK_LEN: usize = 64 << 10;
+const ENCODER_DESCRIPTOR: [u8; 2] = [0x60, 0x40];
+const ENCODER_BLOCK_LEN: usize = 64 << 10;
 /// Maximum distance, in bytes, at which a linked block may refer to earlier output.
 const WINDOW_LEN: usize = 64 << 10;
 /// The top bit of a block's length field, set if the block is not compressed.
@@ -31,9 +31,9 @@ const MAX_RATIO: usize = 256;
 /// Compresses `plain` and appends the result to `out`.
 pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<()> {
     out.extend_from_slice(&MAGIC);
-    out.extend_from_slice(&OUR_DESCRIPTOR);
-    out.push(descriptor_check(&OUR_DESCRIPTOR));
-    for block in plain.chunks(OUR_BLOCK_LEN) {
+    out.extend_from_slice(&ENCODER_DESCRIPTOR);
+    out.push(descriptor_check(&ENCODER_DESCRIPTOR));
+    for block in plain.chunks(ENCODER_BLOCK_LEN) {
         let at = out.len();
         let body = at + 4;
         out.resize(body + get_maximum_output_size(block.len()), 0);
@@ -147,13 +147,13 @@ struct Input<'a> {
 
 impl<'a> Input<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8]> {
-        let (taken, rest) = self.rest.split_at_checked(len).ok_or_else(cut_off)?;
+        let (taken, rest) = self.rest.split_at_checked(len).ok_or_else(truncated)?;
         self.rest = rest;
         Ok(taken)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
-        let (taken, rest) = self.rest.split_first_chunk().ok_or_else(cut_off)?;
+        let (taken, rest) = self.rest.split_first_chunk().ok_or_else(truncated)?;
         self.rest = rest;
         Ok(*taken)
     }
@@ -173,8 +173,8 @@ struct Output {
 impl Output {
     fn block(&mut self, block: &[u8], frame: &Frame) -> Result<()> {
         let possible = frame.max_block_len.min(block.len() * MAX_RATIO);
-        let room = possible.min(self.limit - self.len);
-        let end = self.len + room;
+        let capacity = possible.min(self.limit - self.len);
+        let end = self.len + capacity;
         if self.bytes.len() < end {
             self.bytes.resize(end, 0);
         }
@@ -187,7 +187,7 @@ impl Output {
         };
         match written {
             Ok(written) => self.len += written,
-            Err(DecompressError::OutputTooSmall { .. }) if room < possible => {
+            Err(DecompressError::OutputTooSmall { .. }) if capacity < possible => {
                 return Err(Codec::Lz4.too_large(self.limit));
             }
             Err(error) => return Err(Codec::Lz4.damaged(error)),
@@ -211,7 +211,7 @@ impl Output {
     }
 }
 
-fn cut_off() -> Error {
+fn truncated() -> Error {
     damaged("cut off")
 }
 

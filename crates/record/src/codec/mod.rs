@@ -74,11 +74,11 @@ impl Codec {
         }
     }
 
-    /// Returns `room` zero bytes followed by the compressed form of `plain`.
-    pub(crate) fn compress(self, plain: &[u8], room: usize) -> Result<Vec<u8>> {
+    /// Returns `prefix_len` zero bytes followed by the compressed form of `plain`.
+    pub(crate) fn compress(self, plain: &[u8], prefix_len: usize) -> Result<Vec<u8>> {
         // Estimate half the input size. Zstd cannot grow its output and reserves its own space.
-        let mut out = Vec::with_capacity(room + plain.len() / 2);
-        out.resize(room, 0);
+        let mut out = Vec::with_capacity(prefix_len + plain.len() / 2);
+        out.resize(prefix_len, 0);
         match self {
             Codec::None => out.extend_from_slice(plain),
             Codec::Gzip => gzip::compress(plain, &mut out)?,

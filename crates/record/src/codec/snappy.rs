@@ -21,8 +21,8 @@ pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<()> {
     let mut encoder = snap::raw::Encoder::new();
     for block in plain.chunks(BLOCK_LEN) {
         let at = out.len();
-        let room = snap::raw::max_compress_len(block.len());
-        out.resize(at + 4 + room, 0);
+        let capacity = snap::raw::max_compress_len(block.len());
+        out.resize(at + 4 + capacity, 0);
         let len = encoder
             .compress(block, &mut out[at + 4..])
             .map_err(failed)?;
@@ -41,12 +41,12 @@ pub(super) fn decompress(data: &[u8], limit: usize) -> Result<Vec<u8>> {
         block(&mut decoder, data, &mut out, limit)?;
         return Ok(out);
     }
-    let mut rest = data.get(FRAMING_HEADER_LEN..).ok_or_else(cut_off)?;
+    let mut rest = data.get(FRAMING_HEADER_LEN..).ok_or_else(truncated)?;
     while !rest.is_empty() {
-        let (len, after) = rest.split_first_chunk::<4>().ok_or_else(cut_off)?;
+        let (len, after) = rest.split_first_chunk::<4>().ok_or_else(truncated)?;
         let len = u32::from_be_bytes(*len) as usize;
         if len > after.len() {
-            return Err(cut_off());
+            return Err(truncated());
         }
         let (compressed, next) = after.split_at(len);
         block(&mut decoder, compressed, &mut out, limit)?;
@@ -81,6 +81,6 @@ fn block(
     Ok(())
 }
 
-fn cut_off() -> Error {
+fn truncated() -> Error {
     Codec::Snappy.damaged("cut off")
 }

@@ -18,7 +18,7 @@ fn samples() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn round_trips_to_the_byte_of_the_limit() {
+fn round_trips_at_exactly_the_size_limit() {
     for codec in Codec::ALL {
         for plain in samples() {
             let packed = codec.compress(&plain, 5).unwrap();
@@ -30,8 +30,8 @@ fn round_trips_to_the_byte_of_the_limit() {
             );
             if !plain.is_empty() {
                 let limit = plain.len() - 1;
-                let refused = codec.decompress(&packed[5..], limit);
-                assert_eq!(refused, Err(Error::DecompressedTooLarge { codec, limit }));
+                let rejected = codec.decompress(&packed[5..], limit);
+                assert_eq!(rejected, Err(Error::DecompressedTooLarge { codec, limit }));
             }
         }
     }
@@ -61,7 +61,7 @@ fn bare_snappy_is_read() {
 }
 
 #[test]
-fn gzip_members_in_a_row_are_one() {
+fn consecutive_gzip_members_form_one_stream() {
     let packed = [b"one ", b"two "].map(|part| Codec::Gzip.compress(part, 0).unwrap());
     assert_eq!(
         Codec::Gzip.decompress(&packed.concat(), 100),

@@ -60,7 +60,7 @@ pub(super) fn decompress(data: &[u8], limit: usize) -> Result<Vec<u8>> {
             .max(MIN_OUTPUT_LEN),
     };
     let mut out: Vec<u8> = Vec::new();
-    let mut room = guess.min(limit);
+    let mut capacity = guess.min(limit);
     DECOMPRESSOR.with_borrow_mut(|slot| {
         let context = match slot {
             Some(context) => context,
@@ -69,12 +69,12 @@ pub(super) fn decompress(data: &[u8], limit: usize) -> Result<Vec<u8>> {
         loop {
             out.clear();
             // Reserve the exact size, because the decoder may fill all available capacity.
-            out.reserve_exact(room);
+            out.reserve_exact(capacity);
             match context.decompress(&mut out, data) {
                 Ok(_) if out.len() > limit => return Err(Codec::Zstd.too_large(limit)),
                 Ok(_) => return Ok(()),
-                Err(OUTPUT_TOO_SMALL) if room < limit => {
-                    room = room
+                Err(OUTPUT_TOO_SMALL) if capacity < limit => {
+                    capacity = capacity
                         .saturating_mul(2)
                         .clamp(MIN_OUTPUT_LEN, limit.max(MIN_OUTPUT_LEN))
                         .min(limit);

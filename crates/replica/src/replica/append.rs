@@ -12,17 +12,17 @@ use crate::rejection::{Acked, Rejection};
 
 /// How a client's batch is written.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct WriteRules {
+pub struct WriteOptions {
     /// The producer's timestamps are replaced.
     pub log_append_time: bool,
     /// The producer pipelines batches and continues after its state expires, as Kafka clients do.
-    pub sends_ahead: bool,
+    pub pipelined: bool,
     /// The transaction number under which the coordinator registered this partition.
     pub registered: Option<i32>,
     /// The producer's sequences do not restart with each transaction.
     pub sequences_span_transactions: bool,
     /// The batch is a copy and must be written at its own base offset.
-    pub at_its_offset: bool,
+    pub preserve_offset: bool,
 }
 
 impl<O: Host> Replica<O> {
@@ -30,19 +30,19 @@ impl<O: Host> Replica<O> {
     pub(crate) fn write(
         &mut self,
         batch: Batch,
-        rules: WriteRules,
+        options: WriteOptions,
         mut waiter: O::Waiter,
         context: &mut BurstContext<'_, O>,
     ) {
-        match self.admit(batch, rules, context) {
-            Ok(acked) if acked.duplicate && context.settings.has(Bug::AnswerDuplicateAtOnce) => {
-                context.outside.respond(&self.partition, waiter, Ok(acked));
+        match self.admit(batch, options, context) {
+            Ok(acked) if acked.duplicate && context.settings.has_bug(Bug::AckDuplicateEarly) => {
+                context.host.respond(&self.partition, waiter, Ok(acked));
             }
             Ok(acked) => {
-                context.outside.appended(&mut waiter);
+                context.host.appended(&mut waiter);
                 self.respond_when_committed(acked, Some(waiter));
             }
-            Err(error) => context.outside.respond(&self.partition, waiter, Err(error)),
+            Err(error) => context.host.respond(&self.partition, waiter, Err(error)),
         }
     }
 
@@ -50,12 +50,12 @@ impl<O: Host> Replica<O> {
     fn admit(
         &mut self,
         batch: Batch,
-        rules: WriteRules,
+        options: WriteOptions,
         context: &mut BurstContext<'_, O>,
     ) -> Result<Acked, Rejection> {
         let header = *batch.header();
-        let admitted = self.check_and_propose(batch, rules, context);
-        if rules.sends_ahead && header.producer_id >= 0 {
+        let admitted = self.check_and_propose(batch, options, context);
+        if options.pipelined && header.producer_id >= 0 {
             match &admitted {
                 Ok(acked) if !acked.duplicate => self.missing.written(header.producer_id),
                 Err(error) if error.is_retriable() => {
@@ -71,44 +71,44 @@ impl<O: Host> Replica<O> {
     fn check_and_propose(
         &mut self,
         batch: Batch,
-        rules: WriteRules,
+        options: WriteOptions,
         context: &mut BurstContext<'_, O>,
     ) -> Result<Acked, Rejection> {
         // Only the leader's sequences are authoritative.
         self.group
-            .check_leads()
+            .check_leader()
             .map_err(|error| self.rejection(error))?;
-        let log_append_time = rules.log_append_time;
+        let log_append_time = options.log_append_time;
         let header = *batch.header();
         let log = self.log();
-        if rules.at_its_offset && header.base_offset != log.end_offset() {
+        if options.preserve_offset && header.base_offset != log.end_offset() {
             return Err(Rejection::OffsetMismatch {
                 base_offset: header.base_offset,
                 end_offset: log.end_offset(),
             });
         }
         let last_ms = log.last_append_time_ms();
-        let now_ms = context.outside.append_time_ms(context.now.ms, last_ms);
+        let now_ms = context.host.append_time_ms(context.now.ms, last_ms);
         let mut acked = Acked {
             log_append_time_ms: log_append_time.then_some(now_ms),
             ..self.acked_at(0)
         };
-        let check = match context.settings.has(Bug::SkipSequences) {
+        let check = match context.settings.has_bug(Bug::SkipSequences) {
             true => SequenceCheck::Accept,
             false => log.check_producer(&header),
         };
         match check {
             SequenceCheck::Accept => {}
             SequenceCheck::OutOfOrder { .. } | SequenceCheck::Unknown
-                if rules.sends_ahead && self.may_be_early(&header, check, context) =>
+                if options.pipelined && self.may_be_early(&header, check, context) =>
             {
-                let refused_here = self.missing.follows_rejected(&header);
-                return Err(Rejection::Early { refused_here });
+                let rejected_locally = self.missing.follows_rejected(&header);
+                return Err(Rejection::Early { rejected_locally });
             }
             // The producer's state has expired. That cannot happen within a transaction.
             SequenceCheck::Unknown
-                if rules.sends_ahead
-                    && (!header.is_transactional() || rules.sequences_span_transactions) => {}
+                if options.pipelined
+                    && (!header.is_transactional() || options.sequences_span_transactions) => {}
             SequenceCheck::Duplicate {
                 index,
                 base_offset,
@@ -120,9 +120,9 @@ impl<O: Host> Replica<O> {
                 acked.log_append_time_ms = log_append_time.then_some(append_time_ms);
                 return Ok(acked);
             }
-            refused => return Err(Rejection::Sequence(Box::new(header), refused)),
+            rejected => return Err(Rejection::Sequence(Box::new(header), rejected)),
         }
-        self.check_transaction(&header, rules.registered)?;
+        self.check_transaction(&header, options.registered)?;
         let batch = if log_append_time {
             let stamped = batch.with_log_append_time(now_ms);
             batch.with_header(stamped).map_err(Rejection::Record)?
@@ -143,17 +143,17 @@ impl<O: Host> Replica<O> {
         context: &BurstContext<'_, O>,
     ) -> bool {
         let is_unknown = check == SequenceCheck::Unknown;
-        if context.settings.has(Bug::BeginAnywhere) && is_unknown
-            || context.settings.has(Bug::JudgeEarly) && !is_unknown
+        if context.settings.has_bug(Bug::BeginAnywhere) && is_unknown
+            || context.settings.has_bug(Bug::JudgeEarly) && !is_unknown
         {
             return false;
         }
-        if let Some(may_come) = self.missing.may_come(header, context.now.at) {
-            return may_come;
+        if let Some(may_arrive) = self.missing.earlier_may_arrive(header, context.now.at) {
+            return may_arrive;
         }
         let log = self.log();
         let last = log.last_of_producer(header.producer_id, header.producer_epoch);
-        let has_written = last.is_some_and(|index| index > self.led_from);
+        let has_written = last.is_some_and(|index| index > self.last_index_at_election);
         // If the partition never had another replica, no other broker can have rejected a batch.
         let is_alone = log.membership().0 <= 1 && self.group.membership().members().len() == 1;
         !has_written && !is_alone
@@ -205,7 +205,7 @@ impl<O: Host> Replica<O> {
             true => self.propose(&Proposal::Command(payload), context),
             false => Err(self.not_leader()),
         };
-        self.respond_proposed(proposed, waiter, context.outside);
+        self.respond_proposed(proposed, waiter, context.host);
     }
 
     /// Proposes a compaction decision, only in the term it was planned in. A rejected one is
@@ -216,11 +216,11 @@ impl<O: Host> Replica<O> {
         decision: Decision,
         context: &mut BurstContext<'_, O>,
     ) {
-        if self.group.term() != term || self.group.check_leads().is_err() {
+        if self.group.term() != term || self.group.check_leader().is_err() {
             return;
         }
         if let Err(error) = self.propose(&Proposal::Decision(decision), context) {
-            self.failed(Fault::Compact(error), context.outside);
+            self.failed(Fault::Compact(error), context.host);
         }
     }
 
@@ -261,8 +261,8 @@ impl<O: Host> Replica<O> {
             Ok(self.acked_at(0))
         } else {
             let proposed = self.propose(&Proposal::LogStart(target), context);
-            return self.respond_proposed(proposed, waiter, context.outside);
+            return self.respond_proposed(proposed, waiter, context.host);
         };
-        context.outside.respond(&self.partition, waiter, response);
+        context.host.respond(&self.partition, waiter, response);
     }
 }

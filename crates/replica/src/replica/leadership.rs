@@ -23,27 +23,27 @@ impl<O: Host> Replica<O> {
         lead: LeaderState,
         context: &mut BurstContext<'_, O>,
     ) {
-        let before = std::mem::replace(&mut self.lead, lead);
-        context.outside.set_leadership(&self.partition, lead);
+        let before = std::mem::replace(&mut self.leadership, lead);
+        context.host.set_leadership(&self.partition, lead);
         if before.is_local && !lead.is_local {
-            self.clear_leader_state(context.outside);
+            self.clear_leader_state(context.host);
         }
         self.note_succession(before, lead, context);
         // Comparing terms does not detect a won election, because the replica already had this term
         // as a candidate.
         if lead.is_local && !(before.is_local && before.term == lead.term) {
-            self.led_from = self.log().last_index();
+            self.last_index_at_election = self.log().last_index();
             self.missing.begin_leading(context.now.at);
             self.update_in_sync(context);
         }
-        context.outside.announce_leadership(&self.partition, lead);
+        context.host.announce_leadership(&self.partition, lead);
         if before.is_local && (!lead.is_local || lead.term != before.term) {
             self.trimming_to = None;
-            if context.settings.has(Bug::AnswerByIndex) {
+            if context.settings.has_bug(Bug::AckByIndex) {
                 return;
             }
             let now = self.current_leadership();
-            self.reject_pending(|| Rejection::NotLeader(now), context.outside);
+            self.reject_pending(|| Rejection::NotLeader(now), context.host);
         }
         tracing::debug!(replica = %self.id(), ?lead, "leader");
     }
@@ -57,55 +57,55 @@ impl<O: Host> Replica<O> {
     fn note_succession(
         &mut self,
         before: LeaderState,
-        lead: LeaderState,
+        leadership: LeaderState,
         context: &mut BurstContext<'_, O>,
     ) {
         let (me, now) = (context.settings.me, context.now.at);
-        let goes_on = before.is_local && before.term == lead.term;
-        if before.is_local && !(lead.is_local && goes_on) {
+        let same_leadership = before.is_local && before.term == leadership.term;
+        if before.is_local && !(leadership.is_local && same_leadership) {
             // A leader may need two quorum checks to notice a lost majority.
             let blind = TICK * 2 * context.settings.timing.election_ticks as u32;
             if let Some(election) = self.succession.deposed(me, now, blind) {
-                context.outside.elected(&self.partition, election);
+                context.host.elected(&self.partition, election);
             }
         }
-        match lead.leader {
-            _ if lead.is_local && goes_on => {}
-            _ if lead.is_local => {
-                let (reason, changed) = self.succession.won(lead.term, me);
-                context.outside.won(reason, changed);
+        match leadership.leader {
+            _ if leadership.is_local && same_leadership => {}
+            _ if leadership.is_local => {
+                let (reason, changed) = self.succession.won(leadership.term, me);
+                context.host.won(reason, changed);
             }
             Some(leader) => self.succession.follows(leader),
             None => {}
         }
-        if lead.committed_in_term
-            && let Some(election) = self.succession.settled(me, now)
+        if leadership.committed_in_term
+            && let Some(election) = self.succession.record_first_commit(me, now)
         {
-            context.outside.elected(&self.partition, election);
+            context.host.elected(&self.partition, election);
         }
     }
 
     /// Stops the replica and gives up leadership.
     pub(crate) fn stop(&mut self, reason: &str, host: &mut O) {
         self.group.stop(reason.to_owned());
-        let lead = self.current_leadership();
-        if lead != self.lead {
-            self.lead = lead;
-            host.set_leadership(&self.partition, lead);
+        let leadership = self.current_leadership();
+        if leadership != self.leadership {
+            self.leadership = leadership;
+            host.set_leadership(&self.partition, leadership);
             host.set_progress(&self.partition, None);
-            host.announce_leadership(&self.partition, lead);
+            host.announce_leadership(&self.partition, leadership);
         }
     }
 
     /// Releases the replica, so that readers and pending requests look up the new leader.
     pub(crate) fn end(&mut self, host: &mut O) {
-        let lead = LeaderState {
-            term: self.lead.term,
+        let leadership = LeaderState {
+            term: self.leadership.term,
             ..LeaderState::default()
         };
-        host.set_leadership(&self.partition, lead);
+        host.set_leadership(&self.partition, leadership);
         self.clear_leader_state(host);
-        host.announce_leadership(&self.partition, lead);
+        host.announce_leadership(&self.partition, leadership);
         self.reject_pending(|| Rejection::Released, host);
     }
 }

@@ -33,33 +33,33 @@ impl<O: Host> Replica<O> {
 
     fn nodes_on(&self, broker: i32) -> Vec<NodeId> {
         let members = self.group.membership().members();
-        let on_it = members.iter().filter(|member| member.broker == broker);
-        on_it.map(|member| member.node).collect()
+        let hosted = members.iter().filter(|member| member.broker == broker);
+        hosted.map(|member| member.node).collect()
     }
 
     /// A broker can be reached again.
-    pub(crate) fn returned(&mut self, broker: i32) {
-        let on_it = self.nodes_on(broker);
-        if !on_it.is_empty() {
-            self.group.returned(|node| on_it.contains(&node));
+    pub(crate) fn broker_reconnected(&mut self, broker: i32) {
+        let hosted = self.nodes_on(broker);
+        if !hosted.is_empty() {
+            self.group.peers_reconnected(|node| hosted.contains(&node));
         }
     }
 
     /// Connections to a broker were reset and cannot be reopened.
-    pub(crate) fn lost(&mut self, broker: i32, heard: &ShardHeartbeats) {
-        self.record_shard_contact(heard);
-        if self.lead.leader == Some(broker) {
+    pub(crate) fn broker_lost(&mut self, broker: i32, heartbeats: &ShardHeartbeats) {
+        self.record_shard_contact(heartbeats);
+        if self.leadership.leader == Some(broker) {
             self.succession.lost();
         }
-        let on_it = self.nodes_on(broker);
-        if !on_it.is_empty() {
-            self.group.lost(|node| on_it.contains(&node));
+        let hosted = self.nodes_on(broker);
+        if !hosted.is_empty() {
+            self.group.peers_lost(|node| hosted.contains(&node));
         }
     }
 
     /// Messages to or from a broker may have been lost.
-    pub(crate) fn unreachable(&mut self, broker: i32, heard: &ShardHeartbeats) {
-        self.record_shard_contact(heard);
+    pub(crate) fn unreachable(&mut self, broker: i32, heartbeats: &ShardHeartbeats) {
+        self.record_shard_contact(heartbeats);
         for member in self.group.membership().members() {
             if member.broker == broker {
                 self.group.unreachable(member.node);
@@ -98,13 +98,13 @@ impl<O: Host> Replica<O> {
     ) {
         let lately =
             |(at, _): &(Instant, u8)| now.saturating_duration_since(*at) < DISK_TRANSFER_WINDOW;
-        let (since, times) = self.left_for_disk.filter(lately).unwrap_or((now, 0));
+        let (since, times) = self.disk_error_transfers.filter(lately).unwrap_or((now, 0));
         if times == DISK_TRANSFERS_MAX {
             return;
         }
         if let Some(successor) = self.successor(None) {
             tracing::warn!(replica = %self.id(), %error, "cannot write entries; transferring leadership to another replica");
-            self.left_for_disk = Some((since, times + 1));
+            self.disk_error_transfers = Some((since, times + 1));
             self.group.transfer(successor);
         }
     }
@@ -143,7 +143,11 @@ impl<O: Host> Replica<O> {
                 let unheard = voter && peer.matched == 0;
                 Some(Follower {
                     broker: membership.broker_of(peer.node)?,
-                    matched: if unheard { self.led_from } else { peer.matched },
+                    matched: if unheard {
+                        self.last_index_at_election
+                    } else {
+                        peer.matched
+                    },
                     voter,
                 })
             })
@@ -155,27 +159,27 @@ impl<O: Host> Replica<O> {
             followers,
         };
         let alone = progress.followers.is_empty();
-        let host = &mut *context.outside;
+        let host = &mut *context.host;
         host.set_progress(&self.partition, (!alone).then_some(progress));
-        let has_it =
+        let caught_up =
             |peer: &&PeerView| peer.node == node || (peer.active && peer.matched >= committed);
         let mut brokers: Vec<i32> = peers
             .iter()
-            .filter(has_it)
+            .filter(caught_up)
             .filter(|peer| membership.is_voter(peer.node))
             .filter_map(|peer| membership.broker_of(peer.node))
             .collect();
         brokers.sort_unstable();
         if host.set_in_sync(&self.partition, brokers) {
             tracing::debug!(replica = %self.id(), committed, ?peers, "in sync");
-            host.announce_leadership(&self.partition, self.lead);
+            host.announce_leadership(&self.partition, self.leadership);
         }
         gives_up
     }
 
     /// Expires snapshot offers that were lost or whose download failed.
     fn expire_offers(&mut self, context: &BurstContext<'_, O>) {
-        let (now, timeout) = (context.now.at, context.settings.offered_for);
+        let (now, timeout) = (context.now.at, context.settings.snapshot_offer_timeout);
         let late = |(_, at): &&(NodeId, Instant)| now.saturating_duration_since(*at) > timeout;
         let Some((node, _)) = self.offered.iter().find(late).copied() else {
             return;

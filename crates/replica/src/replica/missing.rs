@@ -16,7 +16,7 @@ use timberline_record::BatchHeader;
 /// Time to wait for an earlier batch before checking against the log alone.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Age at which a rejection expires.
-const REMEMBERED_FOR: Duration = Duration::from_secs(60);
+const REJECTION_TTL: Duration = Duration::from_secs(60);
 /// Maximum tracked producers; the oldest is evicted first.
 const PRODUCERS_MAX: usize = 1_000;
 
@@ -33,39 +33,39 @@ struct Rejected {
 pub(super) struct Missing(BTreeMap<i64, Rejected>);
 
 /// Whether one sequence precedes another, allowing for wraparound.
-fn is_before(one: i32, other: i32) -> bool {
-    (i64::from(other) - i64::from(one)).rem_euclid(1 << 31) < 1 << 30 && one != other
+fn is_before(sequence: i32, other: i32) -> bool {
+    (i64::from(other) - i64::from(sequence)).rem_euclid(1 << 31) < 1 << 30 && sequence != other
 }
 
 impl Missing {
     /// Records a retriable rejection.
     pub(super) fn record_rejection(&mut self, batch: &BatchHeader, now: Instant) {
         let (id, epoch, first) = (batch.producer_id, batch.producer_epoch, batch.base_sequence);
-        let refused = Rejected {
+        let rejected = Rejected {
             epoch,
             first,
             since: now,
         };
         match self.0.get_mut(&id) {
             Some(known) if epoch < known.epoch => {}
-            Some(known) if epoch == known.epoch && !known.is_over(now) => {
+            Some(known) if epoch == known.epoch && !known.is_expired(now) => {
                 if is_before(first, known.first) {
-                    *known = refused;
+                    *known = rejected;
                 }
             }
-            Some(known) => *known = refused,
+            Some(known) => *known = rejected,
             None => {
                 if self.0.len() >= PRODUCERS_MAX {
                     self.evict(now);
                 }
-                self.0.insert(id, refused);
+                self.0.insert(id, rejected);
             }
         }
     }
 
     fn evict(&mut self, now: Instant) {
-        self.0.retain(|_, refused| !refused.is_over(now));
-        let oldest = self.0.iter().min_by_key(|(_, refused)| refused.since);
+        self.0.retain(|_, rejected| !rejected.is_expired(now));
+        let oldest = self.0.iter().min_by_key(|(_, rejected)| rejected.since);
         if let Some(id) = oldest.map(|(&id, _)| id)
             && self.0.len() >= PRODUCERS_MAX
         {
@@ -76,7 +76,7 @@ impl Missing {
     /// Drops old rejections on election, since another leader may have written those batches.
     pub(super) fn begin_leading(&mut self, now: Instant) {
         self.0
-            .retain(|_, refused| now.duration_since(refused.since) < RETRY_TIMEOUT);
+            .retain(|_, rejected| now.duration_since(rejected.since) < RETRY_TIMEOUT);
     }
 
     /// Clears the producer's entry after a successful write.
@@ -88,27 +88,27 @@ impl Missing {
 
     /// Whether this replica rejected an earlier batch.
     pub(super) fn follows_rejected(&self, batch: &BatchHeader) -> bool {
-        let refused = self.0.get(&batch.producer_id);
-        refused.is_some_and(|refused| {
-            refused.epoch == batch.producer_epoch && refused.first != batch.base_sequence
+        let rejected = self.0.get(&batch.producer_id);
+        rejected.is_some_and(|rejected| {
+            rejected.epoch == batch.producer_epoch && rejected.first != batch.base_sequence
         })
     }
 
     /// Whether an earlier batch may still arrive. `None` if no rejection is recorded.
-    pub(super) fn may_come(&self, batch: &BatchHeader, now: Instant) -> Option<bool> {
-        let refused = self.0.get(&batch.producer_id)?;
-        if refused.epoch != batch.producer_epoch || refused.is_over(now) {
+    pub(super) fn earlier_may_arrive(&self, batch: &BatchHeader, now: Instant) -> Option<bool> {
+        let rejected = self.0.get(&batch.producer_id)?;
+        if rejected.epoch != batch.producer_epoch || rejected.is_expired(now) {
             return None;
         }
         // The client retried this batch without any earlier one.
-        let is_first = refused.first == batch.base_sequence;
-        Some(!is_first || now.duration_since(refused.since) < RETRY_TIMEOUT)
+        let is_first = rejected.first == batch.base_sequence;
+        Some(!is_first || now.duration_since(rejected.since) < RETRY_TIMEOUT)
     }
 }
 
 impl Rejected {
-    fn is_over(&self, now: Instant) -> bool {
-        now.duration_since(self.since) > REMEMBERED_FOR
+    fn is_expired(&self, now: Instant) -> bool {
+        now.duration_since(self.since) > REJECTION_TTL
     }
 }
 
@@ -133,39 +133,48 @@ mod tests {
     fn later_batches_wait_for_a_rejected_batch() {
         let mut missing = Missing::default();
         let now = Instant::now();
-        assert_eq!(missing.may_come(&batch(7, 0, 6), now), None);
+        assert_eq!(missing.earlier_may_arrive(&batch(7, 0, 6), now), None);
         missing.record_rejection(&batch(7, 0, 6), now);
         missing.record_rejection(&batch(7, 0, 5), now);
         missing.record_rejection(&batch(7, 0, 7), now);
         let later = now + RETRY_TIMEOUT;
-        assert_eq!(missing.may_come(&batch(7, 0, 5), now), Some(true));
-        assert_eq!(missing.may_come(&batch(7, 0, 5), later), Some(false));
-        assert_eq!(missing.may_come(&batch(7, 0, 6), later), Some(true));
-        let behind = |sequence| missing.follows_rejected(&batch(7, 0, sequence));
-        assert!(!behind(5) && behind(6));
+        assert_eq!(missing.earlier_may_arrive(&batch(7, 0, 5), now), Some(true));
+        assert_eq!(
+            missing.earlier_may_arrive(&batch(7, 0, 5), later),
+            Some(false)
+        );
+        assert_eq!(
+            missing.earlier_may_arrive(&batch(7, 0, 6), later),
+            Some(true)
+        );
+        let follows_rejected = |sequence| missing.follows_rejected(&batch(7, 0, sequence));
+        assert!(!follows_rejected(5) && follows_rejected(6));
         // A new epoch resets the state, and an older epoch does not restore its batches.
-        assert_eq!(missing.may_come(&batch(7, 1, 6), now), None);
+        assert_eq!(missing.earlier_may_arrive(&batch(7, 1, 6), now), None);
         missing.record_rejection(&batch(7, 1, 1), now);
         missing.record_rejection(&batch(7, 0, 9), now);
-        assert_eq!(missing.may_come(&batch(7, 1, 2), now), Some(true));
+        assert_eq!(missing.earlier_may_arrive(&batch(7, 1, 2), now), Some(true));
         missing.written(7);
-        assert_eq!(missing.may_come(&batch(7, 1, 2), now), None);
+        assert_eq!(missing.earlier_may_arrive(&batch(7, 1, 2), now), None);
     }
 
     #[test]
-    fn a_new_leader_waits_only_for_what_it_has_just_refused() {
+    fn new_leader_waits_only_for_recently_rejected_batches() {
         let mut missing = Missing::default();
         let now = Instant::now();
         let later = now + RETRY_TIMEOUT;
         missing.record_rejection(&batch(7, 0, 5), now);
         missing.record_rejection(&batch(8, 0, 5), later);
         missing.begin_leading(later);
-        assert_eq!(missing.may_come(&batch(7, 0, 6), later), None);
-        assert_eq!(missing.may_come(&batch(8, 0, 6), later), Some(true));
+        assert_eq!(missing.earlier_may_arrive(&batch(7, 0, 6), later), None);
+        assert_eq!(
+            missing.earlier_may_arrive(&batch(8, 0, 6), later),
+            Some(true)
+        );
     }
 
     #[test]
-    fn sequences_start_over() {
+    fn sequences_wrap_around() {
         assert!(is_before(i32::MAX, 0) && !is_before(0, i32::MAX));
         assert!(is_before(3, 4) && !is_before(4, 3) && !is_before(4, 4));
     }
@@ -178,8 +187,8 @@ mod tests {
             missing.record_rejection(&batch(id, 0, 1), now + Duration::from_millis(id as u64));
         }
         assert_eq!(missing.0.len(), PRODUCERS_MAX);
-        assert_eq!(missing.may_come(&batch(0, 0, 2), now), None);
-        let over = now + REMEMBERED_FOR + RETRY_TIMEOUT * 2;
-        assert_eq!(missing.may_come(&batch(9, 0, 2), over), None);
+        assert_eq!(missing.earlier_may_arrive(&batch(0, 0, 2), now), None);
+        let over = now + REJECTION_TTL + RETRY_TIMEOUT * 2;
+        assert_eq!(missing.earlier_may_arrive(&batch(9, 0, 2), over), None);
     }
 }

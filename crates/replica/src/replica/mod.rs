@@ -20,11 +20,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use timberline_consensus::{
-    Body, Envelope, Group, Member, NodeId, Output, Proposal, Pulse, ShardLiveness, Tick, View,
+    Body, Envelope, Group, HeartbeatOutcome, Member, NodeId, Output, Proposal, ShardLiveness, Tick,
+    View,
 };
 use timberline_storage::{Ages, Log, ReplicaId};
 
-pub use self::append::WriteRules;
+pub use self::append::WriteOptions;
 
 use self::missing::Missing;
 use self::responses::Pending;
@@ -36,13 +37,13 @@ use crate::succession::Succession;
 use crate::{LogGroup, METADATA_REPLICA, Now, Settings};
 
 /// Free space required to restart a group that stopped on a full disk.
-const REVIVED_WITH_BYTES: u64 = 1 << 20;
+const RESTART_MIN_FREE_BYTES: u64 = 1 << 20;
 /// Maximum tracked non-member senders, such as leaders that a new replica does not know yet.
 const SENDERS_MAX: usize = 16;
 
 /// Outgoing messages collected during one iteration of the shard loop.
 #[derive(Default)]
-pub(crate) struct Sends {
+pub(crate) struct Outbox {
     pub(crate) output: Output,
     /// Outgoing messages, by destination broker.
     pub(crate) messages: BTreeMap<i32, Vec<Envelope>>,
@@ -52,8 +53,8 @@ pub(crate) struct Sends {
 pub(crate) struct BurstContext<'a, O> {
     pub(crate) settings: &'a Settings,
     pub(crate) now: Now,
-    pub(crate) outside: &'a mut O,
-    pub(crate) sends: &'a mut Sends,
+    pub(crate) host: &'a mut O,
+    pub(crate) outbox: &'a mut Outbox,
 }
 
 /// A replica of a partition. Uses little memory while idle, because a broker may host ten thousand.
@@ -64,9 +65,9 @@ pub struct Replica<O: Host> {
     /// The replica is in the tick list.
     pub(crate) ticking: bool,
     /// The tick at which a quiescent replica wakes.
-    pub(crate) quiet_until: u64,
+    pub(crate) quiescent_until: u64,
     /// The last announced leadership.
-    lead: LeaderState,
+    leadership: LeaderState,
     succession: Succession,
     /// Non-member senders and their brokers, most recent last.
     senders: Vec<(NodeId, i32)>,
@@ -84,9 +85,9 @@ pub struct Replica<O: Host> {
     /// Term and commit index at the last in-sync check.
     last_in_sync_check: (u64, u64),
     /// The last index at election, used for followers that have not responded yet.
-    led_from: u64,
+    last_index_at_election: u64,
     /// Window start and count of leadership transfers caused by failed appends.
-    left_for_disk: Option<(Instant, u8)>,
+    disk_error_transfers: Option<(Instant, u8)>,
     /// Pending snapshot offers and their times. Unused offers are repeated.
     offered: Vec<(NodeId, Instant)>,
 }
@@ -97,8 +98,8 @@ impl<O: Host> Replica<O> {
             group,
             touched: false,
             ticking: false,
-            quiet_until: 0,
-            lead: LeaderState::default(),
+            quiescent_until: 0,
+            leadership: LeaderState::default(),
             succession: Succession::default(),
             senders: Vec::new(),
             partition,
@@ -108,8 +109,8 @@ impl<O: Host> Replica<O> {
             pulling: false,
             end_is_lost: false,
             last_in_sync_check: (0, 0),
-            led_from: 0,
-            left_for_disk: None,
+            last_index_at_election: 0,
+            disk_error_transfers: None,
             offered: Vec::new(),
         }
     }
@@ -125,7 +126,7 @@ impl<O: Host> Replica<O> {
     }
 
     /// The Raft group, for injecting bugs.
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     pub fn group_mut(&mut self) -> &mut LogGroup {
         &mut self.group
     }
@@ -158,7 +159,7 @@ impl<O: Host> Replica<O> {
             self.end_is_lost = true;
         } else if self.log().unverified().is_none() && self.is_durable() {
             self.end_is_lost = false;
-            self.open_again(host);
+            self.reopen(host);
         }
     }
 
@@ -169,17 +170,17 @@ impl<O: Host> Replica<O> {
 
     /// Announces leadership changes, acknowledges committed entries and queues messages.
     pub(crate) fn run_iteration(&mut self, context: &mut BurstContext<'_, O>) {
-        self.repair_lost_tail(context.outside);
-        let is_read = context.outside.is_read_here(&self.partition);
-        self.group.set_read(is_read);
+        self.repair_lost_tail(context.host);
+        let is_read = context.host.serves_reads(&self.partition);
+        self.group.set_serves_reads(is_read);
         let rose = self
             .group
-            .run_iteration(context.now.ms, &mut context.sends.output);
+            .run_iteration(context.now.ms, &mut context.outbox.output);
         self.offer(context);
-        self.post(context.sends);
-        let lead = self.current_leadership();
-        if lead != self.lead {
-            self.leadership_changed(lead, context);
+        self.post(context.outbox);
+        let leadership = self.current_leadership();
+        if leadership != self.leadership {
+            self.leadership_changed(leadership, context);
         }
         if rose {
             let started = self.log().log_start();
@@ -188,10 +189,10 @@ impl<O: Host> Replica<O> {
             }
             // A deferred no-op is not readable.
             let readable = self.log().commit_index();
-            context.outside.advanced(&self.partition, readable);
+            context.host.advanced(&self.partition, readable);
         }
         if !self.pending.is_empty() {
-            self.respond_committed(self.group.commit_index(), context.outside);
+            self.respond_committed(self.group.commit_index(), context.host);
         }
     }
 
@@ -205,12 +206,12 @@ impl<O: Host> Replica<O> {
         self.succession
             .record_contact(envelope.term, at, committed_in);
         if matches!(envelope.body, Body::TimeoutNow) {
-            self.succession.handed_over(envelope.term);
+            self.succession.record_transfer(envelope.term);
         }
     }
 
     /// In a quiescent group, shard heartbeats count as leader heartbeats.
-    pub(crate) fn record_shard_contact(&mut self, heard: &ShardHeartbeats) {
+    pub(crate) fn record_shard_contact(&mut self, heartbeats: &ShardHeartbeats) {
         if !self.group.is_quiescent() || self.group.is_leader() {
             return;
         }
@@ -219,15 +220,15 @@ impl<O: Host> Replica<O> {
         {
             let replica = replica_of(node, self.is_metadata());
             self.succession
-                .record_shard_contact(heard.at(broker, replica));
+                .record_shard_contact(heartbeats.at(broker, replica));
         }
     }
 
     /// Groups outgoing messages by destination broker.
-    fn post(&mut self, sends: &mut Sends) {
-        for envelope in sends.output.messages.drain(..) {
+    fn post(&mut self, outbox: &mut Outbox) {
+        for envelope in outbox.output.messages.drain(..) {
             if let Some(broker) = self.broker_of(envelope.to) {
-                sends.messages.entry(broker).or_default().push(envelope);
+                outbox.messages.entry(broker).or_default().push(envelope);
             }
         }
     }
@@ -241,26 +242,26 @@ impl<O: Host> Replica<O> {
         alive: &ShardLiveness,
         context: &mut BurstContext<'_, O>,
     ) -> bool {
-        let asks_for_vote = matches!(envelope.body, Body::PreVote(_) | Body::Vote(_));
-        if asks_for_vote && !self.is_metadata() && !context.outside.may_vote() {
+        let is_vote_request = matches!(envelope.body, Body::PreVote(_) | Body::Vote(_));
+        if is_vote_request && !self.is_metadata() && !context.host.may_vote() {
             return false;
         }
         let node = envelope.from;
         let silent_for = alive.silent_for(from, replica_of(node, self.is_metadata()));
         match self.group.membership().broker_of(node) {
             Some(broker) if broker != from => {
-                self.failed(Fault::WrongBroker(node, broker, from), context.outside);
+                self.failed(Fault::WrongBroker(node, broker, from), context.host);
                 return false;
             }
             Some(_) => {
                 self.record_contact(&envelope, context.now.began);
                 match self.group.try_heartbeat(&envelope, alive.now(), silent_for) {
-                    Pulse::Beat(reply) => {
-                        context.sends.messages.entry(from).or_default().push(reply);
+                    HeartbeatOutcome::Heartbeat(reply) => {
+                        context.outbox.messages.entry(from).or_default().push(reply);
                         return false;
                     }
-                    Pulse::Reply => return false,
-                    Pulse::Other => {}
+                    HeartbeatOutcome::Reply => return false,
+                    HeartbeatOutcome::Other => {}
                 }
             }
             None => {
@@ -276,9 +277,9 @@ impl<O: Host> Replica<O> {
             && mark.index > committed
         {
             let mark = mark.clone();
-            self.pull(from, node, envelope.term, mark, context.outside);
+            self.pull(from, node, envelope.term, mark, context.host);
         } else if let Err(reason) = self.group.step(envelope) {
-            self.failed(Fault::Message(node, reason), context.outside);
+            self.failed(Fault::Message(node, reason), context.host);
         }
         true
     }
@@ -297,17 +298,17 @@ impl<O: Host> Replica<O> {
     pub(crate) fn tick(
         &mut self,
         alive: &ShardLiveness,
-        heard: &ShardHeartbeats,
+        heartbeats: &ShardHeartbeats,
         is_current: bool,
-        sends: &mut Sends,
+        outbox: &mut Outbox,
     ) -> Tick {
-        self.record_shard_contact(heard);
+        self.record_shard_contact(heartbeats);
         let of_metadata = self.is_metadata();
         self.group.withhold(!is_current && !of_metadata);
         let silent_for =
             |member: Member| alive.silent_for(member.broker, replica_of(member.node, of_metadata));
-        let tick = self.group.tick(alive.now(), silent_for, &mut sends.output);
-        self.post(sends);
+        let tick = self.group.tick(alive.now(), silent_for, &mut outbox.output);
+        self.post(outbox);
         tick
     }
 
@@ -316,8 +317,8 @@ impl<O: Host> Replica<O> {
     }
 
     /// Followers with pending entries, and their brokers.
-    pub(crate) fn lacking(&self) -> impl Iterator<Item = (i32, NodeId)> {
-        let nodes = self.group.lacking();
+    pub(crate) fn lagging_followers(&self) -> impl Iterator<Item = (i32, NodeId)> {
+        let nodes = self.group.lagging_followers();
         nodes.filter_map(|node| Some((self.broker_of(node)?, node)))
     }
 
@@ -355,12 +356,12 @@ impl<O: Host> Replica<O> {
     }
 
     /// Restarts a group that stopped on a write failure, once writes are possible.
-    fn revive(&mut self, host: &mut O) {
-        if !self.group.stopped_for_now() {
+    fn restart_if_writable(&mut self, host: &mut O) {
+        if !self.group.is_stopped_temporarily() {
             return;
         }
-        if self.is_durable() && self.log().reserve(REVIVED_WITH_BYTES).is_ok() {
-            self.open_again(host);
+        if self.is_durable() && self.log().reserve(RESTART_MIN_FREE_BYTES).is_ok() {
+            self.reopen(host);
         }
     }
 
@@ -370,7 +371,7 @@ impl<O: Host> Replica<O> {
         log.durability().index >= log.last_index() && log.is_hard_state_durable()
     }
 
-    fn open_again(&mut self, host: &mut O) {
+    fn reopen(&mut self, host: &mut O) {
         match Group::open(self.group.options(), Arc::clone(self.log())) {
             Ok(group) => {
                 tracing::info!(replica = %self.id(), "the replica rejoined its Raft group");
@@ -383,18 +384,18 @@ impl<O: Host> Replica<O> {
     /// Rolls the segment by age, and proposes retention if the topic's configuration was recently
     /// confirmed to be current.
     pub(crate) fn housekeep(&mut self, ages: &Ages, context: &mut BurstContext<'_, O>) {
-        self.revive(context.outside);
+        self.restart_if_writable(context.host);
         let log = self.log();
         log.expire_producers(ages);
         if log.segments() == 0 {
             return;
         }
         if let Err(error) = log.maybe_roll(ages) {
-            self.failed(Fault::Roll(error), context.outside);
+            self.failed(Fault::Roll(error), context.host);
         }
-        let confirmed = match context.settings.has(Bug::RetainUnconfirmed) {
+        let confirmed = match context.settings.has_bug(Bug::RetainUnconfirmed) {
             true => Some(0),
-            false => context.outside.confirmed(),
+            false => context.host.confirmed(),
         };
         let Some(revision) = confirmed.filter(|_| self.group.is_leader()) else {
             return;
@@ -408,11 +409,11 @@ impl<O: Host> Replica<O> {
         }
         match self.propose(&Proposal::LogStart(target), context) {
             Ok(appended) => {
-                context.outside.retains(&self.partition, target, revision);
+                context.host.retains(&self.partition, target, revision);
                 self.trimming_to = Some(target);
                 self.respond_when_committed(self.acked_at(appended.index), None);
             }
-            Err(rejection) => self.failed(Fault::Retain(rejection), context.outside),
+            Err(rejection) => self.failed(Fault::Retain(rejection), context.host),
         }
     }
 }

@@ -13,11 +13,11 @@ use crate::host::{Fault, Host, OfferedSnapshot};
 impl<O: Host> Replica<O> {
     /// Offers snapshots to lagging followers, which then pull the sealed segments.
     pub(super) fn offer(&mut self, context: &mut BurstContext<'_, O>) {
-        let output = &mut context.sends.output;
+        let output = &mut context.outbox.output;
         if let Some(index) = output.close_after.take()
             && let Err(error) = self.log().close_active(index)
         {
-            self.failed(Fault::Close(error), context.outside);
+            self.failed(Fault::Close(error), context.host);
         }
         for offer in output.snapshots.drain(..) {
             tracing::info!(replica = %self.id(), to = offer.to, term = offer.term, index = offer.mark.index, "a snapshot is offered");

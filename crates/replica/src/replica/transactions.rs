@@ -45,7 +45,7 @@ impl<O: Host> Replica<O> {
     ) {
         let leads = self
             .group
-            .check_leads()
+            .check_leader()
             .map_err(|error| self.rejection(error));
         let known = self.log().transaction_of(marker.producer_id);
         let done = leads.and_then(|()| match known.ended >= marker.number {
@@ -57,14 +57,14 @@ impl<O: Host> Replica<O> {
         });
         match done {
             Ok(index) => {
-                context.outside.appended(&mut waiter);
+                context.host.appended(&mut waiter);
                 let acked = self.acked_at(index);
-                if context.settings.has(Bug::TellMarkerEarly) {
-                    return context.outside.respond(&self.partition, waiter, Ok(acked));
+                if context.settings.has_bug(Bug::AckMarkerEarly) {
+                    return context.host.respond(&self.partition, waiter, Ok(acked));
                 }
                 self.respond_when_committed(acked, Some(waiter));
             }
-            Err(error) => context.outside.respond(&self.partition, waiter, Err(error)),
+            Err(error) => context.host.respond(&self.partition, waiter, Err(error)),
         }
     }
 }

@@ -132,17 +132,17 @@ impl Acl {
 impl std::fmt::Display for Acl {
     /// Formats the ACL as a sentence, such as `alice may read topics that begin with orders-`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let who = match (self.deny, self.user.as_str()) {
+        let subject = match (self.deny, self.user.as_str()) {
             (false, ANY) => "everybody may".to_owned(),
             (true, ANY) => "nobody may".to_owned(),
             (false, user) => format!("{user} may"),
             (true, user) => format!("{user} may not"),
         };
-        let what = match self.operation {
+        let action = match self.operation {
             AclOperation::All => "do everything with".to_owned(),
             operation => word(operation.as_str_name()),
         };
-        write!(f, "{who} {what} ")?;
+        write!(f, "{subject} {action} ")?;
         let kind = word(self.resource.as_str_name());
         match (self.resource, self.pattern, self.name.as_str()) {
             (AclResource::Cluster, ..) => write!(f, "the cluster")?,

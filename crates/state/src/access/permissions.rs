@@ -47,7 +47,7 @@ type ByUser = HashMap<String, Vec<Acl>>;
 
 /// ACLs for one resource type.
 #[derive(Debug, Default)]
-struct Named {
+struct ResourceAcls {
     literal: HashMap<String, ByUser>,
     prefixed: HashMap<String, ByUser>,
     /// The distinct prefix lengths.
@@ -58,12 +58,12 @@ struct Named {
 #[derive(Debug, Default)]
 pub struct AclIndex {
     access: Arc<Access>,
-    named: HashMap<AclResource, Named>,
+    named: HashMap<AclResource, ResourceAcls>,
 }
 
 impl AclIndex {
     pub fn of(access: &Arc<Access>) -> AclIndex {
-        let mut named: HashMap<AclResource, Named> = HashMap::new();
+        let mut named: HashMap<AclResource, ResourceAcls> = HashMap::new();
         for acl in &access.acls {
             let kind = named.entry(acl.resource).or_default();
             let by_name = match acl.pattern {
@@ -92,13 +92,13 @@ impl AclIndex {
 
     /// Authorizes a request. Create permission on the cluster covers every topic.
     pub fn decide(&self, request: &AccessRequest<'_>) -> Decision<'_> {
-        let decision = self.decide_alone(request);
+        let decision = self.decide_for_resource(request);
         let is_new_topic =
             request.operation == AclOperation::Create && request.resource == AclResource::Topic;
         if decision.is_allowed() || !is_new_topic {
             return decision;
         }
-        let in_cluster = self.decide_alone(&AccessRequest {
+        let in_cluster = self.decide_for_resource(&AccessRequest {
             resource: AclResource::Cluster,
             name: CLUSTER,
             ..*request
@@ -110,7 +110,7 @@ impl AclIndex {
     }
 
     /// Authorizes using only this resource's ACLs.
-    fn decide_alone(&self, request: &AccessRequest<'_>) -> Decision<'_> {
+    fn decide_for_resource(&self, request: &AccessRequest<'_>) -> Decision<'_> {
         let Some(kind) = self.named.get(&request.resource) else {
             return Decision::Denied(None);
         };
@@ -137,7 +137,7 @@ impl AclIndex {
     }
 
     /// Whether the user may perform the operation on at least one resource of this type.
-    pub fn may_some(
+    pub fn allows_any(
         &self,
         user: &str,
         host: &str,
@@ -166,7 +166,7 @@ impl AclIndex {
 impl AclIndex {
     /// Whether the user may perform the operation on every current and future resource with this
     /// prefix.
-    pub fn may_all(
+    pub fn allows_all(
         &self,
         user: &str,
         host: &str,
@@ -228,14 +228,18 @@ mod tests {
         }
     }
 
-    fn rights(acls: &[&str]) -> AclIndex {
+    fn acl_index(acls: &[&str]) -> AclIndex {
         AclIndex::of(&Arc::new(Access {
             acls: acls.iter().map(|text| acl(text)).collect(),
             ..Access::default()
         }))
     }
 
-    fn question<'a>(user: &'a str, operation: AclOperation, name: &'a str) -> AccessRequest<'a> {
+    fn access_request<'a>(
+        user: &'a str,
+        operation: AclOperation,
+        name: &'a str,
+    ) -> AccessRequest<'a> {
         AccessRequest {
             user,
             host: "10.0.0.1",
@@ -247,7 +251,7 @@ mod tests {
 
     #[test]
     fn access_is_denied_by_default_and_deny_acls_win() {
-        let rights = rights(&[
+        let index = acl_index(&[
             "ann may read orders",
             "ann may write log-..",
             "ann not write log-audit",
@@ -255,8 +259,11 @@ mod tests {
             "root may all *",
             "bob may alter-configs orders",
         ]);
-        let may =
-            |user, operation, name| rights.decide(&question(user, operation, name)).is_allowed();
+        let may = |user, operation, name| {
+            index
+                .decide(&access_request(user, operation, name))
+                .is_allowed()
+        };
         assert!(may("ann", Read, "orders") && may("ann", Describe, "orders"));
         assert!(!may("ann", Write, "orders") && !may("ann", Read, "orders2"));
         assert!(!may("bob", Read, "orders") && !may("Ann", Read, "orders"));
@@ -266,9 +273,9 @@ mod tests {
         assert!(may("ann", Read, "public") && may("nobody", Read, "public"));
         assert!(may("root", Alter, "orders"));
         let some =
-            |user, operation| rights.may_some(user, "10.0.0.1", operation, AclResource::Topic);
+            |user, operation| index.allows_any(user, "10.0.0.1", operation, AclResource::Topic);
         assert!(some("ann", Write) && some("root", Write) && !some("bob", Write));
-        let denied = rights.decide(&question("ann", Write, "log-audit"));
+        let denied = index.decide(&access_request("ann", Write, "log-audit"));
         let Decision::Denied(Some(by)) = denied else {
             panic!("{denied:?}")
         };
@@ -277,31 +284,32 @@ mod tests {
 
     #[test]
     fn authorizes_all_names_with_a_prefix() {
-        let rights = rights(&[
+        let index = acl_index(&[
             "ann may read log-..",
             "bob may read *",
             "bob not read log-audit",
         ]);
-        let may = |user, begins| rights.may_all(user, "10.0.0.1", Read, AclResource::Topic, begins);
+        let may =
+            |user, begins| index.allows_all(user, "10.0.0.1", Read, AclResource::Topic, begins);
         assert!(may("ann", "log-") && may("ann", "log-a") && !may("ann", "lo"));
         assert!(may("bob", "log-b") && !may("bob", "log-") && !may("bob", ""));
     }
 
     #[test]
-    fn rules_for_an_address_are_for_that_address() {
+    fn host_acls_apply_only_to_that_host() {
         let mut from = acl("ann may read orders");
         from.host = "10.0.0.1".to_owned();
-        let rights = AclIndex::of(&Arc::new(Access {
+        let index = AclIndex::of(&Arc::new(Access {
             acls: [from].into(),
             ..Access::default()
         }));
-        let here = question("ann", Read, "orders");
-        assert!(rights.decide(&here).is_allowed());
-        let there = AccessRequest {
+        let request = access_request("ann", Read, "orders");
+        assert!(index.decide(&request).is_allowed());
+        let other_host = AccessRequest {
             host: "10.0.0.2",
-            ..here
+            ..request
         };
-        assert_eq!(rights.decide(&there), Decision::Denied(None));
+        assert_eq!(index.decide(&other_host), Decision::Denied(None));
     }
 
     #[test]
@@ -311,16 +319,20 @@ mod tests {
             operation: AclOperation::Create,
             ..acl("ann may all kafka-cluster")
         };
-        let rights = AclIndex::of(&Arc::new(Access {
+        let index = AclIndex::of(&Arc::new(Access {
             acls: [in_cluster.clone(), acl("ann not all orders")].into(),
             ..Access::default()
         }));
         for name in ["new", "orders"] {
-            let decided = rights.decide(&question("ann", AclOperation::Create, name));
+            let decided = index.decide(&access_request("ann", AclOperation::Create, name));
             assert_eq!(decided, Decision::Allowed(&in_cluster), "{name}");
         }
-        assert!(!rights.decide(&question("ann", Write, "new")).is_allowed());
-        let bob = rights.decide(&question("bob", AclOperation::Create, "new"));
+        assert!(
+            !index
+                .decide(&access_request("ann", Write, "new"))
+                .is_allowed()
+        );
+        let bob = index.decide(&access_request("bob", AclOperation::Create, "new"));
         assert_eq!(bob, Decision::Denied(None));
     }
 
@@ -338,7 +350,7 @@ mod tests {
                 operation: [Read, Write, All][operation],
                 deny,
             }).collect();
-            let asked = question(&user, Read, &name);
+            let request = access_request(&user, Read, &name);
             let covers = |acl: &&Acl| {
                 (acl.user == user || acl.user == "*") && acl.covers(Read, "10.0.0.1") && match acl.pattern {
                     AclPattern::Prefixed => name.starts_with(&acl.name),
@@ -347,8 +359,8 @@ mod tests {
             };
             let matching: Vec<&Acl> = acls.iter().filter(covers).collect();
             let expected = !matching.is_empty() && matching.iter().all(|acl| !acl.deny);
-            let rights = AclIndex::of(&Arc::new(Access { acls: acls.clone(), ..Access::default() }));
-            prop_assert_eq!(rights.decide(&asked).is_allowed(), expected);
+            let index = AclIndex::of(&Arc::new(Access { acls: acls.clone(), ..Access::default() }));
+            prop_assert_eq!(index.decide(&request).is_allowed(), expected);
         }
     }
 }

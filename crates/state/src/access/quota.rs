@@ -6,7 +6,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
 /// The default entity, used by any name without its own quota.
-const EACH: &str = "*";
+const DEFAULT_ENTITY: &str = "*";
 /// Maximum length of a user name or client ID, in bytes.
 const NAME_BYTES_MAX: usize = 249;
 
@@ -103,7 +103,7 @@ pub fn limit(
     // Defaults do not apply to empty names.
     let ways = |name| match name {
         "" => vec![None],
-        name => vec![Some(name), Some(EACH), None],
+        name => vec![Some(name), Some(DEFAULT_ENTITY), None],
     };
     let (users, clients) = (ways(user), ways(client));
     let pairs = users

@@ -56,8 +56,8 @@ pub fn check_credential(credential: &ScramCredential) -> Result<(), ApiError> {
         }
     };
     if !ITERATIONS.contains(&credential.iterations) {
-        let (least, most) = (ITERATIONS.start(), ITERATIONS.end());
-        let message = format!("the SCRAM iteration count must be from {least} to {most}");
+        let (min, max) = (ITERATIONS.start(), ITERATIONS.end());
+        let message = format!("the SCRAM iteration count must be from {min} to {max}");
         return Err(ApiError::invalid("iterations", message));
     }
     let keys = [&credential.stored_key, &credential.server_key];

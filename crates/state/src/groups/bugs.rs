@@ -6,7 +6,7 @@ pub(crate) enum Bug {
     /// The group record is not written automatically before the first change.
     ForgetHeader,
     /// An incomplete classic generation is written into snapshots.
-    ImageOfOpenRound,
+    SnapshotDuringRebalance,
     /// A stale classic generation stays in the log when the group switches to server-side
     /// assignment.
     KeepStaleRound,
@@ -21,7 +21,7 @@ impl Bug {
     #[cfg(test)]
     pub(crate) const ALL: &[Bug] = &[
         Bug::ForgetHeader,
-        Bug::ImageOfOpenRound,
+        Bug::SnapshotDuringRebalance,
         Bug::KeepStaleRound,
         Bug::SameIdTwice,
         Bug::CutChanges,

@@ -53,8 +53,8 @@ pub enum Error {
 
 impl Error {
     /// An invalid argument.
-    pub fn invalid(field: &'static str, why: impl Into<String>) -> Error {
-        let why = why.into();
-        Error::Invalid { field, why }
+    pub fn invalid(field: &'static str, reason: impl Into<String>) -> Error {
+        let reason = reason.into();
+        Error::Invalid { field, why: reason }
     }
 }

@@ -48,7 +48,7 @@ pub const RETARGET_MS: u64 = 20;
 /// partitions.
 pub const RETARGET_PER_MS: usize = 100;
 /// Interval between expiry scans, in ms.
-pub const EXPIRY_EVERY_MS: u64 = 60_000;
+pub const EXPIRY_INTERVAL_MS: u64 = 60_000;
 /// Number of groups examined per step of an expiry scan.
 pub const EXPIRY_GROUPS: usize = 1_000;
 /// Maximum timer delay in ms, which bounds how long stale entries remain.
@@ -56,7 +56,7 @@ pub const TIMER_MS_MAX: u64 = 60_000;
 /// The maximum epoch. Epochs start at 0.
 pub const EPOCH_MAX: i64 = 1 << 53;
 /// Maximum bytes of unreadable records retained per group.
-pub const UNREAD_BYTES_MAX: usize = 64 << 10;
+pub const UNREADABLE_BYTES_MAX: usize = 64 << 10;
 
 /// The broker's group settings.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -27,17 +27,17 @@ impl Subscription {
     pub fn new(topics: Vec<String>, pattern: Option<String>) -> Result<Subscription, Error> {
         let pattern = pattern.filter(|pattern| !pattern.is_empty());
         if topics.is_empty() && pattern.is_none() {
-            let why = "a subscription must have topics or a pattern";
-            return Err(Error::invalid("subscription", why));
+            let reason = "a subscription must have topics or a pattern";
+            return Err(Error::invalid("subscription", reason));
         }
         if topics.len() > limits::TOPICS_NAMED_MAX {
-            let why = format!("at most {} topics", limits::TOPICS_NAMED_MAX);
-            return Err(Error::invalid("subscription.topics", why));
+            let reason = format!("at most {} topics", limits::TOPICS_NAMED_MAX);
+            return Err(Error::invalid("subscription.topics", reason));
         }
         let wrong = |name: &&String| name.is_empty() || name.len() > limits::ID_LEN_MAX;
         if topics.iter().find(wrong).is_some() {
-            let why = format!("a topic name must have 1 to {} bytes", limits::ID_LEN_MAX);
-            return Err(Error::invalid("subscription.topics", why));
+            let reason = format!("a topic name must have 1 to {} bytes", limits::ID_LEN_MAX);
+            return Err(Error::invalid("subscription.topics", reason));
         }
         if let Some(pattern) = &pattern {
             compile(pattern)?;
@@ -59,8 +59,8 @@ impl Subscription {
 
 fn compile(pattern: &str) -> Result<Regex, Error> {
     if pattern.len() > limits::PATTERN_LEN_MAX {
-        let why = format!("it has more than {} bytes", limits::PATTERN_LEN_MAX);
-        return Err(Error::InvalidPattern(why));
+        let reason = format!("it has more than {} bytes", limits::PATTERN_LEN_MAX);
+        return Err(Error::InvalidPattern(reason));
     }
     let build = |text: &str| {
         RegexBuilder::new(text)
@@ -69,8 +69,8 @@ fn compile(pattern: &str) -> Result<Regex, Error> {
             .nest_limit(limits::PATTERN_NEST_MAX)
             .build()
             .map_err(|error| {
-                let why: String = error.to_string().chars().take(300).collect();
-                Error::InvalidPattern(why)
+                let reason: String = error.to_string().chars().take(300).collect();
+                Error::InvalidPattern(reason)
             })
     };
     // Compile the pattern alone first, so that unbalanced parentheses cannot escape the enclosing
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_patterns_are_refused() {
+    fn hostile_patterns_are_rejected() {
         let deep = format!("{}a{}", "(".repeat(100), ")".repeat(100));
         for pattern in [
             "(",
@@ -205,9 +205,9 @@ mod tests {
             &"a".repeat(2000),
             &deep,
         ] {
-            let refused = Subscription::new(vec![], Some(pattern.to_owned()));
+            let rejected = Subscription::new(vec![], Some(pattern.to_owned()));
             assert!(
-                matches!(refused, Err(Error::InvalidPattern(_))),
+                matches!(rejected, Err(Error::InvalidPattern(_))),
                 "{pattern:.20}"
             );
         }

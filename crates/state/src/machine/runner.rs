@@ -168,15 +168,15 @@ impl<M: StateMachine> Runner<M> {
         }
         let mut batch = Vec::new();
         let mut bytes = 0;
-        let image_begin = self.snapshot.as_ref().map(|snapshot| snapshot.begin);
+        let snapshot_begin = self.snapshot.as_ref().map(|snapshot| snapshot.begin);
         while let Some((record, belongs)) = self.queue.front() {
             let number = self.committed + batch.len() as u64 + 1;
-            let most = if *belongs {
+            let limit = if *belongs {
                 CHANGE_BYTES_MAX
             } else {
                 BATCH_BYTES
             };
-            let full = bytes + record.len() > most || image_begin == Some(number);
+            let full = bytes + record.len() > limit || snapshot_begin == Some(number);
             if full && !batch.is_empty() {
                 break;
             }
@@ -217,9 +217,9 @@ mod tests {
 
     /// A state machine that echoes its input. Its state is one record.
     #[derive(Default)]
-    struct Parrot(Vec<Output<u32>>);
+    struct Echo(Vec<Output<u32>>);
 
-    impl StateMachine for Parrot {
+    impl StateMachine for Echo {
         type Input = Output<u32>;
         type Effect = u32;
 
@@ -260,16 +260,16 @@ mod tests {
         }
     }
 
-    fn runner(since_snapshot: u64) -> Runner<Parrot> {
-        Runner::new(Parrot::default(), since_snapshot, 0)
+    fn runner(since_snapshot: u64) -> Runner<Echo> {
+        Runner::new(Echo::default(), since_snapshot, 0)
     }
 
-    fn put(runner: &mut Runner<Parrot>, output: Output<u32>) {
+    fn put(runner: &mut Runner<Echo>, output: Output<u32>) {
         runner.input(Now::default(), output);
         runner.tick(Now::default());
     }
 
-    fn effects(runner: &mut Runner<Parrot>) -> Vec<u32> {
+    fn effects(runner: &mut Runner<Echo>) -> Vec<u32> {
         runner.released().collect()
     }
 
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_change_writes_is_in_one_batch() {
+    fn records_of_one_change_share_a_batch() {
         let mut runner = runner(0);
         put(&mut runner, output(1, 1));
         let (size, count) = (256, BATCH_BYTES / 200);
@@ -317,13 +317,13 @@ mod tests {
         put(&mut runner, renewing);
         put(&mut runner, output(0, 2));
         // The snapshot already in progress does not include the change.
-        let mut images = 0;
+        let mut snapshots = 0;
         while effects(&mut runner).is_empty() {
             runner.tick(Now::default());
             runner.next_batch().unwrap();
-            images += usize::from(runner.batch_committed(0).is_some());
+            snapshots += usize::from(runner.batch_committed(0).is_some());
         }
-        assert_eq!(images, 2);
+        assert_eq!(snapshots, 2);
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub struct SoftState<'a> {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Roll back a reassignment that cannot complete.
-    TurnBack { topic: Uuid, partition: i32 },
+    RollBack { topic: Uuid, partition: i32 },
     /// Replace a replica, optionally as part of a long-running operation.
     Replace {
         planned: Move,
@@ -53,7 +53,7 @@ pub enum Action {
         order: Vec<u64>,
     },
     /// End an operation that has nothing left to do.
-    Settle(Box<Command>),
+    FinishOperation(Box<Command>),
 }
 
 impl Action {
@@ -61,7 +61,7 @@ impl Action {
     /// action is obsolete.
     pub fn plan(&self, table: &Table, now_ms: i64) -> Option<Command> {
         match self {
-            Action::TurnBack { topic, partition } => {
+            Action::RollBack { topic, partition } => {
                 plan::roll_back(table, *topic, *partition, now_ms)
             }
             Action::Replace { planned, operation } => plan::replace(table, planned, *operation),
@@ -77,7 +77,7 @@ impl Action {
                 partition,
                 order,
             } => plan::prefer(table, *topic, *partition, order),
-            Action::Settle(command) => Some((**command).clone()),
+            Action::FinishOperation(command) => Some((**command).clone()),
         }
     }
 }
@@ -87,10 +87,10 @@ impl Action {
 pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> {
     let stuck = moves::stuck(table, soft.view).into_iter();
     let mut actions: Vec<Action> = stuck
-        .map(|(topic, partition)| Action::TurnBack { topic, partition })
+        .map(|(topic, partition)| Action::RollBack { topic, partition })
         .collect();
     let balance = open_balance(table);
-    let mut plan = moves::healing(table, soft.view);
+    let mut plan = moves::repair_moves(table, soft.view);
     if balance.is_some() {
         let taken: HashSet<(Uuid, i32)> =
             plan.iter().map(|one| (one.topic, one.partition)).collect();
@@ -119,7 +119,10 @@ pub fn actions(table: &Table, soft: &SoftState<'_>, now_ms: i64) -> Vec<Action> 
         }));
     }
     let ends = plan::finish_completed(table, soft.leaders, soft.view.live, soft.voters, now_ms);
-    actions.extend(ends.into_iter().map(|end| Action::Settle(Box::new(end))));
+    actions.extend(
+        ends.into_iter()
+            .map(|end| Action::FinishOperation(Box::new(end))),
+    );
     actions
 }
 

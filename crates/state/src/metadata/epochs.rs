@@ -1,12 +1,12 @@
 //! Tracks granted producer epochs so that none is granted twice.
 //!
-//! Only IDs whose epoch was raised have an entry, up to [`EPOCHS_REMEMBERED`]. A producer whose
+//! Only IDs whose epoch was raised have an entry, up to [`TRACKED_PRODUCERS_MAX`]. A producer whose
 //! entry may have been evicted gets a new ID instead, which is always safe.
 
 use std::collections::{HashMap, VecDeque};
 
 /// Maximum tracked producer IDs; the oldest is evicted first.
-pub(crate) const EPOCHS_REMEMBERED: usize = 16_384;
+pub(crate) const TRACKED_PRODUCERS_MAX: usize = 16_384;
 
 /// The highest epoch granted to each producer ID.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -14,14 +14,14 @@ pub struct Epochs {
     highest: HashMap<i64, i32>,
     /// Producer IDs, in the order of their first epoch bump.
     order: VecDeque<i64>,
-    forgotten_below: i64,
+    evicted_below: i64,
 }
 
 impl Epochs {
-    /// Creates an empty set in which the epochs of IDs below `forgotten_below` are unknown.
-    pub fn new(forgotten_below: i64) -> Epochs {
+    /// Creates an empty set in which the epochs of producer IDs below the given ID are unknown.
+    pub fn new(evicted_below: i64) -> Epochs {
         Epochs {
-            forgotten_below,
+            evicted_below,
             ..Epochs::default()
         }
     }
@@ -30,13 +30,13 @@ impl Epochs {
     pub fn highest(&self, id: i64) -> Option<i32> {
         match self.highest.get(&id) {
             Some(&epoch) => Some(epoch),
-            None => (id >= self.forgotten_below).then_some(0),
+            None => (id >= self.evicted_below).then_some(0),
         }
     }
 
     /// The producer ID below which granted epochs may have been evicted.
-    pub fn forgotten_below(&self) -> i64 {
-        self.forgotten_below
+    pub fn evicted_below(&self) -> i64 {
+        self.evicted_below
     }
 
     /// IDs and their highest epochs, in eviction order.
@@ -53,11 +53,11 @@ impl Epochs {
             *highest = epoch.max(*highest);
             return above;
         }
-        if self.order.len() == EPOCHS_REMEMBERED
+        if self.order.len() == TRACKED_PRODUCERS_MAX
             && let Some(oldest) = self.order.pop_front()
         {
             self.highest.remove(&oldest);
-            self.forgotten_below = self.forgotten_below.max(oldest.saturating_add(1));
+            self.evicted_below = self.evicted_below.max(oldest.saturating_add(1));
         }
         self.order.push_back(id);
         self.highest.insert(id, epoch);

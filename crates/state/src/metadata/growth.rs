@@ -29,26 +29,30 @@ pub(crate) fn growth(table: &Table, live: &BTreeSet<i32>) -> Vec<Growth> {
     let brokers = placement.open_brokers().count();
     let partitions = table.partitions();
     let in_flight = partitions.filter(|(_, _, partition)| partition.reassign.is_some());
-    let room = MOVES_MAX.saturating_sub(in_flight.count());
+    let available = MOVES_MAX.saturating_sub(in_flight.count());
     let small = table.partitions().filter(|(topic, _, partition)| {
         let mut replicas = partition.replicas.iter();
         partition.reassign.is_none()
-            && partition.replicas.len() < wanted(topic)
-            && wanted(topic) <= brokers
-            && replicas.all(|one| !one.lost && live.contains(&one.broker))
+            && partition.replicas.len() < target_replica_count(topic)
+            && target_replica_count(topic) <= brokers
+            && replicas.all(|replica| !replica.lost && live.contains(&replica.broker))
     });
     let mut growth = Vec::new();
-    for (topic, number, partition) in small.take(room) {
-        let mut held: Vec<i32> = partition.replicas.iter().map(|one| one.broker).collect();
+    for (topic, number, partition) in small.take(available) {
+        let mut held: Vec<i32> = partition
+            .replicas
+            .iter()
+            .map(|replica| replica.broker)
+            .collect();
         let mut brokers = Vec::new();
-        while held.len() < wanted(topic) {
+        while held.len() < target_replica_count(topic) {
             let Some(broker) = placement.choose(topic.id, &held, |_, _| true) else {
                 break;
             };
             held.push(broker);
             brokers.push(broker);
         }
-        if held.len() == wanted(topic) {
+        if held.len() == target_replica_count(topic) {
             placement.add(topic.id, brokers.iter().copied());
             growth.push(Growth {
                 topic: topic.id,
@@ -61,7 +65,7 @@ pub(crate) fn growth(table: &Table, live: &BTreeSet<i32>) -> Vec<Growth> {
 }
 
 /// The target number of replicas for each partition of the topic.
-fn wanted(topic: &Topic) -> usize {
+fn target_replica_count(topic: &Topic) -> usize {
     match is_internal(&topic.name) {
         true => REPLICAS,
         false => usize::try_from(topic.replication_factor).unwrap_or(0),

@@ -117,7 +117,7 @@ pub fn balance_preferred(table: &Table) -> Vec<(Uuid, i32, Vec<Replica>)> {
                 let mut replicas = replicas.to_vec();
                 let to = to.broker;
                 replicas.swap(0, rank);
-                placement.lead(topic.id, first.broker, to);
+                placement.move_leader(topic.id, first.broker, to);
                 orders.insert(key, replicas);
             }
         }
@@ -138,7 +138,7 @@ pub struct AtRisk {
     pub topic: Uuid,
     pub partition: i32,
     /// The number of in-sync voters that would remain.
-    pub left: usize,
+    pub remaining: usize,
     /// The number of voters required for a majority.
     pub needed: usize,
 }
@@ -155,11 +155,11 @@ pub fn can_stop(
         .filter(|(_, _, partition)| partition.hosted_on(broker).next().is_some());
     let at_risk = hosted.filter_map(|(topic, number, partition)| {
         let in_sync = in_sync(topic.id, number);
-        let (left, needed) = left_without(partition, &in_sync, |one| one == broker)?;
+        let (left, needed) = remaining_without(partition, &in_sync, |one| one == broker)?;
         Some(AtRisk {
             topic: topic.id,
             partition: number,
-            left,
+            remaining: left,
             needed,
         })
     });
@@ -170,8 +170,8 @@ pub fn can_stop(
 /// group, without an in-sync majority. There are two voter sets during a membership change. Returns
 /// `None` if the broker can stop.
 pub fn group_at_risk(voters: &[Vec<i32>], in_sync: &[i32], broker: i32) -> Option<(usize, usize)> {
-    let with_it = voters.iter().filter(|group| group.contains(&broker));
-    let mut at_risk = with_it.filter_map(|group| {
+    let affected = voters.iter().filter(|group| group.contains(&broker));
+    let mut at_risk = affected.filter_map(|group| {
         let left = group
             .iter()
             .filter(|one| **one != broker && in_sync.contains(one))
@@ -185,7 +185,7 @@ pub fn group_at_risk(voters: &[Vec<i32>], in_sync: &[i32], broker: i32) -> Optio
 /// Returns the remaining and required in-sync voters if losing these brokers would break the
 /// majority. Once new replicas are in sync, the group may be in a joint configuration, so the
 /// target is checked too.
-fn left_without(
+fn remaining_without(
     partition: &Partition,
     in_sync: &[i32],
     without: impl Fn(i32) -> bool,
@@ -208,7 +208,7 @@ fn left_without(
 
 /// A failure domain whose loss would stop partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fragile {
+pub struct CriticalDomain {
     /// The rack; empty for a broker without one.
     pub rack: String,
     /// One broker in the domain.
@@ -222,9 +222,9 @@ pub struct Fragile {
 pub fn rack_loss_survivable(
     table: &Table,
     in_sync: impl Fn(Uuid, i32) -> Vec<i32>,
-) -> Vec<Fragile> {
+) -> Vec<CriticalDomain> {
     let placement = Placement::new(table.brokers(), |_, _| true);
-    let mut fragile: BTreeMap<usize, Fragile> = BTreeMap::new();
+    let mut fragile: BTreeMap<usize, CriticalDomain> = BTreeMap::new();
     for (topic, number, partition) in table.partitions() {
         let in_sync = in_sync(topic.id, number);
         let voters = partition.all().map(|replica| replica.broker);
@@ -233,8 +233,8 @@ pub fn rack_loss_survivable(
             .collect();
         for (domain, broker) in of {
             let inside = |one| placement.domain(one) == Some(domain);
-            if left_without(partition, &in_sync, inside).is_some() {
-                let entry = fragile.entry(domain).or_insert_with(|| Fragile {
+            if remaining_without(partition, &in_sync, inside).is_some() {
+                let entry = fragile.entry(domain).or_insert_with(|| CriticalDomain {
                     rack: placement.rack(domain).to_owned(),
                     broker,
                     partitions: 0,

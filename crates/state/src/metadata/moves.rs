@@ -133,9 +133,9 @@ pub fn stuck(table: &Table, view: View<'_>) -> Vec<(Uuid, i32)> {
 
 /// Repair moves by urgency, at most one per partition. Skips partitions being reassigned or without
 /// a majority.
-pub fn healing(table: &Table, view: View<'_>) -> Vec<Move> {
+pub fn repair_moves(table: &Table, view: View<'_>) -> Vec<Move> {
     let open = |id, broker: &Broker| broker.is_active() && view.live.contains(&id);
-    let mut healing = Healing {
+    let mut healing = RepairPlanner {
         table,
         view,
         placement: Placement::of(table, open),
@@ -160,7 +160,7 @@ fn domains(table: &Table) -> usize {
     Placement::new(table.brokers(), stays).open_domains()
 }
 
-struct Healing<'a> {
+struct RepairPlanner<'a> {
     table: &'a Table,
     view: View<'a>,
     placement: Placement,
@@ -171,7 +171,7 @@ struct Healing<'a> {
     moves: Vec<Move>,
 }
 
-impl Healing<'_> {
+impl RepairPlanner<'_> {
     fn pass(&mut self, reason: MoveReason) {
         let planned: HashSet<(Uuid, i32)> = self.moves.iter().map(Move::key).collect();
         for (topic, number, partition) in self.table.partitions() {
@@ -191,7 +191,7 @@ impl Healing<'_> {
             let Some((rank, to)) = found else { continue };
             let replica = replicas[rank];
             self.placement
-                .shift(topic.id, replica.broker, to, rank == 0);
+                .move_replica(topic.id, replica.broker, to, rank == 0);
             self.moves.push(Move {
                 topic: topic.id,
                 partition: number,
@@ -203,14 +203,14 @@ impl Healing<'_> {
         }
     }
 
-    fn lives(&self, broker: i32) -> bool {
+    fn is_live(&self, broker: i32) -> bool {
         self.view.live.contains(&broker)
     }
 
     /// Whether a majority is online to commit a change.
     fn can_change(&self, partition: &Partition) -> bool {
         let replicas = partition.replicas.iter();
-        let usable = replicas.filter(|replica| !replica.lost && self.lives(replica.broker));
+        let usable = replicas.filter(|replica| !replica.lost && self.is_live(replica.broker));
         usable.count() >= majority(partition.replicas.len())
     }
 
@@ -218,7 +218,7 @@ impl Healing<'_> {
     fn lost(&self, replicas: &[Replica]) -> Option<(usize, i32)> {
         let may = |replica: &Replica| {
             let broker = self.table.brokers().get(&replica.broker);
-            self.lives(replica.broker) && broker.is_some_and(Broker::is_active)
+            self.is_live(replica.broker) && broker.is_some_and(Broker::is_active)
         };
         let rank = replicas.iter().position(|one| one.lost && may(one))?;
         Some((rank, replicas[rank].broker))
@@ -231,7 +231,7 @@ impl Healing<'_> {
         }
         let is_gone = |one: &Replica| self.view.gone.contains(&one.broker);
         let mut ranks = replicas.iter();
-        let rank = ranks.position(|one| is_gone(one) && !self.lives(one.broker))?;
+        let rank = ranks.position(|one| is_gone(one) && !self.is_live(one.broker))?;
         let spread = self.placement.spread(&others(replicas, rank));
         let most = majority(replicas.len());
         let three = self.domains >= 3;
@@ -402,11 +402,11 @@ impl<'a> Balance<'a> {
     fn fits(&self, one: &Movable<'_>, to: i32) -> bool {
         let brokers = brokers_of(&one.partition.replicas);
         let domain = |broker| self.placement.domain(broker);
-        let (Some(here), Some(there)) = (domain(one.replica.broker), domain(to)) else {
+        let (Some(source), Some(destination)) = (domain(one.replica.broker), domain(to)) else {
             return false;
         };
         let spread = self.placement.spread(&brokers);
-        !brokers.contains(&to) && (here == there || spread[there] < spread[here])
+        !brokers.contains(&to) && (source == destination || spread[destination] < spread[source])
     }
 
     fn take(&mut self, one: Movable<'_>, to: i32) -> Move {
@@ -419,7 +419,8 @@ impl<'a> Balance<'a> {
             reason: MoveReason::Balance,
         };
         let leads = one.rank == 0;
-        self.placement.shift(planned.topic, planned.from, to, leads);
+        self.placement
+            .move_replica(planned.topic, planned.from, to, leads);
         for movable in self.movable.values_mut() {
             movable.retain(|other| (other.topic, other.number) != planned.key());
         }

@@ -21,7 +21,7 @@ pub type Domain = usize;
 #[derive(Clone, Debug)]
 pub struct Placement {
     /// Every registered broker, by ID.
-    seats: Vec<Seat>,
+    slots: Vec<BrokerSlot>,
     /// The rack of each domain; empty for a broker without one.
     racks: Vec<String>,
     /// The number of brokers in each domain that can receive new replicas.
@@ -31,7 +31,7 @@ pub struct Placement {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Seat {
+struct BrokerSlot {
     broker: i32,
     domain: Domain,
     /// Whether the broker may receive new replicas.
@@ -48,21 +48,21 @@ struct Load {
 }
 
 impl Load {
-    fn new(seats: usize, domains: usize) -> Load {
+    fn new(slots: usize, domains: usize) -> Load {
         Load {
-            replicas: vec![0; seats],
+            replicas: vec![0; slots],
             domain_replicas: vec![0; domains],
-            leaders: vec![0; seats],
+            leaders: vec![0; slots],
             domain_leaders: vec![0; domains],
         }
     }
 
-    fn count(&mut self, seat: usize, domain: Domain, leads: bool, by: isize) {
+    fn count(&mut self, slot: usize, domain: Domain, leads: bool, by: isize) {
         let add = |count: &mut usize| *count = count.saturating_add_signed(by);
-        add(&mut self.replicas[seat]);
+        add(&mut self.replicas[slot]);
         add(&mut self.domain_replicas[domain]);
         if leads {
-            add(&mut self.leaders[seat]);
+            add(&mut self.leaders[slot]);
             add(&mut self.domain_leaders[domain]);
         }
     }
@@ -79,7 +79,7 @@ impl Placement {
         let mut racks: Vec<String> = Vec::new();
         let mut sizes = Vec::new();
         let mut named: BTreeMap<&str, Domain> = BTreeMap::new();
-        let mut seats = Vec::with_capacity(brokers.len());
+        let mut slots = Vec::with_capacity(brokers.len());
         for (&id, broker) in brokers {
             let fresh = racks.len();
             let domain = match broker.rack.as_str() {
@@ -92,15 +92,15 @@ impl Placement {
             }
             let open = open(id, broker);
             sizes[domain] += usize::from(open);
-            seats.push(Seat {
+            slots.push(BrokerSlot {
                 broker: id,
                 domain,
                 open,
             });
         }
-        let all = Load::new(seats.len(), racks.len());
+        let all = Load::new(slots.len(), racks.len());
         Placement {
-            seats,
+            slots,
             racks,
             sizes,
             all,
@@ -119,14 +119,14 @@ impl Placement {
         placement
     }
 
-    fn seat(&self, broker: i32) -> Option<usize> {
-        let at = self.seats.binary_search_by_key(&broker, |seat| seat.broker);
+    fn slot(&self, broker: i32) -> Option<usize> {
+        let at = self.slots.binary_search_by_key(&broker, |seat| seat.broker);
         at.ok()
     }
 
     /// The failure domain of a registered broker.
     pub fn domain(&self, broker: i32) -> Option<Domain> {
-        Some(self.seats[self.seat(broker)?].domain)
+        Some(self.slots[self.slot(broker)?].domain)
     }
 
     /// The rack of a domain; empty for a broker without one.
@@ -141,43 +141,43 @@ impl Placement {
 
     /// Brokers that may get new replicas, in the order of their IDs.
     pub fn open_brokers(&self) -> impl Iterator<Item = i32> + '_ {
-        let open = self.seats.iter().filter(|seat| seat.open);
-        open.map(|seat| seat.broker)
+        let open = self.slots.iter().filter(|slot| slot.open);
+        open.map(|slot| slot.broker)
     }
 
     /// The number of replicas on a broker, across all topics.
     pub fn replicas(&self, broker: i32) -> usize {
-        self.seat(broker).map_or(0, |seat| self.all.replicas[seat])
+        self.slot(broker).map_or(0, |slot| self.all.replicas[slot])
     }
 
     /// The number of a topic's replicas on a broker.
     pub fn replicas_of(&self, topic: Uuid, broker: i32) -> usize {
         let load = self.topics.get(&topic);
-        load.zip(self.seat(broker))
-            .map_or(0, |(load, seat)| load.replicas[seat])
+        load.zip(self.slot(broker))
+            .map_or(0, |(load, slot)| load.replicas[slot])
     }
 
     /// The number of partitions whose preferred leader is the given broker.
     pub fn leaders(&self, broker: i32) -> usize {
-        self.seat(broker).map_or(0, |seat| self.all.leaders[seat])
+        self.slot(broker).map_or(0, |slot| self.all.leaders[slot])
     }
 
     /// The broker's preferred leader count for one topic.
     pub fn leaders_of(&self, topic: Uuid, broker: i32) -> usize {
-        let load = self.topics.get(&topic).zip(self.seat(broker));
-        load.map_or(0, |(load, seat)| load.leaders[seat])
+        let load = self.topics.get(&topic).zip(self.slot(broker));
+        load.map_or(0, |(load, slot)| load.leaders[slot])
     }
 
     fn count(&mut self, topic: Uuid, broker: i32, leads: bool, by: isize) {
-        let Some(seat) = self.seat(broker) else {
+        let Some(slot) = self.slot(broker) else {
             return;
         };
-        let domain = self.seats[seat].domain;
-        let (seats, domains) = (self.seats.len(), self.racks.len());
-        self.all.count(seat, domain, leads, by);
+        let domain = self.slots[slot].domain;
+        let (slots, domains) = (self.slots.len(), self.racks.len());
+        self.all.count(slot, domain, leads, by);
         let load = self.topics.entry(topic);
-        let load = load.or_insert_with(|| Load::new(seats, domains));
-        load.count(seat, domain, leads, by);
+        let load = load.or_insert_with(|| Load::new(slots, domains));
+        load.count(slot, domain, leads, by);
     }
 
     /// Adds a partition's replicas to the load counts. The first broker is the preferred leader.
@@ -189,13 +189,13 @@ impl Placement {
 
     /// Updates the load counts for a replica that moves to another broker. `leads` is true if the
     /// replica is the preferred leader.
-    pub fn shift(&mut self, topic: Uuid, from: i32, to: i32, leads: bool) {
+    pub fn move_replica(&mut self, topic: Uuid, from: i32, to: i32, leads: bool) {
         self.count(topic, from, leads, -1);
         self.count(topic, to, leads, 1);
     }
 
     /// Updates the load counts for a change of a partition's preferred leader.
-    pub fn lead(&mut self, topic: Uuid, from: i32, to: i32) {
+    pub fn move_leader(&mut self, topic: Uuid, from: i32, to: i32) {
         for (broker, leads, by) in [
             (from, true, -1),
             (from, false, 1),
@@ -218,14 +218,14 @@ impl Placement {
     /// The domain that holds more of the replicas than necessary, if any.
     pub fn overfull(&self, brokers: &[i32]) -> Option<Overfull> {
         let spread = self.spread(brokers);
-        let free = |seat: &&Seat| seat.open && !brokers.contains(&seat.broker);
-        let free = self.seats.iter().filter(free);
-        let fewest = free.map(|seat| spread[seat.domain]).min()?;
-        let most = spread.iter().copied().max()?;
-        let domain = spread.iter().position(|count| *count == most)?;
-        (fewest + 1 < most).then_some(Overfull {
+        let free = |slot: &&BrokerSlot| slot.open && !brokers.contains(&slot.broker);
+        let free = self.slots.iter().filter(free);
+        let fewest = free.map(|slot| spread[slot.domain]).min()?;
+        let max = spread.iter().copied().max()?;
+        let domain = spread.iter().position(|count| *count == max)?;
+        (fewest + 1 < max).then_some(Overfull {
             domain,
-            replicas: most,
+            replicas: max,
             fewest,
         })
     }
@@ -239,30 +239,30 @@ impl Placement {
         allow: impl Fn(i32, Domain) -> bool,
     ) -> Option<i32> {
         let spread = self.spread(held);
-        let none = Load::new(self.seats.len(), self.racks.len());
-        let mine = self.topics.get(&topic).unwrap_or(&none);
-        let free = self.seats.iter().enumerate().filter(|(_, seat)| {
-            seat.open && !held.contains(&seat.broker) && allow(seat.broker, seat.domain)
+        let none = Load::new(self.slots.len(), self.racks.len());
+        let topic_load = self.topics.get(&topic).unwrap_or(&none);
+        let free = self.slots.iter().enumerate().filter(|(_, slot)| {
+            slot.open && !held.contains(&slot.broker) && allow(slot.broker, slot.domain)
         });
         let best = free.min_by(|(a, x), (b, y)| {
             let (of_x, of_y) = (self.sizes[x.domain], self.sizes[y.domain]);
             let by_domain = |load: &[usize]| ratio(load[x.domain], of_x, load[y.domain], of_y);
             spread[x.domain]
                 .cmp(&spread[y.domain])
-                .then_with(|| by_domain(&mine.domain_replicas))
+                .then_with(|| by_domain(&topic_load.domain_replicas))
                 .then_with(|| by_domain(&self.all.domain_replicas))
                 .then_with(|| x.domain.cmp(&y.domain))
-                .then_with(|| mine.replicas[*a].cmp(&mine.replicas[*b]))
+                .then_with(|| topic_load.replicas[*a].cmp(&topic_load.replicas[*b]))
                 .then_with(|| self.all.replicas[*a].cmp(&self.all.replicas[*b]))
                 .then_with(|| x.broker.cmp(&y.broker))
         });
-        best.map(|(_, seat)| seat.broker)
+        best.map(|(_, slot)| slot.broker)
     }
 
     /// Places a new partition and updates the load counts. Returns its brokers, starting with the
     /// preferred leader. Returns fewer than `factor` if too few brokers may receive replicas.
     pub fn place(&mut self, topic: Uuid, factor: usize) -> Vec<i32> {
-        let mut brokers = Vec::with_capacity(factor.min(self.seats.len()));
+        let mut brokers = Vec::with_capacity(factor.min(self.slots.len()));
         while brokers.len() < factor {
             match self.choose(topic, &brokers, |_, _| true) {
                 Some(broker) => brokers.push(broker),
@@ -270,13 +270,13 @@ impl Placement {
             }
         }
         if let Some(leader) = self.choose_leader(topic, &brokers) {
-            let turn = self.leaders(brokers[leader]);
+            let rotation = self.leaders(brokers[leader]);
             let leader = brokers.remove(leader);
             // Rotate the leader's successors too.
             brokers.sort_unstable();
             if !brokers.is_empty() {
-                let turn = turn % brokers.len();
-                brokers.rotate_left(turn);
+                let rotation = rotation % brokers.len();
+                brokers.rotate_left(rotation);
             }
             brokers.insert(0, leader);
         }
@@ -286,15 +286,15 @@ impl Placement {
 
     /// Position of the broker that should be the preferred leader.
     fn choose_leader(&self, topic: Uuid, brokers: &[i32]) -> Option<usize> {
-        let none = Load::new(self.seats.len(), self.racks.len());
-        let mine = self.topics.get(&topic).unwrap_or(&none);
-        let seats = brokers.iter().enumerate();
-        let seats = seats.filter_map(|(at, &broker)| Some((at, self.seat(broker)?)));
-        let best = seats.min_by(|&(_, a), &(_, b)| {
-            let (x, y) = (self.seats[a], self.seats[b]);
+        let none = Load::new(self.slots.len(), self.racks.len());
+        let topic_load = self.topics.get(&topic).unwrap_or(&none);
+        let slots = brokers.iter().enumerate();
+        let slots = slots.filter_map(|(at, &broker)| Some((at, self.slot(broker)?)));
+        let best = slots.min_by(|&(_, a), &(_, b)| {
+            let (x, y) = (self.slots[a], self.slots[b]);
             let leaders = &self.all.domain_leaders;
-            mine.leaders[a]
-                .cmp(&mine.leaders[b])
+            topic_load.leaders[a]
+                .cmp(&topic_load.leaders[b])
                 .then_with(|| self.all.leaders[a].cmp(&self.all.leaders[b]))
                 .then_with(|| {
                     let (of_x, of_y) = (self.sizes[x.domain], self.sizes[y.domain]);

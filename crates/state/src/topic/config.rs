@@ -19,7 +19,7 @@ const TOMBSTONE_MS: u64 = 86_400_000;
 
 /// Whether the setting is `cleanup.policy=compact`. Older brokers would ignore that setting and
 /// delete old records.
-pub fn keeps_all(name: &str, value: &str) -> bool {
+pub fn is_compact_policy(name: &str, value: &str) -> bool {
     name == "cleanup.policy" && value == COMPACT
 }
 
@@ -397,12 +397,12 @@ const UNSUPPORTED: &[&str] = &["message.downconversion.enable", "message.format.
 
 fn reject(key: &str, message: String) -> ApiError {
     ApiError::new(Reason::InvalidConfig, message)
-        .with("key", shown(key))
+        .with("key", display_key(key))
         .with_field("config")
 }
 
 /// Truncates and escapes a user-supplied key for use in a message.
-fn shown(key: &str) -> String {
+fn display_key(key: &str) -> String {
     key.chars().take(80).flat_map(char::escape_debug).collect()
 }
 
@@ -414,16 +414,16 @@ pub fn key(name: &str) -> Result<&'static Key, ApiError> {
     if let Some(key) = KEYS.iter().find(|key| key.name == name) {
         return Ok(key);
     }
-    let name_shown = shown(name);
+    let display_name = display_key(name);
     if UNSUPPORTED.contains(&name) {
         return Err(reject(
             name,
-            format!("configuration key `{name_shown}` is not supported yet"),
+            format!("configuration key `{display_name}` is not supported yet"),
         ));
     }
     let message = match nearest(name, KEYS.iter().map(|key| key.name)) {
-        Some(near) => format!("unknown configuration key `{name_shown}`; did you mean `{near}`?"),
-        None => format!("unknown configuration key `{name_shown}`"),
+        Some(near) => format!("unknown configuration key `{display_name}`; did you mean `{near}`?"),
+        None => format!("unknown configuration key `{display_name}`"),
     };
     Err(reject(name, message))
 }
@@ -462,7 +462,7 @@ pub fn check(name: &str, value: &str, defaults: &Defaults) -> Result<(), ApiErro
             format!("the value of `{name}` is longer than {len_max} bytes"),
         ));
     }
-    (key.check)(value, defaults).map_err(|why| reject(name, format!("{name}: {why}")))
+    (key.check)(value, defaults).map_err(|reason| reject(name, format!("{name}: {reason}")))
 }
 
 impl TopicConfig {
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn what_engines_set_is_accepted_where_it_holds_anyway() {
+    fn stream_processor_settings_are_accepted_if_already_satisfied() {
         let forever = i64::MAX.to_string();
         let set = [
             ("retention.ms", forever.as_str()),

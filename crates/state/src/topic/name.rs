@@ -10,26 +10,26 @@ pub const NAME_LEN_MAX: usize = 249;
 /// # Errors
 /// `INVALID_TOPIC_NAME`, which shows the name truncated and escaped.
 pub fn check(name: &str) -> Result<(), ApiError> {
-    let refuse = |why: &str| {
-        let shown: String = name.chars().take(40).flat_map(char::escape_debug).collect();
+    let reject = |reason: &str| {
+        let truncated: String = name.chars().take(40).flat_map(char::escape_debug).collect();
         Err(ApiError::new(
             Reason::InvalidTopicName,
-            format!("topic name `{shown}` {why}"),
+            format!("topic name `{truncated}` {reason}"),
         )
         .with_field("name"))
     };
     if name.is_empty() {
-        return refuse("is empty");
+        return reject("is empty");
     }
     if name == "." || name == ".." {
-        return refuse("is not allowed");
+        return reject("is not allowed");
     }
     if name.len() > NAME_LEN_MAX {
-        return refuse("is longer than 249 characters");
+        return reject("is longer than 249 characters");
     }
     let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if !name.bytes().all(legal) {
-        return refuse("has characters other than a-z, A-Z, 0-9, '.', '_' and '-'");
+        return reject("has characters other than a-z, A-Z, 0-9, '.', '_' and '-'");
     }
     Ok(())
 }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_may_have_names_that_begin_as_the_brokers_own() {
+    fn user_topics_may_share_a_prefix_with_internal_topics() {
         for name in [
             "__groups",
             "__canary",

@@ -17,26 +17,26 @@ pub struct Settings {
     /// Idle time after which a transactional ID expires.
     pub expire_after_ms: i64,
     /// An injected bug.
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     pub bug: Option<Bug>,
 }
 
 impl Settings {
     /// Settings without injected bugs.
-    pub fn new(timeout_max_ms: u32, forget_after_ms: i64) -> Settings {
+    pub fn new(timeout_max_ms: u32, expire_after_ms: i64) -> Settings {
         Settings {
             timeout_max_ms,
-            expire_after_ms: forget_after_ms,
-            #[cfg(feature = "planted-bugs")]
+            expire_after_ms,
+            #[cfg(feature = "injected-bugs")]
             bug: None,
         }
     }
 
     /// Whether this bug is injected.
-    pub(super) fn has(&self, bug: Bug) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    pub(super) fn has_bug(&self, bug: Bug) -> bool {
+        #[cfg(feature = "injected-bugs")]
         return self.bug == Some(bug);
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             let _ = bug;
             false
@@ -62,7 +62,7 @@ impl Identity {
     }
 
     /// Exhausts the epochs, which forces a new producer ID.
-    pub(super) fn used_up(self) -> Identity {
+    pub(super) fn exhausted(self) -> Identity {
         Identity {
             epoch: i16::MAX,
             ..self
@@ -97,16 +97,16 @@ pub enum Input {
         call: Call,
         name: Arc<str>,
         producer: Identity,
-        parts: Vec<Participant>,
+        participants: Vec<Participant>,
     },
     /// A partition leader registers or verifies participants.
     Register {
         call: Call,
         name: Arc<str>,
         producer: Identity,
-        parts: Vec<Participant>,
+        participants: Vec<Participant>,
         /// Whether participants may be added. Otherwise the client must have added them.
-        begins: bool,
+        may_add: bool,
     },
     /// A client ends its transaction.
     End {
@@ -115,7 +115,7 @@ pub enum Input {
         producer: Identity,
         commits: bool,
         /// Whether the producer epoch is bumped.
-        raises: bool,
+        bumps_epoch: bool,
         /// Respond after all markers are written, instead of after the decision.
         waits: bool,
     },
@@ -123,7 +123,7 @@ pub enum Input {
     Ended {
         name: Arc<str>,
         number: i32,
-        parts: Vec<Participant>,
+        participants: Vec<Participant>,
     },
     /// Newly allocated producer IDs; empty if none are available.
     Ids(Vec<i64>),
@@ -134,7 +134,7 @@ pub enum Input {
     },
     List {
         call: Call,
-        listed: Listed,
+        listed: ListFilter,
     },
     Describe {
         call: Call,
@@ -145,7 +145,7 @@ pub enum Input {
     Owner {
         call: Call,
         producer: i64,
-        part: Participant,
+        participant: Participant,
     },
 }
 
@@ -185,7 +185,7 @@ pub enum TransactionRejection {
     /// The requested timeout is out of range.
     Timeout,
     /// The transaction would have too many participants.
-    TooManyParts,
+    TooManyParticipants,
     /// The coordinator has too many transactional IDs.
     TooManyIds,
     /// No producer ID is currently available.
@@ -201,12 +201,12 @@ pub enum TransactionResponse {
     Done,
     List(Vec<View>),
     Owner(Option<Arc<str>>),
-    Refused(TransactionRejection),
+    Rejected(TransactionRejection),
 }
 
 /// Which transactional IDs are listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Listed {
+pub enum ListFilter {
     All,
     /// Only the few IDs with an open or ending transaction.
     Busy,
@@ -224,7 +224,7 @@ pub struct View {
     /// The start time of the open or ending transaction, or else the ID's last use, in ms since the
     /// Unix epoch.
     pub since_ms: i64,
-    pub parts: Vec<Participant>,
+    pub participants: Vec<Participant>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -243,20 +243,20 @@ pub struct EndOfTransaction {
     pub producer: Identity,
     pub number: i32,
     pub commits: bool,
-    pub parts: Vec<Participant>,
+    pub participants: Vec<Participant>,
 }
 
 /// An action to perform once all preceding records are committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    Answer {
+    Respond {
         call: Call,
-        answer: TransactionResponse,
+        response: TransactionResponse,
     },
     /// Write markers, retrying until [`Input::Ended`] has reported every participant.
     End(EndOfTransaction),
     /// The outcome was decided. Used for metrics.
     Decided { commits: bool },
     /// Requests producer IDs, which arrive as [`Input::Ids`].
-    WantIds(usize),
+    RequestIds(usize),
 }

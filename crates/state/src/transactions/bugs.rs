@@ -9,7 +9,7 @@ pub enum Bug {
     /// Two producers with the same transactional ID receive the same epoch.
     ShareEpoch,
     /// A fenced producer's end request returns the next epoch.
-    TellAnybody,
+    ReportToAnyProducer,
     /// Participants added to an open transaction are not persisted.
     ForgetParts,
 }
@@ -19,7 +19,7 @@ impl Bug {
     pub const ALL: &[Bug] = &[
         Bug::BeginWhileEnding,
         Bug::ShareEpoch,
-        Bug::TellAnybody,
+        Bug::ReportToAnyProducer,
         Bug::ForgetParts,
     ];
 }

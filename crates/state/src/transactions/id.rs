@@ -26,7 +26,7 @@ pub(super) struct TransactionalId {
     pub(super) timeout_ms: u32,
     pub(super) phase: Phase,
     /// Participants of the open transaction, or those still lacking the marker.
-    pub(super) parts: BTreeSet<Participant>,
+    pub(super) participants: BTreeSet<Participant>,
     /// The open transaction ends under a newer epoch.
     pub(super) raises_epoch: bool,
     /// The producer identity to write in the marker, and whether the transaction commits.
@@ -35,9 +35,9 @@ pub(super) struct TransactionalId {
     pub(super) ended_by: Option<(Identity, bool)>,
     /// An older version aborted the transaction without an epoch bump, and the producer has not
     /// acknowledged that with an abort of its own.
-    pub(super) is_over: bool,
+    pub(super) abort_unacknowledged: bool,
     /// The identity in the last init request, for recognizing retries.
-    pub(super) asked_as: Option<Identity>,
+    pub(super) last_init_identity: Option<Identity>,
     /// Time of last use, in ms since the Unix epoch.
     pub(super) used_at_ms: i64,
     /// Start time of the current transaction; 0 falls back to `used_at_ms`.
@@ -55,12 +55,12 @@ impl TransactionalId {
             number: 0,
             timeout_ms,
             phase: Phase::Idle,
-            parts: BTreeSet::new(),
+            participants: BTreeSet::new(),
             raises_epoch: false,
             ends_as: (producer, false),
             ended_by: None,
-            is_over: false,
-            asked_as: None,
+            abort_unacknowledged: false,
+            last_init_identity: None,
             used_at_ms: 0,
             begun_at_ms: 0,
             deadline_ms: u64::MAX,
@@ -72,14 +72,14 @@ impl TransactionalId {
     pub(super) fn begin_producer(
         &mut self,
         producer: Identity,
-        asked_as: Option<Identity>,
+        last_init_identity: Option<Identity>,
         timeout_ms: u32,
     ) {
         self.continue_as(producer);
-        self.asked_as = asked_as;
+        self.last_init_identity = last_init_identity;
         self.timeout_ms = timeout_ms;
         self.ended_by = None;
-        self.is_over = false;
+        self.abort_unacknowledged = false;
     }
 
     /// Switches identity while idle. A new producer ID restarts transaction numbering.
@@ -101,7 +101,7 @@ impl TransactionalId {
     pub(super) fn open(&mut self, now: Now, parts: Vec<Participant>, raises_epoch: bool) {
         self.phase = Phase::Open;
         self.number += 1;
-        self.parts = parts.into_iter().collect();
+        self.participants = parts.into_iter().collect();
         self.raises_epoch = raises_epoch;
         self.begun_at_ms = now.wall_ms;
         self.deadline_ms = now.mono_ms + u64::from(self.timeout_ms);
@@ -123,12 +123,16 @@ impl TransactionalId {
 
     /// Aborts an open transaction and retires the producer ID. The next producer gets a new one.
     pub(super) fn retire(&mut self) {
-        let retired = self.producer.used_up();
+        let retired = self.producer.exhausted();
         if self.phase == Phase::Open {
             self.end(retired, false, true);
         }
         self.producer = retired;
-        (self.ended_by, self.asked_as, self.is_over) = (None, None, false);
+        (
+            self.ended_by,
+            self.last_init_identity,
+            self.abort_unacknowledged,
+        ) = (None, None, false);
     }
 
     /// Starts ending the transaction. The client continues as `after`.
@@ -147,7 +151,7 @@ impl TransactionalId {
             producer,
             number: self.number,
             commits,
-            parts: self.parts.iter().copied().collect(),
+            participants: self.participants.iter().copied().collect(),
         }
     }
 
@@ -178,7 +182,7 @@ impl TransactionalId {
             last_committed: self.ended_by.map(|(_, commits)| commits),
             timeout_ms: self.timeout_ms,
             since_ms: self.since_ms().unwrap_or(self.used_at_ms),
-            parts: self.parts.iter().copied().collect(),
+            participants: self.participants.iter().copied().collect(),
         }
     }
 }

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use timberline_proto::internal::TransactionRecord;
 
 use self::api::{
-    Call, Effect, Identity, Input, Listed, Participant, Settings, TransactionRejection,
+    Call, Effect, Identity, Input, ListFilter, Participant, Settings, TransactionRejection,
     TransactionResponse, View,
 };
 use self::bugs::Bug;
@@ -45,15 +45,15 @@ const WAITING_MAX: usize = 64;
 /// Maximum wait per request. Short, because it delays later responses on the connection.
 const WAIT_MS: u64 = 1_000;
 /// The number of producer IDs allocated in advance.
-const STOCK: usize = 16;
+const ID_POOL_SIZE: usize = 16;
 /// Maximum delay before a completed transaction is logged. Nothing waits for this: a new
 /// coordinator simply resends the markers.
-const SETTLED_WITHIN_MS: u64 = 100;
+const COMPLETION_LOG_DELAY_MS: u64 = 100;
 /// Maximum number of expired deadlines handled per tick, because the same thread also handles
 /// broker heartbeats.
 const DUE_MAX: usize = 64;
 /// Interval between scans for unused transactional IDs.
-const SWEEP_EVERY_MS: u64 = 600_000;
+const SWEEP_INTERVAL_MS: u64 = 600_000;
 
 /// The internal topic of transactions.
 pub const TOPIC: &str = "__timberline_transactions";
@@ -64,7 +64,7 @@ pub const PARTITIONS: i32 = 16;
 struct End {
     commits: bool,
     /// Whether the producer epoch is bumped.
-    raises: bool,
+    bumps_epoch: bool,
     /// The producer that may retry the end request.
     ended_by: Option<Identity>,
 }
@@ -80,15 +80,15 @@ pub struct Transactions {
     busy: BTreeSet<(i64, Arc<str>)>,
     sweep_ms: u64,
     /// Unused producer IDs.
-    stock: Vec<i64>,
+    id_pool: Vec<i64>,
     /// More producer IDs have been requested.
     ids_requested: bool,
     /// Requests waiting for a producer ID.
     without_id: VecDeque<Input>,
     records: Vec<(Vec<u8>, bool)>,
     /// IDs whose completed transaction is not logged yet.
-    settled: BTreeSet<Arc<str>>,
-    settled_until_ms: u64,
+    completed: BTreeSet<Arc<str>>,
+    completed_deadline_ms: u64,
     effects: Vec<Effect>,
 }
 
@@ -101,12 +101,12 @@ impl Transactions {
             deadlines: BTreeSet::new(),
             busy: BTreeSet::new(),
             sweep_ms: 0,
-            stock: Vec::new(),
+            id_pool: Vec::new(),
             ids_requested: false,
             without_id: VecDeque::new(),
             records: Vec::new(),
-            settled: BTreeSet::new(),
-            settled_until_ms: u64::MAX,
+            completed: BTreeSet::new(),
+            completed_deadline_ms: u64::MAX,
             effects: Vec::new(),
         }
     }
@@ -132,16 +132,16 @@ impl Transactions {
     /// transactions.
     pub fn activate(&mut self, now: Now) {
         self.sweep_ms = now.mono_ms + self.sweep_interval_ms();
-        for (name, one) in &mut self.all {
-            if one.phase == Phase::Ending {
-                self.effects.push(Effect::End(one.ending(name)));
+        for (name, entry) in &mut self.all {
+            if entry.phase == Phase::Ending {
+                self.effects.push(Effect::End(entry.ending(name)));
             }
-            one.restore_deadline(now);
-            self.deadlines.extend(one.due(name));
-            let busy = one.since_ms().map(|since| (since, Arc::clone(name)));
+            entry.restore_deadline(now);
+            self.deadlines.extend(entry.due(name));
+            let busy = entry.since_ms().map(|since| (since, Arc::clone(name)));
             self.busy.extend(busy);
         }
-        self.stock_up();
+        self.refill_id_pool();
     }
 
     /// The number of transactional IDs.
@@ -157,66 +157,63 @@ impl Transactions {
     }
 
     fn respond(&mut self, call: Call, response: TransactionResponse) {
-        self.effects.push(Effect::Answer {
-            call,
-            answer: response,
-        });
+        self.effects.push(Effect::Respond { call, response });
     }
 
     fn reject(&mut self, call: Call, reason: TransactionRejection) {
-        self.respond(call, TransactionResponse::Refused(reason));
+        self.respond(call, TransactionResponse::Rejected(reason));
     }
 
-    fn stock_up(&mut self) {
-        if self.stock.len() < STOCK / 2 && !self.ids_requested {
+    fn refill_id_pool(&mut self) {
+        if self.id_pool.len() < ID_POOL_SIZE / 2 && !self.ids_requested {
             self.ids_requested = true;
-            self.effects.push(Effect::WantIds(STOCK));
+            self.effects.push(Effect::RequestIds(ID_POOL_SIZE));
         }
     }
 
     /// The next identity. `None` if epochs are exhausted and no new ID is available.
     fn next_identity(&mut self, identity: Identity) -> Option<Identity> {
-        if self.settings.has(Bug::ShareEpoch) {
+        if self.settings.has_bug(Bug::ShareEpoch) {
             return Some(identity);
         }
         let next = identity.next().or_else(|| {
-            let id = self.stock.pop()?;
+            let id = self.id_pool.pop()?;
             Some(Identity { id, epoch: 0 })
         });
-        self.stock_up();
+        self.refill_id_pool();
         next
     }
 
     /// Persists the ID's state and schedules its deadline.
     fn save(&mut self, now: Now, name: &Arc<str>) {
-        if let Some(one) = self.all.get_mut(name) {
-            one.used_at_ms = now.wall_ms;
-            self.deadlines.extend(one.due(name));
-            self.records.push((record::state(name, one), false));
-            self.settled.remove(name);
+        if let Some(entry) = self.all.get_mut(name) {
+            entry.used_at_ms = now.wall_ms;
+            self.deadlines.extend(entry.due(name));
+            self.records.push((record::state(name, entry), false));
+            self.completed.remove(name);
         }
     }
 
     /// Persists completed transactions.
     fn save_completed(&mut self) {
-        for name in std::mem::take(&mut self.settled) {
-            if let Some(one) = self.all.get(&name) {
-                self.records.push((record::state(&name, one), false));
+        for name in std::mem::take(&mut self.completed) {
+            if let Some(entry) = self.all.get(&name) {
+                self.records.push((record::state(&name, entry), false));
             }
         }
-        self.settled_until_ms = u64::MAX;
+        self.completed_deadline_ms = u64::MAX;
     }
 
     /// Queues the request until the transaction ends or the wait times out.
     fn wait(&mut self, now: Now, name: &Arc<str>, input: Input) {
-        let Some(one) = self.all.get_mut(name) else {
+        let Some(entry) = self.all.get_mut(name) else {
             return;
         };
-        if one.waiting.len() >= WAITING_MAX {
+        if entry.waiting.len() >= WAITING_MAX {
             return self.reject(input.call(), TransactionRejection::Concurrent);
         }
-        one.waiting.push_back((now.mono_ms + WAIT_MS, input));
-        self.deadlines.extend(one.due(name));
+        entry.waiting.push_back((now.mono_ms + WAIT_MS, input));
+        self.deadlines.extend(entry.due(name));
     }
 
     fn init(&mut self, now: Now, input: Input) {
@@ -234,43 +231,43 @@ impl Transactions {
         if timeout_ms == 0 || timeout_ms > self.settings.timeout_max_ms {
             return self.reject(call, TransactionRejection::Timeout);
         }
-        let Some(one) = self.all.get(&name) else {
+        let Some(entry) = self.all.get(&name) else {
             if self.all.len() >= IDS_MAX {
                 return self.reject(call, TransactionRejection::TooManyIds);
             }
-            let Some(id) = self.stock.pop() else {
+            let Some(id) = self.id_pool.pop() else {
                 self.without_id.push_back(input);
-                return self.stock_up();
+                return self.refill_id_pool();
             };
-            self.stock_up();
+            self.refill_id_pool();
             let producer = Identity { id, epoch: 0 };
-            let one = TransactionalId::new(producer, timeout_ms);
-            self.all.insert(Arc::clone(&name), one);
+            let entry = TransactionalId::new(producer, timeout_ms);
+            self.all.insert(Arc::clone(&name), entry);
             self.save(now, &name);
             return self.respond(call, TransactionResponse::Producer(producer));
         };
         if let Some(known) = returning.filter(|_| !is_admitted) {
-            if one.asked_as == Some(known) && one.phase == Phase::Idle {
-                let producer = one.producer;
+            if entry.last_init_identity == Some(known) && entry.phase == Phase::Idle {
+                let producer = entry.producer;
                 return self.respond(call, TransactionResponse::Producer(producer));
             }
-            let has_ended = one.ended_by.is_some_and(|(by, _)| by == known);
-            if known != one.producer && !has_ended {
+            let has_ended = entry.ended_by.is_some_and(|(by, _)| by == known);
+            if known != entry.producer && !has_ended {
                 return self.reject(call, TransactionRejection::Fenced);
             }
         }
-        match one.phase {
+        match entry.phase {
             Phase::Idle => {
-                let before = match one.number {
-                    i32::MAX => one.producer.used_up(),
-                    _ => one.producer,
+                let before = match entry.number {
+                    i32::MAX => entry.producer.exhausted(),
+                    _ => entry.producer,
                 };
                 let Some(producer) = self.next_identity(before) else {
                     self.without_id.push_back(input);
-                    return self.stock_up();
+                    return self.refill_id_pool();
                 };
-                if let Some(one) = self.all.get_mut(&name) {
-                    one.begin_producer(producer, returning, timeout_ms);
+                if let Some(entry) = self.all.get_mut(&name) {
+                    entry.begin_producer(producer, returning, timeout_ms);
                 }
                 self.save(now, &name);
                 self.respond(call, TransactionResponse::Producer(producer));
@@ -279,7 +276,7 @@ impl Transactions {
             Phase::Open => {
                 let end = End {
                     commits: false,
-                    raises: true,
+                    bumps_epoch: true,
                     // The producer retries if this coordinator fails before responding.
                     ended_by: returning,
                 };
@@ -305,11 +302,13 @@ impl Transactions {
         name: &str,
         producer: Identity,
     ) -> Result<&TransactionalId, TransactionRejection> {
-        let one = self.all.get(name).ok_or(TransactionRejection::UnknownId)?;
-        match producer.id == one.producer.id {
+        let entry = self.all.get(name).ok_or(TransactionRejection::UnknownId)?;
+        match producer.id == entry.producer.id {
             false => Err(TransactionRejection::OtherProducer),
-            true if producer == one.producer => Ok(one),
-            true if one.ended_by == Some((producer, false)) => Err(TransactionRejection::TimedOut),
+            true if producer == entry.producer => Ok(entry),
+            true if entry.ended_by == Some((producer, false)) => {
+                Err(TransactionRejection::TimedOut)
+            }
             true => Err(TransactionRejection::Fenced),
         }
     }
@@ -317,38 +316,40 @@ impl Transactions {
     fn add(&mut self, now: Now, input: Input) {
         let call = input.call();
         // When partition leaders may add participants, the epoch is also bumped at the end.
-        let (name, producer, parts, may_add, raises) = match &input {
+        let (name, producer, participants, may_add, bumps_epoch) = match &input {
             Input::Add {
                 name,
                 producer,
-                parts,
+                participants,
                 ..
-            } => (Arc::clone(name), *producer, parts, true, false),
+            } => (Arc::clone(name), *producer, participants, true, false),
             Input::Register {
                 name,
                 producer,
-                parts,
-                begins,
+                participants,
+                may_add: begins,
                 ..
-            } => (Arc::clone(name), *producer, parts, *begins, *begins),
+            } => (Arc::clone(name), *producer, participants, *begins, *begins),
             _ => return,
         };
-        if parts.is_empty() {
+        if participants.is_empty() {
             return self.reject(call, TransactionRejection::InvalidState);
         }
-        let one = match self.known(&name, producer) {
-            Ok(one) if one.is_over => return self.reject(call, TransactionRejection::TimedOut),
-            Ok(one) => one,
+        let entry = match self.known(&name, producer) {
+            Ok(entry) if entry.abort_unacknowledged => {
+                return self.reject(call, TransactionRejection::TimedOut);
+            }
+            Ok(entry) => entry,
             Err(reason) => return self.reject(call, reason),
         };
-        let new: Vec<Participant> = parts
+        let new: Vec<Participant> = participants
             .iter()
-            .filter(|part| !one.parts.contains(part))
+            .filter(|participant| !entry.participants.contains(participant))
             .copied()
             .collect();
-        let number = one.number;
-        match one.phase {
-            Phase::Ending if !self.settings.has(Bug::BeginWhileEnding) => {
+        let number = entry.number;
+        match entry.phase {
+            Phase::Ending if !self.settings.has_bug(Bug::BeginWhileEnding) => {
                 return self.wait(now, &name, input);
             }
             Phase::Ending => {}
@@ -358,42 +359,44 @@ impl Transactions {
             Phase::Open if new.is_empty() => {
                 return self.respond(call, TransactionResponse::Number(number));
             }
-            Phase::Idle | Phase::Open if one.parts.len() + new.len() > PARTICIPANTS_MAX => {
-                return self.reject(call, TransactionRejection::TooManyParts);
+            Phase::Idle | Phase::Open
+                if entry.participants.len() + new.len() > PARTICIPANTS_MAX =>
+            {
+                return self.reject(call, TransactionRejection::TooManyParticipants);
             }
-            Phase::Idle if one.number == i32::MAX => {
+            Phase::Idle if entry.number == i32::MAX => {
                 return self.reject(call, TransactionRejection::Fenced);
             }
             Phase::Idle | Phase::Open => {}
         }
-        let Some(one) = self.all.get_mut(&name) else {
+        let Some(entry) = self.all.get_mut(&name) else {
             return;
         };
-        match one.phase {
+        match entry.phase {
             Phase::Idle | Phase::Ending => {
-                one.open(now, new, raises);
+                entry.open(now, new, bumps_epoch);
                 self.busy.insert((now.wall_ms, Arc::clone(&name)));
                 self.save(now, &name);
             }
             _ => {
-                one.parts.extend(&new);
-                if !self.settings.has(Bug::ForgetParts) {
+                entry.participants.extend(&new);
+                if !self.settings.has_bug(Bug::ForgetParts) {
                     self.records.push((record::added(&name, &new), false));
                 }
             }
         }
-        let number = self.all.get(&name).map_or(number, |one| one.number);
+        let number = self.all.get(&name).map_or(number, |entry| entry.number);
         self.respond(call, TransactionResponse::Number(number));
     }
 
     /// Decides the outcome of an open transaction. Returns false if the epochs are exhausted and no
     /// new producer ID is available yet.
     fn decide(&mut self, now: Now, name: &Arc<str>, end: End) -> bool {
-        let Some(one) = self.all.get(name) else {
+        let Some(entry) = self.all.get(name) else {
             return false;
         };
-        let (before, timeout) = (one.producer, (one.deadline_ms, Arc::clone(name)));
-        let after = match end.raises {
+        let (before, timeout) = (entry.producer, (entry.deadline_ms, Arc::clone(name)));
+        let after = match end.bumps_epoch {
             true => self.next_identity(before),
             false => Some(before),
         };
@@ -401,15 +404,15 @@ impl Transactions {
             return false;
         };
         self.deadlines.remove(&timeout);
-        if let Some(one) = self.all.get_mut(name) {
-            one.end(after, end.commits, end.raises);
-            one.ended_by = end.ended_by.map(|by| (by, end.commits));
-            one.is_over = false;
+        if let Some(entry) = self.all.get_mut(name) {
+            entry.end(after, end.commits, end.bumps_epoch);
+            entry.ended_by = end.ended_by.map(|by| (by, end.commits));
+            entry.abort_unacknowledged = false;
         }
         self.save(now, name);
-        if let Some(one) = self.all.get(name) {
-            self.effects.push(Effect::End(one.ending(name)));
-            let (_, commits) = one.ends_as;
+        if let Some(entry) = self.all.get(name) {
+            self.effects.push(Effect::End(entry.ending(name)));
+            let (_, commits) = entry.ends_as;
             self.effects.push(Effect::Decided { commits });
         }
         true
@@ -421,67 +424,71 @@ impl Transactions {
             ref name,
             producer,
             commits,
-            raises,
+            bumps_epoch,
             waits,
         } = input
         else {
             return;
         };
         let name = Arc::clone(name);
-        let Some(one) = self.all.get(&name) else {
+        let Some(entry) = self.all.get(&name) else {
             return self.reject(call, TransactionRejection::UnknownId);
         };
-        let is_theirs = producer.id == one.producer.id && self.settings.has(Bug::TellAnybody);
-        let is_repeated = one.ended_by == Some((producer, commits)) || is_theirs;
-        let is_current = one.producer == producer;
-        let current = one.producer;
-        match one.phase {
+        let same_producer =
+            producer.id == entry.producer.id && self.settings.has_bug(Bug::ReportToAnyProducer);
+        let is_repeated = entry.ended_by == Some((producer, commits)) || same_producer;
+        let is_current = entry.producer == producer;
+        let current = entry.producer;
+        match entry.phase {
             Phase::Open if is_current => {
                 let end = End {
                     commits,
-                    raises,
+                    bumps_epoch,
                     ended_by: Some(producer),
                 };
                 if !self.decide(now, &name, end) {
                     return self.reject(call, TransactionRejection::Concurrent);
                 }
                 match self.all.get(&name) {
-                    Some(one) if !waits => {
-                        self.respond(call, TransactionResponse::Producer(one.producer))
+                    Some(entry) if !waits => {
+                        self.respond(call, TransactionResponse::Producer(entry.producer))
                     }
                     // Respond once the committed records are readable.
                     _ => self.wait(now, &name, input),
                 }
             }
             Phase::Ending => self.wait(now, &name, input),
-            Phase::Idle if is_repeated && (raises || one.is_over || is_current) => {
-                if one.is_over {
-                    if let Some(one) = self.all.get_mut(&name) {
-                        one.is_over = false;
+            Phase::Idle
+                if is_repeated && (bumps_epoch || entry.abort_unacknowledged || is_current) =>
+            {
+                if entry.abort_unacknowledged {
+                    if let Some(entry) = self.all.get_mut(&name) {
+                        entry.abort_unacknowledged = false;
                     }
                     self.save(now, &name);
                 }
                 self.respond(call, TransactionResponse::Producer(current));
             }
             // The producer's batches may not have reached any partition yet.
-            Phase::Idle if is_current && raises && !commits => {
+            Phase::Idle if is_current && bumps_epoch && !commits => {
                 let Some(next) = self.next_identity(producer) else {
                     return self.reject(call, TransactionRejection::Concurrent);
                 };
-                if let Some(one) = self.all.get_mut(&name) {
-                    one.continue_as(next);
-                    one.ended_by = Some((producer, false));
+                if let Some(entry) = self.all.get_mut(&name) {
+                    entry.continue_as(next);
+                    entry.ended_by = Some((producer, false));
                 }
                 self.save(now, &name);
                 self.respond(call, TransactionResponse::Producer(next));
             }
             _ if producer.id != current.id
-                && one.ended_by.is_none_or(|(by, _)| by.id != producer.id) =>
+                && entry.ended_by.is_none_or(|(by, _)| by.id != producer.id) =>
             {
                 self.reject(call, TransactionRejection::OtherProducer);
             }
             Phase::Idle
-                if one.is_over || !is_current && one.ended_by == Some((producer, false)) =>
+                if entry.abort_unacknowledged
+                    || !is_current && entry.ended_by == Some((producer, false)) =>
             {
                 self.reject(call, TransactionRejection::TimedOut);
             }
@@ -492,39 +499,43 @@ impl Transactions {
 
     /// Aborts an open transaction without its producer.
     fn abort(&mut self, now: Now, name: &Arc<str>) -> bool {
-        let Some(one) = self.all.get(name).filter(|one| one.phase == Phase::Open) else {
+        let Some(entry) = self
+            .all
+            .get(name)
+            .filter(|entry| entry.phase == Phase::Open)
+        else {
             return false;
         };
         let end = End {
             commits: false,
             // Without an epoch bump, the producer could commit the rest of the aborted transaction.
-            raises: true,
-            ended_by: Some(one.producer),
+            bumps_epoch: true,
+            ended_by: Some(entry.producer),
         };
         self.decide(now, name, end)
     }
 
     /// Records that these participants have committed the marker.
-    fn ended(&mut self, now: Now, name: &Arc<str>, number: i32, parts: &[Participant]) {
-        let Some(one) = self.all.get_mut(name) else {
+    fn ended(&mut self, now: Now, name: &Arc<str>, number: i32, participants: &[Participant]) {
+        let Some(entry) = self.all.get_mut(name) else {
             return;
         };
-        if one.phase != Phase::Ending || one.number != number {
+        if entry.phase != Phase::Ending || entry.number != number {
             return;
         }
-        for part in parts {
-            one.parts.remove(part);
+        for participant in participants {
+            entry.participants.remove(participant);
         }
-        if one.parts.is_empty() {
-            if let Some(since) = one.since_ms() {
+        if entry.participants.is_empty() {
+            if let Some(since) = entry.since_ms() {
                 self.busy.remove(&(since, Arc::clone(name)));
             }
-            one.complete();
-            one.used_at_ms = now.wall_ms;
-            let waiting = std::mem::take(&mut one.waiting);
-            self.settled.insert(Arc::clone(name));
-            let until = now.mono_ms + SETTLED_WITHIN_MS;
-            self.settled_until_ms = self.settled_until_ms.min(until);
+            entry.complete();
+            entry.used_at_ms = now.wall_ms;
+            let waiting = std::mem::take(&mut entry.waiting);
+            self.completed.insert(Arc::clone(name));
+            let until = now.mono_ms + COMPLETION_LOG_DELAY_MS;
+            self.completed_deadline_ms = self.completed_deadline_ms.min(until);
             for (_, input) in waiting {
                 self.input(now, input);
             }
@@ -534,32 +545,32 @@ impl Transactions {
     /// Times out waiting requests. The request that ended the transaction succeeds, since the
     /// outcome is decided.
     fn expire_waiting(&mut self, now: Now, name: &Arc<str>) {
-        let Some(one) = self.all.get_mut(name) else {
+        let Some(entry) = self.all.get_mut(name) else {
             return;
         };
-        let (ended_by, producer) = (one.ended_by, one.producer);
+        let (ended_by, producer) = (entry.ended_by, entry.producer);
         let mut late = Vec::new();
-        while one
+        while entry
             .waiting
             .front()
             .is_some_and(|(until, _)| *until <= now.mono_ms)
         {
-            late.extend(one.waiting.pop_front());
+            late.extend(entry.waiting.pop_front());
         }
-        let has_ended_it = |input: &Input| match input {
+        let is_ending_request = |input: &Input| match input {
             Input::End {
                 producer, commits, ..
             } => ended_by == Some((*producer, *commits)),
             _ => false,
         };
-        if one.is_over && late.iter().any(|(_, input)| has_ended_it(input)) {
-            one.is_over = false;
+        if entry.abort_unacknowledged && late.iter().any(|(_, input)| is_ending_request(input)) {
+            entry.abort_unacknowledged = false;
             self.save(now, name);
         }
         for (_, input) in late {
-            let response = match has_ended_it(&input) {
+            let response = match is_ending_request(&input) {
                 true => TransactionResponse::Producer(producer),
-                false => TransactionResponse::Refused(TransactionRejection::Concurrent),
+                false => TransactionResponse::Rejected(TransactionRejection::Concurrent),
             };
             self.respond(input.call(), response);
         }
@@ -567,7 +578,7 @@ impl Transactions {
 
     fn sweep_interval_ms(&self) -> u64 {
         let retention_ms = self.settings.expire_after_ms.unsigned_abs();
-        retention_ms.clamp(WAIT_MS, SWEEP_EVERY_MS)
+        retention_ms.clamp(WAIT_MS, SWEEP_INTERVAL_MS)
     }
 
     fn sweep(&mut self, now: Now) {
@@ -575,8 +586,9 @@ impl Transactions {
         let Some(before) = now.ages.before_ms(retention_ms) else {
             return;
         };
-        let is_unused = |one: &TransactionalId| one.phase == Phase::Idle && one.used_at_ms < before;
-        let unused = self.all.iter().filter(|(_, one)| is_unused(one));
+        let is_unused =
+            |entry: &TransactionalId| entry.phase == Phase::Idle && entry.used_at_ms < before;
+        let unused = self.all.iter().filter(|(_, entry)| is_unused(entry));
         let unused: Vec<Arc<str>> = unused.map(|(name, _)| Arc::clone(name)).collect();
         for name in unused {
             self.all.remove(&name);
@@ -585,7 +597,7 @@ impl Transactions {
     }
 
     fn views(&self) -> impl Iterator<Item = View> {
-        self.all.iter().map(|(name, one)| one.view(name))
+        self.all.iter().map(|(name, entry)| entry.view(name))
     }
 }
 
@@ -601,12 +613,12 @@ impl StateMachine for Transactions {
             Input::Ended {
                 name,
                 number,
-                parts,
-            } => self.ended(now, &name, number, &parts),
+                participants,
+            } => self.ended(now, &name, number, &participants),
             Input::Ids(ids) => {
                 self.ids_requested = false;
                 let none = ids.is_empty();
-                self.stock.extend(ids);
+                self.id_pool.extend(ids);
                 for input in std::mem::take(&mut self.without_id) {
                     match none {
                         true => self.reject(input.call(), TransactionRejection::NoIds),
@@ -618,16 +630,16 @@ impl StateMachine for Transactions {
                 let response = match self.abort(now, &name) {
                     true => TransactionResponse::Done,
                     false if self.all.contains_key(&name) => {
-                        TransactionResponse::Refused(TransactionRejection::InvalidState)
+                        TransactionResponse::Rejected(TransactionRejection::InvalidState)
                     }
-                    false => TransactionResponse::Refused(TransactionRejection::UnknownId),
+                    false => TransactionResponse::Rejected(TransactionRejection::UnknownId),
                 };
                 self.respond(call, response);
             }
             Input::List { call, listed } => {
                 let views = match listed {
-                    Listed::All => self.views().collect(),
-                    Listed::Busy => {
+                    ListFilter::All => self.views().collect(),
+                    ListFilter::Busy => {
                         let busy = self.busy.iter();
                         let view =
                             |(_, name): &(i64, Arc<str>)| Some(self.all.get(name)?.view(name));
@@ -639,12 +651,12 @@ impl StateMachine for Transactions {
             Input::Owner {
                 call,
                 producer,
-                part,
+                participant,
             } => {
-                let has = |one: &TransactionalId| {
-                    let (ends_as, _) = one.ends_as;
-                    let is_theirs = one.producer.id == producer || ends_as.id == producer;
-                    is_theirs && one.parts.contains(&part)
+                let has = |entry: &TransactionalId| {
+                    let (ends_as, _) = entry.ends_as;
+                    let same_producer = entry.producer.id == producer || ends_as.id == producer;
+                    same_producer && entry.participants.contains(&participant)
                 };
                 let mut busy = self.busy.iter().map(|(_, name)| name);
                 let owner = busy
@@ -653,8 +665,8 @@ impl StateMachine for Transactions {
                 self.respond(call, TransactionResponse::Owner(owner));
             }
             Input::Describe { call, name } => {
-                let one = self.all.get(&name).map(|one| one.view(&name));
-                self.respond(call, TransactionResponse::List(one.into_iter().collect()));
+                let entry = self.all.get(&name).map(|entry| entry.view(&name));
+                self.respond(call, TransactionResponse::List(entry.into_iter().collect()));
             }
         }
     }
@@ -667,18 +679,19 @@ impl StateMachine for Transactions {
             };
             self.deadlines.pop_first();
             self.expire_waiting(now, &name);
-            let is_late =
-                |one: &TransactionalId| one.phase == Phase::Open && one.deadline_ms <= now.mono_ms;
+            let is_late = |entry: &TransactionalId| {
+                entry.phase == Phase::Open && entry.deadline_ms <= now.mono_ms
+            };
             if self.all.get(&name).is_some_and(is_late) && !self.abort(now, &name) {
                 // Retry once a new producer ID is available.
                 self.deadlines
                     .insert((now.mono_ms + WAIT_MS, Arc::clone(&name)));
-            } else if let Some(one) = self.all.get(&name) {
-                self.deadlines.extend(one.due(&name));
+            } else if let Some(entry) = self.all.get(&name) {
+                self.deadlines.extend(entry.due(&name));
             }
         }
         // Do not delay pending effects with this write.
-        if now.mono_ms >= self.settled_until_ms && self.effects.is_empty() {
+        if now.mono_ms >= self.completed_deadline_ms && self.effects.is_empty() {
             self.save_completed();
         }
         if now.mono_ms >= self.sweep_ms {
@@ -689,13 +702,13 @@ impl StateMachine for Transactions {
 
     fn deadline_ms(&self) -> u64 {
         let first = self.deadlines.first().map_or(u64::MAX, |(at, _)| *at);
-        first.min(self.sweep_ms).min(self.settled_until_ms)
+        first.min(self.sweep_ms).min(self.completed_deadline_ms)
     }
 
     fn reset_timeouts(&mut self, now: Now) {
-        for (name, one) in &mut self.all {
-            one.grant_grace(now);
-            self.deadlines.extend(one.due(name));
+        for (name, entry) in &mut self.all {
+            entry.grant_grace(now);
+            self.deadlines.extend(entry.due(name));
         }
     }
 
@@ -712,8 +725,8 @@ impl StateMachine for Transactions {
 
     fn snapshot(&self, emit: &mut dyn FnMut(Vec<u8>)) {
         // Each record holds an ID's full state, so a partial snapshot is harmless.
-        for (name, one) in &self.all {
-            emit(record::state(name, one));
+        for (name, entry) in &self.all {
+            emit(record::state(name, entry));
         }
         if self.all.is_empty() {
             emit(prost::Message::encode_to_vec(&TransactionRecord::default()));

@@ -20,35 +20,35 @@ fn record(name: &str, change: Change) -> Vec<u8> {
 }
 
 /// Encodes an ID's full state.
-pub(super) fn state(name: &str, one: &TransactionalId) -> Vec<u8> {
-    let (ends_as, commits) = one.ends_as;
+pub(super) fn state(name: &str, entry: &TransactionalId) -> Vec<u8> {
+    let (ends_as, commits) = entry.ends_as;
     let state = pb::TransactionState {
-        phase: match one.phase {
+        phase: match entry.phase {
             Phase::Idle => pb::TransactionPhase::Idle,
             Phase::Open => pb::TransactionPhase::Open,
             Phase::Ending => pb::TransactionPhase::Ending,
         }
         .into(),
-        producer: Some(identity_to(one.producer)),
-        number: one.number,
-        timeout_ms: i32::try_from(one.timeout_ms).unwrap_or(i32::MAX),
-        parts: Some(parts_to(one.parts.iter())),
-        ends_as: (one.phase == Phase::Ending).then(|| identity_to(ends_as)),
+        producer: Some(identity_to(entry.producer)),
+        number: entry.number,
+        timeout_ms: i32::try_from(entry.timeout_ms).unwrap_or(i32::MAX),
+        parts: Some(participants_to(entry.participants.iter())),
+        ends_as: (entry.phase == Phase::Ending).then(|| identity_to(ends_as)),
         commits,
-        ended_by: one.ended_by.map(|(by, _)| identity_to(by)),
-        ended_with_commit: one.ended_by.is_some_and(|(_, commits)| commits),
-        is_over: one.is_over,
-        raises_epoch: one.raises_epoch,
-        used_at_ms: one.used_at_ms,
-        asked_as: one.asked_as.map(identity_to),
-        begun_at_ms: one.begun_at_ms,
+        ended_by: entry.ended_by.map(|(by, _)| identity_to(by)),
+        ended_with_commit: entry.ended_by.is_some_and(|(_, commits)| commits),
+        is_over: entry.abort_unacknowledged,
+        raises_epoch: entry.raises_epoch,
+        used_at_ms: entry.used_at_ms,
+        asked_as: entry.last_init_identity.map(identity_to),
+        begun_at_ms: entry.begun_at_ms,
     };
     record(name, Change::State(state))
 }
 
 /// Encodes participants added to an open transaction.
-pub(super) fn added(name: &str, parts: &[Participant]) -> Vec<u8> {
-    record(name, Change::Added(parts_to(parts.iter())))
+pub(super) fn added(name: &str, participants: &[Participant]) -> Vec<u8> {
+    record(name, Change::Added(participants_to(participants.iter())))
 }
 
 pub(super) fn expired(name: &str) -> Vec<u8> {
@@ -67,16 +67,17 @@ pub(super) fn apply(
         None if name.is_empty() => {}
         None => return Err("a change that this version does not know"),
         Some(Change::State(state)) => {
-            let one = decode_state(state)?;
-            all.insert(name.into(), one);
+            let entry = decode_state(state)?;
+            all.insert(name.into(), entry);
         }
-        Some(Change::Added(parts)) => {
-            let parts = parts_of(&parts)?;
-            let one = all.get_mut(&*name);
-            let one = one.filter(|one| one.phase == Phase::Open);
-            one.ok_or("participants added to a transaction that is not open")?
-                .parts
-                .extend(parts);
+        Some(Change::Added(participants)) => {
+            let participants = participants_of(&participants)?;
+            let entry = all.get_mut(&*name);
+            let entry = entry.filter(|entry| entry.phase == Phase::Open);
+            entry
+                .ok_or("participants added to a transaction that is not open")?
+                .participants
+                .extend(participants);
         }
         Some(Change::Forgotten(_)) => {
             all.remove(&*name)
@@ -106,14 +107,14 @@ fn decode_state(state: pb::TransactionState) -> Result<TransactionalId, &'static
     Ok(TransactionalId {
         number: state.number,
         phase,
-        parts: parts_of(&state.parts.unwrap_or_default())?
+        participants: participants_of(&state.parts.unwrap_or_default())?
             .into_iter()
             .collect(),
         raises_epoch: state.raises_epoch,
         ends_as: (ends_as, state.commits),
         ended_by: ended_by.map(|by| (by, state.ended_with_commit)),
-        is_over: state.is_over,
-        asked_as: optional(&state.asked_as)?,
+        abort_unacknowledged: state.is_over,
+        last_init_identity: optional(&state.asked_as)?,
         used_at_ms: state.used_at_ms,
         begun_at_ms: state.begun_at_ms,
         ..TransactionalId::new(producer, timeout_ms)
@@ -139,8 +140,10 @@ pub fn identity_of(proto: &pb::ProducerIdentity) -> Result<Identity, &'static st
     })
 }
 
-pub fn parts_to<'a>(parts: impl Iterator<Item = &'a Participant>) -> pb::TransactionParts {
-    let parts = parts.map(|part| match part {
+pub fn participants_to<'a>(
+    participants: impl Iterator<Item = &'a Participant>,
+) -> pb::TransactionParts {
+    let participants = participants.map(|part| match part {
         Participant::Records(topic, partition) => pb::TransactionPart {
             topic_id: topic.as_bytes().to_vec().into(),
             partition: *partition,
@@ -151,13 +154,13 @@ pub fn parts_to<'a>(parts: impl Iterator<Item = &'a Participant>) -> pb::Transac
         },
     });
     pb::TransactionParts {
-        parts: parts.collect(),
+        parts: participants.collect(),
     }
 }
 
 /// # Errors
 /// A topic ID is malformed.
-pub fn parts_of(proto: &pb::TransactionParts) -> Result<Vec<Participant>, &'static str> {
+pub fn participants_of(proto: &pb::TransactionParts) -> Result<Vec<Participant>, &'static str> {
     let part = |part: &pb::TransactionPart| match part.topic_id.is_empty() {
         true => Ok(Participant::Offsets(part.partition)),
         false => Uuid::from_slice(&part.topic_id)

@@ -56,15 +56,15 @@ impl World {
             let mut ids = Vec::new();
             for effect in output.effects {
                 match effect {
-                    Effect::Answer { call, answer } => {
+                    Effect::Respond { call, response } => {
                         assert!(
-                            self.responses.insert(call, answer).is_none(),
+                            self.responses.insert(call, response).is_none(),
                             "answered twice"
                         );
                     }
                     Effect::End(ending) => self.endings.push(ending),
                     Effect::Decided { .. } => {}
-                    Effect::WantIds(count) => ids.extend((0..count as i64).map(|n| {
+                    Effect::RequestIds(count) => ids.extend((0..count as i64).map(|n| {
                         self.calls += 1;
                         (self.calls as i64) * 1000 + n
                     })),
@@ -96,7 +96,7 @@ impl World {
             let ended = Input::Ended {
                 name: ending.name,
                 number: ending.number,
-                parts: ending.parts,
+                participants: ending.participants,
             };
             self.machine.input(self.now, ended);
             self.pass(0);
@@ -116,17 +116,17 @@ impl World {
     fn time_out_without_epoch_bump(&mut self) {
         let mut id = self.machine.all[NAME].clone();
         id.end(id.producer, false, false);
-        (id.ended_by, id.is_over) = (Some((id.producer, false)), true);
+        (id.ended_by, id.abort_unacknowledged) = (Some((id.producer, false)), true);
         self.records.push(record::state(NAME, &id));
         self.fail_over();
     }
 
     fn state(&mut self) -> State {
         let list = |listed| move |call| Input::List { call, listed };
-        let Some(TransactionResponse::List(busy)) = self.call(list(Listed::Busy)) else {
+        let Some(TransactionResponse::List(busy)) = self.call(list(ListFilter::Busy)) else {
             panic!("not a list");
         };
-        match self.call(list(Listed::All)) {
+        match self.call(list(ListFilter::All)) {
             Some(TransactionResponse::List(views)) => {
                 let (state, is_idle) = (views[0].state, views[0].state == State::Empty);
                 assert_eq!(busy, if is_idle { Vec::new() } else { views });
@@ -156,7 +156,7 @@ fn add(call: Call, producer: Identity, partition: i32) -> Input {
         call,
         name: NAME.into(),
         producer,
-        parts: vec![part(partition)],
+        participants: vec![participant(partition)],
     }
 }
 
@@ -165,8 +165,8 @@ fn register(call: Call, producer: Identity, partition: i32, begins: bool) -> Inp
         call,
         name: NAME.into(),
         producer,
-        parts: vec![part(partition)],
-        begins,
+        participants: vec![participant(partition)],
+        may_add: begins,
     }
 }
 
@@ -176,17 +176,17 @@ fn end(call: Call, producer: Identity, commits: bool, raises: bool) -> Input {
         name: NAME.into(),
         producer,
         commits,
-        raises,
+        bumps_epoch: raises,
         waits: true,
     }
 }
 
-fn part(partition: i32) -> Participant {
+fn participant(partition: i32) -> Participant {
     Participant::Records(Uuid::from_u128(7), partition)
 }
 
-const fn refused(why: TransactionRejection) -> Option<TransactionResponse> {
-    Some(TransactionResponse::Refused(why))
+const fn rejected(reason: TransactionRejection) -> Option<TransactionResponse> {
+    Some(TransactionResponse::Rejected(reason))
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn end_responds_after_all_markers_are_written() {
     let producer = world.init(None);
     assert_eq!(
         world.call(|call| register(call, producer, 0, false)),
-        refused(TransactionRejection::NotRegistered)
+        rejected(TransactionRejection::NotRegistered)
     );
     assert_eq!(
         world.call(|call| add(call, producer, 0)),
@@ -213,7 +213,10 @@ fn end_responds_after_all_markers_are_written() {
     assert_eq!(world.responses.get(&commit), None);
     // The next request waits for the transaction to end.
     let next = world.begin(|call| add(call, producer, 0));
-    assert_eq!(world.endings[0].parts, [part(0), part(1)]);
+    assert_eq!(
+        world.endings[0].participants,
+        [participant(0), participant(1)]
+    );
     world.settle();
     assert_eq!(
         world.responses[&commit],
@@ -228,17 +231,17 @@ fn a_non_waiting_end_responds_immediately_and_the_next_transaction_waits() {
         let mut world = World::new();
         let producer = world.init(None);
         world.call(|call| add(call, producer, 0));
-        let answer = world.call(|call| Input::End {
+        let response = world.call(|call| Input::End {
             call,
             name: NAME.into(),
             producer,
             commits: true,
-            raises,
+            bumps_epoch: raises,
             waits: false,
         });
         let epoch = producer.epoch + i16::from(raises);
         let producer = Identity { epoch, ..producer };
-        assert_eq!(answer, Some(TransactionResponse::Producer(producer)));
+        assert_eq!(response, Some(TransactionResponse::Producer(producer)));
         world.fail_over();
         assert_eq!(world.state(), State::Committing);
         let next = world.begin(|call| add(call, producer, 0));
@@ -261,7 +264,7 @@ fn whatever_was_decided_is_finished_by_the_next_coordinator() {
     world.begin(|call| end(call, producer, true, false));
     world.fail_over();
     assert_eq!(world.state(), State::Committing);
-    assert!(world.endings[0].commits && world.endings[0].parts == [part(3)]);
+    assert!(world.endings[0].commits && world.endings[0].participants == [participant(3)]);
     world.settle();
     assert_eq!(world.state(), State::Empty);
     // The client retries; the opposite outcome is rejected.
@@ -271,7 +274,7 @@ fn whatever_was_decided_is_finished_by_the_next_coordinator() {
     );
     assert_eq!(
         world.call(|call| end(call, producer, false, false)),
-        refused(TransactionRejection::InvalidState)
+        rejected(TransactionRejection::InvalidState)
     );
 }
 
@@ -299,16 +302,16 @@ fn new_producer_aborts_the_transaction_and_fences_the_old_one() {
         for commits in [true, false] {
             assert_eq!(
                 world.call(|call| end(call, first, commits, raises)),
-                refused(TransactionRejection::Fenced)
+                rejected(TransactionRejection::Fenced)
             );
         }
         assert_eq!(
             world.call(|call| add(call, first, 0)),
-            refused(TransactionRejection::Fenced)
+            rejected(TransactionRejection::Fenced)
         );
         assert_eq!(
             world.call(|call| init(call, Some(first))),
-            refused(TransactionRejection::Fenced)
+            rejected(TransactionRejection::Fenced)
         );
     }
 }
@@ -327,7 +330,7 @@ fn a_producer_that_returns_is_not_fenced_by_its_own_call() {
     // A new producer fences the original producer.
     world.init(None);
     let refused_again = world.call(|call| init(call, Some(new)));
-    assert_eq!(refused_again, refused(TransactionRejection::Fenced));
+    assert_eq!(refused_again, rejected(TransactionRejection::Fenced));
 }
 
 #[test]
@@ -336,28 +339,28 @@ fn transaction_is_listed_until_all_markers_are_written() {
     world.pass(7);
     let producer = world.init(None);
     assert_eq!(world.machine.busy(), (0, None));
-    let began = world.now.wall_ms;
+    let started = world.now.wall_ms;
     world.call(|call| add(call, producer, 0));
     world.pass(100);
     world.begin(|call| end(call, producer, true, false));
-    let part = part(0);
-    let look = |call, producer: i64| Input::Owner {
+    let part = participant(0);
+    let lookup = |call, producer: i64| Input::Owner {
         call,
         producer,
-        part,
+        participant: part,
     };
     for _ in 0..2 {
-        assert_eq!(world.machine.busy(), (1, Some(began)));
+        assert_eq!(world.machine.busy(), (1, Some(started)));
         let owner = |known| Some(TransactionResponse::Owner(known));
-        let known = world.call(|call| look(call, producer.id));
+        let known = world.call(|call| lookup(call, producer.id));
         assert_eq!(known, owner(Some(NAME.into())));
-        let unknown = world.call(|call| look(call, producer.id + 1));
+        let unknown = world.call(|call| lookup(call, producer.id + 1));
         assert_eq!(unknown, owner(None));
         world.fail_over();
     }
     world.settle();
     assert_eq!(world.machine.busy(), (0, None));
-    let nobody = world.call(|call| look(call, producer.id));
+    let nobody = world.call(|call| lookup(call, producer.id));
     assert_eq!(nobody, Some(TransactionResponse::Owner(None)));
 }
 
@@ -375,11 +378,11 @@ fn producer_can_only_abort_after_a_timeout() {
     world.settle();
     assert_eq!(
         world.call(|call| add(call, old, 0)),
-        refused(TransactionRejection::TimedOut)
+        rejected(TransactionRejection::TimedOut)
     );
     assert_eq!(
         world.call(|call| end(call, old, true, false)),
-        refused(TransactionRejection::TimedOut)
+        rejected(TransactionRejection::TimedOut)
     );
     assert_eq!(
         world.call(|call| end(call, old, false, false)),
@@ -398,7 +401,7 @@ fn producer_can_only_abort_after_a_timeout() {
     world.settle();
     assert_eq!(
         world.call(|call| end(call, new, true, true)),
-        refused(TransactionRejection::TimedOut)
+        rejected(TransactionRejection::TimedOut)
     );
     let next = Identity {
         epoch: new.epoch + 1,
@@ -426,11 +429,11 @@ fn wait_for_a_leaderless_partition_is_bounded() {
     );
     assert_eq!(
         Some(world.responses[&next].clone()),
-        refused(TransactionRejection::Concurrent)
+        rejected(TransactionRejection::Concurrent)
     );
     assert_eq!(
         Some(world.responses[&another].clone()),
-        refused(TransactionRejection::Concurrent)
+        rejected(TransactionRejection::Concurrent)
     );
     world.settle();
     assert_eq!(world.state(), State::Empty);
@@ -447,7 +450,7 @@ fn a_repeated_init_gives_the_same_identity() {
     assert_eq!(world.init(Some(second)).epoch, second.epoch + 1);
     assert_eq!(
         world.call(|call| init(call, Some(first))),
-        refused(TransactionRejection::Fenced)
+        rejected(TransactionRejection::Fenced)
     );
 }
 
@@ -487,7 +490,7 @@ fn exhausted_transaction_numbers_allocate_a_new_id() {
     world.machine.all.get_mut(NAME).unwrap().number = i32::MAX;
     assert_eq!(
         world.call(|call| add(call, producer, 0)),
-        refused(TransactionRejection::Fenced)
+        rejected(TransactionRejection::Fenced)
     );
     let next = world.init(Some(producer));
     assert_ne!(next.id, producer.id);
@@ -505,10 +508,10 @@ fn a_transaction_can_be_ended_once_there_are_ids_again() {
     last.epoch = i16::MAX - 1;
     world.machine.all.get_mut(NAME).unwrap().producer = last;
     world.call(|call| register(call, last, 0, true));
-    world.machine.stock.clear();
+    world.machine.id_pool.clear();
     assert_eq!(
         world.call(|call| end(call, last, true, true)),
-        refused(TransactionRejection::Concurrent)
+        rejected(TransactionRejection::Concurrent)
     );
     assert_eq!(world.call(|call| end(call, last, true, true)), None);
     world.settle();
@@ -536,7 +539,7 @@ fn producer_continues_after_an_early_abort_response() {
 }
 
 #[test]
-fn transactions_that_have_ended_leave_no_time_outs() {
+fn ended_transactions_leave_no_deadlines() {
     let mut world = World::new();
     let producer = world.init(None);
     for _ in 0..100 {
@@ -573,7 +576,11 @@ fn only_unused_ids_expire() {
 fn records_that_make_no_sense_change_nothing() {
     let mut machine = Transactions::new(settings());
     assert!(machine.replay(b"no record").is_err());
-    assert!(machine.replay(&record::added(NAME, &[part(0)])).is_err());
+    assert!(
+        machine
+            .replay(&record::added(NAME, &[participant(0)]))
+            .is_err()
+    );
     assert!(machine.replay(&record::expired(NAME)).is_err());
     assert_eq!(machine.count(), 0);
 }
@@ -581,36 +588,37 @@ fn records_that_make_no_sense_change_nothing() {
 /// Existing logs must always remain readable.
 #[test]
 fn the_encoding_of_records_stays() {
-    let mut one = super::id::TransactionalId::new(
+    let mut entry = super::id::TransactionalId::new(
         Identity {
             id: 1 << 40,
             epoch: 3,
         },
         60_000,
     );
-    one.number = 300;
-    one.phase = super::id::Phase::Ending;
-    one.parts = [
+    entry.number = 300;
+    entry.phase = super::id::Phase::Ending;
+    entry.participants = [
         Participant::Records(Uuid::from_u128(7), 4),
         Participant::Offsets(2),
     ]
     .into();
-    one.ends_as = (
+    entry.ends_as = (
         Identity {
             id: 1 << 40,
             epoch: 4,
         },
         true,
     );
-    one.used_at_ms = 1_000;
+    entry.used_at_ms = 1_000;
     let parts = [Participant::Records(Uuid::from_u128(8), 5)];
     let records = [
-        super::record::state(NAME, &one),
+        super::record::state(NAME, &entry),
         super::record::added(NAME, &parts),
         super::record::expired(NAME),
     ];
-    let hex = records.map(|one| {
-        one.iter()
+    let hex = records.map(|entry| {
+        entry
+            .iter()
             .map(|byte| format!("{byte:02x}"))
             .collect::<String>()
     });
@@ -624,22 +632,25 @@ fn the_encoding_of_records_stays() {
 }
 
 #[test]
-fn a_transaction_with_all_parts_that_it_may_have_takes_no_more_and_ends() {
+fn transaction_at_the_participant_limit_rejects_more_and_can_end() {
     let mut world = World::new();
     let producer = world.init(None);
-    let most = PARTICIPANTS_MAX as i32;
+    let max = PARTICIPANTS_MAX as i32;
     let added = world.call(|call| Input::Add {
         call,
         name: NAME.into(),
         producer,
-        parts: (0..most).map(part).collect(),
+        participants: (0..max).map(participant).collect(),
     });
     assert_eq!(added, Some(TransactionResponse::Number(1)));
-    let one_more = world.call(|call| add(call, producer, most));
-    assert_eq!(one_more, refused(TransactionRejection::TooManyParts));
+    let one_more = world.call(|call| add(call, producer, max));
+    assert_eq!(
+        one_more,
+        rejected(TransactionRejection::TooManyParticipants)
+    );
     world.fail_over();
     let commit = world.begin(|call| end(call, producer, true, false));
-    assert_eq!(world.endings[0].parts.len(), PARTICIPANTS_MAX);
+    assert_eq!(world.endings[0].participants.len(), PARTICIPANTS_MAX);
     world.settle();
     assert_eq!(
         world.responses[&commit],
@@ -666,7 +677,7 @@ fn transactions_that_time_out_together_are_aborted_over_several_ticks() {
             call,
             name,
             producer,
-            parts: vec![part(0)],
+            participants: vec![participant(0)],
         });
     }
     world.pass(10_000);

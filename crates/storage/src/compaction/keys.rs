@@ -53,10 +53,10 @@ impl KeyMap {
         };
         let (at, [a, b, c, d]) = (self.slot_of(key), key.words);
         if self.slots[at][4] == 0 {
-            let Some(room) = self.remaining_capacity.checked_sub(1) else {
+            let Some(remaining) = self.remaining_capacity.checked_sub(1) else {
                 return false;
             };
-            self.remaining_capacity = room;
+            self.remaining_capacity = remaining;
         }
         self.slots[at] = [a, b, c, d, distance];
         true
@@ -73,7 +73,11 @@ impl KeyMap {
     /// the cache misses, which would otherwise take half of a pass.
     pub(super) fn hash_all(&self, records: &[RecordRef<'_>], keys: &mut Vec<Option<Hashed>>) {
         keys.clear();
-        keys.extend(records.iter().map(|one| one.key.map(|key| self.hash(key))));
+        keys.extend(
+            records
+                .iter()
+                .map(|record| record.key.map(|key| self.hash(key))),
+        );
         // Probing often goes on into the next cache line.
         let last = self.slots.len() - 1;
         let read = |at: usize| self.slots[at][0] ^ self.slots[(at + 2).min(last)][4];
@@ -110,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_map_takes_only_keys_that_it_has() {
+    fn full_map_accepts_only_existing_keys() {
         let mut keys = KeyMap::new(1_000, 200, 1);
         let taken = (0..20u8)
             .take_while(|n| keys.insert(keys.hash(&[*n]), i64::from(*n)))

@@ -27,12 +27,12 @@ use crate::producers::Producers;
 use crate::segment::{PAGE, Segment, full_or};
 
 /// Bytes of free space reserved for producers, capped at the segment size.
-const LEFT_FREE: u64 = 32 << 20;
+const RESERVED_FREE_BYTES: u64 = 32 << 20;
 /// Bytes per write and write-back. Journal syncs queue after these writes.
-const WRITE_EVERY: u64 = 256 << 10;
+const WRITE_CHUNK_BYTES: u64 = 256 << 10;
 /// Bytes written between syncs. Limits dirty data in the page cache. Each sync also commits the
 /// file system's journal.
-const SYNC_EVERY: u64 = 16 << 20;
+const SYNC_INTERVAL_BYTES: u64 = 16 << 20;
 
 pub(super) struct Output {
     log: Arc<Log>,
@@ -74,8 +74,8 @@ impl Output {
             last: first,
             replaced_bytes: 0,
             state: log
-                .file_before(first.index)
-                .and_then(|before| state_in(log, &before))
+                .segment_before(first.index)
+                .and_then(|before| footer_state(log, &before))
                 .unwrap_or_default(),
             frame: (first.index, first.chain),
             index: SparseIndex::new(),
@@ -96,7 +96,7 @@ impl Output {
             BatchHeader::decode(batch).map_err(|error| Error::Refused(error.to_string()))?;
         let (pos, (number, chain)) = (self.end(), self.frame);
         let mut header = FrameHeader {
-            kind: EntryKind::Kept,
+            kind: EntryKind::Compacted,
             payload_len: batch.len() as u32,
             payload_crc: inner.crc,
             index: number + 1,
@@ -110,10 +110,10 @@ impl Output {
         self.buffer.extend_from_slice(&header.encode());
         self.buffer.extend_from_slice(batch);
         self.buffer.resize(self.buffer.len().next_multiple_of(8), 0);
-        if self.buffer.len() as u64 >= WRITE_EVERY {
+        if self.buffer.len() as u64 >= WRITE_CHUNK_BYTES {
             let from = self.written;
             self.flush()?;
-            if from / SYNC_EVERY == self.written / SYNC_EVERY {
+            if from / SYNC_INTERVAL_BYTES == self.written / SYNC_INTERVAL_BYTES {
                 // Write back only full pages; a partial page would be written twice.
                 self.file
                     .start_write_back(from / PAGE * PAGE, self.written / PAGE * PAGE);
@@ -128,14 +128,14 @@ impl Output {
     pub(super) fn replaces(&mut self, file: &SegmentSpan) {
         self.last = file.last;
         self.replaced_bytes += file.segment.end();
-        if let Some(state) = state_in(&self.log, &file.segment) {
+        if let Some(state) = footer_state(&self.log, &file.segment) {
             self.state = state;
         }
     }
 
     /// Tracks an input entry's effect on producers and membership. A footer written after a restart
     /// contains neither.
-    pub(super) fn note(&mut self, header: &FrameHeader, payload: &[u8]) {
+    pub(super) fn track_entry(&mut self, header: &FrameHeader, payload: &[u8]) {
         let effects = Effects::of(header, Payload::whole(payload));
         if let Some(write) = &effects.producer {
             self.state.0.apply(write);
@@ -150,7 +150,8 @@ impl Output {
 
     fn flush(&mut self) -> Result<()> {
         let shared = &self.log.shared;
-        let wanted = self.buffer.len() as u64 + self.log.config().segment_bytes.min(LEFT_FREE);
+        let wanted =
+            self.buffer.len() as u64 + self.log.config().segment_bytes.min(RESERVED_FREE_BYTES);
         if shared
             .disk
             .free_bytes(&shared.logs_dir())
@@ -200,7 +201,7 @@ impl Output {
         let header = FileHeader {
             id: self.id,
             spec: *self.log.spec(),
-            cut: self.first,
+            continues_from: self.first,
         };
         self.write(end, &footer.encode())?;
         self.write(0, &header.encode())?;
@@ -212,8 +213,8 @@ impl Output {
         let segment = Segment::existing(self.id, self.first, self.path.clone(), end, true, end)
             .with_compacted(footer.compacted);
         segment.set_verified(FIRST_FRAME, end);
-        segment.age.learn(footer.index.max_timestamp);
-        self.is_live = claim.exchange(segment, self.last.index)?;
+        segment.age.set_max_timestamp(footer.index.max_timestamp);
+        self.is_live = claim.swap_segments(segment, self.last.index)?;
         Ok(())
     }
 }
@@ -227,7 +228,7 @@ impl Drop for Output {
 }
 
 /// Returns the producers and membership at the end of a segment, if its footer contains them.
-fn state_in(log: &Log, file: &Arc<Segment>) -> Option<(Producers, Membership)> {
+fn footer_state(log: &Log, file: &Arc<Segment>) -> Option<(Producers, Membership)> {
     let footer = Footer::read(&*file.handle(&log.shared).ok()?.file, &file.name()).ok()??;
     (footer.membership.index > 0).then_some((footer.producers, footer.membership))
 }

@@ -9,8 +9,8 @@ use timberline_record::Retained;
 
 use super::input::Input;
 use super::output::Output;
-use super::rule::{AbortedRanges, Rule, Tally};
-use super::{Goal, Reached};
+use super::rule::{AbortedRanges, RetainedSummary, Rule};
+use super::{Goal, PassResult};
 use crate::error::{Error, Result};
 use crate::frame::{FrameHeader, chain_seed};
 use crate::log::Log;
@@ -41,7 +41,7 @@ enum Phase {
     CollectKeys(i64),
     /// Checks whether a compacted segment has records to remove. Holds the summary of the records
     /// retained before that segment.
-    Probe(Tally),
+    Probe(RetainedSummary),
     Rewrite,
     Done,
 }
@@ -149,7 +149,7 @@ impl Pass {
     }
 
     /// Whether to merge `next` into a compacted segment of size `bytes` that starts at `begins_ms`.
-    fn merges(&self, bytes: u64, begins_ms: i64, next: &SegmentSpan) -> bool {
+    fn should_merge(&self, bytes: u64, begins_ms: i64, next: &SegmentSpan) -> bool {
         let config = self.log.config();
         // Retention deletes whole segments, so old records must not be merged into newer segments
         // indefinitely.
@@ -160,16 +160,16 @@ impl Pass {
 
     fn rewrite_next(&mut self) -> Result<()> {
         let next = self.segment_after(self.done_index);
-        let goes_on = self
+        let continues = self
             .output
             .as_ref()
             .zip(next.as_ref())
             .is_some_and(|(output, next)| {
                 next.segment.first.index == self.done_index
                     && output.replaced_bytes < MERGED_SEGMENTS_MAX * self.log.config().segment_bytes
-                    && self.merges(output.end(), output.first.time_ms, next)
+                    && self.should_merge(output.end(), output.first.time_ms, next)
             });
-        if let Some(output) = self.output.take_if(|_| !goes_on) {
+        if let Some(output) = self.output.take_if(|_| !continues) {
             return output.finish(&self.claim);
         }
         let Some(file) = next else {
@@ -178,8 +178,8 @@ impl Pass {
         self.done_index = file.last.index;
         let segment = &file.segment;
         let takes_more =
-            |after: SegmentSpan| self.merges(segment.end(), segment.first.time_ms, &after);
-        let may_stay = !goes_on
+            |after: SegmentSpan| self.should_merge(segment.end(), segment.first.time_ms, &after);
+        let may_stay = !continues
             && segment.compacted.is_some()
             && !self.segment_after(file.last.index).is_some_and(takes_more);
         self.phase = if may_stay {
@@ -190,7 +190,12 @@ impl Pass {
         self.open(file, 0)
     }
 
-    fn probe(&mut self, mut input: Input, before: Tally, pause: &mut dyn FnMut()) -> Result<u64> {
+    fn probe(
+        &mut self,
+        mut input: Input,
+        before: RetainedSummary,
+        pause: &mut dyn FnMut(),
+    ) -> Result<u64> {
         let (options, mut loses) = (&self.log.shared.options, false);
         let bytes = input.read(&self.log, |header, batch| {
             loses = loses
@@ -217,7 +222,7 @@ impl Pass {
         };
         let (options, mut written) = (&self.log.shared.options, 0);
         let read = input.read(&self.log, |header, batch| {
-            output.note(header, batch);
+            output.track_entry(header, batch);
             if header.kind.has_records() {
                 written += match self
                     .rule
@@ -244,7 +249,7 @@ impl Pass {
         // If the pass stopped short of the decision, segments that were repaired, or recovered
         // without checkpoint tables, may be compacted beyond the goal.
         let is_comparable = goal == self.decided && self.log.log_start() <= goal.start;
-        self.claim.set_progress(Reached {
+        self.claim.set_progress(PassResult {
             goal,
             digest: is_comparable.then_some(tally.digest),
             first_tombstone: tally.first_tombstone.min(goal.compact_below),

@@ -12,7 +12,7 @@ use crate::log::Log;
 const LAGGING_MS_MAX: u64 = 600_000;
 /// Compaction also waits for a lagging replica until dirty bytes reach this multiple of clean
 /// bytes. A large snapshot transfers slowly and must not be outdated on arrival.
-const LAGGING_DIRTY_TIMES: u64 = 3;
+const LAGGING_DIRTY_FACTOR: u64 = 3;
 /// A timestamp more than this many ms in the future is treated as a clock error.
 const AHEAD_MS_MAX: i64 = 3_600_000;
 
@@ -63,10 +63,10 @@ impl Log {
             return None;
         }
         let mut next = last;
-        let heard = others
+        let reporting = others
             .iter()
             .filter(|_| !self.shared.has_bug(Bug::ForgetAlone));
-        let cleaned = heard.map(|one| one.report.map_or(0, |report| report.cleaned));
+        let cleaned = reporting.map(|item| item.report.map_or(0, |report| report.cleaned));
         let offset = cleaned.fold(own.cleaned, i64::min);
         if offset > last.cleaned.offset {
             next.cleaned = Cleaned {
@@ -87,9 +87,9 @@ impl Log {
             next.goal.start = own.log_start.max(last.goal.start);
         }
         // A replica may have lost a committed decision to corruption.
-        let mut reports = others.iter().filter_map(|one| one.report);
+        let mut reports = others.iter().filter_map(|item| item.report);
         let is_lost =
-            reports.any(|one| one.commit_index >= state.index && one.state.index < state.index);
+            reports.any(|item| item.commit_index >= state.index && item.state.index < state.index);
         (next != last || is_lost).then_some(next)
     }
 
@@ -102,9 +102,9 @@ impl Log {
         policy: &CompactionPolicy,
         ages: &Ages,
     ) {
-        let is_old = |one: &Cleaned| {
-            one.offset == 0
-                || ages.is_over(one.since_ms, policy.tombstone_ms)
+        let is_old = |item: &Cleaned| {
+            item.offset == 0
+                || ages.is_over(item.since_ms, policy.tombstone_ms)
                 || self.shared.has_bug(Bug::ForgetEarly)
         };
         if let Some(old) = [next.cleaned, next.aging].into_iter().find(is_old) {
@@ -131,14 +131,14 @@ impl Log {
         };
         let all_have = others
             .iter()
-            .filter_map(|one| one.matched)
+            .filter_map(|item| item.matched)
             .min()
             .unwrap_or(u64::MAX);
         let dirty_in_all = self.dirty_bytes();
         let can_wait =
-            dirty_in_all < LAGGING_DIRTY_TIMES * self.size_bytes().saturating_sub(dirty_in_all);
+            dirty_in_all < LAGGING_DIRTY_FACTOR * self.size_bytes().saturating_sub(dirty_in_all);
         let (mut clean, mut dirty, mut end) = (0, 0, None);
-        for file in self.closed_files() {
+        for file in self.closed_segments() {
             let last = file.last;
             if last.next_offset <= seen {
                 clean += file.segment.end();

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::input::Input;
 use super::output::Output;
-use super::{CompactionReport, Goal, Reached};
+use super::{CompactionReport, Goal, PassResult};
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::frame::{FrameFault, FrameHeader};
@@ -60,7 +60,7 @@ impl Log {
     /// records.
     pub fn quarantine_compacted(&self) {
         for file in self
-            .closed_files()
+            .closed_segments()
             .iter()
             .filter(|file| file.segment.compacted.is_some())
         {
@@ -81,7 +81,7 @@ impl Log {
     ) -> Result<(CompactionReport, Vec<(FrameHeader, Bytes)>)> {
         let (before, mut frames) = (self.compaction_report(), Vec::new());
         let overlaps = |from: i64, to: i64| from < offsets.end && to > offsets.start;
-        for file in self.committed_files() {
+        for file in self.committed_segments() {
             if !frames.is_empty()
                 || !overlaps(file.segment.first.next_offset, file.last.next_offset)
             {
@@ -92,7 +92,7 @@ impl Log {
                 return Err(Error::Damaged {
                     from,
                     to: damage.offsets.1,
-                    what: damage.what,
+                    what: damage.reason,
                 });
             }
             let mut input = Input::open_at(self, file, from)?;
@@ -128,7 +128,7 @@ impl Log {
 
 impl Repair {
     /// The offsets to request from another replica, or `None` when the repair is complete.
-    pub fn wanted(&self) -> Option<Range<i64>> {
+    pub fn missing_offsets(&self) -> Option<Range<i64>> {
         let file = self.files.front()?;
         Some(self.next_offset.max(file.segment.first.next_offset)..file.last.next_offset)
     }
@@ -138,12 +138,12 @@ impl Repair {
     /// # Errors
     /// [`Error::Refused`] or [`Error::InvalidFrame`] if the source is currently unusable; try
     /// another replica. After the errors of [`super::Pass::step`], the segment restarts.
-    pub fn take(
+    pub fn apply_response(
         &mut self,
         source: &CompactionReport,
         frames: &[(FrameHeader, Bytes)],
     ) -> Result<()> {
-        let (Some(wanted), Some(file)) = (self.wanted(), self.files.front()) else {
+        let (Some(wanted), Some(file)) = (self.missing_offsets(), self.files.front()) else {
             return Ok(());
         };
         self.check_source(source, file)?;
@@ -162,7 +162,7 @@ impl Repair {
         }
         output.replaces(file);
         let reached = self.log.compaction().reached;
-        self.claim.set_progress(Reached {
+        self.claim.set_progress(PassResult {
             digest: None,
             ..reached
         })?;
@@ -172,22 +172,22 @@ impl Repair {
     }
 
     fn check_source(&self, source: &CompactionReport, file: &SegmentSpan) -> Result<()> {
-        let (own, theirs) = (self.log.compaction(), source.state);
+        let (own, source_state) = (self.log.compaction(), source.state);
         // A range without tombstones is equivalent to one whose tombstones were removed.
         let done = Goal {
-            purge_below: theirs
+            purge_below: source_state
                 .reached
                 .goal
                 .purge_below
-                .max(theirs.reached.first_tombstone),
-            ..theirs.reached.goal
+                .max(source_state.reached.first_tombstone),
+            ..source_state.reached.goal
         };
-        let is_as_far = done.covers(&own.reached.goal)
-            && theirs.reached.goal.compact_below >= own.decision.cleaned.offset
+        let is_caught_up = done.covers(&own.reached.goal)
+            && source_state.reached.goal.compact_below >= own.decision.cleaned.offset
             || self.log.shared.has_bug(Bug::RepairFromAny);
         let has_all =
             source.commit_index >= file.last.index && source.log_start <= self.log.log_start();
-        match is_as_far && has_all && own.decision.goal.covers(&theirs.decision.goal) {
+        match is_caught_up && has_all && own.decision.goal.covers(&source_state.decision.goal) {
             true => Ok(()),
             false => Err(Error::Refused(
                 "the other replica is at another stage of compaction".into(),

@@ -24,7 +24,12 @@ impl AbortedRanges {
         AbortedRanges(
             aborted
                 .iter()
-                .map(|one| ((one.producer_id, one.marker), one.first))
+                .map(|transaction| {
+                    (
+                        (transaction.producer_id, transaction.marker),
+                        transaction.first,
+                    )
+                })
                 .collect(),
         )
     }
@@ -43,7 +48,7 @@ impl AbortedRanges {
 
 /// A summary of the retained records.
 #[derive(Clone, Copy)]
-pub(super) struct Tally {
+pub(super) struct RetainedSummary {
     /// A sum of hashes, which makes the digest independent of segment boundaries.
     pub(super) digest: u128,
     pub(super) first_tombstone: i64,
@@ -55,7 +60,7 @@ pub(super) struct Rule {
     pub(super) goal: Goal,
     /// The aborted transactions of the current segment.
     pub(super) aborted: AbortedRanges,
-    pub(super) tally: Tally,
+    pub(super) tally: RetainedSummary,
     /// Earlier passes have processed the keys below this offset.
     from: i64,
     keys: KeyMap,
@@ -66,7 +71,7 @@ impl Rule {
         Rule {
             goal,
             aborted: AbortedRanges::default(),
-            tally: Tally {
+            tally: RetainedSummary {
                 digest: 0,
                 first_tombstone: i64::MAX,
             },
@@ -102,7 +107,7 @@ impl Rule {
                 if let Some(key) = *key
                     && (self.from..self.goal.compact_below).contains(&record.offset)
                     && !self.keys.insert(key, record.offset)
-                    && !is_injected(options, Bug::MapTellsResult)
+                    && !is_injected(options, Bug::TrustMappedResult)
                 {
                     self.goal.compact_below = record.offset;
                     self.goal.purge_below = self.goal.purge_below.min(record.offset);

@@ -6,7 +6,7 @@ use crate::codec::{Malformed, Put, Reader};
 
 /// The version of the compaction rule. Changing the rule requires a new version and a feature
 /// level.
-const RULE: u32 = 1;
+const RULE_VERSION: u32 = 1;
 
 /// Defines which records compaction removes. All fields are offsets and never decrease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Decision {
     /// Encodes the decision as a log entry payload.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(Decision::LEN);
-        out.u32(RULE);
+        out.u32(RULE_VERSION);
         put_goal(&self.goal, &mut out);
         for cleaned in [self.cleaned, self.aging] {
             out.i64(cleaned.offset);
@@ -66,11 +66,11 @@ impl Decision {
     /// Decodes a decision from a log entry payload. Returns `None` if the payload is not valid for
     /// this version.
     pub fn decode(payload: &[u8]) -> Option<Decision> {
-        whole(payload, Decision::read)
+        decode_exact(payload, Decision::read)
     }
 
     fn read(reader: &mut Reader<'_>) -> Result<Decision, Malformed> {
-        if reader.u32()? != RULE {
+        if reader.u32()? != RULE_VERSION {
             return Err(Malformed("unknown compaction rule"));
         }
         let goal = read_goal(reader)?;
@@ -96,7 +96,7 @@ impl Decision {
 
 /// The result of a replica's last compaction pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reached {
+pub struct PassResult {
     /// The goal that the pass reached. It is lower than the decision's goal if the keys did not fit
     /// in memory.
     pub goal: Goal,
@@ -115,7 +115,7 @@ pub struct CompactionState {
     /// The last committed decision.
     pub decision: Decision,
     /// How far the segments are compacted.
-    pub reached: Reached,
+    pub reached: PassResult,
     /// Total bytes removed by all passes.
     pub saved_bytes: u64,
 }
@@ -178,12 +178,12 @@ impl CompactionState {
         if bytes.is_empty() {
             return Some(CompactionState::default());
         }
-        whole(bytes, |reader| {
+        decode_exact(bytes, |reader| {
             let (index, decision, goal) =
                 (reader.u64()?, Decision::read(reader)?, read_goal(reader)?);
             let has_digest = reader.u8()? != 0;
             let digest = u128::from(reader.u64()?) | u128::from(reader.u64()?) << 64;
-            let reached = Reached {
+            let reached = PassResult {
                 goal,
                 digest: has_digest.then_some(digest),
                 first_tombstone: reader.i64()?,
@@ -214,8 +214,8 @@ pub struct CompactionReport {
 impl CompactionReport {
     /// Whether both replicas have the same records, or `None` if their digests are not comparable.
     pub fn agrees_with(&self, other: &CompactionReport) -> Option<bool> {
-        let (mine, theirs) = (self.state.reached, other.state.reached);
-        (mine.goal == theirs.goal).then_some(mine.digest? == theirs.digest?)
+        let (local, remote) = (self.state.reached, other.state.reached);
+        (local.goal == remote.goal).then_some(local.digest? == remote.digest?)
     }
 }
 
@@ -233,7 +233,10 @@ fn read_goal(reader: &mut Reader<'_>) -> Result<Goal, Malformed> {
     })
 }
 
-fn whole<T>(bytes: &[u8], read: impl FnOnce(&mut Reader<'_>) -> Result<T, Malformed>) -> Option<T> {
+fn decode_exact<T>(
+    bytes: &[u8],
+    read: impl FnOnce(&mut Reader<'_>) -> Result<T, Malformed>,
+) -> Option<T> {
     let mut reader = Reader::new(bytes);
     read(&mut reader).ok().filter(|_| reader.is_empty())
 }

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Pass;
 use crate::error::{Error, Result};
-use crate::free_memory::{self, RETURN_EVERY};
+use crate::free_memory::{self, RELEASE_INTERVAL};
 use crate::ids::ReplicaId;
 use crate::log::Log;
 use crate::store::Store;
@@ -29,7 +29,7 @@ const SLICE: Duration = Duration::from_micros(500);
 const PAUSE_MAX: Duration = Duration::from_millis(1);
 /// A pass uses the full rate when the bytes appended to the log exceed the pass's I/O bytes divided
 /// by this value. Each produced byte costs about four bytes of I/O.
-const GROWTH_PART_MAX: u64 = 8;
+const FULL_RATE_GROWTH_DIVISOR: u64 = 8;
 /// A pass uses the full rate after this many seconds, because a long pass holds disk space and
 /// triggers the `CompactionStuck` alert.
 const HALF_RATE_SECONDS_MAX: u64 = 300;
@@ -56,11 +56,11 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// Accounts for a step that costs `takes` at the rate limit. Returns when the next step may
+    /// Accounts for a step whose I/O takes `cost` at the rate limit. Returns when the next step may
     /// start, which is once all steps before this one are within the limit.
-    fn count(&mut self, began: Instant, takes: Duration) -> Instant {
-        let next = self.within_rate_at.map_or(began, |at| at.max(began));
-        self.within_rate_at = Some(next + takes);
+    fn record_step(&mut self, started: Instant, cost: Duration) -> Instant {
+        let next = self.within_rate_at.map_or(started, |at| at.max(started));
+        self.within_rate_at = Some(next + cost);
         next
     }
 }
@@ -69,7 +69,7 @@ impl Schedule {
 #[derive(Clone, Copy, Debug, Default)]
 struct Backlog {
     /// Whether another log is due for compaction, or this log is withholding records from readers.
-    others_wait: bool,
+    has_waiters: bool,
     /// Bytes that were appended to the log since the pass began, and bytes that the pass has read
     /// and written.
     appended: u64,
@@ -82,22 +82,22 @@ impl Backlog {
     fn rate(&self, bytes_per_second_max: u64) -> u64 {
         let half = bytes_per_second_max / 2;
         let is_long = self.done / HALF_RATE_SECONDS_MAX >= half;
-        match self.others_wait || is_long || self.appended > self.done / GROWTH_PART_MAX {
+        match self.has_waiters || is_long || self.appended > self.done / FULL_RATE_GROWTH_DIVISOR {
             true => bytes_per_second_max,
             false => half,
         }
     }
 }
 
-/// Returns how long to pause after working since `rested_at`. A thread that is slower than the rate
+/// Returns how long to pause after working since `paused_at`. A thread that is slower than the rate
 /// limit does not pause.
 fn pause_duration(
     now: Instant,
-    rested_at: Instant,
+    paused_at: Instant,
     within_rate_at: Option<Instant>,
 ) -> Option<Duration> {
     let (worked, spare) = (
-        now - rested_at,
+        now - paused_at,
         within_rate_at?.checked_duration_since(now)?,
     );
     (worked >= SLICE).then(|| worked.min(spare).min(PAUSE_MAX))
@@ -118,15 +118,15 @@ impl Compactors {
     /// Runs a pass to completion. `alone_at` is the notification count at which no other log was
     /// due. Returns false on shutdown.
     fn finish(&self, log: &Log, mut pass: Pass, alone_at: Option<u64>) -> Result<bool> {
-        let (began_at, withholds) = (log.last_index(), log.compaction().withheld_below() > 0);
+        let (start_index, withholds) = (log.last_index(), log.compaction().withheld_below() > 0);
         let mut backlog = Backlog::default();
         loop {
-            let began = Instant::now();
-            let (within_rate_at, mut rested_at) = (self.schedule.lock().within_rate_at, began);
+            let started = Instant::now();
+            let (within_rate_at, mut paused_at) = (self.schedule.lock().within_rate_at, started);
             let mut pause = || {
-                if let Some(time) = pause_duration(Instant::now(), rested_at, within_rate_at) {
+                if let Some(time) = pause_duration(Instant::now(), paused_at, within_rate_at) {
                     std::thread::sleep(time);
-                    rested_at = Instant::now();
+                    paused_at = Instant::now();
                 }
             };
             let Some(bytes) = pass.step_with(&mut pause)? else {
@@ -135,12 +135,12 @@ impl Compactors {
             };
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             backlog.done += bytes;
-            backlog.appended = log.bytes_after(began_at);
+            backlog.appended = log.bytes_after(start_index);
             let mut schedule = self.schedule.lock();
-            backlog.others_wait = withholds || alone_at != Some(schedule.notifications);
+            backlog.has_waiters = withholds || alone_at != Some(schedule.notifications);
             let bytes_per_second = backlog.rate(log.shared.options.compaction_bytes_per_second);
-            let takes = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
-            let until = schedule.count(began, takes);
+            let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
+            let until = schedule.record_step(started, cost);
             while !schedule.stop && Instant::now() < until {
                 self.wake.wait_until(&mut schedule, until);
             }
@@ -186,8 +186,8 @@ pub(crate) fn run(store: &Store) {
                 all.wake.wait_for(&mut schedule, POLL_INTERVAL);
                 break;
             }
-            all.wake.wait_for(&mut schedule, RETURN_EVERY);
-            MutexGuard::unlocked(&mut schedule, free_memory::return_if_due);
+            all.wake.wait_for(&mut schedule, RELEASE_INTERVAL);
+            MutexGuard::unlocked(&mut schedule, free_memory::release_if_due);
         }
         if schedule.stop {
             return;
@@ -200,7 +200,7 @@ pub(crate) fn run(store: &Store) {
 mod tests {
     use super::*;
 
-    const STEP_AT_THE_RATE: Duration = Duration::from_millis(16);
+    const THROTTLED_STEP_TIME: Duration = Duration::from_millis(16);
     const CHUNK: Duration = Duration::from_micros(50);
 
     /// Simulates 100 steps of `chunks` chunks. Returns the time per step and the longest
@@ -209,17 +209,17 @@ mod tests {
         let (mut schedule, start) = (Schedule::default(), Instant::now());
         let (mut now, mut longest) = (start, Duration::ZERO);
         for _ in 0..100 {
-            let (began, mut rested_at) = (now, now);
+            let (started, mut paused_at) = (now, now);
             longest = Duration::ZERO;
             for _ in 0..chunks {
                 now += CHUNK;
-                longest = longest.max(now - rested_at);
-                if let Some(time) = pause_duration(now, rested_at, schedule.within_rate_at) {
+                longest = longest.max(now - paused_at);
+                if let Some(time) = pause_duration(now, paused_at, schedule.within_rate_at) {
                     now += time;
-                    rested_at = now;
+                    paused_at = now;
                 }
             }
-            now = now.max(schedule.count(began, STEP_AT_THE_RATE));
+            now = now.max(schedule.record_step(started, THROTTLED_STEP_TIME));
         }
         ((now - start) / 100, longest)
     }
@@ -228,7 +228,7 @@ mod tests {
     fn pass_uses_full_rate_when_half_rate_would_lag() {
         let rate = |others_wait, appended, done| {
             let backlog = Backlog {
-                others_wait,
+                has_waiters: others_wait,
                 appended,
                 done,
             };
@@ -245,8 +245,8 @@ mod tests {
     fn pauses_preserve_the_configured_rate() {
         for chunks in [10, 150, 250, 310] {
             let (step, _) = simulate_throttling(chunks);
-            let off = step.abs_diff(STEP_AT_THE_RATE);
-            assert!(off < STEP_AT_THE_RATE / 50, "{chunks}: {step:?}");
+            let off = step.abs_diff(THROTTLED_STEP_TIME);
+            assert!(off < THROTTLED_STEP_TIME / 50, "{chunks}: {step:?}");
         }
         assert_eq!(
             simulate_throttling(400),

@@ -15,8 +15,8 @@
 mod content;
 mod ranges;
 mod rng;
+mod state;
 mod tree;
-mod world;
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -26,13 +26,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::content::View;
+use self::state::DiskState;
 use self::tree::Ino;
-use self::world::World;
 use super::{
     DirEntry, DirLock, Disk, DiskFile, MapAdvice, MappedFile, OpenMode, SECTOR, map_range,
 };
 
-pub use self::world::{DiskStats, Fault, is_crashed};
+pub use self::state::{DiskStats, Fault, is_crashed};
 
 /// The maximum file length. Larger writes and lengths are rejected, as in the kernel.
 const MAX_FILE_LEN: u64 = i64::MAX as u64;
@@ -40,7 +40,7 @@ const MAX_FILE_LEN: u64 = i64::MAX as u64;
 /// An in-memory disk with fault injection. Clones are handles to the same disk.
 #[derive(Clone, Debug)]
 pub struct FaultDisk {
-    world: Arc<Mutex<World>>,
+    state: Arc<Mutex<DiskState>>,
     /// Set while [`FaultDisk::hold_slices`] runs.
     holding: Arc<Mutex<Option<HeldSlices>>>,
 }
@@ -56,8 +56,8 @@ impl HeldSlices {
     pub fn is_unchanged(&self) -> bool {
         self.0.iter().all(|(map, from, was)| {
             let mut bytes = vec![0; was.len()];
-            let read = map.handle.with(|world, ino| {
-                world.tree.file(ino)?.read(*from, &mut bytes, View::Cache);
+            let read = map.handle.with(|state, ino| {
+                state.tree.file(ino)?.read(*from, &mut bytes, View::Cache);
                 Ok(())
             });
             read.is_err() || *was == bytes
@@ -70,7 +70,7 @@ impl FaultDisk {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
-            world: Arc::new(Mutex::new(World::new(seed))),
+            state: Arc::new(Mutex::new(DiskState::new(seed))),
             holding: Arc::default(),
         }
     }
@@ -80,7 +80,7 @@ impl FaultDisk {
     #[must_use]
     pub fn fork(&self, seed: u64) -> Self {
         Self {
-            world: Arc::new(Mutex::new(self.world.lock().fork(seed))),
+            state: Arc::new(Mutex::new(self.state.lock().fork(seed))),
             holding: Arc::default(),
         }
     }
@@ -100,37 +100,37 @@ impl FaultDisk {
     /// An operation is a sector write, the start, middle or end of a sync, or a change to a
     /// directory, length or reservation.
     pub fn crash_after(&self, ops: u64) {
-        self.world.lock().ops_until_crash = Some(ops);
+        self.state.lock().ops_until_crash = Some(ops);
     }
 
     /// Whether the crash scheduled by [`FaultDisk::crash_after`] has occurred.
     #[must_use]
     pub fn crashed(&self) -> bool {
-        self.world.lock().crashed
+        self.state.lock().crashed
     }
 
     /// Simulates killing the process: invalidates handles and maps and releases locks. The page
     /// cache survives.
     pub fn kill(&self) {
-        self.world.lock().kill();
+        self.state.lock().kill();
     }
 
     /// Simulates a power loss. Like [`FaultDisk::kill`], but each unsynced sector, length and
     /// directory entry may also revert.
     pub fn power_loss(&self) {
-        self.world.lock().power_loss();
+        self.state.lock().power_loss();
     }
 
     /// Background writeback of up to `sectors` random dirty sectors.
     pub fn writeback(&self, sectors: u64) {
-        self.world.lock().writeback(sectors);
+        self.state.lock().writeback(sectors);
     }
 
     /// Simulates the kernel evicting clean pages from the page cache, so that later reads return
     /// the device's content.
     pub fn evict_clean(&self) {
-        let mut world = self.world.lock();
-        world.tree.files_mut().for_each(|file| file.evict_clean());
+        let mut state = self.state.lock();
+        state.tree.files_mut().for_each(|file| file.evict_clean());
     }
 
     /// Schedules a fault for a call on a path that contains `path_part`, after skipping `skip`
@@ -139,12 +139,12 @@ impl FaultDisk {
     /// # Panics
     /// If 4,096 faults are already pending.
     pub fn inject(&self, fault: Fault, path_part: &str, skip: u64) {
-        self.world.lock().plan(fault, path_part, skip);
+        self.state.lock().schedule(fault, path_part, skip);
     }
 
     /// Cancels all pending injected faults.
     pub fn forget_planned(&self) {
-        self.world.lock().clear_planned();
+        self.state.lock().clear_scheduled();
     }
 
     /// Makes the next sync of a matching path fail with EIO and mark its sectors clean. At least
@@ -172,20 +172,20 @@ impl FaultDisk {
     /// Corrupts one to eight bytes of a sector, chosen by `seed`, on the device and in the cache.
     /// Bytes past the end of the file are unaffected.
     pub fn rot(&self, path: &Path, sector: u64, seed: u64) -> io::Result<()> {
-        self.change(path, |file| file.rot(sector, seed))?;
-        self.world.lock().stats.rotten += 1;
+        self.change(path, |file| file.corrupt_sector(sector, seed))?;
+        self.state.lock().stats.rotten += 1;
         Ok(())
     }
 
     /// Makes every new mapping fail with this error. `None` disables the fault.
     pub fn fail_maps(&self, kind: Option<io::ErrorKind>) {
-        self.world.lock().map_error = kind;
+        self.state.lock().map_error = kind;
     }
 
     /// Limits the disk's size, or removes the limit with `None`. Existing allocations are
     /// unaffected.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.world.lock().capacity = bytes;
+        self.state.lock().capacity = bytes;
     }
 
     /// Simulates another process durably truncating or extending the file.
@@ -203,22 +203,22 @@ impl FaultDisk {
 
     /// Simulates another process durably removing the file.
     pub fn delete_outside(&self, path: &Path) -> io::Result<()> {
-        let mut world = self.world.lock();
-        let key = world.tree.parent(path)?;
-        let ino = world.tree.find(path)?;
-        world.tree.file(ino)?;
-        world.tree.remove(&key)?;
-        world.tree.sync_entry(&key)
+        let mut state = self.state.lock();
+        let key = state.tree.parent(path)?;
+        let ino = state.tree.find(path)?;
+        state.tree.file(ino)?;
+        state.tree.remove(&key)?;
+        state.tree.sync_entry(&key)
     }
 
     /// Every file with its length as the process sees it, sorted by path.
     #[must_use]
     pub fn files(&self) -> Vec<(PathBuf, u64)> {
-        let world = self.world.lock();
-        let paths = world.tree.paths().into_iter();
+        let state = self.state.lock();
+        let paths = state.tree.paths().into_iter();
         paths
             .map(|(path, ino)| {
-                let len = world.tree.file(ino).map_or(0, |file| file.len());
+                let len = state.tree.file(ino).map_or(0, |file| file.len());
                 (path, len)
             })
             .collect()
@@ -237,14 +237,14 @@ impl FaultDisk {
     /// Returns counters of the operations and faults so far.
     #[must_use]
     pub fn stats(&self) -> DiskStats {
-        self.world.lock().stats.clone()
+        self.state.lock().stats.clone()
     }
 
     /// Hashes the disk's whole state, including the random number generator. Identical simulated
     /// runs produce identical hashes.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
-        self.world.lock().hash()
+        self.state.lock().hash()
     }
 
     /// Applies a test-controlled change to a file, even if the disk has crashed.
@@ -253,14 +253,14 @@ impl FaultDisk {
         path: &Path,
         change: impl FnOnce(&mut content::Content) -> T,
     ) -> io::Result<T> {
-        let mut world = self.world.lock();
-        let ino = world.tree.find(path)?;
-        Ok(change(world.tree.file_mut(ino)?))
+        let mut state = self.state.lock();
+        let ino = state.tree.find(path)?;
+        Ok(change(state.tree.file_mut(ino)?))
     }
 
     fn raw_view(&self, path: &Path, view: View) -> io::Result<Vec<u8>> {
-        let world = self.world.lock();
-        let file = world.tree.file(world.tree.find(path)?)?;
+        let state = self.state.lock();
+        let file = state.tree.file(state.tree.find(path)?)?;
         let mut bytes = vec![0; file.len() as usize];
         file.read(0, &mut bytes, view);
         Ok(bytes)
@@ -269,14 +269,14 @@ impl FaultDisk {
 
 impl Disk for FaultDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
-        let mut world = self.world.lock();
-        let ino = world.open(path, mode)?;
-        world.tree.opened(ino);
+        let mut state = self.state.lock();
+        let ino = state.open(path, mode)?;
+        state.tree.opened(ino);
         Ok(Arc::new(FaultFile {
             handle: Handle {
                 disk: self.clone(),
                 ino,
-                epoch: world.epoch,
+                epoch: state.epoch,
             },
             path: path.to_owned(),
             writable: mode != OpenMode::ReadOnly,
@@ -284,32 +284,32 @@ impl Disk for FaultDisk {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.world.lock().remove_file(path)
+        self.state.lock().remove_file(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.world.lock().rename(from, to)
+        self.state.lock().rename(from, to)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.world.lock().create_dir(path)
+        self.state.lock().create_dir(path)
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.world.lock().remove_dir(path)
+        self.state.lock().remove_dir(path)
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
-        self.world.lock().list(path)
+        self.state.lock().list(path)
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.world.lock().sync_dir(path)
+        self.state.lock().sync_dir(path)
     }
 
     fn lock(&self, path: &Path) -> io::Result<DirLock> {
-        let mut world = self.world.lock();
-        let (ino, id) = world.take_lock(path)?;
+        let mut state = self.state.lock();
+        let (ino, id) = state.take_lock(path)?;
         Ok(DirLock::new(HeldLock {
             disk: self.clone(),
             ino,
@@ -318,17 +318,17 @@ impl Disk for FaultDisk {
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        let world = self.world.lock();
-        world.alive()?;
-        world.tree.find(path)?;
-        Ok(world.free_bytes())
+        let state = self.state.lock();
+        state.alive()?;
+        state.tree.find(path)?;
+        Ok(state.free_bytes())
     }
 
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
-        let world = self.world.lock();
-        world.alive()?;
-        world.tree.find(path)?;
-        Ok(world.total_bytes())
+        let state = self.state.lock();
+        state.alive()?;
+        state.tree.find(path)?;
+        Ok(state.total_bytes())
     }
 }
 
@@ -342,7 +342,7 @@ struct HeldLock {
 
 impl Drop for HeldLock {
     fn drop(&mut self) {
-        self.disk.world.lock().free_lock(self.ino, self.id);
+        self.disk.state.lock().free_lock(self.ino, self.id);
     }
 }
 
@@ -356,21 +356,21 @@ struct Handle {
 
 impl Handle {
     /// Runs `call` if the process that opened the handle still lives.
-    fn with<T>(&self, call: impl FnOnce(&mut World, Ino) -> io::Result<T>) -> io::Result<T> {
-        let mut world = self.disk.world.lock();
-        world.alive()?;
-        if world.epoch != self.epoch {
-            return Err(world::crashed_error());
+    fn with<T>(&self, call: impl FnOnce(&mut DiskState, Ino) -> io::Result<T>) -> io::Result<T> {
+        let mut state = self.disk.state.lock();
+        state.alive()?;
+        if state.epoch != self.epoch {
+            return Err(state::crashed_error());
         }
-        call(&mut world, self.ino)
+        call(&mut state, self.ino)
     }
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        let mut world = self.disk.world.lock();
-        if world.epoch == self.epoch {
-            world.tree.closed(self.ino);
+        let mut state = self.disk.state.lock();
+        if state.epoch == self.epoch {
+            state.tree.closed(self.ino);
         }
     }
 }
@@ -394,7 +394,7 @@ impl FaultFile {
 
     fn read(&self, pos: u64, buf: &mut [u8], view: View) -> io::Result<usize> {
         self.handle
-            .with(|world, ino| world.read(ino, &self.path, pos, buf, view))
+            .with(|state, ino| state.read(ino, &self.path, pos, buf, view))
     }
 }
 
@@ -402,7 +402,7 @@ impl DiskFile for FaultFile {
     fn write_at(&self, pos: u64, bufs: &[&[u8]]) -> io::Result<()> {
         self.check_writable()?;
         self.handle
-            .with(|world, ino| world.write(ino, &self.path, pos, &bufs.concat()))
+            .with(|state, ino| state.write(ino, &self.path, pos, &bufs.concat()))
     }
 
     fn read_at(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
@@ -415,35 +415,35 @@ impl DiskFile for FaultFile {
 
     fn sync(&self) -> io::Result<()> {
         self.handle
-            .with(|world, ino| world.sync_file(ino, &self.path))
+            .with(|state, ino| state.sync_file(ino, &self.path))
     }
 
     /// Writes back an arbitrary, possibly empty, set of sectors.
     fn start_write_back(&self, _from: u64, _to: u64) {
-        let _ = self.handle.with(|world, ino| world.hint_write_back(ino));
+        let _ = self.handle.with(|state, ino| state.hint_write_back(ino));
     }
 
     fn len(&self) -> io::Result<u64> {
         self.handle
-            .with(|world, ino| Ok(world.tree.file(ino)?.len()))
+            .with(|state, ino| Ok(state.tree.file(ino)?.len()))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.check_writable()?;
-        self.handle.with(|world, ino| world.set_len(ino, len))
+        self.handle.with(|state, ino| state.set_len(ino, len))
     }
 
     fn reserve(&self, from: u64, to: u64) -> io::Result<()> {
         self.check_writable()?;
         self.handle
-            .with(|world, ino| world.reserve(ino, &self.path, from, to))
+            .with(|state, ino| state.reserve(ino, &self.path, from, to))
     }
 
     fn map(&self, len: u64) -> io::Result<Arc<dyn MappedFile>> {
-        self.handle.with(|world, ino| {
+        self.handle.with(|state, ino| {
             usize::try_from(len).map_err(|_| ErrorKind::InvalidInput)?;
-            world.map_error.map_or(Ok(()), Err)?;
-            world.tree.opened(ino);
+            state.map_error.map_or(Ok(()), Err)?;
+            state.tree.opened(ino);
             Ok(())
         })?;
         Ok(Arc::new(FaultMap {
@@ -471,9 +471,9 @@ impl MappedFile for FaultMap {
     fn bytes(self: Arc<Self>, from: u64, len: usize) -> Bytes {
         let range = map_range(self.len, from, len);
         let mut bytes = vec![0; range.len()];
-        let read = self.handle.with(|world, ino| {
-            let file = world.tree.file(ino)?;
-            world.stats.mapped_bad_sectors += u64::from(file.meets_bad(from, len));
+        let read = self.handle.with(|state, ino| {
+            let file = state.tree.file(ino)?;
+            state.stats.mapped_bad_sectors += u64::from(file.overlaps_bad_sector(from, len));
             file.read(from, &mut bytes, View::Cache);
             Ok(file.len())
         });

@@ -144,12 +144,12 @@ impl Disk for RealDisk {
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         let locked = file.metadata()?;
         let path = path.to_owned();
-        let is_there = move || match std::fs::metadata(&path) {
+        let presence_check = move || match std::fs::metadata(&path) {
             Ok(found) => (found.dev(), found.ino()) == (locked.dev(), locked.ino()),
             // Other errors do not imply that the path was removed.
             Err(error) => error.kind() != ErrorKind::NotFound,
         };
-        Ok(DirLock::with_presence_check(file, is_there))
+        Ok(DirLock::with_presence_check(file, presence_check))
     }
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
@@ -401,10 +401,10 @@ impl AlignedBuf {
     /// Allocates a buffer for reading `len` bytes at any file position, limited to [`DIRECT_CHUNK`]
     /// bytes.
     fn new(len: usize) -> Self {
-        let room = len
+        let capacity = len
             .saturating_add(2 * DIRECT_ALIGN)
             .min(DIRECT_CHUNK + DIRECT_ALIGN);
-        let bytes = vec![0; room.next_multiple_of(DIRECT_ALIGN) + DIRECT_ALIGN];
+        let bytes = vec![0; capacity.next_multiple_of(DIRECT_ALIGN) + DIRECT_ALIGN];
         let start = bytes.as_ptr().addr().next_multiple_of(DIRECT_ALIGN) - bytes.as_ptr().addr();
         Self { bytes, start }
     }
@@ -412,8 +412,8 @@ impl AlignedBuf {
     /// Returns the first `len` bytes, or the whole buffer if it is shorter. If `len` is aligned,
     /// the returned length is too.
     fn first(&mut self, len: usize) -> &mut [u8] {
-        let room = (self.bytes.len() - self.start) / DIRECT_ALIGN * DIRECT_ALIGN;
-        &mut self.bytes[self.start..self.start + len.min(room)]
+        let capacity = (self.bytes.len() - self.start) / DIRECT_ALIGN * DIRECT_ALIGN;
+        &mut self.bytes[self.start..self.start + len.min(capacity)]
     }
 }
 

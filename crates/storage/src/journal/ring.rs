@@ -11,9 +11,9 @@ use crate::error::{Error, Result};
 use crate::journal::encoding::{self, BLOCK, GroupCommitHeader};
 
 /// The number of bytes zero-filled ahead of the head before the ring first wraps around.
-const AHEAD: u64 = 4 << 20;
+const PREWRITE_BYTES: u64 = 4 << 20;
 /// Prewriting resumes when this many of the prewritten bytes are consumed.
-const AHEAD_DUE: u64 = 256 << 10;
+const PREWRITE_RESUME_BYTES: u64 = 256 << 10;
 /// One prewrite chunk. A group commit waits for at most one chunk.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// Maximum size of a group commit in bytes.
@@ -118,24 +118,24 @@ impl Ring {
         let end = at + bytes.len() as u64;
         self.prewritten = self.prewritten.max(end.min(self.len));
         let at = at % self.len;
-        let room = (self.len - at) as usize;
-        if bytes.len() <= room {
+        let until_wrap = (self.len - at) as usize;
+        if bytes.len() <= until_wrap {
             return self.put(at, bytes);
         }
-        self.put(at, &bytes[..room])?;
-        self.put(0, &bytes[room..])
+        self.put(at, &bytes[..until_wrap])?;
+        self.put(0, &bytes[until_wrap..])
     }
 
     /// Whether zeros should be written ahead of this head.
     pub(crate) fn is_prewrite_due(&self, head: u64) -> bool {
-        self.prewritten < self.len.min(head + AHEAD - AHEAD_DUE)
+        self.prewritten < self.len.min(head + PREWRITE_BYTES - PREWRITE_RESUME_BYTES)
     }
 
     /// Writes one chunk of zeros after `head`, without syncing. No group commit may have begun past
     /// `head`. Returns false if no more zeros are needed.
     pub(crate) fn prewrite(&mut self, head: u64) -> Result<bool> {
         let from = self.prewritten.max(head);
-        let end = self.len.min(head + AHEAD);
+        let end = self.len.min(head + PREWRITE_BYTES);
         if from >= end {
             return Ok(false);
         }
@@ -153,8 +153,8 @@ impl Ring {
 
     fn get(&self, at: u64, bytes: &mut [u8], from_cache: bool) -> Result<()> {
         let at = at % self.len;
-        let room = ((self.len - at) as usize).min(bytes.len());
-        let (head, rest) = bytes.split_at_mut(room);
+        let until_wrap = ((self.len - at) as usize).min(bytes.len());
+        let (head, rest) = bytes.split_at_mut(until_wrap);
         for (at, part) in [(at, head), (0, rest)] {
             if part.is_empty() {
                 continue;
@@ -192,7 +192,13 @@ impl Ring {
 
     /// Reads group commits starting at `from`. Sequence numbers must be consecutive, and boot
     /// numbers must not decrease.
-    pub(crate) fn scan(&self, from: u64, seq: u64, boot: u64, rules: ScanRules) -> Result<Scan> {
+    pub(crate) fn scan(
+        &self,
+        from: u64,
+        seq: u64,
+        boot: u64,
+        options: ScanOptions,
+    ) -> Result<Scan> {
         let mut scan = Scan {
             head: from,
             seq,
@@ -200,40 +206,40 @@ impl Ring {
             ..Scan::default()
         };
         loop {
-            self.scan_on(from, &mut scan, rules)?;
+            self.continue_scan(from, &mut scan, options)?;
             if scan.head - from >= self.len {
                 return Ok(scan);
             }
-            let Some((at, later)) = self.find_later_commit(&scan, rules)? else {
+            let Some((at, later)) = self.find_later_commit(&scan, options)? else {
                 return Ok(scan);
             };
-            let what = format!(
+            let reason = format!(
                 "group commit {} is damaged, but group commit {} proves that it was synced",
                 scan.seq + 1,
                 later.seq
             );
-            scan.damaged.get_or_insert((scan.head, what));
+            scan.damaged.get_or_insert((scan.head, reason));
             (scan.head, scan.seq) = (at, later.seq - 1);
         }
     }
 
-    fn window(&self, rules: ScanRules) -> Window<'_> {
+    fn window(&self, options: ScanOptions) -> Window<'_> {
         Window {
             ring: self,
-            from_cache: rules.from_cache,
+            from_cache: options.from_cache,
             at: 0,
             bytes: Vec::new(),
         }
     }
 
-    fn scan_on(&self, from: u64, scan: &mut Scan, rules: ScanRules) -> Result<()> {
-        let mut window = self.window(rules);
+    fn continue_scan(&self, from: u64, scan: &mut Scan, options: ScanOptions) -> Result<()> {
+        let mut window = self.window(options);
         while scan.head - from < self.len {
             let Some((header, bytes)) = window.commit_at(scan.head)? else {
                 break;
             };
             let follows = header.seq == scan.seq + 1 && header.boot >= scan.boot;
-            if !follows && !rules.any_boot {
+            if !follows && !options.any_boot {
                 break;
             }
             scan.seq = header.seq;
@@ -249,10 +255,10 @@ impl Ring {
     fn find_later_commit(
         &self,
         scan: &Scan,
-        rules: ScanRules,
+        options: ScanOptions,
     ) -> Result<Option<(u64, GroupCommitHeader)>> {
         let len = (self.commit_bytes_max() + 2 * BLOCK).min(self.len);
-        let mut window = self.window(rules);
+        let mut window = self.window(options);
         for block in 0..len / BLOCK {
             let at = scan.head + block * BLOCK;
             let Some(header) = encoding::peek(window.get(at, BLOCK)?) else {
@@ -272,7 +278,7 @@ impl Ring {
     /// checkpoint table. Returns its position, the preceding sequence number and its boot number,
     /// or `None` for an empty journal.
     pub(crate) fn oldest(&self) -> Result<Option<(u64, u64, u64)>> {
-        let mut window = self.window(ScanRules::default());
+        let mut window = self.window(ScanOptions::default());
         let mut commits = std::collections::BTreeMap::new();
         let mut at = 0;
         while at < self.len {
@@ -301,7 +307,7 @@ impl Ring {
 
 /// Scan options. Non-default values are injected bugs.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ScanRules {
+pub(crate) struct ScanOptions {
     pub(crate) any_boot: bool,
     pub(crate) from_cache: bool,
 }
@@ -378,7 +384,7 @@ mod tests {
         ring.write(0, &commit).unwrap();
         while ring.prewrite(1 << 20).unwrap() {}
         assert_eq!((byte(&ring, 0), byte(&ring, (1 << 20) - 1)), (7, 7));
-        assert_eq!(ring.prewritten, (1 << 20) + AHEAD);
+        assert_eq!(ring.prewritten, (1 << 20) + PREWRITE_BYTES);
     }
 
     #[test]

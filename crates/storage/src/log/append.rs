@@ -7,7 +7,7 @@ use bytes::Bytes;
 use timberline_record::{BATCH_HEADER_LEN, Batch};
 
 use super::effects::{Effects, Payload};
-use super::tail::{HEAD_MAX, Held};
+use super::tail::{HEAD_MAX, MemoryGuard};
 use super::{Entry, Log, LogState, Pending};
 use crate::bugs::Bug;
 use crate::compaction::Decision;
@@ -18,12 +18,12 @@ use crate::index::PayloadSummary;
 use crate::membership::CONFIG_LEN_MAX;
 use crate::position::LogPosition;
 use crate::segment::Segment;
-use crate::spare::Need;
+use crate::spare::Allowance;
 
 /// Bytes reserved after a segment's frames for the footer and one log start change.
-const SPARE: u64 = 8 << 10;
+const RESERVED_TAIL_BYTES: u64 = 8 << 10;
 /// Maximum number of footer bytes needed per 64 KiB of frames.
-const FOOTER_PER_INDEXED: u64 = 48;
+const FOOTER_BYTES_PER_INDEX_ENTRY: u64 = 48;
 
 /// The location of an appended entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,7 +209,7 @@ impl Log {
     ) -> Result<()> {
         let limit = match kind {
             EntryKind::Config => CONFIG_LEN_MAX,
-            EntryKind::Kept => {
+            EntryKind::Compacted => {
                 return Err(Error::Refused(
                     "a compacted batch cannot be appended as an entry".into(),
                 ));
@@ -279,7 +279,7 @@ impl Log {
         // Whether the frame was replicated from another replica.
         let is_copy = parts.head_len == FRAME_HEADER_LEN;
         if header.kind == EntryKind::Data {
-            segment.set_follows(is_copy);
+            segment.set_follower(is_copy);
         }
         if is_copy && self.shared.has_bug(Bug::ForgetFollowersProducers) {
             effects.producer = None;
@@ -296,7 +296,7 @@ impl Log {
         self.track_entry(state, position, effects, is_copy);
         state.pending_bytes += len;
         state.pending.push_back(Pending {
-            _held: Held::new(&self.shared.held_bytes, len + Held::PER_ENTRY),
+            _memory: MemoryGuard::new(&self.shared.held_bytes, len + MemoryGuard::PER_ENTRY),
             segment: segment.clone(),
             index: header.index,
             pos,
@@ -358,17 +358,17 @@ impl Log {
         kind: EntryKind,
     ) -> Result<Arc<Segment>> {
         let need = match kind {
-            _ if self.config().makes_space => Need::All,
+            _ if self.config().makes_space => Allowance::All,
             // Moving a replica off a full disk requires membership changes.
-            EntryKind::LogStart | EntryKind::Noop | EntryKind::Config => Need::Half,
-            _ => Need::None,
+            EntryKind::LogStart | EntryKind::Noop | EntryKind::Config => Allowance::Half,
+            _ => Allowance::None,
         };
         let small = kind == EntryKind::LogStart;
         let shared = self.shared.clone();
         let found = shared.with_spare(need, || self.find_file(state, len, small));
         shared
             .failed_writes
-            .note(self.spec.replica, found.as_ref().err());
+            .record(self.spec.replica, found.as_ref().err());
         found
     }
 
@@ -389,7 +389,9 @@ impl Log {
                 let spare = if small {
                     0
                 } else {
-                    SPARE + active.end() / crate::index::INDEX_EVERY * FOOTER_PER_INDEXED
+                    RESERVED_TAIL_BYTES
+                        + active.end() / crate::index::INDEX_INTERVAL_BYTES
+                            * FOOTER_BYTES_PER_INDEX_ENTRY
                 };
                 active.reserve(&self.shared, active.end() + len, spare, limit)?;
                 return Ok(active);
@@ -429,10 +431,12 @@ impl Log {
         let header = FileHeader {
             id: self.shared.allocate_file(),
             spec: self.spec,
-            cut: state.tail,
+            continues_from: state.tail,
         };
         let segment = Arc::new(Segment::create(&self.shared, &header, limit, may_reuse)?);
-        if let Err(error) = segment.reserve(&self.shared, FIRST_FRAME + len, SPARE, limit) {
+        if let Err(error) =
+            segment.reserve(&self.shared, FIRST_FRAME + len, RESERVED_TAIL_BYTES, limit)
+        {
             let _ = self.shared.disk.remove_file(&segment.path);
             return Err(error);
         }

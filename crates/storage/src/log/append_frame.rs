@@ -51,7 +51,7 @@ pub(crate) fn validate_frame(header: &FrameHeader, payload: &[u8]) -> Result<(),
     header.check_shape()?;
     header.check_payload(payload)?;
     match header.kind {
-        EntryKind::Data | EntryKind::Kept => {
+        EntryKind::Data | EntryKind::Compacted => {
             let batch = BatchHeader::decode(payload).map_err(|_| FrameFault::BatchHeader)?;
             let agrees = i64::from(batch.last_offset_delta) + 1 == i64::from(header.record_count);
             agrees.then_some(()).ok_or(FrameFault::BatchHeader)

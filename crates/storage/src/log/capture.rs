@@ -92,14 +92,14 @@ impl Log {
         let mut files = self.files.write();
         // A checkpoint table written before a snapshot installation is journaled must list at least
         // one of the installed segments.
-        let may_go = match state.install {
+        let droppable = match state.install {
             None => files.len(),
             Some(_) => 1,
         };
         // Keep all segments of an untrimmed log, because entries without records also have
         // offset 0.
         let any = log_start > 0 || self.shared.has_bug(Bug::DropUntrimmed);
-        let below = files[..may_go.min(files.len())]
+        let below = files[..droppable.min(files.len())]
             .windows(2)
             .take_while(|pair| {
                 let next = &pair[1].first;
@@ -109,19 +109,19 @@ impl Log {
                     && !state.sealing.contains(&pair[0].id)
             })
             .count();
-        let held = |f: &Arc<Segment>| state.pins.hold(f.first.index);
-        let mut going = files[..below].iter().take_while(|f| !held(f)).count();
-        let kept: u64 = files[going..below]
+        let held = |f: &Arc<Segment>| state.pins.covers(f.first.index);
+        let mut drop_count = files[..below].iter().take_while(|f| !held(f)).count();
+        let retained_bytes: u64 = files[drop_count..below]
             .iter()
             .chain(&state.dead)
             .map(|f| f.end())
             .sum();
-        if kept > self.shared.options.pinned_bytes_max {
+        if retained_bytes > self.shared.options.pinned_bytes_max {
             state.pins.release();
-            going = below;
+            drop_count = below;
             deletable.append(&mut state.dead);
         }
-        deletable.extend(files.drain(..going));
+        deletable.extend(files.drain(..drop_count));
         if let Some(first) = files.first() {
             state.terms.drop_below(first.first.index);
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::{Log, LogState};
-use crate::compaction::{CompactionReport, CompactionState, Reached};
+use crate::compaction::{CompactionReport, CompactionState, PassResult};
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::position::LogPosition;
@@ -52,7 +52,7 @@ impl SegmentSpan {
         DamagedRange {
             pos: (FIRST_FRAME, self.last.pos),
             offsets: (self.segment.first.next_offset, self.last.next_offset),
-            what: format!("{}: {reason}", self.segment.name()),
+            reason: format!("{}: {reason}", self.segment.name()),
         }
     }
 }
@@ -101,10 +101,10 @@ pub(super) fn uncompacted(files: &[Arc<Segment>]) -> &[Arc<Segment>] {
 /// Runs a lookup, and retries if a segment was concurrently replaced and deleted.
 pub(super) fn retry_if_replaced<T>(lookup: impl Fn() -> Result<T>) -> Result<T> {
     const TRIES: usize = 4;
-    let is_gone = |found: &Result<T>| matches!(found, Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound);
+    let is_missing = |found: &Result<T>| matches!(found, Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound);
     (1..TRIES)
         .map(|_| lookup())
-        .find(|found| !is_gone(found))
+        .find(|found| !is_missing(found))
         .unwrap_or_else(lookup)
 }
 
@@ -180,7 +180,7 @@ impl Log {
     }
 
     /// All segments except the last.
-    pub(crate) fn closed_files(&self) -> Vec<SegmentSpan> {
+    pub(crate) fn closed_segments(&self) -> Vec<SegmentSpan> {
         self.files.read().windows(2).map(SegmentSpan::of).collect()
     }
 
@@ -203,7 +203,7 @@ impl Log {
     }
 
     /// The last segment that starts before entry `index`.
-    pub(crate) fn file_before(&self, index: u64) -> Option<Arc<Segment>> {
+    pub(crate) fn segment_before(&self, index: u64) -> Option<Arc<Segment>> {
         let files = self.files.read();
         files[..files.partition_point(|file| file.first.index < index)]
             .last()
@@ -211,7 +211,7 @@ impl Log {
     }
 
     /// The committed parts of all segments.
-    pub(crate) fn committed_files(&self) -> Vec<SegmentSpan> {
+    pub(crate) fn committed_segments(&self) -> Vec<SegmentSpan> {
         let state = self.state.lock();
         let (files, last) = (self.files.read(), state.committed);
         let files = &files[..files.partition_point(|file| file.first.index < last.index)];
@@ -233,8 +233,8 @@ impl Log {
         let mut pairs = files.get(..=concerned)?.windows(2);
         // A checkpoint table written before a snapshot installation is journaled must list the last
         // installed segment.
-        let is_settled = state.install.is_none() && pairs.all(|pair| state.is_replaceable(pair));
-        if state.removed || !is_settled || std::mem::replace(&mut compaction.is_claimed, true) {
+        let can_replace = state.install.is_none() && pairs.all(|pair| state.is_replaceable(pair));
+        if state.removed || !can_replace || std::mem::replace(&mut compaction.is_claimed, true) {
             return None;
         }
         Some((
@@ -250,7 +250,7 @@ impl Log {
 impl LogState {
     /// Whether neither the writer nor the journal will refer to `pair[0]` again.
     fn is_replaceable(&self, pair: &[Arc<Segment>]) -> bool {
-        pair[1].is_announced()
+        pair[1].is_recorded()
             && pair[1].first.index < self.committed.index
             && !self.sealing.contains(&pair[0].id)
     }
@@ -275,7 +275,7 @@ impl Claim {
 
     /// Replaces the segments that a durable compacted segment covers, up to `last_index`. Returns
     /// false if retention has deleted them all.
-    pub(crate) fn exchange(&self, compacted: Segment, last_index: u64) -> Result<bool> {
+    pub(crate) fn swap_segments(&self, compacted: Segment, last_index: u64) -> Result<bool> {
         let log = &self.log;
         // A checkpoint that includes the swap must start after all journal records for the old
         // segments.
@@ -307,7 +307,7 @@ impl Claim {
     }
 
     /// Records compaction progress.
-    pub(crate) fn set_progress(&self, reached: Reached) -> Result<()> {
+    pub(crate) fn set_progress(&self, reached: PassResult) -> Result<()> {
         let state = self.log.state.lock();
         self.check_in(&state)?;
         self.log.change_compaction(|state| state.reached = reached);

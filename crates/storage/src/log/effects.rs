@@ -58,7 +58,7 @@ impl Effects {
             }
             EntryKind::Config => effects.config = Some(Bytes::copy_from_slice(payload.front)),
             EntryKind::Decision => effects.decision = Decision::decode(payload.front).map(Box::new),
-            EntryKind::Noop | EntryKind::Command | EntryKind::Kept => {}
+            EntryKind::Noop | EntryKind::Command | EntryKind::Compacted => {}
         }
         effects
     }
@@ -68,7 +68,7 @@ impl PayloadSummary {
     /// Summarizes a validated frame at `pos` for the index.
     pub(crate) fn of(header: &FrameHeader, pos: u64, payload: Payload<'_>) -> PayloadSummary {
         let batch = match header.kind {
-            EntryKind::Data | EntryKind::Kept => BatchHeader::decode(payload.front).ok(),
+            EntryKind::Data | EntryKind::Compacted => BatchHeader::decode(payload.front).ok(),
             _ => None,
         };
         let Some(batch) = batch else {

@@ -4,7 +4,7 @@
 //! truncated segment is not sealed until such maps are released (see [`crate::segment`]).
 //!
 //! Start positions are cached for uncommitted entries and for the ends of recent reads. Other reads
-//! use the sparse index and scan at most [`crate::index::INDEX_EVERY`] bytes.
+//! use the sparse index and scan at most [`crate::index::INDEX_INTERVAL_BYTES`] bytes.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ const FRAMES_MAX: usize = 4096;
 /// The number of cached read positions: about one per follower, plus one for applying entries.
 const HINTS_MAX: usize = 8;
 /// Extra bytes read beyond the request, to cover headers and a frame that does not fit.
-const WINDOW_SPARE: u64 = 64 << 10;
+const WINDOW_EXTRA_BYTES: u64 = 64 << 10;
 
 /// The result of [`Log::frames`].
 #[derive(Debug)]
@@ -70,11 +70,11 @@ impl Hints {
     }
 
     /// Records that a read from `from` ended at `hint`, replacing the hint that the read used.
-    fn note(&self, from: u64, hint: Hint) {
+    fn record(&self, from: u64, hint: Hint) {
         let mut ring = self.0.lock();
-        let came_by =
+        let used_hint =
             |h: &Option<Hint>| h.is_some_and(|h| h.index == from || h.index == hint.index);
-        let at = ring.hints.iter().position(came_by).unwrap_or(ring.oldest);
+        let at = ring.hints.iter().position(used_hint).unwrap_or(ring.oldest);
         if at == ring.oldest {
             ring.oldest = (at + 1) % HINTS_MAX;
         }
@@ -232,14 +232,14 @@ impl Log {
             pos,
         };
         while walk.wants_more() {
-            match self.walk_on(&mut walk) {
+            match self.advance_walk(&mut walk) {
                 Ok(None) => {}
                 Ok(Some(_)) | Err(_) if !walk.frames.is_empty() => break,
                 Ok(Some(task)) => return Ok(self.cold(walk.segment, task)),
                 Err(error) => return Err(error),
             }
         }
-        self.hints.note(
+        self.hints.record(
             from,
             Hint {
                 index: walk.next,
@@ -252,7 +252,7 @@ impl Log {
 
     /// Advances to the next segment, reads one window of frames, or returns the task that must run
     /// first.
-    fn walk_on(&self, walk: &mut Walk) -> Result<Option<ColdTask>> {
+    fn advance_walk(&self, walk: &mut Walk) -> Result<Option<ColdTask>> {
         let segment = walk.segment.clone();
         if walk.pos >= segment.end() {
             // The entries may have been compacted in the meantime.
@@ -267,10 +267,10 @@ impl Log {
             return Err(Error::Damaged {
                 from: damage.offsets.0,
                 to: damage.offsets.1,
-                what: damage.what,
+                what: damage.reason,
             });
         }
-        let want = (walk.remaining_bytes as u64).saturating_add(WINDOW_SPARE);
+        let want = (walk.remaining_bytes as u64).saturating_add(WINDOW_EXTRA_BYTES);
         let window = segment.window(&self.shared, walk.pos, want)?;
         if window.is_empty() {
             return Ok(Some(ColdTask::Verify { pos: walk.pos }));

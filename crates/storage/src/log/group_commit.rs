@@ -1,5 +1,5 @@
-//! A log's share of a group commit: chooses between journaling frames and syncing their segment
-//! directly, and tracks durability.
+//! A log's contribution to a group commit: chooses between journaling frames and syncing their
+//! segment directly, and tracks durability.
 //!
 //! A segment with many dirty bytes is synced directly. The next group commit records that sync, and
 //! the entries are acknowledged once that commit is durable. New frames wait while a direct sync of
@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use super::tail::{Held, release};
-use super::{Log, LogState, Mark, MarkKind};
+use super::tail::{MemoryGuard, release};
+use super::{Log, LogState, PendingSync, PendingSyncKind};
 use crate::bugs::Bug;
 use crate::group_commit::WriteBack;
 use crate::ids::FileId;
@@ -17,7 +17,7 @@ use crate::segment::Segment;
 
 /// A log's contribution to a group commit.
 #[derive(Debug)]
-pub(crate) struct GroupCommitShare {
+pub(crate) struct CommitContribution {
     pub(crate) log: Arc<Log>,
     /// The version of the included hard state.
     pub(crate) hard: Option<u64>,
@@ -48,7 +48,7 @@ pub(crate) struct CommitBudget {
     pub(crate) direct_from: u64,
     /// Whether the journal is low on space. Frames that do not fit are then synced directly instead
     /// of waiting.
-    pub(crate) short: bool,
+    pub(crate) low_on_space: bool,
 }
 
 impl Log {
@@ -58,7 +58,7 @@ impl Log {
         self: &Arc<Self>,
         builder: &mut GroupCommitBuilder,
         budget: CommitBudget,
-    ) -> Option<GroupCommitShare> {
+    ) -> Option<CommitContribution> {
         let mut state = self.state.lock();
         // A follower that is catching up may create more segments than fit in one group commit.
         let records = budget.total.saturating_sub(builder.len()) / SMALL_RECORDS;
@@ -67,7 +67,7 @@ impl Log {
             return None;
         }
         state.queued = false;
-        let mut share = GroupCommitShare {
+        let mut contribution = CommitContribution {
             log: self.clone(),
             hard: None,
             commit: 0,
@@ -79,7 +79,7 @@ impl Log {
             more: false,
         };
         if state.removed {
-            return Some(share);
+            return Some(contribution);
         }
         if state.create_pending {
             builder.create(&self.spec);
@@ -91,46 +91,46 @@ impl Log {
         if let Some(install) = state.install.take() {
             // Entries appended after a snapshot must not become durable before the snapshot does.
             builder.install(self.spec.replica, install.file, install.last_file);
-            state.marks.push_front(Mark {
-                _held: Held::new(&self.shared.held_bytes, 0),
+            state.pending_syncs.push_front(PendingSync {
+                _memory: MemoryGuard::new(&self.shared.held_bytes, 0),
                 last_index: install.last_index,
-                kind: MarkKind::GroupCommit,
+                kind: PendingSyncKind::GroupCommit,
                 done: false,
             });
-            share.entries += 1;
-            share.commit = install.last_index;
+            contribution.entries += 1;
+            contribution.commit = install.last_index;
         }
         let later = state.new_files.split_off(files);
-        share.new_files = std::mem::replace(&mut state.new_files, later);
-        share.more = !state.new_files.is_empty();
-        for file in &share.new_files {
+        contribution.new_files = std::mem::replace(&mut state.new_files, later);
+        contribution.more = !state.new_files.is_empty();
+        for file in &contribution.new_files {
             builder.new_file(&crate::file_header::FileHeader {
                 id: file.id,
                 spec: self.spec,
-                cut: file.first,
+                continues_from: file.first,
             });
         }
         if state.hard_durable < state.hard_version || state.create_pending {
             builder.hard_state(self.spec.replica, &state.hard);
-            share.hard = Some(state.hard_version);
-            share.commit = state.hard.commit;
+            contribution.hard = Some(state.hard_version);
+            contribution.commit = state.hard.commit;
             if self.shared.has_bug(Bug::VoteEarly) {
                 state.hard_durable = state.hard_version;
             }
         }
         state.create_pending = false;
-        self.share_frames(&mut state, builder, budget, &mut share);
+        self.contribute_frames(&mut state, builder, budget, &mut contribution);
         // A log with remaining work keeps its position in the queue.
-        state.queued = share.more;
-        Some(share)
+        state.queued = contribution.more;
+        Some(contribution)
     }
 
-    fn share_frames(
+    fn contribute_frames(
         self: &Arc<Self>,
         state: &mut LogState,
         builder: &mut GroupCommitBuilder,
         budget: CommitBudget,
-        share: &mut GroupCommitShare,
+        contribution: &mut CommitContribution,
     ) {
         while let Some(first) = state.pending.front() {
             let segment = first.segment.clone();
@@ -150,24 +150,24 @@ impl Log {
                 upto = frame.pos + frame.len;
             }
             let syncing = state
-                .marks
+                .pending_syncs
                 .iter()
-                .any(|m| matches!(m.kind, MarkKind::Direct { file, synced: false, .. } if file == segment.id));
+                .any(|m| matches!(m.kind, PendingSyncKind::Direct { file, synced: false, .. } if file == segment.id));
             if syncing {
                 // The log is queued again when the sync completes.
                 return;
             }
             let fits = builder.len() + bytes <= budget.frames;
-            let mark = if bytes >= budget.direct_from || (!fits && budget.short) {
-                share.direct.push((segment.clone(), upto));
-                MarkKind::Direct {
+            let mark = if bytes >= budget.direct_from || (!fits && budget.low_on_space) {
+                contribution.direct.push((segment.clone(), upto));
+                PendingSyncKind::Direct {
                     file: segment.id,
                     upto,
                     synced: false,
                 }
             } else if fits {
                 for frame in state.pending.iter().take(count) {
-                    share.records += frame.records;
+                    contribution.records += frame.records;
                     builder.frame(
                         frame.segment.id,
                         frame.pos,
@@ -175,22 +175,24 @@ impl Log {
                         frame.len,
                     );
                 }
-                share.entries += count;
+                contribution.entries += count;
                 if let Some((from, to)) =
                     segment.take_write_back(self.shared.options.write_back_bytes)
                 {
                     let segment = segment.clone();
-                    share.write_back.push(WriteBack { segment, from, to });
+                    contribution
+                        .write_back
+                        .push(WriteBack { segment, from, to });
                 }
-                MarkKind::GroupCommit
+                PendingSyncKind::GroupCommit
             } else {
-                share.more = true;
+                contribution.more = true;
                 return;
             };
-            state.marks.push_back(Mark {
-                _held: Held::new(
+            state.pending_syncs.push_back(PendingSync {
+                _memory: MemoryGuard::new(
                     &self.shared.held_bytes,
-                    bytes + count as u64 * Held::PER_ENTRY,
+                    bytes + count as u64 * MemoryGuard::PER_ENTRY,
                 ),
                 last_index,
                 kind: mark,
@@ -205,24 +207,29 @@ impl Log {
 
     /// Handles a synced group commit. Returns the durable index if it advanced or a hard state
     /// became durable.
-    pub(crate) fn group_commit_synced(self: &Arc<Self>, share: &GroupCommitShare) -> Option<u64> {
+    pub(crate) fn group_commit_synced(
+        self: &Arc<Self>,
+        contribution: &CommitContribution,
+    ) -> Option<u64> {
         let mut state = self.state.lock();
-        let voted = share.hard.filter(|&version| version > state.hard_durable);
+        let voted = contribution
+            .hard
+            .filter(|&version| version > state.hard_durable);
         if let Some(version) = voted {
             state.hard_durable = version;
         }
-        state.commit_durable = state.commit_durable.max(share.commit);
-        for file in &share.new_files {
-            file.set_announced();
+        state.commit_durable = state.commit_durable.max(contribution.commit);
+        for file in &contribution.new_files {
+            file.set_recorded();
         }
-        if !share.new_files.is_empty() {
+        if !contribution.new_files.is_empty() {
             self.release_seals(&mut state);
         }
-        if share.entries > 0 {
+        if contribution.entries > 0 {
             for mark in state
-                .marks
+                .pending_syncs
                 .iter_mut()
-                .filter(|m| m.kind == MarkKind::GroupCommit)
+                .filter(|m| m.kind == PendingSyncKind::GroupCommit)
             {
                 mark.done = true;
             }
@@ -235,8 +242,8 @@ impl Log {
     /// records the completed sync.
     pub(crate) fn direct_synced(self: &Arc<Self>, synced_file: FileId, synced_to: u64) {
         let mut state = self.state.lock();
-        for mark in state.marks.iter_mut() {
-            if let MarkKind::Direct { file, upto, synced } = &mut mark.kind
+        for mark in state.pending_syncs.iter_mut() {
+            if let PendingSyncKind::Direct { file, upto, synced } = &mut mark.kind
                 && *file == synced_file
                 && *upto <= synced_to
             {
@@ -256,8 +263,8 @@ impl Log {
         synced_to: u64,
     ) -> Option<u64> {
         let mut state = self.state.lock();
-        for mark in state.marks.iter_mut() {
-            if let MarkKind::Direct { file, upto, .. } = mark.kind
+        for mark in state.pending_syncs.iter_mut() {
+            if let PendingSyncKind::Direct { file, upto, .. } = mark.kind
                 && file == synced
                 && upto <= synced_to
             {
@@ -269,9 +276,9 @@ impl Log {
 
     fn advance(state: &mut LogState) -> Option<u64> {
         let before = state.durable;
-        while let Some(mark) = state.marks.front().filter(|m| m.done) {
+        while let Some(mark) = state.pending_syncs.front().filter(|m| m.done) {
             state.durable = state.durable.max(mark.last_index);
-            state.marks.pop_front();
+            state.pending_syncs.pop_front();
         }
         (state.durable > before).then_some(state.durable)
     }

@@ -70,7 +70,7 @@ impl Log {
         // Prevent a reader in an old segment from continuing into uncommitted entries.
         let committed = state.committed;
         if let Some(file) = self.files.read().iter().find(|f| f.id == committed.file) {
-            file.cut_at(committed.pos);
+            file.truncate_at(committed.pos);
         }
         state.clear_tail();
         if state.hard.term < row.tail.term {
@@ -117,7 +117,7 @@ impl Log {
     }
 
     /// Injected bug: journals a staged segment like a regular new one.
-    pub(crate) fn announce_staged(self: &Arc<Self>, id: FileId, first: &EntryPosition) {
+    pub(crate) fn journal_staged(self: &Arc<Self>, id: FileId, first: &EntryPosition) {
         if self.shared.has_bug(Bug::StagedLive) {
             let first = first.within(FileId::NONE, 0);
             let path = self.shared.segment_path(&self.spec, id);
@@ -136,7 +136,7 @@ impl LogState {
         self.pending.clear();
         self.pending_bytes = 0;
         self.new_files.clear();
-        self.marks.clear();
+        self.pending_syncs.clear();
         self.complete.clear();
         self.active_since_ms = None;
     }

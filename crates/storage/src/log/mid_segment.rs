@@ -41,7 +41,7 @@ impl Log {
     ///
     /// Use this when the leader cannot commit the rest of the segment until a follower has the
     /// snapshot. Otherwise prefer [`Log::close_active`], whose segments need not be sent again.
-    pub fn bound_at_commit(self: &Arc<Self>) {
+    pub fn set_boundary_at_commit(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let membership = &state.memberships.committed;
         if membership.index == 0 || state.unverified.is_some() {
@@ -51,7 +51,7 @@ impl Log {
             last: state.committed,
             membership: membership.clone(),
         };
-        state.midway = Some(MidSegmentBoundary {
+        state.mid_segment_boundary = Some(MidSegmentBoundary {
             end,
             producers: state.producers_committed.clone(),
         });
@@ -62,7 +62,10 @@ impl Log {
         let sealed = self.newest_sealed(state);
         let index = sealed.as_ref().map_or(0, |sealed| sealed.last.index);
         let files = self.files.read();
-        let midway = state.midway.as_ref().map(|midway| &midway.end);
+        let midway = state
+            .mid_segment_boundary
+            .as_ref()
+            .map(|midway| &midway.end);
         let midway = midway.filter(|end| {
             end.last.index > index
                 && self.may_end_at(end.last.index)

@@ -17,9 +17,15 @@ impl Log {
         closed.retain(|file| !file.is_open() && !file.is_missing());
         for file in closed {
             let opened = self.shared.disk.open(&file.path, OpenMode::ReadOnly);
-            let is_gone = opened.is_err_and(|error| error.kind() == ErrorKind::NotFound);
+            let is_missing = opened.is_err_and(|error| error.kind() == ErrorKind::NotFound);
             // The broker deletes only segments that are no longer part of the log.
-            if !is_gone || !self.files.read().iter().any(|one| Arc::ptr_eq(one, &file)) {
+            if !is_missing
+                || !self
+                    .files
+                    .read()
+                    .iter()
+                    .any(|segment| Arc::ptr_eq(segment, &file))
+            {
                 continue;
             }
             if file.is_sealed() {

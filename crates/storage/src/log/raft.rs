@@ -103,7 +103,7 @@ impl Log {
         let state = self.state.lock();
         let uncommitted = state.memberships.uncommitted();
         uncommitted
-            .map(|one| (one.index, one.payload.clone()))
+            .map(|membership| (membership.index, membership.payload.clone()))
             .collect()
     }
 

@@ -77,12 +77,12 @@ impl ColdRead {
             ColdTask::RebuildIndex => self.log.rebuild_index(&self.segment).map(|_| ()),
             ColdTask::Verify { pos } => self.log.verify(&self.segment, pos),
         };
-        let is_gone = done.as_ref().is_err_and(Error::is_not_found);
-        if is_gone && !self.segment.is_replaced() {
+        let is_missing = done.as_ref().is_err_and(Error::is_not_found);
+        if is_missing && !self.segment.is_replaced() {
             self.log.find_missing_files();
         }
         // The next read uses the replacement segment or reports the damage.
-        if self.segment.is_replaced() || is_gone && self.segment.is_missing() {
+        if self.segment.is_replaced() || is_missing && self.segment.is_missing() {
             Ok(())
         } else {
             done
@@ -161,8 +161,8 @@ impl Log {
         }
         let end = end.min(high_watermark);
         let mut batches = Vec::new();
-        let mut room = max_bytes;
-        while cursor.offset < end && room > 0 && batches.len() < BATCHES_MAX {
+        let mut remaining_bytes = max_bytes;
+        while cursor.offset < end && remaining_bytes > 0 && batches.len() < BATCHES_MAX {
             let step = match self.locate(cursor) {
                 Ok(step) => step,
                 Err(_) if !batches.is_empty() => break,
@@ -170,7 +170,14 @@ impl Log {
             };
             match step {
                 Step::At(segment, pos) => {
-                    self.walk(cursor, &segment, pos, end, &mut room, &mut batches)?;
+                    self.walk(
+                        cursor,
+                        &segment,
+                        pos,
+                        end,
+                        &mut remaining_bytes,
+                        &mut batches,
+                    )?;
                 }
                 Step::End => break,
                 Step::Cold(..) if !batches.is_empty() => break,
@@ -370,11 +377,11 @@ impl Log {
         segment: &Arc<Segment>,
         mut pos: u64,
         limit: i64,
-        room: &mut usize,
+        remaining_bytes: &mut usize,
         batches: &mut Vec<Bytes>,
     ) -> Result<()> {
         let trusted = segment.trusted_until(pos);
-        let want = (*room as u64).saturating_add(64 << 10);
+        let want = (*remaining_bytes as u64).saturating_add(64 << 10);
         let mut window_at = pos;
         let mut window = segment.window(&self.shared, pos, want)?;
         while pos < trusted {
@@ -392,8 +399,8 @@ impl Log {
             }
             if header.kind.has_records() && header.next_offset() > cursor.offset {
                 let len = header.payload_len as usize;
-                if header.base_offset >= limit || (len > *room && !batches.is_empty()) {
-                    *room = 0;
+                if header.base_offset >= limit || (len > *remaining_bytes && !batches.is_empty()) {
+                    *remaining_bytes = 0;
                     break;
                 }
                 if end > window_at + window.len() as u64 {
@@ -405,11 +412,13 @@ impl Log {
                 }
                 let from = (pos - window_at) as usize + FRAME_HEADER_LEN;
                 batches.push(window.slice(from..from + len));
-                *room = room.saturating_sub(len);
+                *remaining_bytes = remaining_bytes.saturating_sub(len);
                 cursor.offset = header.next_offset();
             }
             pos = end;
-            if *room == 0 || batches.len() >= BATCHES_MAX || pos >= window_at + window.len() as u64
+            if *remaining_bytes == 0
+                || batches.len() >= BATCHES_MAX
+                || pos >= window_at + window.len() as u64
             {
                 break;
             }
@@ -492,7 +501,7 @@ impl Log {
         Ok(DamagedRange {
             pos: (at, pos_to),
             offsets: (from, to.max(from)),
-            what: format!("{} at {at}: {fault}", segment.name()),
+            reason: format!("{} at {at}: {fault}", segment.name()),
         })
     }
 
@@ -599,6 +608,6 @@ fn damaged(damage: &DamagedRange, offset: i64) -> Error {
     Error::Damaged {
         from: damage.offsets.0.min(offset),
         to: damage.offsets.1,
-        what: damage.what.clone(),
+        what: damage.reason.clone(),
     }
 }

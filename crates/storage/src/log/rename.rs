@@ -49,9 +49,9 @@ impl Log {
             return Err(Error::Refused(reason.clone()));
         }
         let mut queue = self.shared.queue.lock();
-        let mine = |log: &Arc<Log>| Arc::ptr_eq(log, self);
+        let is_this_log = |log: &Arc<Log>| Arc::ptr_eq(log, self);
         let seals = queue.seals.iter().chain(&queue.deferred_seals);
-        let seals = seals.filter(|seal| mine(&seal.log)).count();
+        let seals = seals.filter(|seal| is_this_log(&seal.log)).count();
         let staging = self.staging.load(Ordering::Acquire);
         if staging || seals != state.sealing.len() || !state.is_flushed() {
             let what = format!("the log of replica {}", self.spec.replica);
@@ -98,7 +98,7 @@ impl Log {
             ..
         } = &mut *queue;
         let seals = seals.iter_mut().chain(refused_seals);
-        for seal in seals.filter(|seal| mine(&seal.log)) {
+        for seal in seals.filter(|seal| is_this_log(&seal.log)) {
             seal.log = log.clone();
         }
         state.removed = true;
@@ -110,11 +110,11 @@ impl LogState {
     /// Whether nothing is waiting for a group commit or sync.
     fn is_flushed(&self) -> bool {
         let nothing_new = self.pending.is_empty() && self.new_files.is_empty();
-        let nothing_under_way =
-            self.marks.is_empty() && self.complete.is_empty() && self.install.is_none();
+        let nothing_in_flight =
+            self.pending_syncs.is_empty() && self.complete.is_empty() && self.install.is_none();
         let durable = self.durable == self.tail.index && self.hard_durable == self.hard_version;
         nothing_new
-            && nothing_under_way
+            && nothing_in_flight
             && durable
             && !self.create_pending
             && self.renamed_from.is_none()

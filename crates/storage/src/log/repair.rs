@@ -157,8 +157,8 @@ impl Log {
             None => state.tail,
         };
         let pos = segment.end();
-        let in_it = last.index > segment.first.index && !state.removed;
-        in_it.then_some((
+        let has_entries = last.index > segment.first.index && !state.removed;
+        has_entries.then_some((
             segment,
             LogPosition {
                 file: id,
@@ -224,7 +224,7 @@ impl Log {
             segment.add_damage(DamagedRange {
                 pos: (pos, to),
                 offsets: (before.next_offset, end.next_offset),
-                what: format!("{} at {pos}", segment.name()),
+                reason: format!("{} at {pos}", segment.name()),
             });
             gaps.push(Gap {
                 file: segment.id,
@@ -275,7 +275,7 @@ impl Log {
             })?;
             end += header.frame_len();
             if !before.is_continued_by(header)
-                || header.kind == EntryKind::Kept
+                || header.kind == EntryKind::Compacted
                 || header.index > gap.last
                 || end > gap.pos.1
             {
@@ -360,7 +360,7 @@ impl Log {
         FileHeader {
             id: segment.id,
             spec: self.spec,
-            cut: segment.first,
+            continues_from: segment.first,
         }
     }
 
@@ -414,7 +414,7 @@ impl Log {
     }
 
     /// Appends a frame to a log that lost its last entries. Other appends are rejected until
-    /// [`Log::refilled`].
+    /// [`Log::finish_refill`].
     ///
     /// # Errors
     /// As [`Log::append_frame`].
@@ -439,7 +439,7 @@ impl Log {
 
     /// Allows appends again. Every entry that the log may have acknowledged must be restored and
     /// durable.
-    pub fn refilled(&self) {
+    pub fn finish_refill(&self) {
         self.state.lock().broken = None;
         self.shared.want_checkpoint();
     }

@@ -152,7 +152,7 @@ impl Log {
             return Err(Error::Damaged {
                 from: damage.offsets.0,
                 to: damage.offsets.1,
-                what: damage.what,
+                what: damage.reason,
             });
         }
         let handle = segment.handle(&self.shared)?;

@@ -10,7 +10,7 @@ use crate::file_header::FIRST_FRAME;
 use crate::footer::Footer;
 use crate::frame::EntryKind;
 use crate::segment::Segment;
-use crate::spare::Need;
+use crate::spare::Allowance;
 use crate::store::Store;
 
 /// Minimum segment age in ms before a short retention time causes a roll. Each roll costs one or
@@ -22,7 +22,7 @@ impl Log {
     /// next checkpoint deletes segments that contain only such entries. The index itself is not
     /// persisted.
     pub fn discard_before(&self, index: u64) {
-        let goes = {
+        let is_deletable = {
             let mut state = self.state.lock();
             state.superseded_before = state
                 .superseded_before
@@ -31,7 +31,7 @@ impl Log {
             let second = files.get(1);
             second.is_some_and(|second| second.first.index < state.superseded_before)
         };
-        if goes {
+        if is_deletable {
             self.shared.want_checkpoint();
         }
     }
@@ -114,10 +114,10 @@ impl Log {
         let has_records = active
             .as_ref()
             .is_some_and(|f| f.first.next_offset < state.tail.next_offset);
-        let kept = config.retention_ms.filter(|_| has_records);
+        let retention_ms = config.retention_ms.filter(|_| has_records);
         let max = config
             .segment_ms
-            .min(kept.map_or(u64::MAX, |ms| ms.max(ROLL_MS_MIN)))
+            .min(retention_ms.map_or(u64::MAX, |ms| ms.max(ROLL_MS_MIN)))
             .min(if has_records {
                 records_ms_max
             } else {
@@ -168,7 +168,7 @@ impl Log {
         if leaves_nothing {
             let limit = self.config().segment_bytes.max(FIRST_FRAME + len);
             let shared = self.shared.clone();
-            match shared.with_spare(Need::Half, || self.start_file(state, len, limit)) {
+            match shared.with_spare(Allowance::Half, || self.start_file(state, len, limit)) {
                 Err(Error::StorageFull { .. }) => {}
                 other => return other,
             }
@@ -193,7 +193,7 @@ impl Store {
             .and_then(|file| Footer::read(&*file, &segment.name()));
         match footer {
             Ok(Some(footer)) if footer.first == segment.first => {
-                segment.age.learn(footer.index.max_timestamp);
+                segment.age.set_max_timestamp(footer.index.max_timestamp);
             }
             // Fall back to the time of the last append.
             other => {

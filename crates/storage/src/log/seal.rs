@@ -19,14 +19,14 @@ use crate::store::Store;
 
 /// A segment waiting to be sealed.
 #[derive(Debug)]
-pub struct SealDue {
+pub struct PendingSeal {
     pub(super) log: Arc<Log>,
-    file: Complete,
+    file: CompleteSegment,
 }
 
 /// A closed, fully committed segment and the state for its footer.
 #[derive(Debug)]
-pub(crate) struct Complete {
+pub(crate) struct CompleteSegment {
     segment: Arc<Segment>,
     last: LogPosition,
     producers: Producers,
@@ -73,7 +73,7 @@ impl Log {
         self.expire_producers_in(state, &ages);
         let producers = state.producers_committed.clone();
         state.sealing.push(segment.id);
-        state.complete.push(Complete {
+        state.complete.push(CompleteSegment {
             segment: segment.clone(),
             last: state.committed,
             producers,
@@ -104,10 +104,10 @@ impl Log {
             return;
         }
         let files = self.files.read();
-        let is_closed = |file: &Complete| {
+        let is_closed = |file: &CompleteSegment| {
             let at = files.iter().position(|f| f.id == file.segment.id);
             let next = at.and_then(|at| files.get(at + 1));
-            next.is_some_and(|next| next.is_announced())
+            next.is_some_and(|next| next.is_recorded())
         };
         let (closed, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut state.complete)
             .into_iter()
@@ -116,7 +116,7 @@ impl Log {
         let mut queue = self.shared.queue.lock();
         for file in closed {
             let log = self.clone();
-            queue.seals.push_back(SealDue { log, file });
+            queue.seals.push_back(PendingSeal { log, file });
         }
         drop(queue);
         self.shared.wake_maintenance.notify_one();
@@ -146,9 +146,9 @@ impl Log {
                     ),
                     false => (Producers::default(), Membership::default()),
                 };
-                let due = SealDue {
+                let due = PendingSeal {
                     log: self.clone(),
-                    file: Complete {
+                    file: CompleteSegment {
                         segment: segment.clone(),
                         last: next.first,
                         producers,
@@ -163,15 +163,15 @@ impl Log {
 
 impl Store {
     /// Takes the next segment to seal. Deferred seals are skipped until [`Store::retry_seals`].
-    pub fn begin_seal(&self) -> Option<SealDue> {
+    pub fn begin_seal(&self) -> Option<PendingSeal> {
         self.shared().queue.lock().seals.pop_front()
     }
 
     /// Moves deferred seals to the back of the queue.
     pub fn retry_seals(&self) {
         let mut queue = self.shared().queue.lock();
-        let refused = std::mem::take(&mut queue.deferred_seals);
-        queue.seals.extend(refused);
+        let rejected = std::mem::take(&mut queue.deferred_seals);
+        queue.seals.extend(rejected);
     }
 
     /// Seals a segment. Blocking.
@@ -179,7 +179,7 @@ impl Store {
     /// # Errors
     /// [`Error::StorageFull`] and [`Error::InUse`] defer the seal. [`Error::Damaged`] leaves the
     /// segment unsealed. Other errors poison the directory.
-    pub fn run_seal(&self, seal: SealDue) -> Result<()> {
+    pub fn run_seal(&self, seal: PendingSeal) -> Result<()> {
         let result = seal.run();
         if result.as_ref().is_err_and(is_retriable) {
             self.shared().queue.lock().deferred_seals.push(seal);
@@ -193,7 +193,7 @@ fn is_retriable(error: &Error) -> bool {
     matches!(error, Error::InUse { .. }) || error.is_shortage()
 }
 
-impl SealDue {
+impl PendingSeal {
     /// Writes the footer and syncs the segment. Blocking.
     ///
     /// # Errors
@@ -216,7 +216,7 @@ impl SealDue {
         log.with_state(|state, files| {
             state.sealing.retain(|id| *id != self.file.segment.id);
             let files = files.read();
-            self.note_boundary(state, &files);
+            self.record_boundary(state, &files);
             // The segment could not be deleted while it was being sealed.
             let next = files
                 .windows(2)
@@ -231,7 +231,7 @@ impl SealDue {
 
     /// Records a snapshot boundary if the segment is still in the log and its footer has the full
     /// state.
-    fn note_boundary(&self, state: &mut LogState, files: &[Arc<Segment>]) {
+    fn record_boundary(&self, state: &mut LogState, files: &[Arc<Segment>]) {
         let file = &self.file;
         let newest = state.sealed.as_ref().map_or(0, |s| s.last.index);
         if file.segment.is_sealed()
@@ -250,7 +250,7 @@ impl SealDue {
         let shared = &self.log.shared;
         shared.check_poison()?;
         let segment = &self.file.segment;
-        if segment.is_cut_part_held() {
+        if segment.is_truncated_range_mapped() {
             // Sealing would overwrite or truncate bytes that a reader still has mapped.
             let what = segment.name();
             return Err(Error::InUse { what });
@@ -267,7 +267,7 @@ impl SealDue {
             compacted: None,
             membership: self.file.membership.clone(),
         };
-        segment.age.learn(index.max_timestamp);
+        segment.age.set_max_timestamp(index.max_timestamp);
         let bytes = footer.encode();
         let end = self.file.last.pos + bytes.len() as u64;
         let file = &segment.handle(shared)?.file;

@@ -50,7 +50,7 @@ pub(crate) struct Sealed {
 
 /// Prevents the deletion of a log's segments.
 #[derive(Debug)]
-struct Hold {
+struct SegmentPin {
     /// Set when the pin is released, for example for exceeding the size limit. Its segments may
     /// then be deleted.
     released: AtomicBool,
@@ -61,45 +61,45 @@ struct Hold {
 /// The pins on a log's segments. Each extends to the last segment, so only its start matters.
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
-    holds: Vec<(u64, Weak<Hold>)>,
+    pins: Vec<(u64, Weak<SegmentPin>)>,
 }
 
 impl Pins {
-    fn add(&mut self, held: &[Arc<Segment>]) -> Option<Arc<Hold>> {
+    fn add(&mut self, held: &[Arc<Segment>]) -> Option<Arc<SegmentPin>> {
         let first_index = held.first()?.first.index;
-        self.holds.retain(|(_, hold)| hold.strong_count() > 0);
-        if self.holds.len() >= SNAPSHOTS_MAX {
+        self.pins.retain(|(_, pin)| pin.strong_count() > 0);
+        if self.pins.len() >= SNAPSHOTS_MAX {
             return None;
         }
         let mut files: Vec<_> = held.iter().map(|file| file.id).collect();
         files.sort_unstable();
-        let hold = Arc::new(Hold {
+        let pin = Arc::new(SegmentPin {
             released: AtomicBool::new(false),
             files,
         });
-        self.holds.push((first_index, Arc::downgrade(&hold)));
-        Some(hold)
+        self.pins.push((first_index, Arc::downgrade(&pin)));
+        Some(pin)
     }
 
     /// Whether a snapshot pins the segments starting at `first_index`.
-    pub(super) fn hold(&self, first_index: u64) -> bool {
-        let mut alive = self.holds.iter().filter(|(_, h)| h.strong_count() > 0);
+    pub(super) fn covers(&self, first_index: u64) -> bool {
+        let mut alive = self.pins.iter().filter(|(_, h)| h.strong_count() > 0);
         alive.any(|(from, _)| *from <= first_index)
     }
 
     /// Whether a live snapshot includes this segment.
     pub(super) fn has(&self, file: FileId) -> bool {
-        let mut alive = self.holds.iter().filter_map(|(_, hold)| hold.upgrade());
-        alive.any(|hold| {
-            !hold.released.load(Ordering::Acquire) && hold.files.binary_search(&file).is_ok()
+        let mut alive = self.pins.iter().filter_map(|(_, pin)| pin.upgrade());
+        alive.any(|pin| {
+            !pin.released.load(Ordering::Acquire) && pin.files.binary_search(&file).is_ok()
         })
     }
 
     /// Releases all pins.
     pub(super) fn release(&mut self) {
-        for (_, hold) in self.holds.drain(..) {
-            if let Some(hold) = hold.upgrade() {
-                hold.released.store(true, Ordering::Release);
+        for (_, pin) in self.pins.drain(..) {
+            if let Some(pin) = pin.upgrade() {
+                pin.released.store(true, Ordering::Release);
             }
         }
     }
@@ -114,16 +114,16 @@ pub struct Snapshot {
     files: Vec<Arc<Segment>>,
     /// The in-memory footer, if the snapshot ends mid-segment.
     footer: Option<Vec<u8>>,
-    hold: Arc<Hold>,
+    pin: Arc<SegmentPin>,
 }
 
 /// The pinned segments of a snapshot and their end positions.
 struct Pinned {
     files: Vec<Arc<Segment>>,
     ends: Vec<EntryPosition>,
-    midway: Option<MidSegmentBoundary>,
+    mid_segment_boundary: Option<MidSegmentBoundary>,
     compaction: CompactionState,
-    hold: Arc<Hold>,
+    pin: Arc<SegmentPin>,
 }
 
 impl Log {
@@ -171,8 +171,8 @@ impl Log {
         let files = self.files.read();
         let committed = &state.committed;
         let at_commit = files.iter().find(|f| f.id == committed.file);
-        let ends_there = at_commit.is_some_and(|f| f.is_sealed() && f.end() == committed.pos);
-        if ends_there && state.memberships.committed.index > 0 && state.unverified.is_none() {
+        let ends_at_commit = at_commit.is_some_and(|f| f.is_sealed() && f.end() == committed.pos);
+        if ends_at_commit && state.memberships.committed.index > 0 && state.unverified.is_none() {
             return Some(Sealed {
                 last: *committed,
                 membership: state.memberships.committed.clone(),
@@ -252,14 +252,14 @@ impl Log {
             return Ok(None);
         };
         let mut footer = None;
-        let membership = match &pinned.midway {
-            Some(midway) => {
-                let bytes = midway.footer(last);
-                segment.frames_end = midway.end.last.pos;
+        let membership = match &pinned.mid_segment_boundary {
+            Some(mid_segment_boundary) => {
+                let bytes = mid_segment_boundary.footer(last);
+                segment.frames_end = mid_segment_boundary.end.last.pos;
                 segment.footer_len = bytes.len() as u64;
                 segment.footer_crc = Footer::crc_of(&bytes);
                 footer = Some(bytes);
-                midway.end.membership.clone()
+                mid_segment_boundary.end.membership.clone()
             }
             None => {
                 let footer = Footer::read(&*last.handle(&self.shared)?.file, &last.name())?;
@@ -285,7 +285,7 @@ impl Log {
             log: self.clone(),
             files,
             footer,
-            hold: pinned.hold,
+            pin: pinned.pin,
         }))
     }
 
@@ -301,11 +301,11 @@ impl Log {
         let mut ends: Vec<_> = (0..files.len()).filter_map(end_of).collect();
         let sealed = ends.iter().position(|end| end.index == index);
         let sealed = sealed.filter(|&at| index <= state.committed.index && files[at].is_sealed());
-        let midway = state.midway.as_ref();
-        let midway = midway
+        let mid_segment_boundary = state.mid_segment_boundary.as_ref();
+        let mid_segment_boundary = mid_segment_boundary
             .filter(|m| sealed.is_none() && m.end.last.index == index)
             .cloned();
-        let midway_at = midway
+        let midway_at = mid_segment_boundary
             .as_ref()
             .and_then(|m| files.iter().position(|f| f.id == m.end.last.file));
         let Some(last) = sealed.or(midway_at).filter(|&at| {
@@ -313,8 +313,8 @@ impl Log {
         }) else {
             return Ok(None);
         };
-        if let Some(midway) = &midway {
-            ends[last] = EntryPosition::of(&midway.end.last);
+        if let Some(mid_segment_boundary) = &mid_segment_boundary {
+            ends[last] = EntryPosition::of(&mid_segment_boundary.end.last);
         }
         let log_start = self.log_start();
         let first = ends[..last]
@@ -332,8 +332,8 @@ impl Log {
             files: chosen,
             ends: ends[first..=last].to_vec(),
             compaction: self.compaction(),
-            midway,
-            hold,
+            mid_segment_boundary,
+            pin: hold,
         }))
     }
 
@@ -347,7 +347,7 @@ impl Log {
 
 impl Drop for Snapshot {
     fn drop(&mut self) {
-        self.hold.released.store(true, Ordering::Release);
+        self.pin.released.store(true, Ordering::Release);
         if self.files.iter().any(|file| file.is_replaced()) {
             self.log.shared.want_checkpoint();
         }
@@ -385,8 +385,8 @@ impl Snapshot {
         let read = file
             .handle(&self.log.shared)
             .and_then(|handle| {
-                let what = Error::io(format!("reading {}", file.name()));
-                handle.file.read_at(pos, &mut bytes).map_err(what)
+                let context = Error::io(format!("reading {}", file.name()));
+                handle.file.read_at(pos, &mut bytes).map_err(context)
             })
             .map_err(|error| self.released(file).unwrap_or(error))?;
         if read < bytes.len() {
@@ -415,7 +415,7 @@ impl Snapshot {
             Some(damage) => Err(Error::Damaged {
                 from: damage.offsets.0,
                 to: damage.offsets.1,
-                what: damage.what.clone(),
+                what: damage.reason.clone(),
             }),
         }
     }
@@ -431,7 +431,7 @@ impl Snapshot {
     }
 
     fn released(&self, file: &Arc<Segment>) -> Option<Error> {
-        let gone = self.hold.released.load(Ordering::Acquire) || file.is_deleted();
-        gone.then(|| Error::Released { what: file.name() })
+        let is_released = self.pin.released.load(Ordering::Acquire) || file.is_deleted();
+        is_released.then(|| Error::Released { what: file.name() })
     }
 }

@@ -41,25 +41,25 @@ pub(crate) const HEAD_MAX: usize = FRAME_HEADER_LEN + timberline_record::BATCH_H
 
 /// A guard that accounts for the memory that entries occupy until they are durable.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct MemoryGuard {
     all: Arc<AtomicU64>,
     bytes: u64,
 }
 
-impl Held {
+impl MemoryGuard {
     /// Memory overhead per entry, in this crate and in the caller.
     pub(crate) const PER_ENTRY: u64 = (size_of::<Pending>() + size_of::<Entry>()) as u64 + 128;
 
-    pub(crate) fn new(all: &Arc<AtomicU64>, bytes: u64) -> Held {
+    pub(crate) fn new(all: &Arc<AtomicU64>, bytes: u64) -> MemoryGuard {
         all.fetch_add(bytes, Ordering::Relaxed);
-        Held {
+        MemoryGuard {
             all: Arc::clone(all),
             bytes,
         }
     }
 }
 
-impl Drop for Held {
+impl Drop for MemoryGuard {
     fn drop(&mut self) {
         self.all.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -68,7 +68,7 @@ impl Drop for Held {
 /// A frame that is not yet in a group commit.
 #[derive(Debug)]
 pub(crate) struct Pending {
-    pub(crate) _held: Held,
+    pub(crate) _memory: MemoryGuard,
     pub(crate) segment: Arc<Segment>,
     pub(crate) index: u64,
     pub(crate) pos: u64,
@@ -83,17 +83,17 @@ pub(crate) struct Pending {
 
 /// A sync that will make entries durable.
 #[derive(Debug)]
-pub(crate) struct Mark {
-    pub(crate) _held: Held,
+pub(crate) struct PendingSync {
+    pub(crate) _memory: MemoryGuard,
     /// The index of the last entry that the sync covers.
     pub(crate) last_index: u64,
-    pub(crate) kind: MarkKind,
+    pub(crate) kind: PendingSyncKind,
     pub(crate) done: bool,
 }
 
 /// The kind of sync that pending entries are waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MarkKind {
+pub(crate) enum PendingSyncKind {
     /// The group commit in flight.
     GroupCommit,
     /// A direct sync of `file` up to `upto`, complete once a group commit records it. `synced`

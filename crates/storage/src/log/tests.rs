@@ -61,7 +61,7 @@ fn batch(values: &[&str], timestamp: i64, producer: Option<ProducerStamp>) -> Ba
 }
 
 /// Runs all pending work to completion.
-fn settle(store: &Store) {
+fn run_pending_work(store: &Store) {
     loop {
         let work = store.begin_group_commit(false);
         if work.is_empty() {
@@ -71,9 +71,9 @@ fn settle(store: &Store) {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.group_commit {
-            store.run_group_commit(&cycle).unwrap();
-            store.finish_group_commit(cycle);
+        if let Some(group_commit) = work.group_commit {
+            store.run_group_commit(&group_commit).unwrap();
+            store.finish_group_commit(group_commit);
         }
     }
 }
@@ -105,7 +105,7 @@ fn values(log: &Arc<Log>, from: i64) -> Vec<(i64, String)> {
 }
 
 fn commit_all(store: &Store, log: &Arc<Log>) {
-    settle(store);
+    run_pending_work(store);
     assert_eq!(log.durable_index(), log.last_index());
     log.commit_to(log.last_index());
 }
@@ -115,7 +115,7 @@ fn bytes_count_as_held_until_they_are_durable() {
     let opened = open(&FaultDisk::new(1));
     let store = &opened.store;
     let log = store.create_replica(spec(1), LogConfig::default()).unwrap();
-    settle(store);
+    run_pending_work(store);
     assert_eq!(store.held_bytes(), 0);
     // The second size bypasses the journal.
     for bytes in [1 << 10, 128 << 10] {
@@ -130,23 +130,23 @@ fn bytes_count_as_held_until_they_are_durable() {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.group_commit {
-            store.run_group_commit(&cycle).unwrap();
-            store.finish_group_commit(cycle);
+        if let Some(group_commit) = work.group_commit {
+            store.run_group_commit(&group_commit).unwrap();
+            store.finish_group_commit(group_commit);
         }
-        settle(store);
+        run_pending_work(store);
         assert_eq!(store.held_bytes(), 0);
     }
     // Truncated entries release their bytes too.
     log.append_batch(3, &batch(&["cut"], 1000, None), 5000)
         .unwrap();
     log.truncate_after(log.last_index() - 1).unwrap();
-    settle(store);
+    run_pending_work(store);
     assert_eq!(store.held_bytes(), 0);
 }
 
 #[test]
-fn what_was_synced_is_there_after_power_loss_and_the_rest_is_gone() {
+fn only_synced_entries_survive_power_loss() {
     let disk = FaultDisk::new(1);
     let opened = open(&disk);
     assert!(opened.report.created);
@@ -204,7 +204,7 @@ fn clean_shutdown_needs_no_replay_and_reuses_the_segment() {
 
     let opened = open(&disk);
     assert!(opened.report.clean, "{:?}", opened.report);
-    assert_eq!(opened.report.cycles, 0);
+    assert_eq!(opened.report.group_commits, 0);
     let log = opened.logs[0].clone();
     log.append_batch(2, &batch(&["two"], 2, None), 2).unwrap();
     commit_all(&opened.store, &log);
@@ -287,12 +287,12 @@ fn truncation_survives_restart() {
         log.append_batch(1, &batch(&[&format!("old{n}")], n, None), n)
             .unwrap();
     }
-    settle(&opened.store);
+    run_pending_work(&opened.store);
     log.commit_to(2);
     assert!(matches!(log.truncate_after(1), Err(Error::Refused(_))));
     log.truncate_after(3).unwrap();
     log.append_batch(2, &batch(&["new"], 9, None), 9).unwrap();
-    settle(&opened.store);
+    run_pending_work(&opened.store);
     drop((log, opened));
     disk.power_loss();
     let opened = open(&disk);
@@ -366,21 +366,25 @@ fn leader_counts_early_producer_evictions() {
         let batch = batch(&["v"], time_ms, Some(stamp));
         log.append_batch(1, &batch, time_ms).unwrap();
     };
-    let told = |opened: &Opened| {
+    let reported = |opened: &Opened| {
         let stats = opened.store.stats();
         (stats.producers_dropped, stats.producer_dropped_ms)
     };
-    let most = crate::PRODUCERS_MAX as i64;
-    (0..most).for_each(|id| write(id, 1_000));
-    assert_eq!(told(&leader), (0, None));
-    write(most, 1_001_000);
-    assert_eq!(told(&leader), (1, Some(1_001_000)));
-    write(most + 1, 1_001_001);
-    assert_eq!(told(&leader), (1, Some(1_001_000)), "that one had expired");
+    let limit = crate::PRODUCERS_MAX as i64;
+    (0..limit).for_each(|id| write(id, 1_000));
+    assert_eq!(reported(&leader), (0, None));
+    write(limit, 1_001_000);
+    assert_eq!(reported(&leader), (1, Some(1_001_000)));
+    write(limit + 1, 1_001_001);
+    assert_eq!(
+        reported(&leader),
+        (1, Some(1_001_000)),
+        "that one had expired"
+    );
     for (header, payload) in raft::frames(&log, 1, log.last_index(), 1 << 20) {
         copy.append_frame(&header, payload).unwrap();
     }
-    assert_eq!(told(&follower), (0, None));
+    assert_eq!(reported(&follower), (0, None));
 }
 
 #[test]
@@ -417,7 +421,7 @@ fn a_removed_replica_leaves_nothing() {
     log.append_batch(1, &batch(&["v"], 1, None), 1).unwrap();
     commit_all(&opened.store, &log);
     opened.store.remove_replica(ReplicaId(1)).unwrap();
-    settle(&opened.store);
+    run_pending_work(&opened.store);
     // Run one checkpoint for each checkpoint table that may list the replica's segments.
     opened.store.checkpoint_now(false).unwrap();
     opened.store.checkpoint_now(false).unwrap();

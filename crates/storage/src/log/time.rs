@@ -188,10 +188,10 @@ impl Log {
         payload: &[u8],
         timestamp_ms: i64,
     ) -> Result<Option<(i64, i64)>> {
-        let unreadable = |what: String| Error::Damaged {
+        let unreadable = |reason: String| Error::Damaged {
             from: header.base_offset,
             to: header.next_offset(),
-            what,
+            what: reason,
         };
         let batch =
             Batch::parse(Bytes::copy_from_slice(payload)).map_err(|e| unreadable(e.to_string()))?;

@@ -57,9 +57,9 @@ impl ColdLookup {
 }
 
 fn for_readers(aborted: Vec<Aborted>) -> Vec<AbortedTransaction> {
-    let convert = |one: Aborted| AbortedTransaction {
-        producer_id: one.producer_id,
-        first: one.first,
+    let convert = |item: Aborted| AbortedTransaction {
+        producer_id: item.producer_id,
+        first: item.first,
     };
     aborted.into_iter().map(convert).collect()
 }
@@ -176,11 +176,11 @@ impl Log {
             };
             // A rebuilt index may have skipped a damaged marker.
             check_intact_from(&file, from)?;
-            for one in index.aborted().iter().filter(|one| one.marker >= from) {
-                if one.first < to {
-                    found.push(*one);
+            for item in index.aborted().iter().filter(|item| item.marker >= from) {
+                if item.first < to {
+                    found.push(*item);
                 }
-                if one.stable >= to {
+                if item.stable >= to {
                     return Ok(Some(found));
                 }
             }
@@ -202,11 +202,11 @@ impl Log {
 }
 
 fn check_intact_from(file: &Segment, from: i64) -> Result<()> {
-    match file.damage().into_iter().find(|one| one.offsets.1 > from) {
+    match file.damage().into_iter().find(|item| item.offsets.1 > from) {
         Some(damage) => Err(Error::Damaged {
             from: damage.offsets.0,
             to: damage.offsets.1,
-            what: damage.what,
+            what: damage.reason,
         }),
         None => Ok(()),
     }

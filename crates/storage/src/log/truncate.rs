@@ -36,9 +36,11 @@ impl Log {
         }
         state.tail = state.entries.back().map_or(state.committed, |e| e.position);
         if !self.shared.has_bug(Bug::KeepTerms) {
-            state.terms.cut(state.tail.index, state.tail.term);
+            state
+                .terms
+                .truncate_after(state.tail.index, state.tail.term);
         }
-        state.memberships.cut(index);
+        state.memberships.truncate_after(index);
         self.hints.invalidate_after(index);
         state.closed_at_start = false;
         state.tail_closed = !self.shared.has_bug(Bug::RewriteInPlace);
@@ -53,7 +55,7 @@ impl Log {
             }
         }
         if let Some(last) = files.last() {
-            last.cut_at(state.tail.pos);
+            last.truncate_at(state.tail.pos);
         }
         drop(files);
         while state.pending.back().is_some_and(|p| p.index > index) {
@@ -64,7 +66,7 @@ impl Log {
         // A late sync of truncated entries must not be credited to their replacements.
         state.durable = state.durable.min(index);
         if !self.shared.has_bug(Bug::CountCutSyncs) {
-            for mark in &mut state.marks {
+            for mark in &mut state.pending_syncs {
                 mark.last_index = mark.last_index.min(index);
             }
         }

@@ -32,14 +32,14 @@ pub(crate) fn list(shared: &Shared, report: &mut RecoveryReport) -> Result<Listi
     let logs = shared.logs_dir();
     // An existing topic directory may not be durable yet, and will not be created again.
     shared.dirs.changed(&logs);
-    let what = |path: &PathBuf| Error::io(format!("listing {}", path.display()));
+    let context = |path: &PathBuf| Error::io(format!("listing {}", path.display()));
     let topics = match shared.disk.list(&logs) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            shared.disk.create_dir(&logs).map_err(what(&logs))?;
+            shared.disk.create_dir(&logs).map_err(context(&logs))?;
             shared.dirs.changed(&shared.dir);
             Vec::new()
         }
-        other => other.map_err(what(&logs))?,
+        other => other.map_err(context(&logs))?,
     };
     for topic in topics {
         let dir = logs.join(&topic.name);
@@ -47,7 +47,7 @@ pub(crate) fn list(shared: &Shared, report: &mut RecoveryReport) -> Result<Listi
             report.foreign.push(dir.display().to_string());
             continue;
         }
-        for entry in shared.disk.list(&dir).map_err(what(&dir))? {
+        for entry in shared.disk.list(&dir).map_err(context(&dir))? {
             let path = dir.join(&entry.name);
             match parse(&entry.name).filter(|_| !entry.is_dir) {
                 Some((id, true)) => {

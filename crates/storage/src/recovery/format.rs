@@ -168,7 +168,7 @@ pub(super) fn write_identity(shared: &Shared, directory: Uuid) -> Result<()> {
 }
 
 /// Whether the error indicates a read-only file system that does not support syncs.
-fn is_never_synced(error: &std::io::Error) -> bool {
+fn is_sync_unsupported(error: &std::io::Error) -> bool {
     [Errno::INVAL, Errno::ROFS, Errno::NOTSUP]
         .iter()
         .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
@@ -186,7 +186,7 @@ fn sync_ancestors(shared: &Shared) -> Result<()> {
             // The broker cannot have created an entry in an inaccessible directory.
             Err(e) if e.kind() == ErrorKind::PermissionDenied => break,
             // Skip read-only file systems, such as an appliance's squashfs root.
-            Err(e) if is_never_synced(&e) => {}
+            Err(e) if is_sync_unsupported(&e) => {}
             other => other.map_err(Error::io(format!("syncing {}", above.display())))?,
         }
     }

@@ -43,8 +43,8 @@ impl FoundFile {
 
     /// Whether a snapshot or compaction produced the segment. It may never have become part of the
     /// log.
-    fn is_shipped(&self) -> bool {
-        self.header.cut.file == FileId::ELSEWHERE
+    fn is_installed_or_compacted(&self) -> bool {
+        self.header.continues_from.file == FileId::ELSEWHERE
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) fn reconstruct_records(
         let header = file.header;
         // An older segment that no replica lists is obsolete. A snapshot segment is live only with
         // its install record; otherwise it may be merely staged.
-        if header.id.0 >= table.next_file && !file.is_shipped() {
+        if header.id.0 >= table.next_file && !file.is_installed_or_compacted() {
             replay.record(&Record::Create { spec: header.spec })?;
             replay.record(&Record::NewFile { header })?;
         }
@@ -144,8 +144,8 @@ pub(crate) fn table(
 ) -> Result<Table> {
     let mut logs: BTreeMap<ReplicaId, Vec<FoundFile>> = BTreeMap::new();
     for file in files(disk, paths, true)? {
-        let of_one = logs.entry(file.header.spec.replica).or_default();
-        of_one.push(file);
+        let replica_files = logs.entry(file.header.spec.replica).or_default();
+        replica_files.push(file);
     }
     let oldest = journal.as_ref().map(Ring::oldest).transpose()?.flatten();
     // The high bits of a file ID hold the boot number.
@@ -215,20 +215,28 @@ fn find_decision(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> Resu
 /// Selects and orders the log's uncompacted segments from all files of one replica.
 fn chain(files: &[FoundFile]) -> Vec<&FoundFile> {
     let mut chain: Vec<&FoundFile> = Vec::new();
-    for file in files.iter().filter(|file| !file.is_shipped()) {
+    for file in files
+        .iter()
+        .filter(|file| !file.is_installed_or_compacted())
+    {
         // A segment that continues an earlier position truncates everything after that position.
-        let before = file.header.cut.file;
-        match chain.iter().position(|one| one.header.id == before) {
+        let before = file.header.continues_from.file;
+        match chain
+            .iter()
+            .position(|candidate| candidate.header.id == before)
+        {
             Some(at) => chain.truncate(at + 1),
             // The segment continues a snapshot that replaced the log.
-            None => chain = shipped_up_to(files, before),
+            None => chain = snapshot_segments_up_to(files, before),
         }
         chain.push(file);
     }
     if chain.is_empty() {
         let ends = files.iter().filter_map(|file| file.footer.as_ref());
         let last = ends.max_by_key(|footer| footer.last.index);
-        chain = last.map_or(chain, |footer| shipped_up_to(files, footer.last.file));
+        chain = last.map_or(chain, |footer| {
+            snapshot_segments_up_to(files, footer.last.file)
+        });
     }
     chain
 }
@@ -240,31 +248,38 @@ fn with_compacted<'a>(
     files: &'a [FoundFile],
     uncompacted: Vec<&'a FoundFile>,
 ) -> Vec<&'a FoundFile> {
-    let begin = |file: &FoundFile| (file.header.cut.index, file.header.cut.chain);
+    let begin = |file: &FoundFile| {
+        (
+            file.header.continues_from.index,
+            file.header.continues_from.chain,
+        )
+    };
     let mut compacted: Vec<_> = files
         .iter()
         .filter_map(|file| Some((file.compacted()?.last, file)))
         .collect();
-    compacted.retain(|(last, file)| file.header.cut.index < last.index);
+    compacted.retain(|(last, file)| file.header.continues_from.index < last.index);
     compacted.sort_by_key(|(last, file)| (last.index, file.header.id));
     // Maps each end position to the lowest reachable index and the segment that leads there.
-    let mut ways: BTreeMap<(u64, u64), (u64, &FoundFile)> = BTreeMap::new();
-    let reach = |ways: &BTreeMap<_, (u64, _)>, file| {
-        ways.get(&begin(file)).map_or(begin(file).0, |way| way.0)
+    let mut routes: BTreeMap<(u64, u64), (u64, &FoundFile)> = BTreeMap::new();
+    let reach = |routes: &BTreeMap<_, (u64, _)>, file| {
+        routes
+            .get(&begin(file))
+            .map_or(begin(file).0, |route| route.0)
     };
     for (last, file) in compacted {
-        let (end, reached) = ((last.index, last.chain), reach(&ways, file));
-        if ways.get(&end).is_none_or(|known| reached <= known.0) {
-            ways.insert(end, (reached, file));
+        let (end, reached) = ((last.index, last.chain), reach(&routes, file));
+        if routes.get(&end).is_none_or(|known| reached <= known.0) {
+            routes.insert(end, (reached, file));
         }
     }
     let Some(from) = (0..uncompacted.len())
         .rev()
-        .min_by_key(|&at| reach(&ways, uncompacted[at]))
+        .min_by_key(|&at| reach(&routes, uncompacted[at]))
     else {
         return uncompacted;
     };
-    let before = |file: &&FoundFile| ways.get(&begin(file)).map(|way| way.1);
+    let before = |file: &&FoundFile| routes.get(&begin(file)).map(|route| route.1);
     let mut chain: Vec<_> = std::iter::successors(before(&uncompacted[from]), before).collect();
     chain.reverse();
     chain.extend(&uncompacted[from..]);
@@ -272,23 +287,23 @@ fn with_compacted<'a>(
 }
 
 /// The segments of a snapshot up to `last`. They link by preceding entry, not by file ID.
-fn shipped_up_to(files: &[FoundFile], last: FileId) -> Vec<&FoundFile> {
+fn snapshot_segments_up_to(files: &[FoundFile], last: FileId) -> Vec<&FoundFile> {
     let shipped = || {
         files
             .iter()
-            .filter(|file| file.is_shipped() && file.compacted().is_none())
+            .filter(|file| file.is_installed_or_compacted() && file.compacted().is_none())
     };
     let mut chain = Vec::new();
     let mut next = shipped().find(|file| file.header.id == last);
     while let Some(file) = next {
         chain.push(file);
-        let first = file.header.cut;
-        next = shipped().find(|one| {
-            let last = one.footer.as_ref().map(|footer| footer.last);
+        let first = file.header.continues_from;
+        next = shipped().find(|candidate| {
+            let last = candidate.footer.as_ref().map(|footer| footer.last);
             // Require a non-empty segment, so that none is visited twice.
             last.is_some_and(|last| {
                 (last.index, last.chain) == (first.index, first.chain)
-                    && one.header.cut.index < last.index
+                    && candidate.header.continues_from.index < last.index
             })
         });
     }
@@ -303,8 +318,10 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
     let mut row = empty_row(first.header.spec);
     let ends = chain.iter().zip(chain.iter().skip(1));
     let ends = ends.map(|(file, next)| match &file.footer {
-        Some(footer) if next.is_shipped() || footer.compacted.is_some() => footer.last.pos,
-        _ => next.header.cut.pos,
+        Some(footer) if next.is_installed_or_compacted() || footer.compacted.is_some() => {
+            footer.last.pos
+        }
+        _ => next.header.continues_from.pos,
     });
     let ends = ends.chain(chain.last().map(|last| last.len.max(FIRST_FRAME)));
     row.files = chain
@@ -312,13 +329,13 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
         .zip(ends)
         .map(|(file, end)| TableFile {
             id: file.header.id,
-            first: file.header.cut,
+            first: file.header.continues_from,
             end,
             sealed: file.footer.is_some(),
             compacted: file.compacted().and_then(|footer| footer.compacted),
         })
         .collect();
-    let begins = first.header.cut;
+    let begins = first.header.continues_from;
     let last_compacted = chain.iter().rev().find_map(|file| file.compacted());
     if begins.index == 0 && last_compacted.is_none() {
         return Some(row);

@@ -57,7 +57,7 @@ pub(crate) struct Recovered {
     /// Files that belong to no log.
     pub(crate) dead: Vec<Arc<Segment>>,
     /// Files that become obsolete once no checkpoint table needs the replayed group commits.
-    pub(crate) dying: Vec<Arc<Segment>>,
+    pub(crate) pending_deletion: Vec<Arc<Segment>>,
 }
 
 impl<'a> Replay<'a> {
@@ -187,11 +187,11 @@ impl<'a> Replay<'a> {
             None => {
                 // The previous log was replaced and must not be used.
                 replayed.row.broken = true;
-                let what = format!(
+                let reason = format!(
                     "{}: the checkpoint row of an installed snapshot is missing or damaged",
                     path.display()
                 );
-                self.damage.push(what);
+                self.damage.push(reason);
             }
         }
         Ok(())
@@ -243,8 +243,8 @@ impl<'a> Replay<'a> {
             if report.ends_lost {
                 // A sole replica may accept the recovered log and continue.
                 match shared.options.alone {
-                    true => parts.unverified.get_or_insert_with(end_lost),
-                    false => parts.broken.get_or_insert_with(end_lost),
+                    true => parts.unverified.get_or_insert_with(lost_tail_reason),
+                    false => parts.broken.get_or_insert_with(lost_tail_reason),
                 };
             }
             for file in &parts.files {
@@ -274,7 +274,7 @@ impl<'a> Replay<'a> {
         Ok(Recovered {
             logs,
             dead: dead_files.chain(stray).map(file).collect(),
-            dying: named.into_iter().map(file).collect(),
+            pending_deletion: named.into_iter().map(file).collect(),
         })
     }
 }
@@ -327,7 +327,7 @@ impl<'a> ReplicaReplay<'a> {
         }
         let open = open_file(&links, &segments).filter(|_| !report.ends_lost);
         let mut parts = if self.touched {
-            report.logs_walked += 1;
+            report.logs_scanned += 1;
             let outcome = walk::walk(shared, &self.row, &links, &segments, &self.durable, report)?;
             self.walked(shared, outcome, segments, producers)
         } else {
@@ -348,7 +348,7 @@ impl<'a> ReplicaReplay<'a> {
             active.end = u64::MAX;
         }
         for header in &self.new_files {
-            let cut = header.cut;
+            let cut = header.continues_from;
             let joined = links.iter().position(|l| l.id == cut.file);
             if let Some(at) = joined {
                 links.truncate(at + 1);
@@ -489,10 +489,10 @@ impl<'a> ReplicaReplay<'a> {
             terms: row.terms,
             compaction: row.compaction,
             memberships: Memberships::new(membership),
-            unverified: row.unverified.then(unverified_before),
+            unverified: row.unverified.then(previously_unverified_reason),
             files,
             dead: Vec::new(),
-            broken: row.broken.then(broken_before),
+            broken: row.broken.then(previously_broken_reason),
         }
     }
 
@@ -509,7 +509,7 @@ impl<'a> ReplicaReplay<'a> {
             .map_or(0, |i| i + 1);
         let dead = segments.split_off(live);
         if let Some(last) = segments.last() {
-            last.cut_at(outcome.tail.pos);
+            last.truncate_at(outcome.tail.pos);
         }
         let mut hard = self.row.hard;
         if !shared.has_bug(Bug::CommitBeyondEnd) {
@@ -558,11 +558,13 @@ impl<'a> ReplicaReplay<'a> {
             memberships,
             unverified: outcome
                 .unverified
-                .or(self.row.unverified.then(unverified_before)),
+                .or(self.row.unverified.then(previously_unverified_reason)),
             files: segments,
             compaction,
             dead,
-            broken: outcome.broken.or(self.row.broken.then(broken_before)),
+            broken: outcome
+                .broken
+                .or(self.row.broken.then(previously_broken_reason)),
         }
     }
 }
@@ -576,19 +578,19 @@ fn open_file(links: &[Link], segments: &[Arc<Segment>]) -> Option<FileId> {
 }
 
 /// The reason given for a log that is intact but may have lost its tail.
-fn end_lost() -> String {
+fn lost_tail_reason() -> String {
     "the journal or the checkpoint tables are lost: the log's last entries may be missing, which only another replica can confirm"
         .into()
 }
 
 /// The reason given for a log that an earlier startup marked as broken.
-fn broken_before() -> String {
+fn previously_broken_reason() -> String {
     "an earlier startup found the end of the log damaged; the last entry cannot be verified without another replica"
         .into()
 }
 
 /// The reason given for a log that an earlier startup marked as unverified.
-fn unverified_before() -> String {
+fn previously_unverified_reason() -> String {
     "an earlier startup found terms or config entries damaged; they must be restored from another replica"
         .into()
 }

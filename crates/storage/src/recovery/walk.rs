@@ -96,7 +96,7 @@ pub(crate) fn walk(
 ) -> Result<Outcome> {
     let position = row.committed;
     let mut terms = row.terms.clone();
-    terms.cut(position.index, position.term);
+    terms.truncate_after(position.index, position.term);
     let found = links.iter().position(|l| l.id == position.file);
     let mut walker = Walker {
         shared,
@@ -185,7 +185,7 @@ impl Walker<'_> {
             });
             match checked {
                 Ok((header, effects)) => {
-                    self.report.bytes_walked += header.frame_len();
+                    self.report.bytes_scanned += header.frame_len();
                     self.accept(segment, &header, self.pos, effects);
                 }
                 Err(_) if self.report.ends_lost && self.is_end(scan)? => return Ok(false),
@@ -250,8 +250,8 @@ impl Walker<'_> {
         fault: FrameFault,
     ) -> Result<bool> {
         let (from, pos) = (self.position.next_offset, self.pos);
-        let what = format!("{} at {pos}: {fault}", segment.name());
-        self.report.damage.push(what.clone());
+        let reason = format!("{} at {pos}: {fault}", segment.name());
+        self.report.damage.push(reason.clone());
         if let Ok(header) = scan.header(pos)?
             && header
                 .check_follows(
@@ -263,13 +263,13 @@ impl Walker<'_> {
         {
             // The entry's header is intact; only its payload is lost.
             if header.kind == EntryKind::Config {
-                self.unverified.get_or_insert_with(|| what.clone());
+                self.unverified.get_or_insert_with(|| reason.clone());
             }
             self.accept(segment, &header, pos, Effects::default());
         } else if let Some((at, header)) = scan.next_intact(pos, self.position.index)? {
             self.pos = at;
             let lost_to = header.base_offset;
-            self.quarantine(segment, (pos, at), (from, lost_to), what);
+            self.quarantine(segment, (pos, at), (from, lost_to), reason);
             let effects = scan
                 .frame(at)?
                 .map(|(header, payload)| Effects::of(&header, Payload::whole(payload)));
@@ -291,7 +291,7 @@ impl Walker<'_> {
             self.jump(next.first);
         } else {
             self.broken = Some(format!(
-                "{what}; the last entry cannot be verified without another replica"
+                "{reason}; the last entry cannot be verified without another replica"
             ));
             return Ok(false);
         }
@@ -299,13 +299,17 @@ impl Walker<'_> {
             segment,
             (pos, self.pos),
             (from, self.position.next_offset),
-            what,
+            reason,
         );
         Ok(true)
     }
 
-    fn quarantine(&self, segment: &Segment, pos: (u64, u64), offsets: (i64, i64), what: String) {
-        segment.add_damage(DamagedRange { pos, offsets, what });
+    fn quarantine(&self, segment: &Segment, pos: (u64, u64), offsets: (i64, i64), reason: String) {
+        segment.add_damage(DamagedRange {
+            pos,
+            offsets,
+            reason,
+        });
     }
 
     /// Continues after an entry whose position is known although its frame is lost.
@@ -333,7 +337,7 @@ impl Walker<'_> {
             self.terms.extend_from(&self.row.terms, from.index, index);
         }
         if self.terms.get(index) != Some(term) {
-            self.terms.cut(from.index, from.term);
+            self.terms.truncate_after(from.index, from.term);
             if index == from.index + 1 {
                 self.terms.push(index, term, self.row.committed.index);
             } else {

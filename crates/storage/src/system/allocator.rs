@@ -159,13 +159,13 @@ mod tests {
 
     /// A test allocator that accepts only its own blocks for deallocation.
     #[derive(Default)]
-    struct Ledger {
+    struct TrackingAllocator {
         blocks: RefCell<BTreeMap<usize, Layout>>,
         is_full: Cell<bool>,
     }
 
     // SAFETY: all blocks come from the system allocator.
-    unsafe impl GlobalAlloc for Ledger {
+    unsafe impl GlobalAlloc for TrackingAllocator {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
             if self.is_full.get() {
                 return std::ptr::null_mut();
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn a_block_keeps_its_bytes_and_goes_back_to_its_allocator() {
-        let split = SplitAllocator(Ledger::default());
+        let split = SplitAllocator(TrackingAllocator::default());
         let is_inner = |block: *mut u8| split.0.blocks.borrow().contains_key(&block.addr());
         let pairs = SIZES.iter().flat_map(|from| SIZES.map(|to| (*from, to)));
         for ((from, to), align) in
@@ -193,7 +193,7 @@ mod tests {
         {
             let layout = |size| Layout::from_size_align(size, align).unwrap();
             let bytes: Vec<u8> = (0..from).map(|at| (at % 251) as u8).collect();
-            let kept = from.min(to);
+            let preserved = from.min(to);
             // SAFETY: no size is 0, and a block is used within its size while it lives.
             unsafe {
                 let block = split.alloc_zeroed(layout(from));
@@ -203,7 +203,7 @@ mod tests {
                 let block = split.realloc(block, layout(from), to);
                 assert_eq!((is_inner(block), block.addr() % align), (!is_medium(to), 0));
                 trim();
-                assert!(std::slice::from_raw_parts(block, kept) == &bytes[..kept]);
+                assert!(std::slice::from_raw_parts(block, preserved) == &bytes[..preserved]);
                 split.dealloc(block, layout(to));
             }
             assert!(split.0.blocks.borrow().is_empty(), "{from} to {to}");
@@ -211,8 +211,8 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_cannot_move_stays() {
-        let split = SplitAllocator(Ledger::default());
+    fn failed_reallocation_preserves_the_block() {
+        let split = SplitAllocator(TrackingAllocator::default());
         let layout = Layout::new::<[u8; 2048]>();
         // SAFETY: the block is used within its size, and freed once.
         unsafe {

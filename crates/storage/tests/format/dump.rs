@@ -144,12 +144,12 @@ fn render(bytes: &[u8]) -> String {
         for byte in line {
             write!(hex, "{byte:02x} ").unwrap();
         }
-        let shown = line.iter().map(|b| match b {
+        let printable = line.iter().map(|b| match b {
             0x20..=0x7e => char::from(*b),
             _ => '.',
         });
-        let shown: String = shown.collect();
-        writeln!(out, "{:08x}  {hex:<48} |{shown}|", at * LINE).unwrap();
+        let printable: String = printable.collect();
+        writeln!(out, "{:08x}  {hex:<48} |{printable}|", at * LINE).unwrap();
     }
     out
 }

@@ -33,7 +33,7 @@ pub(crate) const INSTALL_ROW: &str = ".ins";
 pub(crate) const RUNNING_V1: &str = "v1/running";
 pub(crate) const CLOSED_V1: &str = "v1/closed";
 /// Name suffixes of the segments that the newest checkpoint table of `running` does not list.
-pub(crate) const BORN_AFTER_TABLE: [&str; 2] = ["0004.seg", "0005.seg"];
+pub(crate) const CREATED_AFTER_CHECKPOINT: [&str; 2] = ["0004.seg", "0005.seg"];
 /// Memberships of replica 5.
 pub(crate) const FIRST_MEMBERS: &str = "voters: 1 2 5";
 pub(crate) const NEXT_MEMBERS: &str = "voters: 1 4 5";
@@ -84,7 +84,7 @@ pub(crate) fn produced(value: &str, timestamp: i64, base_sequence: i32) -> Batch
 }
 
 /// Runs all pending work to completion.
-fn settle(store: &Store) {
+fn run_pending_work(store: &Store) {
     loop {
         let work = store.begin_group_commit(false);
         if work.is_empty() {
@@ -94,9 +94,9 @@ fn settle(store: &Store) {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.group_commit {
-            store.run_group_commit(&cycle).unwrap();
-            store.finish_group_commit(cycle);
+        if let Some(group_commit) = work.group_commit {
+            store.run_group_commit(&group_commit).unwrap();
+            store.finish_group_commit(group_commit);
         }
     }
 }
@@ -140,7 +140,7 @@ fn change_members(store: &Store) -> Arc<Log> {
     vote(&log, 3, 2);
     send(EntryKind::Config, 3, 0, FIRST_MEMBERS.into());
     send(EntryKind::Data, 3, 0, payload.into());
-    settle(store);
+    run_pending_work(store);
     log.commit_to(2);
     log.maybe_roll(&Ages::at(i64::MAX)).unwrap();
     vote(&log, 5, 0);
@@ -166,21 +166,22 @@ pub(crate) fn write() -> (Tree, Tree) {
         .unwrap();
     let two = batch(&["first", "second"], 1_001, None);
     data.append_batch(1, &two, 5_001).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     // Large enough to require a direct sync and a new segment.
     let large = produced(&"l".repeat(1_200), 1_003, 0);
     data.append_batch(1, &large, 5_003).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     data.commit_to(3);
 
     // Replica 3 is created and removed between checkpoints.
-    let gone = create(3);
-    gone.append(1, EntryKind::Noop, Bytes::new(), 5_003)
+    let removed = create(3);
+    removed
+        .append(1, EntryKind::Noop, Bytes::new(), 5_003)
         .unwrap();
-    settle(&store);
+    run_pending_work(&store);
     store.remove_replica(ReplicaId(3)).unwrap();
-    drop(gone);
-    settle(&store);
+    drop(removed);
+    run_pending_work(&store);
 
     store.checkpoint_now(false).unwrap();
 
@@ -197,14 +198,14 @@ pub(crate) fn write() -> (Tree, Tree) {
         state.append(7, kind, payload, 6_000).unwrap();
     }
     state.append_log_start(7, 0, 5_999).unwrap();
-    settle(&store);
+    run_pending_work(&store);
 
     // The clock moves backwards, but the append time does not.
     data.append_batch(1, &produced("fourth", 1_004, 1), 5_004)
         .unwrap();
     data.append_batch(1, &produced("truncated", 1_005, 2), 4_000)
         .unwrap();
-    settle(&store);
+    run_pending_work(&store);
     // The new leader never received the last entry.
     data.truncate_after(4).unwrap();
     vote(&data, 2, 1);
@@ -212,9 +213,9 @@ pub(crate) fn write() -> (Tree, Tree) {
         .unwrap();
     data.append_batch(2, &batch(&["afterwards"], 1_006, None), 5_007)
         .unwrap();
-    settle(&store);
+    run_pending_work(&store);
     let changing = change_members(&store);
-    settle(&store);
+    run_pending_work(&store);
     closing_mark(&store);
     let running = Tree::take(&fault, Path::new(DIR));
 
@@ -232,8 +233,10 @@ pub(crate) fn write() -> (Tree, Tree) {
 /// Replica 5 replaces its tail with a two-segment snapshot that has members and a producer, then
 /// appends an entry.
 pub(crate) fn write_installed() -> Tree {
-    let there: Arc<dyn Disk> = Arc::new(FaultDisk::new(2));
-    let sender = Store::open(there, Path::new(DIR), options()).unwrap().store;
+    let sender_disk: Arc<dyn Disk> = Arc::new(FaultDisk::new(2));
+    let sender = Store::open(sender_disk, Path::new(DIR), options())
+        .unwrap()
+        .store;
     let from = sender.create_replica(spec(5), config()).unwrap();
     vote(&from, 3, 0);
     let members = Bytes::from_static(FIRST_MEMBERS.as_bytes());
@@ -243,10 +246,10 @@ pub(crate) fn write_installed() -> Tree {
         from.append_batch(3, &produced(&value, 1_008, sequence), 7_001)
             .unwrap();
     }
-    settle(&sender);
+    run_pending_work(&sender);
     from.commit_to(4);
     from.close_active(4).unwrap();
-    settle(&sender);
+    run_pending_work(&sender);
     while let Some(seal) = sender.begin_seal() {
         sender.run_seal(seal).unwrap();
     }
@@ -260,7 +263,7 @@ pub(crate) fn write_installed() -> Tree {
     vote(&log, 1, 2);
     log.append(1, EntryKind::Command, "replaced".into(), 6_999)
         .unwrap();
-    settle(&store);
+    run_pending_work(&store);
     store.checkpoint_now(false).unwrap();
     let mut install = log.begin_install(snapshot.manifest().clone()).unwrap();
     for missing in install.missing() {
@@ -274,7 +277,7 @@ pub(crate) fn write_installed() -> Tree {
     install.finish().unwrap();
     log.install(install).unwrap();
     log.append(3, EntryKind::Noop, Bytes::new(), 7_002).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     closing_mark(&store);
     Tree::take(&fault, Path::new(DIR))
 }
@@ -290,15 +293,15 @@ pub(crate) fn write_renamed() -> Tree {
     log.append(3, EntryKind::Config, members, 7_000).unwrap();
     log.append_batch(3, &produced("kept", 1_008, 0), 7_001)
         .unwrap();
-    settle(&store);
+    run_pending_work(&store);
     log.commit_to(1);
-    settle(&store);
+    run_pending_work(&store);
     store.checkpoint_now(false).unwrap();
     let log = store.rename_replica(ReplicaId(5), ReplicaId(6)).unwrap();
     vote(&log, 900, 0);
     let alone = Bytes::from_static(NEXT_MEMBERS.as_bytes());
     log.append(900, EntryKind::Config, alone, 7_002).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     closing_mark(&store);
     Tree::take(&fault, Path::new(DIR))
 }
@@ -345,15 +348,15 @@ pub(crate) fn write_transactions() -> (Tree, Tree) {
     log.append_batch(3, &in_transaction("committed", 77, 1), 7_003)
         .unwrap();
     end(2, true);
-    settle(&store);
+    run_pending_work(&store);
     closing_mark(&store);
     let running = Tree::take(&fault, Path::new(DIR));
     log.commit_to(5);
     log.close_active(5).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     log.append_batch(3, &batch(&["behind"], 1_010, None), 7_004)
         .unwrap();
-    settle(&store);
+    run_pending_work(&store);
     log.commit_to(6);
     while let Some(seal) = store.begin_seal() {
         store.run_seal(seal).unwrap();
@@ -382,7 +385,7 @@ pub(crate) fn write_compacted() -> Tree {
             ..Decision::default()
         };
         log.commit_to(log.append_decision(4, &decision, 7_005).unwrap().index);
-        settle(&store);
+        run_pending_work(&store);
         while let Some(seal) = store.begin_seal() {
             store.run_seal(seal).unwrap();
         }

@@ -39,11 +39,11 @@ pub trait Database: Send + Sync + 'static {
 
     /// In one durable transaction: if the partition's checkpoint equals `previous`, replaces it
     /// with `next`, writes rows and dead letters, and returns true. Otherwise changes nothing and
-    /// returns false; this is what fences a worker that has lost the partition.
+    /// returns false, which fences a worker that has lost the partition.
     ///
     /// # Errors
-    /// The transaction may have been committed or not. The worker continues from what
-    /// [`checkpoint`](Self::checkpoint) says.
+    /// After an error, the transaction may or may not have been committed. The worker resumes from
+    /// the result of [`checkpoint`](Self::checkpoint).
     fn commit(&self, commit: Commit<'_, Self::Row>) -> Result<bool, BoxError>;
 
     /// Returns a row's memory size, which counts toward

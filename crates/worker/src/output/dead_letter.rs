@@ -55,12 +55,12 @@ pub struct DeadLetter {
 
 impl DeadLetter {
     pub(crate) fn new(record: &Record, kind: DeadLetterKind, reason: String) -> DeadLetter {
-        let (mut room, mut is_truncated) = (CONTENT_BYTES_MAX, false);
+        let (mut remaining_bytes, mut is_truncated) = (CONTENT_BYTES_MAX, false);
         // Copy the bytes, because a slice would keep its whole batch in memory.
         let mut copy = |bytes: &[u8]| {
-            let length = bytes.len().min(room);
+            let length = bytes.len().min(remaining_bytes);
             is_truncated |= length < bytes.len();
-            room -= length;
+            remaining_bytes -= length;
             Bytes::copy_from_slice(&bytes[..length])
         };
         let key = record.key.as_deref().map(&mut copy);
@@ -68,13 +68,13 @@ impl DeadLetter {
         let mut headers = Vec::new();
         for (name, value) in record.headers() {
             let name = String::from_utf8_lossy(name).into_owned();
-            let Some(left) =
-                room.checked_sub(HEADER_BYTES + name.len() + value.map_or(0, <[u8]>::len))
+            let Some(left) = remaining_bytes
+                .checked_sub(HEADER_BYTES + name.len() + value.map_or(0, <[u8]>::len))
             else {
                 is_truncated = true;
                 break;
             };
-            room = left;
+            remaining_bytes = left;
             headers.push((name, value.map(Bytes::copy_from_slice)));
         }
         DeadLetter {

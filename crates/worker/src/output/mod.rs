@@ -74,24 +74,24 @@ type OpenLedger<O> = dyn Fn(&Member, i32, &Io) -> Result<Box<dyn Ledger<O>>> + S
 /// Where a job's output and dead letters are committed.
 pub struct Output<O> {
     pub(crate) open: Box<OpenLedger<O>>,
-    pub(crate) weigh: fn(&O) -> usize,
+    pub(crate) output_size: fn(&O) -> usize,
     /// A topic that must exist when the worker starts.
-    pub(crate) needs_topic: Option<Arc<str>>,
+    pub(crate) required_topic: Option<Arc<str>>,
 }
 
 impl Output<ProducerRecord> {
     /// Writes the output in transactions. Each record goes to the topic that it names, and dead
-    /// letters go to the topic `dead_letters`. Checkpoints are stored as the offsets of the job's group. Partition 3 of the
-    /// job `billing` uses the transactional ID `billing/3`.
+    /// letters go to the topic `dead_letters`. Checkpoints are stored as the offsets of the job's
+    /// group. Partition 3 of the job `billing` uses the transactional ID `billing/3`.
     pub fn topics(dead_letters: impl Into<Arc<str>>) -> Self {
         let dead_letters = dead_letters.into();
         Output {
-            needs_topic: Some(Arc::clone(&dead_letters)),
+            required_topic: Some(Arc::clone(&dead_letters)),
             open: Box::new(move |member, partition, io| {
                 let ledger = topics::TopicLedger::open(member, partition, &dead_letters, io)?;
                 Ok(Box::new(ledger))
             }),
-            weigh: topics::size_bytes,
+            output_size: topics::size_bytes,
         }
     }
 }
@@ -102,7 +102,7 @@ impl<O: 'static> Output<O> {
     pub fn database<D: Database<Row = O>>(database: D) -> Self {
         let database = Arc::new(database);
         Output {
-            needs_topic: None,
+            required_topic: None,
             open: Box::new(move |member, partition, _| {
                 let (topic, committer) = (Arc::clone(&member.topic), member.committer.clone());
                 let report = move |offset| {
@@ -115,7 +115,7 @@ impl<O: 'static> Output<O> {
                     report: Box::new(report),
                 }))
             }),
-            weigh: D::size_bytes,
+            output_size: D::size_bytes,
         }
     }
 }

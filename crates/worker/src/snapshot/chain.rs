@@ -18,7 +18,7 @@ use crate::state::{Label, LocalStore, Store};
 /// Entries restored between checks for a stop request.
 const RESTORE_STEP: u64 = 4_096;
 
-pub(crate) struct Chain {
+pub(crate) struct SnapshotChain {
     folder: Folder,
     /// The most recently used file ID.
     last: FileId,
@@ -52,7 +52,7 @@ impl Manifest {
     }
 }
 
-impl Chain {
+impl SnapshotChain {
     /// Creates the snapshot chain from the committed manifest, for an owner that has claimed
     /// `epoch`.
     pub(crate) fn new(
@@ -60,8 +60,8 @@ impl Chain {
         epoch: u64,
         committed: Option<FileId>,
         runs: Vec<Run>,
-    ) -> Chain {
-        Chain {
+    ) -> SnapshotChain {
+        SnapshotChain {
             folder,
             last: FileId { epoch, number: 0 },
             committed,
@@ -186,7 +186,7 @@ impl Chain {
     /// Deletes files that the committed manifest does not need, and starts a merge if one is due.
     pub(crate) fn maintain(&mut self) -> Result<()> {
         if self.has_garbage {
-            match self.collect() {
+            match self.collect_garbage() {
                 Ok(()) => self.has_garbage = false,
                 Err(error) => {
                     tracing::warn!(%error, "could not delete old snapshots; retrying at the next checkpoint")
@@ -202,7 +202,7 @@ impl Chain {
         Ok(())
     }
 
-    fn collect(&self) -> Result<()> {
+    fn collect_garbage(&self) -> Result<()> {
         let runs = self.runs.iter().map(|run| run.id);
         let runs: Vec<FileId> = runs
             .chain(self.merge.as_ref().map(|merge| merge.id))

@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 /// Minimum number of sorted runs per merge.
 const RUNS_MIN: usize = 4;
 /// The number of sorted runs at which the newest ones are merged.
-const RUNS_MANY: usize = 16;
+const RUNS_MERGE_THRESHOLD: usize = 16;
 /// The number of sorted runs at which a checkpoint waits for the merge.
 pub(super) const RUNS_MAX: usize = 32;
 
@@ -27,7 +27,7 @@ pub(super) fn plan(runs: &[Run]) -> Option<usize> {
     {
         return Some(0);
     }
-    if runs.len() < RUNS_MANY {
+    if runs.len() < RUNS_MERGE_THRESHOLD {
         return None;
     }
     // Include an older run only if the merge at least doubles its size, to limit write
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_one_percent_upload_less_than_five_with_their_merges() {
+    fn one_percent_changes_upload_under_five_percent_including_merges() {
         const STATE: u64 = 1_000_000;
         let (mut runs, mut uploaded) = (vec![run(STATE, STATE)], 0);
         for round in 0..1_000 {
@@ -138,7 +138,7 @@ mod tests {
                 runs.push(run(merged, merged));
                 uploaded += merged;
             }
-            assert!(runs.len() < RUNS_MANY);
+            assert!(runs.len() < RUNS_MERGE_THRESHOLD);
             assert!(runs.iter().map(|run| run.bytes).sum::<u64>() < 2 * STATE);
         }
         assert!(uploaded / 1_000 < STATE * 5 / 100, "{uploaded}");

@@ -15,7 +15,7 @@ mod merge;
 mod run;
 mod store;
 
-pub(crate) use chain::{Chain, newest_files};
+pub(crate) use chain::{SnapshotChain, newest_files};
 pub(crate) use identity::Identity;
 pub(crate) use manifest::{FileId, Manifest};
 pub(crate) use store::Folder;

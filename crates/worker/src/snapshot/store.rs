@@ -221,7 +221,7 @@ impl Folder {
     /// Deletes unfinished uploads that crashed workers left in a local directory.
     pub(super) fn delete_unfinished(&self, is_garbage: impl Fn(&str) -> bool) {
         let directory = self.store.directory.iter();
-        let listings = directory.flat_map(|one| one.join(self.partition.to_string()).read_dir());
+        let listings = directory.flat_map(|root| root.join(self.partition.to_string()).read_dir());
         for file in listings.flatten().flatten() {
             let name = file.file_name();
             if name

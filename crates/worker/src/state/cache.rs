@@ -50,9 +50,9 @@ fn key_at(entries: &[u8], at: u32) -> &[u8] {
 
 impl Cache {
     pub(super) fn find(&self, key: &[u8]) -> Option<Slot> {
-        let is_it = |at: &u32| key_at(&self.entries, *at) == key;
+        let matches_key = |at: &u32| key_at(&self.entries, *at) == key;
         self.table
-            .find(self.hasher.hash_one(key), is_it)
+            .find(self.hasher.hash_one(key), matches_key)
             .copied()
             .map(Slot)
     }
@@ -106,15 +106,16 @@ impl Cache {
         true
     }
 
-    fn insert(&mut self, key: &[u8], value: &[u8], room: usize, flags: u8) -> u32 {
+    fn insert(&mut self, key: &[u8], value: &[u8], capacity: usize, flags: u8) -> u32 {
         let at = self.entries.len();
         self.entries.push(flags);
         self.entries.extend((key.len() as u16).to_le_bytes());
         self.entries.extend((value.len() as u32).to_le_bytes());
-        self.entries.extend((room as u32).to_le_bytes());
+        self.entries.extend((capacity as u32).to_le_bytes());
         self.entries.extend_from_slice(key);
         self.entries.extend_from_slice(value);
-        self.entries.resize(at + HEADER_BYTES + key.len() + room, 0);
+        self.entries
+            .resize(at + HEADER_BYTES + key.len() + capacity, 0);
         let rehash = |at: &u32| self.hasher.hash_one(key_at(&self.entries, *at));
         self.table
             .insert_unique(self.hasher.hash_one(key), at as u32, rehash);

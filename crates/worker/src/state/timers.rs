@@ -51,7 +51,7 @@ impl Timers {
         }
         self.not_before_ms = self.not_before_ms.min(Some(time_ms));
         let is_new = self.is_read(&entry) && !self.changes.contains_key(&entry);
-        self.note(entry, if is_new { Change::Added } else { Change::Set });
+        self.record_change(entry, if is_new { Change::Added } else { Change::Set });
     }
 
     pub(crate) fn cancel(&mut self, time_ms: i64, key: &[u8]) {
@@ -63,7 +63,7 @@ impl Timers {
             self.changes.remove(&entry);
             self.changes_bytes -= 2 * entry.len() + OVERHEAD_BYTES;
         } else {
-            self.note(entry, Change::Removed);
+            self.record_change(entry, Change::Removed);
         }
     }
 
@@ -71,7 +71,7 @@ impl Timers {
         self.is_all_read || entry <= &self.read[..]
     }
 
-    fn note(&mut self, entry: Vec<u8>, change: Change) {
+    fn record_change(&mut self, entry: Vec<u8>, change: Change) {
         let bytes = 2 * entry.len() + OVERHEAD_BYTES;
         if self.changes.insert(entry, change).is_none() {
             self.changes_bytes += bytes;

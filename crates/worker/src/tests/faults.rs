@@ -39,7 +39,7 @@ impl Faults {
         }
     }
 
-    fn maybe(&self, weight: u32) -> Result<()> {
+    fn maybe_fail(&self, weight: u32) -> Result<()> {
         match self.rng.lock().random_range(0..1_000)
             < weight * self.per_mille.load(Ordering::Relaxed)
         {
@@ -49,10 +49,10 @@ impl Faults {
     }
 }
 
-fn store_error(what: &str) -> object_store::Error {
+fn store_error(message: &str) -> object_store::Error {
     object_store::Error::Generic {
         store: "test",
-        source: what.into(),
+        source: message.into(),
     }
 }
 
@@ -83,13 +83,13 @@ impl ObjectStore for Objects {
         if self.faults.is_full.load(Ordering::Relaxed) {
             return Err(store_error("no space left"));
         }
-        self.faults.maybe(1)?;
+        self.faults.maybe_fail(1)?;
         assert!(
             self.written.lock().insert(path.clone()),
             "{path} is written twice"
         );
         let put = self.files.put_opts(path, payload, options).await?;
-        self.faults.maybe(1).map(|()| put)
+        self.faults.maybe_fail(1).map(|()| put)
     }
 
     async fn put_multipart_opts(
@@ -101,7 +101,7 @@ impl ObjectStore for Objects {
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
-        self.faults.maybe(1)?;
+        self.faults.maybe_fail(1)?;
         self.files.get_opts(path, options).await
     }
 
@@ -110,12 +110,13 @@ impl ObjectStore for Objects {
         paths: BoxStream<'static, Result<Path>>,
     ) -> BoxStream<'static, Result<Path>> {
         let faults = Arc::clone(&self.faults);
-        let paths = paths.and_then(move |path| std::future::ready(faults.maybe(2).map(|()| path)));
+        let paths =
+            paths.and_then(move |path| std::future::ready(faults.maybe_fail(2).map(|()| path)));
         self.files.delete_stream(paths.boxed())
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        match self.faults.maybe(2) {
+        match self.faults.maybe_fail(2) {
             Ok(()) => self.files.list(prefix),
             Err(error) => futures::stream::iter([Err(error)]).boxed(),
         }
@@ -148,12 +149,12 @@ impl Database for Table {
     type Row = String;
 
     fn checkpoint(&self, _: i32) -> Result<Option<Checkpoint>, BoxError> {
-        self.faults.maybe(4)?;
+        self.faults.maybe_fail(4)?;
         Ok(self.committed.lock().checkpoint.clone())
     }
 
     fn commit(&self, commit: Commit<'_, String>) -> Result<bool, BoxError> {
-        self.faults.maybe(4)?;
+        self.faults.maybe_fail(4)?;
         let mut committed = self.committed.lock();
         if committed.checkpoint.as_ref() != commit.previous {
             return Ok(false);
@@ -163,8 +164,8 @@ impl Database for Table {
         let letters = commit.dead_letters.iter();
         committed
             .dead_letters
-            .extend(letters.map(|one| (one.offset, one.kind.as_str())));
-        self.faults.maybe(4)?;
+            .extend(letters.map(|letter| (letter.offset, letter.kind.as_str())));
+        self.faults.maybe_fail(4)?;
         Ok(true)
     }
 }

@@ -148,7 +148,7 @@ impl History {
     }
 
     /// Returns `None` on error, and asserts that a worker can recover from the error.
-    fn survive<T>(&self, result: Result<T>) -> Option<T> {
+    fn expect_recoverable<T>(&self, result: Result<T>) -> Option<T> {
         let error = match result {
             Ok(value) => return Some(value),
             Err(error) => error,
@@ -166,7 +166,9 @@ impl History {
     fn interrupt(&self) {
         if self.below(25) == 0 {
             let opened = self.world.open(MACHINES, job(self.kind));
-            self.survive(opened.and_then(|mut task| (0..6).try_for_each(|_| self.work(&mut task))));
+            self.expect_recoverable(
+                opened.and_then(|mut task| (0..6).try_for_each(|_| self.work(&mut task))),
+            );
         }
     }
 }
@@ -194,7 +196,7 @@ impl Ledger<String> for Paused {
 
 fn input(rng: &mut SmallRng) -> Vec<Record> {
     let keys = rng.random_range(3..60);
-    let one = |offset| {
+    let item = |offset| {
         let delay = if rng.random_ratio(1, 10) { 200 } else { 30 };
         let time = offset * 3 - rng.random_range(0..delay);
         // Some keys share the prefix that the cache sorts by first.
@@ -205,7 +207,7 @@ fn input(rng: &mut SmallRng) -> Vec<Record> {
             false => record(offset, time, &key, &rng.random_range(0..1_000).to_string()),
         }
     };
-    (0..RECORDS).map(one).collect()
+    (0..RECORDS).map(item).collect()
 }
 
 /// Runs one simulation and returns the number of times an owner was fenced.
@@ -226,7 +228,7 @@ fn run(seed: u64, kind: Kind) -> u32 {
     while world
         .committed()
         .checkpoint
-        .is_none_or(|one| one.offset < RECORDS)
+        .is_none_or(|item| item.offset < RECORDS)
     {
         if history.below(7) == 0 {
             machine = history.below(MACHINES);
@@ -237,10 +239,12 @@ fn run(seed: u64, kind: Kind) -> u32 {
                 None
             }
             Some(_) if history.below(20) == 0 => None,
-            Some(mut task) => history.survive(history.work(&mut task)).map(|()| task),
+            Some(mut task) => history
+                .expect_recoverable(history.work(&mut task))
+                .map(|()| task),
             None => {
                 let ledger = Box::new(Paused(history.clone(), world.ledger()));
-                history.survive(world.open_with(machine, job(kind), ledger))
+                history.expect_recoverable(world.open_with(machine, job(kind), ledger))
             }
         };
         let committed = world.committed();

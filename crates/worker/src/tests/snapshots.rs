@@ -53,7 +53,7 @@ fn open_error(world: &World, job: Job<String>) -> Error {
 }
 
 #[test]
-fn a_snapshot_has_only_what_changed_and_a_restore_only_what_is_missing() {
+fn snapshots_and_restores_are_incremental() {
     let world = world_with(1_000);
     let whole = world.recorder.read().snapshot_bytes;
     add(&mut world.open(1, sums()).unwrap(), 500..510).unwrap();
@@ -101,7 +101,7 @@ fn an_owner_that_was_replaced_commits_nothing_and_its_files_are_deleted() {
 fn a_store_that_is_full_or_hangs_commits_nothing_until_it_works() {
     let mut world = world_with(1);
     let patient = world.options.clone();
-    for (fault, said) in [
+    for (fault, expected) in [
         (&world.faults.is_full, "no space left"),
         (&world.faults.hangs, "no response within"),
     ] {
@@ -115,7 +115,7 @@ fn a_store_that_is_full_or_hangs_commits_nothing_until_it_works() {
         fault.store(true, Ordering::Relaxed);
         let error = add(&mut task, 0..1).unwrap_err();
         assert!(
-            error.is_transient() && error.to_string().contains(said),
+            error.is_transient() && error.to_string().contains(expected),
             "{error}"
         );
         fault.store(false, Ordering::Relaxed);
@@ -128,7 +128,7 @@ fn a_store_that_is_full_or_hangs_commits_nothing_until_it_works() {
 }
 
 #[test]
-fn a_damaged_or_missing_file_is_named() {
+fn error_names_the_damaged_or_missing_file() {
     for ending in [".1", ".manifest"] {
         let world = world_with(100);
         let path = file(&world, ending);
@@ -157,7 +157,7 @@ fn a_damaged_or_missing_file_is_named() {
 }
 
 #[test]
-fn a_merge_that_misses_a_file_is_replaced_by_the_local_store() {
+fn merge_with_a_missing_file_falls_back_to_the_local_store() {
     let world = world_with(20);
     let lost = file(&world, ".0");
     world.runtime.block_on(world.files.delete(&lost)).unwrap();
@@ -168,7 +168,7 @@ fn a_merge_that_misses_a_file_is_replaced_by_the_local_store() {
 }
 
 #[test]
-fn a_local_store_that_is_damaged_or_of_another_history_is_built_again() {
+fn a_damaged_or_foreign_local_store_is_rebuilt() {
     let (world, other) = (world_with(5), world_with(0));
     add(&mut other.open(0, sums()).unwrap(), 1..2).unwrap();
     let good = std::fs::read(world.local(0)).unwrap();
@@ -183,13 +183,13 @@ fn a_local_store_that_is_damaged_or_of_another_history_is_built_again() {
 }
 
 #[test]
-fn a_changed_byte_in_the_local_store_is_found_and_not_counted() {
+fn local_store_corruption_is_detected_and_does_not_affect_results() {
     let world = world_with(1);
     let mut bytes = std::fs::read(world.local(0)).unwrap();
     let entry = b"k0000\x01\x01\0\0";
     let at = bytes
         .windows(entry.len())
-        .position(|one| one == entry)
+        .position(|item| item == entry)
         .unwrap();
     bytes[at + 6] = 9;
     std::fs::write(world.local(0), bytes).unwrap();
@@ -256,7 +256,7 @@ fn a_new_version_reads_old_state_and_a_downgrade_is_rejected() {
     add(&mut world.open(2, job()).unwrap(), 0..2).unwrap();
     assert_eq!(world.committed().rows[2..], ["2 in 1", "3 in 2", "2 in 1"]);
     assert!(
-        matches!(open_error(&world, sums()), Error::Incompatible(why) if why.contains("version 2"))
+        matches!(open_error(&world, sums()), Error::Incompatible(message) if message.contains("version 2"))
     );
 }
 
@@ -267,8 +267,10 @@ fn changed_state_type_windows_or_offset_are_rejected() {
     let minute = Windows::tumbling(Duration::from_secs(60));
     let windows =
         Job::read("job", "input", parse).windows(minute, |_: &mut u64, _| {}, |_, _| None);
-    for (job, said) in [(floats, "f64 by key"), (windows, "windows of 60000 ms")] {
-        assert!(matches!(open_error(&world, job), Error::Incompatible(why) if why.contains(said)));
+    for (job, expected) in [(floats, "f64 by key"), (windows, "windows of 60000 ms")] {
+        assert!(
+            matches!(open_error(&world, job), Error::Incompatible(message) if message.contains(expected))
+        );
     }
     assert_eq!(next_row(&world, 0), "k0000=2");
     world
@@ -280,7 +282,7 @@ fn changed_state_type_windows_or_offset_are_rejected() {
         .unwrap()
         .offset = 0;
     assert!(
-        matches!(open_error(&world, sums()), Error::Incompatible(why) if why.contains("moved to 0"))
+        matches!(open_error(&world, sums()), Error::Incompatible(message) if message.contains("moved to 0"))
     );
     world
         .table
@@ -291,7 +293,7 @@ fn changed_state_type_windows_or_offset_are_rejected() {
         .unwrap()
         .snapshot = "worker-2 a b".to_owned();
     assert!(
-        matches!(open_error(&world, sums()), Error::Incompatible(why) if why.contains("newer worker"))
+        matches!(open_error(&world, sums()), Error::Incompatible(message) if message.contains("newer worker"))
     );
 }
 
@@ -383,7 +385,7 @@ fn every_metric_is_documented() {
     let metrics = Metrics::new("job");
     metrics
         .add(3)
-        .update(|one| (one.lag_records, one.watermark_ms) = (Some(7), Some(0)));
+        .update(|item| (item.lag_records, item.watermark_ms) = (Some(7), Some(0)));
     let encoded = metrics.encode();
     assert!(
         encoded.contains("timberline_worker_lag_records{group=\"job\",partition=\"3\"} 7\n"),

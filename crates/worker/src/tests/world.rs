@@ -98,7 +98,7 @@ impl World {
         let setup = Arc::new(Setup {
             job,
             options,
-            weigh: String::len,
+            output_size: String::len,
         });
         Task::open(&setup, ledger, || Ok(0), &self.io, &self.recorder)
     }

@@ -103,7 +103,7 @@ async fn totals_are_exact_through_kills_of_workers_and_the_broker() {
     let mut steady = broker.worker("billing", "--directory a --instance-id a");
     for round in 0..2 {
         let other = broker.worker("billing", &format!("--directory new-{round}"));
-        broker.shared_by("billing", 2).await;
+        broker.wait_for_members("billing", 2).await;
         for _ in 0..3 {
             wait_for_progress(&broker, "billing").await;
             steady.kill();
@@ -112,7 +112,7 @@ async fn totals_are_exact_through_kills_of_workers_and_the_broker() {
         wait_for_progress(&broker, "billing").await;
         other.kill();
         broker.kill_and_restart().await;
-        broker.shared_by("billing", 1).await;
+        broker.wait_for_members("billing", 1).await;
     }
     let orders = orders.stop().await;
     broker.caught_up("billing").await;
@@ -127,14 +127,14 @@ async fn a_paused_worker_that_lost_its_partitions_adds_nothing() {
     let mut workers =
         ["a", "b"].map(|name| broker.worker("billing", &format!("--directory {name}")));
     for worker in &mut workers {
-        broker.shared_by("billing", 2).await;
+        broker.wait_for_members("billing", 2).await;
         wait_for_progress(&broker, "billing").await;
         worker.signal("STOP");
-        broker.shared_by("billing", 1).await;
+        broker.wait_for_members("billing", 1).await;
         wait_for_progress(&broker, "billing").await;
         worker.signal("CONT");
     }
-    broker.shared_by("billing", 2).await;
+    broker.wait_for_members("billing", 2).await;
     let orders = orders.stop().await;
     broker.caught_up("billing").await;
     for worker in workers {
@@ -154,12 +154,12 @@ async fn workers_grow_and_shrink_with_the_lag() {
     let args: Vec<&str> = scaler.chain(billing.to_str()).chain(worker).collect();
     let mut scaler = broker.run("autoscale", &args);
     scaler.is_parent = true;
-    broker.shared_by("billing", 1).await;
+    broker.wait_for_members("billing", 1).await;
     let orders = Orders::start(&broker).await;
-    broker.shared_by("billing", 3).await;
+    broker.wait_for_members("billing", 3).await;
     let orders = orders.stop().await;
     broker.caught_up("billing").await;
-    broker.shared_by("billing", 1).await;
+    broker.wait_for_members("billing", 1).await;
     // The remaining worker holds all state.
     let more = (orders..orders + 106).map(order);
     broker
@@ -204,7 +204,7 @@ async fn feed_and_kill(broker: &Broker, name: &str, args: &str, input: &[&str]) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hours_of_real_earthquakes_are_exact_and_late_reports_are_dead_letters() {
+async fn hourly_earthquake_counts_are_exact_and_late_reports_are_dead_letters() {
     let broker = Broker::start(&[("quakes", 1), ("quakes-hourly", 1), ("quakes-dead", 1)]).await;
     let input: Vec<&str> = QUAKES.lines().collect();
     feed_and_kill(&broker, "quakes", "", &input).await;

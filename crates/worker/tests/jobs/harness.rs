@@ -16,10 +16,13 @@ use timberline_client::{
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Polls until the condition holds.
-pub(crate) async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+pub(crate) async fn until(description: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !holds().await {
-        assert!(began.elapsed() < TIMEOUT, "waited too long until {what}");
+        assert!(
+            began.elapsed() < TIMEOUT,
+            "waited too long until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -171,8 +174,8 @@ async fn serve(directory: &Path, address: &str) -> (Process, String) {
         process.output().contains("  data ")
     })
     .await;
-    let said = process.output();
-    let line = said
+    let output = process.output();
+    let line = output
         .lines()
         .find(|line| line.contains("gRPC") && line.contains("127.0.0.1:"));
     (
@@ -283,7 +286,7 @@ impl Broker {
             .await
             .partitions
             .iter()
-            .filter_map(|one| one.committed)
+            .filter_map(|item| item.committed)
             .sum()
     }
 
@@ -298,19 +301,19 @@ impl Broker {
             partitions.len() == topic.partitions.len()
                 && partitions
                     .iter()
-                    .all(|one| one.committed.is_some() && one.lag == Some(0))
+                    .all(|item| item.committed.is_some() && item.lag == Some(0))
         })
         .await;
     }
 
     /// Waits until `members` members own partitions.
-    pub(crate) async fn shared_by(&self, group: &str, members: usize) {
+    pub(crate) async fn wait_for_members(&self, group: &str, members: usize) {
         until("the partitions are shared", async || {
             let all = self.group(group).await.members;
             all.len() == members
                 && all
                     .iter()
-                    .all(|one| !one.assigned.is_empty() && one.assigned == one.target)
+                    .all(|item| !item.assigned.is_empty() && item.assigned == item.target)
         })
         .await;
     }
@@ -324,7 +327,7 @@ pub(crate) fn text(bytes: &Option<bytes::Bytes>) -> String {
 pub(crate) fn lines(records: &[ConsumedRecord]) -> Vec<String> {
     let mut lines: Vec<String> = records
         .iter()
-        .map(|one| format!("{}:{}", text(&one.key), text(&one.value)))
+        .map(|item| format!("{}:{}", text(&item.key), text(&item.value)))
         .collect();
     lines.sort();
     lines

@@ -98,7 +98,7 @@ async fn foreign_snapshots_and_added_partitions_are_rejected() {
     let broker = Broker::start(TOPICS).await;
     let options = || options(&broker, "a");
     add(&broker, "1", options()).await;
-    for (name, topic, said) in [
+    for (name, topic, expected) in [
         ("other", "in", "belong to the job \"job\""),
         ("job", "out", "of the topic in"),
     ] {
@@ -106,12 +106,12 @@ async fn foreign_snapshots_and_added_partitions_are_rejected() {
             .error()
             .await;
         assert!(
-            matches!(&error, Error::Incompatible(why) if why.contains(said)),
+            matches!(&error, Error::Incompatible(message) if message.contains(expected)),
             "{error}"
         );
     }
     let running = start(&broker, sums(), options());
-    broker.shared_by("job", 1).await;
+    broker.wait_for_members("job", 1).await;
     broker
         .client
         .admin()
@@ -123,7 +123,7 @@ async fn foreign_snapshots_and_added_partitions_are_rejected() {
         start(&broker, sums(), options()).error().await,
     ] {
         assert!(
-            matches!(&error, Error::Incompatible(why) if why.contains("of 2 partitions")),
+            matches!(&error, Error::Incompatible(message) if message.contains("of 2 partitions")),
             "{error}"
         );
     }
@@ -149,7 +149,7 @@ async fn without_its_offsets_a_job_stops_until_it_may_adopt_its_snapshots() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_workers_with_one_instance_id_the_first_ends() {
+async fn a_duplicate_instance_id_fences_the_first_worker() {
     let broker = Broker::start(TOPICS).await;
     let options = |machine| options(&broker, machine).instance_id(Some("same".to_owned()));
     broker.write([record("1")]).await;
@@ -168,12 +168,12 @@ async fn of_two_workers_with_one_instance_id_the_first_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_that_the_last_owner_left_open_is_aborted_and_not_waited_for() {
+async fn previous_owners_open_transaction_is_aborted_immediately() {
     let broker = Broker::start(TOPICS).await;
     add(&broker, "1", options(&broker, "a")).await;
     let group = GroupOptions::new("job").topics(["in"]).auto_commit(None);
     let owner = broker.client.group_consumer(group).await.unwrap();
-    broker.shared_by("job", 1).await;
+    broker.wait_for_members("job", 1).await;
     until("the owner knows its epoch", async || {
         owner.membership().borrow().epoch > 0
     })
@@ -206,7 +206,7 @@ async fn a_transaction_that_the_last_owner_left_open_is_aborted_and_not_waited_f
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_owner_that_a_late_claim_has_fenced_claims_again() {
+async fn an_owner_fenced_by_a_late_claim_reclaims_the_partition() {
     let broker = Broker::start(TOPICS).await;
     let worker = start(&broker, sums(), options(&broker, "a"));
     broker.write([record("1")]).await;
@@ -237,7 +237,7 @@ async fn a_failing_store_stalls_the_job_until_its_timeout() {
             .metrics
             .partitions()
             .first()
-            .is_some_and(|one| one.failures >= 2)
+            .is_some_and(|partition| partition.failures >= 2)
     })
     .await;
     worker.stop().await;
@@ -267,7 +267,7 @@ async fn a_failing_store_stalls_the_job_until_its_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_panic_of_the_job_ends_the_worker_and_commits_nothing_of_the_record() {
+async fn a_job_panic_stops_the_worker_without_committing_the_record() {
     let broker = Broker::start(TOPICS).await;
     add(&broker, "1", options(&broker, "a")).await;
     broker.write([record("13")]).await;
@@ -320,7 +320,7 @@ async fn aborted_input_is_skipped_and_a_large_dead_letter_is_truncated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_partition_closes_its_window_and_what_comes_then_is_late() {
+async fn an_idle_partition_closes_its_window_and_subsequent_events_are_late() {
     let broker = Broker::start(TOPICS).await;
     let job = source("job", "in")
         .idle_after(Duration::from_millis(100))
@@ -347,9 +347,13 @@ async fn an_idle_partition_closes_its_window_and_what_comes_then_is_late() {
     .await;
     broker.write([record("4").with_timestamp_ms(1_150)]).await;
     until("the metrics have it all", async || {
-        let one = &worker.metrics.partitions()[0];
-        (one.late_records, one.future_records, one.lag_records) == (1, 1, Some(0))
-            && one.snapshot_bytes > 0
+        let partition = &worker.metrics.partitions()[0];
+        (
+            partition.late_records,
+            partition.future_records,
+            partition.lag_records,
+        ) == (1, 1, Some(0))
+            && partition.snapshot_bytes > 0
     })
     .await;
     worker.stop().await;

@@ -36,7 +36,7 @@ pub struct ConsumeLoad {
     /// Prefetch and message sizes. Checksums are always verified.
     pub options: ConsumerOptions,
     /// Fail if no record arrives for this long.
-    pub starved_after: Duration,
+    pub idle_timeout: Duration,
     /// Stops the load early when notified; members leave their group.
     pub stop: Arc<Notify>,
 }
@@ -52,7 +52,7 @@ impl ConsumeLoad {
             one_by_one: false,
             consumers: None,
             options: ConsumerOptions::default(),
-            starved_after: Duration::from_secs(30),
+            idle_timeout: Duration::from_secs(30),
             stop: Arc::default(),
         }
     }
@@ -64,25 +64,25 @@ struct Goal {
     wanted: u64,
     read: AtomicU64,
     /// Stops the consumers regardless of progress.
-    over: AtomicBool,
+    stopped: AtomicBool,
     /// Wakes waiting consumers when the run is complete or stopped.
     reached: Notify,
 }
 
 impl Goal {
     fn is_reached(&self) -> bool {
-        self.over.load(Ordering::Relaxed) || self.read.load(Ordering::Relaxed) >= self.wanted
+        self.stopped.load(Ordering::Relaxed) || self.read.load(Ordering::Relaxed) >= self.wanted
     }
 
-    fn give_up(&self) {
-        self.over.store(true, Ordering::Relaxed);
+    fn abort(&self) {
+        self.stopped.store(true, Ordering::Relaxed);
         self.reached.notify_waiters();
     }
 }
 
 /// One consumer's results.
 #[derive(Default)]
-struct Share {
+struct ConsumerStats {
     records: u64,
     bytes: u64,
     latencies: Latencies,
@@ -141,45 +141,45 @@ async fn run_unboxed(
             source,
             goal: Arc::clone(&goal),
             progress: Arc::clone(&progress),
-            starved_after: load.starved_after,
-            share: Share::default(),
+            idle_timeout: load.idle_timeout,
+            stats: ConsumerStats::default(),
         };
         tasks.spawn(reading.run(load.one_by_one));
     }
-    let mut all = Share::default();
+    let mut all = ConsumerStats::default();
     let mut failed = Ok(());
     loop {
-        let share = tokio::select! {
-            share = tasks.join_next() => share,
+        let stats = tokio::select! {
+            stats = tasks.join_next() => stats,
             () = load.stop.notified() => {
-                goal.give_up();
+                goal.abort();
                 continue;
             }
         };
-        let Some(share) = share else { break };
-        let share = match share.map_err(Error::from).and_then(|share| share) {
-            Ok(share) => share,
+        let Some(stats) = stats else { break };
+        let stats = match stats.map_err(Error::from).and_then(|stats| stats) {
+            Ok(stats) => stats,
             // Let the other consumers leave their group.
             Err(error) => {
-                goal.give_up();
+                goal.abort();
                 failed = failed.and(Err(error));
                 continue;
             }
         };
-        all.records += share.records;
-        all.bytes += share.bytes;
-        all.latencies.merge(&share.latencies);
-        all.last = all.last.max(share.last);
+        all.records += stats.records;
+        all.bytes += stats.bytes;
+        all.latencies.merge(&stats.latencies);
+        all.last = all.last.max(stats.last);
     }
     failed?;
-    let took = all
+    let elapsed = all
         .last
         .map_or_else(|| begun.elapsed(), |last| last - begun);
     Ok(BenchReport::new(
         all.records,
         all.bytes,
         0,
-        took,
+        elapsed,
         &all.latencies,
     ))
 }
@@ -231,15 +231,15 @@ struct Reading {
     source: Source,
     goal: Arc<Goal>,
     progress: Arc<AtomicU64>,
-    starved_after: Duration,
-    share: Share,
+    idle_timeout: Duration,
+    stats: ConsumerStats,
 }
 
 /// Number of individually received records per counter update.
-const COUNTED_AT_ONCE: u64 = 256;
+const RECORDS_PER_UPDATE: u64 = 256;
 
 impl Reading {
-    async fn run(mut self, one_by_one: bool) -> Result<Share> {
+    async fn run(mut self, one_by_one: bool) -> Result<ConsumerStats> {
         let goal = Arc::clone(&self.goal);
         let mut outcome = Ok(());
         loop {
@@ -266,19 +266,19 @@ impl Reading {
         if let Source::Group(consumer) = self.source {
             outcome = outcome.and(consumer.close().await.map_err(Error::from));
         }
-        outcome.map(|()| self.share)
+        outcome.map(|()| self.stats)
     }
 
     async fn take_batch(&mut self) -> Result<()> {
-        let asked = Instant::now();
-        let batch = tokio::time::timeout(self.starved_after, self.source.batch()).await;
+        let requested_at = Instant::now();
+        let batch = tokio::time::timeout(self.idle_timeout, self.source.batch()).await;
         let batch = batch.map_err(|_| self.starved())??;
-        self.share.latencies.add(asked.elapsed());
+        self.stats.latencies.add(requested_at.elapsed());
         let mut records = 0;
         for record in batch.records() {
             // Prevent the optimizer from removing the unused record.
             let record = black_box(record?);
-            self.share.bytes += record.value.as_ref().map_or(0, |value| value.len() as u64);
+            self.stats.bytes += record.value.as_ref().map_or(0, |value| value.len() as u64);
             records += 1;
         }
         self.count(records);
@@ -286,16 +286,16 @@ impl Reading {
     }
 
     async fn take_records(&mut self) -> Result<()> {
-        let asked = Instant::now();
-        let first = tokio::time::timeout(self.starved_after, self.source.record()).await;
+        let requested_at = Instant::now();
+        let first = tokio::time::timeout(self.idle_timeout, self.source.record()).await;
         let mut record = first.map_err(|_| self.starved())??;
-        self.share.latencies.add(asked.elapsed());
+        self.stats.latencies.add(requested_at.elapsed());
         let mut records = 0;
         loop {
             let taken = black_box(&record);
-            self.share.bytes += taken.value.as_ref().map_or(0, |value| value.len() as u64);
+            self.stats.bytes += taken.value.as_ref().map_or(0, |value| value.len() as u64);
             records += 1;
-            if records == COUNTED_AT_ONCE {
+            if records == RECORDS_PER_UPDATE {
                 break;
             }
             match self.source.record().now_or_never() {
@@ -308,8 +308,8 @@ impl Reading {
     }
 
     fn count(&mut self, records: u64) {
-        self.share.records += records;
-        self.share.last = Some(Instant::now());
+        self.stats.records += records;
+        self.stats.last = Some(Instant::now());
         self.progress.fetch_add(records, Ordering::Relaxed);
         let goal = &self.goal;
         if goal.read.fetch_add(records, Ordering::Relaxed) + records >= goal.wanted {
@@ -321,7 +321,7 @@ impl Reading {
         Error::Starved {
             read: self.goal.read.load(Ordering::Relaxed),
             wanted: self.goal.wanted,
-            after: self.starved_after,
+            after: self.idle_timeout,
         }
     }
 }

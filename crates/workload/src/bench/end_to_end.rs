@@ -58,7 +58,7 @@ impl EndToEndLoad {
     }
 
     fn check(&self) -> Result<()> {
-        let wrong = |what: &str| Err(Error::Invalid(what.to_owned()));
+        let wrong = |message: &str| Err(Error::Invalid(message.to_owned()));
         if self.records == 0 {
             return wrong("records must be at least 1");
         }
@@ -106,13 +106,13 @@ async fn run_unboxed(
     let pump = Pump::new(producer.clone(), Handle::current(), PumpOptions::default());
     let pump = pump.with_tally(tally);
     let run = rand::random();
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let (sent, all_sent) = oneshot::channel();
     let reader = Reader {
         run,
-        begun,
+        started_at,
         seen: Seen::new(load.records),
-        twice: 0,
+        duplicates: 0,
         bytes: 0,
         latencies: Latencies::default(),
         last: None,
@@ -120,7 +120,7 @@ async fn run_unboxed(
     let reader = tokio::spawn(reader.run(consumer, all_sent, load.drain_timeout));
     let sender = Sender {
         run,
-        begun,
+        started_at,
         load: load.clone(),
     };
     let outcomes = tokio::task::spawn_blocking(move || sender.send(pump)).await?;
@@ -129,17 +129,17 @@ async fn run_unboxed(
     if outcomes.first_error.is_none() {
         let _ = producer.close().await;
     }
-    let took = reader
+    let elapsed = reader
         .last
-        .map_or_else(|| begun.elapsed(), |last| last - begun);
+        .map_or_else(|| started_at.elapsed(), |last| last - started_at);
     let read = reader.seen.count;
-    let errors = load.records - read + reader.twice;
+    let errors = load.records - read + reader.duplicates;
     if read == 0
         && let Some(error) = outcomes.first_error
     {
         return Err(error.into());
     }
-    let report = BenchReport::new(read, reader.bytes, errors, took, &reader.latencies);
+    let report = BenchReport::new(read, reader.bytes, errors, elapsed, &reader.latencies);
     Ok(BenchReport {
         first_error: outcomes.first_error,
         ..report
@@ -148,7 +148,7 @@ async fn run_unboxed(
 
 struct Sender {
     run: u64,
-    begun: Instant,
+    started_at: Instant,
     load: EndToEndLoad,
 }
 
@@ -158,7 +158,7 @@ impl Sender {
         let topic: Arc<str> = self.load.topic.as_str().into();
         for number in 0..self.load.records {
             let after = Duration::from_secs_f64(number as f64 / self.load.rate);
-            let due = self.begun + after;
+            let due = self.started_at + after;
             sleep_until(due, &mut pump);
             let value = stamped(self.run, number, after, &payloads.next_value());
             let record = ProducerRecord::value(Arc::clone(&topic), value);
@@ -227,9 +227,9 @@ impl Seen {
 
 struct Reader {
     run: u64,
-    begun: Instant,
+    started_at: Instant,
     seen: Seen,
-    twice: u64,
+    duplicates: u64,
     bytes: u64,
     latencies: Latencies,
     last: Option<Instant>,
@@ -261,13 +261,13 @@ impl Reader {
                     continue;
                 };
                 if !self.seen.mark(number) {
-                    self.twice += 1;
+                    self.duplicates += 1;
                     continue;
                 }
                 let now = Instant::now();
                 self.bytes += value.len() as u64;
                 self.latencies
-                    .add(now.saturating_duration_since(self.begun + due));
+                    .add(now.saturating_duration_since(self.started_at + due));
                 self.last = Some(now);
             }
         }

@@ -51,11 +51,11 @@ impl BenchReport {
         records: u64,
         bytes: u64,
         errors: u64,
-        took: Duration,
+        elapsed: Duration,
         latencies: &Latencies,
     ) -> BenchReport {
         // A run with a single record may take less than one clock tick, so avoid dividing by zero.
-        let seconds = took.as_secs_f64().max(1e-9);
+        let seconds = elapsed.as_secs_f64().max(1e-9);
         BenchReport {
             records,
             bytes,

@@ -133,7 +133,7 @@ async fn run_unboxed(
             let _ = producer.close().await;
         }
     }
-    let took = all
+    let elapsed = all
         .last_ack
         .map_or_else(|| begun.elapsed(), |last| last - begun);
     if all.acknowledged == 0
@@ -146,7 +146,7 @@ async fn run_unboxed(
         all.acknowledged,
         all.acknowledged_bytes,
         errors,
-        took,
+        elapsed,
         &all.latencies,
     );
     Ok(BenchReport {
@@ -173,7 +173,7 @@ impl Sender {
     fn new(load: &ProduceLoad, first: usize, payloads: &Payloads, tally: Arc<Tally>) -> Sender {
         Sender {
             topic: load.topic.as_str().into(),
-            payloads: payloads.apart(first),
+            payloads: payloads.for_sender(first),
             first: first as u64,
             step: load.producers as u64,
             end: load.records,
@@ -225,7 +225,7 @@ impl Sender {
 pub(super) fn sleep_until(due: Instant, pump: &mut Pump) {
     let now = Instant::now();
     if due > now {
-        pump.hand_over();
+        pump.submit();
         thread::sleep((due - now).max(SLEEP_MIN));
     }
 }

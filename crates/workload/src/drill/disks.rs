@@ -16,11 +16,11 @@ use super::{CATCH_UP_TIMEOUT, CHECK_INTERVAL, DrillEvent, Harness, Round};
 use crate::error::{Error, Result};
 
 /// Faults are injected within this time of the start of a repetition.
-const STRIKE_WITHIN_MS: u64 = 2_500;
+const FAULT_WINDOW_MS: u64 = 2_500;
 /// Maximum downtime of a broker.
-const AWAY_MS_MAX: u64 = 4_000;
+const DOWNTIME_MS_MAX: u64 = 4_000;
 /// Interval between health checks.
-const HEALTH_EVERY: Duration = Duration::from_millis(200);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A fault injected into a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ enum FaultKind {
     Kill,
     /// The broker is killed and its data directory removed.
     LoseDisk,
-    Hold,
+    Pause,
 }
 
 impl FaultKind {
@@ -36,7 +36,7 @@ impl FaultKind {
         match self {
             FaultKind::Kill => "killed",
             FaultKind::LoseDisk => "lost its disk",
-            FaultKind::Hold => "held",
+            FaultKind::Pause => "held",
         }
     }
 }
@@ -44,7 +44,7 @@ impl FaultKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Fault {
     broker: i32,
-    strike: FaultKind,
+    kind: FaultKind,
     /// Start time, relative to the start of the repetition.
     from: Duration,
     until: Duration,
@@ -57,13 +57,13 @@ fn faults(seed: u64, round: u64, brokers: &[i32]) -> Vec<Fault> {
     struck.shuffle(&mut rng);
     struck.truncate(rng.random_range(1..=brokers.len()));
     let mut fault = |(at, broker)| {
-        let from = rng.random_range(0..STRIKE_WITHIN_MS);
-        let until = from + rng.random_range(0..AWAY_MS_MAX);
+        let from = rng.random_range(0..FAULT_WINDOW_MS);
+        let until = from + rng.random_range(0..DOWNTIME_MS_MAX);
         Fault {
             broker,
-            strike: match (at, rng.random_range(0..3)) {
+            kind: match (at, rng.random_range(0..3)) {
                 (0, _) => FaultKind::LoseDisk,
-                (_, 0) => FaultKind::Hold,
+                (_, 0) => FaultKind::Pause,
                 _ => FaultKind::Kill,
             },
             from: Duration::from_millis(from),
@@ -72,45 +72,45 @@ fn faults(seed: u64, round: u64, brokers: &[i32]) -> Vec<Fault> {
     };
     (0..)
         .zip(struck)
-        .map(|one: (usize, i32)| fault(one))
+        .map(|entry: (usize, i32)| fault(entry))
         .collect()
 }
 
 /// Tracks which partitions should be available and their recovery times.
-struct Watch {
+struct Availability {
     /// The replica broker IDs of each partition.
     replicas: Vec<Vec<i32>>,
     brokers: usize,
     /// Brokers that are running with their data intact.
-    there: BTreeSet<i32>,
+    available: BTreeSet<i32>,
     /// Partitions that should be available but have not yet acknowledged a record, with the time at
     /// which each wait began.
     waits: BTreeMap<usize, Instant>,
     longest: Duration,
 }
 
-impl Watch {
-    fn is_there(&self, partition: usize) -> bool {
+impl Availability {
+    fn is_available(&self, partition: usize) -> bool {
         let replicas = &self.replicas[partition];
-        let count = replicas.iter().filter(|id| self.there.contains(id));
-        count.count() > replicas.len() / 2 && self.there.len() > self.brokers / 2
+        let count = replicas.iter().filter(|id| self.available.contains(id));
+        count.count() > replicas.len() / 2 && self.available.len() > self.brokers / 2
     }
 
     /// Marks a broker as available or unavailable.
-    fn set(&mut self, broker: i32, is_there: bool) {
+    fn set(&mut self, broker: i32, is_available: bool) {
         let before: Vec<bool> = (0..self.replicas.len())
-            .map(|at| self.is_there(at))
+            .map(|at| self.is_available(at))
             .collect();
-        match is_there {
-            true => self.there.insert(broker),
-            false => self.there.remove(&broker),
+        match is_available {
+            true => self.available.insert(broker),
+            false => self.available.remove(&broker),
         };
-        for (at, was_there) in before.into_iter().enumerate() {
-            match (was_there, self.is_there(at)) {
+        for (at, was_available) in before.into_iter().enumerate() {
+            match (was_available, self.is_available(at)) {
                 (false, true) => drop(self.waits.insert(at, Instant::now())),
                 (_, false) => drop(self.waits.remove(&at)),
                 // The stopped broker may have been the leader.
-                (true, true) if !is_there => {
+                (true, true) if !is_available => {
                     self.waits.entry(at).or_insert_with(Instant::now);
                 }
                 (true, true) => {}
@@ -127,29 +127,29 @@ impl Harness<'_> {
         notify: &mut (impl FnMut(DrillEvent) + Send),
     ) -> Result<Round> {
         let ids: Vec<i32> = self.cluster.specs().map(|spec| spec.id).collect();
-        let blows = faults(self.seed, round, &ids);
+        let planned = faults(self.seed, round, &ids);
         let topic = self.observer.fetch().await?;
-        let mut watch = Watch {
+        let mut watch = Availability {
             replicas: topic
                 .partitions
                 .iter()
-                .map(|one| one.replicas.clone())
+                .map(|entry| entry.replicas.clone())
                 .collect(),
             brokers: ids.len(),
-            there: ids.into_iter().collect(),
+            available: ids.into_iter().collect(),
             waits: BTreeMap::new(),
             longest: Duration::ZERO,
         };
         notify(DrillEvent::DiskLost {
             round,
-            struck: blows
+            faults: planned
                 .iter()
-                .map(|fault| (fault.broker, fault.strike.as_str()))
+                .map(|fault| (fault.broker, fault.kind.as_str()))
                 .collect(),
         });
         self.load.gaps.begin();
         let begun = Instant::now();
-        let moments = blows
+        let moments = planned
             .iter()
             .flat_map(|fault| [(fault.from, true, fault), (fault.until, false, fault)]);
         let mut moments: Vec<(Duration, bool, &Fault)> = moments.collect();
@@ -158,10 +158,10 @@ impl Harness<'_> {
         for (at, begins, fault) in moments {
             self.watch_until(begun + at, &mut watch).await;
             match begins {
-                true => self.strike(fault)?,
-                false => self.end(fault)?,
+                true => self.begin_fault(fault)?,
+                false => self.end_fault(fault)?,
             }
-            let has_data = fault.strike != FaultKind::LoseDisk;
+            let has_data = fault.kind != FaultKind::LoseDisk;
             if begins || has_data {
                 watch.set(fault.broker, !begins);
             }
@@ -170,7 +170,7 @@ impl Harness<'_> {
         while !watch.waits.is_empty() {
             self.cluster.check_alive()?;
             if all_started.elapsed() > CATCH_UP_TIMEOUT {
-                return Err(Error::Silent {
+                return Err(Error::Stalled {
                     partitions: watch.waits.len(),
                     after: CATCH_UP_TIMEOUT,
                 });
@@ -189,7 +189,7 @@ impl Harness<'_> {
     }
 
     /// Tracks which partitions resume acknowledging records before `until`.
-    async fn watch_until(&self, until: Instant, watch: &mut Watch) {
+    async fn watch_until(&self, until: Instant, watch: &mut Availability) {
         loop {
             let now = Instant::now();
             let longest = &mut watch.longest;
@@ -207,25 +207,25 @@ impl Harness<'_> {
         }
     }
 
-    fn strike(&mut self, fault: &Fault) -> Result<()> {
-        match fault.strike {
-            FaultKind::Hold => return self.cluster.process(fault.broker)?.pause(),
+    fn begin_fault(&mut self, fault: &Fault) -> Result<()> {
+        match fault.kind {
+            FaultKind::Pause => return self.cluster.process(fault.broker)?.pause(),
             FaultKind::Kill | FaultKind::LoseDisk => self.cluster.kill(fault.broker)?,
         }
         let mut specs = self.cluster.specs();
         let dir = specs
             .find(|spec| spec.id == fault.broker)
             .map(|spec| &spec.data_dir);
-        match dir.filter(|_| fault.strike == FaultKind::LoseDisk) {
+        match dir.filter(|_| fault.kind == FaultKind::LoseDisk) {
             Some(dir) => std::fs::remove_dir_all(dir)
                 .map_err(Error::io(format!("removing {}", dir.display()))),
             None => Ok(()),
         }
     }
 
-    fn end(&mut self, fault: &Fault) -> Result<()> {
-        match fault.strike {
-            FaultKind::Hold => self.cluster.process(fault.broker)?.resume(),
+    fn end_fault(&mut self, fault: &Fault) -> Result<()> {
+        match fault.kind {
+            FaultKind::Pause => self.cluster.process(fault.broker)?.resume(),
             FaultKind::Kill | FaultKind::LoseDisk => self.cluster.restart(fault.broker),
         }
     }
@@ -233,17 +233,17 @@ impl Harness<'_> {
     async fn wait_healthy(&mut self) -> Result<()> {
         let begun = Instant::now();
         loop {
-            let Some(trouble) = self.cluster.health_problem().await? else {
+            let Some(problem) = self.cluster.health_problem().await? else {
                 return Ok(());
             };
             self.cluster.check_alive()?;
             if begun.elapsed() > CATCH_UP_TIMEOUT {
                 return Err(Error::Unhealthy {
                     after: CATCH_UP_TIMEOUT,
-                    trouble,
+                    trouble: problem,
                 });
             }
-            tokio::time::sleep(HEALTH_EVERY).await;
+            tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
         }
     }
 }
@@ -253,30 +253,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_disk_is_lost_each_time_beside_anything_else() {
+    fn each_repetition_loses_exactly_one_disk() {
         let ids = [1, 2, 3, 4, 5];
         let rounds: Vec<_> = (1..200).map(|round| faults(7, round, &ids)).collect();
         let count =
-            |blows: &[Fault], strike| blows.iter().filter(|one| one.strike == strike).count();
+            |planned: &[Fault], kind| planned.iter().filter(|entry| entry.kind == kind).count();
         assert!(
             rounds
                 .iter()
-                .all(|one| count(one, FaultKind::LoseDisk) == 1)
+                .all(|entry| count(entry, FaultKind::LoseDisk) == 1)
         );
-        for others in [FaultKind::Kill, FaultKind::Hold] {
-            assert!(rounds.iter().any(|one| count(one, others) == 0));
-            assert!(rounds.iter().any(|one| count(one, others) > 1));
+        for others in [FaultKind::Kill, FaultKind::Pause] {
+            assert!(rounds.iter().any(|entry| count(entry, others) == 0));
+            assert!(rounds.iter().any(|entry| count(entry, others) > 1));
         }
         assert_eq!(faults(7, 3, &ids), faults(7, 3, &ids));
         assert_ne!(faults(7, 3, &ids), faults(8, 3, &ids));
     }
 
     #[test]
-    fn a_partition_is_there_with_a_majority_of_its_replicas_and_of_the_brokers() {
-        let mut watch = Watch {
+    fn availability_requires_a_majority_of_replicas_and_of_brokers() {
+        let mut watch = Availability {
             replicas: vec![vec![1, 2, 3], vec![3, 4, 5]],
             brokers: 5,
-            there: [1, 2, 3, 4, 5].into(),
+            available: [1, 2, 3, 4, 5].into(),
             waits: BTreeMap::new(),
             longest: Duration::ZERO,
         };

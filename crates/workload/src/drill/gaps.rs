@@ -15,8 +15,8 @@ use crate::latency::Latencies;
 /// acknowledgements.
 #[derive(Debug)]
 pub(super) struct Gaps {
-    lanes: Vec<Mutex<Lane>>,
-    any: Mutex<Lane>,
+    partitions: Vec<Mutex<GapTracker>>,
+    any: Mutex<GapTracker>,
     /// Latencies from scheduled send time to acknowledgement, accumulated since they were last
     /// collected.
     latencies: Mutex<Latencies>,
@@ -25,7 +25,7 @@ pub(super) struct Gaps {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Lane {
+struct GapTracker {
     /// Time of the last acknowledgement, or the start of monitoring.
     last: Instant,
     /// The longest gap between acknowledgements that ended in this repetition.
@@ -34,7 +34,7 @@ struct Lane {
     due: Option<Instant>,
 }
 
-impl Lane {
+impl GapTracker {
     fn acknowledged(&mut self, due: Instant, now: Instant) {
         self.longest = self.longest.max(now.saturating_duration_since(self.last));
         self.last = self.last.max(now);
@@ -70,21 +70,21 @@ impl RoundGaps {
 
 impl Gaps {
     pub(super) fn new(partitions: usize, now: Instant) -> Gaps {
-        let lane = Lane {
+        let tracker = GapTracker {
             last: now,
             longest: Duration::ZERO,
             due: None,
         };
         Gaps {
-            lanes: (0..partitions).map(|_| Mutex::new(lane)).collect(),
-            any: Mutex::new(lane),
+            partitions: (0..partitions).map(|_| Mutex::new(tracker)).collect(),
+            any: Mutex::new(tracker),
             latencies: Mutex::default(),
             failed: AtomicU64::new(0),
         }
     }
 
     /// Records a delivery failure.
-    pub(super) fn gave_up(&self) {
+    pub(super) fn record_failure(&self) {
         self.failed.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -100,8 +100,8 @@ impl Gaps {
 
     /// Records the acknowledgement of a record scheduled at `due`.
     pub(super) fn acknowledged(&self, partition: usize, due: Instant, now: Instant) {
-        if let Some(lane) = self.lanes.get(partition) {
-            lock(lane).acknowledged(due, now);
+        if let Some(tracker) = self.partitions.get(partition) {
+            lock(tracker).acknowledged(due, now);
             lock(&self.any).acknowledged(due, now);
             lock(&self.latencies).add(now.saturating_duration_since(due));
         }
@@ -109,15 +109,16 @@ impl Gaps {
 
     /// Starts a repetition. Completed gaps are discarded; ongoing gaps are kept.
     pub(super) fn begin(&self) {
-        for lane in self.all() {
-            lock(lane).longest = Duration::ZERO;
+        for tracker in self.all() {
+            lock(tracker).longest = Duration::ZERO;
         }
     }
 
     /// Returns the longest gaps between acknowledgements so far in this repetition.
     pub(super) fn until(&self, now: Instant) -> RoundGaps {
-        let lanes = self.lanes.iter().zip(0..);
-        let longest = lanes.map(|(lane, partition)| (lock(lane).longest_until(now), partition));
+        let lanes = self.partitions.iter().zip(0..);
+        let longest =
+            lanes.map(|(tracker, partition)| (lock(tracker).longest_until(now), partition));
         let (worst, partition) = longest.max().unwrap_or_default();
         RoundGaps {
             worst,
@@ -128,36 +129,37 @@ impl Gaps {
 
     /// Whether the partition has acknowledged a record scheduled after `since`.
     pub(super) fn has_acknowledged(&self, partition: usize, since: Instant) -> bool {
-        let lane = self.lanes.get(partition);
-        lane.is_some_and(|lane| lock(lane).due.is_some_and(|due| due > since))
+        let tracker = self.partitions.get(partition);
+        tracker.is_some_and(|tracker| lock(tracker).due.is_some_and(|due| due > since))
     }
 
     /// Counts the partitions that have not acknowledged any record scheduled after `since`.
-    pub(super) fn silent_since(&self, since: Instant) -> usize {
-        let silent = |lane: &&Mutex<Lane>| lock(lane).due.is_none_or(|due| due <= since);
-        self.lanes.iter().filter(silent).count()
+    pub(super) fn stalled_since(&self, since: Instant) -> usize {
+        let silent =
+            |tracker: &&Mutex<GapTracker>| lock(tracker).due.is_none_or(|due| due <= since);
+        self.partitions.iter().filter(silent).count()
     }
 
     /// Returns how late acknowledgements are, provided that every partition has received one after
     /// `since`. In that case the delay means that the client cannot keep up.
     pub(super) fn late_since(&self, since: Instant) -> Option<Duration> {
-        let late = |lane: &Mutex<Lane>| {
-            let lane = lock(lane);
-            let due = lane.due.filter(|_| lane.last > since)?;
-            Some(lane.last.saturating_duration_since(due))
+        let late = |tracker: &Mutex<GapTracker>| {
+            let tracker = lock(tracker);
+            let due = tracker.due.filter(|_| tracker.last > since)?;
+            Some(tracker.last.saturating_duration_since(due))
         };
-        let mut all = self.lanes.iter().map(late);
-        all.try_fold(Duration::ZERO, |most, late| Some(most.max(late?)))
+        let mut all = self.partitions.iter().map(late);
+        all.try_fold(Duration::ZERO, |longest, late| Some(longest.max(late?)))
     }
 
-    fn all(&self) -> impl Iterator<Item = &Mutex<Lane>> {
-        self.lanes.iter().chain([&self.any])
+    fn all(&self) -> impl Iterator<Item = &Mutex<GapTracker>> {
+        self.partitions.iter().chain([&self.any])
     }
 }
 
 /// Locks the mutex, ignoring poisoning because the state is consistent after every step.
-fn lock<T>(lane: &Mutex<T>) -> MutexGuard<'_, T> {
-    lane.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(tracker: &Mutex<T>) -> MutexGuard<'_, T> {
+    tracker.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Nearest-rank percentiles over the repetitions, in milliseconds.
@@ -198,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_partition_and_the_silence_of_all_are_two_things() {
+    fn partition_and_overall_gaps_are_tracked_separately() {
         let t0 = Instant::now();
         let gaps = Gaps::new(2, t0);
         for at in [10, 20, 30] {
@@ -211,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_over_the_beginning_counts_whole_and_an_open_one_counts_up_to_now() {
+    fn gaps_spanning_the_start_and_open_gaps_are_counted() {
         let t0 = Instant::now();
         let gaps = Gaps::new(2, t0);
         gaps.acknowledged(0, t0, t0 + ms(100));
@@ -234,14 +236,14 @@ mod tests {
         let gaps = Gaps::new(2, t0);
         let struck = t0 + ms(50);
         gaps.acknowledged(0, t0 + ms(40), t0 + ms(60));
-        assert_eq!(gaps.silent_since(struck), 2);
+        assert_eq!(gaps.stalled_since(struck), 2);
         gaps.acknowledged(0, t0 + ms(51), t0 + ms(70));
         gaps.acknowledged(1, t0 + ms(55), t0 + ms(70));
-        assert_eq!(gaps.silent_since(struck), 0);
+        assert_eq!(gaps.stalled_since(struck), 0);
     }
 
     #[test]
-    fn a_client_that_is_too_slow_is_late_and_not_silent() {
+    fn slow_client_is_reported_as_late_not_stalled() {
         let t0 = Instant::now();
         let gaps = Gaps::new(2, t0);
         gaps.acknowledged(0, t0 + ms(10), t0 + ms(900));
@@ -254,8 +256,8 @@ mod tests {
     #[test]
     fn percentiles_are_values_that_were_measured() {
         assert_eq!(GapSummary::of([]), GapSummary::default());
-        let one = GapSummary::of([ms(7)]);
-        assert_eq!((one.p50, one.p99, one.max), (7.0, 7.0, 7.0));
+        let single = GapSummary::of([ms(7)]);
+        assert_eq!((single.p50, single.p99, single.max), (7.0, 7.0, 7.0));
         let many = GapSummary::of((1..=200).map(ms));
         assert_eq!((many.p50, many.p99, many.max), (100.0, 198.0, 200.0));
         let three = GapSummary::of([ms(30), ms(10), ms(20)]);

@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::payload::Payloads;
 
 /// Maximum pending records per partition before the load blocks.
-const OPEN_MAX: usize = 1 << 16;
+const PENDING_MAX: usize = 1 << 16;
 
 /// The workload parameters.
 #[derive(Clone, Debug)]
@@ -52,13 +52,13 @@ pub(super) struct Load {
     pub(super) gaps: Arc<Gaps>,
     stop: watch::Sender<bool>,
     sender: JoinHandle<Result<()>>,
-    lanes: Vec<JoinHandle<Lane>>,
+    collectors: Vec<JoinHandle<Collector>>,
 }
 
 /// The results of a load generator.
-pub(super) struct Loaded {
+pub(super) struct LoadResult {
     /// Each partition's tracker of sent and acknowledged records.
-    pub(super) books: Vec<Tracker>,
+    pub(super) trackers: Vec<Tracker>,
     /// Records that the producer failed to deliver.
     pub(super) failed: u64,
     /// The first produce error.
@@ -73,10 +73,10 @@ enum PendingDelivery {
 
 impl PendingDelivery {
     /// Waits for the record's acknowledgement and returns its offset.
-    async fn known(self) -> Result<i64> {
+    async fn wait(self) -> Result<i64> {
         match self {
             PendingDelivery::Library(delivery) => Ok(delivery.await?.offset),
-            PendingDelivery::Program(told) => match told.await {
+            PendingDelivery::Program(receiver) => match receiver.await {
                 Ok(fate) => fate.map_err(Error::ClientProgram),
                 Err(_) => Err(Error::ClientProgram(
                     "the client exited without reporting a record's outcome".to_owned(),
@@ -87,13 +87,13 @@ impl PendingDelivery {
 }
 
 struct Sent {
-    fate: PendingDelivery,
+    delivery: PendingDelivery,
     number: u64,
     due: Instant,
 }
 
-struct Lane {
-    books: Tracker,
+struct Collector {
+    tracker: Tracker,
     failed: u64,
     first_error: Option<Error>,
 }
@@ -106,9 +106,9 @@ impl Load {
         let mut lanes = Vec::new();
         let mut senders = Vec::new();
         for partition in 0..plan.partitions {
-            let (sender, sent) = mpsc::channel(OPEN_MAX);
-            let lane = Lane {
-                books: Tracker::new(plan.run, partition as i32),
+            let (sender, sent) = mpsc::channel(PENDING_MAX);
+            let lane = Collector {
+                tracker: Tracker::new(plan.run, partition as i32),
                 failed: 0,
                 first_error: None,
             };
@@ -120,7 +120,7 @@ impl Load {
             gaps,
             stop,
             sender,
-            lanes,
+            collectors: lanes,
         }
     }
 
@@ -134,7 +134,7 @@ impl Load {
     ///
     /// # Errors
     /// Returns the sender task's error.
-    pub(super) async fn finish(self) -> Result<Loaded> {
+    pub(super) async fn finish(self) -> Result<LoadResult> {
         self.stop.send_replace(true);
         self.end().await
     }
@@ -143,16 +143,16 @@ impl Load {
     ///
     /// # Errors
     /// Returns the sender task's error.
-    pub(super) async fn end(self) -> Result<Loaded> {
+    pub(super) async fn end(self) -> Result<LoadResult> {
         self.sender.await??;
-        let mut loaded = Loaded {
-            books: Vec::new(),
+        let mut loaded = LoadResult {
+            trackers: Vec::new(),
             failed: 0,
             first_error: None,
         };
-        for lane in self.lanes {
+        for lane in self.collectors {
             let lane = lane.await?;
-            loaded.books.push(lane.books);
+            loaded.trackers.push(lane.tracker);
             loaded.failed += lane.failed;
             loaded.first_error = loaded.first_error.or(lane.first_error);
         }
@@ -170,11 +170,11 @@ async fn send(
     let mut payloads = Payloads::new(plan.size, plan.run);
     let begun = Instant::now();
     let partitions = plan.partitions as u64;
-    let most = RECORDS_MAX * partitions;
-    let wanted = most.min(plan.records.unwrap_or(most));
-    let mut turn = 0;
-    while turn < wanted {
-        let due = begun + Duration::from_secs_f64(turn as f64 / plan.rate);
+    let limit = RECORDS_MAX * partitions;
+    let wanted = limit.min(plan.records.unwrap_or(limit));
+    let mut iteration = 0;
+    while iteration < wanted {
+        let due = begun + Duration::from_secs_f64(iteration as f64 / plan.rate);
         if due > Instant::now() {
             tokio::select! {
                 biased;
@@ -184,28 +184,32 @@ async fn send(
         } else if *stopped.borrow() {
             break;
         }
-        let (number, partition) = (turn / partitions, (turn % partitions) as usize);
+        let (number, partition) = (iteration / partitions, (iteration % partitions) as usize);
         let value = value(plan.run, partition as i32, number, &payloads.next_value());
-        let fate = match &mut client {
+        let delivery = match &mut client {
             Client::Library(producer) => {
                 let record = ProducerRecord::value(Arc::clone(&topic), value);
                 PendingDelivery::Library(
-                    hand_over(producer, record.with_partition(partition as i32)).await?,
+                    enqueue(producer, record.with_partition(partition as i32)).await?,
                 )
             }
             Client::Program(program) => {
                 PendingDelivery::Program(program.send(partition as i32, number, &value).await?)
             }
         };
-        let sent = Sent { fate, number, due };
+        let sent = Sent {
+            delivery,
+            number,
+            due,
+        };
         // Sending cannot fail, because the partition's task runs until this sender is dropped.
         let _ = lanes[partition].send(sent).await;
-        turn += 1;
+        iteration += 1;
     }
     if let Client::Program(program) = client {
         program.finish().await?;
     }
-    if turn < most || plan.records == Some(most) {
+    if iteration < limit || plan.records == Some(limit) {
         return Ok(());
     }
     Err(Error::Invalid(format!(
@@ -215,37 +219,37 @@ async fn send(
 
 /// Sends a record, waiting if the producer's buffer is full or the topic metadata is not yet
 /// available.
-async fn hand_over(producer: &Producer, record: ProducerRecord) -> Result<Delivery> {
+async fn enqueue(producer: &Producer, record: ProducerRecord) -> Result<Delivery> {
     match producer.try_send(record) {
         Ok(delivery) => Ok(delivery),
-        Err(refused)
+        Err(rejected)
             if matches!(
-                refused.error,
+                rejected.error,
                 ClientError::BufferFull | ClientError::TopicNotReady { .. }
             ) =>
         {
-            Ok(producer.send(refused.record).await?)
+            Ok(producer.send(rejected.record).await?)
         }
-        Err(refused) => Err(refused.error.into()),
+        Err(rejected) => Err(rejected.error.into()),
     }
 }
 
-impl Lane {
+impl Collector {
     async fn run(
         mut self,
         partition: usize,
         mut sent: mpsc::Receiver<Sent>,
         gaps: Arc<Gaps>,
-    ) -> Lane {
+    ) -> Collector {
         while let Some(next) = sent.recv().await {
-            self.books.sent(next.number);
-            match next.fate.known().await {
+            self.tracker.sent(next.number);
+            match next.delivery.wait().await {
                 Ok(offset) => {
                     gaps.acknowledged(partition, next.due, Instant::now());
-                    self.books.acknowledged(next.number, offset);
+                    self.tracker.acknowledged(next.number, offset);
                 }
                 Err(error) => {
-                    gaps.gave_up();
+                    gaps.record_failure();
                     self.failed += 1;
                     self.first_error.get_or_insert(error);
                 }

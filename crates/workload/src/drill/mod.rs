@@ -44,7 +44,7 @@ use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::ledger::Verdict;
-use crate::observer::{Observer, POLL_INTERVAL, is_fully_replicated, most_leading};
+use crate::observer::{Observer, POLL_INTERVAL, busiest_leader, is_fully_replicated};
 pub use gaps::{GapSummary, RoundGaps};
 use load::{Load, Plan};
 use program::ClientProgram;
@@ -62,19 +62,19 @@ const REPLICAS: usize = 3;
 /// How long brokers may take to form a cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a partition may be without an acknowledgement before the drill gives up.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const ACK_GAP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a graceful broker shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for replicas to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a lost broker stays down.
-const LOST_FOR: Duration = Duration::from_secs(10);
+const OUTAGE_DURATION: Duration = Duration::from_secs(10);
 /// Interval between checks for acknowledgements.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// Timeout for a long-running cluster operation.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Interval between polls of a cluster operation's status.
-const OPERATION_EVERY: Duration = Duration::from_millis(50);
+const OPERATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Every Nth repetition targets the controller.
 const CONTROLLER_EVERY: u64 = 3;
 
@@ -158,7 +158,7 @@ pub enum DrillEvent {
         rate: f64,
     },
     /// Brokers were killed or stopped.
-    Struck {
+    FaultInjected {
         /// The 1-based repetition number.
         round: u64,
         /// The broker IDs.
@@ -171,7 +171,7 @@ pub enum DrillEvent {
         /// The 1-based repetition number.
         round: u64,
         /// The affected broker IDs and the fault injected into each.
-        struck: Vec<(i32, &'static str)>,
+        faults: Vec<(i32, &'static str)>,
     },
     /// Brokers joined, and replicas moved onto them.
     Grown {
@@ -182,7 +182,7 @@ pub enum DrillEvent {
         /// Number of replicas that moved.
         moves: usize,
         /// Time from starting the first new broker until the last replica had moved.
-        took: Duration,
+        elapsed: Duration,
     },
     /// Brokers have left the cluster.
     Shrunk {
@@ -193,7 +193,7 @@ pub enum DrillEvent {
         /// Whether one of the brokers was the controller.
         controller: bool,
         /// Time from decommissioning the first broker until the last was removed.
-        took: Duration,
+        elapsed: Duration,
     },
     /// A broker was restarted as part of a rolling restart.
     Rolled(RolledBroker),
@@ -266,12 +266,12 @@ impl DrillReport {
     }
 
     /// Adds the anomalies that the tailing consumer observed.
-    fn count_along(&mut self, books: &[Tracker]) {
-        for books in books {
+    fn count_tail_anomalies(&mut self, trackers: &[Tracker]) {
+        for trackers in trackers {
             let verdict = Verdict {
                 acknowledged: 0,
                 read: 0,
-                ..books.verdict()
+                ..trackers.verdict()
             };
             self.count(&verdict);
         }
@@ -350,10 +350,10 @@ async fn run_unboxed(
     let mut rounds = Vec::new();
     let mut report = DrillReport::default();
     let mut unfinished = None;
-    let gone_through = harness
+    let run_result = harness
         .rounds(options.times, &mut rounds, &mut notify)
         .await;
-    if gone_through.is_err() {
+    if run_result.is_err() {
         // Include the ongoing acknowledgement gap that caused the drill to stop.
         unfinished = Some(load.gaps.until(Instant::now()));
     }
@@ -364,7 +364,7 @@ async fn run_unboxed(
     summarize(&mut report, &rounds, unfinished);
     let finished = load.finish().await;
     // Prefer the load's error, since a failed load also fails the repetitions.
-    if let Some(error) = finished.as_ref().err().or(gone_through.as_ref().err()) {
+    if let Some(error) = finished.as_ref().err().or(run_result.as_ref().err()) {
         report.fail(error);
     }
     if let Ok(mut loaded) = finished {
@@ -373,20 +373,24 @@ async fn run_unboxed(
         if let Some(error) = loaded.first_error {
             report.failure.get_or_insert_with(|| error.to_string());
         }
-        let acknowledged = loaded.books.iter().map(Tracker::acknowledged_count).sum();
+        let acknowledged = loaded
+            .trackers
+            .iter()
+            .map(Tracker::acknowledged_count)
+            .sum();
         notify(DrillEvent::Reading { acknowledged });
         if let Some(along) = along {
-            let mut books = loaded.books.clone();
-            match finish_tail(&client, along, &mut books).await {
-                Ok(()) => report.count_along(&books),
+            let mut trackers = loaded.trackers.clone();
+            match finish_tail(&client, along, &mut trackers).await {
+                Ok(()) => report.count_tail_anomalies(&trackers),
                 Err(error) => report.fail(&error),
             }
         }
-        if let Err(error) = read_back(&client, TOPIC, &mut loaded.books).await {
+        if let Err(error) = read_back(&client, TOPIC, &mut loaded.trackers).await {
             report.fail(&error);
         }
-        for books in &loaded.books {
-            report.count(&books.verdict());
+        for trackers in &loaded.trackers {
+            report.count(&trackers.verdict());
         }
     }
     drop(cluster);
@@ -394,11 +398,11 @@ async fn run_unboxed(
     Ok(report)
 }
 
-async fn finish_tail(client: &Client, tail: Tail, books: &mut [Tracker]) -> Result<()> {
-    let ends = ends_of(client, TOPIC, books.len()).await?;
+async fn finish_tail(client: &Client, tail: Tail, trackers: &mut [Tracker]) -> Result<()> {
+    let ends = ends_of(client, TOPIC, trackers.len()).await?;
     for noted in tail.finish(ends).await? {
-        if let Some(books) = books.get_mut(noted.partition as usize) {
-            books.seen(noted.seen, noted.offset);
+        if let Some(trackers) = trackers.get_mut(noted.partition as usize) {
+            trackers.read_decoded(noted.seen, noted.offset);
         }
     }
     Ok(())
@@ -406,7 +410,7 @@ async fn finish_tail(client: &Client, tail: Tail, books: &mut [Tracker]) -> Resu
 
 /// Validates the options and returns the send rate in records per second.
 fn check(options: &DrillOptions) -> Result<f64> {
-    let invalid = |what: String| Err(Error::Invalid(what));
+    let invalid = |description: String| Err(Error::Invalid(description));
     if options.times == 0 || options.partitions < 1 {
         return invalid("a drill requires at least one repetition and one partition".to_owned());
     }
@@ -507,10 +511,10 @@ impl Harness<'_> {
         self.load.gaps.begin();
         let struck = Instant::now();
         let observer = self.observer.clone();
-        let gone = victims.clone();
+        let stopped = victims.clone();
         let watching = tokio::spawn(async move {
-            let until = struck + SILENCE_TIMEOUT;
-            observer.led_by_others_than(&gone, until).await
+            let until = struck + ACK_GAP_TIMEOUT;
+            observer.wait_for_failover(&stopped, until).await
         });
         for &victim in &victims {
             match self.kind {
@@ -520,7 +524,7 @@ impl Harness<'_> {
                 _ => self.cluster.kill(victim)?,
             }
         }
-        notify(DrillEvent::Struck {
+        notify(DrillEvent::FaultInjected {
             round,
             controller: controller.is_some_and(|id| victims.contains(&id)),
             brokers: victims.clone(),
@@ -538,7 +542,7 @@ impl Harness<'_> {
             }
         };
         if self.kind == DrillKind::BrokerLoss {
-            tokio::time::sleep(LOST_FOR).await;
+            tokio::time::sleep(OUTAGE_DURATION).await;
         }
         let started = Instant::now();
         for &victim in &victims {
@@ -561,24 +565,24 @@ impl Harness<'_> {
     }
 
     fn victims(&self, round: u64, topic: &TopicInfo, controller: Option<i32>) -> Result<Vec<i32>> {
-        let in_turn = |count: usize| ((round - 1) % count.max(1) as u64) as usize;
+        let round_robin = |count: usize| ((round - 1) % count.max(1) as u64) as usize;
         let nobody = || Error::Invalid("no partition has a leader".to_owned());
         match self.kind {
             DrillKind::LeaderKill | DrillKind::BrokerLoss => {
                 let chosen = match controller {
                     Some(controller) if round.is_multiple_of(CONTROLLER_EVERY) => Some(controller),
-                    _ => most_leading(topic),
+                    _ => busiest_leader(topic),
                 };
                 Ok(vec![chosen.ok_or_else(nobody)?])
             }
             DrillKind::Handoff => {
                 let ids: Vec<_> = self.cluster.specs().map(|spec| spec.id).collect();
-                Ok(vec![ids[in_turn(ids.len())]])
+                Ok(vec![ids[round_robin(ids.len())]])
             }
             DrillKind::RackLoss => {
                 let racks = self.cluster.racks();
-                let rack = racks.get(in_turn(racks.len())).ok_or_else(nobody)?;
-                Ok(self.cluster.of_rack(rack))
+                let rack = racks.get(round_robin(racks.len())).ok_or_else(nobody)?;
+                Ok(self.cluster.brokers_in_rack(rack))
             }
             // These drills choose their own targets, if any.
             DrillKind::DiskLoss
@@ -600,7 +604,7 @@ impl Harness<'_> {
 /// Waits until every partition has acknowledged a record scheduled after `since`.
 async fn wait_acknowledged(cluster: &mut Cluster, load: &Load, since: Instant) -> Result<()> {
     loop {
-        let silent = load.gaps.silent_since(since);
+        let silent = load.gaps.stalled_since(since);
         if silent == 0 {
             return Ok(());
         }
@@ -608,16 +612,16 @@ async fn wait_acknowledged(cluster: &mut Cluster, load: &Load, since: Instant) -
         if load.has_ended() {
             return Err(Error::Invalid("the load has ended early".to_owned()));
         }
-        if since.elapsed() > SILENCE_TIMEOUT {
+        if since.elapsed() > ACK_GAP_TIMEOUT {
             if let Some(late) = load.gaps.late_since(since) {
                 return Err(Error::Invalid(format!(
                     "records are acknowledged {} s late and the delay is growing: the client cannot keep up with this rate",
                     late.as_secs()
                 )));
             }
-            return Err(Error::Silent {
+            return Err(Error::Stalled {
                 partitions: silent,
-                after: SILENCE_TIMEOUT,
+                after: ACK_GAP_TIMEOUT,
             });
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -650,20 +654,20 @@ async fn wait_in_sync(
 }
 
 /// Waits until a long-running cluster operation completes.
-async fn wait_done(client: &Client, what: &str, begun: Option<Operation>) -> Result<()> {
+async fn wait_done(client: &Client, description: &str, begun: Option<Operation>) -> Result<()> {
     let Some(mut operation) = begun else {
         return Ok(());
     };
     let since = Instant::now();
     while operation.state == OperationState::Running && since.elapsed() < OPERATION_TIMEOUT {
-        tokio::time::sleep(OPERATION_EVERY).await;
+        tokio::time::sleep(OPERATION_POLL_INTERVAL).await;
         operation = client.admin().operation(&operation.operation_id).await?;
     }
     if operation.state == OperationState::Done {
         return Ok(());
     }
     Err(Error::Operation {
-        what: what.to_owned(),
+        what: description.to_owned(),
         state: operation.state.as_str(),
         message: format!(
             "{} of {} are done; {}",
@@ -690,7 +694,7 @@ mod tests {
     }
 
     #[test]
-    fn every_partition_gets_its_share() {
+    fn every_partition_gets_the_minimum_rate() {
         assert_eq!(check(&options(DrillKind::LeaderKill)).unwrap(), 600.0);
         let fast = DrillOptions {
             rate: 3000.0,

@@ -20,7 +20,7 @@ use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 
 /// Timeout for pending records. Kafka clients time out after two minutes.
-const END_TIMEOUT: Duration = Duration::from_secs(150);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A record's offset or error.
 type Outcome = Result<i64, String>;
@@ -39,21 +39,21 @@ impl PendingRecords {
 
     /// Registers a pending record. Returns `None` if the client's output has closed.
     fn add(&self, partition: i32, number: u64) -> Option<oneshot::Receiver<Outcome>> {
-        let (teller, fate) = oneshot::channel();
-        self.lock().as_mut()?.insert((partition, number), teller);
-        Some(fate)
+        let (sender, outcome) = oneshot::channel();
+        self.lock().as_mut()?.insert((partition, number), sender);
+        Some(outcome)
     }
 
     /// Handles an output line, ignoring lines that match no pending record.
     fn handle_line(&self, line: &str) {
         let mut words = line.trim().splitn(3, ' ');
         let record = (|| Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?)))();
-        let (Some(record), Some(fate)) = (record, words.next()) else {
+        let (Some(record), Some(outcome)) = (record, words.next()) else {
             return;
         };
-        let teller = self.lock().as_mut().and_then(|open| open.remove(&record));
-        if let Some(teller) = teller {
-            let _ = teller.send(fate.parse().map_err(|_| fate.to_owned()));
+        let sender = self.lock().as_mut().and_then(|open| open.remove(&record));
+        if let Some(sender) = sender {
+            let _ = sender.send(outcome.parse().map_err(|_| outcome.to_owned()));
         }
     }
 }
@@ -65,7 +65,7 @@ pub(super) struct ClientProgram {
     group: Option<Pid>,
     /// The client's standard input, or `None` once closed.
     input: Option<ChildStdin>,
-    open: Arc<PendingRecords>,
+    pending: Arc<PendingRecords>,
     line: String,
 }
 
@@ -105,7 +105,7 @@ impl ClientProgram {
             child,
             group,
             input: Some(input),
-            open,
+            pending: open,
             line: String::new(),
         })
     }
@@ -125,10 +125,10 @@ impl ClientProgram {
         }
         self.line.push('\n');
         if let Some(input) = &mut self.input
-            && let Some(fate) = self.open.add(partition, number)
+            && let Some(outcome) = self.pending.add(partition, number)
             && input.write_all(self.line.as_bytes()).await.is_ok()
         {
-            return Ok(fate);
+            return Ok(outcome);
         }
         let status = self.child.wait().await;
         Err(ended(status.map_err(Error::io("the client program"))?))
@@ -138,12 +138,12 @@ impl ClientProgram {
     pub(super) async fn finish(mut self) -> Result<()> {
         // Dropping the handle closes the client's input.
         self.input = None;
-        match tokio::time::timeout(END_TIMEOUT, self.child.wait()).await {
+        match tokio::time::timeout(EXIT_TIMEOUT, self.child.wait()).await {
             Ok(Ok(status)) if status.success() => Ok(()),
             Ok(Ok(status)) => Err(ended(status)),
             Ok(Err(error)) => Err(Error::io("the client program")(error)),
             Err(_) => Err(Error::ClientProgram(format!(
-                "it did not exit within {END_TIMEOUT:?} after its input was closed"
+                "it did not exit within {EXIT_TIMEOUT:?} after its input was closed"
             ))),
         }
     }
@@ -192,10 +192,10 @@ mod tests {
             done",
         );
         let stored = program.send(3, 0, &[0x01, 0xff]).await.unwrap();
-        let refused = program.send(3, 1, &[0]).await.unwrap();
+        let rejected = program.send(3, 1, &[0]).await.unwrap();
         let untold = program.send(3, 2, &[0]).await.unwrap();
         assert_eq!(stored.await.unwrap(), Ok(16 + 0x1ff));
-        assert_eq!(refused.await.unwrap(), Err("no such topic".to_owned()));
+        assert_eq!(rejected.await.unwrap(), Err("no such topic".to_owned()));
         program.finish().await.unwrap();
         assert!(untold.await.is_err());
     }

@@ -16,7 +16,7 @@ use timberline_client::{Client, NewTopic, ProducerOptions, TopicInfo, TrimTarget
 
 use super::load::{Load, Plan};
 use super::tail::read_all;
-use super::tracker::{RECORDS_MAX, SIZE_MIN, Seen, Tracker, recognize};
+use super::tracker::{DecodedValue, RECORDS_MAX, SIZE_MIN, Tracker, recognize};
 use super::{REPLICAS, START_TIMEOUT, TOPIC, wait_acknowledged, wait_done, wait_in_sync};
 use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
@@ -54,7 +54,7 @@ pub struct RebuildOptions {
     /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
     /// The cause of the rebuild.
-    pub way: RebuildScenario,
+    pub scenario: RebuildScenario,
     /// Total value bytes to rebuild.
     pub size: u64,
     /// Additional value bytes that are written first and then trimmed.
@@ -82,10 +82,10 @@ pub enum RebuildEvent {
         /// Log size in bytes.
         bytes: u64,
         /// Time taken to fill the log.
-        took: Duration,
+        elapsed: Duration,
     },
     /// The baseline measurement is complete and the rebuild has started.
-    Begun {
+    Started {
         /// The broker that is rebuilding the replica.
         broker: i32,
         /// Produce latencies before the rebuild.
@@ -94,7 +94,7 @@ pub enum RebuildEvent {
     /// The replica is in sync.
     Rebuilt {
         /// Time taken to rebuild the replica.
-        took: Duration,
+        elapsed: Duration,
         /// Produce latencies during the rebuild.
         during: LatencySummary,
     },
@@ -186,22 +186,22 @@ async fn run_unboxed(
     tokio::time::sleep(options.before).await;
     report.before_ms = load.gaps.take_latencies().summary();
 
-    let mut told = |broker| {
-        notify(RebuildEvent::Begun {
+    let mut on_start = |broker| {
+        notify(RebuildEvent::Started {
             broker,
             before: report.before_ms,
         });
     };
-    let (broker, took) = match options.way {
-        RebuildScenario::LostDisk => harness.lose_disk(&load, &mut told).await?,
-        RebuildScenario::NewBroker => harness.replace(&load, &mut told).await?,
+    let (broker, elapsed) = match options.scenario {
+        RebuildScenario::LostDisk => harness.lose_disk(&load, &mut on_start).await?,
+        RebuildScenario::NewBroker => harness.replace(&load, &mut on_start).await?,
     };
     report.during_ms = load.gaps.take_latencies().summary();
-    report.rebuild_seconds = took.as_secs_f64();
-    report.rebuild_mb_s = filled.bytes as f64 / 1e6 / took.as_secs_f64();
+    report.rebuild_seconds = elapsed.as_secs_f64();
+    report.rebuild_mb_s = filled.bytes as f64 / 1e6 / elapsed.as_secs_f64();
     report.p99_ratio = report.during_ms.p99 / report.before_ms.p99;
     notify(RebuildEvent::Rebuilt {
-        took,
+        elapsed,
         during: report.during_ms,
     });
     wait_acknowledged(&mut harness.cluster, &load, Instant::now()).await?;
@@ -212,32 +212,32 @@ async fn run_unboxed(
     let _ = producer.close().await;
     harness.make_leader(broker).await?;
     notify(RebuildEvent::Reading { broker });
-    let mut old = Old {
+    let mut old = PrefillVerifier {
         run: fill.run,
         next: filled.log_start,
         end: filled.end,
         wrong: 0,
     };
-    let books = loaded
-        .books
+    let tracker = loaded
+        .trackers
         .first_mut()
         .ok_or(Error::Invalid("the partition has no ledger".to_owned()))?;
     read_all(&harness.client, TOPIC, 1, |_, offset, value| {
         if offset < old.end {
             old.read(value, offset);
         } else {
-            books.read(value, offset);
+            tracker.read(value, offset);
         }
     })
     .await?;
-    report.count(books, &old, filled.log_start);
+    report.count(tracker, &old, filled.log_start);
     report.seconds = begun.elapsed().as_secs_f64();
     Ok(report)
 }
 
 impl RebuildReport {
-    fn count(&mut self, books: &Tracker, old: &Old, log_start: i64) {
-        let verdict = books.verdict();
+    fn count(&mut self, tracker: &Tracker, old: &PrefillVerifier, log_start: i64) {
+        let verdict = tracker.verdict();
         self.acknowledged = verdict.acknowledged;
         self.read = verdict.read + (old.next - log_start) as u64;
         self.lost += verdict.lost + (old.end - old.next) as u64;
@@ -252,7 +252,7 @@ impl RebuildReport {
 
 /// Validates the options and returns the plan for filling the topic.
 fn check(options: &RebuildOptions) -> Result<Plan> {
-    let invalid = |what: String| Err(Error::Invalid(what));
+    let invalid = |message: String| Err(Error::Invalid(message));
     if options.record_size < SIZE_MIN {
         return invalid(format!("a value must have at least {SIZE_MIN} bytes"));
     }
@@ -287,16 +287,16 @@ struct Filled {
 }
 
 /// Verifies the records from the initial fill: record N must be at offset N.
-struct Old {
+struct PrefillVerifier {
     run: u64,
     next: i64,
     end: i64,
     wrong: u64,
 }
 
-impl Old {
+impl PrefillVerifier {
     fn read(&mut self, value: &[u8], offset: i64) {
-        let expected = Seen::Record {
+        let expected = DecodedValue::Record {
             partition: PARTITION,
             number: offset as u64,
         };
@@ -372,7 +372,7 @@ impl Harness {
             dir: self.home(),
             log_start: filled.log_start,
             bytes: filled.bytes,
-            took: begun.elapsed(),
+            elapsed: begun.elapsed(),
         });
         Ok(filled)
     }
@@ -389,7 +389,7 @@ impl Harness {
         load: &Load,
         notify: &mut (impl FnMut(i32) + Send),
     ) -> Result<(i32, Duration)> {
-        let (_, victim) = self.leader_and_other().await?;
+        let (_, victim) = self.leader_and_follower().await?;
         self.cluster.kill(victim)?;
         let spec = self.cluster.specs().find(|spec| spec.id == victim);
         if let Some(spec) = spec {
@@ -416,7 +416,7 @@ impl Harness {
         load: &Load,
         notify: &mut (impl FnMut(i32) + Send),
     ) -> Result<(i32, Duration)> {
-        let (leader, old) = self.leader_and_other().await?;
+        let (leader, old) = self.leader_and_follower().await?;
         let rack = self.cluster.specs().find(|spec| spec.id == old);
         let rack = rack.and_then(|spec| spec.rack.clone());
         let joined = self.cluster.join(rack.as_deref())?;
@@ -444,7 +444,7 @@ impl Harness {
     }
 
     /// Returns the partition's leader and one follower.
-    async fn leader_and_other(&self) -> Result<(i32, i32)> {
+    async fn leader_and_follower(&self) -> Result<(i32, i32)> {
         let topic = self.observer.fetch().await?;
         let found = topic.partitions.first().and_then(|info| {
             let leader = info.leader_id?;
@@ -497,7 +497,7 @@ mod tests {
     fn options() -> RebuildOptions {
         RebuildOptions {
             cluster: ClusterOptions::new("timberline", "dir", 3),
-            way: RebuildScenario::LostDisk,
+            scenario: RebuildScenario::LostDisk,
             size: 1 << 20,
             trimmed: 1 << 19,
             rate: 1e6,
@@ -526,7 +526,7 @@ mod tests {
     #[test]
     fn prefilled_record_offsets_match_sequence_numbers() {
         let filler = bytes::Bytes::from(vec![5; 100]);
-        let mut old = Old {
+        let mut old = PrefillVerifier {
             run: 7,
             next: 3,
             end: 6,

@@ -12,7 +12,7 @@ use crate::observer::POLL_INTERVAL;
 /// Number of brokers added and removed.
 const BROKERS: usize = 2;
 /// Timeout for the result of a completed operation to reach all brokers.
-const GONE_TIMEOUT: Duration = Duration::from_secs(10);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Harness<'_> {
     /// Runs one repetition. Odd repetitions remove the controller and the oldest other broker,
@@ -39,23 +39,23 @@ impl Harness<'_> {
             round,
             brokers: joined.clone(),
             moves: moves.len(),
-            took: grown.elapsed(),
+            elapsed: grown.elapsed(),
         });
-        let founders_leave = leaving.is_some();
+        let initial_brokers_leave = leaving.is_some();
         let leaving = leaving.unwrap_or_else(|| joined.clone());
         let controller = self.observer.controller().await?;
         let shrunk = Instant::now();
         for &id in &leaving {
-            self.dismiss(id).await?;
+            self.decommission(id).await?;
         }
         notify(DrillEvent::Shrunk {
             round,
             controller: controller.is_some_and(|id| leaving.contains(&id)),
             brokers: leaving,
-            took: shrunk.elapsed(),
+            elapsed: shrunk.elapsed(),
         });
         let left = Instant::now();
-        if founders_leave {
+        if initial_brokers_leave {
             // The seed brokers have been removed, so a restarted broker must use the addresses that
             // it has learned.
             for &id in &joined {
@@ -116,7 +116,7 @@ impl Harness<'_> {
     }
 
     /// Decommissions, stops and removes a broker.
-    async fn dismiss(&mut self, id: i32) -> Result<()> {
+    async fn decommission(&mut self, id: i32) -> Result<()> {
         let admin = self.client.admin();
         let operation = admin.decommission_broker(id, false).await?;
         wait_done(
@@ -125,14 +125,14 @@ impl Harness<'_> {
             operation,
         )
         .await?;
-        self.wait_gone(id).await?;
+        self.wait_unassigned(id).await?;
         self.cluster.terminate(id, STOP_TIMEOUT).await?;
         admin.remove_broker(id).await?;
-        self.cluster.forget(id)
+        self.cluster.remove(id)
     }
 
     /// Waits until the metadata lists no replica on the broker.
-    async fn wait_gone(&self, id: i32) -> Result<()> {
+    async fn wait_unassigned(&self, id: i32) -> Result<()> {
         let begun = Instant::now();
         loop {
             let topic = self.observer.fetch().await?;
@@ -140,7 +140,7 @@ impl Harness<'_> {
             if !partitions.any(|info| info.replicas.contains(&id) || info.leader_id == Some(id)) {
                 return Ok(());
             }
-            if begun.elapsed() > GONE_TIMEOUT {
+            if begun.elapsed() > PROPAGATION_TIMEOUT {
                 return Err(Error::Invalid(format!(
                     "broker {id} is decommissioned but is still assigned to {TOPIC}"
                 )));

@@ -34,9 +34,9 @@ const SMALL_TOPIC: &str = "drill-small";
 const SMALL_RATE: f64 = 200.0;
 const SMALL_BYTES: usize = 100;
 /// Interval between link latency probes.
-const PING_EVERY: Duration = Duration::from_millis(50);
+const PING_INTERVAL: Duration = Duration::from_millis(50);
 /// Duration of the plain TCP baseline.
-const PLAIN_FOR: Duration = Duration::from_secs(2);
+const BASELINE_DURATION: Duration = Duration::from_secs(2);
 /// The election reasons reported in broker metrics.
 const REASONS: [&str; 4] = ["startup", "timeout", "connection_lost", "transfer"];
 
@@ -128,8 +128,8 @@ async fn run_unboxed(
 ) -> Result<SlowLinkReport> {
     let replicas = REPLICAS.min(options.cluster.brokers);
     if replicas < 2 || options.size == 0 || options.bytes < options.size as u64 {
-        let why = "the drill requires at least 2 brokers and one record";
-        return Err(Error::Invalid(why.to_owned()));
+        let message = "the drill requires at least 2 brokers and one record";
+        return Err(Error::Invalid(message.to_owned()));
     }
     let mut specs = options.cluster.plan()?;
     let links = Links::new(options.link, specs.iter().map(|spec| spec.id));
@@ -141,14 +141,14 @@ async fn run_unboxed(
         spec.peer_advertise = relays.address(spec.id);
         spec.seeds.clone_from(&seeds);
     }
-    let distance = Distance::between(options.client_round_trip, &mut specs).await?;
+    let distance = ClientLinks::start(options.client_round_trip, &mut specs).await?;
     let mut cluster = Cluster::start_all(&options.cluster.program, specs)?;
     for (spec, process) in cluster.running() {
         relays.started(spec.id, process.pid);
     }
     cluster.wait_ready(START_TIMEOUT).await?;
     let plain = match &distance {
-        Some(distance) => Some(distance.carries().await),
+        Some(distance) => Some(distance.measure_throughput().await),
         None => None,
     };
     let near = cluster.client_options();
@@ -162,18 +162,18 @@ async fn run_unboxed(
         let topic = NewTopic::new(name, partitions).replication_factor(replicas as i32);
         client.admin().create_topic(topic).await?;
     }
-    let topic = settled(&cluster, replicas).await?;
-    let allowed = allowed(&topic, options.link.bytes_per_second);
+    let topic = wait_in_sync(&cluster, replicas).await?;
+    let allowed = max_throughput(&topic, options.link.bytes_per_second);
     notify(SlowLinkEvent::Loaded {
         bootstrap: cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
         allowed: allowed.map(|bytes| bytes / 1e6),
     });
     let elected = elections(&cluster).await;
-    let carried = links.carried();
+    let carried = links.transmitted_bytes();
     let ids: Vec<i32> = cluster.specs().map(|spec| spec.id).collect();
     let (large, small, pings) = load(options, [&client, &other], &links, &ids).await?;
-    let carried = links.carried() - carried;
+    let carried = links.transmitted_bytes() - carried;
     let written_small = small.acknowledged * SMALL_BYTES as u64;
     let copies = (large.bytes + written_small) * (replicas as u64 - 1);
     let mut written = 0;
@@ -198,16 +198,16 @@ async fn run_unboxed(
 }
 
 /// Simulated links between clients and brokers.
-struct Distance {
+struct ClientLinks {
     links: Arc<Links>,
     relays: Relays,
     brokers: Vec<i32>,
 }
 
-impl Distance {
+impl ClientLinks {
     /// Makes brokers advertise relay addresses that delay client traffic. Returns `None` if the
     /// delay is zero.
-    async fn between(round_trip: Duration, specs: &mut [BrokerSpec]) -> Result<Option<Distance>> {
+    async fn start(round_trip: Duration, specs: &mut [BrokerSpec]) -> Result<Option<ClientLinks>> {
         if round_trip.is_zero() {
             return Ok(None);
         }
@@ -225,7 +225,7 @@ impl Distance {
                 spec.flags.extend(flag);
             }
         }
-        Ok(Some(Distance {
+        Ok(Some(ClientLinks {
             links,
             relays,
             brokers,
@@ -241,14 +241,16 @@ impl Distance {
     }
 
     /// Measures the throughput of one raw connection to a broker, in bytes per second.
-    async fn carries(&self) -> f64 {
+    async fn measure_throughput(&self) -> f64 {
         let broker = self.brokers.first().copied().unwrap_or_default();
-        self.links.carry_plain((0, broker), PLAIN_FOR).await
+        self.links
+            .measure_throughput((0, broker), BASELINE_DURATION)
+            .await
     }
 }
 
 /// Returns the topic once all its replicas are in sync, regardless of leader placement.
-async fn settled(cluster: &Cluster, replicas: usize) -> Result<TopicInfo> {
+async fn wait_in_sync(cluster: &Cluster, replicas: usize) -> Result<TopicInfo> {
     let observer = Observer::connect(cluster.client_options(), TOPIC).await?;
     let whole = async {
         loop {
@@ -267,7 +269,7 @@ async fn settled(cluster: &Cluster, replicas: usize) -> Result<TopicInfo> {
 
 /// Maximum value bytes per second at this link bandwidth, assuming equal load on all partitions.
 /// Leaders send each record to every follower.
-fn allowed(topic: &TopicInfo, bytes_per_second: f64) -> Option<f64> {
+fn max_throughput(topic: &TopicInfo, bytes_per_second: f64) -> Option<f64> {
     let mut shares: BTreeMap<(i32, bool), f64> = BTreeMap::new();
     let part = 1.0 / topic.partitions.len() as f64;
     for partition in &topic.partitions {
@@ -279,8 +281,8 @@ fn allowed(topic: &TopicInfo, bytes_per_second: f64) -> Option<f64> {
             }
         }
     }
-    let most = shares.into_values().fold(0.0, f64::max);
-    let allowed = bytes_per_second / most;
+    let largest = shares.into_values().fold(0.0, f64::max);
+    let allowed = bytes_per_second / largest;
     allowed.is_finite().then_some(allowed)
 }
 
@@ -298,7 +300,7 @@ async fn elections(cluster: &Cluster) -> u64 {
 
 /// Results of the low-volume producer.
 #[derive(Default)]
-struct Small {
+struct LowRateStats {
     latencies: Latencies,
     acknowledged: u64,
     errors: u64,
@@ -310,7 +312,7 @@ async fn load(
     [client, other]: [&Client; 2],
     links: &Links,
     brokers: &[i32],
-) -> Result<(BenchReport, Small, Latencies)> {
+) -> Result<(BenchReport, LowRateStats, Latencies)> {
     let (over, is_over) = watch::channel(false);
     let large = async {
         let records = options.bytes / options.size as u64;
@@ -321,19 +323,22 @@ async fn load(
     };
     let (large, small, pings) = tokio::join!(
         large,
-        write_little(other, is_over.clone()),
+        produce_at_low_rate(other, is_over.clone()),
         ping(links, brokers, is_over)
     );
     Ok((large?, small?, pings))
 }
 
-async fn write_little(client: &Client, mut over: watch::Receiver<bool>) -> Result<Small> {
+async fn produce_at_low_rate(
+    client: &Client,
+    mut over: watch::Receiver<bool>,
+) -> Result<LowRateStats> {
     let options = ProducerOptions::default().linger(Duration::ZERO);
     let producer = client.producer(options).await?;
     producer.prepare(SMALL_TOPIC).await?;
     let mut due = tokio::time::interval(Duration::from_secs_f64(1.0 / SMALL_RATE));
-    let mut under_way = JoinSet::new();
-    let mut small = Small::default();
+    let mut in_flight = JoinSet::new();
+    let mut small = LowRateStats::default();
     let mut count = |answered: Option<Duration>| match answered {
         Some(latency) => {
             small.latencies.add(latency);
@@ -347,13 +352,13 @@ async fn write_little(client: &Client, mut over: watch::Receiver<bool>) -> Resul
                 // Measure from the scheduled send time.
                 let record = ProducerRecord::value(SMALL_TOPIC, vec![7; SMALL_BYTES]);
                 let delivery = producer.send(record).await?;
-                under_way.spawn(async move { delivery.await.ok().map(|_| at.elapsed()) });
+                in_flight.spawn(async move { delivery.await.ok().map(|_| at.elapsed()) });
             }
-            Some(answered) = under_way.join_next() => count(answered?),
+            Some(answered) = in_flight.join_next() => count(answered?),
             _ = over.wait_for(|over| *over) => break,
         }
     }
-    while let Some(answered) = under_way.join_next().await {
+    while let Some(answered) = in_flight.join_next().await {
         count(answered?);
     }
     Ok(small)
@@ -366,7 +371,7 @@ async fn ping(links: &Links, brokers: &[i32], over: watch::Receiver<bool>) -> La
         && let Some((from, to)) = ways.next()
     {
         pings.add(links.ping(*from, *to).await);
-        tokio::time::sleep(PING_EVERY).await;
+        tokio::time::sleep(PING_INTERVAL).await;
     }
     pings
 }

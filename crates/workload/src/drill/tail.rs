@@ -6,7 +6,7 @@ use timberline_client::{Client, Consumer, ConsumerOptions, Position};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::drill::tracker::{Seen, Tracker, recognize};
+use crate::drill::tracker::{DecodedValue, Tracker, recognize};
 use crate::error::{Error, Result};
 
 /// Timeout for the next expected record.
@@ -14,16 +14,16 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A record that was read.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Noted {
+pub(super) struct ObservedRecord {
     pub(super) partition: i32,
     pub(super) offset: i64,
-    pub(super) seen: Seen,
+    pub(super) seen: DecodedValue,
 }
 
 /// A consumer that tails a topic from the beginning and tracks the records it receives.
 pub(super) struct Tail {
     ends: watch::Sender<Option<Vec<i64>>>,
-    task: JoinHandle<Result<Vec<Noted>>>,
+    task: JoinHandle<Result<Vec<ObservedRecord>>>,
 }
 
 impl Tail {
@@ -35,18 +35,18 @@ impl Tail {
         run: u64,
     ) -> Result<Tail> {
         let mut consumer = consumer(client, topic, partitions).await?;
-        let (ends, told) = watch::channel(None);
+        let (ends, update) = watch::channel(None);
         let task = tokio::spawn(async move {
-            let mut noted = Vec::new();
+            let mut observed = Vec::new();
             let note = |partition, offset, value: &[u8]| {
-                noted.push(Noted {
+                observed.push(ObservedRecord {
                     partition,
                     offset,
                     seen: recognize(run, value),
                 });
             };
-            read(&mut consumer, partitions, told, note).await?;
-            Ok(noted)
+            read(&mut consumer, partitions, update, note).await?;
+            Ok(observed)
         });
         Ok(Tail { ends, task })
     }
@@ -55,7 +55,7 @@ impl Tail {
     ///
     /// # Errors
     /// Fails if the consumer fails or times out waiting for records.
-    pub(super) async fn finish(self, ends: Vec<i64>) -> Result<Vec<Noted>> {
+    pub(super) async fn finish(self, ends: Vec<i64>) -> Result<Vec<ObservedRecord>> {
         self.ends.send_replace(Some(ends));
         self.task.await?
     }
@@ -71,11 +71,15 @@ pub(super) async fn ends_of(client: &Client, topic: &str, partitions: usize) -> 
 }
 
 /// Reads a topic up to its current end and adds the records to the partition ledgers.
-pub(super) async fn read_back(client: &Client, topic: &str, books: &mut [Tracker]) -> Result<()> {
-    let partitions = books.len();
+pub(super) async fn read_back(
+    client: &Client,
+    topic: &str,
+    trackers: &mut [Tracker],
+) -> Result<()> {
+    let partitions = trackers.len();
     let note = |partition: i32, offset, value: &[u8]| {
-        if let Some(books) = books.get_mut(partition as usize) {
-            books.read(value, offset);
+        if let Some(trackers) = trackers.get_mut(partition as usize) {
+            trackers.read(value, offset);
         }
     };
     read_all(client, topic, partitions, note).await
@@ -119,7 +123,7 @@ async fn read(
         let batch = match &wanted {
             None => tokio::select! {
                 batch = consumer.recv_batch() => batch?,
-                told = ends.changed() => match told {
+                update = ends.changed() => match update {
                     Ok(()) => continue,
                     // The caller no longer needs the result.
                     Err(_) => return Ok(()),

@@ -35,7 +35,7 @@ pub(super) fn value(run: u64, partition: i32, number: u64, filler: &Bytes) -> By
 
 /// The classification of a consumed value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Seen {
+pub(super) enum DecodedValue {
     Record {
         partition: i32,
         number: u64,
@@ -46,25 +46,25 @@ pub(super) enum Seen {
 }
 
 /// Decodes a value and checks whether it belongs to this run.
-pub(super) fn recognize(run: u64, value: &[u8]) -> Seen {
+pub(super) fn recognize(run: u64, value: &[u8]) -> DecodedValue {
     let field = |at: usize| {
         let bytes = value.get(at..at + 8)?.try_into().ok()?;
         Some(u64::from_be_bytes(bytes))
     };
     if value.len() < SIZE_MIN || field(0) != Some(run) {
-        return Seen::Foreign;
+        return DecodedValue::Foreign;
     }
-    let (told, checksum) = value.split_at(value.len() - 8);
-    let partition = told.get(RUN_BYTES..RUN_BYTES + 4);
+    let (body, checksum) = value.split_at(value.len() - 8);
+    let partition = body.get(RUN_BYTES..RUN_BYTES + 4);
     let partition = partition.and_then(|bytes| bytes.try_into().ok());
     match (partition, field(RUN_BYTES + 4)) {
-        (Some(partition), Some(number)) if xxh3_64(told).to_be_bytes() == checksum => {
-            Seen::Record {
+        (Some(partition), Some(number)) if xxh3_64(body).to_be_bytes() == checksum => {
+            DecodedValue::Record {
                 partition: i32::from_be_bytes(partition),
                 number,
             }
         }
-        _ => Seen::Altered,
+        _ => DecodedValue::Altered,
     }
 }
 
@@ -96,10 +96,10 @@ impl Bits {
 
     /// Counts bits set in `self` but not in `other`.
     fn without(&self, other: &Bits) -> u64 {
-        let theirs = other.words.iter().chain(std::iter::repeat(&0));
-        let pairs = self.words.iter().zip(theirs);
+        let right = other.words.iter().chain(std::iter::repeat(&0));
+        let pairs = self.words.iter().zip(right);
         pairs
-            .map(|(ours, theirs)| u64::from((ours & !theirs).count_ones()))
+            .map(|(left, right)| u64::from((left & !right).count_ones()))
             .sum()
     }
 }
@@ -117,7 +117,7 @@ pub(super) struct Tracker {
     /// over those that were also consumed.
     acknowledged_position_sum: u64,
     read_position_sum: u64,
-    again: u64,
+    duplicated: u64,
     altered: u64,
     unknown: u64,
     out_of_order: u64,
@@ -136,7 +136,7 @@ impl Tracker {
             read: Bits::default(),
             acknowledged_position_sum: 0,
             read_position_sum: 0,
-            again: 0,
+            duplicated: 0,
             altered: 0,
             unknown: 0,
             out_of_order: 0,
@@ -161,22 +161,22 @@ impl Tracker {
 
     /// Marks a record as read.
     pub(super) fn read(&mut self, value: &[u8], offset: i64) {
-        self.seen(recognize(self.run, value), offset);
+        self.read_decoded(recognize(self.run, value), offset);
     }
 
     /// Marks an already decoded record as read.
-    pub(super) fn seen(&mut self, seen: Seen, offset: i64) {
+    pub(super) fn read_decoded(&mut self, seen: DecodedValue, offset: i64) {
         if offset < self.position {
             self.out_of_order += 1;
         }
         self.position = offset + 1;
         let number = match seen {
-            Seen::Record { partition, number }
+            DecodedValue::Record { partition, number }
                 if partition == self.partition && number < self.sent =>
             {
                 number
             }
-            Seen::Altered => {
+            DecodedValue::Altered => {
                 self.altered += 1;
                 return;
             }
@@ -186,7 +186,7 @@ impl Tracker {
             }
         };
         if !self.read.set(number) {
-            self.again += 1;
+            self.duplicated += 1;
             return;
         }
         // The producer preserves order within a partition, so sequence numbers must increase.
@@ -213,7 +213,7 @@ impl Tracker {
             acknowledged: self.acknowledged.count,
             read: self.read.count,
             lost,
-            duplicated: self.again,
+            duplicated: self.duplicated,
             altered: self.altered,
             // Compare the hash sums only if no records were lost, because losses also make the sums
             // differ.
@@ -243,17 +243,17 @@ mod tests {
         Bytes::from(vec![5; 100])
     }
 
-    fn books(records: u64) -> Tracker {
-        let mut books = Tracker::new(RUN, 3);
+    fn tracker_with(records: u64) -> Tracker {
+        let mut tracker = Tracker::new(RUN, 3);
         for number in 0..records {
-            books.sent(number);
-            books.acknowledged(number, number as i64);
+            tracker.sent(number);
+            tracker.acknowledged(number, number as i64);
         }
-        books
+        tracker
     }
 
-    fn read(books: &mut Tracker, number: u64, offset: i64) {
-        books.read(&value(RUN, 3, number, &filler()), offset);
+    fn read(tracker: &mut Tracker, number: u64, offset: i64) {
+        tracker.read(&value(RUN, 3, number, &filler()), offset);
     }
 
     #[test]
@@ -261,47 +261,47 @@ mod tests {
         for size in [0, 1, SIZE_MIN, SIZE_MIN + 1, 1000] {
             let value = value(RUN, 3, 9, &Bytes::from(vec![5; size]));
             assert_eq!(value.len(), size.max(SIZE_MIN));
-            let seen = Seen::Record {
+            let seen = DecodedValue::Record {
                 partition: 3,
                 number: 9,
             };
             assert_eq!(recognize(RUN, &value), seen);
-            assert_eq!(recognize(RUN + 1, &value), Seen::Foreign);
+            assert_eq!(recognize(RUN + 1, &value), DecodedValue::Foreign);
             for at in RUN_BYTES..value.len() {
                 let mut other = value.to_vec();
                 other[at] ^= 1;
-                assert_eq!(recognize(RUN, &other), Seen::Altered);
+                assert_eq!(recognize(RUN, &other), DecodedValue::Altered);
             }
         }
-        assert_eq!(recognize(RUN, b""), Seen::Foreign);
+        assert_eq!(recognize(RUN, b""), DecodedValue::Foreign);
     }
 
     #[test]
     fn complete_logs_and_unacknowledged_records_are_clean() {
-        let mut books = books(200);
-        books.sent(200);
+        let mut tracker = tracker_with(200);
+        tracker.sent(200);
         for number in 0..=200 {
-            read(&mut books, number, number as i64);
+            read(&mut tracker, number, number as i64);
         }
-        let verdict = books.verdict();
+        let verdict = tracker.verdict();
         assert!(verdict.is_clean(), "{verdict:?}");
         assert_eq!((verdict.acknowledged, verdict.read), (200, 201));
     }
 
     #[test]
     fn each_anomaly_is_counted() {
-        let mut some = books(130);
+        let mut partial = tracker_with(130);
         for number in (0..130).filter(|number| ![64, 129].contains(number)) {
-            read(&mut some, number, number as i64);
+            read(&mut partial, number, number as i64);
         }
-        read(&mut some, 5, 200);
-        read(&mut some, 5000, 201);
-        some.read(b"something", 202);
-        some.read(&value(RUN, 4, 1, &filler()), 203);
+        read(&mut partial, 5, 200);
+        read(&mut partial, 5000, 201);
+        partial.read(b"something", 202);
+        partial.read(&value(RUN, 4, 1, &filler()), 203);
         let mut bad = value(RUN, 3, 64, &filler()).to_vec();
         bad[50] ^= 1;
-        some.read(&bad, 204);
-        let verdict = some.verdict();
+        partial.read(&bad, 204);
+        let verdict = partial.verdict();
         assert_eq!(
             verdict,
             Verdict {
@@ -316,13 +316,13 @@ mod tests {
             }
         );
         // Two records are swapped.
-        let mut swapped = books(2);
+        let mut swapped = tracker_with(2);
         read(&mut swapped, 1, 0);
         read(&mut swapped, 0, 1);
         let verdict = swapped.verdict();
         assert_eq!((verdict.misplaced, verdict.out_of_order), (1, 1));
         // One record is in the right order but at the wrong offset.
-        let mut moved = books(2);
+        let mut moved = tracker_with(2);
         read(&mut moved, 0, 0);
         read(&mut moved, 1, 7);
         assert_eq!(moved.verdict().misplaced, 1);

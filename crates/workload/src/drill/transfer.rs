@@ -8,9 +8,9 @@ use super::{CATCH_UP_TIMEOUT, DrillEvent, Harness, Round, START_TIMEOUT, TOPIC};
 use crate::error::Result;
 
 /// Duration of a repetition.
-const LASTS: Duration = Duration::from_secs(10);
+const DURATION: Duration = Duration::from_secs(10);
 /// Interval between leadership transfers, which gives 30 per second.
-const EVERY: Duration = Duration::from_millis(33);
+const TRANSFER_INTERVAL: Duration = Duration::from_millis(33);
 /// Delay before a broker is killed, if kills are enabled.
 const KILL_AFTER: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent leadership transfers.
@@ -38,7 +38,7 @@ impl Harness<'_> {
             let victim = ids[round as usize % ids.len()];
             tokio::time::sleep(KILL_AFTER).await;
             self.cluster.kill(victim)?;
-            notify(DrillEvent::Struck {
+            notify(DrillEvent::FaultInjected {
                 round,
                 brokers: vec![victim],
                 controller: false,
@@ -63,23 +63,23 @@ impl Harness<'_> {
 
 /// Requests leadership transfers continuously. Some fail because the target is down or out of sync.
 async fn transfer_continuously(client: Client, partitions: i32, brokers: Vec<i32>) {
-    let until = Instant::now() + LASTS;
-    let mut under_way = tokio::task::JoinSet::new();
-    let mut every = tokio::time::interval(EVERY);
+    let until = Instant::now() + DURATION;
+    let mut in_flight = tokio::task::JoinSet::new();
+    let mut every = tokio::time::interval(TRANSFER_INTERVAL);
     while Instant::now() < until {
         every.tick().await;
-        while under_way.len() >= IN_FLIGHT_MAX {
-            under_way.join_next().await;
+        while in_flight.len() >= IN_FLIGHT_MAX {
+            in_flight.join_next().await;
         }
         let client = client.clone();
         let partition = rand::random_range(0..partitions);
         let to = brokers[rand::random_range(0..brokers.len())];
-        under_way.spawn(async move {
+        in_flight.spawn(async move {
             let _ = client
                 .admin()
                 .transfer_leader(TOPIC, partition, Some(to))
                 .await;
         });
     }
-    while under_way.join_next().await.is_some() {}
+    while in_flight.join_next().await.is_some() {}
 }

@@ -21,7 +21,7 @@ use timberline_client::{
 
 use super::load::{Load, Plan};
 use super::tail::read_all;
-use super::tracker::{SIZE_MIN, Seen, Tracker, recognize};
+use super::tracker::{DecodedValue, SIZE_MIN, Tracker, recognize};
 use super::{PARTITION_RATE_MIN, REPLICAS, START_TIMEOUT, STOP_TIMEOUT, TOPIC, wait_in_sync};
 use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
@@ -40,16 +40,16 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(180);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle time before brokers are killed, long enough for leaders to check and report their in-sync
 /// replicas several times.
-const REST: Duration = Duration::from_secs(1);
+const IDLE_TIME: Duration = Duration::from_secs(1);
 /// Timeout for the cluster to reject a broker with a stale data directory.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a broker must be down before it is replaced in this drill.
 const REPLACEMENT_AFTER: &str = "3s";
 
 /// The scope of the quorum loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum UncleanRecoveryOf {
+pub enum UncleanRecoveryScope {
     /// Partitions lose their majority, but the metadata log does not.
     Partition,
     /// The metadata log and the partitions lose their majority: all brokers but one are lost.
@@ -62,7 +62,7 @@ pub struct UncleanRecoveryOptions {
     /// The cluster to start for the drill and stop afterwards.
     pub cluster: ClusterOptions,
     /// The scope of the quorum loss.
-    pub of: UncleanRecoveryOf,
+    pub scope: UncleanRecoveryScope,
     /// Number of partitions in the topic.
     pub partitions: i32,
     /// Total records per second.
@@ -88,7 +88,7 @@ pub enum UncleanRecoveryEvent {
         dir: PathBuf,
     },
     /// Brokers were killed permanently.
-    Struck {
+    BrokersLost {
         /// The broker IDs.
         brokers: Vec<i32>,
         /// Number of partitions that lost a majority of their replicas.
@@ -97,21 +97,21 @@ pub enum UncleanRecoveryEvent {
     /// Every partition has a leader again.
     Recovered {
         /// Time taken by the recovery.
-        took: Duration,
+        elapsed: Duration,
     },
     /// Brokers joined, and all replicas are in sync.
     Healed {
         /// IDs of the new brokers.
         brokers: Vec<i32>,
         /// Time until all replicas were in sync.
-        took: Duration,
+        elapsed: Duration,
     },
     /// A lost broker restarted with its old data directory.
     Returned {
         /// The broker ID.
         broker: i32,
         /// Whether the broker was rejected and exited.
-        refused: bool,
+        rejected: bool,
     },
 }
 
@@ -187,56 +187,56 @@ async fn run_unboxed(
     });
     let load = harness.load().await?;
     tokio::time::sleep(options.load).await;
-    let (before, struck) = match options.at_rest {
+    let (before, loss) = match options.at_rest {
         true => {
             let before = load.finish().await?;
             // Wait first: in-sync status reflects the leader's previous check, so an in-sync
             // replica may lack the newest records.
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(IDLE_TIME).await;
             harness.wait_in_sync(START_TIMEOUT).await?;
-            (before, harness.strike().await?)
+            (before, harness.kill_brokers().await?)
         }
         false => {
-            let struck = harness.strike().await?;
+            let loss = harness.kill_brokers().await?;
             // Wait for the pending records to complete or time out.
-            (load.finish().await?, struck)
+            (load.finish().await?, loss)
         }
     };
-    notify(UncleanRecoveryEvent::Struck {
-        brokers: struck.victims.clone(),
-        partitions: struck.hit.len(),
+    notify(UncleanRecoveryEvent::BrokersLost {
+        brokers: loss.victims.clone(),
+        partitions: loss.affected.len(),
     });
 
     let recovering = Instant::now();
-    let taken_in_sync = harness.recover(&struck).await?;
+    let taken_in_sync = harness.recover(&loss).await?;
     let recovered = recovering.elapsed();
-    notify(UncleanRecoveryEvent::Recovered { took: recovered });
+    notify(UncleanRecoveryEvent::Recovered { elapsed: recovered });
     let healing = Instant::now();
-    let joined = harness.heal(&struck).await?;
+    let joined = harness.heal(&loss).await?;
     let healed = healing.elapsed();
     notify(UncleanRecoveryEvent::Healed {
         brokers: joined,
-        took: healed,
+        elapsed: healed,
     });
 
     let after = harness.load().await?;
-    let (broker, refused) = harness.bring_back(&struck).await?;
-    notify(UncleanRecoveryEvent::Returned { broker, refused });
+    let (broker, rejected) = harness.restart_lost_broker(&loss).await?;
+    notify(UncleanRecoveryEvent::Returned { broker, rejected });
     tokio::time::sleep(options.load).await;
     let after = after.finish().await?;
     let mut report = UncleanRecoveryReport {
-        partitions_recovered: struck.hit.len() as u64,
+        partitions_recovered: loss.affected.len() as u64,
         taken_in_sync,
         recovered_seconds: recovered.as_secs_f64(),
         healed_seconds: healed.as_secs_f64(),
-        old_directory_refused: refused,
+        old_directory_refused: rejected,
         at_rest: options.at_rest,
         errors: after.failed,
         failure: after.first_error.as_ref().map(Error::to_string),
         ..UncleanRecoveryReport::default()
     };
     report
-        .read_back(&harness, before.books, after.books)
+        .read_back(&harness, before.trackers, after.trackers)
         .await?;
     report.seconds = begun.elapsed().as_secs_f64();
     Ok(report)
@@ -257,7 +257,7 @@ impl UncleanRecoveryReport {
             partitions,
             |partition, offset, value| {
                 let books = match recognize(first, value) {
-                    Seen::Foreign => &mut after,
+                    DecodedValue::Foreign => &mut after,
                     _ => &mut before,
                 };
                 if let Some(books) = books.get_mut(partition as usize) {
@@ -289,13 +289,13 @@ impl UncleanRecoveryReport {
 }
 
 fn check(options: &UncleanRecoveryOptions) -> Result<()> {
-    let invalid = |what: String| Err(Error::Invalid(what));
+    let invalid = |message: String| Err(Error::Invalid(message));
     let brokers = options.cluster.brokers;
-    let needed = match options.of {
+    let needed = match options.scope {
         // After two brokers are lost, enough must remain for a metadata majority and three
         // replicas.
-        UncleanRecoveryOf::Partition => 5,
-        UncleanRecoveryOf::Cluster => REPLICAS,
+        UncleanRecoveryScope::Partition => 5,
+        UncleanRecoveryScope::Cluster => REPLICAS,
     };
     if brokers < needed {
         return invalid(format!(
@@ -314,10 +314,10 @@ fn check(options: &UncleanRecoveryOptions) -> Result<()> {
 }
 
 /// The killed brokers and the affected partitions.
-struct Struck {
+struct QuorumLoss {
     victims: Vec<i32>,
     /// The topic's partitions that lost a majority of their replicas.
-    hit: Vec<i32>,
+    affected: Vec<i32>,
     racks: Vec<Option<String>>,
 }
 
@@ -327,7 +327,7 @@ struct Harness {
     program: PathBuf,
     client: Client,
     observer: Observer,
-    of: UncleanRecoveryOf,
+    scope: UncleanRecoveryScope,
     partitions: usize,
     rate: f64,
     size: usize,
@@ -354,7 +354,7 @@ impl Harness {
             program: described.program.clone(),
             client,
             observer,
-            of: options.of,
+            scope: options.scope,
             partitions: options.partitions as usize,
             rate: options
                 .rate
@@ -393,7 +393,7 @@ impl Harness {
     }
 
     /// Kills brokers permanently.
-    async fn strike(&mut self) -> Result<Struck> {
+    async fn kill_brokers(&mut self) -> Result<QuorumLoss> {
         let topic = self.observer.fetch().await?;
         let victims = self.victims(&topic)?;
         let racks = self
@@ -404,13 +404,13 @@ impl Harness {
         for victim in &victims {
             self.cluster.kill(*victim)?;
         }
-        let gone = |id: &&i32| victims.contains(id);
+        let is_lost = |id: &&i32| victims.contains(id);
         let hit = topic.partitions.iter().filter(|info| {
-            let left = info.replicas.len() - info.replicas.iter().filter(gone).count();
+            let left = info.replicas.len() - info.replicas.iter().filter(is_lost).count();
             left <= info.replicas.len() / 2
         });
-        Ok(Struck {
-            hit: hit.map(|info| info.partition).collect(),
+        Ok(QuorumLoss {
+            affected: hit.map(|info| info.partition).collect(),
             victims,
             racks,
         })
@@ -422,13 +422,13 @@ impl Harness {
         let Some([leader, others @ ..]) = of_first else {
             return Err(Error::Invalid("the topic has no replicas".to_owned()));
         };
-        Ok(match self.of {
-            UncleanRecoveryOf::Partition => {
+        Ok(match self.scope {
+            UncleanRecoveryScope::Partition => {
                 let both = std::iter::once(leader).chain(others);
                 both.copied().take(LOST).collect()
             }
             // The survivor is a follower of the first partition.
-            UncleanRecoveryOf::Cluster => {
+            UncleanRecoveryScope::Cluster => {
                 let left = others.last().copied().unwrap_or(*leader);
                 all.into_iter().filter(|id| *id != left).collect()
             }
@@ -437,19 +437,19 @@ impl Harness {
 
     /// Forces recovery. Returns the number of partitions recovered from a replica reported as in
     /// sync.
-    async fn recover(&mut self, struck: &Struck) -> Result<u64> {
-        if self.of == UncleanRecoveryOf::Cluster {
-            self.recover_metadata(struck).await?;
+    async fn recover(&mut self, loss: &QuorumLoss) -> Result<u64> {
+        if self.scope == UncleanRecoveryScope::Cluster {
+            self.recover_metadata(loss).await?;
         }
         let since = Instant::now();
         let mut in_sync = 0;
         let admin = self.client.admin();
-        for &partition in &struck.hit {
+        for &partition in &loss.affected {
             loop {
-                let lost = match self.of {
-                    UncleanRecoveryOf::Partition => &struck.victims[..],
+                let lost = match self.scope {
+                    UncleanRecoveryScope::Partition => &loss.victims[..],
                     // Metadata recovery already marked these brokers as abandoned.
-                    UncleanRecoveryOf::Cluster => &[],
+                    UncleanRecoveryScope::Cluster => &[],
                 };
                 let recover = admin.force_recover_partition(TOPIC, partition, lost, None, false);
                 match recover.await {
@@ -469,10 +469,7 @@ impl Harness {
         loop {
             let led = self.observer.fetch().await.is_ok_and(|topic| {
                 let mut partitions = topic.partitions.iter();
-                partitions.all(|info| {
-                    info.leader_id
-                        .is_some_and(|id| !struck.victims.contains(&id))
-                })
+                partitions.all(|info| info.leader_id.is_some_and(|id| !loss.victims.contains(&id)))
             });
             if led {
                 return Ok(in_sync);
@@ -488,14 +485,14 @@ impl Harness {
     }
 
     /// Runs `timberline cluster force-recover` on the surviving broker while it is stopped.
-    async fn recover_metadata(&mut self, struck: &Struck) -> Result<()> {
+    async fn recover_metadata(&mut self, loss: &QuorumLoss) -> Result<()> {
         let left = self.cluster.running().next();
         let (id, dir) = match left {
             Some((spec, _)) => (spec.id, spec.data_dir.clone()),
             None => return Err(Error::Invalid("no broker is left".to_owned())),
         };
         self.cluster.terminate(id, STOP_TIMEOUT).await?;
-        let lost: Vec<String> = struck.victims.iter().map(i32::to_string).collect();
+        let lost: Vec<String> = loss.victims.iter().map(i32::to_string).collect();
         let output = tokio::process::Command::new(&self.program)
             .args(["cluster", "force-recover", "--yes", "-o", "json"])
             .arg("--data-dir")
@@ -527,9 +524,9 @@ impl Harness {
     }
 
     /// Adds empty brokers in the racks of the lost brokers and waits for full replication.
-    async fn heal(&mut self, struck: &Struck) -> Result<Vec<i32>> {
-        let mut joined = Vec::with_capacity(struck.racks.len());
-        for rack in &struck.racks {
+    async fn heal(&mut self, loss: &QuorumLoss) -> Result<Vec<i32>> {
+        let mut joined = Vec::with_capacity(loss.racks.len());
+        for rack in &loss.racks {
             joined.push(self.cluster.join(rack.as_deref())?);
         }
         self.wait_in_sync(HEAL_TIMEOUT).await?;
@@ -538,33 +535,33 @@ impl Harness {
 
     /// Restarts a lost broker with its old data directory. Returns its ID and whether it was
     /// rejected.
-    async fn bring_back(&mut self, struck: &Struck) -> Result<(i32, bool)> {
-        let Some(&broker) = struck.victims.first() else {
+    async fn restart_lost_broker(&mut self, loss: &QuorumLoss) -> Result<(i32, bool)> {
+        let Some(&broker) = loss.victims.first() else {
             return Err(Error::Invalid("no broker was killed".to_owned()));
         };
         self.cluster.restart(broker)?;
         let since = Instant::now();
-        let refused = match self.of {
-            UncleanRecoveryOf::Partition => {
+        let rejected = match self.scope {
+            UncleanRecoveryScope::Partition => {
                 let process = self.cluster.process(broker)?;
                 process.wait_ready(START_TIMEOUT).await?;
                 false
             }
-            UncleanRecoveryOf::Cluster => loop {
+            UncleanRecoveryScope::Cluster => loop {
                 if self.cluster.process(broker)?.check_alive().is_err() {
                     break true;
                 }
-                if since.elapsed() > REFUSAL_TIMEOUT {
+                if since.elapsed() > REJECTION_TIMEOUT {
                     break false;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             },
         };
-        if refused {
+        if rejected {
             // The process has exited; mark the broker as stopped.
             self.cluster.kill(broker)?;
         }
-        Ok((broker, refused))
+        Ok((broker, rejected))
     }
 }
 
@@ -583,10 +580,10 @@ fn should_retry(error: &ClientError) -> bool {
 mod tests {
     use super::*;
 
-    fn options(of: UncleanRecoveryOf, brokers: usize) -> UncleanRecoveryOptions {
+    fn options(of: UncleanRecoveryScope, brokers: usize) -> UncleanRecoveryOptions {
         UncleanRecoveryOptions {
             cluster: ClusterOptions::new("timberline", "dir", brokers),
-            of,
+            scope: of,
             partitions: 4,
             rate: 100.0,
             size: 100,
@@ -597,14 +594,14 @@ mod tests {
 
     #[test]
     fn invalid_options_are_rejected() {
-        assert!(check(&options(UncleanRecoveryOf::Partition, 5)).is_ok());
-        assert!(check(&options(UncleanRecoveryOf::Cluster, 3)).is_ok());
-        let mut rate = options(UncleanRecoveryOf::Cluster, 3);
+        assert!(check(&options(UncleanRecoveryScope::Partition, 5)).is_ok());
+        assert!(check(&options(UncleanRecoveryScope::Cluster, 3)).is_ok());
+        let mut rate = options(UncleanRecoveryScope::Cluster, 3);
         rate.rate = f64::NAN;
-        let mut size = options(UncleanRecoveryOf::Cluster, 3);
+        let mut size = options(UncleanRecoveryScope::Cluster, 3);
         size.size = 3;
-        let few = options(UncleanRecoveryOf::Partition, 4);
-        let fewer = options(UncleanRecoveryOf::Cluster, 2);
+        let few = options(UncleanRecoveryScope::Partition, 4);
+        let fewer = options(UncleanRecoveryScope::Cluster, 2);
         for wrong in [rate, size, few, fewer] {
             assert!(matches!(check(&wrong), Err(Error::Invalid(_))));
         }

@@ -61,7 +61,7 @@ impl Filter<'_> {
             && (self.pattern == MATCH || number(self.pattern, acl.pattern))
             && self
                 .principal
-                .is_none_or(|one| one.strip_prefix(USER) == Some(&acl.user))
+                .is_none_or(|entry| entry.strip_prefix(USER) == Some(&acl.user))
             && self.host.is_none_or(|host| host == acl.host)
             && number(self.operation, acl.operation)
             && number(self.permission, permission(acl).into())
@@ -114,14 +114,14 @@ pub(in crate::kafka) async fn describe(
             acl.name.as_str(),
             kafka_number(acl.pattern),
         );
-        let is_about = |one: &describe_acls::DescribeAclsResource| {
+        let is_same_resource = |entry: &describe_acls::DescribeAclsResource| {
             (
-                one.resource_type,
-                one.resource_name.as_str(),
-                one.pattern_type,
+                entry.resource_type,
+                entry.resource_name.as_str(),
+                entry.pattern_type,
             ) == about
         };
-        if !response.resources.last().is_some_and(is_about) {
+        if !response.resources.last().is_some_and(is_same_resource) {
             response
                 .resources
                 .push(describe_acls::DescribeAclsResource {
@@ -148,26 +148,26 @@ fn kafka_number(number: i32) -> i8 {
     i8::try_from(number).unwrap_or_default()
 }
 
-fn read(one: create_acls::AclCreation) -> Result<Acl, ApiError> {
+fn read(entry: create_acls::AclCreation) -> Result<Acl, ApiError> {
     let invalid = |field: &str, cause: &str| Err(ApiError::invalid(field, cause));
-    let Some(user) = one.principal.strip_prefix(USER) else {
+    let Some(user) = entry.principal.strip_prefix(USER) else {
         return invalid(
             "principal",
             "a principal must be `User:` followed by a name",
         );
     };
-    let deny = match one.permission_type {
+    let deny = match entry.permission_type {
         ALLOW => false,
         DENY => true,
         _ => return invalid("permission", "the permission type must be ALLOW or DENY"),
     };
     Ok(Acl {
-        resource: one.resource_type.into(),
-        name: one.resource_name,
-        pattern: one.resource_pattern_type.into(),
+        resource: entry.resource_type.into(),
+        name: entry.resource_name,
+        pattern: entry.resource_pattern_type.into(),
         user: user.to_owned(),
-        host: one.host,
-        operation: one.operation.into(),
+        host: entry.host,
+        operation: entry.operation.into(),
         deny,
     })
 }

@@ -98,19 +98,19 @@ pub(in crate::kafka) async fn describe(
     request: describe_configs::Request,
     _: i16,
 ) -> HandlerResult<describe_configs::Response> {
-    let shown = Include {
+    let include = Include {
         synonyms: request.include_synonyms,
         documentation: request.include_documentation,
     };
     let mut response = describe_configs::Response::default();
     for resource in request.resources {
         let found = match resource.resource_type {
-            TOPIC => topic_config(client, &resource.resource_name, shown).await,
+            TOPIC => topic_config(client, &resource.resource_name, include).await,
             BROKER => {
                 let allowed = client
                     .session
                     .allow(Operation::DescribeConfigs, Resource::Cluster);
-                allowed.and_then(|()| broker_config(client, &resource.resource_name, shown))
+                allowed.and_then(|()| broker_config(client, &resource.resource_name, include))
             }
             _ => Err(unsupported_resource()),
         };
@@ -125,7 +125,7 @@ pub(in crate::kafka) async fn describe(
                 let keys = resource.configuration_keys.unwrap_or_default();
                 let wanted = |name: &String| keys.is_empty() || keys.contains(name);
                 let entries = entries.into_iter();
-                result.configs = entries.filter(|one| wanted(&one.name)).collect();
+                result.configs = entries.filter(|entry| wanted(&entry.name)).collect();
             }
             Err(cause) => {
                 (result.error_code, result.error_message) = error::code_and_message(&cause)
@@ -152,7 +152,7 @@ async fn entries(client: &Client, topic: &str) -> Result<Vec<ConfigEntry>, ApiEr
     let mut entries = client.session.call(query).await?.entries;
     let silent = KEYS.iter().filter(|key| !key.shows_default());
     for key in silent {
-        if entries.iter().all(|one| one.key != key.name) {
+        if entries.iter().all(|entry| entry.key != key.name) {
             let value = key.default_value(&Defaults::default());
             entries.push(ConfigEntry {
                 key: key.name.to_owned(),
@@ -169,33 +169,33 @@ async fn entries(client: &Client, topic: &str) -> Result<Vec<ConfigEntry>, ApiEr
 async fn topic_config(
     client: &Client,
     topic: &str,
-    shown: Include,
+    include: Include,
 ) -> Result<Vec<describe_configs::DescribeConfigsResourceResult>, ApiError> {
-    let entries = entries(client, topic).await?.into_iter().map(|one| {
+    let entries = entries(client, topic).await?.into_iter().map(|entry| {
         let mut synonyms = Vec::new();
-        if shown.synonyms {
-            if one.source() == ConfigSource::Topic {
+        if include.synonyms {
+            if entry.source() == ConfigSource::Topic {
                 synonyms.push(describe_configs::DescribeConfigsSynonym {
-                    name: one.key.clone(),
-                    value: Some(one.value.clone()),
+                    name: entry.key.clone(),
+                    value: Some(entry.value.clone()),
                     source: source(ConfigSource::Topic),
                 });
             }
-            let of_broker = broker_synonym(&one.key);
+            let of_broker = broker_synonym(&entry.key);
             synonyms.extend(
                 of_broker.map(|name| describe_configs::DescribeConfigsSynonym {
                     name,
-                    value: Some(one.default_value.clone()),
+                    value: Some(entry.default_value.clone()),
                     source: source(ConfigSource::Default),
                 }),
             );
         }
         describe_configs::DescribeConfigsResourceResult {
-            config_source: source(one.source()),
-            config_type: kind(&one.key),
-            documentation: shown.documentation.then_some(one.documentation),
-            name: one.key,
-            value: Some(one.value),
+            config_source: source(entry.source()),
+            config_type: kind(&entry.key),
+            documentation: include.documentation.then_some(entry.documentation),
+            name: entry.key,
+            value: Some(entry.value),
             synonyms,
             ..describe_configs::DescribeConfigsResourceResult::default()
         }
@@ -207,47 +207,50 @@ async fn topic_config(
 fn broker_config(
     client: &Client,
     broker: &str,
-    shown: Include,
+    include: Include,
 ) -> Result<Vec<describe_configs::DescribeConfigsResourceResult>, ApiError> {
-    let me = client.session.here().0;
+    let me = client.session.local_broker().0;
     if !broker.is_empty() && broker.parse() != Ok(me) {
         return Err(ApiError::invalid(
             "resource_name",
             format!("this is broker {me}: a broker describes only its own configuration"),
         ));
     }
-    let keys = match shown.documentation {
+    let keys = match include.documentation {
         true => config::keys(),
         false => Vec::new(),
     };
-    let values = known(client).into_iter().map(|(name, key, value)| {
-        let key = keys.iter().find(|one| one.path() == key);
-        describe_configs::DescribeConfigsResourceResult {
-            documentation: key.map(|key| format!("{} ({})", key.documentation, key.path())),
-            name: name.to_owned(),
-            value: Some(value),
-            read_only: true,
-            config_source: source(ConfigSource::Broker),
-            config_type: TEXT,
-            ..describe_configs::DescribeConfigsResourceResult::default()
-        }
-    });
+    let values = broker_settings(client)
+        .into_iter()
+        .map(|(name, key, value)| {
+            let key = keys.iter().find(|entry| entry.path() == key);
+            describe_configs::DescribeConfigsResourceResult {
+                documentation: key.map(|key| format!("{} ({})", key.documentation, key.path())),
+                name: name.to_owned(),
+                value: Some(value),
+                read_only: true,
+                config_source: source(ConfigSource::Broker),
+                config_type: TEXT,
+                ..describe_configs::DescribeConfigsResourceResult::default()
+            }
+        });
     Ok(values.collect())
 }
 
 /// Kafka's key, the corresponding Timberline key (or an empty string), and the value.
-fn known(client: &Client) -> Vec<(&'static str, &'static str, String)> {
-    let bound = |bound: Option<u64>| bound.map_or_else(|| "-1".to_owned(), |one| one.to_string());
+fn broker_settings(client: &Client) -> Vec<(&'static str, &'static str, String)> {
+    let bound =
+        |bound: Option<u64>| bound.map_or_else(|| "-1".to_owned(), |entry| entry.to_string());
     let config = client.session.config();
     let log = &config.log;
-    let (id, addresses) = client.session.here();
+    let (id, addresses) = client.session.local_broker();
     let scheme = match (config.tls.kafka, config.access.mode) {
         (TlsUse::Required, AccessMode::Off) => "SSL",
         (TlsUse::Required, _) => "SASL_SSL",
         (_, AccessMode::Enforce) => "SASL_PLAINTEXT",
         _ => "PLAINTEXT",
     };
-    let advertised = client.session.as_reached(&addresses.main);
+    let advertised = client.session.address_for_caller(&addresses.main);
     let replicas = client.session.brokers().len().clamp(1, REPLICAS);
     let data_dir = config.storage.data_dir.to_string_lossy().into_owned();
     let offsets_minutes = config.groups.offsets_retention.0 / 60_000;
@@ -270,12 +273,12 @@ fn known(client: &Client) -> Vec<(&'static str, &'static str, String)> {
         (
             "log.retention.bytes",
             "log.retention_bytes",
-            bound(log.retention_bytes.0.map(|one| one.0)),
+            bound(log.retention_bytes.0.map(|entry| entry.0)),
         ),
         (
             "log.retention.ms",
             "log.retention_time",
-            bound(log.retention_time.0.map(|one| one.0)),
+            bound(log.retention_time.0.map(|entry| entry.0)),
         ),
         (
             "log.segment.bytes",
@@ -343,10 +346,10 @@ pub(in crate::kafka) async fn list(
 }
 
 /// Adds values to or removes them from a comma-separated list.
-fn edited(now: &str, named: &str, adds: bool) -> String {
+fn edit_list(now: &str, named: &str, adds: bool) -> String {
     let named: Vec<&str> = named.split(',').map(str::trim).collect();
-    let now = now.split(',').filter(|one| !one.is_empty());
-    let mut values: Vec<&str> = now.filter(|one| !named.contains(one)).collect();
+    let now = now.split(',').filter(|entry| !entry.is_empty());
+    let mut values: Vec<&str> = now.filter(|entry| !named.contains(entry)).collect();
     if adds {
         values.extend(named);
     }
@@ -362,8 +365,8 @@ async fn change(
 ) -> (i16, Option<String>) {
     // Kafka's tools delete any broker throttle settings that they may have set, so accept such
     // deletions.
-    let takes_back = kind == BROKER && changes.iter().all(|one| one.value.is_none());
-    if changes.is_empty() || takes_back {
+    let only_deletes = kind == BROKER && changes.iter().all(|entry| entry.value.is_none());
+    if changes.is_empty() || only_deletes {
         return (0, None);
     }
     if kind != TOPIC {
@@ -395,12 +398,12 @@ pub(in crate::kafka) async fn alter(
 ) -> HandlerResult<alter_configs::Response> {
     let mut response = alter_configs::Response::default();
     for resource in request.resources {
-        let set = resource.configs.into_iter().map(|one| ConfigChange {
-            key: one.name,
-            value: one.value,
+        let set = resource.configs.into_iter().map(|entry| ConfigChange {
+            key: entry.name,
+            value: entry.value,
         });
         let mut changes: Vec<ConfigChange> = set.collect();
-        let named: BTreeSet<String> = changes.iter().map(|one| one.key.clone()).collect();
+        let named: BTreeSet<String> = changes.iter().map(|entry| entry.key.clone()).collect();
         let target = (resource.resource_type, resource.resource_name.as_str());
         let known = match resource.resource_type {
             TOPIC => entries(client, target.1).await,
@@ -409,10 +412,10 @@ pub(in crate::kafka) async fn alter(
         let (error_code, error_message) = match known {
             Ok(known) => {
                 let own = known.into_iter();
-                let own = own.filter(|one| one.source() == ConfigSource::Topic);
-                let gone = own.filter(|one| !named.contains(&one.key));
-                changes.extend(gone.map(|one| ConfigChange {
-                    key: one.key,
+                let own = own.filter(|entry| entry.source() == ConfigSource::Topic);
+                let omitted = own.filter(|entry| !named.contains(&entry.key));
+                changes.extend(omitted.map(|entry| ConfigChange {
+                    key: entry.key,
                     value: None,
                 }));
                 change(client, target, changes, request.validate_only).await
@@ -444,37 +447,41 @@ pub(in crate::kafka) async fn alter_incrementally(
         let mut changes = Vec::with_capacity(resource.configs.len());
         let mut rejection = None;
         let mut seen = BTreeSet::new();
-        for one in resource.configs {
-            if !seen.insert(one.name.clone()) {
-                let cause = format!("`{}` is specified more than once", one.name);
+        for entry in resource.configs {
+            if !seen.insert(entry.name.clone()) {
+                let cause = format!("`{}` is specified more than once", entry.name);
                 rejection = Some((Code::InvalidRequest.number(), Some(cause)));
                 break;
             }
-            match one.config_operation {
-                SET if one.value.is_some() => changes.push(ConfigChange {
-                    key: one.name,
-                    value: one.value,
+            match entry.config_operation {
+                SET if entry.value.is_some() => changes.push(ConfigChange {
+                    key: entry.name,
+                    value: entry.value,
                 }),
                 DELETE => changes.push(ConfigChange {
-                    key: one.name,
+                    key: entry.name,
                     value: None,
                 }),
-                SET => rejection = Some(invalid(format!("`{}` cannot be set to null", one.name))),
-                APPEND | SUBTRACT if kind(&one.name) == LIST => {
+                SET => rejection = Some(invalid(format!("`{}` cannot be set to null", entry.name))),
+                APPEND | SUBTRACT if kind(&entry.name) == LIST => {
                     match entries(client, target.1).await {
                         Ok(known) => {
-                            let now = known.into_iter().find(|known| known.key == one.name);
+                            let now = known.into_iter().find(|known| known.key == entry.name);
                             let now = now.map(|known| known.value).unwrap_or_default();
-                            let named = one.value.unwrap_or_default();
+                            let named = entry.value.unwrap_or_default();
                             changes.push(ConfigChange {
-                                key: one.name,
-                                value: Some(edited(&now, &named, one.config_operation == APPEND)),
+                                key: entry.name,
+                                value: Some(edit_list(
+                                    &now,
+                                    &named,
+                                    entry.config_operation == APPEND,
+                                )),
                             });
                         }
                         Err(cause) => rejection = Some(error::code_and_message(&cause)),
                     }
                 }
-                _ => rejection = Some(invalid(format!("`{}` is not a list", one.name))),
+                _ => rejection = Some(invalid(format!("`{}` is not a list", entry.name))),
             }
         }
         let (error_code, error_message) = match rejection {

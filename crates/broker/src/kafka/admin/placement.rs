@@ -25,8 +25,8 @@ use crate::kafka::{Client, error};
 /// The preferred leader election type. The other type, unclean election, would lose records.
 const PREFERRED: i8 = 0;
 /// Timeout and polling interval for cancelling a reassignment that a new one replaces.
-const REPLACED_WITHIN: Duration = Duration::from_secs(10);
-const REPLACED_PAUSE: Duration = Duration::from_millis(50);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Describes this broker's log directory.
 pub(in crate::kafka) async fn log_dirs(
@@ -57,7 +57,7 @@ async fn directories(
         None => known.into_iter().map(|name| (name, None)).collect(),
         Some(topics) => topics
             .into_iter()
-            .map(|one| (one.topic, Some(one.partitions)))
+            .map(|entry| (entry.topic, Some(entry.partitions)))
             .collect(),
     };
     let mut topics = Vec::new();
@@ -70,31 +70,36 @@ async fn directories(
             continue;
         };
         let is_wanted = |number: i32| partitions.as_ref().is_none_or(|all| all.contains(&number));
-        let here = found.partitions.into_iter();
-        let here = here.filter(|one| is_wanted(one.partition));
-        let here = here.map(|one| describe_log_dirs::DescribeLogDirsPartition {
-            partition_index: one.partition,
-            partition_size: one.size_bytes,
+        let hosted = found.partitions.into_iter();
+        let hosted = hosted.filter(|entry| is_wanted(entry.partition));
+        let hosted = hosted.map(|entry| describe_log_dirs::DescribeLogDirsPartition {
+            partition_index: entry.partition,
+            partition_size: entry.size_bytes,
             ..Default::default()
         });
         topics.push(describe_log_dirs::DescribeLogDirsTopic {
             name,
-            partitions: here.collect(),
+            partitions: hosted.collect(),
         });
     }
     topics.retain(|topic| !topic.partitions.is_empty());
-    let me = client.session.here().0;
+    let me = client.session.local_broker().0;
     let cluster = client.session.call(ClusterInfoRequest {}).await?;
     let brokers = cluster.brokers.into_iter();
-    let mut mine = brokers.filter(|one| one.broker.as_ref().is_some_and(|one| one.broker_id == me));
-    let mine = mine.next().unwrap_or_default();
+    let mut local = brokers.filter(|entry| {
+        entry
+            .broker
+            .as_ref()
+            .is_some_and(|entry| entry.broker_id == me)
+    });
+    let local = local.next().unwrap_or_default();
     let directory = &client.session.config().storage.data_dir;
     Ok(describe_log_dirs::Response {
         results: vec![describe_log_dirs::DescribeLogDirsResult {
             log_dir: directory.to_string_lossy().into_owned(),
             topics,
-            total_bytes: mine.disk_total_bytes,
-            usable_bytes: mine.disk_free_bytes,
+            total_bytes: local.disk_total_bytes,
+            usable_bytes: local.disk_free_bytes,
             ..Default::default()
         }],
         ..describe_log_dirs::Response::default()
@@ -119,21 +124,21 @@ pub(in crate::kafka) async fn list(
             return Ok(response);
         }
     };
-    let is_wanted = |one: &Reassignment| match &request.topics {
+    let is_wanted = |entry: &Reassignment| match &request.topics {
         None => true,
         Some(topics) => topics.iter().any(|topic| {
-            topic.name == one.topic && topic.partition_indexes.contains(&one.partition)
+            topic.name == entry.topic && topic.partition_indexes.contains(&entry.partition)
         }),
     };
     let mut topics: BTreeMap<String, Vec<_>> = BTreeMap::new();
-    for one in all.into_iter().filter(is_wanted) {
+    for entry in all.into_iter().filter(is_wanted) {
         let partition = list_partition_reassignments::OngoingPartitionReassignment {
-            partition_index: one.partition,
-            replicas: [one.replicas, one.adding.clone()].concat(),
-            adding_replicas: one.adding,
-            removing_replicas: one.removing,
+            partition_index: entry.partition,
+            replicas: [entry.replicas, entry.adding.clone()].concat(),
+            adding_replicas: entry.adding,
+            removing_replicas: entry.removing,
         };
-        topics.entry(one.topic).or_default().push(partition);
+        topics.entry(entry.topic).or_default().push(partition);
     }
     let topics = topics.into_iter().map(|(name, partitions)| {
         list_partition_reassignments::OngoingTopicReassignment { name, partitions }
@@ -152,21 +157,21 @@ pub(in crate::kafka) async fn alter(
         ..alter_partition_reassignments::Response::default()
     };
     let within = Duration::from_millis(request.timeout_ms.max(0) as u64);
-    let until = Instant::now() + within.min(REPLACED_WITHIN);
+    let until = Instant::now() + within.min(CANCEL_TIMEOUT);
     for topic in request.topics {
         let mut partitions = Vec::with_capacity(topic.partitions.len());
-        for one in topic.partitions {
-            let done = match one.replicas {
+        for entry in topic.partitions {
+            let done = match entry.replicas {
                 Some(brokers) => {
                     let begin = MovePartitionRequest {
                         topic: Some(named(&topic.name)),
-                        partition: one.partition_index,
+                        partition: entry.partition_index,
                         brokers,
                         ..MovePartitionRequest::default()
                     };
                     let begun = match request.allow_replication_factor_change {
                         true => Ok(()),
-                        false => same_factor(client, &begin).await,
+                        false => check_same_factor(client, &begin).await,
                     };
                     let begun = match begun {
                         Ok(()) => reassign(client, begin, until).await,
@@ -174,12 +179,12 @@ pub(in crate::kafka) async fn alter(
                     };
                     begun.map_err(|cause| error::code_and_message(&cause))
                 }
-                None => cancel(client, &topic.name, one.partition_index).await,
+                None => cancel(client, &topic.name, entry.partition_index).await,
             };
             let (error_code, error_message) = done.err().unwrap_or_default();
             partitions.push(
                 alter_partition_reassignments::ReassignablePartitionResponse {
-                    partition_index: one.partition_index,
+                    partition_index: entry.partition_index,
                     error_code,
                     error_message,
                 },
@@ -199,15 +204,18 @@ pub(in crate::kafka) async fn alter(
 ///
 /// # Errors
 /// `INVALID_REPLICATION_FACTOR` if it does not.
-async fn same_factor(client: &Client, request: &MovePartitionRequest) -> Result<(), ApiError> {
+async fn check_same_factor(
+    client: &Client,
+    request: &MovePartitionRequest,
+) -> Result<(), ApiError> {
     let query = GetMetadataRequest {
         topics: request.topic.iter().cloned().collect(),
         ..GetMetadataRequest::default()
     };
     let known = client.session.call(query).await?.topics;
     let mut partitions = known.iter().flat_map(|topic| &topic.partitions);
-    let found = partitions.find(|one| one.partition == request.partition);
-    match found.map(|one| one.replicas.len()) {
+    let found = partitions.find(|entry| entry.partition == request.partition);
+    match found.map(|entry| entry.replicas.len()) {
         Some(has) if has != request.brokers.len() => {
             let cause = format!(
                 "the replication factor would change from {has} to {}, which the request does not allow",
@@ -240,12 +248,12 @@ async fn reassign(
         let all = client.session.call(query).await?.reassignments;
         let found = all
             .into_iter()
-            .find(|one| one.partition == request.partition);
+            .find(|entry| entry.partition == request.partition);
         match found {
-            Some(one) if one.target == request.brokers => return Ok(()),
-            Some(one) if !one.operation_id.is_empty() => {
+            Some(entry) if entry.target == request.brokers => return Ok(()),
+            Some(entry) if !entry.operation_id.is_empty() => {
                 let cancel = CancelOperationRequest {
-                    operation_id: one.operation_id,
+                    operation_id: entry.operation_id,
                     ..CancelOperationRequest::default()
                 };
                 // The operation may already have completed or been cancelled.
@@ -256,7 +264,7 @@ async fn reassign(
         if Instant::now() >= until {
             return Err(rejection);
         }
-        tokio::time::sleep(REPLACED_PAUSE).await;
+        tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
     }
 }
 
@@ -267,12 +275,12 @@ pub(in crate::kafka) async fn alter_dirs(
     _: i16,
 ) -> HandlerResult<alter_replica_log_dirs::Response> {
     let allowed = client.session.allow(Operation::Alter, Resource::Cluster);
-    let mine = client.session.config().storage.data_dir.to_string_lossy();
+    let local = client.session.config().storage.data_dir.to_string_lossy();
     let mut results = Vec::new();
     for dir in request.dirs {
         let code = match &allowed {
             Err(cause) => error::number(cause),
-            Ok(()) if dir.path == mine => 0,
+            Ok(()) if dir.path == local => 0,
             Ok(()) => Code::LogDirNotFound.number(),
         };
         results.extend(dir.topics.into_iter().map(|topic| {
@@ -301,8 +309,8 @@ async fn cancel(client: &Client, topic: &str, number: i32) -> Result<(), (i16, O
         .map_err(|cause| error::code_and_message(&cause))?;
     let found = all
         .into_iter()
-        .find(|one| one.topic == topic && one.partition == number);
-    let Some(found) = found.filter(|one| !one.operation_id.is_empty()) else {
+        .find(|entry| entry.topic == topic && entry.partition == number);
+    let Some(found) = found.filter(|entry| !entry.operation_id.is_empty()) else {
         return Err((Code::NoReassignmentInProgress.number(), None));
     };
     let cancel = CancelOperationRequest {
@@ -329,7 +337,7 @@ pub(in crate::kafka) async fn elect(
         None => vec![(None, Vec::new())],
         Some(topics) => topics
             .into_iter()
-            .map(|one| (Some(one.topic), one.partitions))
+            .map(|entry| (Some(entry.topic), entry.partitions))
             .collect(),
     };
     let mut results: BTreeMap<String, Vec<elect_leaders::PartitionResult>> = BTreeMap::new();
@@ -356,7 +364,7 @@ pub(in crate::kafka) async fn elect(
         };
         // Report requested partitions that already had their preferred leader.
         for id in &partitions {
-            if moves.iter().all(|one| one.partition != *id) {
+            if moves.iter().all(|entry| entry.partition != *id) {
                 let name = topic.clone().unwrap_or_default();
                 results
                     .entry(name)
@@ -368,15 +376,15 @@ pub(in crate::kafka) async fn elect(
                     });
             }
         }
-        for one in moves {
-            let cause = one.error.as_ref().map(ApiError::from_item);
+        for entry in moves {
+            let cause = entry.error.as_ref().map(ApiError::from_item);
             let (error_code, error_message) =
                 cause.map_or((0, None), |cause| error::code_and_message(&cause));
             results
-                .entry(one.topic)
+                .entry(entry.topic)
                 .or_default()
                 .push(elect_leaders::PartitionResult {
-                    partition_id: one.partition,
+                    partition_id: entry.partition,
                     error_code,
                     error_message,
                 });

@@ -16,17 +16,17 @@ pub(in crate::kafka) async fn describe(
     request: describe_quorum::Request,
     _: i16,
 ) -> HandlerResult<describe_quorum::Response> {
-    let is_it = |topic: &describe_quorum::TopicData| {
+    let is_metadata_log = |topic: &describe_quorum::TopicData| {
         let mut partitions = topic.partitions.iter();
-        topic.topic_name == TOPIC && partitions.all(|one| one.partition_index == 0)
+        topic.topic_name == TOPIC && partitions.all(|entry| entry.partition_index == 0)
     };
-    if !request.topics.iter().all(is_it) {
+    if !request.topics.iter().all(is_metadata_log) {
         return Ok(no_quorum(request));
     }
     let found = match client.session.call(QuorumRequest {}).await {
         Ok(found) => found,
-        Err(why) => {
-            let (error_code, error_message) = error::code_and_message(&why);
+        Err(cause) => {
+            let (error_code, error_message) = error::code_and_message(&cause);
             return Ok(describe_quorum::Response {
                 error_code,
                 error_message,
@@ -34,9 +34,9 @@ pub(in crate::kafka) async fn describe(
             });
         }
     };
-    let nodes = found.replicas.iter().map(|one| describe_quorum::Node {
-        node_id: one.broker_id,
-        listeners: listeners(client, one.broker_id),
+    let nodes = found.replicas.iter().map(|entry| describe_quorum::Node {
+        node_id: entry.broker_id,
+        listeners: listeners(client, entry.broker_id),
     });
     Ok(describe_quorum::Response {
         nodes: nodes.collect(),
@@ -50,8 +50,8 @@ pub(in crate::kafka) async fn describe(
 
 /// The error response for any other topic.
 fn no_quorum(request: describe_quorum::Request) -> describe_quorum::Response {
-    let unknown = |one: describe_quorum::PartitionData| describe_quorum::QuorumPartition {
-        partition_index: one.partition_index,
+    let unknown = |entry: describe_quorum::PartitionData| describe_quorum::QuorumPartition {
+        partition_index: entry.partition_index,
         error_code: Code::UnknownTopicOrPartition.number(),
         ..describe_quorum::QuorumPartition::default()
     };
@@ -80,23 +80,23 @@ fn partition(client: &Client, found: QuorumResponse) -> describe_quorum::QuorumP
     let brokers = client.session.brokers();
     // Kafka's end offsets are one past the last entry.
     let end = |index: u64| i64::try_from(index).map_or(i64::MAX, |index| index + 1);
-    let shown = |one: QuorumReplica| describe_quorum::ReplicaState {
-        replica_id: one.broker_id,
+    let replica_state = |entry: QuorumReplica| describe_quorum::ReplicaState {
+        replica_id: entry.broker_id,
         replica_directory_id: brokers
-            .get(&one.broker_id)
+            .get(&entry.broker_id)
             .map(|broker| broker.directory)
             .unwrap_or_default(),
-        log_end_offset: end(one.last_index),
+        log_end_offset: end(entry.last_index),
         ..describe_quorum::ReplicaState::default()
     };
     let (voters, observers): (Vec<_>, Vec<_>) =
-        found.replicas.into_iter().partition(|one| one.voter);
+        found.replicas.into_iter().partition(|entry| entry.voter);
     describe_quorum::QuorumPartition {
         leader_id: found.leader_id,
         leader_epoch: i32::try_from(found.term).unwrap_or(i32::MAX),
         high_watermark: end(found.commit_index),
-        current_voters: voters.into_iter().map(shown).collect(),
-        observers: observers.into_iter().map(shown).collect(),
+        current_voters: voters.into_iter().map(replica_state).collect(),
+        observers: observers.into_iter().map(replica_state).collect(),
         ..describe_quorum::QuorumPartition::default()
     }
 }

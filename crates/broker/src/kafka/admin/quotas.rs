@@ -24,11 +24,11 @@ fn name(entity: Option<&String>) -> Option<String> {
     Some(entity.map_or_else(|| DEFAULT_ENTITY.to_owned(), Clone::clone))
 }
 
-fn shown(name: &str) -> Option<String> {
+fn kafka_entity_name(name: &str) -> Option<String> {
     (name != DEFAULT_ENTITY).then(|| name.to_owned())
 }
 
-fn fits(quota: &Quota, request: &describe_client_quotas::Request) -> bool {
+fn matches_filter(quota: &Quota, request: &describe_client_quotas::Request) -> bool {
     let parts = [(USER, &quota.user), (CLIENT, &quota.client_id)];
     let named = request.components.iter().all(|wanted| {
         let part = parts.iter().find(|(kind, _)| *kind == wanted.entity_type);
@@ -59,13 +59,15 @@ pub(in crate::kafka) async fn describe(
             return Ok(response);
         }
     };
-    let entries = quotas.into_iter().filter(|quota| fits(quota, &request));
+    let entries = quotas
+        .into_iter()
+        .filter(|quota| matches_filter(quota, &request));
     let entries = entries.map(|quota| {
         let parts = [(USER, &quota.user), (CLIENT, &quota.client_id)];
         let entity = parts.iter().filter_map(|(kind, name)| {
             Some(EntityData {
                 entity_type: (*kind).to_owned(),
-                entity_name: shown(name.as_ref()?),
+                entity_name: kafka_entity_name(name.as_ref()?),
             })
         });
         let values = [

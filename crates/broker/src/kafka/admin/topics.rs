@@ -34,7 +34,7 @@ fn topic_error(cause: &ApiError) -> (i16, Option<String>) {
 }
 
 /// Returns the duplicate names.
-fn named_twice<'a>(names: impl Iterator<Item = &'a String>) -> HashSet<String> {
+fn duplicate_names<'a>(names: impl Iterator<Item = &'a String>) -> HashSet<String> {
     let mut seen = HashSet::new();
     let twice = names.filter(|name| !seen.insert(*name));
     twice.cloned().collect()
@@ -51,7 +51,7 @@ pub(in crate::kafka) async fn create(
     _: i16,
 ) -> HandlerResult<create_topics::Response> {
     let mut response = create_topics::Response::default();
-    let twice = named_twice(request.topics.iter().map(|topic| &topic.name));
+    let twice = duplicate_names(request.topics.iter().map(|topic| &topic.name));
     for topic in request.topics {
         let mut result = create_topics::CreatableTopicResult {
             name: topic.name.clone(),
@@ -60,7 +60,7 @@ pub(in crate::kafka) async fn create(
             ..create_topics::CreatableTopicResult::default()
         };
         if twice.contains(&topic.name) {
-            if response.topics.iter().all(|one| one.name != topic.name) {
+            if response.topics.iter().all(|entry| entry.name != topic.name) {
                 (result.error_code, result.error_message) = duplicate();
                 response.topics.push(result);
             }
@@ -93,12 +93,14 @@ pub(in crate::kafka) async fn create(
 /// # Errors
 /// Fails if partitions are not numbered consecutively from 0, or a partition count or replication
 /// factor is also given.
-fn assigned(topic: &create_topics::CreatableTopic) -> Result<Vec<ReplicaAssignment>, ApiError> {
+fn requested_assignments(
+    topic: &create_topics::CreatableTopic,
+) -> Result<Vec<ReplicaAssignment>, ApiError> {
     let mut wanted: Vec<_> = topic.assignments.iter().collect();
-    wanted.sort_by_key(|one| one.partition_index);
+    wanted.sort_by_key(|entry| entry.partition_index);
     let is_dense = (0..)
         .zip(&wanted)
-        .all(|(number, one)| number == one.partition_index);
+        .all(|(number, entry)| number == entry.partition_index);
     if !is_dense {
         let cause = "replica assignments must list each partition once, starting at 0";
         return Err(ApiError::invalid("assignments", cause));
@@ -108,8 +110,8 @@ fn assigned(topic: &create_topics::CreatableTopic) -> Result<Vec<ReplicaAssignme
             "with replica assignments, the partition count and replication factor must be -1";
         return Err(ApiError::invalid("request", cause));
     }
-    let placements = wanted.into_iter().map(|one| ReplicaAssignment {
-        brokers: one.broker_ids.clone(),
+    let placements = wanted.into_iter().map(|entry| ReplicaAssignment {
+        brokers: entry.broker_ids.clone(),
     });
     Ok(placements.collect())
 }
@@ -120,10 +122,10 @@ async fn create_one(
     validate_only: bool,
     result: &mut create_topics::CreatableTopicResult,
 ) -> Result<(), ApiError> {
-    let assignments = assigned(&topic)?;
+    let assignments = requested_assignments(&topic)?;
     let config = topic.configs.into_iter();
     let config: HashMap<String, String> = config
-        .filter_map(|one| Some((one.name, one.value?)))
+        .filter_map(|entry| Some((entry.name, entry.value?)))
         .collect();
     if validate_only {
         let wanted = config.iter();
@@ -175,7 +177,7 @@ async fn create_one(
         result.topic_id = uuid(&info.topic_id);
         result.num_partitions = info.partitions.len() as i32;
         result.replication_factor = info.replication_factor as i16;
-        if !client.session.sees_config(&topic.name) {
+        if !client.session.may_describe_config(&topic.name) {
             result.topic_config_error_code = Code::TopicAuthorizationFailed.number();
             return Ok(());
         }
@@ -185,12 +187,12 @@ async fn create_one(
         let entries = client.session.call(query).await.unwrap_or_default().entries;
         let configs = entries
             .into_iter()
-            .map(|one| create_topics::CreatableTopicConfigs {
-                config_source: super::configs::source(one.source()),
+            .map(|entry| create_topics::CreatableTopicConfigs {
+                config_source: super::configs::source(entry.source()),
                 read_only: false,
                 is_sensitive: false,
-                name: one.key,
-                value: Some(one.value),
+                name: entry.key,
+                value: Some(entry.value),
             });
         result.configs = Some(configs.collect());
     }
@@ -216,17 +218,20 @@ pub(in crate::kafka) async fn delete(
             None => by_id(topic.topic_id),
         };
         // Do not reveal the name or ID of a topic that the caller may not describe.
-        let sees = |name: &String| client.session.sees(name);
+        let may_describe = |name: &String| client.session.may_describe_topic(name);
         let (name, id) = match &topic.name {
             Some(name) => {
-                let seen = Some(name).filter(|name| sees(name));
+                let seen = Some(name).filter(|name| may_describe(name));
                 (
                     Some(name.clone()),
                     seen.and_then(|name| client.session.topic_id(name)),
                 )
             }
             None => (
-                client.session.topic_name(topic.topic_id).filter(sees),
+                client
+                    .session
+                    .topic_name(topic.topic_id)
+                    .filter(may_describe),
                 Some(topic.topic_id),
             ),
         };
@@ -254,29 +259,33 @@ pub(in crate::kafka) async fn delete(
     Ok(response)
 }
 
-pub(in crate::kafka) async fn grow(
+pub(in crate::kafka) async fn increase_partitions(
     client: &Client,
     request: create_partitions::Request,
     _: i16,
 ) -> HandlerResult<create_partitions::Response> {
     let mut response = create_partitions::Response::default();
-    let twice = named_twice(request.topics.iter().map(|topic| &topic.name));
+    let twice = duplicate_names(request.topics.iter().map(|topic| &topic.name));
     for topic in request.topics {
         if twice.contains(&topic.name) {
-            if response.results.iter().all(|one| one.name != topic.name) {
+            if response
+                .results
+                .iter()
+                .all(|entry| entry.name != topic.name)
+            {
                 let (error_code, error_message) = duplicate();
-                let refused = create_partitions::CreatePartitionsTopicResult {
+                let rejected = create_partitions::CreatePartitionsTopicResult {
                     name: topic.name,
                     error_code,
                     error_message,
                 };
-                response.results.push(refused);
+                response.results.push(rejected);
             }
             continue;
         }
         let placements = topic.assignments.map(|placements| {
-            let placements = placements.into_iter().map(|one| ReplicaAssignment {
-                brokers: one.broker_ids,
+            let placements = placements.into_iter().map(|entry| ReplicaAssignment {
+                brokers: entry.broker_ids,
             });
             placements.collect::<Vec<_>>()
         });

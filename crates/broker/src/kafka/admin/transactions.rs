@@ -25,9 +25,9 @@ const STATES: [&str; 8] = [
     "Dead",
 ];
 
-fn state(one: &TransactionView) -> &'static str {
-    match one.state {
-        TransactionState::Empty => match one.last_committed {
+fn state(entry: &TransactionView) -> &'static str {
+    match entry.state {
+        TransactionState::Empty => match entry.last_committed {
             Some(true) => "CompleteCommit",
             Some(false) => "CompleteAbort",
             None => "Empty",
@@ -57,21 +57,24 @@ pub(in crate::kafka) async fn list(
         }
     };
     let (states, producers) = (&request.state_filters, &request.producer_id_filters);
-    let unknown = states.iter().filter(|one| !STATES.contains(&one.as_str()));
+    let unknown = states
+        .iter()
+        .filter(|entry| !STATES.contains(&entry.as_str()));
     response.unknown_state_filters = unknown.cloned().collect();
     let now = now_ms();
-    let is_wanted = |one: &TransactionView| {
-        let is_long =
-            || one.state != TransactionState::Empty && now - one.since_ms > request.duration_filter;
-        (states.is_empty() || states.iter().any(|wanted| wanted == state(one)))
-            && (producers.is_empty() || producers.contains(&one.producer.id))
+    let is_wanted = |entry: &TransactionView| {
+        let is_long = || {
+            entry.state != TransactionState::Empty && now - entry.since_ms > request.duration_filter
+        };
+        (states.is_empty() || states.iter().any(|wanted| wanted == state(entry)))
+            && (producers.is_empty() || producers.contains(&entry.producer.id))
             && (request.duration_filter < 0 || is_long())
     };
-    let wanted = all.iter().filter(|one| is_wanted(one));
-    let wanted = wanted.map(|one| list_transactions::TransactionState {
-        transactional_id: one.name.to_string(),
-        producer_id: one.producer.id,
-        transaction_state: state(one).to_owned(),
+    let wanted = all.iter().filter(|entry| is_wanted(entry));
+    let wanted = wanted.map(|entry| list_transactions::TransactionState {
+        transactional_id: entry.name.to_string(),
+        producer_id: entry.producer.id,
+        transaction_state: state(entry).to_owned(),
     });
     response.transaction_states = wanted.collect();
     Ok(response)
@@ -85,21 +88,21 @@ pub(in crate::kafka) async fn describe(
     let mut response = describe_transactions::Response::default();
     for id in request.transactional_ids {
         let described = match client.session.transaction(&id).await {
-            Ok(one) => {
-                let topics = client.session.topics_of(&one).into_iter();
+            Ok(entry) => {
+                let topics = client.session.topics_of(&entry).into_iter();
                 let topics = topics.map(|(topic, partitions)| describe_transactions::TopicData {
                     topic,
                     partitions,
                 });
                 describe_transactions::TransactionState {
-                    transaction_state: state(&one).to_owned(),
-                    transaction_timeout_ms: i32::try_from(one.timeout_ms).unwrap_or(i32::MAX),
-                    transaction_start_time_ms: match one.state {
+                    transaction_state: state(&entry).to_owned(),
+                    transaction_timeout_ms: i32::try_from(entry.timeout_ms).unwrap_or(i32::MAX),
+                    transaction_start_time_ms: match entry.state {
                         TransactionState::Empty => -1,
-                        _ => one.since_ms,
+                        _ => entry.since_ms,
                     },
-                    producer_id: one.producer.id,
-                    producer_epoch: one.producer.epoch,
+                    producer_id: entry.producer.id,
+                    producer_epoch: entry.producer.epoch,
                     topics: topics.collect(),
                     transactional_id: id,
                     error_code: 0,
@@ -135,18 +138,18 @@ pub(in crate::kafka) async fn producers(
             };
             match known {
                 Ok(known) => {
-                    let state = |one: ProducerView| describe_producers::ProducerState {
-                        producer_id: one.id,
-                        producer_epoch: one.epoch.into(),
-                        last_sequence: one.last_sequence.unwrap_or(-1),
-                        last_timestamp: one.last_ms,
-                        coordinator_epoch: one.ended,
-                        current_txn_start_offset: one.open_since.unwrap_or(-1),
+                    let state = |entry: ProducerView| describe_producers::ProducerState {
+                        producer_id: entry.id,
+                        producer_epoch: entry.epoch.into(),
+                        last_sequence: entry.last_sequence.unwrap_or(-1),
+                        last_timestamp: entry.last_ms,
+                        coordinator_epoch: entry.ended,
+                        current_txn_start_offset: entry.open_since.unwrap_or(-1),
                     };
                     result.active_producers = known.into_iter().map(state).collect();
                 }
                 Err(cause) => {
-                    result.error_code = error::of_lookup(&cause).number();
+                    result.error_code = error::lookup_code(&cause).number();
                     result.error_message = Some(cause.message);
                 }
             }
@@ -180,7 +183,7 @@ pub(in crate::kafka) async fn abort(
                 let aborted = match marker.transaction_result {
                     true => Err(Code::InvalidRequest),
                     false => session
-                        .abort_in(&topic.name, partition_index, marker.producer_id)
+                        .abort_in_partition(&topic.name, partition_index, marker.producer_id)
                         .await
                         .map_err(|cause| error::code(&cause)),
                 };

@@ -41,9 +41,9 @@ pub(in crate::kafka) async fn describe(
         credential_infos: user
             .credentials
             .iter()
-            .map(|one| CredentialInfo {
-                mechanism: i8::try_from(one.mechanism).unwrap_or_default(),
-                iterations: one.iterations.cast_signed(),
+            .map(|credential| CredentialInfo {
+                mechanism: i8::try_from(credential.mechanism).unwrap_or_default(),
+                iterations: credential.iterations.cast_signed(),
             })
             .collect(),
         ..Told::default()
@@ -53,13 +53,13 @@ pub(in crate::kafka) async fn describe(
         response.results = known.iter().map(describe_user).collect();
         return Ok(response);
     }
-    for one in wanted {
-        let found = known.iter().find(|user| user.name == one.name);
+    for credential in wanted {
+        let found = known.iter().find(|user| user.name == credential.name);
         response.results.push(found.map_or_else(
             || Told {
-                user: one.name.clone(),
+                user: credential.name.clone(),
                 error_code: Code::ResourceNotFound.number(),
-                error_message: Some(format!("there is no user {}", one.name)),
+                error_message: Some(format!("there is no user {}", credential.name)),
                 ..Told::default()
             },
             describe_user,

@@ -180,7 +180,7 @@ impl FetchPartition {
 
     pub(super) fn check_leader_epoch(&mut self) {
         if let (Some(reader), None) = (&self.reader, &self.pending.error) {
-            let code = error::of_leader_epoch(self.params.leader_epoch, reader.leader_epoch());
+            let code = error::leader_epoch_code(self.params.leader_epoch, reader.leader_epoch());
             self.pending.error = code.map(|code| (code, None));
         }
     }
@@ -188,7 +188,7 @@ impl FetchPartition {
     pub(super) fn fail(&mut self, error: ApiError) {
         let is_unknown_id =
             error.reason == Some(Reason::UnknownTopic) && !self.id.topic_id.is_nil();
-        let code = match error::of_lookup(&error) {
+        let code = match error::lookup_code(&error) {
             _ if is_unknown_id => Code::UnknownTopicId,
             Code::InvalidRequest => Code::OffsetOutOfRange,
             Code::OffsetNotAvailable => Code::NotLeaderOrFollower,
@@ -227,12 +227,12 @@ impl FetchPartition {
             reader.seek(self.params.offset);
         }
         let limit = self.params.max_bytes.saturating_sub(pending.bytes);
-        let room = limit.min(budget.remaining());
-        if room == 0 && budget.used > 0 {
+        let bytes_allowed = limit.min(budget.remaining());
+        if bytes_allowed == 0 && budget.used > 0 {
             pending.is_full = true;
             return;
         }
-        let read = read_records(reader, room, self.params.version, signal, key).await;
+        let read = read_records(reader, bytes_allowed, self.params.version, signal, key).await;
         let aborted = reader.take_aborted();
         let (batches, is_gap) = match read {
             Ok(Read::End) => return,
@@ -244,8 +244,8 @@ impl FetchPartition {
         };
         let bytes: usize = batches.iter().map(Bytes::len).sum();
         // Only the first batch of a response may exceed the client's limits.
-        let fits = bytes <= room || budget.used == 0;
-        pending.is_full = is_gap || !fits || bytes >= room;
+        let fits = bytes <= bytes_allowed || budget.used == 0;
+        pending.is_full = is_gap || !fits || bytes >= bytes_allowed;
         budget.available += if fits { bytes } else { limit };
         if fits {
             budget.used += bytes;
@@ -363,7 +363,7 @@ async fn read_stored(
             }
             Next::Unconfirmed(confirmed) => {
                 confirmed.await?;
-                reader.end_is_confirmed();
+                reader.mark_end_confirmed();
             }
         }
     }

@@ -39,7 +39,7 @@ pub(super) async fn join(
     wanted: Option<consumer::Subscription>,
 ) -> Result<join_group::Response, ApiError> {
     let mut protocols = request.protocols.iter();
-    let wanted = wanted.filter(|_| protocols.all(|one| REPLACEABLE.contains(&&*one.name)));
+    let wanted = wanted.filter(|_| protocols.all(|entry| REPLACEABLE.contains(&&*entry.name)));
     let wanted = wanted.ok_or_else(|| {
         let cause = "this group uses broker-side assignment, which is incompatible with the member's assignor";
         ApiError::new(Reason::InconsistentAssignor, cause)
@@ -51,10 +51,10 @@ pub(super) async fn join(
         None => Uuid::new_v4().to_string(),
     };
     let name = (request.group_id.clone(), id.clone());
-    let owned = wanted.owned_partitions.into_iter().filter_map(|one| {
+    let owned = wanted.owned_partitions.into_iter().filter_map(|entry| {
         Some(beat::TopicPartitions {
-            topic_id: client.session.topic_id(&one.topic)?,
-            partitions: one.partitions,
+            topic_id: client.session.topic_id(&entry.topic)?,
+            partitions: entry.partitions,
         })
     });
     let join_request = beat::Request {
@@ -76,7 +76,7 @@ pub(super) async fn join(
     .await?;
     let consumer = client.members().get(&name).ok_or_else(fenced)?;
     let consumer = consumer.lock().await;
-    let protocol = request.protocols.first().map(|one| one.name.clone());
+    let protocol = request.protocols.first().map(|entry| entry.name.clone());
     Ok(join_group::Response {
         generation_id: consumer.epoch(),
         protocol_type: Some(consumer::TYPE.to_owned()),
@@ -94,15 +94,15 @@ async fn current(
     applied: impl Fn(&Consumer) -> bool,
 ) -> Result<beat::Assignment, ApiError> {
     // The member may have joined through another broker, or before the group changed protocol.
-    let one = client.members().get(name).ok_or_else(rebalancing)?;
-    let mut consumer = one.lock().await;
+    let entry = client.members().get(name).ok_or_else(rebalancing)?;
+    let mut consumer = entry.lock().await;
     let mut result = consumer.heartbeat(None).await;
     if result.is_ok() && consumer.epoch() == generation && applied(&consumer) {
         result = consumer.heartbeat(Some(generation.into())).await;
     }
     if let Err(cause) = result {
         drop(consumer);
-        client.members().remove_one(name, &one);
+        client.members().remove_if_current(name, &entry);
         return Err(cause);
     }
     match consumer.epoch() == generation {
@@ -119,10 +119,10 @@ pub(super) async fn sync(
     // The assignment applies at once if it revokes nothing. Otherwise the member rejoins after
     // revoking.
     let assignment = current(client, &name, generation, Consumer::keeps_all).await?;
-    let parts = assignment.topic_partitions.into_iter().filter_map(|one| {
+    let parts = assignment.topic_partitions.into_iter().filter_map(|entry| {
         Some(consumer::TopicPartitions {
-            topic: client.session.topic_name(one.topic_id)?,
-            partitions: one.partitions,
+            topic: client.session.topic_name(entry.topic_id)?,
+            partitions: entry.partitions,
         })
     });
     Ok(sync_group::Response {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use timberline_kafka::messages::{heartbeat, join_group, leave_group, sync_group};
 use timberline_kafka::{Code, consumer};
 use timberline_state::groups::core::classic::api::{
-    ClassicRequest, Join, MemberIdentity, Reply, Share,
+    ClassicRequest, Join, MemberAssignment, MemberIdentity, Reply,
 };
 use uuid::Uuid;
 
@@ -83,11 +83,11 @@ pub(in crate::kafka) async fn join(
         .classic_request(&request.group_id, group_request)
         .await
     {
-        Ok(Reply::Assigned) => match assigned::join(client, &request, wanted).await {
+        Ok(Reply::ServerAssigned) => match assigned::join(client, &request, wanted).await {
             Ok(joined) => response = joined,
             Err(cause) => response.error_code = code(&cause).number(),
         },
-        Ok(Reply::Promised(id)) => {
+        Ok(Reply::MemberIdRequired(id)) => {
             response.error_code = Code::MemberIdRequired.number();
             response.member_id = id.to_string();
         }
@@ -97,8 +97,8 @@ pub(in crate::kafka) async fn join(
             kind,
             protocol,
             leader,
-            fellows,
-            skips,
+            members: fellows,
+            skip_assignment: skips,
         }) => {
             response.generation_id = generation;
             response.protocol_type = Some(kind.to_string());
@@ -126,18 +126,18 @@ pub(in crate::kafka) async fn sync(
     request: sync_group::Request,
     _: i16,
 ) -> HandlerResult<sync_group::Response> {
-    let shares = request.assignments.into_iter().map(|one| {
+    let shares = request.assignments.into_iter().map(|entry| {
         // Assignments of other protocol types are opaque to the broker.
-        let decoded = consumer::read::<consumer::Assignment>(one.assignment.clone());
+        let decoded = consumer::read::<consumer::Assignment>(entry.assignment.clone());
         let held = decoded.unwrap_or_default().assigned_partitions.into_iter();
         let held = held.map(|of| {
             let numbers = of.partitions.iter();
             let numbers = numbers.filter_map(|number| u32::try_from(*number).ok());
             (of.topic.into(), numbers.collect())
         });
-        Share {
-            member: one.member_id.into(),
-            assignment: one.assignment,
+        MemberAssignment {
+            member: entry.member_id.into(),
+            assignment: entry.assignment,
             held: held.collect(),
         }
     });
@@ -151,7 +151,7 @@ pub(in crate::kafka) async fn sync(
             request.protocol_type.map(Arc::from),
             request.protocol_name.map(Arc::from),
         ),
-        shares: shares.collect(),
+        assignments: shares.collect(),
     };
     let mut response = sync_group::Response::default();
     let (id, generation) = (request.member_id, request.generation_id);
@@ -160,7 +160,7 @@ pub(in crate::kafka) async fn sync(
         .classic_request(&request.group_id, group_request)
         .await
     {
-        Ok(Reply::Assigned) => {
+        Ok(Reply::ServerAssigned) => {
             match assigned::sync(client, (request.group_id, id), generation).await {
                 Ok(synced) => response = synced,
                 Err(cause) => response.error_code = code(&cause).number(),
@@ -195,10 +195,10 @@ pub(in crate::kafka) async fn heartbeat(
         .session
         .classic_request(&request.group_id, group_request)
         .await;
-    if let Ok(Reply::Assigned) = reply {
+    if let Ok(Reply::ServerAssigned) = reply {
         let name = (request.group_id, request.member_id);
-        let beat = assigned::heartbeat(client, name, request.generation_id).await;
-        reply = beat.map(|()| Reply::Fine);
+        let result = assigned::heartbeat(client, name, request.generation_id).await;
+        reply = result.map(|()| Reply::Success);
     }
     Ok(heartbeat::Response {
         error_code: reply.err().map_or(0, |cause| code(&cause).number()),
@@ -218,10 +218,10 @@ pub(in crate::kafka) async fn leave(
             ..leave_group::MemberIdentity::default()
         }],
     };
-    let gone = members
+    let leaving = members
         .iter()
-        .map(|one| named(&one.member_id, one.group_instance_id.as_ref(), -1));
-    let group_request = ClassicRequest::Leave(gone.collect());
+        .map(|entry| named(&entry.member_id, entry.group_instance_id.as_ref(), -1));
+    let group_request = ClassicRequest::Leave(leaving.collect());
     let mut response = leave_group::Response::default();
     let codes: Result<Vec<i16>, Code> = match client
         .session
@@ -241,22 +241,22 @@ pub(in crate::kafka) async fn leave(
         Ok(_) => Err(Code::UnknownServerError),
         Err(cause) => Err(code(&cause)),
     };
-    for one in members.iter().filter(|_| codes.is_ok()) {
+    for entry in members.iter().filter(|_| codes.is_ok()) {
         client
             .members()
-            .remove(&(request.group_id.clone(), one.member_id.clone()));
+            .remove(&(request.group_id.clone(), entry.member_id.clone()));
     }
     match codes {
         Ok(codes) => {
             let members = members.into_iter().zip(codes);
-            let members = members.map(|(one, error_code)| leave_group::MemberResponse {
-                member_id: one.member_id,
-                group_instance_id: one.group_instance_id,
+            let members = members.map(|(entry, error_code)| leave_group::MemberResponse {
+                member_id: entry.member_id,
+                group_instance_id: entry.group_instance_id,
                 error_code,
             });
             response.members = members.collect();
             if version < BATCH_LEAVE_VERSION {
-                response.error_code = response.members.first().map_or(0, |one| one.error_code);
+                response.error_code = response.members.first().map_or(0, |entry| entry.error_code);
             }
         }
         Err(code) => response.error_code = code.number(),

@@ -18,10 +18,10 @@ use crate::kafka::{Client, error};
 /// The first version of TxnOffsetCommit whose clients know `TRANSACTION_ABORTABLE`.
 const ABORTABLE_VERSION: i16 = 4;
 /// The first TxnOffsetCommit version that adds the group to the transaction implicitly.
-const OFFSETS_BEGIN_TRANSACTIONS: i16 = 5;
+const IMPLICIT_ADD_VERSION: i16 = 5;
 
 /// The error code for one partition of a commit.
-fn of_commit(cause: &ApiError, by_id: bool) -> Code {
+fn commit_code(cause: &ApiError, by_id: bool) -> Code {
     match cause.reason {
         // A non-member may commit only while the group is empty.
         Some(Reason::GroupNotEmpty) => Code::UnknownMemberId,
@@ -39,11 +39,11 @@ async fn is_replaced(client: &Client, group: &str, member: MemberIdentity) -> bo
     if member.instance.is_none() {
         return false;
     }
-    let asked = client
+    let query = client
         .session
         .classic_request(group, ClassicRequest::Heartbeat(member))
         .await;
-    asked.is_err_and(|cause| cause.reason == Some(Reason::InstanceFenced))
+    query.is_err_and(|cause| cause.reason == Some(Reason::InstanceFenced))
 }
 
 /// The code for a commit with an outdated epoch, which depends on the member's protocol.
@@ -69,13 +69,13 @@ struct Commit {
 impl Commit {
     fn of(request: offset_commit::Request, version: i16) -> Commit {
         let items = request.topics.iter().flat_map(|topic| {
-            topic.partitions.iter().map(|one| CommitItem {
+            topic.partitions.iter().map(|entry| CommitItem {
                 topic: Some(reference(&topic.name, topic.topic_id)),
-                partition: one.partition_index,
-                offset: one.committed_offset,
-                leader_epoch: (one.committed_leader_epoch >= 0)
-                    .then_some(one.committed_leader_epoch),
-                metadata: one.committed_metadata.clone().unwrap_or_default(),
+                partition: entry.partition_index,
+                offset: entry.committed_offset,
+                leader_epoch: (entry.committed_leader_epoch >= 0)
+                    .then_some(entry.committed_leader_epoch),
+                metadata: entry.committed_metadata.clone().unwrap_or_default(),
                 rewind: true,
                 anywhere: true,
             })
@@ -88,7 +88,7 @@ impl Commit {
             instance: instance.map(Arc::from),
             generation: request.generation_id_or_member_epoch,
         };
-        let asked = CommitRequest {
+        let query = CommitRequest {
             group_id: request.group_id,
             member_id: is_member.then_some(request.member_id),
             member_epoch: is_member.then_some(request.generation_id_or_member_epoch.into()),
@@ -98,7 +98,7 @@ impl Commit {
             topics: request.topics,
             by_id: version >= TOPIC_IDS_VERSION,
             member,
-            request: asked,
+            request: query,
         }
     }
 
@@ -111,7 +111,7 @@ impl Commit {
             topics,
             by_id,
             member,
-            request: asked,
+            request: query,
         } = self;
         let mut codes = match done {
             Ok(done) => {
@@ -120,29 +120,29 @@ impl Commit {
                     let code = match result.error.as_ref().map(ApiError::from_item) {
                         None => Code::None,
                         Some(cause) if cause.reason == Some(Reason::NotAssigned) => {
-                            stale_epoch_code(client, &asked.group_id, &member).await
+                            stale_epoch_code(client, &query.group_id, &member).await
                         }
-                        Some(cause) => of_commit(&cause, by_id),
+                        Some(cause) => commit_code(&cause, by_id),
                     };
                     codes.push(code.number());
                 }
                 codes
             }
             Err(cause) => {
-                let mut code = of_commit(&cause, by_id);
+                let mut code = commit_code(&cause, by_id);
                 if code == Code::UnknownMemberId
-                    && is_replaced(client, &asked.group_id, member).await
+                    && is_replaced(client, &query.group_id, member).await
                 {
                     code = Code::FencedInstanceId;
                 }
-                vec![code.number(); asked.items.len()]
+                vec![code.number(); query.items.len()]
             }
         }
         .into_iter();
         let topics = topics.into_iter().map(|topic| {
             let partitions = topic.partitions.iter();
-            let partitions = partitions.map(|one| offset_commit::OffsetCommitResponsePartition {
-                partition_index: one.partition_index,
+            let partitions = partitions.map(|entry| offset_commit::OffsetCommitResponsePartition {
+                partition_index: entry.partition_index,
                 error_code: codes.next().unwrap_or(Code::UnknownServerError.number()),
             });
             offset_commit::OffsetCommitResponseTopic {
@@ -199,12 +199,13 @@ pub(in crate::kafka) async fn commit_in_transaction(
     version: i16,
 ) -> HandlerResult<txn_offset_commit::Response> {
     let items = request.topics.iter().flat_map(|topic| {
-        topic.partitions.iter().map(|one| CommitItem {
+        topic.partitions.iter().map(|entry| CommitItem {
             topic: Some(named(&topic.name)),
-            partition: one.partition_index,
-            offset: one.committed_offset,
-            leader_epoch: (one.committed_leader_epoch >= 0).then_some(one.committed_leader_epoch),
-            metadata: one.committed_metadata.clone().unwrap_or_default(),
+            partition: entry.partition_index,
+            offset: entry.committed_offset,
+            leader_epoch: (entry.committed_leader_epoch >= 0)
+                .then_some(entry.committed_leader_epoch),
+            metadata: entry.committed_metadata.clone().unwrap_or_default(),
             rewind: true,
             anywhere: true,
         })
@@ -218,7 +219,7 @@ pub(in crate::kafka) async fn commit_in_transaction(
         instance: instance.map(Arc::from),
         generation: request.generation_id,
     };
-    let asked = CommitRequest {
+    let query = CommitRequest {
         group_id: request.group_id.clone(),
         member_id: is_member.then_some(request.member_id),
         member_epoch: is_member.then_some(request.generation_id.into()),
@@ -229,17 +230,17 @@ pub(in crate::kafka) async fn commit_in_transaction(
         epoch: request.producer_epoch,
     };
     let id = &request.transactional_id;
-    let epochs = match version >= OFFSETS_BEGIN_TRANSACTIONS {
+    let epochs = match version >= IMPLICIT_ADD_VERSION {
         true => Epochs::PerTransaction,
         false => Epochs::PerProducer,
     };
     let session = &client.session;
-    let committed = session.commit_in_transaction(id, producer, asked, epochs);
+    let committed = session.commit_in_transaction(id, producer, query, epochs);
     let codes: Vec<i16> = match committed.await {
         Ok(done) => {
-            let results = done.results.into_iter().map(|one| {
-                let cause = one.error.as_ref().map(ApiError::from_item);
-                cause.map_or(0, |cause| of_commit(&cause, false).number())
+            let results = done.results.into_iter().map(|entry| {
+                let cause = entry.error.as_ref().map(ApiError::from_item);
+                cause.map_or(0, |cause| commit_code(&cause, false).number())
             });
             results.collect()
         }
@@ -258,7 +259,7 @@ pub(in crate::kafka) async fn commit_in_transaction(
                     Code::InvalidTxnState
                 }
                 _ if error::is_unavailable(&cause) => Code::CoordinatorNotAvailable,
-                _ => of_commit(&cause, false),
+                _ => commit_code(&cause, false),
             };
             if code == Code::UnknownMemberId && is_replaced(client, &request.group_id, member).await
             {
@@ -271,10 +272,12 @@ pub(in crate::kafka) async fn commit_in_transaction(
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter();
         let partitions =
-            partitions.map(|one| txn_offset_commit::TxnOffsetCommitResponsePartition {
-                partition_index: one.partition_index,
-                error_code: codes.next().unwrap_or(Code::UnknownServerError.number()),
-            });
+            partitions.map(
+                |entry| txn_offset_commit::TxnOffsetCommitResponsePartition {
+                    partition_index: entry.partition_index,
+                    error_code: codes.next().unwrap_or(Code::UnknownServerError.number()),
+                },
+            );
         txn_offset_commit::TxnOffsetCommitResponseTopic {
             partitions: partitions.collect(),
             name: topic.name,

@@ -22,12 +22,12 @@ use crate::kafka::cluster::uuid;
 use crate::kafka::response::HandlerResult;
 
 /// Special member epochs: join, leave, and leave temporarily.
-const JOINS: i32 = 0;
-const LEAVES: i32 = -1;
-const LEAVES_FOR_NOW: i32 = -2;
+const JOIN_EPOCH: i32 = 0;
+const LEAVE_EPOCH: i32 = -1;
+const STATIC_LEAVE_EPOCH: i32 = -2;
 /// How long a new member waits for its first assignment, which comes at once unless the coordinator
 /// is busy.
-const FIRST_WAIT: Duration = Duration::from_secs(5);
+const FIRST_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maps Kafka's assignor names to Timberline's.
 const ASSIGNORS: [(&str, &str); 2] = [("uniform", "sticky"), ("range", "range")];
 
@@ -68,10 +68,10 @@ impl Members {
 
     fn insert(&self, name: MemberKey, consumer: Consumer) {
         let mut all = self.0.lock();
-        all.retain(|_, one| {
-            let silent = one.try_lock();
-            silent.is_ok_and(|one| one.last_heartbeat.elapsed() < 2 * one.session)
-                || Arc::strong_count(one) > 1
+        all.retain(|_, entry| {
+            let silent = entry.try_lock();
+            silent.is_ok_and(|entry| entry.last_heartbeat.elapsed() < 2 * entry.session)
+                || Arc::strong_count(entry) > 1
         });
         all.insert(name, Arc::new(tokio::sync::Mutex::new(consumer)));
     }
@@ -81,11 +81,11 @@ impl Members {
     fn is_instance_active(&self, group: &str, instance: &str) -> bool {
         let all = self.0.lock();
         let of_group = all.iter().filter(|((of, _), _)| of == group);
-        let mut others = of_group.filter_map(|(_, one)| one.try_lock().ok());
-        others.any(|one| {
-            one.instance.as_deref() == Some(instance)
-                && one.connection.strong_count() > 0
-                && one.last_heartbeat.elapsed() < one.session
+        let mut others = of_group.filter_map(|(_, entry)| entry.try_lock().ok());
+        others.any(|entry| {
+            entry.instance.as_deref() == Some(instance)
+                && entry.connection.strong_count() > 0
+                && entry.last_heartbeat.elapsed() < entry.session
         })
     }
 
@@ -94,9 +94,13 @@ impl Members {
     }
 
     /// Like [`Members::remove`], but does nothing if another membership has replaced this one.
-    pub(super) fn remove_one(&self, name: &MemberKey, one: &Arc<tokio::sync::Mutex<Consumer>>) {
+    pub(super) fn remove_if_current(
+        &self,
+        name: &MemberKey,
+        entry: &Arc<tokio::sync::Mutex<Consumer>>,
+    ) {
         let mut all = self.0.lock();
-        if all.get(name).is_some_and(|known| Arc::ptr_eq(known, one)) {
+        if all.get(name).is_some_and(|known| Arc::ptr_eq(known, entry)) {
             all.remove(name);
         }
     }
@@ -113,9 +117,9 @@ fn sorted(parts: impl Iterator<Item = (bytes::Bytes, Vec<i32>)>) -> Vec<(bytes::
 }
 
 fn owned(parts: &[beat::TopicPartitions]) -> Vec<(bytes::Bytes, Vec<i32>)> {
-    let parts = parts.iter().map(|one| {
-        let id = bytes::Bytes::copy_from_slice(one.topic_id.as_bytes());
-        (id, one.partitions.clone())
+    let parts = parts.iter().map(|entry| {
+        let id = bytes::Bytes::copy_from_slice(entry.topic_id.as_bytes());
+        (id, entry.partitions.clone())
     });
     sorted(parts)
 }
@@ -157,8 +161,8 @@ pub(in crate::kafka) async fn heartbeat(
     let allowed = client.session.allow(Operation::Read, group);
     let response = match (&allowed, request.member_epoch) {
         (Err(cause), _) => Err(cause.clone()),
-        (_, JOINS) => join(client, &request, &name).await,
-        (_, LEAVES | LEAVES_FOR_NOW) => leave(client, &request, &name).await,
+        (_, JOIN_EPOCH) => join(client, &request, &name).await,
+        (_, LEAVE_EPOCH | STATIC_LEAVE_EPOCH) => leave(client, &request, &name).await,
         _ => continue_membership(client, &request, &name).await,
     };
     Ok(response.unwrap_or_else(|cause| {
@@ -222,8 +226,10 @@ pub(super) async fn begin(
     let assignor = match request.server_assignor.as_deref() {
         None | Some("") => "",
         Some(wanted) => {
-            let known = ASSIGNORS.iter().find(|(theirs, _)| *theirs == wanted);
-            known.map(|(_, ours)| *ours).ok_or_else(|| {
+            let known = ASSIGNORS
+                .iter()
+                .find(|(kafka_name, _)| *kafka_name == wanted);
+            known.map(|(_, native_name)| *native_name).ok_or_else(|| {
                 let cause = format!("no assignor named `{wanted}`; use uniform or range");
                 ApiError::new(Reason::InconsistentAssignor, cause).with_field("server_assignor")
             })?
@@ -302,7 +308,7 @@ async fn continue_membership(
     };
     let mut consumer = consumer.lock().await;
     consumer.last_heartbeat = Instant::now();
-    consumer.connection = Arc::downgrade(&client.life);
+    consumer.connection = Arc::downgrade(&client.liveness);
     if let Some(wanted) = subscription(request).filter(|wanted| *wanted != consumer.subscription) {
         client.session.allow_subscription(&wanted)?;
         consumer.subscription = wanted.clone();
@@ -323,7 +329,7 @@ async fn leave(
     request: &beat::Request,
     name: &MemberKey,
 ) -> Result<beat::Response, ApiError> {
-    let will_return = request.member_epoch == LEAVES_FOR_NOW;
+    let will_return = request.member_epoch == STATIC_LEAVE_EPOCH;
     match client.members().get(name) {
         Some(consumer) => consumer.lock().await.leave(will_return).await?,
         None => {
@@ -354,7 +360,7 @@ impl Consumer {
             owned: None,
             instance: request.instance_id.clone(),
             is_classic: false,
-            connection: Arc::downgrade(&client.life),
+            connection: Arc::downgrade(&client.liveness),
         }
     }
 
@@ -366,7 +372,7 @@ impl Consumer {
             }
             Ok::<_, ApiError>(())
         };
-        let waited = tokio::time::timeout(FIRST_WAIT, first).await;
+        let waited = tokio::time::timeout(FIRST_ASSIGNMENT_TIMEOUT, first).await;
         waited.map_err(|_| ApiError::new(Reason::NoCoordinator, "the coordinator is busy"))?
     }
 
@@ -427,18 +433,21 @@ impl Consumer {
     pub(super) fn keeps_all(&self) -> bool {
         let assigned = &self.assignment.partitions;
         self.owned.iter().flatten().all(|(topic, numbers)| {
-            let assigned = assigned.iter().find(|one| one.topic_id == *topic);
-            assigned
-                .is_some_and(|assigned| numbers.iter().all(|one| assigned.partitions.contains(one)))
+            let assigned = assigned.iter().find(|entry| entry.topic_id == *topic);
+            assigned.is_some_and(|assigned| {
+                numbers
+                    .iter()
+                    .all(|entry| assigned.partitions.contains(entry))
+            })
         })
     }
 
     /// The newest assignment.
     pub(super) fn latest_assignment(&self) -> beat::Assignment {
         let partitions = self.assignment.partitions.iter();
-        let partitions = partitions.map(|one| beat::TopicPartitions {
-            topic_id: uuid(&one.topic_id),
-            partitions: one.partitions.clone(),
+        let partitions = partitions.map(|entry| beat::TopicPartitions {
+            topic_id: uuid(&entry.topic_id),
+            partitions: entry.partitions.clone(),
         });
         beat::Assignment {
             topic_partitions: partitions.collect(),
@@ -449,13 +458,13 @@ impl Consumer {
     fn applied(&self, epoch: i32) -> Option<i64> {
         let newest = self.assignment.member_epoch;
         let is_newest = self.assignment_sent && i64::from(epoch) == newest;
-        let reads_it = || self.owned.as_ref() == Some(&self.assigned_partitions());
-        (is_newest && reads_it()).then_some(newest)
+        let owns_assignment = || self.owned.as_ref() == Some(&self.assigned_partitions());
+        (is_newest && owns_assignment()).then_some(newest)
     }
 
     fn assigned_partitions(&self) -> Vec<(bytes::Bytes, Vec<i32>)> {
         let assigned = self.assignment.partitions.iter();
-        sorted(assigned.map(|one| (one.topic_id.clone(), one.partitions.clone())))
+        sorted(assigned.map(|entry| (entry.topic_id.clone(), entry.partitions.clone())))
     }
 
     fn response(&mut self, id: &str, again: bool) -> beat::Response {

@@ -64,25 +64,25 @@ pub(in crate::kafka) async fn list(
     if let Some(cause) = found.errors.first()
         && !client
             .session
-            .are_all_coordinators_here(&found.coordinators)
+            .includes_all_local_coordinators(&found.coordinators)
     {
         response.error_code = list_code(&ApiError::from_item(cause));
     }
-    let here = client.session.here().0;
+    let local_id = client.session.local_broker().0;
     let groups = found.groups.into_iter();
-    let groups = groups.filter(|one| one.coordinator_id == here);
-    let groups = groups.map(|one| list_groups::ListedGroup {
-        group_state: state(one.state, one.classic_kind.is_some()).to_owned(),
-        group_type: kind(one.classic_kind.as_ref()).to_owned(),
-        protocol_type: one.classic_kind.unwrap_or(consumer::TYPE.to_owned()),
-        group_id: one.group_id,
+    let groups = groups.filter(|entry| entry.coordinator_id == local_id);
+    let groups = groups.map(|entry| list_groups::ListedGroup {
+        group_state: state(entry.state, entry.classic_kind.is_some()).to_owned(),
+        group_type: kind(entry.classic_kind.as_ref()).to_owned(),
+        protocol_type: entry.classic_kind.unwrap_or(consumer::TYPE.to_owned()),
+        group_id: entry.group_id,
     });
     let wanted = |wanted: &[String], has: &str| {
-        wanted.is_empty() || wanted.iter().any(|one| one.eq_ignore_ascii_case(has))
+        wanted.is_empty() || wanted.iter().any(|entry| entry.eq_ignore_ascii_case(has))
     };
-    let groups = groups.filter(|one| {
-        wanted(&request.states_filter, &one.group_state)
-            && wanted(&request.types_filter, &one.group_type)
+    let groups = groups.filter(|entry| {
+        wanted(&request.states_filter, &entry.group_state)
+            && wanted(&request.types_filter, &entry.group_type)
     });
     response.groups = groups.collect();
     Ok(response)
@@ -131,13 +131,13 @@ pub(in crate::kafka) async fn classic(
                     String::new()
                 };
                 let members = found.members.into_iter();
-                let members = members.map(|one| describe_groups::DescribedGroupMember {
-                    member_id: one.member_id,
-                    group_instance_id: one.instance_id,
-                    client_id: one.client_id,
-                    client_host: host(&one.client_address),
-                    member_metadata: one.classic_metadata.unwrap_or_default(),
-                    member_assignment: one.classic_assignment.unwrap_or_default(),
+                let members = members.map(|entry| describe_groups::DescribedGroupMember {
+                    member_id: entry.member_id,
+                    group_instance_id: entry.instance_id,
+                    client_id: entry.client_id,
+                    client_host: host(&entry.client_address),
+                    member_metadata: entry.classic_metadata.unwrap_or_default(),
+                    member_assignment: entry.classic_assignment.unwrap_or_default(),
                 });
                 described.members = members.collect();
             }
@@ -176,10 +176,10 @@ pub(in crate::kafka) async fn delete(
 
 fn assignment(parts: Vec<TopicPartitions>) -> consumer_group_describe::Assignment {
     let parts = parts.into_iter();
-    let parts = parts.map(|one| consumer_group_describe::TopicPartitions {
-        topic_id: uuid(&one.topic_id),
-        topic_name: one.topic,
-        partitions: one.partitions,
+    let parts = parts.map(|entry| consumer_group_describe::TopicPartitions {
+        topic_id: uuid(&entry.topic_id),
+        topic_name: entry.topic,
+        partitions: entry.partitions,
     });
     consumer_group_describe::Assignment {
         topic_partitions: parts.collect(),
@@ -217,19 +217,19 @@ pub(in crate::kafka) async fn assigned(
                 described.group_state = state(found.state, false).to_owned();
                 (described.group_epoch, described.assignment_epoch) = (epoch, epoch);
                 described.assignor_name = found.assignor;
-                let members = found.members.into_iter().map(|one| {
-                    let wanted = one.subscription.unwrap_or_default();
+                let members = found.members.into_iter().map(|entry| {
+                    let wanted = entry.subscription.unwrap_or_default();
                     consumer_group_describe::Member {
-                        member_id: one.member_id,
-                        instance_id: one.instance_id,
-                        rack_id: Some(one.rack).filter(|rack| !rack.is_empty()),
-                        member_epoch: i32::try_from(one.member_epoch).unwrap_or(i32::MAX),
-                        client_id: one.client_id,
-                        client_host: host(&one.client_address),
+                        member_id: entry.member_id,
+                        instance_id: entry.instance_id,
+                        rack_id: Some(entry.rack).filter(|rack| !rack.is_empty()),
+                        member_epoch: i32::try_from(entry.member_epoch).unwrap_or(i32::MAX),
+                        client_id: entry.client_id,
+                        client_host: host(&entry.client_address),
                         subscribed_topic_names: wanted.topics,
                         subscribed_topic_regex: wanted.topic_pattern,
-                        assignment: assignment(one.assigned),
-                        target_assignment: assignment(one.target),
+                        assignment: assignment(entry.assigned),
+                        target_assignment: assignment(entry.target),
                         member_type: 1,
                     }
                 });

@@ -20,14 +20,14 @@ use super::error;
 
 /// The error code for a group request. An unavailable coordinator maps to NOT_COORDINATOR, the only
 /// code that every client retries for every API.
-fn code(why: &ApiError) -> Code {
-    match why.reason {
-        Some(Reason::InvalidArgument) => match why.field.as_deref() {
+fn code(cause: &ApiError) -> Code {
+    match cause.reason {
+        Some(Reason::InvalidArgument) => match cause.field.as_deref() {
             Some("session_timeout_ms") => Code::InvalidSessionTimeout,
             Some("group_id") => Code::InvalidGroupId,
             _ => Code::InvalidRequest,
         },
-        _ => error::code_or(why, Code::NotCoordinator),
+        _ => error::code_or(cause, Code::NotCoordinator),
     }
 }
 

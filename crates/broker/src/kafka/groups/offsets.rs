@@ -20,8 +20,8 @@ use crate::kafka::{Client, error};
 /// The first version that identifies topics by ID.
 pub(super) const TOPIC_IDS_VERSION: i16 = 10;
 /// Timeout and polling interval for `require_stable` requests that wait for a transaction to end.
-const STABLE_WITHIN: Duration = Duration::from_millis(100);
-const STABLE_EVERY: Duration = Duration::from_millis(10);
+const STABLE_TIMEOUT: Duration = Duration::from_millis(100);
+const STABLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The first version with many groups in one request.
 const MULTI_GROUP_VERSION: i16 = 8;
 /// The first version of OffsetFetch whose response has an error code for the whole group.
@@ -36,19 +36,19 @@ pub(super) fn reference(name: &str, id: Uuid) -> TopicRef {
 
 /// Partitions that still have offsets pending in a transaction after a short wait.
 async fn pending(client: &Client, group: &str) -> Result<HashSet<(Uuid, i32)>, Code> {
-    let until = Instant::now() + STABLE_WITHIN;
+    let until = Instant::now() + STABLE_TIMEOUT;
     loop {
         let pending = client.session.pending_offsets(group).await;
         let pending = pending.map_err(|cause| code(&cause))?;
         if pending.is_empty() || Instant::now() >= until {
             return Ok(pending.into_iter().collect());
         }
-        tokio::time::sleep(STABLE_EVERY).await;
+        tokio::time::sleep(STABLE_POLL_INTERVAL).await;
     }
 }
 
 /// The requested topics and partitions; `None` for all.
-type Wanted = Option<Vec<(String, Uuid, Vec<i32>)>>;
+type RequestedPartitions = Option<Vec<(String, Uuid, Vec<i32>)>>;
 
 /// Each topic's partitions with their committed offset or error.
 type TopicOffsets = Vec<(String, Uuid, Vec<(i32, Result<CommittedOffset, Code>)>)>;
@@ -56,7 +56,7 @@ type TopicOffsets = Vec<(String, Uuid, Vec<(i32, Result<CommittedOffset, Code>)>
 async fn read(
     client: &Client,
     group: &str,
-    wanted: Wanted,
+    wanted: RequestedPartitions,
     stable_only: bool,
 ) -> Result<TopicOffsets, Code> {
     // Check pending offsets first. A transaction that starts later does not matter.
@@ -99,7 +99,7 @@ async fn read(
             true => client.session.topic_id(&name),
             false => client.session.topic_name(id).map(|_| id),
         };
-        let is_hidden = id.is_nil() && !client.session.sees(&name);
+        let is_hidden = id.is_nil() && !client.session.may_describe_topic(&name);
         let partitions = partitions.into_iter().map(|number| {
             let committed = match known_id {
                 _ if is_hidden => Err(Code::TopicAuthorizationFailed),
@@ -151,7 +151,7 @@ pub(in crate::kafka) async fn fetch(
             Ok(found) => {
                 let topics = found.into_iter().map(|(name, _, partitions)| {
                     let partitions = partitions.into_iter().map(|(number, one)| {
-                        let (error_code, one) = parts(one);
+                        let (error_code, one) = response_fields(one);
                         offset_fetch::OffsetFetchResponsePartition {
                             partition_index: number,
                             committed_offset: one.offset.unwrap_or(-1),
@@ -186,7 +186,7 @@ pub(in crate::kafka) async fn fetch(
             Ok(found) => {
                 let topics = found.into_iter().map(|(name, topic_id, partitions)| {
                     let partitions = partitions.into_iter().map(|(number, one)| {
-                        let (error_code, one) = parts(one);
+                        let (error_code, one) = response_fields(one);
                         offset_fetch::OffsetFetchResponsePartitions {
                             partition_index: number,
                             committed_offset: one.offset.unwrap_or(-1),
@@ -209,9 +209,9 @@ pub(in crate::kafka) async fn fetch(
     Ok(response)
 }
 
-fn parts(one: Result<CommittedOffset, Code>) -> (i16, CommittedOffset) {
-    match one {
-        Ok(one) => (0, one),
+fn response_fields(entry: Result<CommittedOffset, Code>) -> (i16, CommittedOffset) {
+    match entry {
+        Ok(entry) => (0, entry),
         Err(code) => (code.number(), CommittedOffset::default()),
     }
 }
@@ -246,7 +246,7 @@ pub(in crate::kafka) async fn delete(
         partitions: topic
             .partitions
             .iter()
-            .map(|one| one.partition_index)
+            .map(|entry| entry.partition_index)
             .collect(),
     });
     let query = DeleteOffsetsRequest {
@@ -272,10 +272,10 @@ pub(in crate::kafka) async fn delete(
     let topics = request.topics.into_iter().zip(rejected);
     let topics = topics.filter(|(topic, _)| !topic.partitions.is_empty());
     let topics = topics.map(|(topic, rejected)| {
-        let partitions = topic.partitions.iter().map(|one| {
+        let partitions = topic.partitions.iter().map(|entry| {
             if let Some(error_code) = rejected {
                 return offset_delete::OffsetDeleteResponsePartition {
-                    partition_index: one.partition_index,
+                    partition_index: entry.partition_index,
                     error_code,
                 };
             }
@@ -283,7 +283,7 @@ pub(in crate::kafka) async fn delete(
             let cause = result.and_then(|result| result.error);
             let cause = cause.as_ref().map(ApiError::from_item);
             offset_delete::OffsetDeleteResponsePartition {
-                partition_index: one.partition_index,
+                partition_index: entry.partition_index,
                 error_code: cause.map_or(0, |cause| match cause.reason {
                     Some(Reason::GroupNotEmpty) => Code::GroupSubscribedToTopic.number(),
                     _ => error::number(&cause),

@@ -18,7 +18,7 @@ async fn seeds_bootstrap_one_cluster_and_all_are_registered() {
     assert_eq!(ids.len(), 1, "{ids:?}");
     assert!(!ids.first().unwrap().is_empty());
     for member in cluster.up() {
-        let seen = member.sees_cluster().await.unwrap();
+        let seen = member.cluster_view().await.unwrap();
         let brokers: Vec<_> = seen
             .brokers
             .iter()
@@ -45,10 +45,10 @@ async fn bootstrap_waits_for_every_seed() {
         (first, second)
     });
     // Each broker polls the seeds ten times a second. Both respond, and neither has bootstrapped.
-    for round in 0..20 {
+    for iteration in 0..20 {
         for seed in &seeds[..2] {
-            let answer = until("the seed answers", async || status(seed).await.ok()).await;
-            assert_eq!(answer.founded, "", "round {round}");
+            let response = until("the seed answers", async || status(seed).await.ok()).await;
+            assert_eq!(response.founded, "", "round {iteration}");
         }
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
@@ -77,21 +77,21 @@ async fn a_waiting_broker_rejects_calls_immediately() {
         waits.start().await.unwrap();
         waits
     });
-    let refused = until("it listens and refuses", async || {
+    let rejected = until("it listens and refuses", async || {
         let mut admin = AdminServiceClient::new(channel(&grpc));
-        let refused = admin.create_topic(create("t", 1, 1)).await.unwrap_err();
-        (reason(&refused) == "NO_CLUSTER").then_some(refused)
+        let rejected = admin.create_topic(create("t", 1, 1)).await.unwrap_err();
+        (reason(&rejected) == "NO_CLUSTER").then_some(rejected)
     })
     .await;
-    assert!(refused.message().contains(&missing), "{refused}");
+    assert!(rejected.message().contains(&missing), "{rejected}");
     let mut stream = TcpStream::connect(&http).await.unwrap();
     let request = "GET /readyz HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n";
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
     assert!(
-        answer.starts_with("HTTP/1.1 503") && answer.contains(&missing),
-        "{answer}"
+        response.starts_with("HTTP/1.1 503") && response.contains(&missing),
+        "{response}"
     );
     let mut client = crate::kafka::Client::connect(kafka.parse().unwrap()).await;
     let topic = create_topics::CreatableTopic {
@@ -105,8 +105,8 @@ async fn a_waiting_broker_rejects_calls_immediately() {
         ..Default::default()
     };
     let made = client.call(&request, 7).await;
-    let why = made.topics[0].error_message.clone().unwrap_or_default();
-    assert!(why.contains(&missing), "{made:?}");
+    let message = made.topics[0].error_message.clone().unwrap_or_default();
+    assert!(message.contains(&missing), "{made:?}");
     // The errors stop once the other seed starts.
     cluster.at_mut(2).start().await.unwrap();
     let waits = waiting.await.unwrap();
@@ -123,18 +123,18 @@ async fn broker_without_metadata_reports_the_missing_brokers() {
     let mut waits = Member::new(4, &rack(4), &free_peer(), &seeds);
     waits.config.listen.peer_advertise = unreachable.clone();
     waits.config.listen.grpc = grpc.parse().unwrap();
-    let told = until("it says what it waits for", async || {
+    let reported = until("it says what it waits for", async || {
         let mut admin = AdminServiceClient::new(channel(&grpc));
-        let refused = admin.create_topic(create("t", 1, 1)).await.unwrap_err();
-        let message = refused.message().to_owned();
-        (reason(&refused) == "NO_CLUSTER" && message.contains("metadata")).then_some(message)
+        let rejected = admin.create_topic(create("t", 1, 1)).await.unwrap_err();
+        let message = rejected.message().to_owned();
+        (reason(&rejected) == "NO_CLUSTER" && message.contains("metadata")).then_some(message)
     });
-    let told = tokio::select! {
-        told = told => told,
+    let reported = tokio::select! {
+        reported = reported => reported,
         started = waits.start() => panic!("it started without metadata: {started:?}"),
     };
     for named in [cluster.at(1).cluster_id(), unreachable, missing] {
-        assert!(told.contains(&named), "{named}: {told}");
+        assert!(reported.contains(&named), "{named}: {reported}");
     }
 }
 
@@ -146,7 +146,7 @@ async fn a_fourth_broker_joins_through_one_seed_and_does_not_vote() {
     let newcomer = cluster.at(4);
     assert_eq!(newcomer.cluster_id(), cluster.at(1).cluster_id());
     until("it knows the topics", async || {
-        let topics = newcomer.sees().await.topics;
+        let topics = newcomer.metadata_view().await.topics;
         topics.iter().any(|one| one.name == "before").then_some(())
     })
     .await;
@@ -154,9 +154,9 @@ async fn a_fourth_broker_joins_through_one_seed_and_does_not_vote() {
     cluster.topic("wide", 4, 4).await;
     // Two initial brokers can still commit changes, which would be impossible with four voters.
     let controller = cluster.controller().await;
-    let gone = (1..=3).find(|id| *id != controller).unwrap();
+    let stopped = (1..=3).find(|id| *id != controller).unwrap();
     cluster.at_mut(4).crash(false).await;
-    cluster.at_mut(gone).crash(false).await;
+    cluster.at_mut(stopped).crash(false).await;
     until("two founders are a majority", async || {
         let request = create("after", 1, 2);
         let made = cluster.at(controller).admin().create_topic(request).await;
@@ -179,7 +179,7 @@ async fn brokers_that_moved_are_found_again_although_no_seed_leads_to_them() {
 }
 
 #[tokio::test]
-async fn a_restart_of_everybody_keeps_the_cluster_its_topics_and_records() {
+async fn a_full_restart_preserves_the_cluster_topics_and_records() {
     let mut cluster = Cluster::start(3).await;
     let before = cluster.at(1).cluster_id();
     let topic = cluster.topic("kept", 3, 3).await;
@@ -196,7 +196,7 @@ async fn a_restart_of_everybody_keeps_the_cluster_its_topics_and_records() {
     }
     for member in cluster.up() {
         assert_eq!(member.cluster_id(), before);
-        let topics = member.sees().await.topics;
+        let topics = member.metadata_view().await.topics;
         assert_eq!(topics.len(), 1);
         assert_eq!(topics[0].topic_id, topic);
         assert_eq!(topics[0].partitions.len(), 3);
@@ -205,7 +205,7 @@ async fn a_restart_of_everybody_keeps_the_cluster_its_topics_and_records() {
 }
 
 #[tokio::test]
-async fn a_clean_restart_one_by_one_is_not_seen_by_a_producer() {
+async fn a_rolling_restart_does_not_affect_a_producer() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let load = Load::start(&cluster, "t", 0).await;

@@ -19,13 +19,13 @@ async fn append(member: &Member, batches: Vec<Bytes>) -> Result<i64, String> {
     };
     let mut client = CopyServiceClient::new(member.channel());
     match client.append_copy(request).await {
-        Ok(answer) => Ok(answer.into_inner().end_offset),
+        Ok(response) => Ok(response.into_inner().end_offset),
         Err(status) => Err(reason(&status)),
     }
 }
 
 #[tokio::test]
-async fn only_batches_that_continue_the_log_are_taken_and_none_twice() {
+async fn only_contiguous_batches_are_appended_and_never_twice() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let leader = cluster.preferred_leader("t", 0).await;
@@ -35,13 +35,13 @@ async fn only_batches_that_continue_the_log_are_taken_and_none_twice() {
     cluster.at_mut(leader).crash(false).await;
     cluster.start_all().await;
     let leader = cluster.at(cluster.preferred_leader("t", 0).await);
-    for (batches, why) in [
+    for (batches, expected) in [
         (first, "OFFSET_MISMATCH"),
         (vec![record(102)], "OFFSET_MISMATCH"),
         (vec![], "INVALID_ARGUMENT"),
         (vec![record(101), record(103)], "INVALID_ARGUMENT"),
     ] {
-        assert_eq!(append(leader, batches).await, Err(why.to_owned()));
+        assert_eq!(append(leader, batches).await, Err(expected.to_owned()));
     }
     for malformed in [
         record(-1),
@@ -50,8 +50,11 @@ async fn only_batches_that_continue_the_log_are_taken_and_none_twice() {
         at(101, batch(&["a"], Some((7, 0, 0)))),
         Batch::empty(101, -1, 0).into_bytes(),
     ] {
-        let why = append(leader, vec![malformed]).await.unwrap_err();
-        assert!(!["", "INTERNAL"].contains(&why.as_str()), "{why:?}");
+        let expected = append(leader, vec![malformed]).await.unwrap_err();
+        assert!(
+            !["", "INTERNAL"].contains(&expected.as_str()),
+            "{expected:?}"
+        );
     }
     assert_eq!(append(leader, vec![record(101)]).await, Ok(102));
     let all = [100, 101].map(|offset| (offset, "a".to_owned()));

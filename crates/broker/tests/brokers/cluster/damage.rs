@@ -34,12 +34,12 @@ fn segments(disk: &FaultDisk, topic: &[u8], number: i32) -> Vec<PathBuf> {
 }
 
 /// Waits until all of a broker's replicas are undamaged and active.
-pub(super) async fn is_whole(member: &Member) {
+pub(super) async fn await_repaired(member: &Member) {
     until("the broker is whole", async || {
         let (_, page) = member.http("/metrics").await;
         let none = |state: &str| {
             let line = format!("timberline_partitions{{state=\"{state}\"}} 0");
-            page.lines().any(|one| one == line)
+            page.lines().any(|entry| entry == line)
         };
         (none("damaged") && none("waiting")).then_some(())
     })
@@ -47,7 +47,7 @@ pub(super) async fn is_whole(member: &Member) {
 }
 
 #[tokio::test]
-async fn a_damaged_replica_gets_what_it_lacks_and_readers_notice_nothing() {
+async fn a_damaged_replica_is_repaired_without_affecting_readers() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 4, 3).await;
     for number in 0..4 {
@@ -82,13 +82,13 @@ async fn a_damaged_replica_gets_what_it_lacks_and_readers_notice_nothing() {
         .await;
         assert_eq!(cluster.read("t", number).await, all);
     }
-    is_whole(cluster.at(hit)).await;
+    await_repaired(cluster.at(hit)).await;
     cluster.in_sync("t", 3).await;
 }
 
 /// Simulates a cleanup job. With a low open file limit, the leader has closed most sealed segments.
 #[tokio::test]
-async fn sealed_segments_that_are_deleted_under_a_leader_come_back_while_it_runs() {
+async fn deleted_sealed_segments_of_a_leader_are_restored_without_a_restart() {
     let cluster = Cluster::start_with(3, |config| {
         config.log.segment_bytes = ByteSize(1 << 20);
         config.storage.open_files_max = 16;
@@ -122,32 +122,32 @@ async fn sealed_segments_that_are_deleted_under_a_leader_come_back_while_it_runs
         oldest.iter().all(|path| files.contains(path)).then_some(())
     })
     .await;
-    is_whole(hit).await;
+    await_repaired(hit).await;
     assert_eq!(hit.http("/readyz").await.0, 200);
 }
 
 #[tokio::test]
-async fn a_broker_whose_metadata_log_is_damaged_gets_it_from_the_others() {
+async fn a_damaged_metadata_log_is_repaired_from_peers() {
     let mut cluster = Cluster::start(3).await;
     for n in 0..20 {
         cluster.topic(&format!("t{n}"), 1, 3).await;
     }
-    let hit = cluster.another().await;
+    let hit = cluster.non_controller().await;
     cluster.at_mut(hit).crash(false).await;
     let disk = &cluster.at(hit).disk;
     let log = segments(disk, &[0; 16], 0).pop().unwrap();
     disk.overwrite_outside(&log, 4096, &[0; 1024]).unwrap();
     cluster.start_all().await;
     until("it knows everything", async || {
-        (cluster.at(hit).sees().await.topics.len() >= 20).then_some(())
+        (cluster.at(hit).metadata_view().await.topics.len() >= 20).then_some(())
     })
     .await;
-    is_whole(cluster.at(hit)).await;
+    await_repaired(cluster.at(hit)).await;
     cluster.in_sync("t19", 3).await;
 }
 
 #[tokio::test]
-async fn a_replica_that_lost_its_end_gets_it_from_its_leader_and_counts_again() {
+async fn a_replica_that_lost_its_tail_is_repaired_and_rejoins_the_quorum() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
     let leader = cluster.preferred_leader("t", 0).await;
@@ -164,7 +164,7 @@ async fn a_replica_that_lost_its_end_gets_it_from_its_leader_and_counts_again() 
     let file = segments(disk, &topic, 0).pop().unwrap();
     disk.overwrite_outside(&file, 0, &[0; 8192]).unwrap();
     cluster.start_all().await;
-    is_whole(cluster.at(hit)).await;
+    await_repaired(cluster.at(hit)).await;
     // Acknowledgements now depend on the repaired replica.
     cluster.in_sync("t", 3).await;
     let other = hit % 3 + 1;
@@ -182,12 +182,12 @@ async fn a_replica_that_lost_its_end_gets_it_from_its_leader_and_counts_again() 
 /// The data directory was copied from a crashed broker and may predate the broker's registration.
 /// The broker learns of the registration from a majority.
 #[tokio::test]
-async fn a_copy_that_knows_nothing_yet_does_not_vote_either() {
+async fn a_copy_that_predates_registration_does_not_vote() {
     let mut cluster = Cluster::start(5).await;
     cluster.topic("t", 1, 3).await;
     cluster.in_sync("t", 3).await;
-    let replicas = cluster.at(1).sees_partition("t", 0).await.unwrap().replicas;
-    let [copied, behind, whole] = replicas[..] else {
+    let replicas = cluster.at(1).partition_view("t", 0).await.unwrap().replicas;
+    let [copied, lagging, whole] = replicas[..] else {
         panic!("{replicas:?}")
     };
     cluster.at_mut(copied).crash(false).await;
@@ -195,14 +195,14 @@ async fn a_copy_that_knows_nothing_yet_does_not_vote_either() {
     cluster.at_mut(copied).start().await.unwrap();
     cluster.in_sync("t", 3).await;
     until("its second start is registered", async || {
-        let known = cluster.at(whole).sees_cluster().await?;
+        let known = cluster.at(whole).cluster_view().await?;
         let mut brokers = known.brokers.iter();
         brokers
-            .any(|one| one.broker_id == copied && one.starts == 2)
+            .any(|entry| entry.broker_id == copied && entry.starts == 2)
             .then_some(())
     })
     .await;
-    cluster.at_mut(behind).crash(false).await;
+    cluster.at_mut(lagging).crash(false).await;
     let leader = cluster.preferred_leader("t", 0).await;
     for n in 0..10 {
         let request = once("t", 0, &value(n), None);
@@ -211,7 +211,7 @@ async fn a_copy_that_knows_nothing_yet_does_not_vote_either() {
     cluster.at_mut(copied).crash(false).await;
     cluster.at_mut(whole).crash(false).await;
     cluster.at_mut(copied).disk = copy;
-    cluster.at_mut(behind).start().await.unwrap();
+    cluster.at_mut(lagging).start().await.unwrap();
     cluster.at_mut(copied).start().await.unwrap();
     // Allow time for an election, which must not happen.
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -234,12 +234,12 @@ async fn an_older_copy_of_an_only_replica_is_read_and_not_written_to() {
     cluster.at_mut(only).crash(false).await;
     let copy = cluster.at(only).disk.fork(7);
     cluster.at_mut(only).start().await.unwrap();
-    let other = cluster.up().find(|one| one.id != only).unwrap().id;
+    let other = cluster.up().find(|entry| entry.id != only).unwrap().id;
     until("its second start is registered", async || {
-        let known = cluster.at(other).sees_cluster().await?;
+        let known = cluster.at(other).cluster_view().await?;
         let mut brokers = known.brokers.iter();
         brokers
-            .any(|one| one.broker_id == only && one.starts == 2)
+            .any(|entry| entry.broker_id == only && entry.starts == 2)
             .then_some(())
     })
     .await;
@@ -247,8 +247,8 @@ async fn an_older_copy_of_an_only_replica_is_read_and_not_written_to() {
     cluster.at_mut(only).disk = copy;
     cluster.at_mut(only).start().await.unwrap();
     assert_eq!(cluster.read("t", 0).await, all);
-    let refused = put(cluster.at(only).channel(), once("t", 0, "more", None)).await;
-    let reason = refused.unwrap_err().reason;
+    let rejected = put(cluster.at(only).channel(), once("t", 0, "more", None)).await;
+    let reason = rejected.unwrap_err().reason;
     assert_eq!(reason, Some(Reason::StoragePoisoned));
 }
 
@@ -264,9 +264,9 @@ async fn a_broker_does_not_start_while_another_runs_from_a_copy_of_its_directory
     disk.kill();
     let mut config = original.config.clone();
     config.listen.peer = free_peer().parse().unwrap();
-    let refused = Broker::start_on(config.clone(), Arc::new(disk.clone())).await;
-    let why = refused.err().expect("it is refused").to_string();
-    assert!(why.contains("is already running"), "{why}");
+    let rejected = Broker::start_on(config.clone(), Arc::new(disk.clone())).await;
+    let error = rejected.err().expect("it is refused").to_string();
+    assert!(error.contains("is already running"), "{error}");
     let request = once("t", 0, &value(0), None);
     put(cluster.at(leader).channel(), request).await.unwrap();
     assert_eq!(cluster.preferred_leader("t", 0).await, leader);
@@ -301,11 +301,11 @@ async fn vote_from_a_restored_directory_does_not_lose_acknowledged_records() {
     cluster.start_all().await;
     cluster.in_sync("t", 3).await;
     until("each start is registered", async || {
-        let known = cluster.at(2).sees_cluster().await?;
+        let known = cluster.at(2).cluster_view().await?;
         known
             .brokers
             .iter()
-            .all(|one| one.starts == 2)
+            .all(|entry| entry.starts == 2)
             .then_some(())
     })
     .await;
@@ -315,14 +315,14 @@ async fn vote_from_a_restored_directory_does_not_lose_acknowledged_records() {
     cluster.at_mut(3).crash(false).await;
     cluster.at_mut(1).disk = copy;
     // Allow the two brokers several seconds to hold an election.
-    let two = cluster.members.values_mut().filter(|one| one.id < 3);
+    let two = cluster.members.values_mut().filter(|entry| entry.id < 3);
     for started in futures::future::join_all(two.map(Member::start)).await {
         started.unwrap();
     }
     cluster.start_all().await;
     let all: Vec<(i64, String)> = (0..20).map(|n| (n as i64, value(n))).collect();
     assert_eq!(cluster.read("t", 0).await, all);
-    is_whole(cluster.at(1)).await;
+    await_repaired(cluster.at(1)).await;
     cluster.in_sync("t", 3).await;
 }
 
@@ -349,7 +349,7 @@ async fn vote_from_a_restored_live_snapshot_does_not_lose_acknowledged_records()
     let two = cluster
         .members
         .values_mut()
-        .filter(|one| followers.contains(&one.id));
+        .filter(|entry| followers.contains(&entry.id));
     for started in futures::future::join_all(two.map(Member::start)).await {
         started.unwrap();
     }

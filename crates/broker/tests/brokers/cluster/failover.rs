@@ -11,15 +11,15 @@ use crate::cluster::support::*;
 use crate::e2e::support::ProduceOutcome;
 
 #[tokio::test]
-async fn what_a_dead_leader_acknowledged_is_read_at_the_next_one() {
+async fn acknowledged_records_survive_a_leader_crash() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 2, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
-    for round in 0..3 {
+    for iteration in 0..3 {
         load.await_acks(30).await;
         let before = cluster.leader("t", 0).await;
         let dead = before.leader_id.unwrap();
-        cluster.at_mut(dead).crash(round == 1).await;
+        cluster.at_mut(dead).crash(iteration == 1).await;
         let after = cluster.leader("t", 0).await;
         assert!(after.leader_epoch > before.leader_epoch);
         load.await_acks(30).await;
@@ -37,14 +37,14 @@ async fn a_follower_redirects_streams_and_forwards_unary_calls() {
     let leads = cluster.leader("t", 0).await;
     let leader = leads.leader_id.unwrap();
     let mut without_replica = 0;
-    let others = cluster.up().filter(|one| one.id != leader);
+    let others = cluster.up().filter(|entry| entry.id != leader);
     for (count, member) in others.enumerate() {
         without_replica += usize::from(!leads.replicas.contains(&member.id));
         let mut producing = Producing::open(member.producer()).await;
-        let refused = producing.put(&topic, batch(&["x"], None)).await;
-        let told = ApiError::from_item(&refused.error());
-        assert_eq!(told.reason, Some(Reason::NotLeader));
-        let fact = |key: &str| told.metadata.get(key).cloned().unwrap_or_default();
+        let rejected = producing.put(&topic, batch(&["x"], None)).await;
+        let reported = ApiError::from_item(&rejected.error());
+        assert_eq!(reported.reason, Some(Reason::NotLeader));
+        let fact = |key: &str| reported.metadata.get(key).cloned().unwrap_or_default();
         assert_eq!(fact("leader_id"), leader.to_string());
         assert_eq!(fact("leader_address"), cluster.at(leader).address());
         assert_eq!(fact("leader_epoch"), leads.leader_epoch.to_string());
@@ -90,23 +90,23 @@ async fn one_request_can_span_several_leaders() {
         records: (0..60).map(record).collect(),
         ..Default::default()
     };
-    let answer = cluster
+    let response = cluster
         .at(1)
         .producer()
         .produce_once(request)
         .await
         .unwrap();
-    let results = answer.into_inner().results;
-    let mut places = BTreeSet::new();
+    let results = response.into_inner().results;
+    let mut positions = BTreeSet::new();
     for (number, result) in results.iter().enumerate() {
         assert_eq!(result.error, None);
-        places.insert((result.partition, result.offset));
+        positions.insert((result.partition, result.offset));
         let read = cluster.read("t", result.partition).await;
         let found = read.iter().find(|(offset, _)| *offset == result.offset);
         assert_eq!(found.unwrap().1, number.to_string());
     }
-    assert_eq!(places.len(), 60);
-    let led: BTreeSet<i32> = places.iter().map(|(partition, _)| *partition).collect();
+    assert_eq!(positions.len(), 60);
+    let led: BTreeSet<i32> = positions.iter().map(|(partition, _)| *partition).collect();
     assert_eq!(led.len(), 6);
 }
 
@@ -125,22 +125,25 @@ async fn a_leader_without_followers_acknowledges_nothing_and_steps_down() {
     // The isolated leader never acknowledges, and eventually reports that there is no leader.
     until("it has stepped down", async || {
         let sent = put(cluster.at(leader).channel(), once("t", 0, "lost?", None)).await;
-        let refused = sent.expect_err("acknowledged without a majority");
+        let rejected = sent.expect_err("acknowledged without a majority");
         assert!(
-            matches!(refused.reason, Some(Reason::NoLeader | Reason::NotLeader)),
-            "{refused}"
+            matches!(rejected.reason, Some(Reason::NoLeader | Reason::NotLeader)),
+            "{rejected}"
         );
-        (refused.reason == Some(Reason::NoLeader)).then_some(())
+        (rejected.reason == Some(Reason::NoLeader)).then_some(())
     })
     .await;
     // The other two continue without the old leader's uncommitted records.
     cluster.at_mut(leader).crash(false).await;
     let (first, second) = {
-        let mut down = cluster.members.values_mut().filter(|one| one.id != leader);
+        let mut down = cluster
+            .members
+            .values_mut()
+            .filter(|entry| entry.id != leader);
         (down.next().unwrap(), down.next().unwrap())
     };
-    let (one, other) = tokio::join!(first.start(), second.start());
-    one.unwrap();
+    let (entry, other) = tokio::join!(first.start(), second.start());
+    entry.unwrap();
     other.unwrap();
     cluster.all_live().await;
     let next = cluster.leader("t", 0).await.leader_id.unwrap();
@@ -168,7 +171,7 @@ async fn put_at_leader(cluster: &Cluster, topic: &Bytes, batch: &Bytes) -> Produ
             {
                 None
             }
-            answer => Some(answer),
+            response => Some(response),
         }
     })
     .await
@@ -180,17 +183,17 @@ async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
     let topic = cluster.topic("t", 1, 3).await;
     let id = cluster.at(1).new_producer().await;
     let mut sequence = 0;
-    for round in 0..2 {
+    for iteration in 0..2 {
         let batches: Vec<_> = (0..5)
             .map(|n| {
                 batch(
-                    &[&format!("{round}-{n}"), "more"],
+                    &[&format!("{iteration}-{n}"), "more"],
                     Some((id, 0, sequence + n * 2)),
                 )
             })
             .collect();
-        for one in &batches {
-            let ack = put_at_leader(&cluster, &topic, one).await.ack();
+        for entry in &batches {
+            let ack = put_at_leader(&cluster, &topic, entry).await.ack();
             assert!(!ack.duplicate);
         }
         // Simulate lost responses by resending the same bytes to the next leader.
@@ -198,16 +201,16 @@ async fn a_batch_sent_again_to_the_next_leader_is_stored_once() {
         cluster.at_mut(leader).crash(false).await;
         let next = cluster.leader("t", 0).await.leader_id.unwrap();
         assert_ne!(next, leader);
-        for (n, one) in batches.iter().enumerate() {
-            let ack = put_at_leader(&cluster, &topic, one).await.ack();
+        for (n, entry) in batches.iter().enumerate() {
+            let ack = put_at_leader(&cluster, &topic, entry).await.ack();
             let base_offset = i64::from(sequence) + n as i64 * 2;
             assert_eq!((ack.duplicate, ack.base_offset), (true, base_offset));
         }
         sequence += 10;
         // The new leader also rejects sequence gaps and older epochs.
         let gap = batch(&["gap"], Some((id, 0, sequence + 1)));
-        let refused = put_at_leader(&cluster, &topic, &gap).await.error();
-        assert_eq!(refused.reason, "OUT_OF_ORDER_SEQUENCE");
+        let rejected = put_at_leader(&cluster, &topic, &gap).await.error();
+        assert_eq!(rejected.reason, "OUT_OF_ORDER_SEQUENCE");
         let on = batch(&["on"], Some((id, 0, sequence)));
         let ack = put_at_leader(&cluster, &topic, &on).await.ack();
         assert_eq!(ack.base_offset, i64::from(sequence));
@@ -254,7 +257,9 @@ async fn streams_report_leader_changes_in_band() {
         let reasons = ["NOT_LEADER", "NO_LEADER"];
         assert!(reasons.contains(&error.reason.as_str()), "{error:?}");
         let address = error.metadata.get("leader_address");
-        address.is_some_and(|told| others.contains(told) && *told != cluster.at(first).address())
+        address.is_some_and(|reported| {
+            others.contains(reported) && *reported != cluster.at(first).address()
+        })
     };
     until("the fetch stream names the next leader", async || {
         loop {
@@ -314,7 +319,7 @@ async fn the_preferred_leaders_lead_again_when_they_are_back() {
     let preferred = async |cluster: &Cluster| {
         until("the preferred leaders lead", async || {
             for number in 0..6 {
-                let seen = cluster.at(1).sees_partition("t", number).await?;
+                let seen = cluster.at(1).partition_view("t", number).await?;
                 (seen.leader_id == seen.replicas.first().copied()).then_some(())?;
             }
             Some(())

@@ -58,14 +58,14 @@ impl ReplicaReader {
     }
 
     /// Reads until `count` records have arrived.
-    async fn reaches(&mut self, count: usize) {
+    async fn read_until_count(&mut self, count: usize) {
         while self.read.len() < count {
             self.next().await.unwrap();
         }
     }
 
     /// Reads until the broker returns an error.
-    async fn refused(&mut self) -> ApiError {
+    async fn read_until_error(&mut self) -> ApiError {
         loop {
             if let Err(error) = self.next().await {
                 return error;
@@ -95,7 +95,7 @@ fn numbers(count: usize) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_follower_serves_what_is_committed_and_goes_on_when_the_leader_dies() {
+async fn a_follower_serves_committed_records_across_a_leader_crash() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
     let (leader, others) = followers(&cluster).await;
@@ -107,7 +107,7 @@ async fn a_follower_serves_what_is_committed_and_goes_on_when_the_leader_dies() 
     load.await_acks(50).await;
     let acked = load.acked();
     for reader in &mut readers {
-        reader.reaches(acked).await;
+        reader.read_until_count(acked).await;
     }
     assert_eq!(bytes_out(cluster.at(leader)).await, 0.0);
     for id in &others {
@@ -118,7 +118,7 @@ async fn a_follower_serves_what_is_committed_and_goes_on_when_the_leader_dies() 
     load.await_acks(50).await;
     let acked = load.acked();
     for reader in &mut readers {
-        reader.reaches(acked).await;
+        reader.read_until_count(acked).await;
         assert_eq!(reader.read, numbers(reader.read.len()));
     }
     cluster.start_all().await;
@@ -127,7 +127,7 @@ async fn a_follower_serves_what_is_committed_and_goes_on_when_the_leader_dies() 
 }
 
 #[tokio::test]
-async fn a_quiet_partition_is_read_to_its_end_at_every_replica() {
+async fn a_quiescent_partition_is_read_to_its_end_at_every_replica() {
     let cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
     let (leader, others) = followers(&cluster).await;
@@ -139,7 +139,7 @@ async fn a_quiet_partition_is_read_to_its_end_at_every_replica() {
         sent.unwrap();
         for id in &others {
             let mut reader = ReplicaReader::open(cluster.at(*id), &topic, 0).await;
-            reader.reaches(number + 1).await;
+            reader.read_until_count(number + 1).await;
             assert_eq!(reader.read, numbers(number + 1));
         }
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -147,7 +147,7 @@ async fn a_quiet_partition_is_read_to_its_end_at_every_replica() {
 }
 
 #[tokio::test]
-async fn what_is_not_committed_is_read_nowhere() {
+async fn no_replica_serves_uncommitted_records() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
     let (leader, others) = followers(&cluster).await;
@@ -155,7 +155,7 @@ async fn what_is_not_committed_is_read_nowhere() {
         .await
         .unwrap();
     let mut at_leader = ReplicaReader::open(cluster.at(leader), &topic, 0).await;
-    at_leader.reaches(1).await;
+    at_leader.read_until_count(1).await;
     for id in &others {
         cluster.at_mut(*id).crash(false).await;
     }
@@ -167,11 +167,14 @@ async fn what_is_not_committed_is_read_nowhere() {
         "acknowledged without a majority"
     );
     // Without a leader, the reader stays connected briefly and receives no new records.
-    let refused = at_leader.refused().await;
-    assert_eq!(refused.reason, Some(Reason::NoLeader), "{refused}");
+    let rejection = at_leader.read_until_error().await;
+    assert_eq!(rejection.reason, Some(Reason::NoLeader), "{rejection}");
     assert_eq!(at_leader.read, ["0"]);
     let mut again = ReplicaReader::open(cluster.at(leader), &topic, 0).await;
-    assert_eq!(again.refused().await.reason, Some(Reason::NoLeader));
+    assert_eq!(
+        again.read_until_error().await.reason,
+        Some(Reason::NoLeader)
+    );
     // The others elect a leader. The old leader truncates the record on return and never serves it.
     cluster.at_mut(leader).crash(false).await;
     cluster.start_all_but(leader).await;
@@ -183,7 +186,7 @@ async fn what_is_not_committed_is_read_nowhere() {
     cluster.in_sync("t", 3).await;
     for id in 1..=3 {
         let mut reader = ReplicaReader::open(cluster.at(id), &topic, 0).await;
-        reader.reaches(2).await;
+        reader.read_until_count(2).await;
         assert_eq!(reader.read, numbers(2), "at {id}");
     }
 }
@@ -197,31 +200,34 @@ async fn a_replica_that_is_out_of_sync_sends_its_readers_to_the_leader() {
     let mut reader = ReplicaReader::open(cluster.at(lags), &topic, 0).await;
     let load = Load::start(&cluster, "t", 0).await;
     load.await_acks(10).await;
-    reader.reaches(load.acked()).await;
+    reader.read_until_count(load.acked()).await;
     cluster.at(lags).disk.fail_next_sync("");
-    let refused = reader.refused().await;
-    assert_eq!(refused.reason, Some(Reason::NotLeader), "{refused}");
-    let fact = |key: &str| refused.metadata.get(key).cloned().unwrap_or_default();
+    let rejection = reader.read_until_error().await;
+    assert_eq!(rejection.reason, Some(Reason::NotLeader), "{rejection}");
+    let fact = |key: &str| rejection.metadata.get(key).cloned().unwrap_or_default();
     assert_eq!(fact("leader_id"), leader.to_string());
     assert_eq!(fact("leader_address"), cluster.at(leader).address());
     assert_eq!(reader.read, numbers(reader.read.len()));
     // The replica also rejects new readers.
     let mut late = ReplicaReader::open(cluster.at(lags), &topic, 0).await;
-    assert_eq!(late.refused().await.reason, Some(Reason::NotLeader));
+    assert_eq!(
+        late.read_until_error().await.reason,
+        Some(Reason::NotLeader)
+    );
     // The reader resumes at the leader, and moves back to the follower once the follower is in
     // sync.
-    let mut goes_on =
+    let mut resumed =
         ReplicaReader::open(cluster.at(leader), &topic, reader.read.len() as i64).await;
-    goes_on.reaches(1).await;
+    resumed.read_until_count(1).await;
     cluster.at_mut(lags).crash(true).await;
     cluster.start_all().await;
     load.brokers.lock().clone_from(&cluster.addresses());
     cluster.in_sync("t", 3).await;
-    let from = reader.read.len() + goes_on.read.len();
+    let from = reader.read.len() + resumed.read.len();
     let mut back = ReplicaReader::open(cluster.at(lags), &topic, from as i64).await;
     load.await_acks(10).await;
-    back.reaches(load.acked() - from).await;
-    let all = [reader.read, goes_on.read, back.read].concat();
+    back.read_until_count(load.acked() - from).await;
+    let all = [reader.read, resumed.read, back.read].concat();
     assert_eq!(all, numbers(all.len()));
     load.check(&cluster).await;
 }
@@ -259,17 +265,20 @@ async fn only_the_leader_reports_offset_out_of_range() {
         })
         .await;
         let mut reader = ReplicaReader::open(cluster.at(leader), &topic, offset).await;
-        let error = reader.refused().await;
+        let error = reader.read_until_error().await;
         assert_eq!(error.reason, Some(Reason::OffsetOutOfRange), "{error}");
     }
     // A broker without a replica rejects readers.
     let without = (1..=3).find(|id| *id != leader && *id != others[0]);
     let mut reader = ReplicaReader::open(cluster.at(without.unwrap()), &topic, 2).await;
-    assert_eq!(reader.refused().await.reason, Some(Reason::NotLeader));
+    assert_eq!(
+        reader.read_until_error().await.reason,
+        Some(Reason::NotLeader)
+    );
 }
 
 #[tokio::test]
-async fn a_replica_that_moves_away_sends_its_readers_on() {
+async fn a_reassigned_replica_redirects_its_readers() {
     let cluster = Cluster::start(4).await;
     let topic = cluster.topic("t", 1, 3).await;
     let seen = cluster.leader("t", 0).await;
@@ -277,7 +286,7 @@ async fn a_replica_that_moves_away_sends_its_readers_on() {
     let mut reader = ReplicaReader::open(cluster.at(others[0]), &topic, 0).await;
     let load = Load::start(&cluster, "t", 0).await;
     load.await_acks(10).await;
-    reader.reaches(load.acked()).await;
+    reader.read_until_count(load.acked()).await;
     let new = (1..=4).find(|id| !seen.replicas.contains(id)).unwrap();
     let brokers = seen.replicas.iter();
     let brokers = brokers.map(|id| if *id == others[0] { new } else { *id });
@@ -289,12 +298,12 @@ async fn a_replica_that_moves_away_sends_its_readers_on() {
     let any = cluster.at(new);
     let begun = any.admin().move_partition(request).await.unwrap();
     let operation = begun.into_inner().operation.unwrap();
-    let refused = reader.refused().await;
-    assert_eq!(refused.reason, Some(Reason::NotLeader), "{refused}");
+    let rejection = reader.read_until_error().await;
+    assert_eq!(rejection.reason, Some(Reason::NotLeader), "{rejection}");
     assert_eq!(reader.read, numbers(reader.read.len()));
     let operation = ended(any, &operation).await;
     assert_eq!(operation.state(), OperationState::Done, "{operation:?}");
-    let mut there = ReplicaReader::open(any, &topic, 0).await;
-    there.reaches(reader.read.len()).await;
+    let mut other_reader = ReplicaReader::open(any, &topic, 0).await;
+    other_reader.read_until_count(reader.read.len()).await;
     load.check(&cluster).await;
 }

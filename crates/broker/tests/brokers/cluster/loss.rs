@@ -30,7 +30,7 @@ async fn a_broker_that_lost_its_disk_gets_new_replicas() {
     cluster.in_sync("t", 3).await;
     assert!(cluster.at(lost).files_of(&topic) >= 2);
     for member in cluster.up() {
-        let seen = member.sees_partition("t", 0).await.unwrap();
+        let seen = member.partition_view("t", 0).await.unwrap();
         assert!(
             seen.offline.is_empty() && seen.replicas.len() == 3,
             "{seen:?}"
@@ -42,7 +42,7 @@ async fn a_broker_that_lost_its_disk_gets_new_replicas() {
     transfer(&cluster, "t", lost).await;
     load.check(&cluster).await;
     // The broker also rejoins the metadata quorum, as a new member.
-    let other = cluster.up().find(|one| one.id != lost).unwrap().id;
+    let other = cluster.up().find(|entry| entry.id != lost).unwrap().id;
     until("it votes on metadata", async || {
         let request = create("probe", 1, 3);
         cluster.at(lost).admin().create_topic(request).await.ok()
@@ -58,7 +58,7 @@ async fn a_broker_that_lost_its_disk_gets_new_replicas() {
 
 /// The old disk belongs to this cluster and broker, but its replicas have been replaced.
 #[tokio::test]
-async fn an_old_disk_that_is_put_back_is_as_good_as_an_empty_one() {
+async fn a_restored_obsolete_disk_is_treated_as_empty() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 2, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
@@ -84,7 +84,7 @@ async fn an_old_disk_that_is_put_back_is_as_good_as_an_empty_one() {
 }
 
 #[tokio::test]
-async fn a_broker_whose_sync_fails_steps_down_and_the_others_go_on() {
+async fn a_broker_whose_sync_fails_steps_down_and_the_others_continue() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 3, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
@@ -112,18 +112,18 @@ async fn a_broker_whose_sync_fails_steps_down_and_the_others_go_on() {
         let own = info
             .brokers
             .iter()
-            .find(|one| one.broker.as_ref().unwrap().broker_id == broken);
+            .find(|entry| entry.broker.as_ref().unwrap().broker_id == broken);
         assert!(!own.unwrap().writable);
         // The broker fails the request instead of waiting for metadata that it cannot apply.
         let listed = admin.list_topics(ListTopicsRequest::default()).await;
-        let refused = listed.unwrap_err();
+        let rejected = listed.unwrap_err();
         assert!(
-            refused.message().contains("does not follow the metadata"),
-            "{refused}"
+            rejected.message().contains("does not follow the metadata"),
+            "{rejected}"
         );
         // The broker forwards calls to the leader.
-        let handed_on = put(cluster.at(broken).channel(), once("t", 1, "x", None)).await;
-        handed_on.unwrap();
+        let forwarded = put(cluster.at(broken).channel(), once("t", 1, "x", None)).await;
+        forwarded.unwrap();
         // A restart repairs the broker.
         cluster.at_mut(broken).crash(true).await;
         cluster.start_all().await;
@@ -180,7 +180,7 @@ async fn a_lost_rack_of_three_leaves_every_partition_serving() {
 }
 
 #[tokio::test]
-async fn without_a_majority_nothing_is_acknowledged_and_with_one_it_goes_on() {
+async fn writes_stop_without_a_majority_and_resume_with_one() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
@@ -193,21 +193,21 @@ async fn without_a_majority_nothing_is_acknowledged_and_with_one_it_goes_on() {
     load.brokers.lock().clone_from(&cluster.addresses());
     until("it knows that nobody leads", async || {
         let sent = put(cluster.at(left).channel(), once("t", 0, "x", None)).await;
-        let refused = sent.expect_err("acknowledged without a majority");
-        (refused.reason == Some(Reason::NoLeader)).then_some(())
+        let rejected = sent.expect_err("acknowledged without a majority");
+        (rejected.reason == Some(Reason::NoLeader)).then_some(())
     })
     .await;
     let stopped_at = load.acked();
     // Metadata changes also fail with an explicit error.
-    let refused = cluster
+    let rejected = cluster
         .at(left)
         .admin()
         .create_topic(create("u", 1, 1))
         .await;
-    let why = reason(&refused.unwrap_err());
+    let cause = reason(&rejected.unwrap_err());
     assert!(
-        ["NO_LEADER", "NOT_LEADER", "TIMEOUT"].contains(&why.as_str()),
-        "{why}"
+        ["NO_LEADER", "NOT_LEADER", "TIMEOUT"].contains(&cause.as_str()),
+        "{cause}"
     );
     for _ in 0..10 {
         let sent = put(cluster.at(left).channel(), once("t", 0, "x", None)).await;
@@ -234,7 +234,7 @@ async fn isolated_follower_does_not_redirect_to_a_dead_leader() {
     }
     let alone = cluster.at(alone);
     until("it names no leader", async || {
-        let refused = put(alone.channel(), once("t", 0, "x", None))
+        let rejected = put(alone.channel(), once("t", 0, "x", None))
             .await
             .unwrap_err();
         let typed = [
@@ -243,14 +243,14 @@ async fn isolated_follower_does_not_redirect_to_a_dead_leader() {
             Some(Reason::PeerUnreachable),
             Some(Reason::Timeout),
         ];
-        assert!(typed.contains(&refused.reason), "{refused}");
-        (refused.reason == Some(Reason::NoLeader)).then_some(())
+        assert!(typed.contains(&rejected.reason), "{rejected}");
+        (rejected.reason == Some(Reason::NoLeader)).then_some(())
     })
     .await;
     // The broker does not report itself as leader either, even if it led briefly.
     until("its metadata name none", async || {
-        let leader = alone.sees_partition("t", 0).await?.leader_id;
-        let controller = alone.sees_cluster().await?.controller_id;
+        let leader = alone.partition_view("t", 0).await?.leader_id;
+        let controller = alone.cluster_view().await?.controller_id;
         (leader.is_none() && controller.is_none()).then_some(())
     })
     .await;
@@ -303,7 +303,7 @@ async fn a_leader_with_a_full_disk_transfers_leadership() {
         let used = disk.files().iter().map(|(_, len)| len).sum();
         disk.set_capacity(Some(used));
         until("another one takes records", async || {
-            let any = cluster.another().await;
+            let any = cluster.non_controller().await;
             put(cluster.at(any).channel(), once("t", 0, &value, None))
                 .await
                 .ok()?;
@@ -331,19 +331,19 @@ async fn a_broker_whose_disk_hangs_is_not_ready_and_sends_admin_calls_to_others(
     let held = gate.hold("shard-");
     until("it is not ready", async || {
         let _ = put(well.channel(), once("t", 0, "x", None)).await;
-        let (_, why) = hung.http("/readyz").await;
-        why.contains("has been stalled").then_some(())
+        let (_, cause) = hung.http("/readyz").await;
+        cause.contains("has been stalled").then_some(())
     })
     .await;
-    let refused = hung.admin().create_topic(create("u", 1, 3)).await;
-    let refused = refused.unwrap_err();
+    let rejected = hung.admin().create_topic(create("u", 1, 3)).await;
+    let rejected = rejected.unwrap_err();
     assert!(
-        refused
+        rejected
             .message()
             .starts_with("broker 1 does not follow the metadata: shard "),
-        "{refused}"
+        "{rejected}"
     );
-    assert_eq!(refused.code(), tonic::Code::Unavailable);
+    assert_eq!(rejected.code(), tonic::Code::Unavailable);
     assert_eq!(hung.http("/metrics").await.0, 200);
     drop(held);
     until("it is ready again", async || {
@@ -367,8 +367,8 @@ async fn a_controller_whose_syncs_hang_applies_forwarded_changes() {
     let _held = hung.gate.as_ref().unwrap().hold("flusher");
     until("it is not ready", async || {
         let _ = put(well.channel(), once("t", 0, "x", None)).await;
-        let (_, why) = hung.http("/readyz").await;
-        why.contains("the flusher has been stalled").then_some(())
+        let (_, cause) = hung.http("/readyz").await;
+        cause.contains("the flusher has been stalled").then_some(())
     })
     .await;
     well.admin().create_topic(create("u", 1, 3)).await.unwrap();
@@ -390,8 +390,8 @@ async fn clients_of_a_leader_whose_write_fails_are_sent_to_the_next_one() {
 
         let directory = Uuid::from_slice(&topic).unwrap().simple().to_string();
         cluster.at(first).disk.inject(fault, &directory, 0);
-        let refused = producing.put(&topic, batch(&["b"], None)).await.error();
-        assert_eq!(refused.reason, Reason::StoragePoisoned.as_str());
+        let rejected = producing.put(&topic, batch(&["b"], None)).await.error();
+        assert_eq!(rejected.reason, Reason::StoragePoisoned.as_str());
         // The reader was woken before the election, when it could still use this replica.
         let failure = loop {
             match fetching.next().await {
@@ -407,7 +407,7 @@ async fn clients_of_a_leader_whose_write_fails_are_sent_to_the_next_one() {
 /// If mmap is unsupported, the broker copies the data instead. After any other mmap error it cannot
 /// send entries, and must not remain leader merely by sending heartbeats.
 #[tokio::test]
-async fn all_partitions_take_records_while_one_broker_can_map_no_segment() {
+async fn all_partitions_accept_records_while_mmap_fails_on_one_broker() {
     for (kind, leads_on) in [(ErrorKind::Unsupported, true), (ErrorKind::Other, false)] {
         let cluster = Cluster::start(3).await;
         cluster.at(2).disk.fail_maps(Some(kind));

@@ -18,7 +18,7 @@ async fn a_change_is_visible_at_once_on_the_broker_that_received_it() {
         let made = admin.create_topic(create(&name, 2, 3)).await.unwrap();
         let made = made.into_inner().topic.unwrap();
         let find = async || {
-            let mut topics = member.sees().await.topics.into_iter();
+            let mut topics = member.metadata_view().await.topics.into_iter();
             topics.find(|one| one.name == name)
         };
         let seen = find().await.expect("a new topic");
@@ -64,14 +64,14 @@ async fn a_change_is_visible_at_once_on_the_broker_that_received_it() {
         admin.delete_topic(drop).await.unwrap();
         assert!(find().await.is_none(), "a deleted topic");
         // A forwarded rejection keeps its reason.
-        let refused = admin.create_topic(create("no/name", 1, 1)).await;
-        assert_eq!(reason(&refused.unwrap_err()), "INVALID_TOPIC_NAME");
+        let rejected = admin.create_topic(create("no/name", 1, 1)).await;
+        assert_eq!(reason(&rejected.unwrap_err()), "INVALID_TOPIC_NAME");
     }
     assert_eq!(cluster.controller().await, controller);
 }
 
 /// Whether to retry a change, because its outcome is unknown or it had no effect.
-fn again(error: &ApiError) -> bool {
+fn should_retry_change(error: &ApiError) -> bool {
     match error.reason {
         Some(reason) => {
             let passing = [
@@ -91,24 +91,24 @@ fn again(error: &ApiError) -> bool {
 #[tokio::test]
 async fn a_change_whose_controller_died_is_made_once() {
     let mut cluster = Cluster::start(3).await;
-    for round in 0..3 {
+    for iteration in 0..3 {
         let controller = cluster.controller().await;
-        let asked = cluster.another().await;
-        let mut under_way = Vec::new();
+        let target = cluster.non_controller().await;
+        let mut in_flight = Vec::new();
         for n in 0..20 {
-            let mut admin = cluster.at(asked).admin();
-            let name = format!("t-{round}-{n}");
+            let mut admin = cluster.at(target).admin();
+            let name = format!("t-{iteration}-{n}");
             let request = CreateTopicRequest {
                 request_id: format!("create {name}"),
                 ..create(&name, 1, 2)
             };
-            under_way.push(async move {
+            in_flight.push(async move {
                 let made = until("the topic is made", async || {
                     match admin.create_topic(request.clone()).await {
                         Ok(made) => made.into_inner().topic,
                         Err(status) => {
                             let error = ApiError::from_status(&status);
-                            assert!(again(&error), "{name}: {error}");
+                            assert!(should_retry_change(&error), "{name}: {error}");
                             None
                         }
                     }
@@ -127,22 +127,24 @@ async fn a_change_whose_controller_died_is_made_once() {
         let struck = async {
             // Some topics have been created, some are in flight, and some have not started.
             until("some are made", async || {
-                let topics = cluster.at(asked).sees().await.topics;
-                (topics.len() > round * 20).then_some(())
+                let topics = cluster.at(target).metadata_view().await.topics;
+                (topics.len() > iteration * 20).then_some(())
             })
             .await;
             cluster.at_mut(controller).crash(false).await;
         };
-        let (made, ()) = tokio::join!(futures::future::join_all(under_way), struck);
+        let (made, ()) = tokio::join!(futures::future::join_all(in_flight), struck);
         let made: BTreeMap<_, _> = made.into_iter().collect();
         assert_eq!(made.len(), 20);
         cluster.start_all().await;
         for member in cluster.up() {
             until("everybody has the same topics", async || {
-                let topics = member.sees().await.topics.into_iter();
-                let mine = topics.filter(|one| one.name.starts_with(&format!("t-{round}-")));
-                let mine: BTreeMap<_, _> = mine.map(|one| (one.name, one.topic_id)).collect();
-                (mine == made).then_some(())
+                let topics = member.metadata_view().await.topics.into_iter();
+                let matching =
+                    topics.filter(|entry| entry.name.starts_with(&format!("t-{iteration}-")));
+                let matching: BTreeMap<_, _> =
+                    matching.map(|entry| (entry.name, entry.topic_id)).collect();
+                (matching == made).then_some(())
             })
             .await;
         }
@@ -165,8 +167,8 @@ async fn producer_ids_stay_unique_across_controllers() {
         for member in cluster.up() {
             let id = until("an id while one is gone", async || {
                 let request = InitProducerRequest::default();
-                let answer = member.producer().init_producer(request).await.ok()?;
-                Some(answer.into_inner().producer_id)
+                let response = member.producer().init_producer(request).await.ok()?;
+                Some(response.into_inner().producer_id)
             })
             .await;
             assert!(given.insert(id), "{id} was given twice");
@@ -185,10 +187,10 @@ async fn producer_ids_stay_unique_across_controllers() {
     cluster.at_mut(controller).crash(false).await;
     until("the epoch is known at the next controller", async || {
         let any = cluster.up().next()?;
-        let refused = any.producer().init_producer(raise).await.unwrap_err();
-        let error = ApiError::from_status(&refused);
+        let rejected = any.producer().init_producer(raise).await.unwrap_err();
+        let error = ApiError::from_status(&rejected);
         assert!(
-            again(&error) || error.reason == Some(Reason::ProducerFenced),
+            should_retry_change(&error) || error.reason == Some(Reason::ProducerFenced),
             "{error}"
         );
         (error.reason == Some(Reason::ProducerFenced)).then_some(())
@@ -212,21 +214,21 @@ async fn deleted_topic_is_fully_removed_and_its_name_is_reusable() {
         assert!(member.files_of(&old) >= 3, "broker {}", member.id);
     }
     // One broker is offline and must learn of the deletion later.
-    let away = cluster.another().await;
+    let away = cluster.non_controller().await;
     cluster.at_mut(away).crash(false).await;
-    let asked = cluster.up().next().unwrap().id;
+    let target = cluster.up().next().unwrap().id;
     until("the topic is deleted", async || {
         let request = DeleteTopicRequest {
             request_id: "drop".to_owned(),
             topic: Some(by_name("t")),
             ..Default::default()
         };
-        let dropped = cluster.at(asked).admin().delete_topic(request).await;
+        let dropped = cluster.at(target).admin().delete_topic(request).await;
         assert_eq!(dropped.ok()?.into_inner().topic_id, old);
         Some(())
     })
     .await;
-    let gone = async |cluster: &Cluster, topic: &Bytes| {
+    let await_deleted = async |cluster: &Cluster, topic: &Bytes| {
         for member in cluster.up() {
             until("its files are gone", async || {
                 (member.files_of(topic) == 0).then_some(())
@@ -234,10 +236,10 @@ async fn deleted_topic_is_fully_removed_and_its_name_is_reusable() {
             .await;
         }
     };
-    gone(&cluster, &old).await;
+    await_deleted(&cluster, &old).await;
     let new = until("the name is free", async || {
         let made = cluster
-            .at(asked)
+            .at(target)
             .admin()
             .create_topic(create("t", 1, 2))
             .await;
@@ -248,21 +250,21 @@ async fn deleted_topic_is_fully_removed_and_its_name_is_reusable() {
     let leader = cluster.leader("t", 0).await.leader_id.unwrap();
     assert_eq!(cluster.read("t", 0).await, [], "it is nobody's heir");
     let mut producing = Producing::open(cluster.at(leader).producer()).await;
-    let refused = producing.put(&old, batch(&["late"], None)).await.error();
-    assert_eq!(refused.reason, "UNKNOWN_TOPIC");
+    let rejected = producing.put(&old, batch(&["late"], None)).await.error();
+    assert_eq!(rejected.reason, "UNKNOWN_TOPIC");
     let delete = DeleteTopicRequest {
         topic: Some(by_id(&new.topic_id)),
         ..Default::default()
     };
     cluster
-        .at(asked)
+        .at(target)
         .admin()
         .delete_topic(delete)
         .await
         .unwrap();
     cluster.start_all().await;
-    gone(&cluster, &old).await;
-    gone(&cluster, &new.topic_id).await;
+    await_deleted(&cluster, &old).await;
+    await_deleted(&cluster, &new.topic_id).await;
 }
 
 #[tokio::test]
@@ -274,39 +276,44 @@ async fn watch_reports_leader_changes_and_lost_brokers() {
     let request = WatchMetadataRequest::default();
     let watch = cluster.at(watcher).metadata().watch_metadata(request).await;
     let mut watch = watch.unwrap().into_inner();
-    let mut told = async |what: &str, seen: &dyn Fn(&GetMetadataResponse) -> bool| {
-        loop {
-            let next = tokio::time::timeout(TEST_TIMEOUT, watch.message());
-            let next = next.await.unwrap_or_else(|_| panic!("not told: {what}"));
-            let metadata = next.unwrap().unwrap().metadata.unwrap();
-            if seen(&metadata) {
-                return;
+    let mut await_update =
+        async |description: &str, seen: &dyn Fn(&GetMetadataResponse) -> bool| {
+            loop {
+                let next = tokio::time::timeout(TEST_TIMEOUT, watch.message());
+                let next = next
+                    .await
+                    .unwrap_or_else(|_| panic!("not told: {description}"));
+                let metadata = next.unwrap().unwrap().metadata.unwrap();
+                if seen(&metadata) {
+                    return;
+                }
             }
-        }
-    };
+        };
     let led_by = |seen: &GetMetadataResponse| seen.topics[0].partitions[0].leader_id;
     let lives = |seen: &GetMetadataResponse, id: i32| {
         let brokers = &seen.cluster.as_ref().unwrap().brokers;
-        brokers.iter().any(|one| one.broker_id == id && one.live)
+        brokers
+            .iter()
+            .any(|entry| entry.broker_id == id && entry.live)
     };
-    told("what is", &|seen| led_by(seen) == Some(leader)).await;
+    await_update("what is", &|seen| led_by(seen) == Some(leader)).await;
     let next = (1..=3).find(|id| *id != leader && *id != watcher).unwrap();
     transfer(&cluster, "t", next).await;
-    told("a leader that was asked to", &|seen| {
+    await_update("a leader that was asked to", &|seen| {
         led_by(seen) == Some(next)
     })
     .await;
     cluster.at_mut(next).crash(false).await;
-    told("a broker that is gone, and who leads now", &|seen| {
+    await_update("a broker that is gone, and who leads now", &|seen| {
         !lives(seen, next) && led_by(seen).is_some_and(|id| id != next)
     })
     .await;
     cluster.start_all().await;
-    told("a broker that is back", &|seen| lives(seen, next)).await;
+    await_update("a broker that is back", &|seen| lives(seen, next)).await;
 }
 
 #[tokio::test]
-async fn a_directory_put_back_gives_no_producer_id_again() {
+async fn a_restored_directory_does_not_reuse_producer_ids() {
     let mut alone = Member::new(1, "a", &free_peer(), &[]);
     alone.start().await.unwrap();
     alone.new_producer().await;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use timberline_proto::v1::access_service_client::AccessServiceClient;
 use timberline_proto::v1::*;
 
-use crate::cluster::damage::is_whole;
+use crate::cluster::damage::await_repaired;
 use crate::cluster::support::*;
 
 /// The metadata log's files, oldest first.
@@ -22,7 +22,7 @@ fn metadata_files(member: &Member) -> Vec<String> {
     names
 }
 
-fn rule(n: usize) -> Acl {
+fn numbered_acl(n: usize) -> Acl {
     Acl {
         resource: AclResource::Topic.into(),
         name: format!("{n:0200}"),
@@ -40,11 +40,11 @@ async fn churn(cluster: &Cluster) {
         .up()
         .map(|member| (member.id, metadata_files(member).remove(0)))
         .collect();
-    let rules: Vec<Acl> = (0..4_000).map(rule).collect();
+    let acls: Vec<Acl> = (0..4_000).map(numbered_acl).collect();
     until("the metadata logs are cut", async || {
         let channel = cluster.at(cluster.controller().await).channel();
         let mut access = AccessServiceClient::new(channel);
-        for (add, remove) in [(rules.clone(), Vec::new()), (Vec::new(), rules.clone())] {
+        for (add, remove) in [(acls.clone(), Vec::new()), (Vec::new(), acls.clone())] {
             let request = AlterAclsRequest {
                 add,
                 remove,
@@ -61,7 +61,7 @@ async fn churn(cluster: &Cluster) {
 
 async fn knows(member: &Member, wanted: &[&str]) {
     until("it knows the topics that there are", async || {
-        let topics = member.sees().await.topics;
+        let topics = member.metadata_view().await.topics;
         let mut names: Vec<&str> = topics.iter().map(|topic| topic.name.as_str()).collect();
         names.retain(|name| !name.starts_with("__"));
         (names == wanted).then_some(())
@@ -72,25 +72,25 @@ async fn knows(member: &Member, wanted: &[&str]) {
 #[tokio::test]
 async fn returning_and_new_brokers_catch_up_from_a_snapshot() {
     let mut cluster = Cluster::start(3).await;
-    let gone = cluster.topic("gone", 3, 3).await;
-    let kept = cluster.topic("kept", 3, 3).await;
+    let deleted = cluster.topic("gone", 3, 3).await;
+    let retained = cluster.topic("kept", 3, 3).await;
     for topic in ["gone", "kept"] {
         let leader = cluster.leader(topic, 0).await.leader_id.unwrap();
         let request = once(topic, 0, "before", None);
         put(cluster.at(leader).channel(), request).await.unwrap();
     }
     cluster.in_sync("kept", 3).await;
-    let away = cluster.another().await;
+    let away = cluster.non_controller().await;
     cluster.at_mut(away).stop().await;
     let admin = cluster.at(cluster.controller().await).admin();
     let delete = DeleteTopicRequest {
-        topic: Some(by_id(&gone)),
+        topic: Some(by_id(&deleted)),
         ..Default::default()
     };
     admin.clone().delete_topic(delete).await.unwrap();
     // A different topic with the same name.
     let again = cluster.topic("gone", 1, 2).await;
-    assert_ne!(again, gone);
+    assert_ne!(again, deleted);
     churn(&cluster).await;
 
     cluster.start_all().await;
@@ -98,10 +98,10 @@ async fn returning_and_new_brokers_catch_up_from_a_snapshot() {
     cluster.in_sync("kept", 3).await;
     let files_of = |id: i32, topic: &Bytes| cluster.at(id).files_of(topic);
     until("what was deleted is gone", async || {
-        (files_of(away, &gone) == 0).then_some(())
+        (files_of(away, &deleted) == 0).then_some(())
     })
     .await;
-    assert!(files_of(away, &kept) > 0);
+    assert!(files_of(away, &retained) > 0);
 
     cluster.join(4).await;
     knows(cluster.at(4), &["gone", "kept"]).await;
@@ -116,7 +116,7 @@ async fn returning_and_new_brokers_catch_up_from_a_snapshot() {
 }
 
 #[tokio::test]
-async fn a_log_that_lost_its_end_and_whose_beginning_was_trimmed_since_is_replaced() {
+async fn a_log_that_lost_its_tail_is_replaced_after_peers_trimmed_theirs() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 1, 3).await;
     let leader = cluster.preferred_leader("t", 0).await;
@@ -155,7 +155,7 @@ async fn a_log_that_lost_its_end_and_whose_beginning_was_trimmed_since_is_replac
     })
     .await;
     cluster.start_all().await;
-    is_whole(cluster.at(hit)).await;
+    await_repaired(cluster.at(hit)).await;
     cluster.in_sync("t", 3).await;
     // Acknowledgements now depend on the repaired replica.
     let other = hit % 3 + 1;

@@ -7,7 +7,7 @@ use timberline_broker::BrokerConfig;
 use timberline_broker::config::Span;
 use timberline_proto::v1::*;
 
-use crate::cluster::groups::consumer::{Consumer, find, wants};
+use crate::cluster::groups::consumer::{Consumer, find, join_hello};
 use crate::cluster::groups::{commit, coordinator, item};
 use crate::cluster::support::*;
 
@@ -55,7 +55,10 @@ impl Scraped {
     }
 
     fn count(&self, name: &str) -> usize {
-        self.samples.iter().filter(|one| one.name == name).count()
+        self.samples
+            .iter()
+            .filter(|entry| entry.name == name)
+            .count()
     }
 }
 
@@ -124,8 +127,8 @@ fn documented() -> BTreeMap<String, Row> {
         }
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         if cells.len() == 8 && cells[1].starts_with('`') {
-            let labels = cells[3].split(", ").map(|one| one.trim_matches('`'));
-            let labels = labels.filter(|one| !one.is_empty()).map(str::to_owned);
+            let labels = cells[3].split(", ").map(|entry| entry.trim_matches('`'));
+            let labels = labels.filter(|entry| !entry.is_empty()).map(str::to_owned);
             let row = Row {
                 page: page.clone(),
                 kind: cells[2].to_owned(),
@@ -146,7 +149,7 @@ fn quick(config: &mut BrokerConfig) {
 }
 
 /// Generates activity for every metric.
-async fn busy(cluster: &Cluster) -> Consumer {
+async fn generate_activity(cluster: &Cluster) -> Consumer {
     let topic = cluster.topic("t", 3, 3).await;
     for number in 0..3 {
         let leader = cluster.leader("t", number).await.leader_id.unwrap();
@@ -158,13 +161,13 @@ async fn busy(cluster: &Cluster) -> Consumer {
     let to = cluster.at(to).channel();
     let items = (0..3).map(|number| item(&topic, number, 0));
     commit(to, "g", None, items.collect()).await.unwrap();
-    Consumer::start(cluster, wants("g", &["t"]))
+    Consumer::start(cluster, join_hello("g", &["t"]))
 }
 
 #[tokio::test]
 async fn exactly_the_documented_metrics_are_served() {
     let cluster = Cluster::start_with(3, quick).await;
-    let _consumer = busy(&cluster).await;
+    let _consumer = generate_activity(&cluster).await;
     let documented = documented();
     let mut missing: BTreeSet<&String> = documented.keys().collect();
     until("every metric of the page", async || {
@@ -177,14 +180,14 @@ async fn exactly_the_documented_metrics_are_served() {
                     assert_eq!((row.page.as_str(), &row.kind), (page, kind), "{name}");
                     missing.remove(name);
                 }
-                for one in &scraped.samples {
+                for entry in &scraped.samples {
                     let suffixes = ["_bucket", "_sum", "_count"];
                     let mut bases = suffixes
                         .iter()
-                        .filter_map(|end| one.name.strip_suffix(end))
+                        .filter_map(|end| entry.name.strip_suffix(end))
                         .filter(|base| scraped.types.get(*base).is_some_and(|t| t == "histogram"));
-                    let name = bases.next().unwrap_or(&one.name);
-                    let mut labels: BTreeSet<String> = one.labels.keys().cloned().collect();
+                    let name = bases.next().unwrap_or(&entry.name);
+                    let mut labels: BTreeSet<String> = entry.labels.keys().cloned().collect();
                     labels.remove("le");
                     assert_eq!(documented[name].labels, labels, "{name}");
                 }
@@ -207,8 +210,8 @@ async fn the_canary_can_use_the_kafka_protocol() {
         for member in cluster.up() {
             let scraped = scrape(member, "/metrics").await;
             let name = "timberline_canary_end_to_end_seconds_count";
-            let counts = scraped.samples.iter().filter(|one| one.name == name);
-            if counts.filter(|one| one.value >= 3.0).count() < 3 {
+            let counts = scraped.samples.iter().filter(|entry| entry.name == name);
+            if counts.filter(|entry| entry.value >= 3.0).count() < 3 {
                 return None;
             }
         }
@@ -219,7 +222,7 @@ async fn the_canary_can_use_the_kafka_protocol() {
 
 #[tokio::test]
 async fn a_failover_is_counted_once_with_its_reason_and_its_gap() {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let before = cluster.preferred_leader("t", 0).await;
@@ -240,7 +243,7 @@ async fn a_failover_is_counted_once_with_its_reason_and_its_gap() {
         sum
     };
     let counted = read(&cluster, elections, &[]).await;
-    let (moved, told) = (
+    let (moved, reported) = (
         read(&cluster, "timberline_raft_leader_changes_total", &[]).await,
         read(&cluster, gaps, &[]).await,
     );
@@ -250,8 +253,8 @@ async fn a_failover_is_counted_once_with_its_reason_and_its_gap() {
     // The metadata Raft group may also have held an election, which another broker won.
     until("the gap is told", async || {
         let scraped = scrape(cluster.at(after), "/metrics").await;
-        let here = scraped.sum("timberline_partition_unavailable_seconds_sum", &[])?;
-        (here > 0.0 && read(&cluster, gaps, &[]).await > told).then_some(())
+        let local = scraped.sum("timberline_partition_unavailable_seconds_sum", &[])?;
+        (local > 0.0 && read(&cluster, gaps, &[]).await > reported).then_some(())
     })
     .await;
     assert!(read(&cluster, elections, &[]).await > counted);
@@ -265,7 +268,7 @@ async fn a_failover_is_counted_once_with_its_reason_and_its_gap() {
         .unwrap();
     let count = scraped.sum(gaps, &[]).unwrap();
     assert!(sum > 0.0);
-    assert!(sum <= count * began.elapsed().as_secs_f64());
+    assert!(sum <= count * started_at.elapsed().as_secs_f64());
 }
 
 #[tokio::test]
@@ -368,9 +371,9 @@ async fn states_of_partitions_sum_up_over_the_cluster() {
         put(to, once("t", 0, "x", None)).await.unwrap();
     }
     eventually_equals(&cluster, "/metrics", lag, &away, 7.0).await;
-    let of_one = "timberline_partition_replication_lag_records";
+    let per_partition = "timberline_partition_replication_lag_records";
     let labels = [("broker", "3"), ("topic", "t"), ("partition", "0")];
-    eventually_equals(&cluster, "/metrics/detailed", of_one, &labels, 7.0).await;
+    eventually_equals(&cluster, "/metrics/detailed", per_partition, &labels, 7.0).await;
     cluster.start_all().await;
     cluster.in_sync("t", 3).await;
     eventually_equals(&cluster, "/metrics", lag, &away, 0.0).await;
@@ -392,8 +395,8 @@ async fn lag_of_groups_is_exact_and_follows_the_coordinator() {
     let leader = cluster.leader("t", 0).await.leader_id.unwrap();
     let write = async |cluster: &Cluster, count: usize| {
         let mut request = once("t", 0, "x", None);
-        let one = request.records.pop().unwrap();
-        request.records = vec![one; count];
+        let entry = request.records.pop().unwrap();
+        request.records = vec![entry; count];
         put(cluster.at(leader).channel(), request).await.unwrap();
     };
     let early = Instant::now();
@@ -477,7 +480,7 @@ async fn members_and_rebalances_move_and_groups_beyond_the_bound_are_counted() {
     })
     .await;
     let topic = cluster.topic("t", 4, 1).await;
-    let first = Consumer::start(&cluster, wants("a", &["t"]));
+    let first = Consumer::start(&cluster, join_hello("a", &["t"]));
     let group = [("group", "a")];
     let members = "timberline_group_members";
     eventually_equals(&cluster, "/metrics", members, &group, 1.0).await;
@@ -490,7 +493,7 @@ async fn members_and_rebalances_move_and_groups_beyond_the_bound_are_counted() {
     })
     .await;
     let before = moved().await;
-    let second = Consumer::start(&cluster, wants("a", &["t"]));
+    let second = Consumer::start(&cluster, join_hello("a", &["t"]));
     eventually_equals(&cluster, "/metrics", members, &group, 2.0).await;
     until("half of it moves", async || {
         (moved().await > before).then_some(())
@@ -535,20 +538,20 @@ async fn the_canary_observes_failovers() {
     for number in 0..3 {
         cluster.preferred_leader("__canary", number).await;
     }
-    let gone = 2;
-    let of_gone = [("broker", "2")];
+    let offline = 2;
+    let offline_labels = [("broker", "2")];
     let missed = "timberline_canary_unavailable_seconds_total";
     let on = async |cluster: &Cluster, name: &str| {
         let mut sum = 0.0;
         for id in [1, 3] {
             let scraped = scrape(cluster.at(id), "/metrics").await;
-            sum += scraped.sum(name, &of_gone).unwrap_or(0.0);
+            sum += scraped.sum(name, &offline_labels).unwrap_or(0.0);
         }
         sum
     };
     let before = on(&cluster, missed).await;
-    let began = Instant::now();
-    cluster.at_mut(gone).crash(false).await;
+    let started_at = Instant::now();
+    cluster.at_mut(offline).crash(false).await;
     until("what it led was not there for a while", async || {
         (on(&cluster, missed).await > before).then_some(())
     })
@@ -560,11 +563,14 @@ async fn the_canary_observes_failovers() {
     })
     .await;
     let counted = on(&cluster, missed).await - before;
-    assert!(counted <= 2.0 * began.elapsed().as_secs_f64(), "{counted}");
+    assert!(
+        counted <= 2.0 * started_at.elapsed().as_secs_f64(),
+        "{counted}"
+    );
 }
 
 #[tokio::test]
-async fn without_a_majority_the_canary_counts_until_there_is_one() {
+async fn the_canary_counts_downtime_until_a_majority_returns() {
     let mut cluster = Cluster::start_with(3, quick).await;
     let missed = "timberline_canary_unavailable_seconds_total";
     let at_home = [("broker", "1")];
@@ -610,7 +616,7 @@ async fn burst_of_scrapes_is_served() {
 
 /// Deleting a topic removes its metrics.
 #[tokio::test]
-async fn a_deleted_topic_leaves_the_pages() {
+async fn deleting_a_topic_removes_its_metrics() {
     let cluster = Cluster::start_with(1, |config| config.metrics.group_interval = Span(100)).await;
     let topic = cluster.topic("t", 2, 1).await;
     let to = cluster.at(1).channel();

@@ -17,7 +17,7 @@ mod metadata;
 mod metadata_snapshots;
 mod metrics;
 mod operations;
-mod refused;
+mod rejections;
 mod stale_metadata;
 mod transactions;
 mod unclean_recovery;

@@ -23,12 +23,12 @@ async fn led_by(cluster: &Cluster, topic: &str, partitions: i32, id: i32) -> usi
 }
 
 #[tokio::test]
-async fn a_drain_moves_leaderships_off_and_the_end_of_it_brings_them_back() {
+async fn drain_moves_leadership_away_and_undrain_restores_it() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 6, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
     let drained = cluster.leader("t", 0).await.leader_id.unwrap();
-    let other = cluster.up().find(|one| one.id != drained).unwrap();
+    let other = cluster.up().find(|entry| entry.id != drained).unwrap();
     load.await_acks(10).await;
     let operation = drain(other, drained).await;
     assert_eq!(operation.kind(), OperationKind::Drain);
@@ -44,9 +44,9 @@ async fn a_drain_moves_leaderships_off_and_the_end_of_it_brings_them_back() {
     })
     .await;
     for member in cluster.up() {
-        let seen = member.sees_cluster().await.unwrap();
-        let one = seen.brokers.iter().find(|one| one.broker_id == drained);
-        assert_eq!(one.unwrap().state(), BrokerState::Draining);
+        let seen = member.cluster_view().await.unwrap();
+        let entry = seen.brokers.iter().find(|entry| entry.broker_id == drained);
+        assert_eq!(entry.unwrap().state(), BrokerState::Draining);
     }
     let undrain = UndrainBrokerRequest {
         broker_id: drained,
@@ -84,8 +84,8 @@ async fn leadership_transfers_to_the_requested_broker() {
         broker_id: Some(without),
         ..Default::default()
     };
-    let refused = cluster.at(without).admin().transfer_leader(request).await;
-    assert_eq!(reason(&refused.unwrap_err()), "INVALID_ARGUMENT");
+    let rejected = cluster.at(without).admin().transfer_leader(request).await;
+    assert_eq!(reason(&rejected.unwrap_err()), "INVALID_ARGUMENT");
     assert_eq!(cluster.leader("narrow", 0).await, seen);
 }
 
@@ -103,26 +103,26 @@ async fn a_partition_moves_to_a_fourth_broker_and_leaves_nothing_behind() {
         let leader = seen.leader_id.unwrap();
         let new = (1..=4).find(|id| !seen.replicas.contains(id)).unwrap();
         let mut brokers = seen.replicas.clone();
-        let goes = brokers
+        let leaving = brokers
             .iter_mut()
             .find(|id| (**id == leader) == leads)
             .unwrap();
-        let old = std::mem::replace(goes, new);
+        let old = std::mem::replace(leaving, new);
         let request = MovePartitionRequest {
             topic: Some(by_name("t")),
             brokers: brokers.clone(),
             ..Default::default()
         };
-        let asked = cluster.at(old);
-        let begun = asked.admin().move_partition(request).await.unwrap();
+        let queried = cluster.at(old);
+        let begun = queried.admin().move_partition(request).await.unwrap();
         let operation = begun.into_inner().operation.unwrap();
-        let operation = ended(asked, &operation).await;
+        let operation = ended(queried, &operation).await;
         assert_eq!(operation.state(), OperationState::Done, "{operation:?}");
         cluster.in_sync("t", 3).await;
         let seen = cluster.leader("t", 0).await;
         assert_eq!(seen.replicas, brokers);
         until("the old replica's files are gone", async || {
-            (asked.files_of(&topic) == 0).then_some(())
+            (queried.files_of(&topic) == 0).then_some(())
         })
         .await;
         assert!(cluster.at(new).files_of(&topic) > 0);
@@ -135,7 +135,7 @@ async fn a_partition_moves_to_a_fourth_broker_and_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_move_whose_leader_and_controller_die_still_ends() {
+async fn a_reassignment_completes_after_leader_and_controller_crashes() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     let load = Load::start(&cluster, "t", 0).await;
@@ -191,13 +191,13 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
         broker_id: leaves,
         ..Default::default()
     };
-    let other = cluster.another().await;
-    let refused = cluster
+    let other = cluster.non_controller().await;
+    let rejected = cluster
         .at(other)
         .admin()
         .remove_broker(remove.clone())
         .await;
-    assert_eq!(reason(&refused.unwrap_err()), "BROKER_STATE");
+    assert_eq!(reason(&rejected.unwrap_err()), "BROKER_STATE");
     let request = DecommissionBrokerRequest {
         broker_id: leaves,
         ..Default::default()
@@ -209,9 +209,9 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
     load.await_acks(20).await;
     for member in cluster.up() {
         until("it has no replicas", async || {
-            let seen = member.sees_cluster().await?.brokers;
-            let one = seen.iter().find(|one| one.broker_id == leaves)?;
-            (one.replicas == 0).then_some(())
+            let seen = member.cluster_view().await?.brokers;
+            let entry = seen.iter().find(|entry| entry.broker_id == leaves)?;
+            (entry.replicas == 0).then_some(())
         })
         .await;
     }
@@ -223,11 +223,11 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
     // The removed broker stops serving and does not register again, even after a restart.
     let removed = cluster.at(other).admin().remove_broker(remove).await;
     removed.unwrap();
-    let mut gone = cluster.members.remove(&leaves).unwrap();
+    let mut removed_member = cluster.members.remove(&leaves).unwrap();
     let known = async || {
         for member in cluster.up() {
-            let seen = member.sees_cluster().await.unwrap().brokers;
-            if seen.iter().any(|one| one.broker_id == leaves) {
+            let seen = member.cluster_view().await.unwrap().brokers;
+            if seen.iter().any(|entry| entry.broker_id == leaves) {
                 return true;
             }
         }
@@ -241,21 +241,21 @@ async fn a_decommissioned_broker_ends_empty_and_can_be_removed() {
         assert!(!known().await, "it came back by itself");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
-    let removed = gone.broker();
+    let removed = removed_member.broker();
     tokio::time::timeout(std::time::Duration::from_secs(10), removed.wait())
         .await
         .expect("it gives up by itself");
-    let why = removed.given_up().unwrap();
-    assert!(why.contains("removed from the cluster"), "{why}");
-    let mut client = gone.metadata();
-    let asked = client.get_metadata(GetMetadataRequest::default()).await;
-    assert!(asked.is_err(), "its clients are sent away");
+    let message = removed.given_up().unwrap();
+    assert!(message.contains("removed from the cluster"), "{message}");
+    let mut client = removed_member.metadata();
+    let queried = client.get_metadata(GetMetadataRequest::default()).await;
+    assert!(queried.is_err(), "its clients are sent away");
     drop(removed);
-    gone.stop().await;
-    let refused = gone.start().await.unwrap_err();
+    removed_member.stop().await;
+    let rejected = removed_member.start().await.unwrap_err();
     assert!(
-        matches!(refused, timberline_broker::Error::Removed { broker } if broker == leaves),
-        "{refused}"
+        matches!(rejected, timberline_broker::Error::Removed { broker } if broker == leaves),
+        "{rejected}"
     );
     load.brokers.lock().clone_from(&cluster.addresses());
     load.await_acks(20).await;
@@ -294,10 +294,10 @@ async fn metadata_quorum_is_required_for_safe_stop_and_readiness() {
         sum
     };
     let before = elections(&cluster).await;
-    let can_stop = async |cluster: &Cluster, asked: i32, id: i32| {
+    let can_stop = async |cluster: &Cluster, queried: i32, id: i32| {
         let stop = CanStopRequest { broker_id: id };
-        let answer = cluster.at(asked).admin().can_stop(stop).await;
-        answer.unwrap().into_inner()
+        let response = cluster.at(queried).admin().can_stop(stop).await;
+        response.unwrap().into_inner()
     };
     until("each could be stopped", async || {
         for id in 1..=3 {
@@ -320,9 +320,9 @@ async fn metadata_quorum_is_required_for_safe_stop_and_readiness() {
     })
     .await;
     until("neither of two can be stopped", async || {
-        let told = can_stop(&cluster, left[0], left[1]).await;
-        let risk = told.at_risk.first()?;
-        assert_eq!((told.can_stop, told.at_risk_count), (false, 1));
+        let verdict = can_stop(&cluster, left[0], left[1]).await;
+        let risk = verdict.at_risk.first()?;
+        assert_eq!((verdict.can_stop, verdict.at_risk_count), (false, 1));
         assert_eq!(risk.topic, "(the cluster's metadata)");
         // Just after the election, the leader knows only itself to be in sync.
         ((risk.left, risk.needed) == (1, 2)).then_some(())
@@ -330,16 +330,16 @@ async fn metadata_quorum_is_required_for_safe_stop_and_readiness() {
     .await;
     // The offline broker is safe to stop.
     until("the one that is away may be", async || {
-        let told = can_stop(&cluster, left[0], controller).await;
-        told.can_stop.then_some(())
+        let verdict = can_stop(&cluster, left[0], controller).await;
+        verdict.can_stop.then_some(())
     })
     .await;
     assert_eq!(cluster.at(left[0]).http("/readyz").await.0, 200);
     cluster.at_mut(left[1]).crash(false).await;
     until("a broker that is alone is not ready", async || {
-        let (status, why) = cluster.at(left[0]).http("/readyz").await;
+        let (status, message) = cluster.at(left[0]).http("/readyz").await;
         (status == 503).then_some(())?;
-        why.contains("no controller is known").then_some(())
+        message.contains("no controller is known").then_some(())
     })
     .await;
     cluster.at_mut(controller).start().await.unwrap();
@@ -356,12 +356,12 @@ async fn shutdown_does_not_wait_without_a_successor() {
     let leader = cluster.leader("narrow", 0).await.leader_id.unwrap();
     let begun = std::time::Instant::now();
     cluster.at_mut(leader).stop().await;
-    let took = begun.elapsed();
-    assert!(took.as_millis() < 2500, "{took:?}");
+    let elapsed = begun.elapsed();
+    assert!(elapsed.as_millis() < 2500, "{elapsed:?}");
 }
 
 #[tokio::test]
-async fn replicas_that_the_metadata_name_later_are_not_quarantined_for_good() {
+async fn quarantined_replicas_are_restored_once_the_metadata_lists_them() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 6, 3).await;
     cluster.in_sync("t", 3).await;

@@ -17,7 +17,7 @@ fn set(topic: &str, key: &str, value: &str) -> AlterConfigRequest {
 }
 
 #[tokio::test]
-async fn a_broker_that_was_away_serves_with_what_was_changed_meanwhile() {
+async fn a_returning_broker_serves_changes_made_while_it_was_offline() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("kept", 1, 3).await;
     cluster.topic("old", 1, 3).await;
@@ -33,11 +33,16 @@ async fn a_broker_that_was_away_serves_with_what_was_changed_meanwhile() {
             .ok()
     });
     changed.await;
-    let gone = DeleteTopicRequest {
+    let deletion = DeleteTopicRequest {
         topic: Some(by_name("old")),
         ..DeleteTopicRequest::default()
     };
-    cluster.at(other).admin().delete_topic(gone).await.unwrap();
+    cluster
+        .at(other)
+        .admin()
+        .delete_topic(deletion)
+        .await
+        .unwrap();
     cluster.at_mut(away).start().await.unwrap();
     // Query once, as soon as the broker serves requests.
     let back = cluster.at(away);
@@ -72,23 +77,23 @@ async fn without_a_controller_negative_lookups_and_listings_fail() {
         cluster.at_mut(id).crash(false).await;
     }
     let left = cluster.at(3);
-    let ask = async |topics| {
+    let query = async |topics| {
         let named = GetMetadataRequest {
             topics,
             ..GetMetadataRequest::default()
         };
         left.metadata().get_metadata(named).await
     };
-    let known = ask(vec![by_name("there")]).await.unwrap().into_inner();
+    let known = query(vec![by_name("there")]).await.unwrap().into_inner();
     assert_eq!(known.topics.len(), 1);
-    let (one, all) = futures::join!(ask(vec![by_name("elsewhere")]), ask(Vec::new()));
+    let (one, all) = futures::join!(query(vec![by_name("elsewhere")]), query(Vec::new()));
     assert_eq!(reason(&one.unwrap_err()), "NO_LEADER");
     assert_eq!(reason(&all.unwrap_err()), "NO_LEADER");
     // Streams behave the same way.
     let mut producing = Producing::open(left.producer()).await;
     let topic = Bytes::from_static(&[7; 16]);
-    let refused = producing.put(&topic, batch(&["x"], None)).await.error();
-    assert_eq!(refused.reason, "NO_LEADER");
+    let rejected = producing.put(&topic, batch(&["x"], None)).await.error();
+    assert_eq!(rejected.reason, "NO_LEADER");
     cluster.start_all().await;
     let named = GetMetadataRequest {
         topics: vec![by_name("elsewhere")],

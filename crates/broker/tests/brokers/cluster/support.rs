@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 
 /// Polls until the closure returns a value, or panics on timeout.
-pub(crate) async fn until<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
+pub(crate) async fn until<T>(description: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
         if let Some(seen) = check().await {
@@ -33,7 +33,7 @@ pub(crate) async fn until<T>(what: &str, mut check: impl AsyncFnMut() -> Option<
         }
         assert!(
             tokio::time::Instant::now() < deadline,
-            "waited in vain: {what}"
+            "waited in vain: {description}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -60,7 +60,11 @@ async fn committed(client: &Client, topic: &str, partition: i32) -> Vec<String> 
 }
 
 /// Copies the next records in one transaction. Some transactions are aborted or dropped.
-async fn copy(consumer: &mut GroupConsumer, producer: &mut TransactionalProducer, round: usize) {
+async fn copy(
+    consumer: &mut GroupConsumer,
+    producer: &mut TransactionalProducer,
+    iteration: usize,
+) {
     let mut records = vec![consumer.recv().await.unwrap()];
     while records.len() < 8
         && let Some(next) = consumer.recv().now_or_never()
@@ -69,13 +73,13 @@ async fn copy(consumer: &mut GroupConsumer, producer: &mut TransactionalProducer
     }
     let done = async {
         let mut transaction = producer.transaction().await?;
-        for one in records {
-            let copied = ProducerRecord::new("out").with_partition(one.partition);
-            let copied = copied.with_value(one.value.unwrap());
+        for consumed in records {
+            let copied = ProducerRecord::new("out").with_partition(consumed.partition);
+            let copied = copied.with_value(consumed.value.unwrap());
             transaction.send(copied).await?;
         }
         transaction.commit_offsets(consumer).await?;
-        match round % 5 {
+        match iteration % 5 {
             3 => {
                 transaction.abort().await?;
                 Err(Error::TransactionAborted)
@@ -113,13 +117,13 @@ async fn transactional_copying_is_exactly_once_despite_crashes() {
         let read = (0..PARTITIONS).map(|number| consumer.position("in", number).unwrap_or(0));
         read.sum::<i64>() >= RECORDS
     };
-    let mut round = 0;
+    let mut iteration = 0;
     while !done(&consumer).await {
-        if round % 12 == 6 {
+        if iteration % 12 == 6 {
             cluster.start_all().await;
             // Test brokers get new addresses at each start.
             client.cluster().await.unwrap();
-            let dead = match round % 24 {
+            let dead = match iteration % 24 {
                 6 => cluster.leader("out", 0).await.leader_id.unwrap(),
                 _ => cluster
                     .leader("__timberline_transactions", 1)
@@ -127,12 +131,12 @@ async fn transactional_copying_is_exactly_once_despite_crashes() {
                     .leader_id
                     .unwrap(),
             };
-            cluster.at_mut(dead).crash(round % 24 == 6).await;
+            cluster.at_mut(dead).crash(iteration % 24 == 6).await;
         }
-        copy(&mut consumer, &mut copier, round).await;
-        round += 1;
+        copy(&mut consumer, &mut copier, iteration).await;
+        iteration += 1;
     }
-    assert!(round > 30, "brokers died too seldom: {round}");
+    assert!(iteration > 30, "brokers died too seldom: {iteration}");
     cluster.start_all().await;
     let client = connect(&cluster).await;
     let mut all = BTreeMap::new();
@@ -147,7 +151,7 @@ async fn transactional_copying_is_exactly_once_despite_crashes() {
 }
 
 #[tokio::test]
-async fn a_transaction_ends_although_its_topics_were_deleted_made_again_or_grown() {
+async fn a_transaction_ends_although_its_topics_were_deleted_recreated_or_expanded() {
     let cluster = Cluster::start(3).await;
     let client = connect(&cluster).await;
     let mut billing = producer(&client, "billing").await;
@@ -184,10 +188,18 @@ async fn a_producer_that_was_replaced_or_took_too_long_commits_nothing() {
     open.send(record("t", 0, "lost")).await.unwrap();
     open.flush().await.unwrap();
     let mut new = producer(&client, "billing").await;
-    let refused = open.commit().await.unwrap_err();
-    assert_eq!(refused.reason(), Some(Reason::ProducerFenced), "{refused}");
-    let refused = old.transaction().await.err().unwrap();
-    assert_eq!(refused.reason(), Some(Reason::ProducerFenced), "{refused}");
+    let rejected = open.commit().await.unwrap_err();
+    assert_eq!(
+        rejected.reason(),
+        Some(Reason::ProducerFenced),
+        "{rejected}"
+    );
+    let rejected = old.transaction().await.err().unwrap();
+    assert_eq!(
+        rejected.reason(),
+        Some(Reason::ProducerFenced),
+        "{rejected}"
+    );
 
     let first = new.transaction().await.unwrap();
     first.send(record("t", 0, "first")).await.unwrap();
@@ -206,9 +218,9 @@ async fn a_producer_that_was_replaced_or_took_too_long_commits_nothing() {
     open.send(record("t", 0, "late")).await.unwrap();
     open.flush().await.unwrap();
     tokio::time::sleep(Duration::from_millis(600)).await;
-    let refused = open.commit().await.unwrap_err();
+    let rejected = open.commit().await.unwrap_err();
     let expected = Some(Reason::InvalidTransactionState);
-    assert_eq!(refused.reason(), expected, "{refused}");
+    assert_eq!(rejected.reason(), expected, "{rejected}");
     let next = late.transaction().await.unwrap();
     next.send(record("t", 0, "next")).await.unwrap();
     next.commit().await.unwrap();

@@ -11,7 +11,7 @@ use timberline_storage::disk::Disk;
 use crate::cluster::support::*;
 
 /// Epochs after a recovery exceed every earlier epoch.
-const EPOCHS_BETWEEN: i32 = 1 << 20;
+const RECOVERY_EPOCH_GAP: i32 = 1 << 20;
 
 fn forced(topic: &str, number: i32, lost: &[i32]) -> ForceRecoverPartitionRequest {
     ForceRecoverPartitionRequest {
@@ -26,9 +26,9 @@ async fn recover(
     broker: &Member,
     request: ForceRecoverPartitionRequest,
 ) -> Result<ForceRecoverPartitionResponse, String> {
-    let answer = broker.admin().force_recover_partition(request).await;
-    match answer {
-        Ok(answer) => Ok(answer.into_inner()),
+    let response = broker.admin().force_recover_partition(request).await;
+    match response {
+        Ok(response) => Ok(response.into_inner()),
         Err(status) => Err(reason(&status)),
     }
 }
@@ -57,7 +57,7 @@ async fn read(cluster: &Cluster, topic: &str) -> Vec<String> {
 /// The brokers that host a partition's replicas.
 async fn hosts(cluster: &Cluster, topic: &str) -> Vec<i32> {
     let any = cluster.up().next().unwrap();
-    any.sees_partition(topic, 0).await.unwrap().replicas
+    any.partition_view(topic, 0).await.unwrap().replicas
 }
 
 #[tokio::test]
@@ -73,18 +73,18 @@ async fn a_partition_recovers_from_one_replica_and_fences_the_old_majority() {
     let on = hosts(&cluster, "t").await;
     let survivor = *on.iter().find(|id| Some(**id) != leader.leader_id).unwrap();
     let lost: Vec<i32> = on.iter().copied().filter(|id| *id != survivor).collect();
-    let asked = cluster.at(survivor);
+    let queried = cluster.at(survivor);
     // A healthy partition cannot be force-recovered.
     assert_eq!(
-        recover(asked, forced("t", 0, &[])).await,
+        recover(queried, forced("t", 0, &[])).await,
         Err("MAJORITY_ALIVE".into())
     );
     assert_eq!(
-        recover(asked, forced("t", 7, &[])).await,
+        recover(queried, forced("t", 7, &[])).await,
         Err("UNKNOWN_PARTITION".into())
     );
     until("the survivor knows that all is committed", async || {
-        let replica = Member::sees_partition(cluster.at(survivor), "t", 0).await?;
+        let replica = Member::partition_view(cluster.at(survivor), "t", 0).await?;
         replica.in_sync.contains(&survivor).then_some(())
     })
     .await;
@@ -92,47 +92,50 @@ async fn a_partition_recovers_from_one_replica_and_fences_the_old_majority() {
         cluster.at_mut(*id).crash(true).await;
     }
     cluster.all_live().await;
-    let asked = cluster.at(survivor);
+    let queried = cluster.at(survivor);
     until("the partition has no leader", async || {
-        let seen = asked.sees_partition("t", 0).await?;
+        let seen = queried.partition_view("t", 0).await?;
         seen.leader_id.is_none().then_some(())
     })
     .await;
     until("the metadata have one", async || {
-        let any = asked.sees_cluster().await?.controller_id?;
+        let any = queried.cluster_view().await?.controller_id?;
         (!lost.contains(&any)).then_some(())
     })
     .await;
     // Every offline broker must be listed as lost, and no live one may be.
     assert_eq!(
-        recover(asked, forced("t", 0, &lost[..1])).await,
+        recover(queried, forced("t", 0, &lost[..1])).await,
         Err("INVALID_ARGUMENT".into())
     );
     let all: Vec<i32> = on.clone();
     assert_eq!(
-        recover(asked, forced("t", 0, &all)).await,
+        recover(queried, forced("t", 0, &all)).await,
         Err("BROKER_STATE".into())
     );
-    let mut looked = forced("t", 0, &lost);
-    looked.validate_only = true;
-    let told = recover(asked, looked).await.unwrap();
-    assert_eq!((told.survivors.len(), told.taken_broker_id), (1, survivor));
-    assert_eq!((told.end_offset, told.was_in_sync), (40, true));
+    let mut dry_run = forced("t", 0, &lost);
+    dry_run.validate_only = true;
+    let report = recover(queried, dry_run).await.unwrap();
     assert_eq!(
-        told.survivors[0].checked_index,
-        told.survivors[0].last_index
+        (report.survivors.len(), report.taken_broker_id),
+        (1, survivor)
+    );
+    assert_eq!((report.end_offset, report.was_in_sync), (40, true));
+    assert_eq!(
+        report.survivors[0].checked_index,
+        report.survivors[0].last_index
     );
     assert!(
-        asked
-            .sees_partition("t", 0)
+        queried
+            .partition_view("t", 0)
             .await
             .unwrap()
             .leader_id
             .is_none()
     );
-    let done = recover(asked, forced("t", 0, &lost)).await.unwrap();
+    let done = recover(queried, forced("t", 0, &lost)).await.unwrap();
     assert_eq!((done.taken_broker_id, done.end_offset), (survivor, 40));
-    assert!(done.leader_epoch > before + EPOCHS_BETWEEN / 2);
+    assert!(done.leader_epoch > before + RECOVERY_EPOCH_GAP / 2);
     assert_eq!(read(&cluster, "t").await, written);
     let leader = cluster.leader("t", 0).await;
     assert_eq!(leader.leader_id, Some(survivor));
@@ -155,7 +158,7 @@ async fn a_partition_recovers_from_one_replica_and_fences_the_old_majority() {
                 .then_some(())
         })
         .await;
-        let seen = cluster.at(*id).sees_partition("t", 0).await.unwrap();
+        let seen = cluster.at(*id).partition_view("t", 0).await.unwrap();
         let hosts: BTreeSet<i32> = seen.replicas.into_iter().collect();
         assert_eq!(hosts, healed);
     }
@@ -191,8 +194,8 @@ async fn an_interrupted_recovery_completes_at_the_next_start() {
         cluster.at_mut(*id).crash(true).await;
     }
     until("the partition has no leader", async || {
-        let seen = cluster.at(survivor).sees_partition("t", 0).await?;
-        let metadata = cluster.at(survivor).sees_cluster().await?.controller_id;
+        let seen = cluster.at(survivor).partition_view("t", 0).await?;
+        let metadata = cluster.at(survivor).cluster_view().await?.controller_id;
         (seen.leader_id.is_none() && metadata.is_some_and(|id| !lost.contains(&id))).then_some(())
     })
     .await;
@@ -207,7 +210,7 @@ async fn an_interrupted_recovery_completes_at_the_next_start() {
 }
 
 #[tokio::test]
-async fn a_cluster_goes_on_with_one_broker_and_old_directories_are_refused() {
+async fn a_cluster_recovers_from_one_broker_and_rejects_old_directories() {
     let mut cluster = Cluster::start(3).await;
     cluster.all_live().await;
     cluster.topic("t", 1, 3).await;
@@ -227,21 +230,21 @@ async fn a_cluster_goes_on_with_one_broker_and_old_directories_are_refused() {
     cluster.at_mut(survivor).disk.power_loss();
     cluster.at_mut(survivor).start().await.unwrap();
     until("it controls", async || {
-        let seen = cluster.at(survivor).sees_cluster().await?.controller_id?;
+        let seen = cluster.at(survivor).cluster_view().await?.controller_id?;
         (seen == survivor).then_some(())
     })
     .await;
     // Brokers already marked as lost need not be listed again.
     until("the partition is recovered", async || {
-        let asked = recover(cluster.at(survivor), forced("t", 0, &[]));
-        asked.await.ok()
+        let queried = recover(cluster.at(survivor), forced("t", 0, &[]));
+        queried.await.ok()
     })
     .await;
     assert_eq!(read(&cluster, "t").await, written);
     written.extend(write(&cluster, "t", 30..40).await);
     // An old directory is rejected at startup by a broker that knows of the recovery.
-    let refused = cluster.at_mut(2).start().await.unwrap_err();
-    assert!(refused.to_string().contains("abandoned"), "{refused}");
+    let rejection = cluster.at_mut(2).start().await.unwrap_err();
+    assert!(rejection.to_string().contains("abandoned"), "{rejection}");
     // Broker 3 gets a new disk, two more brokers join, and all data is replicated again.
     cluster.at_mut(3).lose_disk();
     cluster.at_mut(3).start().await.unwrap();
@@ -254,14 +257,14 @@ async fn a_cluster_goes_on_with_one_broker_and_old_directories_are_refused() {
         let stop = CanStopRequest {
             broker_id: survivor,
         };
-        let told = cluster
+        let report = cluster
             .at(3)
             .admin()
             .can_stop(stop)
             .await
             .ok()?
             .into_inner();
-        told.can_stop.then_some(())
+        report.can_stop.then_some(())
     })
     .await;
     cluster.at_mut(survivor).crash(true).await;

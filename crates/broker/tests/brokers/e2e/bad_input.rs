@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::e2e::support::*;
 
 #[tokio::test]
-async fn damaged_and_forged_batches_are_refused_in_band() {
+async fn damaged_and_forged_batches_are_rejected_in_band() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let good = batch(&["a", "b"], None);
@@ -89,7 +89,7 @@ async fn oversized_batches_get_a_permanent_error() {
 }
 
 #[tokio::test]
-async fn a_bomb_is_not_unpacked() {
+async fn a_decompression_bomb_is_rejected() {
     let broker = TestBroker::with(|config| {
         config.limits.decompressed_bytes_max = timberline_broker::config::ByteSize(1 << 20);
     })
@@ -272,7 +272,7 @@ async fn streams_begin_with_one_hello() {
 }
 
 #[tokio::test]
-async fn hostile_names_are_refused_everywhere() {
+async fn hostile_names_are_rejected_everywhere() {
     let broker = TestBroker::start().await;
     let huge = "x".repeat(10_240);
     for name in [
@@ -326,8 +326,8 @@ async fn garbage_on_the_ports_does_not_affect_other_clients() {
             let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
             stream.write_all(garbage).await.unwrap();
             // A client that sends nothing is disconnected too.
-            let mut answer = Vec::new();
-            let end = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer));
+            let mut response = Vec::new();
+            let end = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response));
             let _ = end.await.expect("the connection is closed");
         }
     }
@@ -335,30 +335,30 @@ async fn garbage_on_the_ports_does_not_affect_other_clients() {
 }
 
 #[tokio::test]
-async fn one_address_can_not_take_all_connections() {
+async fn one_address_cannot_use_all_connections() {
     let broker = TestBroker::with(|config| config.listen.address_connections_max = 2).await;
     let address = broker.broker().http_addr();
     let connect = async || tokio::net::TcpStream::connect(address).await.unwrap();
-    let ask = async |stream: &mut tokio::net::TcpStream| {
+    let query = async |stream: &mut tokio::net::TcpStream| {
         let request = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n";
-        let mut answer = [0; 12];
+        let mut response = [0; 12];
         let _ = stream.write_all(request).await;
-        let read = tokio::time::timeout(TEST_TIMEOUT, stream.read_exact(&mut answer));
+        let read = tokio::time::timeout(TEST_TIMEOUT, stream.read_exact(&mut response));
         read.await.expect("an answer, or the end").is_ok()
     };
     let (mut first, mut second) = (connect().await, connect().await);
-    assert!(ask(&mut first).await && ask(&mut second).await);
-    assert!(!ask(&mut connect().await).await);
+    assert!(query(&mut first).await && query(&mut second).await);
+    assert!(!query(&mut connect().await).await);
     drop(first);
     let begun = std::time::Instant::now();
-    while !ask(&mut connect().await).await {
+    while !query(&mut connect().await).await {
         assert!(begun.elapsed() < TEST_TIMEOUT, "the place is free again");
     }
-    assert!(ask(&mut second).await);
+    assert!(query(&mut second).await);
 }
 
 #[tokio::test]
-async fn timestamps_that_lie_are_corrected() {
+async fn incorrect_timestamps_are_corrected() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let mut builder = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
@@ -391,7 +391,7 @@ async fn timestamps_that_lie_are_corrected() {
 async fn offsets_by_time_are_bounded() {
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
-    let ask = |count: usize, at: list_offsets_item::At| {
+    let query = |count: usize, at: list_offsets_item::At| {
         let item = ListOffsetsItem {
             topic: Some(by_name("t")),
             partition: 0,
@@ -401,12 +401,12 @@ async fn offsets_by_time_are_bounded() {
         let items = vec![item; count];
         async move { consumer.list_offsets(ListOffsetsRequest { items }).await }
     };
-    let status = ask(100_001, list_offsets_item::At::TimestampMs(1)).await;
+    let status = query(100_001, list_offsets_item::At::TimestampMs(1)).await;
     assert_eq!(reason(&status.unwrap_err()), "INVALID_ARGUMENT");
-    ask(1001, list_offsets_item::At::TimestampMs(1))
+    query(1001, list_offsets_item::At::TimestampMs(1))
         .await
         .unwrap();
-    ask(1001, list_offsets_item::At::Latest(true))
+    query(1001, list_offsets_item::At::Latest(true))
         .await
         .unwrap();
 }

@@ -13,8 +13,8 @@ async fn a_broker_drains_once_for_a_request_id_and_comes_back() {
         broker_id: 1,
     };
     let begin = || async {
-        let answer = broker.admin().drain_broker(request.clone()).await.unwrap();
-        answer.into_inner().operation.unwrap()
+        let response = broker.admin().drain_broker(request.clone()).await.unwrap();
+        response.into_inner().operation.unwrap()
     };
     let first = begin().await;
     assert_eq!(begin().await, first);
@@ -61,7 +61,7 @@ async fn a_broker_drains_once_for_a_request_id_and_comes_back() {
 }
 
 #[tokio::test]
-async fn the_only_broker_can_not_stop_or_leave() {
+async fn the_only_broker_cannot_stop_or_leave() {
     let broker = TestBroker::start().await;
     let stop = CanStopRequest { broker_id: 1 };
     let empty = broker.admin().can_stop(stop).await.unwrap().into_inner();
@@ -84,7 +84,7 @@ async fn the_only_broker_can_not_stop_or_leave() {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_refused_with_its_reason() {
+async fn invalid_requests_are_rejected_with_a_reason() {
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
     let of = |partition, brokers: &[i32]| MovePartitionRequest {
@@ -93,14 +93,14 @@ async fn what_does_not_fit_is_refused_with_its_reason() {
         brokers: brokers.to_vec(),
         ..Default::default()
     };
-    for (request, why) in [
+    for (request, expected) in [
         (of(0, &[1]), "INVALID_ARGUMENT"),
         (of(0, &[2]), "UNKNOWN_BROKER"),
         (of(0, &[]), "INVALID_REPLICATION_FACTOR"),
         (of(-1, &[1]), "UNKNOWN_PARTITION"),
     ] {
         let status = broker.admin().move_partition(request).await.unwrap_err();
-        assert_eq!(reason(&status), why);
+        assert_eq!(reason(&status), expected);
     }
     let transfer = |broker_id| TransferLeaderRequest {
         topic: Some(by_name("t")),
@@ -123,7 +123,7 @@ async fn what_does_not_fit_is_refused_with_its_reason() {
     };
     let status = broker.admin().remove_broker(remove).await.unwrap_err();
     assert_eq!(reason(&status), "BROKER_STATE");
-    for (id, why) in [
+    for (id, expected) in [
         ("x", "INVALID_ARGUMENT"),
         ("00000000-0000-0000-0000-000000000001", "UNKNOWN_OPERATION"),
     ] {
@@ -131,15 +131,15 @@ async fn what_does_not_fit_is_refused_with_its_reason() {
             operation_id: id.to_owned(),
         };
         let status = broker.admin().get_operation(get).await.unwrap_err();
-        assert_eq!(reason(&status), why);
+        assert_eq!(reason(&status), expected);
     }
-    for (level, why) in [(1, "INVALID_ARGUMENT"), (99, "UNSUPPORTED_VERSION")] {
+    for (level, expected) in [(1, "INVALID_ARGUMENT"), (99, "UNSUPPORTED_VERSION")] {
         let request = SetFeatureLevelRequest {
             level,
             ..Default::default()
         };
         let status = broker.admin().set_feature_level(request).await;
-        assert_eq!(reason(&status.unwrap_err()), why);
+        assert_eq!(reason(&status.unwrap_err()), expected);
     }
     let level = BalanceRequest::default();
     let level = broker.admin().balance(level).await.unwrap().into_inner();

@@ -22,7 +22,7 @@ async fn request(
     );
     if !headers
         .iter()
-        .any(|one| one.to_lowercase().starts_with("host:"))
+        .any(|entry| entry.to_lowercase().starts_with("host:"))
     {
         text += &format!("Host: {address}\r\n");
     }
@@ -31,10 +31,10 @@ async fn request(
     }
     text += &format!("\r\n{body}");
     stream.write_all(text.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.unwrap();
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.unwrap();
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, head.to_lowercase(), body.to_owned())
 }
@@ -87,7 +87,7 @@ async fn every_response_has_security_headers() {
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_404_and_what_is_wrong_is_400_with_a_reason() {
+async fn missing_resources_get_404_and_invalid_requests_get_400() {
     let broker = TestBroker::start().await;
     broker.topic("t", 2, &[]).await;
     for path in [
@@ -180,7 +180,7 @@ async fn an_unknown_host_name_is_rejected() {
 }
 
 #[tokio::test]
-async fn it_can_be_switched_off_and_probes_go_on() {
+async fn disabling_the_console_does_not_affect_probes() {
     let broker = TestBroker::with(|config| config.console.enabled = false).await;
     assert_eq!(get(&broker, "/console/").await.0, 404);
     assert_eq!(get(&broker, "/").await.0, 404);
@@ -188,7 +188,7 @@ async fn it_can_be_switched_off_and_probes_go_on() {
 }
 
 #[tokio::test]
-async fn records_are_text_in_json_and_large_ones_are_cut() {
+async fn records_are_text_in_json_and_large_ones_are_truncated() {
     let broker = TestBroker::with(|config| config.console.write = true).await;
     broker
         .topic("t", 1, &[("max.message.bytes", "4194304")])
@@ -197,9 +197,9 @@ async fn records_are_text_in_json_and_large_ones_are_cut() {
     let large = "y".repeat(1 << 20);
     for value in ["<img src=x onerror=alert(1)>", &large, "last"] {
         let body = format!("{{\"key\":\"k\",\"value\":\"{value}\"}}");
-        let (status, _, answer) =
+        let (status, _, response) =
             request(address, "POST /console/api/topics/t/records", &WRITE, &body).await;
-        assert_eq!(status, 200, "{answer}");
+        assert_eq!(status, 200, "{response}");
     }
     let (status, head, body) = request(
         address,
@@ -228,7 +228,7 @@ async fn records_are_text_in_json_and_large_ones_are_cut() {
         .as_array()
         .unwrap()
         .iter()
-        .map(|one| one["offset"].as_i64().unwrap())
+        .map(|entry| entry["offset"].as_i64().unwrap())
         .collect();
     assert_eq!(offsets, [2, 1], "the newest first");
     let (_, body) = get(&broker, "/console/api/topics/t/records?time_ms=0&limit=1").await;
@@ -282,10 +282,10 @@ async fn changes_require_same_origin_and_report_validation_errors() {
     }
     assert_eq!(broker.offsets("t").await, (0, 0));
     for body in ["", "[]", "{\"val\":\"x\"}", "{\"value\":7}"] {
-        let (status, _, answer) = request(address, path, &WRITE, body).await;
+        let (status, _, response) = request(address, path, &WRITE, body).await;
         assert!(
-            status == 400 && answer.contains("invalid JSON record"),
-            "{body}: {status} {answer}"
+            status == 400 && response.contains("invalid JSON record"),
+            "{body}: {status} {response}"
         );
     }
     let (status, ..) = request(address, path, &WRITE, "{\"partition\":7,\"value\":\"x\"}").await;
@@ -299,19 +299,19 @@ async fn changes_require_same_origin_and_report_validation_errors() {
     .await;
     assert_eq!(status, 404);
     let same = format!("Origin: http://{address}");
-    let (status, _, answer) = request(
+    let (status, _, response) = request(
         address,
         path,
         &[WRITE[0], WRITE[1], &same],
         "{\"value\":\"x\"}",
     )
     .await;
-    assert_eq!(status, 200, "{answer}");
+    assert_eq!(status, 200, "{response}");
     assert_eq!(broker.offsets("t").await, (0, 1));
 }
 
 #[tokio::test]
-async fn configuration_is_shown_and_pages_are_what_the_broker_knows() {
+async fn pages_reflect_the_broker_configuration_and_state() {
     let broker = TestBroker::start().await;
     broker.topic("t", 3, &[("retention.ms", "1000")]).await;
     let json = async |path: &str| -> serde_json::Value {
@@ -331,7 +331,7 @@ async fn configuration_is_shown_and_pages_are_what_the_broker_knows() {
         .as_array()
         .unwrap()
         .iter()
-        .filter(|one| one["changed"] == true)
+        .filter(|entry| entry["changed"] == true)
         .collect();
     assert_eq!((set.len(), set[0]["value"].as_str()), (1, Some("1000")));
     let kafka = broker.broker().kafka_addr().unwrap();
@@ -341,8 +341,8 @@ async fn configuration_is_shown_and_pages_are_what_the_broker_knows() {
         client_software_version: "1.2".to_owned(),
     };
     client.call(&hello, 3).await;
-    let one = json("/console/api/brokers/1").await;
-    let client = &one["kafka_clients"][0];
+    let entry = json("/console/api/brokers/1").await;
+    let client = &entry["kafka_clients"][0];
     assert_eq!(
         (
             &client["client_id"],
@@ -351,20 +351,20 @@ async fn configuration_is_shown_and_pages_are_what_the_broker_knows() {
         ),
         (&"a-test".into(), &"a-library".into(), &1.into())
     );
-    let settings = one["settings"].as_array().unwrap();
+    let settings = entry["settings"].as_array().unwrap();
     assert!(
-        settings
-            .iter()
-            .any(|one| one["key"] == "cluster.election_timeout" && one["value"] == "\"300ms\"")
+        settings.iter().any(
+            |entry| entry["key"] == "cluster.election_timeout" && entry["value"] == "\"300ms\""
+        )
     );
-    assert_eq!(one["roles_count"], 3);
+    assert_eq!(entry["roles_count"], 3);
     // An election is reported once the leader commits in its term, and events are polled twice a
     // second.
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         let timeline = json("/console/api/timeline").await;
         let events = timeline["events"].as_array().unwrap();
-        let elected = events.iter().filter(|one| one["topic"] == "t").count();
+        let elected = events.iter().filter(|entry| entry["topic"] == "t").count();
         if elected == 3 {
             break;
         }

@@ -17,13 +17,13 @@ async fn no_batch_starts_without_credit() {
     }
     let mut fetching = broker.fetch().await;
     fetching.assign(&topic, 0, 0, 1).await;
-    assert!(fetching.silent().await);
+    assert!(fetching.receives_no_data().await);
     // One byte of credit releases a whole batch and leaves the credit negative.
     fetching.grant(1).await;
     assert_eq!(fetching.values(1).await, ["a"]);
-    assert!(fetching.silent().await);
+    assert!(fetching.receives_no_data().await);
     fetching.grant(1).await;
-    assert!(fetching.silent().await);
+    assert!(fetching.receives_no_data().await);
     fetching.grant(1 << 20).await;
     assert_eq!(fetching.values(2).await, ["b", "c"]);
 }
@@ -64,9 +64,9 @@ async fn assignments_are_added_moved_and_dropped_in_the_stream() {
         partition: 0,
     };
     fetching.send(fetch_request::Kind::Remove(remove)).await;
-    assert!(fetching.silent().await);
+    assert!(fetching.receives_no_data().await);
     producing.put(&topic, batch(&["c0"], None)).await.ack();
-    assert!(fetching.silent().await);
+    assert!(fetching.receives_no_data().await);
     producing.send(&topic, 1, batch(&["c1"], None)).await;
     producing.next_response().await.ack();
     assert_eq!(fetching.values(1).await, ["c1"]);
@@ -86,15 +86,15 @@ async fn caught_up_reader_is_notified_and_then_woken() {
         other => panic!("{other:?}"),
     }
     let mut producing = broker.produce().await;
-    for round in 0..20 {
-        let value = format!("{round}");
+    for iteration in 0..20 {
+        let value = format!("{iteration}");
         producing.put(&topic, batch(&[&value], None)).await.ack();
         assert_eq!(fetching.values(1).await, [value]);
     }
 }
 
 #[tokio::test]
-async fn offsets_outside_the_log_are_refused_with_the_range() {
+async fn offsets_outside_the_log_are_rejected_with_the_range() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let mut producing = broker.produce().await;
@@ -177,7 +177,7 @@ async fn a_long_poll_waits_for_the_first_record() {
 }
 
 #[tokio::test]
-async fn pages_end_at_their_bounds_and_go_on() {
+async fn pages_respect_their_limits_and_can_be_resumed() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let mut producing = broker.produce().await;
@@ -350,7 +350,7 @@ async fn stalled_reader_has_bounded_cost_and_does_not_affect_others() {
 }
 
 #[tokio::test]
-async fn an_assignment_moved_ten_thousand_times_stays_one() {
+async fn repeated_seeks_do_not_duplicate_an_assignment() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let mut fetching = broker.fetch().await;
@@ -376,12 +376,12 @@ async fn an_assignment_moved_ten_thousand_times_stays_one() {
     }
     moving.await.unwrap();
     let mut producing = broker.produce().await;
-    for round in 0..50 {
-        let value = format!("{round}");
+    for iteration in 0..50 {
+        let value = format!("{iteration}");
         producing.put(&topic, batch(&[&value], None)).await.ack();
         let data = fetching.data().await;
         assert_eq!(data.assignment_id, 10_000);
         assert_eq!(data.batches.len(), 1);
     }
-    assert!(fetching.silent().await);
+    assert!(fetching.receives_no_data().await);
 }

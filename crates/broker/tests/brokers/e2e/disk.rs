@@ -24,7 +24,7 @@ pub(crate) async fn on(disk: &FaultDisk) -> TestBroker {
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_writes_serves_reads_and_recovers() {
+async fn a_full_disk_rejects_writes_serves_reads_and_recovers() {
     let disk = FaultDisk::new(1);
     let mut broker = on(&disk).await;
     let topic = broker.topic("t", 1, &[]).await;
@@ -87,7 +87,7 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_poisons_writes_and_leaves_reads() {
+async fn a_failed_sync_stops_writes_but_not_reads() {
     let disk = FaultDisk::new(2);
     let mut broker = on(&disk).await;
     let topic = broker.topic("t", 1, &[]).await;
@@ -98,8 +98,8 @@ async fn a_failed_sync_poisons_writes_and_leaves_reads() {
     assert_eq!(error.reason, "STORAGE_POISONED");
     let error = producing.put(&topic, batch(&["also"], None)).await.error();
     assert_eq!(error.reason, "STORAGE_POISONED");
-    let (status, why) = broker.http("/readyz").await;
-    assert_eq!(status, 503, "{why}");
+    let (status, message) = broker.http("/readyz").await;
+    assert_eq!(status, 503, "{message}");
     assert_eq!(broker.http("/livez").await.0, 200);
     let info = broker
         .admin()
@@ -120,7 +120,7 @@ async fn a_failed_sync_poisons_writes_and_leaves_reads() {
     fetching.assign(&topic, 0, 0, 1).await;
     assert_eq!(fetching.values(1).await, ["kept"]);
     // Unacknowledged records were never readable.
-    assert!(fetching.silent().await);
+    assert!(fetching.receives_no_data().await);
     drop((producing, fetching));
     let survivor = disk.fork(3);
     survivor.kill();
@@ -139,7 +139,7 @@ async fn a_failed_sync_poisons_writes_and_leaves_reads() {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_survives_the_loss_of_power() {
+async fn acknowledged_records_survive_power_loss() {
     for seed in 0..6 {
         let disk = FaultDisk::new(seed);
         let mut broker = on(&disk).await;
@@ -182,7 +182,7 @@ async fn what_was_acknowledged_survives_the_loss_of_power() {
 }
 
 #[tokio::test]
-async fn retention_by_size_lets_old_segments_go() {
+async fn retention_by_size_deletes_old_segments() {
     let disk = FaultDisk::new(4);
     let broker = on(&disk).await;
     let topic = broker
@@ -221,7 +221,7 @@ async fn retention_by_size_lets_old_segments_go() {
 }
 
 #[tokio::test]
-async fn damage_costs_a_lone_broker_what_is_damaged_and_nothing_else() {
+async fn a_standalone_broker_loses_only_damaged_records() {
     let values: Vec<String> = (0..40)
         .map(|n| format!("{n}-{}", "x".repeat(700)))
         .collect();
@@ -290,21 +290,21 @@ async fn damage_costs_a_lone_broker_what_is_damaged_and_nothing_else() {
             };
         }
         // A disk page holds six or seven records.
-        let least = [40, 33, 11, 1][harm as usize];
-        assert!(read >= least && read < 41, "{read} after harm {harm}");
+        let minimum = [40, 33, 11, 1][harm as usize];
+        assert!(read >= minimum && read < 41, "{read} after harm {harm}");
         let mut admin = broker.admin();
-        let told = admin.cluster_info(ClusterInfoRequest::default()).await;
-        let told = told.unwrap().into_inner();
-        assert_eq!(told.brokers[0].damaged_partitions, Some(1));
+        let response = admin.cluster_info(ClusterInfoRequest::default()).await;
+        let response = response.unwrap().into_inner();
+        assert_eq!(response.brokers[0].damaged_partitions, Some(1));
     }
 }
 
 /// Copies a stopped broker's disk, omitting files that match the predicate.
-fn without(disk: &FaultDisk, is_gone: impl Fn(&str) -> bool) -> FaultDisk {
+fn without(disk: &FaultDisk, is_omitted: impl Fn(&str) -> bool) -> FaultDisk {
     let left = disk.fork(77);
     left.kill();
     for (path, _) in left.files() {
-        if is_gone(path.to_str().unwrap()) {
+        if is_omitted(path.to_str().unwrap()) {
             left.delete_outside(&path).unwrap();
         }
     }
@@ -324,13 +324,14 @@ async fn first_values(broker: &TestBroker, name: &str) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn a_lone_broker_without_its_metadata_serves_what_is_on_its_disk() {
+async fn a_standalone_broker_without_metadata_serves_its_stored_records() {
     let is_metadata = |path: &str| path.contains("/logs/00000000000000000000000000000000/");
     // The journal alone could restore all metadata.
-    let tells = |path: &str| path.contains("/table.") || path.ends_with("/journal");
-    let lost: [&(dyn Fn(&str) -> bool + Sync); 2] =
-        [&is_metadata, &|path| is_metadata(path) || tells(path)];
-    for is_gone in lost {
+    let holds_metadata = |path: &str| path.contains("/table.") || path.ends_with("/journal");
+    let lost: [&(dyn Fn(&str) -> bool + Sync); 2] = [&is_metadata, &|path| {
+        is_metadata(path) || holds_metadata(path)
+    }];
+    for is_omitted in lost {
         let disk = FaultDisk::new(9);
         let mut broker = on(&disk).await;
         let first = broker.topic("first", 2, &[]).await;
@@ -341,7 +342,9 @@ async fn a_lone_broker_without_its_metadata_serves_what_is_on_its_disk() {
         }
         drop(producing);
         broker.broker().shutdown().await.unwrap();
-        broker.restart_on(Arc::new(without(&disk, is_gone))).await;
+        broker
+            .restart_on(Arc::new(without(&disk, is_omitted)))
+            .await;
         for id in [&first, &second] {
             let hex: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
             let name = format!("recovered-{hex}");
@@ -360,7 +363,7 @@ async fn a_lone_broker_without_its_metadata_serves_what_is_on_its_disk() {
 }
 
 #[tokio::test]
-async fn a_lone_broker_finds_out_again_which_directory_it_has() {
+async fn a_standalone_broker_recovers_its_directory_identity() {
     let disk = FaultDisk::new(10);
     let mut broker = on(&disk).await;
     let topic = broker.topic("t", 1, &[]).await;

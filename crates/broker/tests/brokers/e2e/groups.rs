@@ -24,8 +24,8 @@ async fn commit(groups: &mut GroupServiceClient<Channel>, group: &str, offset: i
         }],
         ..CommitRequest::default()
     };
-    let answer = groups.commit(request).await.unwrap().into_inner();
-    assert_eq!(answer.results[0].error, None);
+    let response = groups.commit(request).await.unwrap().into_inner();
+    assert_eq!(response.results[0].error, None);
 }
 
 async fn committed(groups: &mut GroupServiceClient<Channel>, group: &str) -> Option<i64> {
@@ -34,12 +34,12 @@ async fn committed(groups: &mut GroupServiceClient<Channel>, group: &str) -> Opt
         group_id: group.to_owned(),
         ..FetchOffsetsRequest::default()
     };
-    let answer = groups.fetch_offsets(request).await.unwrap().into_inner();
-    answer.offsets[0].offset
+    let response = groups.fetch_offsets(request).await.unwrap().into_inner();
+    response.offsets[0].offset
 }
 
 /// Whether a log has records of this group.
-fn knows(log: &Arc<Log>, group: &str) -> bool {
+fn contains_group(log: &Arc<Log>, group: &str) -> bool {
     let mut cursor = log.cursor(log.log_start());
     while cursor.offset() < log.high_watermark() {
         for batch in log.read_blocking(&mut cursor, 1 << 20).unwrap() {
@@ -71,7 +71,10 @@ fn write(dir: &Path, group: &str, record: &str) {
         }
     };
     let store = opened.store;
-    let log = opened.logs.into_iter().find(|log| knows(log, group));
+    let log = opened
+        .logs
+        .into_iter()
+        .find(|log| contains_group(log, group));
     let log = log.expect("the group's log");
     let batch = Batch::parse(batch(&[record], None)).unwrap();
     log.append_batch(log.last_term(), &batch, 0).unwrap();
@@ -84,9 +87,9 @@ fn write(dir: &Path, group: &str, record: &str) {
             store.run_direct(&direct).unwrap();
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.group_commit {
-            store.run_group_commit(&cycle).unwrap();
-            store.finish_group_commit(cycle);
+        if let Some(group_commit) = work.group_commit {
+            store.run_group_commit(&group_commit).unwrap();
+            store.finish_group_commit(group_commit);
         }
     }
     drop(log);
@@ -94,7 +97,7 @@ fn write(dir: &Path, group: &str, record: &str) {
 }
 
 #[tokio::test]
-async fn a_record_that_cant_be_read_costs_its_group_until_somebody_repairs_it() {
+async fn an_unreadable_record_disables_its_group_until_repair() {
     let mut broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
     let mut groups = GroupServiceClient::new(broker.channel.clone());
@@ -109,10 +112,10 @@ async fn a_record_that_cant_be_read_costs_its_group_until_somebody_repairs_it() 
         .await;
 
     let damaged = async |broker: &TestBroker| {
-        let told = broker.admin().cluster_info(ClusterInfoRequest {}).await;
-        let told = told.unwrap().into_inner();
-        assert!(told.brokers[0].unreadable_group_partitions.is_empty());
-        told.brokers[0].damaged_groups.clone()
+        let info = broker.admin().cluster_info(ClusterInfoRequest {}).await;
+        let info = info.unwrap().into_inner();
+        assert!(info.brokers[0].unreadable_group_partitions.is_empty());
+        info.brokers[0].damaged_groups.clone()
     };
     let mut groups = GroupServiceClient::new(broker.channel.clone());
     let list = ListGroupsRequest::default();
@@ -156,7 +159,7 @@ async fn a_record_that_cant_be_read_costs_its_group_until_somebody_repairs_it() 
 
 /// No replica has the lost records, but the remaining ones let the coordinator start.
 #[tokio::test]
-async fn damage_on_the_disk_costs_a_lone_broker_no_coordinator() {
+async fn coordinators_of_a_standalone_broker_start_despite_disk_damage() {
     let disk = FaultDisk::new(5);
     let mut broker = on(&disk).await;
     let topic = broker.topic("t", 1, &[]).await;

@@ -19,8 +19,8 @@ use crate::e2e::support::{TEST_TIMEOUT, config};
 
 const TIMEOUT_MS: i32 = 1000;
 
-async fn until<T>(what: &str, mut seen: impl AsyncFnMut() -> Option<T>) -> T {
-    let look = async {
+async fn until<T>(description: &str, mut seen: impl AsyncFnMut() -> Option<T>) -> T {
+    let polling = async {
         loop {
             if let Some(seen) = seen().await {
                 return seen;
@@ -28,8 +28,8 @@ async fn until<T>(what: &str, mut seen: impl AsyncFnMut() -> Option<T>) -> T {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let seen = tokio::time::timeout(TEST_TIMEOUT, look).await;
-    seen.unwrap_or_else(|_| panic!("{what}"))
+    let seen = tokio::time::timeout(TEST_TIMEOUT, polling).await;
+    seen.unwrap_or_else(|_| panic!("{description}"))
 }
 
 async fn start_node(directory: &Path) -> RunningNode {
@@ -46,7 +46,7 @@ async fn start_node(directory: &Path) -> RunningNode {
         disk: Arc::new(RealDisk::new()),
         lifecycle: Arc::clone(&lifecycle),
         metrics: Arc::new(Metrics::new().unwrap()),
-        began: Instant::now(),
+        started: Instant::now(),
     };
     let running = RunningNode::start(start).await.unwrap();
     lifecycle.enter(Phase::Serving);
@@ -81,10 +81,10 @@ async fn a_transaction_that_no_coordinator_knows_is_aborted() {
     };
     let batch = batch.build(Some(stamp)).unwrap().into_bytes();
     let topic = session.topic_id("t").unwrap();
-    let (answer, written) = oneshot::channel();
+    let (reply, written) = oneshot::channel();
     // Simulate a coordinator that logged the participant and then lost that record.
     let sending = ProduceMode::InTransaction(1);
-    let taken = session.produce(topic.as_bytes(), 0, batch, sending, ReplyTo::Call(answer));
+    let taken = session.produce(topic.as_bytes(), 0, batch, sending, ReplyTo::Call(reply));
     taken.unwrap();
     written.await.unwrap().unwrap();
     let open = || session.producers("t", 0).unwrap()[0].open_since;

@@ -15,12 +15,12 @@ async fn a_restart_keeps_records_offsets_and_producers() {
     let topic = broker.topic("t", 1, &[]).await;
     let mut producing = broker.produce().await;
     let mut epoch = 0;
-    for round in 0..3 {
+    for iteration in 0..3 {
         let ack = producing
-            .put(&topic, batch(&["a", "b"], Some((5, 0, round * 2))))
+            .put(&topic, batch(&["a", "b"], Some((5, 0, iteration * 2))))
             .await
             .ack();
-        assert_eq!(ack.base_offset, i64::from(round) * 2);
+        assert_eq!(ack.base_offset, i64::from(iteration) * 2);
         assert!(ack.leader_epoch > epoch);
         epoch = ack.leader_epoch;
         drop(producing);
@@ -28,10 +28,10 @@ async fn a_restart_keeps_records_offsets_and_producers() {
         producing = broker.produce().await;
         // A resent batch is deduplicated.
         let ack = producing
-            .put(&topic, batch(&["a", "b"], Some((5, 0, round * 2))))
+            .put(&topic, batch(&["a", "b"], Some((5, 0, iteration * 2))))
             .await
             .ack();
-        assert!(ack.duplicate && ack.base_offset == i64::from(round) * 2);
+        assert!(ack.duplicate && ack.base_offset == i64::from(iteration) * 2);
     }
     let mut fetching = broker.fetch().await;
     fetching.grant(1 << 20).await;
@@ -40,7 +40,7 @@ async fn a_restart_keeps_records_offsets_and_producers() {
 }
 
 #[tokio::test]
-async fn a_second_broker_on_the_directory_is_refused() {
+async fn a_second_broker_on_the_directory_is_rejected() {
     let broker = TestBroker::start().await;
     let error = Broker::start(config(&broker.dir)).await.err().unwrap();
     assert!(
@@ -80,7 +80,7 @@ async fn a_directory_keeps_its_broker() {
 }
 
 #[tokio::test]
-async fn a_taken_port_is_named() {
+async fn a_port_in_use_is_reported() {
     let broker = TestBroker::start().await;
     let mut second = config(&broker.dir.with_extension("2"));
     second.listen.grpc = broker.broker().grpc_addr();
@@ -103,26 +103,26 @@ async fn drain_notifies_streams_and_ends_them_cleanly() {
     ));
     let shutdown = broker.broker().shutdown();
     let watch = async {
-        let mut said = false;
+        let mut notified = false;
         while let Some(response) = producing
             .receiver
             .message()
             .await
             .expect("the stream ends OK")
         {
-            said |= matches!(response.kind, Some(produce_response::Kind::GoAway(_)));
+            notified |= matches!(response.kind, Some(produce_response::Kind::GoAway(_)));
         }
-        assert!(said);
-        let mut said = false;
+        assert!(notified);
+        let mut notified = false;
         while let Some(response) = fetching
             .receiver
             .message()
             .await
             .expect("the stream ends OK")
         {
-            said |= matches!(response.kind, Some(fetch_response::Kind::GoAway(_)));
+            notified |= matches!(response.kind, Some(fetch_response::Kind::GoAway(_)));
         }
-        assert!(said);
+        assert!(notified);
     };
     let (stopped, ()) = tokio::join!(shutdown, watch);
     stopped.unwrap();

@@ -14,7 +14,7 @@ use crate::e2e::stall::{Gate, StallDisk};
 use crate::e2e::support::*;
 
 /// Timeout for detecting a stall; well above the stall threshold.
-const NOTICED_WITHIN: Duration = Duration::from_secs(18);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(18);
 
 /// Probes until `status` is returned. Every probe must respond promptly.
 async fn probe_until(broker: &TestBroker, status: u16) -> String {
@@ -25,7 +25,7 @@ async fn probe_until(broker: &TestBroker, status: u16) -> String {
         if found == status {
             return body;
         }
-        assert!(begun.elapsed() < NOTICED_WITHIN, "{found}: {body}");
+        assert!(begun.elapsed() < DETECTION_TIMEOUT, "{found}: {body}");
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
 }
@@ -36,8 +36,8 @@ async fn observe(broker: &TestBroker) {
         assert_eq!(broker.http(page).await.0, 200, "{page}");
     }
     let mut admin = broker.admin();
-    let told = admin.cluster_info(ClusterInfoRequest::default()).await;
-    assert!(told.unwrap().into_inner().brokers[0].log_size_bytes > 0);
+    let info = admin.cluster_info(ClusterInfoRequest::default()).await;
+    assert!(info.unwrap().into_inner().brokers[0].log_size_bytes > 0);
 }
 
 /// Stalls one thread on a disk operation, then releases it.
@@ -67,11 +67,14 @@ async fn check_stalled_thread(thread: &'static str, name: &str) {
         admin.create_topic(request).await
     });
     producing.send(&topic, 0, batch(&["b"], None)).await;
-    let said = probe_until(&broker, 503).await;
-    assert!(said.contains(name), "{thread}: {said}");
-    let (ready, why) = broker.http("/readyz").await;
-    assert!(ready == 503 && why.contains(name), "{thread}: {why}");
-    let observed = tokio::time::timeout(NOTICED_WITHIN, observe(&broker)).await;
+    let body = probe_until(&broker, 503).await;
+    assert!(body.contains(name), "{thread}: {body}");
+    let (ready, message) = broker.http("/readyz").await;
+    assert!(
+        ready == 503 && message.contains(name),
+        "{thread}: {message}"
+    );
+    let observed = tokio::time::timeout(DETECTION_TIMEOUT, observe(&broker)).await;
     observed.expect("whoever asks does not wait for the disk");
     drop(held);
     probe_until(&broker, 200).await;
@@ -106,8 +109,8 @@ async fn a_blocked_worker_is_reported() {
     // The blocked worker may have been polling sockets and timers. Wake another worker to take
     // over.
     tokio::spawn(async {});
-    let said = probe_until(&broker, 503).await;
-    assert!(said.starts_with("worker "), "{said}");
+    let body = probe_until(&broker, 503).await;
+    assert!(body.starts_with("worker "), "{body}");
     free.send(()).unwrap();
     held_up.await.unwrap().unwrap();
     probe_until(&broker, 200).await;
@@ -166,8 +169,8 @@ async fn health_watchers_see_a_drain_before_streams_end() {
     let watching = async {
         let next = watch.message().await.unwrap().unwrap().status();
         assert_eq!(next, ServingStatus::NotServing);
-        let (ready, why) = broker.http("/readyz").await;
-        assert_eq!((ready, why.as_str()), (503, "draining\n"));
+        let (ready, message) = broker.http("/readyz").await;
+        assert_eq!((ready, message.as_str()), (503, "draining\n"));
         assert_eq!(broker.http("/livez").await.0, 200);
         drop(watch);
         while producing.receiver.message().await.unwrap().is_some() {}

@@ -95,9 +95,9 @@ async fn many_producers_on_one_partition_share_syncs() {
     });
     let mut offsets: Vec<i64> = Vec::new();
     for writer in futures::future::join_all(writers).await {
-        let of_one = writer.unwrap();
-        assert!(of_one.is_sorted());
-        offsets.extend(of_one);
+        let writer_result = writer.unwrap();
+        assert!(writer_result.is_sorted());
+        offsets.extend(writer_result);
     }
     offsets.sort_unstable();
     assert_eq!(offsets, (0..1000).collect::<Vec<i64>>());
@@ -106,7 +106,7 @@ async fn many_producers_on_one_partition_share_syncs() {
 #[tokio::test]
 async fn metadata_snapshots_preserve_all_state() {
     let mut broker = TestBroker::with(|config| config.log.metadata_image_commands = 16).await;
-    let mut kept = Vec::new();
+    let mut retained = Vec::new();
     for n in 0..100 {
         let name = format!("t{n}");
         let id = broker
@@ -120,7 +120,7 @@ async fn metadata_snapshots_preserve_all_state() {
             };
             broker.admin().delete_topic(request).await.unwrap();
         } else {
-            kept.push((name, id));
+            retained.push((name, id));
         }
         if n % 40 == 39 {
             broker.restart().await;
@@ -144,8 +144,8 @@ async fn metadata_snapshots_preserve_all_state() {
         response.topics.iter().map(of).collect()
     };
     assert_eq!(names(&before), names(&after));
-    assert_eq!(after.topics.len(), kept.len());
-    for (name, id) in kept {
+    assert_eq!(after.topics.len(), retained.len());
+    for (name, id) in retained {
         let mut producing = broker.produce().await;
         assert_eq!(
             producing

@@ -14,7 +14,7 @@ async fn new_producer(broker: &TestBroker) -> i64 {
 }
 
 #[tokio::test]
-async fn batches_get_dense_offsets_and_come_back() {
+async fn batches_get_consecutive_offsets_and_can_be_fetched() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let mut producing = broker.produce().await;
@@ -34,7 +34,7 @@ async fn batches_get_dense_offsets_and_come_back() {
 }
 
 #[tokio::test]
-async fn a_repeated_batch_is_acknowledged_where_it_was() {
+async fn a_duplicate_batch_is_acknowledged_at_its_original_offset() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let id = new_producer(&broker).await;
@@ -57,7 +57,7 @@ async fn a_repeated_batch_is_acknowledged_where_it_was() {
 }
 
 #[tokio::test]
-async fn a_gap_is_refused_until_it_is_filled() {
+async fn a_sequence_gap_is_rejected_until_it_is_filled() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let id = new_producer(&broker).await;
@@ -84,7 +84,7 @@ async fn a_gap_is_refused_until_it_is_filled() {
 }
 
 #[tokio::test]
-async fn after_a_refused_batch_later_ones_are_refused_too() {
+async fn batches_after_a_rejected_batch_are_rejected_too() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[("max.message.bytes", "200")]).await;
     let id = new_producer(&broker).await;
@@ -169,11 +169,14 @@ async fn an_epoch_is_granted_to_one_caller() {
         let mut producer = broker.producer();
         async move { producer.init_producer(raise(0)).await }
     });
-    let answers = futures::future::join_all(calls).await;
-    let granted: Vec<_> = answers.iter().flatten().collect();
+    let responses = futures::future::join_all(calls).await;
+    let granted: Vec<_> = responses.iter().flatten().collect();
     assert_eq!(granted.len(), 1);
     assert_eq!(granted[0].get_ref().producer_epoch, 1);
-    for status in answers.iter().filter_map(|answer| answer.as_ref().err()) {
+    for status in responses
+        .iter()
+        .filter_map(|response| response.as_ref().err())
+    {
         assert_eq!(reason(status), "PRODUCER_FENCED");
     }
     // The epoch persists across a restart.
@@ -220,7 +223,7 @@ async fn producer_ids_are_never_given_twice() {
 }
 
 #[tokio::test]
-async fn log_append_time_is_the_brokers() {
+async fn log_append_time_is_set_by_the_broker() {
     let broker = TestBroker::start().await;
     let topic = broker
         .topic("t", 1, &[("message.timestamp.type", "LogAppendTime")])

@@ -436,7 +436,7 @@ impl Fetching {
     }
 
     /// Whether only progress messages arrive for a short period.
-    pub(crate) async fn silent(&mut self) -> bool {
+    pub(crate) async fn receives_no_data(&mut self) -> bool {
         let quiet = Duration::from_millis(200);
         loop {
             match tokio::time::timeout(quiet, self.receiver.message()).await {

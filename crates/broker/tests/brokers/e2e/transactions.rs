@@ -34,7 +34,7 @@ async fn begin(client: &mut TransactionServiceClient<Channel>, id: &str) -> Prod
 
 /// Both the partition and the coordinators must track each transaction.
 #[tokio::test]
-async fn batches_of_several_producers_that_come_at_once_are_each_in_their_own_transaction() {
+async fn concurrent_batches_join_their_own_producers_transactions() {
     let broker = TestBroker::start().await;
     let topic = broker.topic("t", 1, &[]).await;
     let mut client = TransactionServiceClient::new(broker.channel.clone());

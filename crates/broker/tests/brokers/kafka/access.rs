@@ -11,7 +11,7 @@ use timberline_kafka::messages::{
     describe_acls, describe_topic_partitions, leave_group, list_groups, metadata, offset_fetch,
     sasl_authenticate, sasl_handshake,
 };
-use timberline_login::{Mechanism, Prover};
+use timberline_login::{Mechanism, ScramClient};
 
 use super::Client;
 use crate::e2e::support::TestBroker;
@@ -47,11 +47,11 @@ async fn secured() -> TestBroker {
     for user in ["root", "ann", "eve"] {
         admin.set_password(user, "pencil").await.unwrap();
     }
-    let rules = [
+    let acls = [
         allow("ann", AclOperation::Read, AclResource::Topic, "orders"),
         allow("ann", AclOperation::Read, AclResource::Group, "g"),
     ];
-    admin.alter_acls(&rules, &[]).await.unwrap();
+    admin.alter_acls(&acls, &[]).await.unwrap();
     drop(admin);
     broker.restart_with(enforce).await;
     broker
@@ -75,10 +75,10 @@ async fn try_log_in(
         mechanism: mechanism.name().to_owned(),
     };
     assert_eq!(client.call(&request, 1).await.error_code, 0);
-    let mut prover = Prover::new(mechanism, user, password);
-    let asked = send_sasl(&mut client, prover.first()).await;
-    let answer = prover.respond(&asked.auth_bytes).unwrap();
-    let last = send_sasl(&mut client, answer).await;
+    let mut prover = ScramClient::new(mechanism, user, password);
+    let message = send_sasl(&mut client, prover.first()).await;
+    let client_final = prover.respond(&message.auth_bytes).unwrap();
+    let last = send_sasl(&mut client, client_final).await;
     if last.error_code != 0 {
         return Err(last.error_code);
     }
@@ -101,7 +101,7 @@ fn heartbeat_request(
         member_id: member.to_owned(),
         member_epoch: epoch,
         rebalance_timeout_ms: 10_000,
-        subscribed_topic_names: Some(topics.iter().map(|one| (*one).to_owned()).collect()),
+        subscribed_topic_names: Some(topics.iter().map(|entry| (*entry).to_owned()).collect()),
         topic_partitions: Some(Vec::new()),
         ..consumer_group_heartbeat::Request::default()
     }
@@ -118,10 +118,10 @@ async fn old_clients_authenticate_with_raw_tokens() {
             mechanism: mechanism.name().to_owned(),
         };
         assert_eq!(client.call(&request, 0).await.error_code, 0);
-        let mut prover = Prover::new(mechanism, "ann", password);
+        let mut prover = ScramClient::new(mechanism, "ann", password);
         client.send_raw(&prover.first()).await;
-        let asked = client.frame().await.unwrap();
-        client.send_raw(&prover.respond(&asked).unwrap()).await;
+        let message = client.frame().await.unwrap();
+        client.send_raw(&prover.respond(&message).unwrap()).await;
         match client.frame().await {
             Some(last) if fits => prover.check(&last).unwrap(),
             last => {
@@ -142,9 +142,9 @@ async fn requests_require_authentication() {
     assert!(stranger.frame().await.is_none());
     for (user, password) in [("ann", "pen"), ("nobody", "pencil")] {
         for mechanism in Mechanism::ALL {
-            let refused = try_log_in(&broker, mechanism, user, password).await;
+            let rejected = try_log_in(&broker, mechanism, user, password).await;
             let expected = Code::SaslAuthenticationFailed.number();
-            assert_eq!(refused.err(), Some(expected), "{user}");
+            assert_eq!(rejected.err(), Some(expected), "{user}");
         }
     }
     // PLAIN is rejected without TLS.
@@ -179,38 +179,38 @@ async fn responses_contain_only_authorized_resources() {
     let names: Vec<_> = response
         .topics
         .into_iter()
-        .filter_map(|one| one.name)
+        .filter_map(|entry| entry.name)
         .collect();
     assert_eq!(names, ["orders"]);
-    let refused = Code::TopicAuthorizationFailed.number();
+    let rejected = Code::TopicAuthorizationFailed.number();
     // Existing and missing topics give the same error.
     for name in ["secret", "nothing"] {
         let response = ann.topic(name).await;
         assert_eq!(
             (response.error_code, response.partitions.len()),
-            (refused, 0)
+            (rejected, 0)
         );
         assert!(response.topic_id.is_nil());
-        let asked = describe_topic_partitions::Request {
+        let message = describe_topic_partitions::Request {
             topics: vec![describe_topic_partitions::TopicRequest {
                 name: name.to_owned(),
             }],
             response_partition_limit: 10,
             ..describe_topic_partitions::Request::default()
         };
-        let response = ann.call(&asked, 0).await;
-        assert_eq!(response.topics[0].error_code, refused);
-        let asked = delete_topics::Request {
+        let response = ann.call(&message, 0).await;
+        assert_eq!(response.topics[0].error_code, rejected);
+        let message = delete_topics::Request {
             topics: vec![delete_topics::DeleteTopicState {
                 name: Some(name.to_owned()),
                 ..Default::default()
             }],
             ..delete_topics::Request::default()
         };
-        let response = &ann.call(&asked, 6).await.responses[0];
-        assert_eq!(response.error_code, refused);
+        let response = &ann.call(&message, 6).await.responses[0];
+        assert_eq!(response.error_code, rejected);
         assert!(response.topic_id.is_nil());
-        let asked = offset_fetch::Request {
+        let message = offset_fetch::Request {
             groups: vec![offset_fetch::OffsetFetchRequestGroup {
                 group_id: "g".to_owned(),
                 topics: Some(vec![offset_fetch::OffsetFetchRequestTopics {
@@ -222,9 +222,9 @@ async fn responses_contain_only_authorized_resources() {
             }],
             ..offset_fetch::Request::default()
         };
-        let response = ann.call(&asked, 9).await;
+        let response = ann.call(&message, 9).await;
         assert_eq!(
-            response.groups[0].topics[0].partitions[0].error_code, refused,
+            response.groups[0].topics[0].partitions[0].error_code, rejected,
             "{name}"
         );
     }
@@ -242,7 +242,7 @@ async fn responses_contain_only_authorized_resources() {
 async fn membership_requires_permission_on_the_group() {
     let broker = secured().await;
     let (mut ann, mut eve) = (log_in(&broker, "ann").await, log_in(&broker, "eve").await);
-    let refused = Code::GroupAuthorizationFailed.number();
+    let rejected = Code::GroupAuthorizationFailed.number();
     let joined = loop {
         let joined = ann
             .call(&heartbeat_request("ann-1", 0, &["orders"]), 1)
@@ -258,7 +258,7 @@ async fn membership_requires_permission_on_the_group() {
         heartbeat_request("ann-1", epoch, &["secret"]),
         heartbeat_request("ann-1", -1, &[]),
     ] {
-        assert_eq!(eve.call(&request, 1).await.error_code, refused);
+        assert_eq!(eve.call(&request, 1).await.error_code, rejected);
     }
     let leave = leave_group::Request {
         group_id: "g".to_owned(),
@@ -268,11 +268,11 @@ async fn membership_requires_permission_on_the_group() {
         }],
         ..leave_group::Request::default()
     };
-    assert_eq!(eve.call(&leave, 5).await.error_code, refused);
-    let goes_on = ann
+    assert_eq!(eve.call(&leave, 5).await.error_code, rejected);
+    let continued = ann
         .call(&heartbeat_request("ann-1", epoch, &["orders"]), 1)
         .await;
-    assert_eq!(goes_on.error_code, 0, "{:?}", goes_on.error_message);
+    assert_eq!(continued.error_code, 0, "{:?}", continued.error_message);
     // Subscribing to unreadable topics is denied, by name or by pattern.
     let topic = Code::TopicAuthorizationFailed.number();
     let changed = ann
@@ -348,18 +348,18 @@ async fn only_clients_over_quota_are_throttled() {
         validate_only: false,
     };
     for (key, value) in [("request_percentage", 0.0), ("connections", 1.0)] {
-        let refused = root.call(&limit(key, value), 1).await;
-        assert_ne!(refused.entries[0].error_code, 0, "{key}");
+        let rejected = root.call(&limit(key, value), 1).await;
+        assert_ne!(rejected.entries[0].error_code, 0, "{key}");
     }
     // Set a quota of one microsecond per second, which is less than a single request takes.
     let set = root.call(&limit("request_percentage", 0.0001), 1).await;
     assert_eq!(set.entries[0].error_code, 0, "{set:?}");
-    let asking = async {
+    let requests = async {
         for _ in 0..100 {
             eve.call(&metadata::Request::default(), 9).await;
         }
     };
-    let held = tokio::time::timeout(Duration::from_secs(1), asking).await;
+    let held = tokio::time::timeout(Duration::from_secs(1), requests).await;
     assert!(held.is_err());
     for _ in 0..100 {
         root.call(&metadata::Request::default(), 9).await;

@@ -41,7 +41,11 @@ async fn a_rejected_topic_is_not_reported_as_existing() {
             ..create_topics::Request::default()
         };
         let response = kafka.call(&request, 7).await;
-        let response: Vec<i16> = response.topics.iter().map(|one| one.error_code).collect();
+        let response: Vec<i16> = response
+            .topics
+            .iter()
+            .map(|entry| entry.error_code)
+            .collect();
         let codes: Vec<i16> = codes.iter().map(|code| code.number()).collect();
         assert_eq!(response, codes, "{names:?}");
     }
@@ -109,12 +113,12 @@ async fn configurations_are_shown_and_changed_as_tools_expect() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 1, &[]).await;
     // `kafka-topics --under-min-isr-partitions` relies on this setting.
-    let least = value(&mut kafka, "min.insync.replicas").await;
-    assert_eq!(least.as_deref(), Some("1"));
-    let change = |kind, name: &str, key: &str, how, to: Option<&str>| {
+    let min_isr = value(&mut kafka, "min.insync.replicas").await;
+    assert_eq!(min_isr.as_deref(), Some("1"));
+    let change = |kind, name: &str, key: &str, operation, to: Option<&str>| {
         let change = incremental_alter_configs::AlterableConfig {
             name: key.to_owned(),
-            config_operation: how,
+            config_operation: operation,
             value: to.map(str::to_owned),
         };
         incremental_alter_configs::Request {
@@ -172,7 +176,7 @@ async fn configurations_are_shown_and_changed_as_tools_expect() {
 async fn offsets_are_deleted_topic_by_topic() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 1, &[]).await;
-    kafka.has_coordinator("g").await;
+    kafka.await_coordinator("g").await;
     kafka.call(&commit("g", ("", -1), "t", 1), 8).await;
     let topic = |name: &str| offset_delete::OffsetDeleteRequestTopic {
         name: name.to_owned(),
@@ -186,7 +190,7 @@ async fn offsets_are_deleted_topic_by_topic() {
     let codes = response
         .topics
         .iter()
-        .map(|one| one.partitions[0].error_code);
+        .map(|entry| entry.partitions[0].error_code);
     let unknown = Code::UnknownTopicOrPartition.number();
     assert_eq!(response.error_code, 0);
     assert_eq!(codes.collect::<Vec<_>>(), [unknown, 0]);

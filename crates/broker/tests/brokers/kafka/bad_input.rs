@@ -13,24 +13,24 @@ use super::client::{Client, from_offsets, read, to_partition};
 use crate::e2e::support::{TEST_TIMEOUT, TestBroker, batch};
 
 /// Sends these bytes and reads until the broker closes the connection.
-async fn end_of(broker: &TestBroker, bytes: &[u8]) -> Vec<u8> {
+async fn send_and_read_to_end(broker: &TestBroker, bytes: &[u8]) -> Vec<u8> {
     let address = broker.broker().kafka_addr().unwrap();
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(bytes).await.unwrap();
-    let mut answer = Vec::new();
-    let read = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut answer));
+    let mut received = Vec::new();
+    let read = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut received));
     // A connection reset also counts as closed.
     let _ = read.await.expect("the end comes in time");
-    answer
+    received
 }
 
 #[tokio::test]
 async fn other_protocols_get_an_error_or_are_disconnected() {
     let broker = TestBroker::start().await;
-    let http = end_of(&broker, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    let http = send_and_read_to_end(&broker, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await;
     let http = String::from_utf8(http).unwrap();
     assert!(http.starts_with("HTTP/1.1 400") && http.contains("Kafka"));
-    let tls = end_of(&broker, &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]).await;
+    let tls = send_and_read_to_end(&broker, &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]).await;
     assert_eq!(tls, [21, 3, 1, 0, 2, 2, 70]);
     for bytes in [
         // Invalid request lengths.
@@ -47,15 +47,18 @@ async fn other_protocols_get_an_error_or_are_disconnected() {
             0, 0, 0, 14, 0, 3, 0, 1, 0, 0, 0, 1, 0, 0, 0x7f, 0xff, 0xff, 0xff,
         ],
     ] {
-        assert_eq!(end_of(&broker, bytes).await, b"", "{bytes:?}");
+        assert_eq!(send_and_read_to_end(&broker, bytes).await, b"", "{bytes:?}");
     }
 }
 
 #[tokio::test]
 async fn a_client_that_stalls_mid_request_is_disconnected() {
     let broker = TestBroker::with(|config| config.kafka.stall_timeout = Span(200)).await;
-    assert_eq!(end_of(&broker, &[0, 0]).await, b"");
-    assert_eq!(end_of(&broker, &[0, 0, 1, 0, 0, 3]).await, b"");
+    assert_eq!(send_and_read_to_end(&broker, &[0, 0]).await, b"");
+    assert_eq!(
+        send_and_read_to_end(&broker, &[0, 0, 1, 0, 0, 3]).await,
+        b""
+    );
 }
 
 #[tokio::test]
@@ -77,13 +80,13 @@ async fn large_requests_wait_for_each_other_and_small_ones_do_not() {
     let request = to_partition("t", batch(&[&value], None), -1);
     large.send(&request, 9).await;
     drop(slow);
-    let told = large.receive::<timberline_kafka::messages::produce::Request>();
-    let told = told.await;
-    assert_eq!(told.responses[0].partition_responses[0].error_code, 0);
+    let response = large.receive::<timberline_kafka::messages::produce::Request>();
+    let response = response.await;
+    assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
 }
 
 #[tokio::test]
-async fn batches_that_lie_are_refused_one_by_one() {
+async fn malformed_batches_are_rejected_individually() {
     let broker = TestBroker::with(|config| {
         config.limits.decompressed_bytes_max = ByteSize(1 << 20);
     });
@@ -110,7 +113,7 @@ async fn batches_that_lie_are_refused_one_by_one() {
     }
     let bomb = bomb.build(None).unwrap().into_bytes();
     assert!(bomb.len() < 10_000);
-    for (what, bad) in [
+    for (description, bad) in [
         ("flipped", Bytes::from(flipped)),
         ("old", Bytes::from(old)),
         ("two", Bytes::from(two)),
@@ -119,7 +122,7 @@ async fn batches_that_lie_are_refused_one_by_one() {
         ("short", good.slice(..20)),
     ] {
         let (code, offset) = kafka.put("t", bad).await;
-        assert!(code > 0 && offset == -1, "{what}: {code}");
+        assert!(code > 0 && offset == -1, "{description}: {code}");
     }
     assert_eq!(kafka.put("t", good).await, (0, 0));
     let wrong = kafka
@@ -130,22 +133,22 @@ async fn batches_that_lie_are_refused_one_by_one() {
 }
 
 #[tokio::test]
-async fn more_partitions_than_there_may_be_are_refused_by_themselves() {
+async fn partitions_over_the_limit_are_rejected_individually() {
     let broker = TestBroker::with(|config| config.limits.fetch_assignments_max = 10).await;
     broker.topic("t", 1, &[]).await;
     let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
     kafka.put("t", batch(&["a"], None)).await;
     let many: Vec<(i32, i64)> = (0..1_000).map(|number| (number, 0)).collect();
-    let told = read(&kafka.call(&from_offsets("t", &many), 12).await);
-    assert_eq!(told[0], (0, 0, vec!["a".to_owned()]));
-    assert_eq!(told.len(), 1_000);
-    assert!(told[1..].iter().all(|(_, code, _)| *code > 0));
+    let response = read(&kafka.call(&from_offsets("t", &many), 12).await);
+    assert_eq!(response[0], (0, 0, vec!["a".to_owned()]));
+    assert_eq!(response.len(), 1_000);
+    assert!(response[1..].iter().all(|(_, code, _)| *code > 0));
     // An array may have at most a million elements.
     let mut request = from_offsets("t", &[]);
     request.topics[0].partitions = vec![fetch::FetchPartition::default(); 1_000_001];
     kafka.send(&request, 12).await;
     assert_eq!(kafka.frame().await, None);
     let mut other = Client::connect(broker.broker().kafka_addr().unwrap()).await;
-    let told = other.call(&heartbeat::Request::default(), 4).await;
-    assert_eq!(told.error_code, Code::InvalidGroupId.number());
+    let response = other.call(&heartbeat::Request::default(), 4).await;
+    assert_eq!(response.error_code, Code::InvalidGroupId.number());
 }

@@ -98,7 +98,7 @@ impl Client {
     }
 
     /// Waits until a group has a coordinator. The first request creates the groups topic.
-    pub(super) async fn has_coordinator(&mut self, group: &str) {
+    pub(super) async fn await_coordinator(&mut self, group: &str) {
         while self.coordinator(group).await.is_none() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
@@ -155,15 +155,19 @@ pub(super) fn from_offsets(topic: &str, offsets: &[(i32, i64)]) -> fetch::Reques
 pub(super) fn read(response: &fetch::Response) -> Vec<(i32, i16, Vec<String>)> {
     let topics = response.responses.iter();
     let partitions = topics.flat_map(|topic| &topic.partitions);
-    let read = partitions.map(|one| {
+    let read = partitions.map(|partition| {
         let mut values = Vec::new();
-        for mut bytes in one.records.iter().flat_map(|records| records.0.clone()) {
+        for mut bytes in partition
+            .records
+            .iter()
+            .flat_map(|records| records.0.clone())
+        {
             while !bytes.is_empty() {
                 let batch = timberline_record::Batch::split_first(&mut bytes).unwrap();
                 values.extend(values_of(batch.into_bytes()));
             }
         }
-        (one.partition_index, one.error_code, values)
+        (partition.partition_index, partition.error_code, values)
     });
     read.collect()
 }

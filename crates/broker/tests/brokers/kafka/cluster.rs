@@ -11,7 +11,7 @@ use timberline_kafka::messages::{
 use timberline_proto::v1::{MovePartitionRequest, OperationState};
 
 use super::client::{Client, from_offsets, read, to_partition};
-use super::groups::{alone, commit};
+use super::groups::{commit, join_as_only_member};
 use crate::cluster::support::*;
 
 async fn at(cluster: &Cluster, id: i32) -> Client {
@@ -24,7 +24,7 @@ async fn topic(cluster: &Cluster, name: &str) -> i32 {
     until("a leader", async || {
         let mut leaders = Vec::new();
         for member in cluster.up() {
-            leaders.push(member.sees_partition(name, 0).await?.leader_id?);
+            leaders.push(member.partition_view(name, 0).await?.leader_id?);
         }
         leaders.dedup();
         (leaders.len() == 1).then(|| leaders[0])
@@ -41,9 +41,9 @@ async fn a_not_leader_error_names_the_leader_and_its_endpoint() {
     let response = kafka
         .call(&to_partition("t", batch(&["a"], None), -1), 10)
         .await;
-    let refused = &response.responses[0].partition_responses[0];
-    assert_eq!(refused.error_code, Code::NotLeaderOrFollower.number());
-    assert_eq!(refused.current_leader.leader_id, leader);
+    let rejected = &response.responses[0].partition_responses[0];
+    assert_eq!(rejected.error_code, Code::NotLeaderOrFollower.number());
+    assert_eq!(rejected.current_leader.leader_id, leader);
     let port = cluster.at(leader).broker().kafka_addr().unwrap().port();
     let endpoint = &response.node_endpoints[0];
     assert_eq!((endpoint.node_id, endpoint.port), (leader, port.into()));
@@ -55,12 +55,12 @@ async fn a_not_leader_error_names_the_leader_and_its_endpoint() {
     // A consumer in a follower's rack is redirected to that follower and reads the same records.
     let mut near = from_offsets("t", &[(0, 0)]);
     near.rack_id = rack(other);
-    let near_one = until("the follower is known to be in sync", async || {
+    let preferred = until("the follower is known to be in sync", async || {
         let response = leading.call(&near, 12).await;
         let nearer = response.responses[0].partitions[0].preferred_read_replica;
         (nearer == other).then_some(nearer)
     });
-    assert_eq!(near_one.await, other);
+    assert_eq!(preferred.await, other);
     until("it is read there", async || {
         let response = kafka.call(&near, 12).await;
         (read(&response)[0].2 == ["a"]).then_some(())
@@ -106,8 +106,8 @@ async fn fetch_session_reports_a_leader_change() {
 /// The broker that coordinates group `g`.
 async fn coordinator(cluster: &Cluster) -> i32 {
     until("a coordinator", async || {
-        let asked = cluster.up().next()?.id;
-        let (id, _) = at(cluster, asked).await.coordinator("g").await?;
+        let queried = cluster.up().next()?.id;
+        let (id, _) = at(cluster, queried).await.coordinator("g").await?;
         cluster.at(id).is_up().then_some(id)
     })
     .await
@@ -119,7 +119,7 @@ async fn replicated_coordinator(cluster: &Cluster) -> i32 {
     until("the groups are replicated", async || {
         let number = (0..16).collect::<Vec<i32>>();
         for number in number {
-            let partition = cluster.at(first).sees_partition("__groups", number).await?;
+            let partition = cluster.at(first).partition_view("__groups", number).await?;
             if partition.in_sync.len() < 3 {
                 return None;
             }
@@ -131,7 +131,7 @@ async fn replicated_coordinator(cluster: &Cluster) -> i32 {
 }
 
 /// Whether the code tells the client to retry, possibly at another coordinator.
-fn moves(code: i16) -> bool {
+fn is_retriable_code(code: i16) -> bool {
     let moving = [
         Code::NotCoordinator,
         Code::CoordinatorNotAvailable,
@@ -146,9 +146,9 @@ async fn a_classic_group_survives_its_coordinator() {
     topic(&cluster, "t").await;
     let first = replicated_coordinator(&cluster).await;
     let mut kafka = at(&cluster, first).await;
-    let (member, generation) = alone(&mut kafka, "g", "t").await;
+    let (member, generation) = join_as_only_member(&mut kafka, "g", "t").await;
     cluster.at_mut(first).crash(true).await;
-    let beat = heartbeat::Request {
+    let heartbeat_request = heartbeat::Request {
         group_id: "g".to_owned(),
         generation_id: generation,
         member_id: member.clone(),
@@ -157,8 +157,8 @@ async fn a_classic_group_survives_its_coordinator() {
     let next = until("the next coordinator answers", async || {
         let next = coordinator(&cluster).await;
         let mut kafka = at(&cluster, next).await;
-        let code = kafka.call(&beat, 4).await.error_code;
-        if moves(code) {
+        let code = kafka.call(&heartbeat_request, 4).await.error_code;
+        if is_retriable_code(code) {
             return None;
         }
         assert_eq!(code, 0, "it is in the round that it was in");
@@ -179,7 +179,7 @@ async fn unchanged_member_keeps_its_partitions_after_coordinator_failover() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 4, 3).await;
     let first = replicated_coordinator(&cluster).await;
-    let beat = |id: &str, epoch| consumer_group_heartbeat::Request {
+    let heartbeat_request = |id: &str, epoch| consumer_group_heartbeat::Request {
         group_id: "g".to_owned(),
         member_id: id.to_owned(),
         member_epoch: epoch,
@@ -193,7 +193,7 @@ async fn unchanged_member_keeps_its_partitions_after_coordinator_failover() {
             rebalance_timeout_ms: 10_000,
             subscribed_topic_names: Some(vec!["t".to_owned()]),
             topic_partitions: Some(Vec::new()),
-            ..beat(id, 0)
+            ..heartbeat_request(id, 0)
         };
         let response = kafka.call(&request, 1).await;
         assert_eq!((response.error_code, response.error_message), (0, None));
@@ -203,7 +203,7 @@ async fn unchanged_member_keeps_its_partitions_after_coordinator_failover() {
         for (id, epoch, assignment) in &mut members {
             let request = consumer_group_heartbeat::Request {
                 topic_partitions: Some(assignment.topic_partitions.clone()),
-                ..beat(id, *epoch)
+                ..heartbeat_request(id, *epoch)
             };
             let response = kafka.call(&request, 1).await;
             assert_eq!(response.error_code, 0);
@@ -220,8 +220,8 @@ async fn unchanged_member_keeps_its_partitions_after_coordinator_failover() {
         let (leaves, epoch) = (id == "b", if id == "b" { -1 } else { epoch });
         let response = until("the next coordinator answers", async || {
             let mut kafka = at(&cluster, coordinator(&cluster).await).await;
-            let response = kafka.call(&beat(id, epoch), 1).await;
-            (!moves(response.error_code)).then_some(response)
+            let response = kafka.call(&heartbeat_request(id, epoch), 1).await;
+            (!is_retriable_code(response.error_code)).then_some(response)
         })
         .await;
         assert_eq!((response.error_code, response.error_message), (0, None));
@@ -235,11 +235,11 @@ async fn unchanged_member_keeps_its_partitions_after_coordinator_failover() {
     }
     until("the one that stays has all", async || {
         let mut kafka = at(&cluster, coordinator(&cluster).await).await;
-        let asked = consumer_group_describe::Request {
+        let queried = consumer_group_describe::Request {
             group_ids: vec!["g".to_owned()],
             ..consumer_group_describe::Request::default()
         };
-        let response = kafka.call(&asked, 1).await;
+        let response = kafka.call(&queried, 1).await;
         let members = &response.groups.first()?.members;
         let target = &members.first()?.target_assignment.topic_partitions;
         (members.len() == 1 && target.first()?.partitions.len() == 4).then_some(())
@@ -259,12 +259,12 @@ async fn batches_after_a_rejected_batch_wait_for_its_retry() {
     );
     let of =
         |producer, sequence: i32| batch(&[&sequence.to_string()], Some((producer, 0, sequence)));
-    let not_here = Code::NotLeaderOrFollower.number();
-    assert_eq!(other.put("t", of(7, 0)).await.0, not_here);
+    let not_leader = Code::NotLeaderOrFollower.number();
+    assert_eq!(other.put("t", of(7, 0)).await.0, not_leader);
     // The first batch is retried after a backoff. sarama resends the second immediately, at most
     // three times.
     let sent = Instant::now();
-    assert_eq!(kafka.put("t", of(7, 1)).await.0, not_here);
+    assert_eq!(kafka.put("t", of(7, 1)).await.0, not_leader);
     assert!(sent.elapsed() >= Duration::from_millis(100));
     for sequence in 0..2 {
         let written = kafka.put("t", of(7, sequence)).await;
@@ -273,7 +273,7 @@ async fn batches_after_a_rejected_batch_wait_for_its_retry() {
     // A producer whose state has expired retries a batch that has no pending predecessor.
     let written = until("it goes on", async || {
         let (code, offset) = kafka.put("t", of(8, 70)).await;
-        assert!([0, not_here].contains(&code), "{code}");
+        assert!([0, not_leader].contains(&code), "{code}");
         (code == 0).then_some(offset)
     });
     assert_eq!(written.await, 2);
@@ -294,12 +294,12 @@ async fn a_stopping_broker_redirects_its_producers() {
     let stopped = tokio::spawn(async move { stopping.shutdown().await });
     until("another broker leads", async || {
         let other = cluster.at(leader % 3 + 1);
-        let next = other.sees_partition("t", 0).await?.leader_id?;
+        let next = other.partition_view("t", 0).await?.leader_id?;
         (next != leader).then_some(())
     })
     .await;
-    let refused = kafka.put("t", batch(&["b"], None)).await.0;
-    assert_eq!(refused, Code::NotLeaderOrFollower.number());
+    let rejected = kafka.put("t", batch(&["b"], None)).await.0;
+    assert_eq!(rejected, Code::NotLeaderOrFollower.number());
     stopped.await.unwrap().unwrap();
 }
 
@@ -316,7 +316,7 @@ async fn after_a_rejection_every_broker_knows_the_new_leader() {
         let writes = async {
             while kafka.put("t", batch(&["a"], None)).await.0 == 0 {}
             for _ in 0..3 {
-                let response = cluster.at(any).sees_partition("t", 0).await;
+                let response = cluster.at(any).partition_view("t", 0).await;
                 let leads = response.and_then(|partition| partition.leader_id);
                 let mut kafka = at(&cluster, leads.unwrap_or(any)).await;
                 if kafka.put("t", batch(&["b"], None)).await.0 == 0 {
@@ -336,7 +336,7 @@ async fn removed_replicas_are_neither_listed_nor_redirected_to() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 1).await;
     let leader = until("a leader", async || {
-        cluster.at(1).sees_partition("t", 0).await?.leader_id
+        cluster.at(1).partition_view("t", 0).await?.leader_id
     });
     let leader = leader.await;
     let mut kafka = at(&cluster, leader).await;
@@ -353,7 +353,7 @@ async fn removed_replicas_are_neither_listed_nor_redirected_to() {
         let operation = ended(leading, &begun.into_inner().operation.unwrap()).await;
         assert_eq!(operation.state(), OperationState::Done, "{operation:?}");
     }
-    let seen = leading.sees_partition("t", 0).await.unwrap();
+    let seen = leading.partition_view("t", 0).await.unwrap();
     assert_eq!((seen.replicas, seen.in_sync), (vec![leader], vec![leader]));
     let response = &kafka.topic("t").await.partitions[0];
     assert_eq!(response.isr_nodes, [leader]);
@@ -381,19 +381,32 @@ async fn the_first_compacted_topic_or_classic_group_raises_the_feature_level() {
     for is_group in [false, true] {
         let cluster = Cluster::start_with(3, |config| config.cluster.founding_level = 1).await;
         let leader = topic(&cluster, "t").await;
-        let level = async || cluster.at(1).sees().await.cluster.unwrap().feature_level;
+        let level = async || {
+            cluster
+                .at(1)
+                .metadata_view()
+                .await
+                .cluster
+                .unwrap()
+                .feature_level
+        };
         assert_eq!(level().await, 1);
         if is_group {
             let coordinator = until("a coordinator", async || {
                 Some(at(&cluster, leader).await.coordinator("g").await?.0)
             });
             let mut kafka = at(&cluster, coordinator.await).await;
-            alone(&mut kafka, "g", "t").await;
+            join_as_only_member(&mut kafka, "g", "t").await;
         } else {
-            let mut kept = create("kept", 1, 1);
+            let mut compacted = create("kept", 1, 1);
             let policy = ("cleanup.policy".to_owned(), "compact".to_owned());
-            kept.config.extend([policy]);
-            cluster.at(leader).admin().create_topic(kept).await.unwrap();
+            compacted.config.extend([policy]);
+            cluster
+                .at(leader)
+                .admin()
+                .create_topic(compacted)
+                .await
+                .unwrap();
         }
         until("the level rises", async || {
             (level().await == 2).then_some(())
@@ -411,8 +424,8 @@ async fn a_broker_with_a_failed_disk_disconnects_on_unknown_topics() {
     cluster.at(failed).disk.fail_next_sync("");
     until("its disk has failed", async || {
         let _ = put(well.channel(), once("t", 0, "x", None)).await;
-        let (_, why) = cluster.at(failed).http("/readyz").await;
-        why.starts_with("read-only").then_some(())
+        let (_, message) = cluster.at(failed).http("/readyz").await;
+        message.starts_with("read-only").then_some(())
     })
     .await;
     let mut kafka = at(&cluster, failed).await;
@@ -431,15 +444,15 @@ async fn a_broker_with_a_failed_disk_disconnects_on_unknown_topics() {
 
 /// The broker cannot distinguish a failure of the other brokers from its own isolation.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_without_a_controller_names_all_brokers_and_hangs_up() {
+async fn a_broker_without_a_controller_lists_all_brokers_and_disconnects() {
     let mut cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 3).await;
     for id in [2, 3] {
         cluster.at_mut(id).crash(false).await;
     }
     until("it is not ready", async || {
-        let (_, why) = cluster.at(1).http("/readyz").await;
-        why.starts_with("no controller").then_some(())
+        let (_, message) = cluster.at(1).http("/readyz").await;
+        message.starts_with("no controller").then_some(())
     })
     .await;
     let mut kafka = at(&cluster, 1).await;

@@ -31,8 +31,12 @@ pub(super) fn join(group: &str, member: &str, topic: &str) -> join_group::Reques
 }
 
 /// Joins as the only member and assigns partition 0. Returns the member ID and generation.
-pub(super) async fn alone(kafka: &mut Client, group: &str, topic: &str) -> (String, i32) {
-    kafka.has_coordinator(group).await;
+pub(super) async fn join_as_only_member(
+    kafka: &mut Client,
+    group: &str,
+    topic: &str,
+) -> (String, i32) {
+    kafka.await_coordinator(group).await;
     let first = kafka.call(&join(group, "", topic), 7).await;
     assert_eq!(first.error_code, Code::MemberIdRequired.number());
     let joined = kafka.call(&join(group, &first.member_id, topic), 7).await;
@@ -89,22 +93,22 @@ async fn a_classic_group_is_seen_by_the_other_protocol_with_its_offsets_and_lag(
     broker.topic("t", 1, &[]).await;
     let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
     kafka.put("t", batch(&["a", "b", "c"], None)).await;
-    let (member, generation) = alone(&mut kafka, "g", "t").await;
+    let (member, generation) = join_as_only_member(&mut kafka, "g", "t").await;
     let code = |response: &offset_commit::Response| response.topics[0].partitions[0].error_code;
-    let mine = commit("g", (&member, generation), "t", 1);
-    assert_eq!(code(&kafka.call(&mine, 8).await), 0);
+    let member_commit = commit("g", (&member, generation), "t", 1);
+    assert_eq!(code(&kafka.call(&member_commit, 8).await), 0);
     let old = commit("g", (&member, generation - 1), "t", 2);
     let illegal = Code::IllegalGeneration.number();
     assert_eq!(code(&kafka.call(&old, 8).await), illegal);
     let nobody = commit("g", ("", -1), "t", 2);
     let unknown = Code::UnknownMemberId.number();
     assert_eq!(code(&kafka.call(&nobody, 8).await), unknown);
-    let asked = DescribeGroupRequest {
+    let query = DescribeGroupRequest {
         group_id: "g".to_owned(),
         ..DescribeGroupRequest::default()
     };
     let mut groups = GroupServiceClient::new(broker.channel.clone());
-    let seen = groups.describe_group(asked).await.unwrap().into_inner();
+    let seen = groups.describe_group(query).await.unwrap().into_inner();
     assert_eq!(seen.state(), GroupState::Stable);
     assert_eq!(
         (&*seen.assignor, &*seen.members[0].client_id),
@@ -115,39 +119,44 @@ async fn a_classic_group_is_seen_by_the_other_protocol_with_its_offsets_and_lag(
 }
 
 #[tokio::test]
-async fn members_of_the_new_protocol_share_as_any_others() {
+async fn consumer_protocol_members_share_partitions() {
     let broker = TestBroker::start().await;
     broker.topic("t", 4, &[]).await;
     let address = broker.broker().kafka_addr().unwrap();
-    let beat = |id: &str, epoch, topic: Option<&str>| consumer_group_heartbeat::Request {
-        group_id: "g".to_owned(),
-        member_id: id.to_owned(),
-        member_epoch: epoch,
-        rebalance_timeout_ms: 10_000,
-        subscribed_topic_names: topic.map(|topic| vec![topic.to_owned()]),
-        topic_partitions: topic.map(|_| Vec::new()),
-        ..consumer_group_heartbeat::Request::default()
-    };
+    let heartbeat_request =
+        |id: &str, epoch, topic: Option<&str>| consumer_group_heartbeat::Request {
+            group_id: "g".to_owned(),
+            member_id: id.to_owned(),
+            member_epoch: epoch,
+            rebalance_timeout_ms: 10_000,
+            subscribed_topic_names: topic.map(|topic| vec![topic.to_owned()]),
+            topic_partitions: topic.map(|_| Vec::new()),
+            ..consumer_group_heartbeat::Request::default()
+        };
     let count = |response: &consumer_group_heartbeat::Response| {
         let response = response
             .assignment
             .as_ref()
             .map(|all| &all.topic_partitions);
-        response.map(|all| all.iter().map(|one| one.partitions.len()).sum::<usize>())
+        response.map(|all| {
+            all.iter()
+                .map(|entry| entry.partitions.len())
+                .sum::<usize>()
+        })
     };
     let mut a = Client::connect(address).await;
-    a.has_coordinator("g").await;
-    let first = a.call(&beat("a", 0, Some("t")), 1).await;
+    a.await_coordinator("g").await;
+    let first = a.call(&heartbeat_request("a", 0, Some("t")), 1).await;
     assert_eq!((first.error_code, count(&first)), (0, Some(4)));
     let mut b = Client::connect(address).await;
-    let second = b.call(&beat("b", 0, Some("t")), 1).await;
+    let second = b.call(&heartbeat_request("b", 0, Some("t")), 1).await;
     assert_eq!((second.error_code, count(&second)), (0, Some(0)));
     // `b` receives partitions only after `a` has revoked them.
     let mut owned = first.assignment.unwrap().topic_partitions;
     let mut epoch = first.member_epoch;
     let mut of_b = 0;
     for _ in 0..200 {
-        let mut request = beat("a", epoch, None);
+        let mut request = heartbeat_request("a", epoch, None);
         request.topic_partitions = Some(owned.clone());
         let response = a.call(&request, 1).await;
         assert_eq!(response.error_code, 0);
@@ -155,7 +164,9 @@ async fn members_of_the_new_protocol_share_as_any_others() {
         if let Some(assignment) = response.assignment {
             owned = assignment.topic_partitions;
         }
-        let response = b.call(&beat("b", second.member_epoch, None), 1).await;
+        let response = b
+            .call(&heartbeat_request("b", second.member_epoch, None), 1)
+            .await;
         of_b = count(&response).unwrap_or(of_b);
         if of_b == 2 {
             break;
@@ -164,18 +175,18 @@ async fn members_of_the_new_protocol_share_as_any_others() {
     }
     assert_eq!((owned[0].partitions.len(), of_b), (2, 2));
     // An unknown member must rejoin, and a leaving member releases its partitions.
-    let stranger = b.call(&beat("x", 5, None), 1).await;
+    let stranger = b.call(&heartbeat_request("x", 5, None), 1).await;
     assert_eq!(stranger.error_code, Code::FencedMemberEpoch.number());
-    let left = b.call(&beat("b", -1, None), 1).await;
+    let left = b.call(&heartbeat_request("b", -1, None), 1).await;
     assert_eq!((left.error_code, left.member_epoch), (0, -1));
 }
 
 /// A client-side pattern may match no topic yet, and a poll interval may be hours long.
 #[tokio::test]
-async fn a_member_may_want_no_topic_yet() {
+async fn a_member_may_have_an_empty_subscription() {
     let broker = TestBroker::start().await;
     let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
-    kafka.has_coordinator("g").await;
+    kafka.await_coordinator("g").await;
     let mut request = consumer_group_heartbeat::Request {
         group_id: "g".to_owned(),
         member_id: "a".to_owned(),
@@ -196,7 +207,9 @@ async fn a_member_may_want_no_topic_yet() {
         request.member_epoch = response.member_epoch;
         request.topic_partitions = None;
         let given = response.assignment.map(|all| all.topic_partitions);
-        parts = given.map_or(0, |all| all.iter().map(|one| one.partitions.len()).sum());
+        parts = given.map_or(0, |all| {
+            all.iter().map(|entry| entry.partitions.len()).sum()
+        });
     }
     assert_eq!(parts, 2);
 }
@@ -207,13 +220,13 @@ async fn concurrent_commits_share_syncs_and_keep_their_order() {
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
     let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
-    let (member, generation) = alone(&mut kafka, "g", "t").await;
+    let (member, generation) = join_as_only_member(&mut kafka, "g", "t").await;
     let group = offset_fetch::OffsetFetchRequestGroup {
         group_id: "g".to_owned(),
         topics: None,
         ..Default::default()
     };
-    let asked = offset_fetch::Request {
+    let query = offset_fetch::Request {
         groups: vec![group],
         ..offset_fetch::Request::default()
     };
@@ -238,11 +251,11 @@ async fn concurrent_commits_share_syncs_and_keep_their_order() {
         kafka
             .send(&commit("", (&member, generation), "t", 1), 8)
             .await;
-        kafka.send(&asked, 8).await;
+        kafka.send(&query, 8).await;
     }
-    let refusals = [Code::IllegalGeneration, Code::InvalidGroupId].map(Code::number);
+    let rejections = [Code::IllegalGeneration, Code::InvalidGroupId].map(Code::number);
     for run in 1..=4 {
-        for expected in [0; RUN as usize].into_iter().chain(refusals) {
+        for expected in [0; RUN as usize].into_iter().chain(rejections) {
             let response = kafka.receive::<offset_commit::Request>().await;
             assert_eq!(response.topics[0].partitions[0].error_code, expected);
         }
@@ -255,7 +268,7 @@ async fn concurrent_commits_share_syncs_and_keep_their_order() {
 }
 
 #[tokio::test]
-async fn offsets_of_groups_that_are_not_there_are_none() {
+async fn unknown_groups_have_no_offsets() {
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
     let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
@@ -268,7 +281,7 @@ async fn offsets_of_groups_that_are_not_there_are_none() {
         }]),
         ..Default::default()
     };
-    let asked = offset_fetch::Request {
+    let query = offset_fetch::Request {
         groups: vec![group],
         ..offset_fetch::Request::default()
     };
@@ -279,15 +292,15 @@ async fn offsets_of_groups_that_are_not_there_are_none() {
             group.topics[0].partitions[0].committed_offset,
         )
     };
-    assert_eq!(offset(&kafka.call(&asked, 8).await), (0, -1));
+    assert_eq!(offset(&kafka.call(&query, 8).await), (0, -1));
     // An empty group accepts any offset from a non-member.
     let response = kafka.call(&commit("g", ("", -1), "t", 70), 8).await;
     assert_eq!(response.topics[0].partitions[0].error_code, 0);
-    assert_eq!(offset(&kafka.call(&asked, 8).await), (0, 70));
+    assert_eq!(offset(&kafka.call(&query, 8).await), (0, 70));
     // KafkaJS resets its position this way.
     let response = kafka.call(&commit("g", ("", -1), "t", -2), 8).await;
     assert_eq!(response.topics[0].partitions[0].error_code, 0);
-    assert_eq!(offset(&kafka.call(&asked, 8).await), (0, -1));
+    assert_eq!(offset(&kafka.call(&query, 8).await), (0, -1));
 }
 
 /// After UNKNOWN_MEMBER_ID, the two members would replace each other forever.
@@ -296,7 +309,7 @@ async fn replaced_static_member_is_fenced_on_commit() {
     let broker = TestBroker::start().await;
     broker.topic("t", 1, &[]).await;
     let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
-    kafka.has_coordinator("g").await;
+    kafka.await_coordinator("g").await;
     let mut request = join("g", "", "t");
     request.group_instance_id = Some("pod-0".to_owned());
     let old = kafka.call(&request, 7).await;
@@ -324,7 +337,7 @@ async fn instance_id_is_reusable_after_a_static_member_is_gone() {
         ..consumer_group_heartbeat::Request::default()
     };
     let mut runs = Client::connect(address).await;
-    runs.has_coordinator("g").await;
+    runs.await_coordinator("g").await;
     assert_eq!(runs.call(&first("a"), 1).await.error_code, 0);
     let mut comes = Client::connect(address).await;
     let held = Code::UnreleasedInstanceId.number();
@@ -339,13 +352,13 @@ async fn instance_id_is_reusable_after_a_static_member_is_gone() {
 
 /// A group is moved to the new protocol member by member, and back.
 #[tokio::test]
-async fn members_of_both_protocols_share_while_a_group_changes() {
+async fn members_of_both_protocols_share_partitions_during_migration() {
     let broker = TestBroker::start().await;
     broker.topic("t", 4, &[]).await;
     let address = broker.broker().kafka_addr().unwrap();
     let mut old = Client::connect(address).await;
-    let (id, first) = alone(&mut old, "g", "t").await;
-    let beat = |epoch, topic: Option<&str>| consumer_group_heartbeat::Request {
+    let (id, first) = join_as_only_member(&mut old, "g", "t").await;
+    let heartbeat_request = |epoch, topic: Option<&str>| consumer_group_heartbeat::Request {
         group_id: "g".to_owned(),
         member_id: "new".to_owned(),
         member_epoch: epoch,
@@ -355,7 +368,7 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
         ..consumer_group_heartbeat::Request::default()
     };
     let mut new = Client::connect(address).await;
-    let mut response = new.call(&beat(0, Some("t")), 1).await;
+    let mut response = new.call(&heartbeat_request(0, Some("t")), 1).await;
     assert_eq!(response.error_code, 0, "{:?}", response.error_message);
     // The classic member owned partition 0 and may commit offsets for that partition until required
     // to rejoin.
@@ -374,33 +387,35 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
         }
         let joined = old.call(&join("g", &id, "t"), 7).await;
         assert_eq!((joined.error_code, joined.members.len()), (0, 0));
-        let asked = sync_group::Request {
+        let query = sync_group::Request {
             group_id: "g".to_owned(),
             generation_id: joined.generation_id,
             member_id: id.clone(),
             ..sync_group::Request::default()
         };
-        let synced = old.call(&asked, 5).await;
+        let synced = old.call(&query, 5).await;
         assert_eq!(synced.error_code, 0);
         let all = timberline_kafka::consumer::read(synced.assignment).unwrap();
         let all: timberline_kafka::consumer::Assignment = all;
         let parts = all.assigned_partitions.into_iter();
-        let parts = parts.flat_map(|one| one.partitions).collect::<Vec<i32>>();
+        let parts = parts
+            .flat_map(|entry| entry.partitions)
+            .collect::<Vec<i32>>();
         (joined.generation_id, parts)
     };
     let (generation, mut parts) = share(first).await;
     assert_eq!(parts.len(), 2, "{parts:?}");
     while response.assignment.as_ref().is_none_or(|all| {
         let all = all.topic_partitions.iter();
-        all.map(|one| one.partitions.len()).sum::<usize>() < 2
+        all.map(|entry| entry.partitions.len()).sum::<usize>() < 2
     }) {
         let epoch = response.member_epoch;
-        let mut owns = beat(epoch, None);
+        let mut owns = heartbeat_request(epoch, None);
         owns.topic_partitions = response.assignment.take().map(|all| {
             let all = all.topic_partitions.into_iter();
-            all.map(|one| consumer_group_heartbeat::TopicPartitions {
-                topic_id: one.topic_id,
-                partitions: one.partitions,
+            all.map(|entry| consumer_group_heartbeat::TopicPartitions {
+                topic_id: entry.topic_id,
+                partitions: entry.partitions,
             })
             .collect()
         });
@@ -411,7 +426,10 @@ async fn members_of_both_protocols_share_while_a_group_changes() {
     parts.extend(new_ones.partitions);
     parts.sort_unstable();
     assert_eq!(parts, [0, 1, 2, 3], "each is read by one");
-    assert_eq!(new.call(&beat(-1, None), 1).await.error_code, 0);
+    assert_eq!(
+        new.call(&heartbeat_request(-1, None), 1).await.error_code,
+        0
+    );
     let (_, parts) = share(generation).await;
     assert_eq!(parts.len(), 4, "the last one has all");
 }
@@ -424,14 +442,14 @@ async fn a_new_group_with_members_of_both_protocols_outlives_its_coordinator() {
     broker.topic("t", 2, &[]).await;
     let address = broker.broker().kafka_addr().unwrap();
     let mut old = Client::connect(address).await;
-    old.has_coordinator("g").await;
+    old.await_coordinator("g").await;
     // A member receives its ID and never rejoins, so the group has only a commit.
     old.call(&join("promised", "", "t"), 7).await;
     let response = old.call(&commit("promised", ("", -1), "t", 0), 8).await;
     assert_eq!(response.topics[0].partitions[0].error_code, 0);
     let first = old.call(&join("g", "", "t"), 7).await;
     old.send(&join("g", &first.member_id, "t"), 7).await;
-    let beat = consumer_group_heartbeat::Request {
+    let heartbeat_request = consumer_group_heartbeat::Request {
         group_id: "g".to_owned(),
         member_id: "new".to_owned(),
         rebalance_timeout_ms: 10_000,
@@ -440,7 +458,7 @@ async fn a_new_group_with_members_of_both_protocols_outlives_its_coordinator() {
         ..consumer_group_heartbeat::Request::default()
     };
     let mut new = Client::connect(address).await;
-    assert_eq!(new.call(&beat, 1).await.error_code, 0);
+    assert_eq!(new.call(&heartbeat_request, 1).await.error_code, 0);
     let again = old.receive::<join_group::Request>().await;
     assert_eq!(again.error_code, Code::RebalanceInProgress.number());
     drop((old, new));
@@ -448,6 +466,6 @@ async fn a_new_group_with_members_of_both_protocols_outlives_its_coordinator() {
     let mut groups = GroupServiceClient::new(broker.channel.clone());
     let listed = groups.list_groups(ListGroupsRequest::default()).await;
     let listed = listed.unwrap().into_inner();
-    let names: Vec<&str> = listed.groups.iter().map(|one| &*one.group_id).collect();
+    let names: Vec<&str> = listed.groups.iter().map(|entry| &*entry.group_id).collect();
     assert_eq!((names, listed.errors.len()), (vec!["g", "promised"], 0));
 }

@@ -17,7 +17,7 @@ async fn start() -> (TestBroker, Client) {
 }
 
 #[tokio::test]
-async fn what_one_protocol_writes_the_other_reads() {
+async fn records_are_readable_across_protocols() {
     let (broker, mut kafka) = start().await;
     let id = broker.topic("t", 1, &[]).await;
     assert_eq!(kafka.put("t", batch(&["a", "b"], None)).await, (0, 0));
@@ -37,7 +37,10 @@ async fn what_one_protocol_writes_the_other_reads() {
         .await
         .unwrap()
         .into_inner();
-    let values = found.records.iter().map(|one| one.value.clone().unwrap());
+    let values = found
+        .records
+        .iter()
+        .map(|entry| entry.value.clone().unwrap());
     assert_eq!(values.collect::<Vec<_>>(), ["a", "b", "c"]);
     let abc = || vec![(0, 0, ["a", "b", "c"].map(str::to_owned).to_vec())];
     for version in [4, 11, 12] {
@@ -95,23 +98,23 @@ async fn an_unknown_producer_can_continue_its_sequence() {
 async fn producer_gets_a_new_id_regardless_of_its_previous_id() {
     let (_broker, mut kafka) = start().await;
     let mut ids = std::collections::HashSet::new();
-    for had in [-1, 0, 0, 77] {
-        let asked = init_producer_id::Request {
-            producer_id: had,
+    for previous_id in [-1, 0, 0, 77] {
+        let requested = init_producer_id::Request {
+            producer_id: previous_id,
             ..init_producer_id::Request::default()
         };
-        let response = kafka.call(&asked, 5).await;
+        let response = kafka.call(&requested, 5).await;
         assert_eq!(
             (response.error_code, response.producer_epoch),
             (0, 0),
-            "{had}"
+            "{previous_id}"
         );
         assert!(response.producer_id > 0 && ids.insert(response.producer_id));
     }
 }
 
 #[tokio::test]
-async fn a_fetch_session_names_what_has_changed() {
+async fn a_fetch_session_lists_only_changed_partitions() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 3, &[]).await;
     kafka.put("t", batch(&["a"], None)).await;
@@ -142,8 +145,8 @@ async fn a_fetch_session_names_what_has_changed() {
     assert!(read(&kafka.call(&without, 12).await).is_empty());
     let wrong = kafka.call(&next(9, &[]), 12).await;
     assert_eq!(wrong.error_code, Code::InvalidFetchSessionEpoch.number());
-    let gone = kafka.call(&next(5, &[]), 12).await;
-    assert_eq!(gone.error_code, Code::FetchSessionIdNotFound.number());
+    let rejected = kafka.call(&next(5, &[]), 12).await;
+    assert_eq!(rejected.error_code, Code::FetchSessionIdNotFound.number());
 }
 
 /// Java clients list a partition again only when its parameters change.
@@ -179,7 +182,7 @@ impl Values for Vec<(i32, i16, Vec<String>)> {
 }
 
 #[tokio::test]
-async fn a_fetch_waits_for_news_and_no_longer_than_it_may() {
+async fn a_fetch_waits_for_records_until_max_wait() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 1, &[]).await;
     let address = broker.broker().kafka_addr().unwrap();
@@ -212,7 +215,7 @@ async fn offsets_are_found_by_time_and_by_epoch() {
     let (broker, mut kafka) = start().await;
     broker.topic("t", 1, &[]).await;
     kafka.put("t", batch(&["a", "b", "c"], None)).await;
-    let mut ask = async |timestamp| {
+    let mut query = async |timestamp| {
         let partition = list_offsets::ListOffsetsPartition {
             timestamp,
             ..Default::default()
@@ -228,13 +231,13 @@ async fn offsets_are_found_by_time_and_by_epoch() {
         let response = &response.topics[0].partitions[0];
         (response.error_code, response.offset, response.timestamp)
     };
-    assert_eq!(ask(-1).await, (0, 3, -1));
-    assert_eq!(ask(-2).await, (0, 0, -1));
-    assert_eq!(ask(-3).await, (0, 2, 1002));
-    assert_eq!(ask(1001).await, (0, 1, 1001));
-    assert_eq!(ask(1003).await, (0, -1, -1));
+    assert_eq!(query(-1).await, (0, 3, -1));
+    assert_eq!(query(-2).await, (0, 0, -1));
+    assert_eq!(query(-3).await, (0, 2, 1002));
+    assert_eq!(query(1001).await, (0, 1, 1001));
+    assert_eq!(query(1003).await, (0, -1, -1));
     let leader_epoch = kafka.topic("t").await.partitions[0].leader_epoch;
-    for (asked, end) in [
+    for (requested, end) in [
         (leader_epoch, (leader_epoch, 3)),
         (leader_epoch + 1, (-1, -1)),
         // The log holds nothing from this leader epoch, but records that a client read in that
@@ -245,7 +248,7 @@ async fn offsets_are_found_by_time_and_by_epoch() {
             topics: vec![offset_for_leader_epoch::OffsetForLeaderTopic {
                 topic: "t".to_owned(),
                 partitions: vec![offset_for_leader_epoch::OffsetForLeaderPartition {
-                    leader_epoch: asked,
+                    leader_epoch: requested,
                     ..Default::default()
                 }],
             }],
@@ -262,7 +265,7 @@ async fn topics_are_auto_created_unless_disabled() {
     let (broker, mut kafka) = start().await;
     let made = kafka.topic("made").await;
     assert_eq!((made.error_code, made.partitions.len()), (0, 3));
-    assert!(made.partitions.iter().all(|one| one.leader_id == 1));
+    assert!(made.partitions.iter().all(|entry| entry.leader_id == 1));
     assert_eq!(
         kafka.topic("not/a name").await.error_code,
         Code::InvalidTopicException.number()
@@ -301,7 +304,7 @@ async fn a_future_version_gets_the_supported_versions() {
     let own = response
         .api_keys
         .iter()
-        .find(|one| one.api_key == 18)
+        .find(|entry| entry.api_key == 18)
         .unwrap();
     assert!(own.max_version >= 4);
     let again = api_versions::Request::default();
@@ -329,17 +332,17 @@ async fn only_the_first_batch_of_a_response_may_exceed_the_limit() {
 }
 
 #[tokio::test]
-async fn a_topic_is_found_by_its_id_beside_an_empty_name() {
+async fn a_topic_is_found_by_id_when_its_name_is_empty() {
     let (broker, mut kafka) = start().await;
     let id = broker.topic("t", 1, &[]).await;
-    let asked = metadata::Request {
+    let requested = metadata::Request {
         topics: Some(vec![metadata::MetadataRequestTopic {
             topic_id: uuid::Uuid::from_slice(&id).unwrap(),
             name: Some(String::new()),
         }]),
         ..metadata::Request::default()
     };
-    let response = kafka.call(&asked, 12).await;
+    let response = kafka.call(&requested, 12).await;
     assert_eq!(response.topics[0].error_code, 0);
     assert_eq!(response.topics[0].name.as_deref(), Some("t"));
 }

@@ -158,7 +158,7 @@ impl Client {
         let records = response.records.iter().flat_map(|records| &records.0);
         (
             response.last_stable_offset,
-            aborted.iter().map(|one| one.first_offset).collect(),
+            aborted.iter().map(|entry| entry.first_offset).collect(),
             records.map(Bytes::len).sum::<usize>() > 0,
         )
     }
@@ -248,7 +248,7 @@ async fn partitions_of_one_request_join_a_transaction_together() {
     for (version, code) in [(11, Code::TransactionAbortable.number()), (12, 0)] {
         let response = kafka.call(&request, version).await;
         let response = response.responses[0].partition_responses.iter();
-        let codes: Vec<i16> = response.map(|one| one.error_code).collect();
+        let codes: Vec<i16> = response.map(|entry| entry.error_code).collect();
         assert_eq!(codes, [code, code, unknown]);
     }
     let describe = describe_transactions::Request {
@@ -306,7 +306,7 @@ pub(super) async fn succeeds(mut call: impl AsyncFnMut() -> i16) {
 async fn each_step_that_finds_the_disk_full_can_be_repeated() {
     let disk = FaultDisk::new(1);
     let (broker, mut kafka) = start_with(crate::e2e::disk::on(&disk).await).await;
-    kafka.has_coordinator("g").await;
+    kafka.await_coordinator("g").await;
     // The low bits of a producer ID identify its coordinator.
     let coordinator = kafka.begin_producer().await.0 % 16;
     let mut other = 0;
@@ -337,11 +337,11 @@ async fn each_step_that_finds_the_disk_full_can_be_repeated() {
 
     succeeds(async || kafka.commit_offset_of(producer).await).await;
     disk.set_capacity(Some(0));
-    let mut refused = 0;
-    while refused == 0 {
-        refused = kafka.commit_offset_of(producer).await;
+    let mut rejected = 0;
+    while rejected == 0 {
+        rejected = kafka.commit_offset_of(producer).await;
     }
-    assert_eq!(refused, again);
+    assert_eq!(rejected, again);
     disk.set_capacity(None);
     succeeds(async || kafka.commit_offset_of(producer).await).await;
 
@@ -365,7 +365,7 @@ async fn each_step_that_finds_the_disk_full_can_be_repeated() {
 #[tokio::test]
 async fn an_end_need_not_wait_for_its_markers() {
     /// Half of the time that a response is delayed when a transaction marker cannot be written.
-    const NOT_HELD: Duration = Duration::from_millis(500);
+    const PROMPT_RESPONSE_MAX: Duration = Duration::from_millis(500);
     let disk = FaultDisk::new(1);
     let broker = TestBroker::on(Arc::new(disk.clone()), "/data".into(), None, |config| {
         config.storage.journal_bytes = ByteSize(4 << 20);
@@ -383,15 +383,15 @@ async fn an_end_need_not_wait_for_its_markers() {
         sequence += 1;
         fill_partition(&disk, &mut kafka).await;
         let (_, marker) = broker.offsets("t").await;
-        let began = Instant::now();
+        let started_at = Instant::now();
         assert_eq!(kafka.end(producer, true).await, 0);
-        let took = began.elapsed();
+        let elapsed = started_at.elapsed();
         assert_eq!(kafka.committed().await.0, first);
         disk.set_capacity(None);
         // The next transaction begins after the marker.
         succeeds(async || kafka.add(producer, 0).await).await;
         assert_eq!(kafka.committed().await, (marker + 1, vec![], true));
-        (took < NOT_HELD).then_some(())
+        (elapsed < PROMPT_RESPONSE_MAX).then_some(())
     })
     .await;
 }

@@ -7,8 +7,8 @@ use std::time::Instant;
 use timberline_proto::error::{ApiError, Reason};
 
 use super::{
-    Assignment, Driver, FetchState, LEADERLESS_FOR, LOCAL_REPLICA_RETRY_DELAY, Leaderless, Lookup,
-    LookupResult, UnknownTopicPolicy, remove,
+    Assignment, Driver, FetchState, LEADERLESS_OUTAGE_DELAY, LOCAL_REPLICA_RETRY_DELAY, Leaderless,
+    Lookup, LookupResult, UnknownTopicPolicy, remove,
 };
 use crate::client::LeaderHint;
 use crate::error::Error;
@@ -50,7 +50,7 @@ impl Driver {
         }
         lookup.running = true;
         let pause = lookup.not_before.saturating_duration_since(now);
-        lookup.not_before = now + pause + lookup.backoff.next_exact();
+        lookup.not_before = now + pause + lookup.backoff.next_nominal_delay();
         let (client, reply) = (self.client.clone(), self.lookup_result_sender.clone());
         tokio::spawn(async move {
             tokio::time::sleep(pause).await;
@@ -61,7 +61,7 @@ impl Driver {
 
     /// Schedules another metadata lookup while an assigned partition's leader is unknown or
     /// unreachable.
-    pub(super) fn locate_if_stranded(&mut self, topic: &Arc<str>) {
+    pub(super) fn locate_if_leader_unavailable(&mut self, topic: &Arc<str>) {
         let stranded = |assignment: &Assignment| {
             let route = assignment.route.map(|route| &self.routes[route]);
             let reached = route.is_some_and(|route| route.requests.is_some());
@@ -70,26 +70,26 @@ impl Driver {
             assignment.state == FetchState::Unsent && !reached && failed
         };
         let mut of_topic = self.assignments.values();
-        if of_topic.any(|assignment| assignment.wanted.topic == *topic && stranded(assignment)) {
+        if of_topic.any(|assignment| assignment.requested.topic == *topic && stranded(assignment)) {
             self.locate(topic.clone());
         } else if let Some(lookup) = self.lookups.get_mut(topic) {
             lookup.backoff.reset();
         }
     }
 
-    fn of_topic(&self, topic: &str) -> Vec<u64> {
+    fn topic_assignments(&self, topic: &str) -> Vec<u64> {
         let of_topic = self
             .assignments
             .iter()
-            .filter(|(_, a)| *a.wanted.topic == *topic);
+            .filter(|(_, a)| *a.requested.topic == *topic);
         of_topic.map(|(&id, _)| id).collect()
     }
 
-    pub(super) fn not_located(&mut self, topic: &Arc<str>, error: &Error) {
+    pub(super) fn on_lookup_failure(&mut self, topic: &Arc<str>, error: &Error) {
         tracing::debug!(%error, %topic, "metadata not available");
-        for id in self.of_topic(topic) {
+        for id in self.topic_assignments(topic) {
             if error.reason() == Some(Reason::UnknownTopic) {
-                self.topic_is_gone(id, error);
+                self.on_unknown_topic(id, error);
             } else {
                 self.send(id);
             }
@@ -97,12 +97,12 @@ impl Driver {
     }
 
     /// Handles a topic that was deleted or is not known yet.
-    pub(super) fn topic_is_gone(&mut self, id: u64, error: &Error) {
+    pub(super) fn on_unknown_topic(&mut self, id: u64, error: &Error) {
         match self.unknown_topic_policy {
             UnknownTopicPolicy::Fail => self.fail_unless_paused(id, error),
             UnknownTopicPolicy::Retry => {
                 if let Some(assignment) = self.assignments.get_mut(&id) {
-                    let pause = assignment.backoff.next_pause();
+                    let pause = assignment.backoff.next_delay();
                     assignment.state = FetchState::RetryAt(Instant::now() + pause);
                 }
             }
@@ -120,17 +120,17 @@ impl Driver {
     }
 
     pub(super) fn apply_leaders(&mut self, view: &TopicView) {
-        for id in self.of_topic(&view.info.name) {
+        for id in self.topic_assignments(&view.info.name) {
             let Some(assignment) = self.assignments.get(&id) else {
                 continue;
             };
-            if assignment.wanted.topic_id != view.info.topic_id.0 {
+            if assignment.requested.topic_id != view.info.topic_id.0 {
                 let message = format!("topic {} was deleted and recreated", view.info.name);
                 let error = ApiError::new(Reason::UnknownTopic, message).into();
-                self.topic_is_gone(id, &error);
+                self.on_unknown_topic(id, &error);
                 continue;
             }
-            let number = assignment.wanted.partition as usize;
+            let number = assignment.requested.partition as usize;
             let reported = view.info.partitions.get(number);
             let epoch = reported.map_or(-1, |reported| reported.leader_epoch);
             if epoch < assignment.known_epoch {
@@ -151,24 +151,25 @@ impl Driver {
                 continue;
             };
             // A broker that is still serving the assignment in this epoch is the leader.
-            let kept = route.is_none()
+            let keeps_route = route.is_none()
                 && epoch == assignment.known_epoch
                 && assignment.state == FetchState::Sent;
             assignment.known_epoch = epoch;
             assignment.leader = leader;
-            assignment.leaderless = match route.is_none() && !kept {
+            assignment.leaderless = match route.is_none() && !keeps_route {
                 true => assignment.leaderless.or_else(|| {
                     let old = assignment.route.map(|old| &self.routes[old]);
                     let outage = old.and_then(|old| old.outage.as_ref());
                     let now = Instant::now();
                     Some(Leaderless {
                         since: outage.map_or(now, |outage| outage.since),
-                        counts_from: outage.map_or(now + LEADERLESS_FOR, |outage| outage.since),
+                        outage_at: outage
+                            .map_or(now + LEADERLESS_OUTAGE_DELAY, |outage| outage.since),
                     })
                 }),
                 false => None,
             };
-            if !kept
+            if !keeps_route
                 && (assignment.route != route || assignment.uses_local_replica != near.is_some())
             {
                 let old = assignment.route;

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use timberline_proto::v1;
-use timberline_proto::v1::fetch_request::Kind as Up;
+use timberline_proto::v1::fetch_request::Kind as RequestKind;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
@@ -28,9 +28,9 @@ use crate::metadata::TopicView;
 use crate::options::ConsumerOptions;
 
 /// Capacity of the driver's event queues. Granted credit bounds the data in them.
-const QUEUE: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 /// How long a partition must be leaderless to count as an outage; longer than an election.
-const LEADERLESS_FOR: Duration = Duration::from_secs(1);
+const LEADERLESS_OUTAGE_DELAY: Duration = Duration::from_secs(1);
 /// How long to avoid a same-rack replica after it failed or lagged.
 const LOCAL_REPLICA_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -68,7 +68,7 @@ pub(crate) struct Driver {
 }
 
 struct Assignment {
-    wanted: RequestedPartition,
+    requested: RequestedPartition,
     /// The last received offset plus one.
     next_offset: i64,
     /// The position to resolve while `next_offset` is unknown.
@@ -96,7 +96,7 @@ struct Assignment {
 struct Leaderless {
     since: Instant,
     /// When the missing leader starts to count as an outage.
-    counts_from: Instant,
+    outage_at: Instant,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -138,8 +138,8 @@ impl Driver {
         shared: Arc<Shared>,
         items: mpsc::UnboundedSender<Item>,
     ) -> Driver {
-        let (news_sender, event) = mpsc::channel(QUEUE);
-        let (answers_sender, answers) = mpsc::channel(QUEUE);
+        let (stream_event_sender, event) = mpsc::channel(QUEUE_CAPACITY);
+        let (lookup_result_sender, lookup_results) = mpsc::channel(QUEUE_CAPACITY);
         Driver {
             client,
             options,
@@ -151,9 +151,9 @@ impl Driver {
             by_address: HashMap::new(),
             lookups: HashMap::new(),
             stream_events: event,
-            stream_event_sender: news_sender,
-            lookup_results: answers,
-            lookup_result_sender: answers_sender,
+            stream_event_sender,
+            lookup_results,
+            lookup_result_sender,
         }
     }
 
@@ -174,7 +174,7 @@ impl Driver {
                 Some(result) = self.lookup_results.recv() => self.on_lookup_result(result),
                 () = sleep_until(retry) => self.retry(),
             }
-            if shared.wanted_changed.swap(false, Ordering::AcqRel) {
+            if shared.requested_changed.swap(false, Ordering::AcqRel) {
                 self.reconcile();
                 self.publish_outage();
             }
@@ -194,7 +194,7 @@ impl Driver {
 
     /// Reconciles the assignments with those that the application requested.
     fn reconcile(&mut self) {
-        let wanted = self.shared.wanted.lock().clone();
+        let wanted = self.shared.requested.lock().clone();
         let gone = self
             .assignments
             .keys()
@@ -222,7 +222,7 @@ impl Driver {
             let assignment = Assignment {
                 next_offset,
                 from,
-                wanted,
+                requested: wanted,
                 leader_epoch: None,
                 known_epoch: -1,
                 route: None,
@@ -254,7 +254,7 @@ impl Driver {
             return;
         }
         let Some(route) = assignment.route else {
-            let topic = assignment.wanted.topic.clone();
+            let topic = assignment.requested.topic.clone();
             return self.locate(topic);
         };
         let Some(requests) = &self.routes[route].requests else {
@@ -263,9 +263,9 @@ impl Driver {
         if let Some(from) = assignment.from {
             return self.seek(id, from);
         }
-        let request = Up::Assign(v1::FetchAssign {
-            topic_id: assignment.wanted.topic_id.to_vec().into(),
-            partition: assignment.wanted.partition,
+        let request = RequestKind::Assign(v1::FetchAssign {
+            topic_id: assignment.requested.topic_id.to_vec().into(),
+            partition: assignment.requested.partition,
             offset: assignment.next_offset,
             assignment_id: id,
             leader_epoch: assignment.leader_epoch,
@@ -278,7 +278,7 @@ impl Driver {
         assignment.state = FetchState::Sent;
     }
 
-    fn send_request(&self, route: Option<usize>, kind: Up) {
+    fn send_request(&self, route: Option<usize>, kind: RequestKind) {
         let requests = route.and_then(|route| self.routes[route].requests.as_ref());
         if let Some(requests) = requests {
             let _ = requests.send(v1::FetchRequest { kind: Some(kind) });
@@ -304,7 +304,7 @@ impl Driver {
         for assignment in self.assignments.values_mut() {
             if assignment.recheck_at.is_some_and(|at| at <= now) {
                 assignment.recheck_at = Some(now + LOCAL_REPLICA_RETRY_DELAY);
-                topics.insert(assignment.wanted.topic.clone());
+                topics.insert(assignment.requested.topic.clone());
             }
         }
         for topic in topics {
@@ -330,7 +330,7 @@ impl Driver {
                         self.send(id);
                     }
                     Err(error) if error.is_retriable() => {
-                        let pause = assignment.backoff.next_pause();
+                        let pause = assignment.backoff.next_delay();
                         assignment.state = FetchState::RetryAt(Instant::now() + pause);
                     }
                     Err(error) => self.fail(id, error),
@@ -342,9 +342,9 @@ impl Driver {
                 }
                 match view {
                     Ok(view) => self.apply_leaders(&view),
-                    Err(error) => self.not_located(&topic, &error),
+                    Err(error) => self.on_lookup_failure(&topic, &error),
                 }
-                self.locate_if_stranded(&topic);
+                self.locate_if_leader_unavailable(&topic);
             }
         }
     }
@@ -355,7 +355,7 @@ impl Driver {
             return;
         };
         (assignment.state, assignment.from) = (FetchState::Seeking, Some(from));
-        let wanted = &assignment.wanted;
+        let wanted = &assignment.requested;
         let (name, number) = (wanted.topic.clone(), wanted.partition);
         let topic = by_id(wanted.topic_id);
         let (client, reply) = (self.client.clone(), self.lookup_result_sender.clone());
@@ -377,10 +377,10 @@ impl Driver {
     }
 }
 
-fn remove(assignment: &Assignment) -> Up {
-    Up::Remove(v1::FetchRemove {
-        topic_id: assignment.wanted.topic_id.to_vec().into(),
-        partition: assignment.wanted.partition,
+fn remove(assignment: &Assignment) -> RequestKind {
+    RequestKind::Remove(v1::FetchRemove {
+        topic_id: assignment.requested.topic_id.to_vec().into(),
+        partition: assignment.requested.partition,
     })
 }
 

@@ -29,7 +29,7 @@ impl Driver {
             return;
         };
         assignment
-            .wanted
+            .requested
             .progress
             .high_watermark
             .store(data.high_watermark, Ordering::Relaxed);
@@ -88,7 +88,7 @@ impl Driver {
         if assignment.uses_local_replica {
             return self.fall_back_to_leader(id, leader_hint(&error));
         }
-        let topic = assignment.wanted.topic.clone();
+        let topic = assignment.requested.topic.clone();
         let known = assignment.known_epoch;
         if let Some(hint) = leader_hint(&error).filter(|hint| hint.epoch > known) {
             // Epochs only increase, so redirects cannot loop.
@@ -106,7 +106,7 @@ impl Driver {
         if is_retriable(&error) || is_not_found(&error) {
             let pause = assignment
                 .backoff
-                .next_pause()
+                .next_delay()
                 .max(error.retry_after.unwrap_or_default());
             assignment.state = FetchState::RetryAt(Instant::now() + pause);
             let is_elsewhere = matches!(
@@ -133,7 +133,7 @@ impl Driver {
         let Some(assignment) = self.assignments.get_mut(&id) else {
             return;
         };
-        let wanted = &assignment.wanted;
+        let wanted = &assignment.requested;
         let to = match self.options.offset_reset {
             OffsetReset::Earliest => Position::Earliest,
             OffsetReset::Latest => Position::Latest,
@@ -183,8 +183,8 @@ fn damaged(assignment: &Assignment, batches: &[Bytes], error: &timberline_record
         .or(own_end)
         .unwrap_or(from + 1);
     Error::CorruptBatch {
-        topic: assignment.wanted.topic.to_string(),
-        partition: assignment.wanted.partition,
+        topic: assignment.requested.topic.to_string(),
+        partition: assignment.requested.partition,
         from,
         to,
         message: error.to_string(),
@@ -195,8 +195,8 @@ fn data_damaged(assignment: &Assignment, error: &ApiError) -> Error {
     let from = metadata_number(error, "damaged_from").unwrap_or(assignment.next_offset);
     let to = metadata_number(error, "damaged_to").unwrap_or(from + 1);
     Error::DataDamaged {
-        topic: assignment.wanted.topic.to_string(),
-        partition: assignment.wanted.partition,
+        topic: assignment.requested.topic.to_string(),
+        partition: assignment.requested.partition,
         from,
         to,
         message: error.message.clone(),

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
-use timberline_proto::v1::fetch_request::Kind as Up;
-use timberline_proto::v1::fetch_response::Kind as CoordinatorMessage;
+use timberline_proto::v1::fetch_request::Kind as RequestKind;
+use timberline_proto::v1::fetch_response::Kind as ResponseKind;
 use tokio::sync::mpsc;
 
 use super::{Driver, FetchState, Route};
@@ -41,7 +41,7 @@ impl Driver {
         }
         let pause = match route.generation {
             0 => Duration::ZERO,
-            _ => route.backoff.next_pause(),
+            _ => route.backoff.next_delay(),
         };
         route.generation += 1;
         let stream = StreamId {
@@ -67,7 +67,7 @@ impl Driver {
                 None => 0,
             };
             if let Some(requests) = route.requests.as_ref().filter(|_| returned > 0) {
-                let kind = Some(Up::GrantBytes(returned as i64));
+                let kind = Some(RequestKind::GrantBytes(returned as i64));
                 let _ = requests.send(v1::FetchRequest { kind });
             }
         }
@@ -79,20 +79,20 @@ impl Driver {
         }
         match event {
             StreamEvent::Ready(requests) => self.on_ready(id.route, requests),
-            StreamEvent::Message(CoordinatorMessage::Data(data)) => self.on_data(id.route, data),
-            StreamEvent::Message(CoordinatorMessage::Failure(failure)) => {
+            StreamEvent::Message(ResponseKind::Data(data)) => self.on_data(id.route, data),
+            StreamEvent::Message(ResponseKind::Failure(failure)) => {
                 self.on_failure(id.route, failure)
             }
-            StreamEvent::Message(CoordinatorMessage::Progress(progress)) => {
+            StreamEvent::Message(ResponseKind::Progress(progress)) => {
                 if let Some(assignment) = self.assignments.get(&progress.assignment_id) {
                     assignment
-                        .wanted
+                        .requested
                         .progress
                         .high_watermark
                         .store(progress.high_watermark, Ordering::Relaxed);
                 }
             }
-            StreamEvent::Message(CoordinatorMessage::GoAway(reason)) => {
+            StreamEvent::Message(ResponseKind::GoAway(reason)) => {
                 tracing::info!(reason = reason.reason, "broker is draining");
                 let error = Error::Transport {
                     address: self.routes[id.route].address.to_string(),
@@ -100,11 +100,11 @@ impl Driver {
                 };
                 self.on_ended(id.route, error);
             }
-            StreamEvent::Message(CoordinatorMessage::Hello(_)) => {}
+            StreamEvent::Message(ResponseKind::Hello(_)) => {}
             StreamEvent::Ended(error) => {
                 tracing::debug!(%error, "fetch stream ended");
                 if !error.is_retriable() {
-                    self.fail_all_of(id.route, &error);
+                    self.fail_assignments(id.route, &error);
                 }
                 self.on_ended(id.route, error);
             }
@@ -122,10 +122,10 @@ impl Driver {
         route.credit.returned.fetch_add(granted, Ordering::Relaxed);
         route.requests = Some(requests);
         self.publish_outage();
-        self.send_all_of(id);
+        self.send_assignments(id);
     }
 
-    fn send_all_of(&mut self, route: usize) {
+    fn send_assignments(&mut self, route: usize) {
         let on_route = self
             .assignments
             .iter()
@@ -137,7 +137,7 @@ impl Driver {
 
     /// Fails all assignments on a stream after a permanent stream error, such as an unsupported
     /// version or an oversized message.
-    fn fail_all_of(&mut self, route: usize, error: &Error) {
+    fn fail_assignments(&mut self, route: usize, error: &Error) {
         let on_route = self.assignments.iter().filter(|(_, assignment)| {
             assignment.route == Some(route) && !assignment.uses_local_replica
         });
@@ -166,7 +166,7 @@ impl Driver {
         let mut topics = Vec::new();
         let mut near = Vec::new();
         let on_route = self.assignments.iter_mut();
-        for (&of, assignment) in on_route.filter(|(_, one)| one.route == Some(id)) {
+        for (&of, assignment) in on_route.filter(|(_, entry)| entry.route == Some(id)) {
             if assignment.uses_local_replica
                 && matches!(assignment.state, FetchState::Sent | FetchState::Unsent)
             {
@@ -174,7 +174,7 @@ impl Driver {
             } else if assignment.state == FetchState::Sent {
                 assignment.state = FetchState::Unsent;
             }
-            topics.push(assignment.wanted.topic.clone());
+            topics.push(assignment.requested.topic.clone());
         }
         topics.sort();
         topics.dedup();
@@ -185,7 +185,7 @@ impl Driver {
         for topic in topics {
             self.locate(topic);
         }
-        self.send_all_of(id);
+        self.send_assignments(id);
     }
 
     /// Publishes the longest current outage (a required broker is unreachable, or a partition has
@@ -203,8 +203,9 @@ impl Driver {
         let now = Instant::now();
         let leaderless = wanted().filter_map(|assignment| {
             let without = assignment.leaderless;
-            let counts = without.filter(|one| assignment.route.is_none() && one.counts_from <= now);
-            Some((counts?.since, &assignment.wanted))
+            let counts =
+                without.filter(|entry| assignment.route.is_none() && entry.outage_at <= now);
+            Some((counts?.since, &assignment.requested))
         });
         let leaderless = leaderless.min_by_key(|(since, _)| *since);
         let leaderless = leaderless.map(|(since, wanted)| {

@@ -24,7 +24,7 @@ impl Driver {
             let Some(reading) = self.reading.get(tp) else {
                 continue;
             };
-            let done = reading.progress.done.load(Ordering::Acquire);
+            let done = reading.progress.processed.load(Ordering::Acquire);
             if done < 0 || self.commits.committed(tp) == Some(done) {
                 continue;
             }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use rand::Rng;
 use timberline_proto::error::Reason;
 use timberline_proto::v1;
-use timberline_proto::v1::join_request::Kind as Upward;
+use timberline_proto::v1::join_request::Kind as RequestKind;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
@@ -40,7 +40,7 @@ use crate::options::OffsetReset;
 use crate::types::TopicId;
 
 /// Capacity of the driver's event queues.
-const QUEUE: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 
 /// Results of background tasks.
 enum TaskResult {
@@ -58,10 +58,10 @@ struct HeldPartition {
     starting: Option<u64>,
 }
 
-enum Step {
+enum ReleaseStep {
     /// Waiting until this deadline for the application to finish its current records.
     Stopping(Instant),
-    Listening,
+    AwaitingListener,
     Committing,
 }
 
@@ -69,11 +69,11 @@ struct Release {
     ticket: u64,
     parts: Vec<TopicIdPartition>,
     until: Instant,
-    step: Step,
+    step: ReleaseStep,
 }
 
 struct Stream {
-    up: mpsc::Sender<v1::JoinRequest>,
+    requests: mpsc::Sender<v1::JoinRequest>,
     task: AbortHandle,
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct Driver {
     mailbox: Arc<Mailbox>,
     committer: Committer,
     state: tokio::sync::watch::Sender<MemberState>,
-    listening: Option<ListenerHandle>,
+    listener: Option<ListenerHandle>,
     core: Core,
     /// The member ID to propose when next joining as a new member. Reused until a coordinator
     /// accepts or fences it.
@@ -92,7 +92,7 @@ pub(crate) struct Driver {
     reading: BTreeMap<TopicIdPartition, HeldPartition>,
     names: HashMap<TopicId, Arc<str>>,
     releases: Vec<Release>,
-    known: Option<Arc<PartitionCounts>>,
+    partition_counts: Option<Arc<PartitionCounts>>,
     stream: Option<Stream>,
     generation: u64,
     coordinator: Option<Arc<str>>,
@@ -101,7 +101,7 @@ pub(crate) struct Driver {
     polls_seen: u64,
     polled_at: Instant,
     closing: Option<oneshot::Sender<Result<()>>>,
-    gone: bool,
+    has_left: bool,
     commands: mpsc::UnboundedReceiver<Command>,
     stream_events: mpsc::Receiver<(u64, StreamEvent)>,
     stream_event_sender: mpsc::Sender<(u64, StreamEvent)>,
@@ -126,8 +126,8 @@ impl Driver {
         state: tokio::sync::watch::Sender<MemberState>,
     ) -> Driver {
         let now = Instant::now();
-        let (news_sender, event) = mpsc::channel(QUEUE);
-        let (answers_sender, answers) = mpsc::channel(QUEUE);
+        let (stream_event_sender, event) = mpsc::channel(QUEUE_CAPACITY);
+        let (task_result_sender, task_results) = mpsc::channel(QUEUE_CAPACITY);
         let of_client = client.options();
         let backoff = Backoff::new(of_client.retry_backoff, of_client.retry_backoff_max);
         Driver {
@@ -140,11 +140,11 @@ impl Driver {
             mailbox,
             committer,
             state,
-            listening,
+            listener: listening,
             reading: BTreeMap::new(),
             names: HashMap::new(),
             releases: Vec::new(),
-            known: None,
+            partition_counts: None,
             stream: None,
             generation: 0,
             coordinator: None,
@@ -152,20 +152,20 @@ impl Driver {
             polls_seen: 0,
             polled_at: now,
             closing: None,
-            gone: false,
+            has_left: false,
             commands,
             stream_events: event,
-            stream_event_sender: news_sender,
-            task_results: answers,
-            task_result_sender: answers_sender,
+            stream_event_sender,
+            task_results,
+            task_result_sender,
             tasks: tokio::task::JoinSet::new(),
         }
     }
 
     pub(crate) async fn run(mut self) {
         loop {
-            self.work();
-            if self.gone {
+            self.run_actions();
+            if self.has_left {
                 break;
             }
             let wake = self.next_wake();
@@ -174,7 +174,7 @@ impl Driver {
                 Some((generation, event)) = self.stream_events.recv() => self.on_stream_event(generation, event),
                 Some(result) = self.task_results.recv() => self.on_task_result(result),
                 Some(_) = self.tasks.join_next() => {}
-                () = sleep_until(wake) => self.on_time(),
+                () = sleep_until(wake) => self.on_timer(),
             }
         }
         self.disconnect();
@@ -184,7 +184,7 @@ impl Driver {
     }
 
     /// Executes pending actions until no more progress is possible.
-    fn work(&mut self) {
+    fn run_actions(&mut self) {
         loop {
             while let Some(action) = self.core.next_action() {
                 self.act(action);
@@ -212,8 +212,8 @@ impl Driver {
 
     fn next_wake(&self) -> Option<Instant> {
         let release = |release: &Release| match release.step {
-            Step::Stopping(until) => Some(until),
-            Step::Listening | Step::Committing => None,
+            ReleaseStep::Stopping(until) => Some(until),
+            ReleaseStep::AwaitingListener | ReleaseStep::Committing => None,
         };
         let releases = self.releases.iter().filter_map(release).min();
         let auto = self.next_auto_commit.filter(|_| !self.reading.is_empty());
@@ -224,7 +224,7 @@ impl Driver {
             .min()
     }
 
-    fn on_time(&mut self) {
+    fn on_timer(&mut self) {
         let now = Instant::now();
         self.core.tick(now);
         let timed_out = Error::Timeout {
@@ -238,8 +238,8 @@ impl Driver {
             self.commit_processed(&all);
         }
         let late = self.releases.iter().filter(|release| match release.step {
-            Step::Stopping(until) => until <= now,
-            Step::Listening | Step::Committing => false,
+            ReleaseStep::Stopping(until) => until <= now,
+            ReleaseStep::AwaitingListener | ReleaseStep::Committing => false,
         });
         let late: Vec<u64> = late.map(|release| release.ticket).collect();
         for ticket in late {
@@ -267,7 +267,7 @@ impl Driver {
                 tracing::warn!(%error, group = self.options.group, "group membership ended");
                 self.mailbox.put(|mail| mail.ended = Some(error));
             }
-            Action::Left => self.gone = true,
+            Action::Left => self.has_left = true,
         }
     }
 
@@ -278,7 +278,7 @@ impl Driver {
             self.options.topics.clone(),
             self.options.topic_pattern.is_some(),
         );
-        let known = self.known.clone();
+        let known = self.partition_counts.clone();
         let policy = self.options.offset_reset;
         let pause = pause.mul_f64(rand::rng().random_range(0.5..=1.0));
         self.tasks.spawn(async move {
@@ -307,7 +307,7 @@ impl Driver {
         self.disconnect();
         self.generation += 1;
         let (up, requests) = mpsc::channel(stream::OUTGOING_MAX);
-        let hello = Upward::Hello(self.hello(greeting));
+        let hello = RequestKind::Hello(self.hello(greeting));
         // The queue is empty, so the message fits.
         let _ = up.try_send(v1::JoinRequest { kind: Some(hello) });
         let task = tokio::spawn(stream::run(
@@ -319,7 +319,7 @@ impl Driver {
         ));
         self.coordinator = Some(address);
         self.stream = Some(Stream {
-            up,
+            requests: up,
             task: task.abort_handle(),
         });
     }
@@ -356,17 +356,19 @@ impl Driver {
 
     fn send_message(&mut self, up: MemberMessage) {
         let kind = match up {
-            MemberMessage::Heartbeat { applied } => Upward::Heartbeat(v1::JoinHeartbeat {
+            MemberMessage::Heartbeat { applied } => RequestKind::Heartbeat(v1::JoinHeartbeat {
                 applied_epoch: applied,
                 since_poll_ms: self.since_poll().as_millis() as i64,
             }),
-            MemberMessage::Subscription => Upward::Subscription(self.subscription()),
-            MemberMessage::Leave { will_return } => Upward::Leave(v1::JoinLeave { will_return }),
+            MemberMessage::Subscription => RequestKind::Subscription(self.subscription()),
+            MemberMessage::Leave { will_return } => {
+                RequestKind::Leave(v1::JoinLeave { will_return })
+            }
         };
         let request = v1::JoinRequest { kind: Some(kind) };
         let taken = self.stream.as_ref();
         // The heartbeat timeout detects a blocked stream.
-        if taken.is_some_and(|stream| stream.up.try_send(request).is_err()) {
+        if taken.is_some_and(|stream| stream.requests.try_send(request).is_err()) {
             tracing::debug!("the stream to the group coordinator is full or closed");
         }
     }
@@ -434,18 +436,19 @@ impl Driver {
             Command::Subscribe { topics, pattern } => {
                 self.options.topics = topics;
                 self.options.topic_pattern = pattern;
-                self.core.subscribed();
+                self.core.on_subscription_change();
             }
             Command::Stopped(ticket) => {
-                let stopping =
-                    |one: &Release| one.ticket == ticket && matches!(one.step, Step::Stopping(_));
+                let stopping = |release: &Release| {
+                    release.ticket == ticket && matches!(release.step, ReleaseStep::Stopping(_))
+                };
                 if self.releases.iter().any(stopping) {
                     self.call_revoked_listener(ticket);
                 }
             }
-            Command::JoinAgain => {
+            Command::Rejoin => {
                 self.polled_at = Instant::now();
-                self.core.join_again();
+                self.core.rejoin();
             }
             Command::Close { reply } => self.close(reply),
         }
@@ -459,8 +462,8 @@ impl Driver {
         let stopping: Vec<u64> = self
             .releases
             .iter()
-            .filter(|one| matches!(one.step, Step::Stopping(_)))
-            .map(|one| one.ticket)
+            .filter(|release| matches!(release.step, ReleaseStep::Stopping(_)))
+            .map(|release| release.ticket)
             .collect();
         for ticket in stopping {
             self.call_revoked_listener(ticket);
@@ -473,7 +476,7 @@ impl Driver {
     fn on_task_result(&mut self, result: TaskResult) {
         match result {
             TaskResult::Located(Ok((address, epoch, known))) => {
-                self.known = Some(known);
+                self.partition_counts = Some(known);
                 self.core.located(Instant::now(), Ok((address, epoch)));
             }
             TaskResult::Located(Err(error)) => {
@@ -482,8 +485,10 @@ impl Driver {
             }
             TaskResult::StartsResolved(number, found) => self.begin(number, found),
             TaskResult::ListenerDone(ticket) => {
-                let listening =
-                    |one: &Release| one.ticket == ticket && matches!(one.step, Step::Listening);
+                let listening = |release: &Release| {
+                    release.ticket == ticket
+                        && matches!(release.step, ReleaseStep::AwaitingListener)
+                };
                 if self.releases.iter().any(listening) {
                     self.commit_release(ticket);
                 }

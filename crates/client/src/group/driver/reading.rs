@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use tokio::sync::mpsc;
 
-use super::{Driver, HeldPartition, Release, Step, TaskResult};
+use super::{Driver, HeldPartition, Release, ReleaseStep, TaskResult};
 use crate::consumer::Position;
 use crate::consumer::reader::PartitionStart;
 use crate::error::Error;
@@ -41,21 +41,21 @@ impl Driver {
         self.mailbox.put(|mail| {
             for (tp, topic, _) in &assigned {
                 let awaited = TopicPartition::new(topic.clone(), tp.partition);
-                mail.changes.entry(*tp).or_default().start = Some(Start::Awaited(awaited));
+                mail.changes.entry(*tp).or_default().start = Some(Start::Resolving(awaited));
             }
         });
         // Without a rebalance listener, a partition with a committed offset can start without a
         // lookup.
         let (ready, open): (Vec<_>, Vec<_>) = assigned
             .into_iter()
-            .partition(|(_, _, at)| self.listening.is_none() && matches!(at, Committed::At(_)));
+            .partition(|(_, _, at)| self.listener.is_none() && matches!(at, Committed::At(_)));
         let ready = ready.into_iter().filter_map(|(tp, topic, at)| match at {
             Committed::At(offset) => Some(ResolvedStart {
                 tp,
                 topic,
                 committed: Some(offset),
                 offset: Ok(offset),
-                chosen: false,
+                chosen_by_policy: false,
             }),
             Committed::Nothing | Committed::Unknown => None,
         });
@@ -67,8 +67,8 @@ impl Driver {
             client: self.client.clone(),
             group: self.options.group.clone(),
             policy: self.options.offset_reset,
-            known: self.known.clone().unwrap_or_default(),
-            listening: self.listening.clone(),
+            partition_counts: self.partition_counts.clone().unwrap_or_default(),
+            listener: self.listener.clone(),
         };
         let reply = self.task_result_sender.clone();
         // Start each partition as soon as its start offset is resolved, so that a leaderless
@@ -104,7 +104,7 @@ impl Driver {
             };
             let start = match one.offset {
                 Ok(offset) => {
-                    if one.chosen {
+                    if one.chosen_by_policy {
                         let entry = Entry {
                             offset,
                             metadata: String::new(),
@@ -114,7 +114,7 @@ impl Driver {
                     }
                     Start::At(begin(offset))
                 }
-                Err(error) => Start::Undecided(begin(-1), error),
+                Err(error) => Start::Unresolved(begin(-1), error),
             };
             changes.push((one.tp, start));
         }
@@ -138,13 +138,13 @@ impl Driver {
         let stop_until = now + left * 3 / 4;
         let step = match self.closing {
             // The consumer is closing, so the application has already stopped.
-            Some(_) => Step::Listening,
+            Some(_) => ReleaseStep::AwaitingListener,
             None => {
                 self.stop(&parts, Some(ticket));
-                Step::Stopping(stop_until)
+                ReleaseStep::Stopping(stop_until)
             }
         };
-        let listens = matches!(step, Step::Listening);
+        let listens = matches!(step, ReleaseStep::AwaitingListener);
         self.releases.push(Release {
             ticket,
             parts,
@@ -179,16 +179,20 @@ impl Driver {
 
     /// Calls the listener once the application has stopped or timed out.
     pub(super) fn call_revoked_listener(&mut self, ticket: u64) {
-        let Some(at) = self.releases.iter().position(|one| one.ticket == ticket) else {
+        let Some(at) = self
+            .releases
+            .iter()
+            .position(|entry| entry.ticket == ticket)
+        else {
             return;
         };
-        self.releases[at].step = Step::Listening;
+        self.releases[at].step = ReleaseStep::AwaitingListener;
         let deadline = self.releases[at].until;
-        let Some(listening) = self.listening.clone() else {
+        let Some(listening) = self.listener.clone() else {
             return self.commit_release(ticket);
         };
         let revocation = Revocation {
-            partitions: self.named(&self.releases[at].parts),
+            partitions: self.topic_partitions(&self.releases[at].parts),
             deadline,
             committer: self.committer.clone(),
         };
@@ -201,7 +205,7 @@ impl Driver {
         });
     }
 
-    pub(super) fn named(&self, parts: &[TopicIdPartition]) -> Vec<TopicPartition> {
+    pub(super) fn topic_partitions(&self, parts: &[TopicIdPartition]) -> Vec<TopicPartition> {
         let name = |tp: &TopicIdPartition| {
             let reading = self.reading.get(tp)?;
             Some(TopicPartition::new(reading.topic.clone(), tp.partition))
@@ -210,10 +214,14 @@ impl Driver {
     }
 
     pub(super) fn commit_release(&mut self, ticket: u64) {
-        let Some(at) = self.releases.iter().position(|one| one.ticket == ticket) else {
+        let Some(at) = self
+            .releases
+            .iter()
+            .position(|entry| entry.ticket == ticket)
+        else {
             return;
         };
-        self.releases[at].step = Step::Committing;
+        self.releases[at].step = ReleaseStep::Committing;
         if self.options.auto_commit.is_some() {
             let parts = self.releases[at].parts.clone();
             self.commit_processed(&parts);
@@ -225,7 +233,8 @@ impl Driver {
     pub(super) fn finish_releases(&mut self) -> bool {
         let commits = &self.commits;
         let is_done = |release: &Release| {
-            matches!(release.step, Step::Committing) && commits.is_clear(release.parts.iter())
+            matches!(release.step, ReleaseStep::Committing)
+                && commits.has_no_pending(release.parts.iter())
         };
         let Some(at) = self.releases.iter().position(is_done) else {
             return false;
@@ -241,7 +250,7 @@ impl Driver {
 
     pub(super) fn lose(&mut self, parts: &[TopicIdPartition], why: &Error) {
         tracing::warn!(%why, partitions = parts.len(), "partitions are lost");
-        let named = self.named(parts);
+        let named = self.topic_partitions(parts);
         self.stop(parts, None);
         for release in std::mem::take(&mut self.releases) {
             self.mailbox
@@ -251,7 +260,7 @@ impl Driver {
         for tp in parts {
             self.reading.remove(tp);
         }
-        if let Some(listening) = &self.listening {
+        if let Some(listening) = &self.listener {
             listening.lost(named);
         }
     }

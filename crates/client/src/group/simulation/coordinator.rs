@@ -18,14 +18,14 @@ pub(super) struct Member {
     pub(super) epoch: i64,
     pub(super) held: BTreeSet<TopicIdPartition>,
     instance: Option<String>,
-    heard_at: Instant,
+    last_seen_at: Instant,
     pub(super) link: Option<u64>,
-    under_way: Option<PendingAssignment>,
+    pending_assignment: Option<PendingAssignment>,
     target: BTreeSet<TopicIdPartition>,
     needs_assignment: bool,
     /// Whether the member replaced another member and has received no assignment yet.
     idle: bool,
-    ousted: bool,
+    evicted: bool,
 }
 
 #[derive(Debug)]
@@ -52,8 +52,8 @@ pub(super) struct Coordinator {
     pub(super) acked: Vec<(String, Vec<TopicIdPartition>)>,
 }
 
-fn failure(reason: Reason, why: &str) -> CoordinatorMessage {
-    CoordinatorMessage::Failure(ApiError::new(reason, why))
+fn failure(reason: Reason, message: &str) -> CoordinatorMessage {
+    CoordinatorMessage::Failure(ApiError::new(reason, message))
 }
 
 impl Coordinator {
@@ -73,14 +73,15 @@ impl Coordinator {
         let id = match &greeting.member {
             Some((id, epoch)) => {
                 let known = self.members.get_mut(id);
-                let Some(member) = known.filter(|one| *epoch <= one.epoch && !one.ousted) else {
+                let Some(member) = known.filter(|item| *epoch <= item.epoch && !item.evicted)
+                else {
                     self.outbox
                         .push((link, failure(Reason::MemberFenced, "unknown")));
                     return;
                 };
                 member.link = Some(link);
-                member.heard_at = now;
-                member.under_way = None;
+                member.last_seen_at = now;
+                member.pending_assignment = None;
                 member.needs_assignment = true;
                 let owned: BTreeSet<TopicIdPartition> = greeting.owned.iter().copied().collect();
                 let unknown: Vec<TopicIdPartition> =
@@ -96,16 +97,17 @@ impl Coordinator {
                     epoch: self.epoch,
                     held: BTreeSet::new(),
                     instance: instance.map(str::to_owned),
-                    heard_at: now,
+                    last_seen_at: now,
                     link: Some(link),
-                    under_way: None,
+                    pending_assignment: None,
                     target: BTreeSet::new(),
                     needs_assignment: false,
                     idle: false,
-                    ousted: false,
+                    evicted: false,
                 };
-                let same = |one: &Member| one.instance.is_some() && one.instance == member.instance;
-                let replaced = self.members.iter().find(|(_, one)| same(one));
+                let same =
+                    |item: &Member| item.instance.is_some() && item.instance == member.instance;
+                let replaced = self.members.iter().find(|(_, item)| same(item));
                 if let Some(old) = replaced.map(|(id, _)| id.clone()) {
                     let old = self.members.remove(&old).unwrap();
                     if let Some(link) = old.link {
@@ -125,9 +127,9 @@ impl Coordinator {
         };
         let welcome = CoordinatorMessage::Welcome(Welcome {
             member: id,
-            heartbeat: HEARTBEAT,
-            session: SESSION,
-            rebalance: REBALANCE,
+            heartbeat_interval: HEARTBEAT,
+            session_timeout: SESSION,
+            rebalance_timeout: REBALANCE,
         });
         self.outbox.push((link, welcome));
         self.retarget(now);
@@ -138,17 +140,19 @@ impl Coordinator {
             return;
         };
         let member = self.members.get_mut(&id).unwrap();
-        member.heard_at = now;
+        member.last_seen_at = now;
         self.outbox.push((link, CoordinatorMessage::HeartbeatAck));
-        let acked = member.under_way.take_if(|one| Some(one.epoch) == applied);
-        if let Some(under_way) = acked {
-            let gone: Vec<TopicIdPartition> = member
+        let acked = member
+            .pending_assignment
+            .take_if(|item| Some(item.epoch) == applied);
+        if let Some(pending) = acked {
+            let removed: Vec<TopicIdPartition> = member
                 .held
-                .difference(&under_way.partitions)
+                .difference(&pending.partitions)
                 .copied()
                 .collect();
-            self.acked.push((id.clone(), gone.clone()));
-            self.release(&id, &gone);
+            self.acked.push((id.clone(), removed.clone()));
+            self.release(&id, &removed);
             self.reconcile(now);
         }
     }
@@ -161,7 +165,7 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn broken(&mut self, link: u64) {
+    pub(super) fn on_disconnect(&mut self, link: u64) {
         if let Some(id) = self.member_of(link) {
             self.members.get_mut(&id).unwrap().link = None;
         }
@@ -174,9 +178,9 @@ impl Coordinator {
                 .push((link, failure(reason, "the test wants it")));
             // The member may read until it receives the error or its session expires.
             let member = self.members.get_mut(&id).unwrap();
-            member.ousted = true;
+            member.evicted = true;
             member.link = None;
-            member.under_way = None;
+            member.pending_assignment = None;
             let _ = now;
         }
     }
@@ -188,25 +192,25 @@ impl Coordinator {
         self.outbox.clear();
         for member in self.members.values_mut() {
             member.link = None;
-            member.under_way = None;
-            member.heard_at = now;
+            member.pending_assignment = None;
+            member.last_seen_at = now;
         }
     }
 
     pub(super) fn next_wake(&self) -> Option<Instant> {
         let due = |member: &Member| {
-            let session = member.heard_at + SESSION;
-            let ack = member.under_way.as_ref().map(|one| one.until);
+            let session = member.last_seen_at + SESSION;
+            let ack = member.pending_assignment.as_ref().map(|item| item.until);
             ack.map_or(session, |ack| ack.min(session))
         };
         self.members.values().map(due).min()
     }
 
     pub(super) fn tick(&mut self, now: Instant) {
-        let gone = self.members.iter();
-        let gone = gone.filter(|(_, member)| member.heard_at + SESSION <= now);
-        let gone: Vec<String> = gone.map(|(id, _)| id.clone()).collect();
-        for id in gone {
+        let removed = self.members.iter();
+        let removed = removed.filter(|(_, member)| member.last_seen_at + SESSION <= now);
+        let removed: Vec<String> = removed.map(|(id, _)| id.clone()).collect();
+        for id in removed {
             if let Some(link) = self.members[&id].link {
                 self.outbox
                     .push((link, failure(Reason::MemberFenced, "silent")));
@@ -215,12 +219,12 @@ impl Coordinator {
         }
         for member in self.members.values_mut() {
             if member
-                .under_way
+                .pending_assignment
                 .as_ref()
-                .is_some_and(|one| one.until <= now)
+                .is_some_and(|item| item.until <= now)
             {
-                member.ousted = true;
-                member.under_way = None;
+                member.evicted = true;
+                member.pending_assignment = None;
                 if let Some(link) = member.link.take() {
                     self.outbox
                         .push((link, failure(Reason::MemberFenced, "slow")));
@@ -242,7 +246,7 @@ impl Coordinator {
         let known = self
             .members
             .get(member)
-            .is_some_and(|one| epoch <= one.epoch);
+            .is_some_and(|item| epoch <= item.epoch);
         if !taken || !known {
             return false;
         }
@@ -286,15 +290,18 @@ impl Coordinator {
             left = &left - &member.target;
         }
         for tp in left {
-            let least = self.members.values_mut().min_by_key(|one| one.target.len());
-            least.unwrap().target.insert(tp);
+            let least_loaded = self
+                .members
+                .values_mut()
+                .min_by_key(|item| item.target.len());
+            least_loaded.unwrap().target.insert(tp);
         }
         self.reconcile(now);
     }
 
     fn reconcile(&mut self, now: Instant) {
         for (id, member) in &mut self.members {
-            let Some(link) = member.link.filter(|_| member.under_way.is_none()) else {
+            let Some(link) = member.link.filter(|_| member.pending_assignment.is_none()) else {
                 continue;
             };
             let keep = &member.held & &member.target;
@@ -318,16 +325,16 @@ impl Coordinator {
             };
             member.held.extend(grants.iter().copied());
             member.needs_assignment = false;
-            let told = &keep | &grants;
-            member.under_way = Some(PendingAssignment {
+            let assigned = &keep | &grants;
+            member.pending_assignment = Some(PendingAssignment {
                 epoch: member.epoch,
-                partitions: told.clone(),
+                partitions: assigned.clone(),
                 until: now + REBALANCE,
             });
             let start = |tp: TopicIdPartition| (tp, self.committed.get(&tp).copied());
             let assignment = CoordinatorMessage::Assignment {
                 epoch: member.epoch,
-                partitions: told,
+                partitions: assigned,
                 starts: new.into_iter().map(start).collect(),
             };
             self.outbox.push((link, assignment));

@@ -40,15 +40,15 @@ fn ms(ms: u64) -> Duration {
 #[derive(Debug)]
 enum Request {
     Hello(JoinInfo),
-    Up(MemberMessage),
+    RequestKind(MemberMessage),
 }
 
 struct Stream {
     id: u64,
     /// The term of the connected coordinator.
     term: i64,
-    up: VecDeque<Request>,
-    down: VecDeque<CoordinatorMessage>,
+    to_coordinator: VecDeque<Request>,
+    to_member: VecDeque<CoordinatorMessage>,
     /// Set when the coordinator has closed its side of the stream; true if it closed gracefully.
     ended: Option<bool>,
 }
@@ -72,7 +72,7 @@ struct Process {
     stopped: BTreeMap<TopicIdPartition, i64>,
     releases: Vec<Release>,
     leaving: bool,
-    over: bool,
+    has_ended: bool,
 }
 
 struct World {
@@ -103,7 +103,7 @@ impl Process {
             stopped: BTreeMap::new(),
             releases: Vec::new(),
             leaving: false,
-            over: false,
+            has_ended: false,
         }
     }
 }
@@ -130,15 +130,15 @@ impl World {
         }
     }
 
-    fn record_coverage(&mut self, what: &'static str) {
-        *self.coverage.entry(what).or_default() += 1;
+    fn record_coverage(&mut self, event: &'static str) {
+        *self.coverage.entry(event).or_default() += 1;
     }
 
     /// Prints an event when a single seed is run.
-    fn trace(&self, at: usize, what: &dyn std::fmt::Debug) {
+    fn trace(&self, at: usize, event: &dyn std::fmt::Debug) {
         if self.traced {
             let since = self.now - self.began;
-            println!("{:>6} ms  {at}  {what:?}", since.as_millis());
+            println!("{:>6} ms  {at}  {event:?}", since.as_millis());
         }
     }
 
@@ -165,14 +165,14 @@ impl World {
                     self.processes[at].stream = Some(Stream {
                         id: self.next_stream,
                         term: self.coordinator.term,
-                        up: VecDeque::from([Request::Hello(greeting)]),
-                        down: VecDeque::new(),
+                        to_coordinator: VecDeque::from([Request::Hello(greeting)]),
+                        to_member: VecDeque::new(),
                         ended: None,
                     });
                 }
                 Action::Send(up) => {
                     if let Some(stream) = &mut self.processes[at].stream {
-                        stream.up.push_back(Request::Up(up));
+                        stream.to_coordinator.push_back(Request::RequestKind(up));
                     }
                 }
                 Action::Disconnect => self.disconnect(at),
@@ -223,11 +223,11 @@ impl World {
                         "{error}"
                     );
                     self.record_coverage("ended");
-                    self.processes[at].over = true;
+                    self.processes[at].has_ended = true;
                 }
                 Action::Left => {
                     self.record_coverage("left");
-                    self.processes[at].over = true;
+                    self.processes[at].has_ended = true;
                 }
             }
         }
@@ -247,7 +247,7 @@ impl World {
 
     fn disconnect(&mut self, at: usize) {
         if let Some(stream) = self.processes[at].stream.take() {
-            self.coordinator.broken(stream.id);
+            self.coordinator.on_disconnect(stream.id);
         }
     }
 
@@ -258,7 +258,7 @@ impl World {
         let until = self.now + span;
         loop {
             let timers = self.processes.iter();
-            let timers = timers.filter(|process| !process.over);
+            let timers = timers.filter(|process| !process.has_ended);
             let timers = timers.flat_map(|process| [process.core.next_wake(), process.locate_at]);
             let coordinator = self.coordinator_wake();
             let next = timers.chain([coordinator]).flatten().min();
@@ -273,7 +273,7 @@ impl World {
             }
             if self.coordinator_wake().is_some_and(|wake| wake <= self.now) {
                 self.coordinator.tick(self.now);
-                self.settle();
+                self.drain_coordinator_output();
             }
         }
         self.now = until;
@@ -297,7 +297,7 @@ impl World {
     fn fire_timers(&mut self, at: usize) {
         let now = self.now;
         let process = &mut self.processes[at];
-        if process.over {
+        if process.has_ended {
             return;
         }
         if process.locate_at.is_some_and(|due| due <= now) {
@@ -319,16 +319,16 @@ impl World {
 
     /// Queues the coordinator's messages and checks the partition releases that members have
     /// acknowledged.
-    fn settle(&mut self) {
+    fn drain_coordinator_output(&mut self) {
         for (id, parts) in std::mem::take(&mut self.coordinator.acked) {
-            let who = self.processes.iter();
-            let mut who = who.filter(|process| {
+            let processes = self.processes.iter();
+            let mut processes = processes.filter(|process| {
                 process
                     .core
                     .identity()
                     .is_some_and(|(known, _)| known == id)
             });
-            if let Some(process) = who.next() {
+            if let Some(process) = processes.next() {
                 for tp in parts {
                     assert!(
                         !process.reading.contains_key(&tp),
@@ -343,9 +343,13 @@ impl World {
         }
         for (link, down) in std::mem::take(&mut self.coordinator.outbox) {
             for process in &mut self.processes {
-                if let Some(stream) = process.stream.as_mut().filter(|one| one.id == link) {
+                if let Some(stream) = process
+                    .stream
+                    .as_mut()
+                    .filter(|candidate| candidate.id == link)
+                {
                     let last = matches!(down, CoordinatorMessage::Failure(_));
-                    stream.down.push_back(down.clone());
+                    stream.to_member.push_back(down.clone());
                     if last {
                         stream.ended = Some(true);
                     }
@@ -355,12 +359,15 @@ impl World {
     }
 
     /// Delivers one message to the coordinator.
-    fn deliver_up(&mut self, at: usize) {
+    fn deliver_to_coordinator(&mut self, at: usize) {
         let now = self.now;
         let Process {
             stream, instance, ..
         } = &mut self.processes[at];
-        let Some(stream) = stream.as_mut().filter(|one| one.ended.is_none()) else {
+        let Some(stream) = stream
+            .as_mut()
+            .filter(|candidate| candidate.ended.is_none())
+        else {
             return;
         };
         if self.down_until.is_some() || stream.term != self.coordinator.term {
@@ -370,51 +377,51 @@ impl World {
         if self.hangs_until.is_some() {
             return;
         }
-        let Some(said) = stream.up.pop_front() else {
+        let Some(request) = stream.to_coordinator.pop_front() else {
             return;
         };
         let link = stream.id;
-        let traced = self.traced.then(|| format!("{said:?}"));
-        match said {
+        let traced = self.traced.then(|| format!("{request:?}"));
+        match request {
             Request::Hello(greeting) => {
                 let instance = instance.as_deref();
                 self.coordinator.hello(now, link, &greeting, instance);
             }
-            Request::Up(MemberMessage::Heartbeat { applied }) => {
+            Request::RequestKind(MemberMessage::Heartbeat { applied }) => {
                 self.coordinator.heartbeat(now, link, applied)
             }
-            Request::Up(MemberMessage::Leave { .. }) => {
+            Request::RequestKind(MemberMessage::Leave { .. }) => {
                 self.coordinator.leave(now, link);
                 stream.ended = Some(true);
             }
-            Request::Up(MemberMessage::Subscription) => {}
+            Request::RequestKind(MemberMessage::Subscription) => {}
         }
-        if let Some(said) = traced {
-            self.trace(at, &said);
+        if let Some(request) = traced {
+            self.trace(at, &request);
         }
-        self.settle();
+        self.drain_coordinator_output();
     }
 
     /// Delivers one message to the member.
-    fn deliver_down(&mut self, at: usize) {
+    fn deliver_to_member(&mut self, at: usize) {
         let now = self.now;
         if self.traced
             && let Some(Some(down)) = self.processes[at]
                 .stream
                 .as_ref()
-                .map(|one| one.down.front())
+                .map(|candidate| candidate.to_member.front())
         {
             self.trace(at, down);
         }
         let Process { stream, core, .. } = &mut self.processes[at];
         let Some(open) = stream else { return };
-        match open.down.pop_front() {
+        match open.to_member.pop_front() {
             Some(down) => core.on_message(now, down),
             None => {
                 if let Some(in_order) = open.ended {
                     let id = open.id;
                     *stream = None;
-                    self.coordinator.broken(id);
+                    self.coordinator.on_disconnect(id);
                     core.on_stream_end(in_order);
                 }
             }
@@ -422,7 +429,7 @@ impl World {
         self.act(at);
     }
 
-    fn read_on(&mut self, at: usize) {
+    fn consume(&mut self, at: usize) {
         let process = &self.processes[at];
         let count = process.reading.len();
         if count == 0 {
@@ -454,10 +461,10 @@ impl World {
     }
 
     /// Advances the application's work on releasing revoked partitions.
-    fn work_at_releases(&mut self, at: usize) {
+    fn advance_releases(&mut self, at: usize) {
         let now = self.now;
         let process = &mut self.processes[at];
-        let due = |one: &Release| one.stops_at.min(one.until) <= now;
+        let due = |candidate: &Release| candidate.stops_at.min(candidate.until) <= now;
         let Some(ready) = process.releases.iter().position(due) else {
             return;
         };
@@ -484,14 +491,14 @@ impl World {
 
     fn step(&mut self) {
         let at = self.random.random_range(0..self.processes.len());
-        if self.processes[at].over {
+        if self.processes[at].has_ended {
             return self.replace(at);
         }
         match self.random.random_range(0..100) {
-            0..=24 => self.deliver_up(at),
-            25..=54 => self.deliver_down(at),
-            55..=69 => self.read_on(at),
-            70..=79 => self.work_at_releases(at),
+            0..=24 => self.deliver_to_coordinator(at),
+            25..=54 => self.deliver_to_member(at),
+            55..=69 => self.consume(at),
+            70..=79 => self.advance_releases(at),
             80..=97 => {
                 let span = ms(self.random.random_range(0..30));
                 self.advance_time(span);
@@ -506,11 +513,11 @@ impl World {
         match self.random.random_range(0..12) {
             0..=4 => {
                 if let Some(stream) = &mut self.processes[at].stream {
-                    let kept = self.random.random_range(0..=stream.down.len());
-                    stream.down.truncate(kept);
+                    let retained = self.random.random_range(0..=stream.to_member.len());
+                    stream.to_member.truncate(retained);
                     stream.ended = Some(self.random.random());
                     let id = stream.id;
-                    self.coordinator.broken(id);
+                    self.coordinator.on_disconnect(id);
                     self.record_coverage("broken stream");
                 }
             }
@@ -525,14 +532,14 @@ impl World {
             }
             7 => {
                 if let Some(stream) = &mut self.processes[at].stream {
-                    stream.down.push_back(CoordinatorMessage::GoAway);
+                    stream.to_member.push_back(CoordinatorMessage::GoAway);
                     self.record_coverage("go away");
                 }
             }
             8 => {
                 self.disconnect(at);
                 self.record_coverage("killed");
-                self.processes[at].over = true;
+                self.processes[at].has_ended = true;
                 self.processes[at].reading.clear();
             }
             9 => {
@@ -543,7 +550,10 @@ impl World {
                 }
             }
             _ => {
-                let link = self.processes[at].stream.as_ref().map(|one| one.id);
+                let link = self.processes[at]
+                    .stream
+                    .as_ref()
+                    .map(|candidate| candidate.id);
                 let reason = match self.chance(3) {
                     true => Reason::PollTimeout,
                     false => Reason::MemberFenced,
@@ -551,7 +561,7 @@ impl World {
                 if let Some(link) = link.filter(|_| self.down_until.is_none()) {
                     self.record_coverage("put out");
                     self.coordinator.evict(now, link, reason);
-                    self.settle();
+                    self.drain_coordinator_output();
                 }
             }
         }
@@ -569,7 +579,7 @@ impl World {
         self.act(at);
     }
 
-    fn is_whole(&self) -> bool {
+    fn all_partitions_are_read(&self) -> bool {
         let reading: Vec<TopicIdPartition> = self
             .processes
             .iter()
@@ -589,9 +599,9 @@ impl World {
         let end = self.now + Duration::from_secs(20);
         let quiet = |world: &World| {
             let settled = world.processes.iter().all(|process| {
-                process.releases.is_empty() && (process.over || process.core.is_joined())
+                process.releases.is_empty() && (process.has_ended || process.core.is_joined())
             });
-            world.is_whole() && settled
+            world.all_partitions_are_read() && settled
         };
         while !quiet(self) {
             assert!(self.now < end, "not whole again: {:?}", self.coverage);
@@ -620,8 +630,8 @@ fn seeds() {
             world.coverage
         });
         match outcome {
-            Ok(more) => more.into_iter().for_each(|(what, count)| {
-                *met.entry(what).or_default() += count;
+            Ok(more) => more.into_iter().for_each(|(event, count)| {
+                *met.entry(event).or_default() += count;
             }),
             Err(cause) => {
                 eprintln!("seed {seed} fails: run it with SIM_SEED={seed}");
@@ -642,8 +652,8 @@ fn seeds() {
             "go away",
             "killed",
         ];
-        for what in rare {
-            assert!(met.contains_key(what), "no history has: {what}");
+        for event in rare {
+            assert!(met.contains_key(event), "no history has: {event}");
         }
     }
 }

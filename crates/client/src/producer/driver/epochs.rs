@@ -17,7 +17,7 @@ impl Driver {
         // The request is retried indefinitely; waiting batches fail at their own deadlines.
         let bump = bump.filter(|epoch| epoch.epoch < MAX_EPOCH);
         let client = self.client.clone();
-        let reply = self.to_self.clone();
+        let reply = self.command_sender.clone();
         tokio::spawn(async move {
             tokio::time::sleep(pause).await;
             let request = v1::InitProducerRequest {
@@ -34,7 +34,7 @@ impl Driver {
         });
     }
 
-    pub(super) fn on_not_initialized(&mut self, bump: Option<Epoch>, error: &Error) {
+    pub(super) fn on_init_failure(&mut self, bump: Option<Epoch>, error: &Error) {
         tracing::warn!(%error, "could not obtain a producer epoch");
         let about_id = matches!(
             error.reason(),
@@ -44,7 +44,7 @@ impl Driver {
         // instead.
         let new_id = bump.is_some() && about_id;
         if error.is_retriable() || new_id {
-            let pause = self.init_backoff.next_pause();
+            let pause = self.init_backoff.next_delay();
             return self.init_producer(bump.filter(|_| !new_id), pause);
         }
         self.core

@@ -26,9 +26,9 @@ impl Driver {
             return;
         }
         let pause = lookup.not_before.saturating_duration_since(now);
-        lookup.not_before = now + pause + lookup.backoff.next_exact();
+        lookup.not_before = now + pause + lookup.backoff.next_nominal_delay();
         let client = self.client.clone();
-        let reply = self.to_self.clone();
+        let reply = self.command_sender.clone();
         let task = tokio::spawn(async move {
             tokio::time::sleep(pause).await;
             let view = client.fetch_topic(&topic).await;
@@ -61,28 +61,29 @@ impl Driver {
         match view {
             Ok(view) => {
                 // The topic may have more partitions or may have been recreated.
-                if let Err(error) = self.shared.adopt(&view) {
+                if let Err(error) = self.shared.register_topic(&view) {
                     tracing::warn!(%error, %topic, "could not register the topic with the producer");
                 }
                 self.register_new_slots();
                 self.apply_leaders(&view);
-                self.locate_if_stranded(topic);
+                self.locate_if_leader_unavailable(topic);
             }
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
-                self.topic_gone(topic, None, &error);
+                self.on_topic_deleted(topic, None, &error);
             }
             Err(error) => {
                 tracing::debug!(%error, %topic, "metadata not available");
                 self.serve_topic(topic);
-                self.locate_if_stranded(topic);
+                self.locate_if_leader_unavailable(topic);
             }
         }
     }
 
     /// Schedules another lookup while the topic has batches that cannot be sent.
-    fn locate_if_stranded(&mut self, topic: &Arc<str>) {
+    fn locate_if_leader_unavailable(&mut self, topic: &Arc<str>) {
         let stranded = |slot: usize| {
-            self.slots[slot].partition.topic_name == *topic && self.core.is_stranded(slot as SlotId)
+            self.slots[slot].partition.topic_name == *topic
+                && self.core.is_waiting_for_leader(slot as SlotId)
         };
         if (0..self.slots.len()).any(stranded) {
             self.locate(topic.clone());
@@ -98,11 +99,11 @@ impl Driver {
             && self.core.route_of(slot as SlotId).is_none()
     }
 
-    /// Fails the batches of a deleted topic, except those with topic ID `but`.
-    fn topic_gone(&mut self, topic: &str, but: Option<&[u8]>, error: &Error) {
+    /// Fails the batches of a deleted topic, but not the batches for the given topic ID.
+    fn on_topic_deleted(&mut self, topic: &str, except_id: Option<&[u8]>, error: &Error) {
         for slot in 0..self.slots.len() {
             let partition = self.slots[slot].partition.clone();
-            if &*partition.topic_name != topic || but == Some(&partition.topic_id[..]) {
+            if &*partition.topic_name != topic || except_id == Some(&partition.topic_id[..]) {
                 continue;
             }
             self.shared.evict_topic(topic, &partition.topic_id);
@@ -144,7 +145,7 @@ impl Driver {
         if replaced {
             let message = format!("topic {} was deleted and recreated", view.info.name);
             let error = ApiError::new(Reason::UnknownTopic, message).into();
-            self.topic_gone(&view.info.name, Some(topic_id), &error);
+            self.on_topic_deleted(&view.info.name, Some(topic_id), &error);
         }
         self.serve_topic(&view.info.name);
     }
@@ -158,11 +159,12 @@ impl Driver {
             return;
         }
         // Keep a connected leader if metadata for the same epoch merely omits it.
-        let kept = old.filter(|&old| leader.is_none() && epoch == known && self.core.is_up(old));
-        let new = kept.or_else(|| leader.map(|address| self.route(address)));
+        let retained =
+            old.filter(|&old| leader.is_none() && epoch == known && self.core.is_up(old));
+        let new = retained.or_else(|| leader.map(|address| self.route(address)));
         self.slots[slot as usize].leader_epoch = epoch;
         if let Some(old) = old.filter(|_| epoch > known && old != new) {
-            self.core.moved(slot, old);
+            self.core.on_leader_change(slot, old);
         }
         self.core.set_route(slot, new);
         self.publish_route_state(slot);
@@ -218,7 +220,7 @@ impl Driver {
     }
 
     /// Refreshes the metadata of all topics that use this stream.
-    pub(super) fn locate_all_of(&mut self, route: RouteId) {
+    pub(super) fn locate_route_topics(&mut self, route: RouteId) {
         let on_route = |&slot: &usize| self.core.route_of(slot as SlotId) == Some(route);
         let mut topics: Vec<_> = (0..self.slots.len())
             .filter(on_route)

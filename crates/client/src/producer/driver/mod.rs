@@ -31,9 +31,9 @@ use crate::producer::shared::Shared;
 use crate::producer::stream::StreamEvent;
 
 /// Capacity of the driver's queues. Senders wait when a queue is full.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// Interval between checks for unresponsive streams and expired metadata.
-const HOUSEKEEPING: Duration = Duration::from_millis(250);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum stream events handled per loop iteration.
 const EVENTS_PER_ITERATION: usize = 64;
 /// Minimum linger while a response is outstanding. A single-record batch costs the broker about as
@@ -43,7 +43,7 @@ const PIPELINED_LINGER_MIN: Duration = Duration::from_millis(10);
 /// A message to the driver from a producer handle or a background task.
 pub(crate) enum Command {
     /// A sender fetched a topic's metadata.
-    Seen(Arc<TopicView>),
+    MetadataFetched(Arc<TopicView>),
     /// A metadata lookup requested by the driver has completed.
     Located(Arc<str>, Result<Arc<TopicView>>),
     /// The result of `InitProducer`.
@@ -55,7 +55,7 @@ pub(crate) enum Command {
 }
 
 pub(crate) fn commands() -> (mpsc::Sender<Command>, mpsc::Receiver<Command>) {
-    mpsc::channel(QUEUE)
+    mpsc::channel(QUEUE_CAPACITY)
 }
 
 /// A broker and the stream to it.
@@ -111,7 +111,7 @@ pub(crate) struct Driver {
     /// Scheduled wakeups of partitions.
     timers: BTreeSet<(Instant, SlotId)>,
     commands: mpsc::Receiver<Command>,
-    to_self: mpsc::Sender<Command>,
+    command_sender: mpsc::Sender<Command>,
     stream_events: mpsc::Receiver<StreamEvent>,
     stream_event_sender: mpsc::Sender<StreamEvent>,
     init_backoff: Backoff,
@@ -127,7 +127,7 @@ struct Slot {
 
 impl Driver {
     pub(crate) fn new(shared: Arc<Shared>, commands: mpsc::Receiver<Command>) -> Driver {
-        let (news_sender, news) = mpsc::channel(QUEUE);
+        let (stream_event_sender, stream_events) = mpsc::channel(QUEUE_CAPACITY);
         let (to_self, _) = mpsc::channel(1);
         let backoff = Backoff::new(
             shared.options.retry_backoff,
@@ -149,18 +149,18 @@ impl Driver {
             lookups: HashMap::new(),
             timers: BTreeSet::new(),
             commands,
-            to_self,
-            stream_events: news,
-            stream_event_sender: news_sender,
+            command_sender: to_self,
+            stream_events,
+            stream_event_sender,
             init_backoff: backoff,
             actions: Vec::new(),
         }
     }
 
     pub(crate) async fn run(mut self) {
-        let (to_self, mut task_results) = mpsc::channel(QUEUE);
-        self.to_self = to_self;
-        let mut housekeeping = tokio::time::interval(HOUSEKEEPING);
+        let (to_self, mut task_results) = mpsc::channel(QUEUE_CAPACITY);
+        self.command_sender = to_self;
+        let mut housekeeping = tokio::time::interval(HOUSEKEEPING_INTERVAL);
         housekeeping.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut ready = Vec::new();
         let mut closing = false;
@@ -329,7 +329,7 @@ impl Driver {
                 Action::Complete { batch, outcome } => {
                     if let Err(error) = &outcome {
                         tracing::debug!(%error, records = batch.records(), "batch failed");
-                        self.shared.note_failure(error);
+                        self.shared.record_failure(error);
                     }
                     self.observe(&batch, &outcome);
                     self.shared.release(batch.reserved());
@@ -359,7 +359,7 @@ impl Driver {
     fn on_command(&mut self, command: Command) {
         self.register_new_slots();
         match command {
-            Command::Seen(view) => self.apply_leaders(&view),
+            Command::MetadataFetched(view) => self.apply_leaders(&view),
             Command::Located(topic, view) => self.on_located(&topic, view),
             Command::Initialized(_, Ok(epoch)) => {
                 tracing::debug!(
@@ -371,7 +371,7 @@ impl Driver {
                 self.core.epoch_granted(epoch);
                 self.serve_all(false);
             }
-            Command::Initialized(bump, Err(error)) => self.on_not_initialized(bump, &error),
+            Command::Initialized(bump, Err(error)) => self.on_init_failure(bump, &error),
             Command::Flush(reply) => {
                 self.serve_all(true);
                 let completions = self

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
-use timberline_proto::v1::produce_request::Kind as Up;
-use timberline_proto::v1::produce_response::Kind as CoordinatorMessage;
+use timberline_proto::v1::produce_request::Kind as RequestKind;
+use timberline_proto::v1::produce_response::Kind as ResponseKind;
 
 use super::throughput::Throughput;
 use super::{Driver, Route, RouteState};
@@ -32,7 +32,7 @@ impl Driver {
             observer.batch_sent(&wire.info());
         }
         let request = v1::ProduceRequest {
-            kind: Some(Up::Batch(v1::ProduceBatch {
+            kind: Some(RequestKind::Batch(v1::ProduceBatch {
                 correlation_id,
                 topic_id: wire.partition.topic_id.clone(),
                 partition: wire.partition.partition,
@@ -60,7 +60,7 @@ impl Driver {
         }
         let pause = match route.generation {
             0 => Duration::ZERO,
-            _ => route.backoff.next_pause(),
+            _ => route.backoff.next_delay(),
         };
         route.generation += 1;
         let task = tokio::spawn(stream::run(
@@ -138,10 +138,10 @@ impl Driver {
         }
     }
 
-    fn on_message(&mut self, route: RouteId, message: CoordinatorMessage) {
+    fn on_message(&mut self, route: RouteId, message: ResponseKind) {
         let now = Instant::now();
         let (correlation_id, response) = match message {
-            CoordinatorMessage::Ack(ack) => (
+            ResponseKind::Ack(ack) => (
                 ack.correlation_id,
                 Ok(BatchAck {
                     base_offset: ack.base_offset,
@@ -149,16 +149,16 @@ impl Driver {
                     duplicate: ack.duplicate,
                 }),
             ),
-            CoordinatorMessage::Failure(failure) => {
+            ResponseKind::Failure(failure) => {
                 let error = ApiError::from_item(&failure.error.unwrap_or_default());
                 (failure.correlation_id, Err(error))
             }
-            CoordinatorMessage::LeaderMoved(moved) => return self.on_moved(route, &moved),
-            CoordinatorMessage::GoAway(reason) => {
+            ResponseKind::LeaderMoved(moved) => return self.on_moved(route, &moved),
+            ResponseKind::GoAway(reason) => {
                 tracing::info!(reason = reason.reason, "broker is draining");
                 return self.drain(route);
             }
-            CoordinatorMessage::Hello(_) => return,
+            ResponseKind::Hello(_) => return,
         };
         let (is_written, outstanding) = (response.is_ok(), self.core.outstanding_bytes(route));
         let address = &self.routes[route as usize].address;
@@ -167,7 +167,7 @@ impl Driver {
         {
             self.drain(route);
         }
-        let largest = response.as_ref().err().and_then(largest_batch);
+        let largest = response.as_ref().err().and_then(batch_size_limit);
         let hint = response.as_ref().err().and_then(leader_hint);
         let slot = self
             .core
@@ -211,11 +211,11 @@ impl Driver {
         let Some((_, sent)) = timed else {
             return;
         };
-        let took = now.duration_since(sent);
+        let latency = now.duration_since(sent);
         let quickest = route
             .min_latency
-            .map_or(took, |quickest| quickest.min(took));
-        (route.last_latency, route.min_latency) = (took, Some(quickest));
+            .map_or(latency, |quickest| quickest.min(latency));
+        (route.last_latency, route.min_latency) = (latency, Some(quickest));
         let rate = route.throughput.bytes_per_second;
         let batch_bytes = self.shared.options.batch_bytes_for(quickest, rate);
         let batch_bytes = batch_bytes.min(route.batch_bytes_max);
@@ -231,7 +231,7 @@ impl Driver {
         let Some(slot) = found.map(|slot| slot as SlotId) else {
             return;
         };
-        self.core.moved(slot, from);
+        self.core.on_leader_change(slot, from);
         let to = Some(moved.leader_address.as_str()).filter(|address| !address.is_empty());
         self.set_leader(slot, to, moved.leader_epoch);
         self.core.retry_now(slot);
@@ -246,7 +246,7 @@ impl Driver {
             route.state = RouteState::Busy(task.clone());
         }
         self.restart_lookups(id);
-        self.locate_all_of(id);
+        self.locate_route_topics(id);
     }
 
     fn on_ended(&mut self, id: RouteId, error: &Error) {
@@ -258,7 +258,7 @@ impl Driver {
         self.core.route_down(id, &error.to_string());
         self.routes[id as usize].is_down = true;
         self.publish_route_to_slots(id);
-        self.locate_all_of(id);
+        self.locate_route_topics(id);
         self.serve_all(false);
     }
 
@@ -287,7 +287,7 @@ impl Driver {
                 route.last_progress_at = Instant::now();
             }
             if silent_for.min(route.last_progress_at.elapsed()) <= timeout {
-                self.locate_all_of(id);
+                self.locate_route_topics(id);
             } else {
                 if let RouteState::Busy(task) | RouteState::Ready(task, _) = &route.state {
                     task.abort();
@@ -311,7 +311,7 @@ impl Driver {
 }
 
 /// Extracts the topic's batch size limit from a `RECORD_TOO_LARGE` error.
-fn largest_batch(error: &ApiError) -> Option<usize> {
+fn batch_size_limit(error: &ApiError) -> Option<usize> {
     let limit = error.metadata.get("max_message_bytes");
     let limit = limit.filter(|_| error.reason == Some(Reason::RecordTooLarge))?;
     limit.parse().ok()

@@ -13,29 +13,29 @@ use tokio::sync::Notify;
 use super::service::Received::{Applied, Commit};
 use super::{expect, expect_nothing, fill, options, without_periodic_commits};
 use crate::broker::Broker;
-use crate::{client, soon};
+use crate::{client, with_timeout};
 
 /// Records its callbacks, and blocks a revocation until the test releases it.
 #[derive(Clone, Default)]
 struct RecordingListener {
     calls: Arc<Mutex<Vec<String>>>,
-    go: Arc<Notify>,
+    proceed: Arc<Notify>,
     /// Overrides the start position.
     start: Option<Position>,
 }
 
 impl RecordingListener {
-    fn write(&self, what: &str, partitions: impl Iterator<Item = TopicPartition>) {
-        let names: Vec<_> = partitions.map(|one| one.to_string()).collect();
+    fn write(&self, event: &str, partitions: impl Iterator<Item = TopicPartition>) {
+        let names: Vec<_> = partitions.map(|item| item.to_string()).collect();
         self.calls
             .lock()
-            .push(format!("{what} {}", names.join(" ")));
+            .push(format!("{event} {}", names.join(" ")));
     }
 }
 
 impl RecordingListener {
-    fn has(&self, what: &str) -> bool {
-        self.calls.lock().iter().any(|told| told == what)
+    fn has(&self, event: &str) -> bool {
+        self.calls.lock().iter().any(|call| call == event)
     }
 }
 
@@ -44,10 +44,10 @@ impl RebalanceListener for RecordingListener {
         Box::pin(async move {
             self.write(
                 "assigned",
-                partitions.iter().map(|one| one.partition.clone()),
+                partitions.iter().map(|item| item.partition.clone()),
             );
-            for one in partitions {
-                one.start = self.start;
+            for item in partitions {
+                item.start = self.start;
             }
         })
     }
@@ -55,7 +55,7 @@ impl RebalanceListener for RecordingListener {
     fn revoked<'a>(&'a self, revocation: &'a Revocation) -> ListenerFuture<'a> {
         Box::pin(async move {
             self.write("revoked", revocation.partitions.iter().cloned());
-            self.go.notified().await;
+            self.proceed.notified().await;
             // Commit work that background tasks have finished.
             let commit = OffsetCommit::new("t", 0, 7);
             revocation.committer.commit([commit]).await.unwrap();
@@ -92,7 +92,7 @@ async fn a_release_waits_for_the_listener_while_other_partitions_continue() {
     let mut consumer = start(&broker, options().auto_commit(None), &notes).await;
     expect(&mut consumer, 0, 0..9).await;
     groups.assign(2, &[1], &[]);
-    soon(async {
+    with_timeout(async {
         while !notes.has("revoked t/0") {
             expect_nothing(&mut consumer).await;
         }
@@ -104,14 +104,17 @@ async fn a_release_waits_for_the_listener_while_other_partitions_continue() {
     expect(&mut consumer, 1, 3..6).await;
     assert_eq!(*notes.calls.lock(), ["assigned t/0 t/1", "revoked t/0"]);
     assert!(!groups.received().contains(&Applied(2)));
-    notes.go.notify_one();
+    notes.proceed.notify_one();
     groups.applied(2).await;
-    let heard = groups.received();
-    assert_eq!(heard[heard.len() - 2..], [Commit(0, 7, false), Applied(2)]);
+    let received = groups.received();
+    assert_eq!(
+        received[received.len() - 2..],
+        [Commit(0, 7, false), Applied(2)]
+    );
     assert_eq!(notes.calls.lock().last().map(String::as_str), Some("done "));
     expect_nothing(&mut consumer).await;
     // `close` also calls the listener.
-    notes.go.notify_one();
+    notes.proceed.notify_one();
     groups.script(|script| {
         script.committed.remove(&0);
     });
@@ -135,7 +138,7 @@ async fn a_listener_sets_start_positions_and_is_notified_of_losses() {
     let mut consumer = start(&broker, without_periodic_commits(), &notes).await;
     let mut seen = Vec::new();
     for _ in 0..7 {
-        let record = soon(consumer.recv()).await.unwrap();
+        let record = with_timeout(consumer.recv()).await.unwrap();
         seen.push((record.partition, record.offset));
     }
     seen.sort_unstable();
@@ -143,7 +146,7 @@ async fn a_listener_sets_start_positions_and_is_notified_of_losses() {
     assert_eq!(seen[4..], [(1, 0), (1, 1), (1, 2)]);
     broker.state.groups.fail(Reason::MemberFenced);
     broker.state.groups.joined(2).await;
-    soon(async {
+    with_timeout(async {
         while !consumer.assignment().is_empty() || !notes.has("lost t/0 t/1") {
             let _ = tokio::time::timeout(Duration::from_millis(5), consumer.recv()).await;
         }

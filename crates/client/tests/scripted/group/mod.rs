@@ -10,7 +10,7 @@ use timberline_client::{
 };
 
 use crate::broker::Broker;
-use crate::{client, soon};
+use crate::{client, with_timeout};
 use service::Received::{self, Applied, Commit, Hello, Leave};
 
 /// Fills a partition with batches of three records: `0`, `1`, `2` | `3`, `4`, `5` | …
@@ -50,7 +50,7 @@ async fn member_of(broker: &Broker, options: GroupOptions, partitions: &[i32]) -
 
 async fn expect(consumer: &mut GroupConsumer, partition: i32, offsets: std::ops::Range<i64>) {
     for offset in offsets {
-        let record = soon(consumer.recv()).await.unwrap();
+        let record = with_timeout(consumer.recv()).await.unwrap();
         assert_eq!((record.partition, record.offset), (partition, offset));
     }
 }
@@ -62,9 +62,9 @@ async fn expect_nothing(consumer: &mut GroupConsumer) {
 }
 
 fn commits(broker: &Broker) -> Vec<Received> {
-    let heard = broker.state.groups.received();
-    let is_commit = |one: &Received| matches!(one, Commit(..));
-    heard.into_iter().filter(is_commit).collect()
+    let received = broker.state.groups.received();
+    let is_commit = |message: &Received| matches!(message, Commit(..));
+    received.into_iter().filter(is_commit).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,10 +81,10 @@ async fn revoked_partitions_are_committed_before_the_acknowledgement() {
     assert!(!groups.received().contains(&Applied(2)));
     // The next poll returns records of the new assignment.
     expect(&mut consumer, 1, 0..3).await;
-    let heard = groups.received();
-    let tail = heard
+    let received = groups.received();
+    let tail = received
         .iter()
-        .filter(|one| !matches!(one, Applied(1) | Hello(..)));
+        .filter(|message| !matches!(message, Applied(1) | Hello(..)));
     let tail: Vec<_> = tail.cloned().collect();
     assert_eq!(tail, [Commit(0, 5, false), Applied(2)]);
     assert_eq!(consumer.position("t", 0), None);
@@ -93,7 +93,7 @@ async fn revoked_partitions_are_committed_before_the_acknowledgement() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_stream_and_a_go_away_are_not_noticed() {
+async fn stream_loss_and_go_away_do_not_interrupt_consumption() {
     let broker = Broker::start(2).await;
     fill(&broker, 0, 0..300);
     let groups = &broker.state.groups;
@@ -113,9 +113,11 @@ async fn a_lost_stream_and_a_go_away_are_not_noticed() {
         groups.assign(1, &[0, 1], &[]);
     }
     let back = groups.received();
-    let back = back.iter().filter(|one| matches!(one, Hello(Some(_), _)));
+    let back = back
+        .iter()
+        .filter(|message| matches!(message, Hello(Some(_), _)));
     let expected = Hello(Some("m1".to_owned()), vec![0, 1]);
-    assert!(back.clone().count() == 4 && back.into_iter().all(|one| *one == expected));
+    assert!(back.clone().count() == 4 && back.into_iter().all(|message| *message == expected));
     expect(&mut consumer, 0, 120..150).await;
     assert_eq!(commits(&broker), []);
 }
@@ -128,7 +130,7 @@ async fn fenced_or_expired_member_resumes_at_the_committed_offset() {
     groups.script(|script| script.session_ms = 2_000);
     let mut consumer = member_of(&broker, without_periodic_commits(), &[0]).await;
     expect(&mut consumer, 0, 0..9).await;
-    soon(consumer.commit()).await.unwrap();
+    with_timeout(consumer.commit()).await.unwrap();
     expect(&mut consumer, 0, 9..12).await;
     groups.fail(Reason::MemberFenced);
     groups.joined(2).await;
@@ -137,7 +139,7 @@ async fn fenced_or_expired_member_resumes_at_the_committed_offset() {
     groups.applied(7).await;
     expect(&mut consumer, 0, 9..15).await;
     // Heartbeats get no response, so the session expires.
-    groups.script(|script| script.silent = true);
+    groups.script(|script| script.unresponsive = true);
     groups
         .until("it comes back holding nothing", |script| {
             script
@@ -147,7 +149,7 @@ async fn fenced_or_expired_member_resumes_at_the_committed_offset() {
         .await;
     expect_nothing(&mut consumer).await;
     let hellos = groups.0.lock().hellos.len();
-    groups.script(|script| script.silent = false);
+    groups.script(|script| script.unresponsive = false);
     groups.joined(hellos + 1).await;
     groups.assign(8, &[0], &[0]);
     groups.applied(8).await;
@@ -162,7 +164,7 @@ async fn a_lagging_coordinator_does_not_change_membership_or_position() {
     let groups = &broker.state.groups;
     let mut consumer = member_of(&broker, without_periodic_commits(), &[0]).await;
     expect(&mut consumer, 0, 0..9).await;
-    soon(consumer.commit()).await.unwrap();
+    with_timeout(consumer.commit()).await.unwrap();
     // The member is fenced, and at first gets neither the topic nor its committed offsets.
     groups.fail(Reason::MemberFenced);
     groups.joined(2).await;
@@ -187,7 +189,7 @@ async fn poll_timeout_is_reported_and_the_member_rejoins() {
         .until("its age is told", |script| script.since_poll_ms > 100)
         .await;
     groups.fail(Reason::PollTimeout);
-    let told = soon(async {
+    let reported = with_timeout(async {
         loop {
             match consumer.recv().await {
                 Ok(_) => {}
@@ -195,7 +197,7 @@ async fn poll_timeout_is_reported_and_the_member_rejoins() {
             }
         }
     });
-    assert_eq!(told.await.reason(), Some(Reason::PollTimeout));
+    assert_eq!(reported.await.reason(), Some(Reason::PollTimeout));
     assert_eq!(groups.received().last(), Some(&Applied(1)));
     // Polling again rejoins the group.
     expect_nothing(&mut consumer).await;
@@ -209,14 +211,14 @@ async fn poll_timeout_is_reported_and_the_member_rejoins() {
     // Replacement by another instance is fatal.
     groups.fail(Reason::InstanceFenced);
     for _ in 0..2 {
-        let error = soon(consumer.recv()).await.unwrap_err();
+        let error = with_timeout(consumer.recv()).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::InstanceFenced));
     }
-    soon(consumer.close()).await.unwrap();
+    with_timeout(consumer.close()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_committed_offset_the_policy_decides_and_what_is_added_is_read_from_its_start() {
+async fn reset_policy_applies_but_added_partitions_start_at_the_beginning() {
     let broker = Broker::start(1).await;
     fill(&broker, 0, 0..9);
     let groups = &broker.state.groups;
@@ -252,7 +254,7 @@ async fn error_reset_policy_lets_the_application_choose() {
     let mut consumer = member_of(&broker, strict, &[0, 1]).await;
     let mut read = 0;
     let error = loop {
-        match soon(consumer.recv()).await {
+        match with_timeout(consumer.recv()).await {
             Ok(record) => {
                 assert_eq!(record.partition, 1);
                 read += 1;
@@ -270,7 +272,7 @@ async fn error_reset_policy_lets_the_application_choose() {
     assert_eq!(consumer.position("t", 0), None);
     expect(&mut consumer, 1, read..3).await;
     // The other partition has no position, so it is not committed.
-    soon(consumer.commit()).await.unwrap();
+    with_timeout(consumer.commit()).await.unwrap();
     assert_eq!(commits(&broker), [Commit(1, 3, false)]);
     consumer.seek("t", 0, Position::Offset(6)).await.unwrap();
     expect(&mut consumer, 0, 6..9).await;
@@ -283,10 +285,10 @@ async fn commits_are_retried_and_rewind_only_explicitly() {
     let groups = &broker.state.groups;
     let manual = options().auto_commit(None);
     let mut consumer = member_of(&broker, manual, &[0]).await;
-    let first = soon(consumer.recv()).await.unwrap();
+    let first = with_timeout(consumer.recv()).await.unwrap();
     expect(&mut consumer, 0, 1..6).await;
     // Commit by record and by position.
-    soon(consumer.commit_offsets([OffsetCommit::after(&first)]))
+    with_timeout(consumer.commit_offsets([OffsetCommit::after(&first)]))
         .await
         .unwrap();
     groups.script(|script| {
@@ -300,20 +302,20 @@ async fn commits_are_retried_and_rewind_only_explicitly() {
                 .push_back(ApiError::new(reason, "again"));
         }
     });
-    soon(consumer.commit()).await.unwrap();
+    with_timeout(consumer.commit()).await.unwrap();
     assert_eq!(commits(&broker), [Commit(0, 1, false), Commit(0, 6, false)]);
     let older = OffsetCommit::new("t", 0, 2);
-    let error = soon(consumer.commit_offsets([older.clone()]))
+    let error = with_timeout(consumer.commit_offsets([older.clone()]))
         .await
         .unwrap_err();
     assert_eq!(error.reason(), Some(Reason::CommitBehind));
-    soon(consumer.commit_offsets([older.rewind()]))
+    with_timeout(consumer.commit_offsets([older.rewind()]))
         .await
         .unwrap();
     // A seek allows the commit to rewind.
     consumer.seek("t", 0, Position::Earliest).await.unwrap();
     expect(&mut consumer, 0, 0..1).await;
-    soon(consumer.commit()).await.unwrap();
+    with_timeout(consumer.commit()).await.unwrap();
     assert_eq!(
         commits(&broker)[2..],
         [Commit(0, 2, true), Commit(0, 1, true)]
@@ -326,7 +328,7 @@ async fn commits_are_retried_and_rewind_only_explicitly() {
         last.await.unwrap();
         committer.commit([OffsetCommit::new("t", 1, 4)]).await
     });
-    let error = soon(elsewhere).await.unwrap().unwrap_err();
+    let error = with_timeout(elsewhere).await.unwrap().unwrap_err();
     assert!(
         matches!(error, Error::NotAssigned { partition: 1, .. }),
         "{error}"
@@ -334,7 +336,7 @@ async fn commits_are_retried_and_rewind_only_explicitly() {
     assert_eq!(groups.0.lock().committed[&0], 4);
     // Without auto-commit, `close` commits nothing.
     expect(&mut consumer, 0, 1..9).await;
-    soon(consumer.close()).await.unwrap();
+    with_timeout(consumer.close()).await.unwrap();
     assert_eq!(groups.0.lock().committed[&0], 4);
 }
 
@@ -352,16 +354,16 @@ async fn processed_records_are_auto_committed() {
         .await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(groups.0.lock().committed[&0], 3);
-    let batch = soon(consumer.recv_batch()).await.unwrap();
+    let batch = with_timeout(consumer.recv_batch()).await.unwrap();
     assert_eq!((batch.first_offset(), batch.next_offset()), (4, 6));
     groups
         .until("a commit", |script| script.committed.get(&0) == Some(&4))
         .await;
     // `close` marks all returned records as processed.
-    soon(consumer.close()).await.unwrap();
-    let heard = groups.received();
+    with_timeout(consumer.close()).await.unwrap();
+    let received = groups.received();
     assert_eq!(
-        heard[heard.len() - 2..],
+        received[received.len() - 2..],
         [Commit(0, 6, false), Leave(false)]
     );
 }
@@ -397,9 +399,12 @@ async fn a_leaving_static_member_announces_its_return() {
     expect(&mut consumer, 0, 0..3).await;
     let hello = broker.state.groups.0.lock().hellos[0].clone();
     assert_eq!(hello.instance_id.as_deref(), Some("i"));
-    soon(consumer.close()).await.unwrap();
-    let heard = broker.state.groups.received();
-    assert_eq!(heard[heard.len() - 2..], [Commit(0, 3, false), Leave(true)]);
+    with_timeout(consumer.close()).await.unwrap();
+    let received = broker.state.groups.received();
+    assert_eq!(
+        received[received.len() - 2..],
+        [Commit(0, 3, false), Leave(true)]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use timberline_client::{ApiError, Reason};
 use timberline_proto::v1;
 use timberline_proto::v1::group_service_server::GroupService;
-use timberline_proto::v1::join_request::Kind as Up;
+use timberline_proto::v1::join_request::Kind as RequestKind;
 use timberline_proto::v1::join_response::Kind as CoordinatorMessage;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -36,7 +36,7 @@ pub(crate) struct Script {
     /// Errors for the next committed-offset requests.
     pub(crate) reject_offset_fetches: VecDeque<ApiError>,
     /// Handshakes and heartbeats get no response.
-    pub(crate) silent: bool,
+    pub(crate) unresponsive: bool,
     pub(crate) since_poll_ms: i64,
     pub(crate) session_ms: i64,
     address: String,
@@ -55,7 +55,7 @@ impl Groups {
             committed: BTreeMap::new(),
             reject_commits: VecDeque::new(),
             reject_offset_fetches: VecDeque::new(),
-            silent: false,
+            unresponsive: false,
             since_poll_ms: 0,
             session_ms: 20_000,
             address,
@@ -112,14 +112,14 @@ impl Groups {
     }
 
     /// Waits until the condition holds.
-    pub(crate) async fn until(&self, what: &str, holds: impl Fn(&Script) -> bool) {
+    pub(crate) async fn until(&self, description: &str, holds: impl Fn(&Script) -> bool) {
         for _ in 0..10_000 {
             if holds(&self.0.lock()) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        panic!("never: {what}; heard {:?}", self.received());
+        panic!("never: {description}; heard {:?}", self.received());
     }
 
     /// Waits for a total of `times` handshakes.
@@ -142,9 +142,9 @@ fn unscripted<T>() -> Result<Response<T>, Status> {
 }
 
 impl Script {
-    fn receive(&mut self, kind: Up) -> Option<CoordinatorMessage> {
+    fn receive(&mut self, kind: RequestKind) -> Option<CoordinatorMessage> {
         match kind {
-            Up::Hello(hello) => {
+            RequestKind::Hello(hello) => {
                 let owned = hello.owned.iter();
                 let owned = owned.flat_map(|topic| topic.partitions.clone()).collect();
                 self.received
@@ -154,8 +154,8 @@ impl Script {
                     format!("m{}", self.members)
                 });
                 self.hellos.push(hello);
-                let answered = !self.silent;
-                answered.then_some(CoordinatorMessage::Hello(v1::JoinHelloAck {
+                let responds = !self.unresponsive;
+                responds.then_some(CoordinatorMessage::Hello(v1::JoinHelloAck {
                     hello: None,
                     member_id,
                     assignor: "sticky".to_owned(),
@@ -166,22 +166,22 @@ impl Script {
                     coordinator_epoch: 1,
                 }))
             }
-            Up::Heartbeat(beat) => {
-                self.since_poll_ms = beat.since_poll_ms;
-                if let Some(epoch) = beat.applied_epoch {
+            RequestKind::Heartbeat(heartbeat) => {
+                self.since_poll_ms = heartbeat.since_poll_ms;
+                if let Some(epoch) = heartbeat.applied_epoch {
                     let applied = Received::Applied(epoch);
                     if self.received.last() != Some(&applied) {
                         self.received.push(applied);
                     }
                 }
-                (!self.silent).then_some(CoordinatorMessage::Beat(v1::JoinBeat {}))
+                (!self.unresponsive).then_some(CoordinatorMessage::Beat(v1::JoinBeat {}))
             }
-            Up::Leave(leave) => {
+            RequestKind::Leave(leave) => {
                 self.received.push(Received::Leave(leave.will_return));
                 self.stream = None;
                 None
             }
-            Up::Subscription(_) => None,
+            RequestKind::Subscription(_) => None,
         }
     }
 }
@@ -214,11 +214,11 @@ impl GroupService for Groups {
             let mut first = Some(sender);
             while let Ok(Some(request)) = requests.message().await {
                 let mut script = script.lock();
-                let answer = script.receive(request.kind.unwrap());
+                let response = script.receive(request.kind.unwrap());
                 if let Some(sender) = first.take() {
                     script.stream = Some(sender);
                 }
-                let (Some(sender), Some(kind)) = (weak.upgrade(), answer) else {
+                let (Some(sender), Some(kind)) = (weak.upgrade(), response) else {
                     continue;
                 };
                 let _ = sender.send(Ok(v1::JoinResponse { kind: Some(kind) }));
@@ -267,7 +267,7 @@ impl GroupService for Groups {
         }
         let committed = self.0.lock().committed.clone();
         let topics = request.into_inner().topics;
-        let asked = topics.into_iter().flat_map(|topic| topic.partitions);
+        let requested = topics.into_iter().flat_map(|topic| topic.partitions);
         let offset = |partition: i32| v1::CommittedOffset {
             topic_id: TOPIC_ID.to_vec().into(),
             topic: "t".to_owned(),
@@ -276,7 +276,7 @@ impl GroupService for Groups {
             ..Default::default()
         };
         Ok(Response::new(v1::FetchOffsetsResponse {
-            offsets: asked.map(offset).collect(),
+            offsets: requested.map(offset).collect(),
         }))
     }
 

@@ -26,22 +26,23 @@ pub(super) async fn fetch(
     let Some(peers) = core.cluster.peers() else {
         return reports;
     };
-    for some in replicas.chunks(REPLICAS_MAX) {
+    for chunk in replicas.chunks(REPLICAS_MAX) {
         let request = pb::CompactionReportsRequest {
-            replicas: some.to_vec(),
+            replicas: chunk.to_vec(),
         };
-        let answer = peers.request_within(
+        let response = peers.request_within(
             broker,
             internal_request(REPORTS, request.encode_to_vec().into()),
             RESPONSE_TIMEOUT,
         );
-        let Ok(Ok(answer)) = answer.await.map(pb::CompactionReportsResponse::decode) else {
+        let Ok(Ok(response)) = response.await.map(pb::CompactionReportsResponse::decode) else {
             break;
         };
-        reports
-            .extend(some.iter().filter_map(|replica| {
-                Some((*replica, report_from(answer.reports.get(replica)?)?))
-            }));
+        reports.extend(
+            chunk.iter().filter_map(|replica| {
+                Some((*replica, report_from(response.reports.get(replica)?)?))
+            }),
+        );
     }
     reports
 }

@@ -12,12 +12,12 @@ use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{CompactionReport, FrameHeader, Log};
 use uuid::Uuid;
 
-use super::frames::{RESPONSE_TIMEOUT, piece_of, take_frame};
+use super::frames::{RESPONSE_TIMEOUT, chunk_of, take_frame};
 use super::{blocking, partition_of, still_damaged};
+use crate::api_errors;
 use crate::cluster::compaction::reports::{report_from, report_to};
 use crate::core::Core;
 use crate::peer::internal_request;
-use crate::refusals;
 
 /// The request's method name.
 pub(crate) const BATCHES: &str = "internal.RepairBatches";
@@ -34,9 +34,9 @@ pub(super) async fn repair(
     let Some(mut repair) = blocking(move || Ok(damaged.begin_repair(below))).await? else {
         return Ok(0);
     };
-    let (mut bytes, mut refusals_in_row) = (0, 0);
+    let (mut bytes, mut consecutive_rejections) = (0, 0);
     let mut brokers = others.iter().cycle().peekable();
-    while let (Some(wanted), Some(&&broker)) = (repair.wanted(), brokers.peek()) {
+    while let (Some(wanted), Some(&&broker)) = (repair.missing_offsets(), brokers.peek()) {
         let from = wanted.start;
         let taken = match fetch(core, broker, log, wanted).await {
             Ok((source, frames)) => {
@@ -46,18 +46,20 @@ pub(super) async fn repair(
                     .sum::<u64>();
                 let taken;
                 (taken, repair) =
-                    blocking(move || Ok((repair.take(&source, &frames), repair))).await?;
+                    blocking(move || Ok((repair.apply_response(&source, &frames), repair))).await?;
                 taken.map_err(|error| still_damaged(&error.to_string()))
             }
             Err(error) => Err(error),
         };
         let Err(error) = taken else {
-            refusals_in_row = 0;
+            consecutive_rejections = 0;
             continue;
         };
-        refusals_in_row += 1;
-        let failed_here = repair.wanted().is_some_and(|again| again.start < from);
-        if failed_here || refusals_in_row == others.len() {
+        consecutive_rejections += 1;
+        let failed_locally = repair
+            .missing_offsets()
+            .is_some_and(|again| again.start < from);
+        if failed_locally || consecutive_rejections == others.len() {
             return Err(error);
         }
         brokers.next();
@@ -72,8 +74,8 @@ async fn fetch(
     log: &Log,
     offsets: Range<i64>,
 ) -> Result<(CompactionReport, Vec<(FrameHeader, Bytes)>), ApiError> {
-    let malformed = |why: &str| ApiError::new(Reason::MalformedMessage, why);
-    let peers = core.cluster.peers().ok_or_else(refusals::gone)?;
+    let malformed = |message: &str| ApiError::new(Reason::MalformedMessage, message);
+    let peers = core.cluster.peers().ok_or_else(api_errors::task_ended)?;
     let (topic, partition) = partition_of(log);
     let (mut part, mut frames) = (BytesMut::new(), Vec::new());
     loop {
@@ -126,7 +128,7 @@ pub(crate) async fn respond(
             .log
             .batches_for_repair(wanted.from_offset..wanted.to_offset)?;
         Ok(pb::RepairBatchesResponse {
-            data: piece_of(&frames, wanted.skip),
+            data: chunk_of(&frames, wanted.skip),
             report: Some(report_to(&report)),
         })
     })

@@ -12,13 +12,13 @@ use uuid::Uuid;
 
 use super::FRAMES;
 use super::blocking;
+use crate::api_errors;
 use crate::core::Core;
 use crate::peer::internal_request;
-use crate::refusals;
 use timberline_state::metadata::table::id_bytes;
 
 /// Maximum bytes per response.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// Response timeout, which allows for throttling by `cluster.transfer_rate`.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -35,22 +35,22 @@ pub(super) struct FrameFetcher<'a> {
     broker: i32,
     partition: (Uuid, i32),
     leader_term: Option<u64>,
-    part: BytesMut,
+    partial_frame: BytesMut,
 }
 
 impl<'a> FrameFetcher<'a> {
     pub(super) fn new(
         core: &'a Core,
         broker: i32,
-        place: (Uuid, i32),
+        topic_partition: (Uuid, i32),
         leader_term: Option<u64>,
     ) -> FrameFetcher<'a> {
         FrameFetcher {
             core,
             broker,
-            partition: place,
+            partition: topic_partition,
             leader_term,
-            part: BytesMut::new(),
+            partial_frame: BytesMut::new(),
         }
     }
 
@@ -60,16 +60,20 @@ impl<'a> FrameFetcher<'a> {
     /// The request's error; `MALFORMED_MESSAGE`; `OFFSET_OUT_OF_RANGE` if the peer's log starts
     /// after `from`.
     pub(super) async fn fetch(&mut self, from: u64, to: u64) -> Result<FetchedFrames, ApiError> {
-        let malformed = |why: &str| ApiError::new(Reason::MalformedMessage, why);
-        let peers = self.core.cluster.peers().ok_or_else(refusals::gone)?;
-        self.part.clear();
+        let malformed = |message: &str| ApiError::new(Reason::MalformedMessage, message);
+        let peers = self
+            .core
+            .cluster
+            .peers()
+            .ok_or_else(api_errors::task_ended)?;
+        self.partial_frame.clear();
         loop {
             let request = pb::FramesRequest {
                 topic_id: id_bytes(self.partition.0),
                 partition: self.partition.1,
                 from,
                 to,
-                skip: self.part.len() as u64,
+                skip: self.partial_frame.len() as u64,
                 leader_term: self.leader_term,
             };
             let request = internal_request(FRAMES, request.encode_to_vec().into());
@@ -79,16 +83,17 @@ impl<'a> FrameFetcher<'a> {
             let response = pb::FramesResponse::decode(response)
                 .map_err(|error| malformed(&error.to_string()))?;
             if response.first_index > from {
-                let why = "the missing entries were trimmed, compacted or replaced by a snapshot";
-                return Err(ApiError::new(Reason::OffsetOutOfRange, why));
+                let message =
+                    "the missing entries were trimmed, compacted or replaced by a snapshot";
+                return Err(ApiError::new(Reason::OffsetOutOfRange, message));
             }
             let ended = response.data.is_empty();
             if ended && from <= response.last_index {
                 return Err(malformed("the response has no frames"));
             }
-            self.part.extend_from_slice(&response.data);
+            self.partial_frame.extend_from_slice(&response.data);
             let mut frames = Vec::new();
-            while let Some(frame) = take_frame(&mut self.part)? {
+            while let Some(frame) = take_frame(&mut self.partial_frame)? {
                 frames.push(frame);
             }
             if ended || !frames.is_empty() {
@@ -133,8 +138,8 @@ pub(crate) async fn handle_request(
     let hosted = core.cluster.hosted(topic, wanted.partition);
     let hosted = hosted.ok_or_else(elsewhere)?;
     if let Some(term) = wanted.leader_term {
-        let lead = hosted.lead();
-        if !(lead.is_local && lead.committed_in_term && lead.term >= term) {
+        let leadership = hosted.leader_state();
+        if !(leadership.is_local && leadership.committed_in_term && leadership.term >= term) {
             return Err(elsewhere());
         }
     }
@@ -164,10 +169,10 @@ fn read(
     let mut data = Bytes::new();
     let to = wanted.to.min(last_index);
     while wanted.from <= to && data.is_empty() {
-        match log.frames(wanted.from, to, PIECE_BYTES)? {
+        match log.frames(wanted.from, to, CHUNK_BYTES)? {
             FramesOutcome::Cold(cold) => cold.run()?,
             FramesOutcome::Frames(frames) => {
-                data = piece_of(&frames, wanted.skip);
+                data = chunk_of(&frames, wanted.skip);
                 break;
             }
         }
@@ -181,13 +186,13 @@ fn read(
 }
 
 /// One chunk of these frames, starting after the bytes that the requester already has.
-pub(super) fn piece_of(frames: &[(FrameHeader, Bytes)], skip: u64) -> Bytes {
+pub(super) fn chunk_of(frames: &[(FrameHeader, Bytes)], skip: u64) -> Bytes {
     let mut data = BytesMut::new();
     for (header, payload) in frames {
         data.put_slice(&header.encode());
         data.put_slice(payload);
     }
     data.advance(skip.min(data.len() as u64) as usize);
-    data.truncate(PIECE_BYTES);
+    data.truncate(CHUNK_BYTES);
     data.freeze()
 }

@@ -33,21 +33,23 @@ impl Backend {
             handle
         });
         for (number, partition) in topic.numbered() {
-            let mut hosted = handle.hosted_here(number);
-            let goes = |hosted: &mut Arc<Partition>| {
+            let mut hosted = handle.local_partition(number);
+            let is_removed = |hosted: &mut Arc<Partition>| {
                 !self.has(Bug::KeepLost) && is_lost(partition, hosted.replica)
             };
-            if let Some(lost) = hosted.take_if(goes) {
-                self.leave(topic, number, lost.replica);
+            if let Some(lost) = hosted.take_if(is_removed) {
+                self.stop_lost_replica(topic, number, lost.replica);
             }
             // Use the newest replica. An older replica from a reverted reassignment is being
             // removed.
-            let mine = partition.hosted_on(self.broker_id).max_by_key(|one| one.id);
+            let local = partition
+                .hosted_on(self.broker_id)
+                .max_by_key(|entry| entry.id);
             let is_open = |id: u64| {
-                let is_it = hosted.as_ref().is_some_and(|hosted| hosted.replica.0 == id);
-                is_it && !waiting.has(topic.id, number)
+                let is_match = hosted.as_ref().is_some_and(|hosted| hosted.replica.0 == id);
+                is_match && !waiting.has(topic.id, number)
             };
-            let wanted = match mine {
+            let wanted = match local {
                 Some(replica) if !is_open(replica.id) => {
                     match self.open_partition(topic, number, partition, replica.id, on_disk) {
                         Ok(opened) => {
@@ -56,13 +58,16 @@ impl Backend {
                         }
                         Err(error) => {
                             let replica = ReplicaId(replica.id);
-                            waiting.replica(topic.id, number, replica, &error);
+                            waiting.record_open_failure(topic.id, number, replica, &error);
                             let same = hosted.filter(|hosted| hosted.replica == replica);
-                            let there = same.or_else(|| self.stand_by(replica, topic.id, number));
+                            let existing =
+                                same.or_else(|| self.host_inactive(replica, topic.id, number));
                             if self.is_only_copy(partition, replica.0) {
-                                there.iter().for_each(|there| there.serve_what_is_left());
+                                existing
+                                    .iter()
+                                    .for_each(|existing| existing.make_read_only());
                             }
-                            there
+                            existing
                         }
                     }
                 }
@@ -78,10 +83,15 @@ impl Backend {
 
     /// Hosts a replica without joining its Raft group. The replica can be inspected and is deleted
     /// with its topic.
-    fn stand_by(&self, replica: ReplicaId, topic: Uuid, number: i32) -> Option<Arc<Partition>> {
+    fn host_inactive(
+        &self,
+        replica: ReplicaId,
+        topic: Uuid,
+        number: i32,
+    ) -> Option<Arc<Partition>> {
         let log = self.store.log(replica)?;
-        let is_it = (log.spec().topic, log.spec().partition) == (topic, number as u32);
-        is_it.then(|| Partition::new(log))
+        let is_match = (log.spec().topic, log.spec().partition) == (topic, number as u32);
+        is_match.then(|| Partition::new(log))
     }
 
     /// Whether this broker is alone: no other broker could hold data that it lacks or know of
@@ -101,7 +111,7 @@ impl Backend {
     /// Whether this replica is the only copy of its partition.
     fn is_only_copy(&self, partition: &table::Partition, replica: u64) -> bool {
         let only = matches!(&partition.replicas[..], [only] if only.id == replica);
-        let known = only && partition.reassign.is_none() && self.cluster.currency().is_current();
+        let known = only && partition.reassign.is_none() && self.cluster.freshness().is_current();
         known || self.is_alone()
     }
 
@@ -143,10 +153,10 @@ impl Backend {
         };
         let mut found = on_disk.remove(&spec.replica);
         found = found.or_else(|| self.store.log(spec.replica));
-        if found.is_none() && !self.may_make() {
+        if found.is_none() && !self.may_create() {
             return Ok(None);
         }
-        let recovery = partition.recovery.filter(|one| one.replica == replica);
+        let recovery = partition.recovery.filter(|entry| entry.replica == replica);
         if let (Some(recovery), None) = (&recovery, &found) {
             on_disk.remove(&ReplicaId(recovery.survivor));
             found = Some(match recover::take_over(&self.store, recovery) {
@@ -175,18 +185,18 @@ impl Backend {
                     log.spec()
                 )));
             }
-            None => self.make(spec, config)?,
+            None => self.create_replica(spec, config)?,
         };
         self.committed.quarantined.lock().remove(&spec.replica);
-        let member = |one: &table::Replica| Member {
-            node: one.id,
-            broker: one.broker,
+        let member = |entry: &table::Replica| Member {
+            node: entry.id,
+            broker: entry.broker,
         };
-        let founders: Vec<Member> = partition.replicas.iter().map(member).collect();
-        let is_founder = founders.iter().any(|member| member.node == replica);
+        let initial_members: Vec<Member> = partition.replicas.iter().map(member).collect();
+        let is_initial_member = initial_members.iter().any(|member| member.node == replica);
         let mut begun = Ok(());
-        if partition.founding && is_founder {
-            begun = bootstrap_group(&log, founders.clone(), topic.created_at_ms);
+        if partition.bootstrap && is_initial_member {
+            begun = bootstrap_group(&log, initial_members.clone(), topic.created_at_ms);
         }
         if let Some(recovery) = recovery {
             begun = begun.and_then(|()| recover::begin(&log, &recovery, self.broker_id));
@@ -198,7 +208,11 @@ impl Backend {
         }
         let mut group = open_group(&log, replica, self.timing)?;
         // The preferred leader of a new partition need not wait for a timeout.
-        if fresh && founders.first().is_some_and(|first| first.node == replica) {
+        if fresh
+            && initial_members
+                .first()
+                .is_some_and(|first| first.node == replica)
+        {
             group.bootstrap();
         }
         let partition = Partition::new(log);
@@ -208,7 +222,7 @@ impl Backend {
 
     /// Whether replicas missing from disk are known to be new. Otherwise an empty log could vote in
     /// place of a replica that this broker had on another disk or before its removal (INV-6).
-    fn may_make(&self) -> bool {
+    fn may_create(&self) -> bool {
         let is_sole = !self.has_peers && self.committed.table.read().brokers().len() <= 1;
         is_sole || self.is_admitted && self.is_registered() || self.has(Bug::MakeUnconfirmed)
     }
@@ -220,11 +234,13 @@ impl Backend {
     }
 
     /// Creates a missing replica.
-    fn make(&self, spec: ReplicaSpec, config: LogConfig) -> Result<Arc<Log>, Error> {
+    fn create_replica(&self, spec: ReplicaSpec, config: LogConfig) -> Result<Arc<Log>, Error> {
         let log = self.store.create_replica(spec, config)?;
-        let doubt = self.possible_loss.as_ref();
-        if let Some(doubt) = doubt.filter(|doubt| spec.replica.0 < doubt.below) {
-            log.mark_tail_lost(doubt.reason.to_string());
+        let possible_loss = self.possible_loss.as_ref();
+        if let Some(possible_loss) =
+            possible_loss.filter(|possible_loss| spec.replica.0 < possible_loss.below)
+        {
+            log.mark_tail_lost(possible_loss.reason.to_string());
         }
         Ok(log)
     }
@@ -235,7 +251,7 @@ impl Backend {
             return;
         }
         if let Some(handle) = self.directory.by_id(topic.id)
-            && let Some(hosted) = handle.hosted_here(number)
+            && let Some(hosted) = handle.local_partition(number)
             && hosted.replica == replica
         {
             handle.set(number, None);
@@ -259,7 +275,7 @@ impl Backend {
 
     /// Takes a replica that is marked as lost out of service. Its files are deleted once it has
     /// been replaced.
-    fn leave(&self, topic: &Topic, number: i32, replica: ReplicaId) {
+    fn stop_lost_replica(&self, topic: &Topic, number: i32, replica: ReplicaId) {
         tracing::warn!(%replica, topic = %topic.name, number, "stopped a replica that counts as lost because this broker ran with another data directory");
         let committed = Arc::clone(&self.committed);
         let then = Box::new(move || {
@@ -278,7 +294,7 @@ impl Backend {
             for hosted in handle.hosted() {
                 let known = topic.partition(hosted.number).is_some_and(|partition| {
                     let mut all = partition.all();
-                    all.any(|one| one.id == hosted.replica.0)
+                    all.any(|entry| entry.id == hosted.replica.0)
                 });
                 if !known {
                     self.retire(&topic, hosted.number, hosted.replica);
@@ -290,7 +306,7 @@ impl Backend {
     /// Releases and deletes a replica that has a tombstone.
     pub(super) fn release(&self, topic: &Topic, number: i32, replica: ReplicaId) {
         if let Some(handle) = self.directory.by_id(topic.id)
-            && let Some(hosted) = handle.hosted_here(number)
+            && let Some(hosted) = handle.local_partition(number)
             && hosted.replica == replica
         {
             handle.set(number, None);
@@ -323,7 +339,7 @@ impl Backend {
         let Some(handle) = self.directory.remove(topic.id) else {
             return;
         };
-        self.cluster.forget(topic.id);
+        self.cluster.remove_topic(topic.id);
         for partition in handle.hosted() {
             self.delete_when_released(partition.replica);
         }
@@ -334,5 +350,5 @@ impl Backend {
 /// directory.
 fn is_lost(partition: &table::Partition, replica: ReplicaId) -> bool {
     let mut all = partition.all();
-    all.any(|one| one.id == replica.0 && one.lost)
+    all.any(|entry| entry.id == replica.0 && entry.lost)
 }

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use timberline_state::metadata::plan::CUT_LEVEL;
+use timberline_state::metadata::plan::METADATA_TRIM_LEVEL;
 use timberline_state::metadata::table::Topic;
 use timberline_storage::{Error as StorageError, ReplicaId};
 use uuid::Uuid;
@@ -33,7 +33,7 @@ impl Backend {
         if !matches!(&replayed, Err(error) if is_missing(error)) {
             return replayed;
         }
-        let image = snapshots::begin(&self.log)?;
+        let image = snapshots::replay_start(&self.log)?;
         if image <= self.next_index {
             return replayed;
         }
@@ -42,9 +42,9 @@ impl Backend {
             image,
             "resuming the metadata from a snapshot because earlier entries are missing"
         );
-        self.jumps = true;
+        self.skipped_entries = true;
         let replayed = self.replay_from(image, true);
-        self.jumps = false;
+        self.skipped_entries = false;
         replayed
     }
 
@@ -60,7 +60,7 @@ impl Backend {
     }
 
     /// Reconciles local replicas with the cluster metadata, regardless of any skipped changes.
-    pub(super) fn host_anew(&self) {
+    pub(super) fn reconcile_all_replicas(&self) {
         let topics: HashMap<Uuid, Arc<Topic>> = {
             let table = self.committed.table.read();
             table.topics().map(|one| (one.id, one.clone())).collect()
@@ -69,10 +69,10 @@ impl Backend {
             let Some(topic) = topics.get(&handle.id) else {
                 // Remove the topic first, because another topic may have reused its name.
                 self.directory.remove(handle.id);
-                self.cluster.forget(handle.id);
-                self.committed.waiting.forget(handle.id);
+                self.cluster.remove_topic(handle.id);
+                self.committed.waiting.remove_topic(handle.id);
                 for hosted in handle.hosted() {
-                    self.let_go(handle.id, hosted.number, hosted.replica);
+                    self.delete_unlisted_replica(handle.id, hosted.number, hosted.replica);
                 }
                 continue;
             };
@@ -84,7 +84,7 @@ impl Backend {
                 });
                 if !is_known {
                     handle.set(hosted.number, None);
-                    self.let_go(handle.id, hosted.number, hosted.replica);
+                    self.delete_unlisted_replica(handle.id, hosted.number, hosted.replica);
                 }
             }
         }
@@ -96,7 +96,7 @@ impl Backend {
 
     /// Deletes a replica that is no longer in the cluster metadata. A retired replica, which has
     /// records but no tombstone, is kept.
-    fn let_go(&self, topic: Uuid, number: i32, replica: ReplicaId) {
+    fn delete_unlisted_replica(&self, topic: Uuid, number: i32, replica: ReplicaId) {
         match self.committed.may_delete(&self.store, replica) {
             true => self.delete_when_released(replica),
             false => self.retire_replica(topic, number, replica),
@@ -104,21 +104,22 @@ impl Backend {
     }
 
     /// Trims the metadata log if it is too long or damaged.
-    pub(super) fn keep_short(&self) {
+    pub(super) fn trim_if_needed(&self) {
         if is_long(&self.log) || !self.log.quarantined().is_empty() {
-            self.cut();
+            self.trim();
         }
     }
 
     /// Deletes segments that a snapshot covers, once all brokers support that. A removed broker
     /// keeps the entries that record its removal.
-    pub(in crate::metadata) fn cut(&self) {
-        let Some(index) = self.committed.snapshots.lock().cut() else {
+    pub(in crate::metadata) fn trim(&self) {
+        let Some(index) = self.committed.snapshots.lock().trim_index() else {
             return;
         };
         let may_cut = {
             let table = self.committed.table.read();
-            table.feature_level() >= CUT_LEVEL && table.brokers().contains_key(&self.broker_id)
+            table.feature_level() >= METADATA_TRIM_LEVEL
+                && table.brokers().contains_key(&self.broker_id)
         };
         if may_cut {
             self.log.discard_before(index);

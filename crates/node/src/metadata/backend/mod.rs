@@ -23,11 +23,11 @@ use timberline_storage::{EntryKind, EntryRef, Log, ReplicaId, Store};
 use self::injected::Bug;
 use super::committed::{Committed, delete_replica};
 use super::group::{open_group, trust};
-use super::regain;
+use super::restore;
 use super::snapshots;
-use super::waiting::TRY_EVERY;
+use super::waiting::RETRY_INTERVAL;
 use crate::Error;
-use crate::events::Followed;
+use crate::events::MetadataBaseline;
 use crate::leadership::Cluster;
 use crate::partition::{Directory, METADATA_REPLICA, Partition};
 use crate::shard::{LogGroup, OnCommit, Shards, Work};
@@ -37,7 +37,7 @@ use timberline_state::topic::config::Defaults;
 use uuid::Uuid;
 
 /// Starts and stops replicas.
-pub(crate) trait Hosts: Send + Sync {
+pub(crate) trait ReplicaHost: Send + Sync {
     /// Starts a replica. `on_commit` receives its commit index.
     fn adopt(&self, group: LogGroup, partition: &Arc<Partition>, on_commit: Option<OnCommit>);
 
@@ -46,7 +46,7 @@ pub(crate) trait Hosts: Send + Sync {
     fn release(&self, replica: ReplicaId, then: Box<dyn FnOnce() + Send>);
 }
 
-impl Hosts for Shards {
+impl ReplicaHost for Shards {
     fn adopt(&self, group: LogGroup, partition: &Arc<Partition>, on_commit: Option<OnCommit>) {
         let work = Work::Adopt {
             group: Box::new(group),
@@ -68,7 +68,7 @@ pub(crate) struct Backend {
     pub(crate) store: Store,
     pub(crate) committed: Arc<Committed>,
     pub(crate) directory: Arc<Directory>,
-    pub(crate) shards: Arc<dyn Hosts>,
+    pub(crate) shards: Arc<dyn ReplicaHost>,
     pub(crate) cluster: Arc<Cluster>,
     /// Whether the cluster has, or may have, other brokers.
     pub(crate) has_peers: bool,
@@ -78,7 +78,7 @@ pub(crate) struct Backend {
     /// Index of the next entry to apply.
     pub(crate) next_index: u64,
     /// Entries were skipped, so the next snapshot contains unapplied changes.
-    pub(crate) jumps: bool,
+    pub(crate) skipped_entries: bool,
     /// The local metadata replica, until it joins its Raft group.
     pub(crate) joining: Option<Joining>,
     /// Whether replicas may be created ([`Committed::admit`]).
@@ -114,11 +114,11 @@ impl Backend {
             // The only voter is a majority, so every recovered entry is committed.
             self.log.commit_to(self.log.last_index());
         }
-        let replayed = match snapshots::begin(&self.log)? {
+        let replayed = match snapshots::replay_start(&self.log)? {
             1 => self.replay(false),
-            image => self.replay_from(image, false),
+            snapshot => self.replay_from(snapshot, false),
         };
-        if !self.committed.waiting.followed(&replayed)
+        if !self.committed.waiting.record_replay(&replayed)
             && !matches!(&replayed, Err(error) if jump::is_missing(error))
         {
             return replayed;
@@ -127,12 +127,12 @@ impl Backend {
             .into_iter()
             .map(|log| (log.spec().replica, log))
             .collect();
-        self.regain(&on_disk)?;
+        self.restore_lost_partitions(&on_disk)?;
         for topic in self.topics() {
             self.host(&topic, &mut on_disk);
         }
-        self.settle_unknown(&on_disk);
-        self.cluster.set_later_starts(self.later_starts());
+        self.quarantine_unknown(&on_disk);
+        self.cluster.set_uncommitted_boots(self.uncommitted_boots());
         self.publish();
         Ok(())
     }
@@ -140,7 +140,7 @@ impl Backend {
     /// Collects the broker starts recorded in entries that are not known to be committed. The
     /// starts happened even if the entries never commit. They allow rejecting a rolled-back
     /// directory before its vote elects a leader that lacks the lost entries.
-    fn later_starts(&self) -> BTreeMap<i32, (Uuid, Boot)> {
+    fn uncommitted_boots(&self) -> BTreeMap<i32, (Uuid, Boot)> {
         let mut table = self.committed.table.read().clone();
         let read = self.log.replay_uncommitted(|entry| {
             if entry.kind == EntryKind::Command
@@ -162,24 +162,27 @@ impl Backend {
 
     /// Restores partitions that were lost from the cluster metadata through damage, if no peer has
     /// the metadata.
-    fn regain(&mut self, on_disk: &HashMap<ReplicaId, Arc<Log>>) -> Result<(), Error> {
-        let image = {
+    fn restore_lost_partitions(
+        &mut self,
+        on_disk: &HashMap<ReplicaId, Arc<Log>>,
+    ) -> Result<(), Error> {
+        let snapshot = {
             let table = self.committed.table.read();
             // A newly bootstrapped metadata log lists no brokers.
             let is_lossy =
                 table.brokers().is_empty() || self.committed.lacks_entries.load(Ordering::Relaxed);
             match is_lossy && self.is_only_member() {
-                true => regain::rebuild_snapshot(&table, on_disk, self.broker_id),
+                true => restore::rebuild_snapshot(&table, on_disk, self.broker_id),
                 false => None,
             }
         };
-        let Some(mut image) = image else {
+        let Some(mut snapshot) = snapshot else {
             return Ok(());
         };
-        image.lacks_entries = Some(self.committed.lacks_entries.load(Ordering::Relaxed));
+        snapshot.lacks_entries = Some(self.committed.lacks_entries.load(Ordering::Relaxed));
         trust(&self.log);
         let command = pb::MetadataCommand {
-            command: Some(pb::metadata_command::Command::Image(image)),
+            command: Some(pb::metadata_command::Command::Image(snapshot)),
             request_id: String::new(),
         };
         let term = self.log.hard_state().term.max(self.log.last_term()).max(1);
@@ -195,7 +198,7 @@ impl Backend {
     /// Quarantines replicas that belong to no known topic. The local metadata may be stale after a
     /// crash, so deletion and reporting wait until it is verified to be current
     /// ([`Committed::delete_obsolete`]).
-    fn settle_unknown(&self, on_disk: &HashMap<ReplicaId, Arc<Log>>) {
+    fn quarantine_unknown(&self, on_disk: &HashMap<ReplicaId, Arc<Log>>) {
         for (replica, log) in on_disk {
             let spec = log.spec();
             tracing::debug!(%replica, topic = %spec.topic, partition = spec.partition,
@@ -210,25 +213,28 @@ impl Backend {
     }
 
     /// Creates missing replicas once this broker's assignment is known.
-    pub(super) fn make_missing(&mut self) {
+    pub(super) fn create_missing(&mut self) {
         if self.is_admitted || !self.committed.is_admitted() {
             return;
         }
         self.is_admitted = true;
         let below = self.committed.table.read().next_replica_id();
-        let doubt = self.committed.stale_reason();
-        self.possible_loss = doubt.map(|why| PossiblyLost { reason: why, below });
+        let stale_reason = self.committed.stale_reason();
+        self.possible_loss = stale_reason.map(|cause| PossiblyLost {
+            reason: cause,
+            below,
+        });
         self.host_all();
     }
 
     /// Runs until [`Committed::stop`] is called, regardless of errors.
     pub(crate) fn run(mut self) {
-        let mut followed = Followed::of(&self.committed.table.read());
-        let mut next = match self.committed.waiting.is_followed() {
+        let mut followed = MetadataBaseline::of(&self.committed.table.read());
+        let mut next = match self.committed.waiting.is_replay_ok() {
             true => self.next_index,
             false => u64::MAX,
         };
-        let mut again_at = Instant::now() + TRY_EVERY;
+        let mut again_at = Instant::now() + RETRY_INTERVAL;
         loop {
             let is_whole = next == self.next_index
                 && self.joining.is_none()
@@ -237,13 +243,13 @@ impl Backend {
             if !self.committed.wait(next, self.is_admitted, until) {
                 return;
             }
-            self.make_missing();
+            self.create_missing();
             if again_at <= Instant::now() {
-                self.try_again();
-                again_at = Instant::now() + TRY_EVERY;
+                self.retry_pending();
+                again_at = Instant::now() + RETRY_INTERVAL;
             }
             // A failed entry blocks all later ones, so new commits do not trigger a retry.
-            next = match self.follow() {
+            next = match self.apply_committed() {
                 true => self.next_index,
                 false => u64::MAX,
             };
@@ -253,20 +259,20 @@ impl Backend {
     }
 
     /// Retries pending work.
-    pub(super) fn try_again(&mut self) {
+    pub(super) fn retry_pending(&mut self) {
         self.join();
         self.host_waiting();
     }
 
     /// Applies committed entries and their local effects. Returns whether all were applied.
-    pub(super) fn follow(&mut self) -> bool {
-        let gave_up = !self.committed.waiting.is_followed() && self.has(Bug::GiveUp);
+    pub(super) fn apply_committed(&mut self) -> bool {
+        let gave_up = !self.committed.waiting.is_replay_ok() && self.has(Bug::GiveUp);
         let replayed = match gave_up {
             true => return false,
             false => self.replay_or_jump(),
         };
-        self.keep_short();
-        self.committed.waiting.followed(&replayed)
+        self.trim_if_needed();
+        self.committed.waiting.record_replay(&replayed)
     }
 
     fn has(&self, bug: Bug) -> bool {
@@ -295,7 +301,7 @@ impl Backend {
             Err(error) => {
                 let (topic, number) = (joining.partition.topic, joining.partition.number);
                 let waiting = &self.committed.waiting;
-                return waiting.replica(topic, number, METADATA_REPLICA, &error);
+                return waiting.record_open_failure(topic, number, METADATA_REPLICA, &error);
             }
         };
         let membership = group.membership();
@@ -319,7 +325,7 @@ impl Backend {
             let topic = self.committed.table.read().topic(id).cloned();
             match topic {
                 Some(topic) => self.host(&topic, &mut HashMap::new()),
-                None => self.committed.waiting.forget(id),
+                None => self.committed.waiting.remove_topic(id),
             }
         }
     }
@@ -330,7 +336,7 @@ impl Backend {
             self.cluster.set_brokers(table.brokers());
             Arc::clone(table.access())
         };
-        let rights = &self.committed.rights;
+        let rights = &self.committed.acls;
         if !Arc::ptr_eq(rights.load().access(), &access) {
             rights.store(Arc::new(AclIndex::of(&access)));
         }
@@ -356,9 +362,9 @@ impl Backend {
                     Ok(_) => {}
                     Err(error) => {
                         // This error only aborts the replay; the real error is returned separately.
-                        let why = timberline_storage::Error::Refused(error.to_string());
+                        let cause = timberline_storage::Error::Refused(error.to_string());
                         failed = Some(error);
-                        return Err(why);
+                        return Err(cause);
                     }
                 }
             }
@@ -375,14 +381,14 @@ impl Backend {
             return Err(error);
         }
         if !replayed? {
-            self.lack_entries();
+            self.mark_entries_lost();
         }
         self.next_index = self.next_index.max(commit + 1);
         Ok(())
     }
 
     /// Records that entries were permanently lost, now or before the last snapshot.
-    fn lack_entries(&self) {
+    fn mark_entries_lost(&self) {
         if !self.committed.lacks_entries.swap(true, Ordering::Relaxed) {
             tracing::error!(
                 "entries of the metadata log are damaged, and no other broker has them: topics may be missing or outdated, and retention deletes nothing"
@@ -400,20 +406,23 @@ impl Backend {
         let bytes = payload.len();
         let command = pb::MetadataCommand::decode(payload)
             .map_err(|error| Error::Metadata(format!("entry {index}: {error}")))?;
-        if let Some(pb::metadata_command::Command::Image(image)) = &command.command {
-            let lacks = match image.lacks_entries {
+        if let Some(pb::metadata_command::Command::Image(snapshot)) = &command.command {
+            let lacks = match snapshot.lacks_entries {
                 Some(lacks) => lacks,
                 // Snapshots from older versions lack this flag, so any damage to the log counts as
                 // lost entries.
                 None => self.is_alone() && !self.is_all_readable()?,
             };
             if lacks {
-                self.lack_entries();
+                self.mark_entries_lost();
             }
         }
         let applied = self.committed.table.write().apply(index, &command);
-        let is_image = applied == Ok(Effect::Replaced);
-        self.committed.snapshots.lock().note(index, bytes, is_image);
+        let is_snapshot = applied == Ok(Effect::Replaced);
+        self.committed
+            .snapshots
+            .lock()
+            .record_entry(index, bytes, is_snapshot);
         match applied {
             Ok(effect) => Ok(Some(effect)),
             Err(Rejected::UnknownKind) => Err(Error::Metadata(format!(
@@ -429,7 +438,7 @@ impl Backend {
     fn reconcile(&self, effect: Effect) {
         match effect {
             Effect::None => {}
-            Effect::Replaced if self.jumps => self.host_anew(),
+            Effect::Replaced if self.skipped_entries => self.reconcile_all_replicas(),
             // A snapshot may include changes that this broker never saw: stop retired replicas and
             // create newly assigned ones.
             Effect::Replaced => {
@@ -441,7 +450,10 @@ impl Backend {
                 partition,
                 retired,
             } => {
-                for replica in retired.iter().filter(|one| one.broker == self.broker_id) {
+                for replica in retired
+                    .iter()
+                    .filter(|entry| entry.broker == self.broker_id)
+                {
                     self.retire(&topic, partition, ReplicaId(replica.id));
                 }
                 self.host(&topic, &mut HashMap::new());
@@ -454,9 +466,9 @@ impl Backend {
             Effect::Replicas {
                 topic,
                 partition,
-                buried,
+                tombstoned: buried,
             } => {
-                for replica in buried.iter().filter(|one| one.broker == self.broker_id) {
+                for replica in buried.iter().filter(|entry| entry.broker == self.broker_id) {
                     self.release(&topic, partition, ReplicaId(replica.id));
                 }
                 self.host(&topic, &mut HashMap::new());

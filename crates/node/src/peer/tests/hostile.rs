@@ -52,27 +52,28 @@ struct Raw {
 
 impl Raw {
     async fn open(address: &str, first: pb::PeerMessage) -> Result<Raw, Status> {
-        let connection = Connection::open(address, None, Use::Bulk, None, &Arc::default())
-            .await
-            .unwrap();
+        let connection =
+            Connection::open(address, None, ConnectionKind::Bulk, None, &Arc::default())
+                .await
+                .unwrap();
         let origin = connection.origin();
         let (messages, stream) = mpsc::channel(16);
         messages.send(first).await.unwrap();
-        let answers = PeerServiceClient::with_origin(connection, origin)
+        let responses = PeerServiceClient::with_origin(connection, origin)
             .max_encoding_message_size(usize::MAX)
             .exchange(ReceiverStream::new(stream))
             .await?
             .into_inner();
         Ok(Raw {
             messages,
-            responses: answers,
+            responses,
         })
     }
 
     /// Reads the next response.
     async fn next_response(&mut self) -> pb::peer_answer::Answer {
-        let answer = self.responses.message().await.unwrap();
-        answer.unwrap().answer.unwrap()
+        let response = self.responses.message().await.unwrap();
+        response.unwrap().answer.unwrap()
     }
 }
 
@@ -81,9 +82,9 @@ fn reason(status: &Status) -> Option<Reason> {
 }
 
 #[test]
-fn a_hello_out_of_form_is_refused_with_a_reason() {
+fn a_malformed_hello_is_rejected_with_a_reason() {
     let b = Node::start(2);
-    let refused = |change: &dyn Fn(&mut pb::PeerHello), expected| {
+    let rejected = |change: &dyn Fn(&mut pb::PeerHello), expected| {
         let mut hello = hello(1, 2);
         change(&mut hello);
         let Err(status) = b.block_on(Raw::open(&b.address, greeting(hello))) else {
@@ -91,25 +92,25 @@ fn a_hello_out_of_form_is_refused_with_a_reason() {
         };
         assert_eq!(reason(&status), Some(expected), "{status}");
     };
-    refused(
+    rejected(
         &|h| h.version_min = VERSION_MAX + 1,
         Reason::UnsupportedVersion,
     );
-    refused(
+    rejected(
         &|h| (h.version_min, h.version_max) = (0, VERSION_MIN - 1),
         Reason::UnsupportedVersion,
     );
-    refused(&|h| h.receiver_broker_id = 3, Reason::WrongReceiver);
-    refused(&|h| h.cluster_id.clear(), Reason::WrongCluster);
-    refused(
+    rejected(&|h| h.receiver_broker_id = 3, Reason::WrongReceiver);
+    rejected(&|h| h.cluster_id.clear(), Reason::WrongCluster);
+    rejected(
         &|h| h.cluster_id = "x".repeat(256),
         Reason::MalformedMessage,
     );
-    refused(&|h| h.lane = 0, Reason::MalformedMessage);
-    refused(&|h| h.lane = 9, Reason::MalformedMessage);
-    refused(&|h| (h.lane, h.shard) = (2, 256), Reason::MalformedMessage);
-    refused(&|h| h.broker_id = 0, Reason::MalformedMessage);
-    refused(
+    rejected(&|h| h.lane = 0, Reason::MalformedMessage);
+    rejected(&|h| h.lane = 9, Reason::MalformedMessage);
+    rejected(&|h| (h.lane, h.shard) = (2, 256), Reason::MalformedMessage);
+    rejected(&|h| h.broker_id = 0, Reason::MalformedMessage);
+    rejected(
         &|h| h.directory_id = bytes::Bytes::from_static(b"short"),
         Reason::MalformedMessage,
     );
@@ -131,7 +132,7 @@ fn a_hello_out_of_form_is_refused_with_a_reason() {
 }
 
 #[test]
-fn a_stream_that_breaks_the_form_ends_and_others_go_on() {
+fn a_malformed_stream_is_closed_without_affecting_others() {
     let (a, b) = pair();
     let first_is_no_hello = b.block_on(Raw::open(&b.address, batch("")));
     assert_eq!(
@@ -183,7 +184,7 @@ fn non_http_bytes_do_not_affect_other_peers() {
 }
 
 #[test]
-fn a_message_over_the_bound_is_refused_by_its_length() {
+fn an_oversized_message_is_rejected_by_its_length() {
     let b = Node::start(2);
     let code = b.block_on(async {
         let mut raw = Raw::open(&b.address, greeting(hello(1, 2))).await?;

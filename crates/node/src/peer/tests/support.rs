@@ -21,7 +21,7 @@ pub(super) const CLUSTER: &str = "c1";
 /// A test fails if it waits longer than this.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// An event that does not occur within this time is assumed never to occur.
-const SOON: Duration = Duration::from_millis(500);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Event {
@@ -58,7 +58,7 @@ pub(super) fn commits(events: &[Event], group: u64) -> Vec<u64> {
         .filter(|m| m.group == group);
     of_group
         .map(|message| match &message.body {
-            Body::Beat { commit, .. } => *commit,
+            Body::Heartbeat { commit, .. } => *commit,
             Body::Append(append) => append.commit,
             other => panic!("not sent: {other:?}"),
         })
@@ -72,7 +72,7 @@ pub(super) fn heartbeat(commit: u64) -> Envelope {
         from: 1,
         to: 2,
         term: 1,
-        body: Body::Beat {
+        body: Body::Heartbeat {
             commit,
             quiesce: false,
         },
@@ -132,7 +132,7 @@ impl Recorder {
         self.events.lock().clone()
     }
 
-    pub(super) fn forget(&self) {
+    pub(super) fn clear(&self) {
         self.events.lock().clear();
     }
 
@@ -157,8 +157,8 @@ impl Recorder {
     }
 
     /// Whether the event occurs within a short timeout.
-    pub(super) fn comes(&self, event: &Event) -> bool {
-        let deadline = Instant::now() + SOON;
+    pub(super) fn occurs_soon(&self, event: &Event) -> bool {
+        let deadline = Instant::now() + SHORT_TIMEOUT;
         let mut events = self.events.lock();
         while !events.contains(event) {
             if self.changed.wait_until(&mut events, deadline).timed_out() {
@@ -169,15 +169,15 @@ impl Recorder {
     }
 
     /// Waits until the closure returns `Some` for the recorded events.
-    pub(super) fn wait<T>(&self, what: &str, look: impl Fn(&[Event]) -> Option<T>) -> T {
+    pub(super) fn wait<T>(&self, description: &str, check: impl Fn(&[Event]) -> Option<T>) -> T {
         let deadline = Instant::now() + TIMEOUT;
         let mut events = self.events.lock();
         loop {
-            if let Some(found) = look(&events) {
+            if let Some(found) = check(&events) {
                 return found;
             }
             let late = self.changed.wait_until(&mut events, deadline).timed_out();
-            assert!(!late, "no {what} among {} events", events.len());
+            assert!(!late, "no {description} among {} events", events.len());
         }
     }
 }
@@ -215,8 +215,8 @@ impl PeerHandler for Recorder {
         self.changed.notify_all();
     }
 
-    fn shard_heartbeats(&self, from: i32, beats: ShardHeartbeats) {
-        self.record(Event::ShardHeartbeats(from, beats));
+    fn shard_heartbeats(&self, from: i32, heartbeats: ShardHeartbeats) {
+        self.record(Event::ShardHeartbeats(from, heartbeats));
     }
 
     fn leaderships(&self, from: i32, leaderships: Vec<pb::Leadership>) {
@@ -227,8 +227,8 @@ impl PeerHandler for Recorder {
         self.record(Event::Connected(broker));
     }
 
-    fn lost(&self, broker: i32, refused: bool) {
-        self.record(Event::Lost(broker, refused));
+    fn lost(&self, broker: i32, rejected: bool) {
+        self.record(Event::Lost(broker, rejected));
     }
 
     fn unreachable(&self, broker: i32) {
@@ -239,7 +239,7 @@ impl PeerHandler for Recorder {
         self.record(Event::CapacityAvailable(shard));
     }
 
-    async fn takes_entries(&self) {
+    async fn ready_for_entries(&self) {
         // The sender lives as long as `self`.
         let _ = self.held.subscribe().wait_for(|held| !held).await;
     }
@@ -405,11 +405,11 @@ impl Node {
     }
 
     /// Polls until a link reaches the desired state, because not every state change emits an event.
-    pub(super) fn wait_state<T>(&self, broker: i32, look: impl Fn(PeerState) -> Option<T>) -> T {
+    pub(super) fn wait_state<T>(&self, broker: i32, check: impl Fn(PeerState) -> Option<T>) -> T {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let state = self.peers.state(broker).unwrap();
-            if let Some(found) = look(state.clone()) {
+            if let Some(found) = check(state.clone()) {
                 return found;
             }
             assert!(Instant::now() < deadline, "{state:?}");
@@ -426,7 +426,7 @@ impl Node {
         let links = self.peers.shared.links.load();
         let link = &links[&broker];
         let deadline = Instant::now() + TIMEOUT;
-        let is_down = |line: &super::super::link::Line| {
+        let is_down = |line: &super::super::link::LinkConnection| {
             line.last_error
                 .lock()
                 .as_ref()
@@ -438,7 +438,7 @@ impl Node {
         }
     }
 
-    pub(super) fn wait_refused(&self, broker: i32) -> ApiError {
+    pub(super) fn wait_rejected(&self, broker: i32) -> ApiError {
         self.wait_state(broker, |state| {
             state
                 .last_error

@@ -13,7 +13,7 @@ use uuid::Uuid;
 use crate::session::Session;
 
 /// Maximum ACLs shown in an audit entry.
-const SHOWN_MAX: usize = 20;
+const AUDITED_ACLS_MAX: usize = 20;
 
 /// Raises the feature level before the first user or ACL is stored, because older brokers cannot
 /// read them.
@@ -53,18 +53,22 @@ pub(super) async fn list_users(
     _: v1::ListUsersRequest,
 ) -> Result<v1::ListUsersResponse, ApiError> {
     session.confirm_metadata().await?;
-    let rights = session.core().metadata.rights();
-    let users = rights.access().users.iter().map(|(name, user)| UserInfo {
-        name: name.clone(),
-        credentials: user
-            .credentials
-            .iter()
-            .map(|one| ScramInfo {
-                mechanism: one.mechanism,
-                iterations: one.iterations,
-            })
-            .collect(),
-    });
+    let acl_index = session.core().metadata.acls();
+    let users = acl_index
+        .access()
+        .users
+        .iter()
+        .map(|(name, user)| UserInfo {
+            name: name.clone(),
+            credentials: user
+                .credentials
+                .iter()
+                .map(|entry| ScramInfo {
+                    mechanism: entry.mechanism,
+                    iterations: entry.iterations,
+                })
+                .collect(),
+        });
     Ok(v1::ListUsersResponse {
         users: users.collect(),
     })
@@ -86,9 +90,9 @@ pub(super) async fn list_acls(
     _: v1::ListAclsRequest,
 ) -> Result<v1::ListAclsResponse, ApiError> {
     session.confirm_metadata().await?;
-    let rights = session.core().metadata.rights();
+    let acl_index = session.core().metadata.acls();
     Ok(v1::ListAclsResponse {
-        acls: rights.access().acls.iter().map(Acl::to_proto).collect(),
+        acls: acl_index.access().acls.iter().map(Acl::to_proto).collect(),
     })
 }
 
@@ -108,8 +112,8 @@ pub(super) async fn list_quotas(
     _: v1::ListQuotasRequest,
 ) -> Result<v1::ListQuotasResponse, ApiError> {
     session.confirm_metadata().await?;
-    let rights = session.core().metadata.rights();
-    let quotas = rights.access().quotas.iter();
+    let acl_index = session.core().metadata.acls();
+    let quotas = acl_index.access().quotas.iter();
     Ok(v1::ListQuotasResponse {
         quotas: quotas
             .map(|(entity, limits)| quota_to_proto(entity, *limits))
@@ -132,8 +136,8 @@ pub(super) async fn explain(
         return Err(unset("user"));
     }
     session.confirm_metadata().await?;
-    let rights = session.core().metadata.rights();
-    let question = AccessRequest {
+    let acl_index = session.core().metadata.acls();
+    let access_request = AccessRequest {
         user: &request.user,
         host: &request.host,
         operation: request.operation(),
@@ -152,48 +156,53 @@ pub(super) async fn explain(
         });
     }
     let control = &session.core().access;
-    let decision = rights.decide(&question);
-    let (acl, mut why) = match decision {
+    let decision = acl_index.decide(&access_request);
+    let (acl, mut explanation) = match decision {
         Decision::Allowed(acl) | Decision::Denied(Some(acl)) => {
             (Some(acl.to_proto()), acl.to_string())
         }
-        Decision::Denied(None) => (None, format!("no ACL allows {user} to {question}")),
+        Decision::Denied(None) => (None, format!("no ACL allows {user} to {access_request}")),
     };
-    if let (None, Some(host)) = (&acl, allowed_host(&rights, &question)) {
-        why.push_str(&format!(", except from {host}"));
+    if let (None, Some(host)) = (&acl, allowed_host(&acl_index, &access_request)) {
+        explanation.push_str(&format!(", except from {host}"));
     }
     if !control.is_enforced() {
-        why.push_str("; access.mode is not enforce on this broker, so no request is denied");
+        explanation
+            .push_str("; access.mode is not enforce on this broker, so no request is denied");
     }
     Ok(v1::ExplainAccessResponse {
         allowed: decision.is_allowed(),
         acl,
-        why,
+        why: explanation,
     })
 }
 
 /// Describes the target of an access control call for the audit trail, without secrets.
 pub(in crate::session) fn subject(request: &dyn Any) -> String {
-    let rules = |acls: &[v1::Acl]| {
-        let shown = acls
+    let describe_acls = |acls: &[v1::Acl]| {
+        let listed = acls
             .iter()
-            .take(SHOWN_MAX)
+            .take(AUDITED_ACLS_MAX)
             .filter_map(|acl| Acl::read(acl).ok());
-        let shown: Vec<String> = shown.map(|acl| acl.to_string()).collect();
-        let more = match acls.len() > SHOWN_MAX {
-            true => format!(" and {} more", acls.len() - SHOWN_MAX),
+        let listed: Vec<String> = listed.map(|acl| acl.to_string()).collect();
+        let more = match acls.len() > AUDITED_ACLS_MAX {
+            true => format!(" and {} more", acls.len() - AUDITED_ACLS_MAX),
             false => String::new(),
         };
-        format!("[{}{more}]", shown.join(", "))
+        format!("[{}{more}]", listed.join(", "))
     };
-    if let Some(one) = request.downcast_ref::<v1::AlterUserRequest>() {
-        return one.name.clone();
+    if let Some(entry) = request.downcast_ref::<v1::AlterUserRequest>() {
+        return entry.name.clone();
     }
-    if let Some(one) = request.downcast_ref::<v1::AlterAclsRequest>() {
-        return format!("+{} -{}", rules(&one.add), rules(&one.remove));
+    if let Some(entry) = request.downcast_ref::<v1::AlterAclsRequest>() {
+        return format!(
+            "+{} -{}",
+            describe_acls(&entry.add),
+            describe_acls(&entry.remove)
+        );
     }
-    if let Some(one) = request.downcast_ref::<v1::AlterQuotaRequest>() {
-        let quota = one.quota.clone().unwrap_or_default();
+    if let Some(entry) = request.downcast_ref::<v1::AlterQuotaRequest>() {
+        let quota = entry.quota.clone().unwrap_or_default();
         let names = [quota.user, quota.client_id];
         return names.into_iter().flatten().collect::<Vec<_>>().join(" ");
     }
@@ -201,13 +210,19 @@ pub(in crate::session) fn subject(request: &dyn Any) -> String {
 }
 
 /// If the request names no host, finds one from which the operation would be allowed.
-fn allowed_host<'a>(rights: &'a AclIndex, question: &AccessRequest<'_>) -> Option<&'a str> {
-    if !question.host.is_empty() {
+fn allowed_host<'a>(
+    acl_index: &'a AclIndex,
+    access_request: &AccessRequest<'_>,
+) -> Option<&'a str> {
+    if !access_request.host.is_empty() {
         return None;
     }
-    let hosts = rights.access().acls.iter().map(|acl| acl.host.as_str());
+    let hosts = acl_index.access().acls.iter().map(|acl| acl.host.as_str());
     hosts.into_iter().find(|host| {
-        let from = AccessRequest { host, ..*question };
-        rights.decide(&from).is_allowed()
+        let from = AccessRequest {
+            host,
+            ..*access_request
+        };
+        acl_index.decide(&from).is_allowed()
     })
 }

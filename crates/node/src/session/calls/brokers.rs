@@ -8,12 +8,12 @@ use uuid::Uuid;
 
 use super::describe::describe_cluster;
 use super::operations;
+use crate::api_errors;
 use crate::core::Core;
 use crate::partition::METADATA;
 use crate::peer::Peers;
-use crate::refusals;
 use crate::session::Session;
-use timberline_state::metadata::leaders::{self, Fragile};
+use timberline_state::metadata::leaders::{self, CriticalDomain};
 use timberline_state::metadata::leadership::leaders;
 use timberline_state::metadata::table::{Table, id_bytes};
 use timberline_state::metadata::{moves, plan};
@@ -33,7 +33,9 @@ pub(super) async fn quorum(
     _: pb::QuorumRequest,
 ) -> Result<pb::QuorumResponse, ApiError> {
     let cluster = &session.core().cluster;
-    let partition = cluster.metadata_partition().ok_or_else(refusals::gone)?;
+    let partition = cluster
+        .metadata_partition()
+        .ok_or_else(api_errors::task_ended)?;
     let me = pb::QuorumReplica {
         broker_id: cluster.me(),
         voter: true,
@@ -41,14 +43,14 @@ pub(super) async fn quorum(
     };
     let progress = partition.progress();
     let followers = progress.into_iter().flat_map(|progress| progress.followers);
-    let followers = followers.map(|one| pb::QuorumReplica {
-        broker_id: one.broker,
-        voter: one.voter,
-        last_index: one.matched,
+    let followers = followers.map(|entry| pb::QuorumReplica {
+        broker_id: entry.broker,
+        voter: entry.voter,
+        last_index: entry.matched,
     });
     Ok(pb::QuorumResponse {
         leader_id: cluster.me(),
-        term: partition.lead().term,
+        term: partition.leader_state().term,
         commit_index: partition.log.commit_index(),
         replicas: std::iter::once(me).chain(followers).collect(),
     })
@@ -119,7 +121,7 @@ pub(super) async fn drain(
     };
     let operation = core.metadata.change(&request.request_id, plan).await?;
     Ok(v1::DrainBrokerResponse {
-        operation: operations::shown(core, operation),
+        operation: operations::describe_by_id(core, operation),
     })
 }
 
@@ -152,7 +154,7 @@ pub(super) async fn decommission(
     }
     let operation = core.metadata.change(&request.request_id, plan).await?;
     Ok(v1::DecommissionBrokerResponse {
-        operation: operations::shown(core, operation),
+        operation: operations::describe_by_id(core, operation),
     })
 }
 
@@ -206,19 +208,19 @@ pub(super) async fn can_stop(
         left: left as i32,
         needed: needed as i32,
     });
-    let shown = at_risk.iter().map(|one| v1::PartitionAtRisk {
-        topic_id: id_bytes(one.topic),
-        topic: name_of(&table, one.topic),
-        partition: one.partition,
-        left: one.left as i32,
-        needed: one.needed as i32,
+    let reported = at_risk.iter().map(|entry| v1::PartitionAtRisk {
+        topic_id: id_bytes(entry.topic),
+        topic: name_of(&table, entry.topic),
+        partition: entry.partition,
+        left: entry.remaining as i32,
+        needed: entry.needed as i32,
     });
     let count = at_risk.len() + usize::from(metadata.is_some());
     Ok(v1::CanStopResponse {
         can_stop: count == 0,
         at_risk: metadata
             .into_iter()
-            .chain(shown)
+            .chain(reported)
             .take(AT_RISK_MAX)
             .collect(),
         at_risk_count: count as i32,
@@ -246,19 +248,19 @@ fn health(core: &Core, table: &Table) -> v1::ClusterInfoResponse {
         // Without a leader, the in-sync list may still contain offline brokers.
         brokers.retain(|id| live.contains(id));
         let mut replicas = partition.replicas.iter();
-        let whole = replicas.all(|one| !one.lost && brokers.contains(&one.broker));
+        let whole = replicas.all(|entry| !entry.lost && brokers.contains(&entry.broker));
         under_replicated += i32::from(!whole);
         in_sync.insert((topic.id, number), brokers);
     }
     let view = |topic, number| in_sync.get(&(topic, number)).cloned().unwrap_or_default();
     let fragile = leaders::rack_loss_survivable(table, view);
-    let shown = |one: Fragile| v1::FragileRack {
-        rack: one.rack,
-        broker_id: one.broker,
-        partitions: one.partitions as i32,
+    let reported = |entry: CriticalDomain| v1::FragileRack {
+        rack: entry.rack,
+        broker_id: entry.broker,
+        partitions: entry.partitions as i32,
     };
     let versions = core.cluster.peers().map(Peers::versions);
-    let cut = core.cluster.cut().into_iter();
+    let cut = core.cluster.disconnected_pairs().into_iter();
     let unconnected = |(broker_id, other_broker_id)| v1::UnconnectedBrokers {
         broker_id,
         other_broker_id,
@@ -268,9 +270,9 @@ fn health(core: &Core, table: &Table) -> v1::ClusterInfoResponse {
         under_replicated,
         rack_violations: moves::violations(table).len() as i32,
         rack_loss_survivable: fragile.is_empty(),
-        fragile: fragile.into_iter().map(shown).collect(),
+        fragile: fragile.into_iter().map(reported).collect(),
         unconnected: cut.map(unconnected).collect(),
-        clocks_off: core.clock.clocks_off(core.cluster.me()),
+        clocks_off: core.clock.skewed_brokers(core.cluster.me()),
         protocol: versions.map_or(0, |versions| versions.common),
         protocol_newest: versions.map_or(0, |versions| versions.newest),
         ..v1::ClusterInfoResponse::default()

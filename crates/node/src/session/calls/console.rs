@@ -10,11 +10,11 @@ use timberline_proto::internal::console_browse_request::From;
 use timberline_record::{Batch, Limits, Record};
 use timberline_storage::Log;
 
+use crate::api_errors;
 use crate::config::keys;
 use crate::core::Core;
 use crate::debug::{is_secret, without_userinfo};
 use crate::partition::{Ends, Signal};
-use crate::refusals;
 use crate::session::reader::{Isolation, ReadOptions, Reader};
 use crate::session::{Operation, Session, blocking};
 
@@ -80,13 +80,13 @@ fn own_roles(core: &Core) -> Vec<pb::ConsoleRole> {
     let mut roles = Vec::new();
     for topic in topics {
         for partition in topic.hosted() {
-            let (lead, log) = (partition.lead(), &partition.log);
+            let (leadership, log) = (partition.leader_state(), &partition.log);
             roles.push(pb::ConsoleRole {
                 topic: topic.name.clone(),
                 partition: partition.number,
-                leads: lead.is_local,
-                term: lead.term,
-                leader: lead.leader,
+                leads: leadership.is_local,
+                term: leadership.term,
+                leader: leadership.leader,
                 last_index: log.last_index(),
                 commit_index: log.commit_index(),
                 log_start_offset: log.log_start(),
@@ -119,7 +119,7 @@ pub(super) async fn replicas(
     let topic = session.topic_by_id(Operation::Describe, &request.topic_id)?;
     let from = request.from_partition.max(0);
     let to = from.saturating_add(request.count.clamp(0, 1000));
-    let hosted = (from..to).filter_map(|number| topic.hosted_here(number));
+    let hosted = (from..to).filter_map(|number| topic.local_partition(number));
     let replicas = hosted.map(|partition| {
         let log = &partition.log;
         pb::ConsoleReplica {
@@ -145,7 +145,7 @@ pub(super) async fn browse(
 ) -> Result<pb::ConsoleBrowseResponse, ApiError> {
     let topic = session.topic_by_id(Operation::Read, &request.topic_id)?;
     let partition = session.core().readable(&topic, request.partition)?;
-    let ends = partition.settled_ends()?;
+    let ends = partition.authoritative_ends()?;
     let log = Arc::clone(&partition.log);
     let from = blocking(move || start_offset(&log, ends, request.from)).await??;
     let reading = ReadOptions {
@@ -162,12 +162,12 @@ pub(super) async fn browse(
     };
     let wanted = usize::try_from(request.records).unwrap_or(0);
     let prefix = usize::try_from(request.prefix_bytes).unwrap_or(0);
-    let (began, signal) = (Instant::now(), Signal::new());
+    let (started_at, signal) = (Instant::now(), Signal::new());
     let mut bytes = 0;
     while found.records.len() < wanted
         && found.next_offset < ends.high_watermark
         && bytes < LIST_BYTES_MAX
-        && began.elapsed() < LIST_TIME_MAX
+        && started_at.elapsed() < LIST_TIME_MAX
     {
         let batches = match reader.read_available(READ_BYTES, &signal).await {
             Ok(Some(batches)) => batches,
@@ -193,12 +193,12 @@ fn start_offset(log: &Arc<Log>, ends: Ends, from: Option<From>) -> Result<i64, A
     let (start, end) = (ends.log_start, ends.high_watermark);
     Ok(match from {
         Some(From::Offset(offset)) if offset < start || offset > end => {
-            return Err(refusals::out_of_range(offset, log));
+            return Err(api_errors::out_of_range(offset, log));
         }
         Some(From::Offset(offset)) => offset,
         Some(From::TimestampMs(time)) => {
             let found = log.offset_for_time(time);
-            let found = found.map_err(|error| refusals::from_storage(&error))?;
+            let found = found.map_err(|error| api_errors::from_storage(&error))?;
             found.map_or(end, |(offset, _)| offset)
         }
         Some(From::Tail(count)) => (end - i64::from(count.max(0))).max(start),
@@ -214,7 +214,7 @@ fn take(
     prefix: usize,
     found: &mut pb::ConsoleBrowseResponse,
 ) -> Result<(), ApiError> {
-    let bad = |error| refusals::from_record(&error);
+    let bad = |error| api_errors::from_record(&error);
     let batch = Batch::parse(batch).map_err(bad)?;
     if !batch.header().is_control() {
         for record in batch.records(&Limits::stored()).map_err(bad)? {
@@ -226,14 +226,14 @@ fn take(
                 return Ok(());
             }
             found.next_offset = record.offset + 1;
-            found.records.push(cut_record(record, prefix));
+            found.records.push(truncate_record(record, prefix));
         }
     }
     found.next_offset = found.next_offset.max(batch.header().next_offset());
     Ok(())
 }
 
-fn cut(bytes: &Bytes, prefix: usize) -> pb::ConsoleBytes {
+fn truncate_bytes(bytes: &Bytes, prefix: usize) -> pb::ConsoleBytes {
     pb::ConsoleBytes {
         // Copy, because a slice would keep the whole batch alive.
         prefix: Bytes::copy_from_slice(&bytes[..bytes.len().min(prefix)]),
@@ -241,18 +241,24 @@ fn cut(bytes: &Bytes, prefix: usize) -> pb::ConsoleBytes {
     }
 }
 
-fn cut_record(record: Record, prefix: usize) -> pb::ConsoleRecord {
+fn truncate_record(record: Record, prefix: usize) -> pb::ConsoleRecord {
     let of_header = prefix.min(HEADER_BYTES);
     let headers = record.headers.iter().take(HEADERS_MAX);
     pb::ConsoleRecord {
         offset: record.offset,
         timestamp_ms: record.timestamp,
-        key: record.key.as_ref().map(|key| cut(key, prefix)),
-        value: record.value.as_ref().map(|value| cut(value, prefix)),
+        key: record.key.as_ref().map(|key| truncate_bytes(key, prefix)),
+        value: record
+            .value
+            .as_ref()
+            .map(|value| truncate_bytes(value, prefix)),
         headers: headers
             .map(|header| pb::ConsoleHeader {
-                key: Some(cut(&header.key, of_header)),
-                value: header.value.as_ref().map(|value| cut(value, of_header)),
+                key: Some(truncate_bytes(&header.key, of_header)),
+                value: header
+                    .value
+                    .as_ref()
+                    .map(|value| truncate_bytes(value, of_header)),
             })
             .collect(),
         headers_count: record.headers.len() as i32,
@@ -264,7 +270,7 @@ mod tests {
     use crate::config::{BrokerConfig, keys};
 
     #[test]
-    fn every_key_has_its_value_beside_it() {
+    fn every_key_is_listed_with_its_value() {
         let (keys, values) = (keys(), BrokerConfig::default().values());
         assert_eq!(keys.len(), values.len());
         for (key, (path, value)) in keys.iter().zip(&values) {

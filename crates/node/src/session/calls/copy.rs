@@ -6,7 +6,7 @@ use timberline_proto::v1::{AppendCopyRequest, AppendCopyResponse};
 use timberline_state::metadata::plan::COMPACTION_LEVEL;
 use tokio::sync::oneshot;
 
-use crate::refusals;
+use crate::api_errors;
 use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Session};
 
 /// Maximum batches per call.
@@ -30,13 +30,13 @@ pub(super) async fn append(
         session.confirm_metadata().await?;
     }
     if !is_allowed() {
-        let why = format!(
+        let message = format!(
             "preserving offsets requires feature level {COMPACTION_LEVEL}: see `timberline cluster level`"
         );
-        return Err(ApiError::new(Reason::NotSupported, why));
+        return Err(ApiError::new(Reason::NotSupported, message));
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
-    let partition = core.led(&topic, request.partition)?;
+    let partition = core.led_partition(&topic, request.partition)?;
     let check =
         |batch| core.check_batch(&topic.config.load(), batch, ProduceMode::AtOriginalOffset);
     let batches = request
@@ -44,7 +44,9 @@ pub(super) async fn append(
         .into_iter()
         .map(check)
         .collect::<Result<Vec<_>, _>>()?;
-    if !batches.is_sorted_by(|one, next| one.header().next_offset() == next.header().base_offset) {
+    if !batches
+        .is_sorted_by(|previous, next| previous.header().next_offset() == next.header().base_offset)
+    {
         return Err(ApiError::invalid(
             "batches",
             "each batch must begin where the previous one ends",
@@ -66,7 +68,7 @@ pub(super) async fn append(
     for outcome in outcomes {
         outcome
             .await
-            .map_err(|_| refusals::gone())?
+            .map_err(|_| api_errors::task_ended())?
             .map_err(|error| *error)?;
     }
     Ok(AppendCopyResponse { end_offset })

@@ -33,7 +33,7 @@ pub(super) async fn get_metadata(
         }
         // A known topic may have gained partitions, but leader discovery must not depend on a
         // controller.
-        false if !core.cluster.currency().is_current() => core.try_confirm_metadata().await,
+        false if !core.cluster.freshness().is_current() => core.try_confirm_metadata().await,
         false => {}
     }
     let mut response = metadata(session, &request.topics, request.no_topics)?;
@@ -89,13 +89,13 @@ pub(in crate::session) fn metadata(
     }
     let (found, mut unknown) = plan::resolve_all(&table, topics, RESPONSE_PARTITIONS_MAX)?;
     for topic in found {
-        if session.sees(&topic.name) {
+        if session.may_describe_topic(&topic.name) {
             response.topics.push(describe_topic(core, topic));
         } else {
-            let is_it = |one: &&TopicRef| {
-                plan::resolve(&table, Some(one)).is_ok_and(|it| it.id == topic.id)
+            let is_same_topic = |entry: &&TopicRef| {
+                plan::resolve(&table, Some(entry)).is_ok_and(|resolved| resolved.id == topic.id)
             };
-            unknown.extend(topics.iter().filter(is_it).cloned());
+            unknown.extend(topics.iter().filter(is_same_topic).cloned());
         }
     }
     response.unknown = unknown;
@@ -132,8 +132,8 @@ pub(super) fn describe_cluster(session: &Session, table: &Table) -> ClusterInfo 
 /// Describes a broker from the cluster metadata, or from live values if it is the local broker.
 fn broker_info(session: &Session, id: i32, broker: &Broker) -> BrokerInfo {
     let core = session.core();
-    let known = |mine: &str, registered: &str| match id == core.config.broker.id {
-        true => session.as_reached(mine),
+    let known = |local: &str, registered: &str| match id == core.config.broker.id {
+        true => session.address_for_caller(local),
         false => registered.to_owned(),
     };
     let state = match broker.state {
@@ -163,7 +163,7 @@ pub(super) fn describe_topic(core: &Core, topic: &Topic) -> TopicInfo {
     };
     let partitions = topic.numbered().map(|(number, partition)| {
         let leader = core.cluster.leader_of(topic.id, number);
-        let offline = |one: &&Replica| one.lost || !live.contains(&one.broker);
+        let offline = |entry: &&Replica| entry.lost || !live.contains(&entry.broker);
         let replicas = partition.replicas.iter();
         PartitionInfo {
             partition: number,
@@ -178,14 +178,17 @@ pub(super) fn describe_topic(core: &Core, topic: &Topic) -> TopicInfo {
     });
     let internal = is_internal(&topic.name);
     // The replication factor of internal topics grows with the cluster.
-    let replicas = topic.partitions.iter().map(|one| one.replicas.len() as i32);
+    let replicas = topic
+        .partitions
+        .iter()
+        .map(|entry| entry.replicas.len() as i32);
     TopicInfo {
         name: topic.name.clone(),
         topic_id: id_bytes(topic.id),
         partitions: partitions.collect(),
         replication_factor: match internal {
             true => replicas.min().unwrap_or(topic.replication_factor),
-            false => topic.replicas_each() as i32,
+            false => topic.min_replica_count() as i32,
         },
         internal,
     }

@@ -1,7 +1,7 @@
 //! Lists the cluster events that this broker has observed.
 
 use timberline_proto::error::ApiError;
-use timberline_proto::v1::{self, event::Kind as Shown};
+use timberline_proto::v1::{self, event::Kind as PeerCertificate};
 
 use super::operations;
 use crate::events::{EVENTS_MAX, Election, Event, Kind, Reason};
@@ -40,11 +40,11 @@ fn event(event: Event) -> v1::Event {
     }
 }
 
-fn kind(kind: Kind) -> Shown {
+fn kind(kind: Kind) -> PeerCertificate {
     use v1::BrokerEventKind as Broker;
     let of_broker = |broker_id: i32, kind: Broker| {
         let kind = kind.into();
-        Shown::Broker(v1::BrokerEvent { broker_id, kind })
+        PeerCertificate::Broker(v1::BrokerEvent { broker_id, kind })
     };
     match kind {
         Kind::LeaderElected {
@@ -61,13 +61,13 @@ fn kind(kind: Kind) -> Shown {
         Kind::Removed { broker } => of_broker(broker, Broker::Removed),
         Kind::Operation {
             id,
-            what,
+            operation_kind: detail,
             broker,
             partition,
             ended,
-        } => Shown::Operation(v1::OperationEvent {
+        } => PeerCertificate::Operation(v1::OperationEvent {
             operation_id: id.to_string(),
-            kind: operations::kind(what).into(),
+            kind: operations::kind(detail).into(),
             state: operations::state(ended).into(),
             broker_id: broker,
             partition: partition.map(|(topic, partition)| v1::TopicPartition {
@@ -78,14 +78,14 @@ fn kind(kind: Kind) -> Shown {
     }
 }
 
-fn elected(topic: String, partition: i32, election: &Election) -> Shown {
+fn elected(topic: String, partition: i32, election: &Election) -> PeerCertificate {
     let reason = match election.reason {
         Reason::Startup => v1::ElectionReason::Startup,
         Reason::Timeout => v1::ElectionReason::Timeout,
         Reason::ConnectionLost => v1::ElectionReason::ConnectionLost,
         Reason::Transfer => v1::ElectionReason::Transfer,
     };
-    Shown::LeaderElected(v1::LeaderElectedEvent {
+    PeerCertificate::LeaderElected(v1::LeaderElectedEvent {
         topic,
         partition,
         leader_id: election.leader,

@@ -9,11 +9,11 @@ use timberline_proto::v1::{self, FetchOnceRequest, FetchOnceResponse, Record, Re
 use timberline_record::{Batch, Limits};
 use tokio::time::{Instant, timeout_at};
 
+use crate::api_errors;
 use crate::core::Core;
 use crate::lifecycle::Phase;
 use crate::partition::Signal;
-use crate::refusals;
-use crate::session::forward::{LEADER_WAIT, leader_in};
+use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::reader::{Isolation, ReadOptions, Reader};
 use crate::session::{Flow, Operation, Session, blocking};
 
@@ -35,7 +35,7 @@ struct FetchBounds {
     deadline: Instant,
 }
 
-fn wanted(request: &FetchOnceRequest) -> Result<FetchBounds, ApiError> {
+fn fetch_bounds(request: &FetchOnceRequest) -> Result<FetchBounds, ApiError> {
     let non_negative = |field: &str, value: i64| {
         usize::try_from(value).map_err(|_| ApiError::invalid(field, format!("{field} is negative")))
     };
@@ -65,7 +65,7 @@ pub(super) async fn fetch_once(
 ) -> Result<FetchOnceResponse, ApiError> {
     session.await_quota(Flow::Consume, "").await;
     let response = fetch(session, request).await?;
-    if !session.is_of_peer() {
+    if !session.is_from_peer() {
         session.charge_quota(Flow::Consume, "", response.encoded_len());
     }
     Ok(response)
@@ -76,11 +76,11 @@ async fn fetch(
     request: FetchOnceRequest,
 ) -> Result<FetchOnceResponse, ApiError> {
     let core = session.core();
-    let error = match fetch_here(session, &request).await {
+    let error = match fetch_locally(session, &request).await {
         Ok(response) => return Ok(response),
         Err(error) => error,
     };
-    let Some(leader) = leader_in(&error).filter(|_| !session.is_of_peer()) else {
+    let Some(leader) = leader_in(&error).filter(|_| !session.is_from_peer()) else {
         return Err(error);
     };
     let request = FetchOnceRequest {
@@ -88,31 +88,31 @@ async fn fetch(
         ..request
     };
     // If too many polls are being forwarded, redirect the caller.
-    let Ok(_permit) = core.polls_elsewhere.try_acquire() else {
+    let Ok(_permit) = core.forwarded_polls.try_acquire() else {
         return Err(error);
     };
-    let timeout = WAIT_MAX + LEADER_WAIT;
-    let answer = tokio::select! {
-        answer = session.forward_to_leader((leader, &error), &request, timeout) => answer,
-        () = core.lifecycle.reached(Phase::Draining) => return Err(refusals::draining()),
+    let timeout = WAIT_MAX + LEADER_RESPONSE_TIMEOUT;
+    let result = tokio::select! {
+        result = session.forward_to_leader((leader, &error), &request, timeout) => result,
+        () = core.lifecycle.reached(Phase::Draining) => return Err(api_errors::draining()),
     };
     // If this broker cannot reach the leader, redirect the caller.
-    answer.map_err(|why| match why.reason {
+    result.map_err(|cause| match cause.reason {
         Some(Reason::PeerUnreachable) => error.clone(),
-        _ => why,
+        _ => cause,
     })
 }
 
-async fn fetch_here(
+async fn fetch_locally(
     session: &Session,
     request: &FetchOnceRequest,
 ) -> Result<FetchOnceResponse, ApiError> {
     let core = session.core();
-    let mut wanted = wanted(request)?;
-    wanted.bytes = wanted.bytes.min(session.fetch_bytes_max(""));
+    let mut bounds = fetch_bounds(request)?;
+    bounds.bytes = bounds.bytes.min(session.fetch_bytes_max(""));
     let topic = session.topic(Operation::Read, request.topic.as_ref())?;
     let reading = ReadOptions {
-        offset: wanted.offset,
+        offset: bounds.offset,
         any_replica: false,
         isolation: match request.isolation() {
             v1::Isolation::ReadCommitted => Isolation::Committed,
@@ -120,10 +120,13 @@ async fn fetch_here(
         },
     };
     let mut reader = Reader::new(core, &topic, request.partition, reading)?;
-    let page = read(core, &mut reader, &wanted)
+    let page = read(core, &mut reader, &bounds)
         .await
         .map_err(|error| reader.client_error(error))?;
-    let bytes = page.records.iter().map(|one| one.encoded_len() as u64);
+    let bytes = page
+        .records
+        .iter()
+        .map(|record| record.encoded_len() as u64);
     core.metrics.sent(page.records.len() as u64, bytes.sum());
     let ends = reader.ends();
     Ok(FetchOnceResponse {
@@ -136,22 +139,22 @@ async fn fetch_here(
 
 /// Reads records within the bounds, waiting until the deadline for the first. The first record is
 /// returned whatever its size.
-async fn read(core: &Core, reader: &mut Reader, wanted: &FetchBounds) -> Result<Page, ApiError> {
+async fn read(core: &Core, reader: &mut Reader, bounds: &FetchBounds) -> Result<Page, ApiError> {
     let draining = core.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
     let signal = Signal::new();
     let mut page = Page {
         records: Vec::new(),
         bytes: 0,
-        next_offset: wanted.offset,
+        next_offset: bounds.offset,
     };
     loop {
         match reader.read_available(READ_BYTES, &signal).await {
             Ok(Some(batches)) => {
-                let wanted = *wanted;
+                let bounds = *bounds;
                 // Decompression must not block the network thread.
                 let taken = blocking(move || {
-                    let full = page.take_all(batches, &wanted)?;
+                    let full = page.take_all(batches, &bounds)?;
                     Ok::<_, ApiError>((page, full))
                 });
                 let (taken, full) = taken.await??;
@@ -160,13 +163,13 @@ async fn read(core: &Core, reader: &mut Reader, wanted: &FetchBounds) -> Result<
                     return Ok(page);
                 }
             }
-            Ok(None) if page.next_offset > wanted.offset => return Ok(page),
+            Ok(None) if page.next_offset > bounds.offset => return Ok(page),
             Ok(None) => tokio::select! {
-                woken = timeout_at(wanted.deadline, signal.wait()) => match woken {
+                woken = timeout_at(bounds.deadline, signal.wait()) => match woken {
                     Ok(()) => drop(reader.take_wakeup()),
                     Err(_) => return Ok(page),
                 },
-                () = &mut draining => return Err(refusals::draining()),
+                () = &mut draining => return Err(api_errors::draining()),
             },
             // Return the records before the damage. The next call reports the error.
             Err(_) if !page.records.is_empty() => return Ok(page),
@@ -183,9 +186,9 @@ struct Page {
 
 impl Page {
     /// Adds batches to the response. Returns true when the response is full.
-    fn take_all(&mut self, batches: Vec<Bytes>, wanted: &FetchBounds) -> Result<bool, ApiError> {
+    fn take_all(&mut self, batches: Vec<Bytes>, bounds: &FetchBounds) -> Result<bool, ApiError> {
         for batch in batches {
-            if self.take(batch, wanted)? {
+            if self.take(batch, bounds)? {
                 return Ok(true);
             }
         }
@@ -193,30 +196,30 @@ impl Page {
     }
 
     /// Adds a batch's records to the response. Returns true when the response is full.
-    fn take(&mut self, batch: Bytes, wanted: &FetchBounds) -> Result<bool, ApiError> {
-        let batch = Batch::parse(batch).map_err(|error| refusals::from_record(&error))?;
+    fn take(&mut self, batch: Bytes, bounds: &FetchBounds) -> Result<bool, ApiError> {
+        let batch = Batch::parse(batch).map_err(|error| api_errors::from_record(&error))?;
         if batch.header().is_control() {
             self.next_offset = batch.header().next_offset();
             return Ok(false);
         }
         let records = batch
             .records(&Limits::stored())
-            .map_err(|error| refusals::from_record(&error))?;
+            .map_err(|error| api_errors::from_record(&error))?;
         for record in records {
-            let record = record.map_err(|error| refusals::from_record(&error))?;
-            if record.offset < wanted.offset {
+            let record = record.map_err(|error| api_errors::from_record(&error))?;
+            if record.offset < bounds.offset {
                 continue;
             }
             let next_offset = record.offset + 1;
             let record = plain_record(record);
             let bytes = record.encoded_len();
-            if !self.records.is_empty() && self.bytes + bytes > wanted.bytes {
+            if !self.records.is_empty() && self.bytes + bytes > bounds.bytes {
                 return Ok(true);
             }
             self.bytes += bytes;
             self.records.push(record);
             self.next_offset = next_offset;
-            if self.records.len() >= wanted.records {
+            if self.records.len() >= bounds.records {
                 return Ok(true);
             }
         }

@@ -31,38 +31,38 @@ use self::Resource::{Cluster, Group, Named, Topic, TransactionalId, Visible};
 use super::forward::{decode, name_of};
 use super::{Call, Operation, Resource, Session};
 
-/// `change` calls modify metadata on the controller. `led` calls read state that only the
-/// controller has. Any broker accepts `ask` calls.
-macro_rules! is_led {
+/// `change` calls modify metadata on the controller. `controller` calls read state that only the
+/// controller has. Any broker accepts `local` calls.
+macro_rules! runs_on_controller {
     (change) => {
         true
     };
-    (led) => {
+    (controller) => {
         true
     };
-    (ask) => {
+    (local) => {
         false
     };
 }
 
 macro_rules! calls {
-    ($q:ident; $($name:literal $kind:ident $operation:ident $resource:expr, $request:ty => $answer:ty, $make:path;)*) => {
+    ($q:ident; $($name:literal $kind:ident $operation:ident $resource:expr, $request:ty => $response:ty, $make:path;)*) => {
         $(impl Call for $request {
-            type Answer = $answer;
+            type Response = $response;
             const NAME: &'static str = $name;
-            const IS_LED: bool = is_led!($kind);
+            const RUNS_ON_CONTROLLER: bool = runs_on_controller!($kind);
 
             #[allow(unused_variables, reason = "cluster-level requests name no other resource")]
-            fn needs(&self) -> (Operation, Resource<'_>) {
+            fn required_permission(&self) -> (Operation, Resource<'_>) {
                 let $q = self;
                 (Operation::$operation, $resource)
             }
 
-            async fn answer(self, session: &Session) -> Result<$answer, ApiError> {
+            async fn execute(self, session: &Session) -> Result<$response, ApiError> {
                 $make(session, self).await
             }
 
-            fn call_boxed(self, session: &Session) -> BoxFuture<'_, Result<$answer, ApiError>> {
+            fn call_boxed(self, session: &Session) -> BoxFuture<'_, Result<$response, ApiError>> {
                 Box::pin(session.call_unboxed(self))
             }
         })*
@@ -78,7 +78,7 @@ macro_rules! calls {
         ) -> Result<Bytes, ApiError> {
             match name_of(name) {
                 // Boxed, because the handler futures are large and only one runs.
-                $($name => Box::pin(answer::<$request>(session, payload)).await,)*
+                $($name => Box::pin(call_encoded::<$request>(session, payload)).await,)*
                 _ => Err(ApiError::new(
                     Reason::NotSupported,
                     format!("this broker does not support the forwarded call `{name}`"),
@@ -88,9 +88,9 @@ macro_rules! calls {
     };
 }
 
-async fn answer<C: Call>(session: &Session, payload: Bytes) -> Result<Bytes, ApiError> {
-    let answer = session.call(decode::<C>(payload)?).await?;
-    Ok(answer.encode_to_vec().into())
+async fn call_encoded<C: Call>(session: &Session, payload: Bytes) -> Result<Bytes, ApiError> {
+    let response = session.call(decode::<C>(payload)?).await?;
+    Ok(response.encode_to_vec().into())
 }
 
 calls! {
@@ -102,66 +102,66 @@ calls! {
     "internal.CreatePlacedTopic" change Create Topic(q.topic.as_ref().map_or("", |topic| &topic.name)), pb::CreatePlacedTopicRequest => v1::CreateTopicResponse, topics::create_placed;
     "internal.AddPlacedPartitions" change Alter Named(q.partitions.as_ref().and_then(|of| of.topic.as_ref())), pb::AddPlacedPartitionsRequest => v1::AddPartitionsResponse, topics::grow_placed;
     "AlterConfig" change AlterConfigs Named(q.topic.as_ref()), v1::AlterConfigRequest => v1::AlterConfigResponse, topics::configure;
-    "TrimTopic" ask Delete Named(q.topic.as_ref()), v1::TrimTopicRequest => v1::TrimTopicResponse, topics::trim;
-    "ListTopics" ask Describe Visible, v1::ListTopicsRequest => v1::ListTopicsResponse, topics::list;
-    "DescribeTopic" ask Describe Named(q.topic.as_ref()), v1::DescribeTopicRequest => v1::DescribeTopicResponse, topics::describe;
-    "DescribeConfig" ask DescribeConfigs Named(q.topic.as_ref()), v1::DescribeConfigRequest => v1::DescribeConfigResponse, topics::config;
+    "TrimTopic" local Delete Named(q.topic.as_ref()), v1::TrimTopicRequest => v1::TrimTopicResponse, topics::trim;
+    "ListTopics" local Describe Visible, v1::ListTopicsRequest => v1::ListTopicsResponse, topics::list;
+    "DescribeTopic" local Describe Named(q.topic.as_ref()), v1::DescribeTopicRequest => v1::DescribeTopicResponse, topics::describe;
+    "DescribeConfig" local DescribeConfigs Named(q.topic.as_ref()), v1::DescribeConfigRequest => v1::DescribeConfigResponse, topics::config;
     // Records.
     "InitProducer" change IdempotentWrite Visible, v1::InitProducerRequest => v1::InitProducerResponse, produce_once::init;
-    "ProduceOnce" ask Write Named(q.topic.as_ref()), v1::ProduceOnceRequest => v1::ProduceOnceResponse, produce_once::produce_once;
-    "AppendCopy" ask Write Named(q.topic.as_ref()), v1::AppendCopyRequest => v1::AppendCopyResponse, copy::append;
-    "FetchOnce" ask Read Named(q.topic.as_ref()), v1::FetchOnceRequest => v1::FetchOnceResponse, fetch_once::fetch_once;
-    "ListOffsets" ask Describe Visible, v1::ListOffsetsRequest => v1::ListOffsetsResponse, offsets::list;
+    "ProduceOnce" local Write Named(q.topic.as_ref()), v1::ProduceOnceRequest => v1::ProduceOnceResponse, produce_once::produce_once;
+    "AppendCopy" local Write Named(q.topic.as_ref()), v1::AppendCopyRequest => v1::AppendCopyResponse, copy::append;
+    "FetchOnce" local Read Named(q.topic.as_ref()), v1::FetchOnceRequest => v1::FetchOnceResponse, fetch_once::fetch_once;
+    "ListOffsets" local Describe Visible, v1::ListOffsetsRequest => v1::ListOffsetsResponse, offsets::list;
     // The cluster.
-    "GetMetadata" ask Describe Visible, v1::GetMetadataRequest => v1::GetMetadataResponse, describe::get_metadata;
-    "ClusterInfo" ask Describe Cluster, v1::ClusterInfoRequest => v1::ClusterInfoResponse, brokers::cluster_info;
-    "internal.Quorum" led Describe Cluster, pb::QuorumRequest => pb::QuorumResponse, brokers::quorum;
+    "GetMetadata" local Describe Visible, v1::GetMetadataRequest => v1::GetMetadataResponse, describe::get_metadata;
+    "ClusterInfo" local Describe Cluster, v1::ClusterInfoRequest => v1::ClusterInfoResponse, brokers::cluster_info;
+    "internal.Quorum" controller Describe Cluster, pb::QuorumRequest => pb::QuorumResponse, brokers::quorum;
     "DrainBroker" change Alter Cluster, v1::DrainBrokerRequest => v1::DrainBrokerResponse, brokers::drain;
     "UndrainBroker" change Alter Cluster, v1::UndrainBrokerRequest => v1::UndrainBrokerResponse, brokers::undrain;
     "DecommissionBroker" change Alter Cluster, v1::DecommissionBrokerRequest => v1::DecommissionBrokerResponse, brokers::decommission;
     "RemoveBroker" change Alter Cluster, v1::RemoveBrokerRequest => v1::RemoveBrokerResponse, brokers::remove;
-    "CanStop" ask Describe Cluster, v1::CanStopRequest => v1::CanStopResponse, brokers::can_stop;
+    "CanStop" local Describe Cluster, v1::CanStopRequest => v1::CanStopResponse, brokers::can_stop;
     "SetFeatureLevel" change Alter Cluster, v1::SetFeatureLevelRequest => v1::SetFeatureLevelResponse, brokers::set_feature_level;
-    "GetOperation" ask Describe Cluster, v1::GetOperationRequest => v1::GetOperationResponse, operations::get;
-    "ListOperations" ask Describe Cluster, v1::ListOperationsRequest => v1::ListOperationsResponse, operations::list;
+    "GetOperation" local Describe Cluster, v1::GetOperationRequest => v1::GetOperationResponse, operations::get;
+    "ListOperations" local Describe Cluster, v1::ListOperationsRequest => v1::ListOperationsResponse, operations::list;
     "CancelOperation" change Alter Cluster, v1::CancelOperationRequest => v1::CancelOperationResponse, operations::cancel;
-    "ListEvents" ask Describe Cluster, v1::ListEventsRequest => v1::ListEventsResponse, events::list;
+    "ListEvents" local Describe Cluster, v1::ListEventsRequest => v1::ListEventsResponse, events::list;
     // Replicas and leaderships.
     "MovePartition" change Alter Cluster, v1::MovePartitionRequest => v1::MovePartitionResponse, partitions::move_partition;
     "ForceRecoverPartition" change Alter Cluster, v1::ForceRecoverPartitionRequest => v1::ForceRecoverPartitionResponse, partitions::force_recover;
     "Balance" change Alter Cluster, v1::BalanceRequest => v1::BalanceResponse, partitions::balance;
-    "ListReassignments" ask Describe Cluster, v1::ListReassignmentsRequest => v1::ListReassignmentsResponse, partitions::list_reassignments;
-    "TransferLeader" ask Alter Cluster, v1::TransferLeaderRequest => v1::TransferLeaderResponse, partitions::transfer_leader;
-    "ElectPreferred" ask Alter Cluster, v1::ElectPreferredRequest => v1::ElectPreferredResponse, partitions::elect_preferred;
+    "ListReassignments" local Describe Cluster, v1::ListReassignmentsRequest => v1::ListReassignmentsResponse, partitions::list_reassignments;
+    "TransferLeader" local Alter Cluster, v1::TransferLeaderRequest => v1::TransferLeaderResponse, partitions::transfer_leader;
+    "ElectPreferred" local Alter Cluster, v1::ElectPreferredRequest => v1::ElectPreferredResponse, partitions::elect_preferred;
     // Consumer groups.
-    "FindCoordinator" ask Describe Group(&q.group_id), v1::FindCoordinatorRequest => v1::FindCoordinatorResponse, groups::find_coordinator;
-    "Commit" ask Read Group(&q.group_id), v1::CommitRequest => v1::CommitResponse, groups::commit;
-    "internal.CommitInTransaction" ask Read Group(q.commit.as_ref().map_or("", |commit| &commit.group_id)), pb::CommitInTransactionRequest => v1::CommitResponse, groups::commit_in_transaction;
-    "internal.PendingOffsets" ask Describe Group(&q.group_id), pb::PendingOffsetsRequest => pb::PendingOffsetsResponse, groups::pending_offsets;
-    "FetchOffsets" ask Describe Group(&q.group_id), v1::FetchOffsetsRequest => v1::FetchOffsetsResponse, groups::fetch_offsets;
-    "ResetOffsets" ask Read Group(&q.group_id), v1::ResetOffsetsRequest => v1::ResetOffsetsResponse, groups::reset_offsets;
-    "ListGroups" ask Describe Visible, v1::ListGroupsRequest => v1::ListGroupsResponse, groups::list;
-    "DescribeGroup" ask Describe Group(&q.group_id), v1::DescribeGroupRequest => v1::DescribeGroupResponse, groups::describe;
-    "DeleteGroup" ask Delete Group(&q.group_id), v1::DeleteGroupRequest => v1::DeleteGroupResponse, groups::delete;
-    "DeleteOffsets" ask Delete Group(&q.group_id), v1::DeleteOffsetsRequest => v1::DeleteOffsetsResponse, groups::delete_offsets;
-    "RepairGroup" ask Delete Group(&q.group_id), v1::RepairGroupRequest => v1::RepairGroupResponse, groups::repair;
+    "FindCoordinator" local Describe Group(&q.group_id), v1::FindCoordinatorRequest => v1::FindCoordinatorResponse, groups::find_coordinator;
+    "Commit" local Read Group(&q.group_id), v1::CommitRequest => v1::CommitResponse, groups::commit;
+    "internal.CommitInTransaction" local Read Group(q.commit.as_ref().map_or("", |commit| &commit.group_id)), pb::CommitInTransactionRequest => v1::CommitResponse, groups::commit_in_transaction;
+    "internal.PendingOffsets" local Describe Group(&q.group_id), pb::PendingOffsetsRequest => pb::PendingOffsetsResponse, groups::pending_offsets;
+    "FetchOffsets" local Describe Group(&q.group_id), v1::FetchOffsetsRequest => v1::FetchOffsetsResponse, groups::fetch_offsets;
+    "ResetOffsets" local Read Group(&q.group_id), v1::ResetOffsetsRequest => v1::ResetOffsetsResponse, groups::reset_offsets;
+    "ListGroups" local Describe Visible, v1::ListGroupsRequest => v1::ListGroupsResponse, groups::list;
+    "DescribeGroup" local Describe Group(&q.group_id), v1::DescribeGroupRequest => v1::DescribeGroupResponse, groups::describe;
+    "DeleteGroup" local Delete Group(&q.group_id), v1::DeleteGroupRequest => v1::DeleteGroupResponse, groups::delete;
+    "DeleteOffsets" local Delete Group(&q.group_id), v1::DeleteOffsetsRequest => v1::DeleteOffsetsResponse, groups::delete_offsets;
+    "RepairGroup" local Delete Group(&q.group_id), v1::RepairGroupRequest => v1::RepairGroupResponse, groups::repair;
     // Transactions.
-    "BeginProducer" ask Write TransactionalId(&q.transactional_id), v1::BeginProducerRequest => v1::BeginProducerResponse, transactions::begin_producer;
-    "AddOffsets" ask Write TransactionalId(&q.transactional_id), v1::AddOffsetsRequest => v1::CommitResponse, transactions::add_offsets;
-    "EndTransaction" ask Write TransactionalId(&q.transactional_id), v1::EndTransactionRequest => v1::EndTransactionResponse, transactions::end;
-    "ListTransactions" ask Describe Visible, v1::ListTransactionsRequest => v1::ListTransactionsResponse, transactions::list;
-    "DescribeTransaction" ask Describe TransactionalId(&q.transactional_id), v1::DescribeTransactionRequest => v1::DescribeTransactionResponse, transactions::describe;
-    "AbortTransaction" ask Write TransactionalId(&q.transactional_id), v1::AbortTransactionRequest => v1::AbortTransactionResponse, transactions::abort;
+    "BeginProducer" local Write TransactionalId(&q.transactional_id), v1::BeginProducerRequest => v1::BeginProducerResponse, transactions::begin_producer;
+    "AddOffsets" local Write TransactionalId(&q.transactional_id), v1::AddOffsetsRequest => v1::CommitResponse, transactions::add_offsets;
+    "EndTransaction" local Write TransactionalId(&q.transactional_id), v1::EndTransactionRequest => v1::EndTransactionResponse, transactions::end;
+    "ListTransactions" local Describe Visible, v1::ListTransactionsRequest => v1::ListTransactionsResponse, transactions::list;
+    "DescribeTransaction" local Describe TransactionalId(&q.transactional_id), v1::DescribeTransactionRequest => v1::DescribeTransactionResponse, transactions::describe;
+    "AbortTransaction" local Write TransactionalId(&q.transactional_id), v1::AbortTransactionRequest => v1::AbortTransactionResponse, transactions::abort;
     // Access control.
     "AlterUser" change Alter Cluster, v1::AlterUserRequest => v1::AlterUserResponse, access::alter_user;
-    "ListUsers" ask Describe Cluster, v1::ListUsersRequest => v1::ListUsersResponse, access::list_users;
+    "ListUsers" local Describe Cluster, v1::ListUsersRequest => v1::ListUsersResponse, access::list_users;
     "AlterAcls" change Alter Cluster, v1::AlterAclsRequest => v1::AlterAclsResponse, access::alter_acls;
-    "ListAcls" ask Describe Cluster, v1::ListAclsRequest => v1::ListAclsResponse, access::list_acls;
+    "ListAcls" local Describe Cluster, v1::ListAclsRequest => v1::ListAclsResponse, access::list_acls;
     "AlterQuota" change Alter Cluster, v1::AlterQuotaRequest => v1::AlterQuotaResponse, access::alter_quota;
-    "ListQuotas" ask Describe Cluster, v1::ListQuotasRequest => v1::ListQuotasResponse, access::list_quotas;
-    "ExplainAccess" ask Describe Cluster, v1::ExplainAccessRequest => v1::ExplainAccessResponse, access::explain;
+    "ListQuotas" local Describe Cluster, v1::ListQuotasRequest => v1::ListQuotasResponse, access::list_quotas;
+    "ExplainAccess" local Describe Cluster, v1::ExplainAccessRequest => v1::ExplainAccessResponse, access::explain;
     // Console queries, local or from other brokers.
-    "internal.Console.Status" ask Describe Cluster, pb::ConsoleStatusRequest => pb::ConsoleStatusResponse, console::status;
-    "internal.Console.Replicas" ask Describe Cluster, pb::ConsoleReplicasRequest => pb::ConsoleReplicasResponse, console::replicas;
-    "internal.Console.Browse" ask Describe Cluster, pb::ConsoleBrowseRequest => pb::ConsoleBrowseResponse, console::browse;
+    "internal.Console.Status" local Describe Cluster, pb::ConsoleStatusRequest => pb::ConsoleStatusResponse, console::status;
+    "internal.Console.Replicas" local Describe Cluster, pb::ConsoleReplicasRequest => pb::ConsoleReplicasResponse, console::replicas;
+    "internal.Console.Browse" local Describe Cluster, pb::ConsoleBrowseRequest => pb::ConsoleBrowseResponse, console::browse;
 }

@@ -10,9 +10,9 @@ use timberline_proto::v1::{
 };
 use timberline_state::metadata::table::id_bytes;
 
-use crate::refusals;
+use crate::api_errors;
 use crate::session::confirm::may_be_stale;
-use crate::session::forward::{LEADER_WAIT, leader_in};
+use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::{Operation, Session, blocking};
 
 /// Maximum items per request.
@@ -57,7 +57,7 @@ pub(super) async fn list(
         });
         results.extend(found.await?);
     }
-    if !session.is_of_peer() {
+    if !session.is_from_peer() {
         forward_to_leaders(session, &request.items, &mut results).await;
     }
     Ok(ListOffsetsResponse { results })
@@ -86,12 +86,12 @@ async fn forward_to_leaders(
             let items = indexes.iter().map(|&at| items[at].clone()).collect();
             let request = ListOffsetsRequest { items };
             let response = session
-                .forward_to_leader((leader, &redirect), &request, LEADER_WAIT)
+                .forward_to_leader((leader, &redirect), &request, LEADER_RESPONSE_TIMEOUT)
                 .await;
             (indexes, response)
         });
-    let answered: Vec<IndexedResponse> = join_all(requests).await;
-    for (indexes, response) in answered {
+    let responses: Vec<IndexedResponse> = join_all(requests).await;
+    for (indexes, response) in responses {
         match response {
             Ok(response) if response.results.len() == indexes.len() => {
                 for (at, result) in indexes.into_iter().zip(response.results) {
@@ -114,7 +114,7 @@ fn list_one(
 ) -> ListOffsetsResult {
     let number = item.partition;
     let found = match is_unconfirmed {
-        true => Err(refusals::end_unknown()),
+        true => Err(api_errors::end_unknown()),
         false => look_up(session, item),
     };
     found.unwrap_or_else(|error| ListOffsetsResult {
@@ -135,7 +135,7 @@ fn look_up(session: &Session, item: ListOffsetsItem) -> Result<ListOffsetsResult
     let log = &partition.log;
     let ends = match item.at {
         Some(At::Earliest(true)) => partition.ends(),
-        _ => partition.settled_ends()?,
+        _ => partition.authoritative_ends()?,
     };
     let (offset, timestamp_ms) = match item.at {
         Some(At::Earliest(true)) => (ends.log_start, None),
@@ -143,14 +143,14 @@ fn look_up(session: &Session, item: ListOffsetsItem) -> Result<ListOffsetsResult
         Some(At::Stable(true)) => (ends.stable, None),
         Some(At::TimestampMs(time)) => log
             .offset_for_time(time)
-            .map_err(|error| refusals::from_storage(&error))?
+            .map_err(|error| api_errors::from_storage(&error))?
             .map_or_else(
                 || (ends.high_watermark, None),
                 |(offset, found)| (offset, Some(found)),
             ),
         Some(At::NewestTime(true)) => log
             .newest_time()
-            .map_err(|error| refusals::from_storage(&error))?
+            .map_err(|error| api_errors::from_storage(&error))?
             .map_or_else(
                 || (ends.high_watermark, None),
                 |(offset, found)| (offset, Some(found)),

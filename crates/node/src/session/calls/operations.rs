@@ -22,7 +22,7 @@ pub(super) async fn get(
     let table = core.metadata.table();
     let operation = plan::known_operation(&table, id)?;
     Ok(v1::GetOperationResponse {
-        operation: Some(show(core, &table, operation)),
+        operation: Some(describe_operation(core, &table, operation)),
     })
 }
 
@@ -34,9 +34,11 @@ pub(super) async fn list(
     session.confirm_metadata().await?;
     let table = core.metadata.table();
     let all = table.operations().iter();
-    let asked = all.filter(|one| request.include_ended || one.ended.is_none());
+    let selected = all.filter(|operation| request.include_ended || operation.ended.is_none());
     Ok(v1::ListOperationsResponse {
-        operations: asked.map(|one| show(core, &table, one)).collect(),
+        operations: selected
+            .map(|operation| describe_operation(core, &table, operation))
+            .collect(),
     })
 }
 
@@ -49,7 +51,7 @@ pub(super) async fn cancel(
     let plan = |table: &Table| plan::cancel(table, id, core.clock.now_ms());
     core.metadata.change(&request.request_id, plan).await?;
     Ok(v1::CancelOperationResponse {
-        operation: shown(core, id),
+        operation: describe_by_id(core, id),
     })
 }
 
@@ -59,13 +61,13 @@ fn parse(id: &str) -> Result<Uuid, ApiError> {
 }
 
 /// The API representation of the operation with this ID, if it exists.
-pub(super) fn shown(core: &Core, id: Uuid) -> Option<v1::Operation> {
+pub(super) fn describe_by_id(core: &Core, id: Uuid) -> Option<v1::Operation> {
     let table = core.metadata.table();
     let operation = table.operations().get(id)?;
-    Some(show(core, &table, operation))
+    Some(describe_operation(core, &table, operation))
 }
 
-fn show(core: &Core, table: &Table, operation: &Operation) -> v1::Operation {
+fn describe_operation(core: &Core, table: &Table, operation: &Operation) -> v1::Operation {
     // A finished operation has no remaining work, regardless of current leadership.
     let left = if operation.ended.is_some() {
         0

@@ -19,7 +19,7 @@ use timberline_state::metadata::table::{Partition, Replica, Table, Topic, id_byt
 use timberline_state::metadata::{moves, plan};
 
 /// How long to wait for the recovered partition to elect a leader.
-const RECOVERED_WITHIN: Duration = Duration::from_secs(10);
+const RECOVERY_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn move_partition(
     session: &Session,
@@ -43,7 +43,7 @@ pub(super) async fn move_partition(
     }
     let operation = core.metadata.change(&request.request_id, plan).await?;
     Ok(v1::MovePartitionResponse {
-        operation: operations::shown(core, operation),
+        operation: operations::describe_by_id(core, operation),
     })
 }
 
@@ -59,9 +59,9 @@ pub(super) async fn list_reassignments(
         None => None,
     };
     let all = table.partitions();
-    let asked = all.filter(|(topic, _, _)| only.is_none_or(|only| only == topic.id));
+    let selected = all.filter(|(topic, _, _)| only.is_none_or(|only| only == topic.id));
     let reassignments =
-        asked.filter_map(|(topic, number, partition)| reassignment(topic, number, partition));
+        selected.filter_map(|(topic, number, partition)| reassignment(topic, number, partition));
     Ok(v1::ListReassignmentsResponse {
         reassignments: reassignments.collect(),
     })
@@ -102,8 +102,8 @@ pub(super) async fn transfer_leader(
     // Idempotent: a retry finds that the target already leads.
     if led.is_none_or(|(_, leader)| leader != to) {
         if !core.cluster.in_sync(topic, number).contains(&to) {
-            let why = format!("the replica on broker {to} is not in sync");
-            return Err(ApiError::new(Reason::NotInSync, why).with("broker_id", to));
+            let message = format!("the replica on broker {to} is not in sync");
+            return Err(ApiError::new(Reason::NotInSync, message).with("broker_id", to));
         }
         core.transfer(topic, number, to).await?;
     }
@@ -126,23 +126,25 @@ pub(super) async fn elect_preferred(
         let in_sync = |topic, number| core.cluster.in_sync(topic, number);
         let live = core.cluster.live_brokers();
         let planned = leaders::leader_moves(&table, &leaders, in_sync, &live);
-        let named = planned.iter().map(|one| (*one, name_of(&table, one.topic)));
+        let named = planned
+            .iter()
+            .map(|entry| (*entry, name_of(&table, entry.topic)));
         named.collect::<Vec<(LeaderMove, String)>>()
     };
     let mut moves = Vec::with_capacity(planned.len());
-    for (one, topic) in planned {
+    for (entry, topic) in planned {
         let result = if request.validate_only {
             Ok(())
         } else {
-            let transfer = core.transfer(one.topic, one.partition, one.to);
+            let transfer = core.transfer(entry.topic, entry.partition, entry.to);
             transfer.await
         };
         moves.push(v1::LeaderMove {
-            topic_id: id_bytes(one.topic),
+            topic_id: id_bytes(entry.topic),
             topic,
-            partition: one.partition,
-            from: one.from,
-            to: one.to,
+            partition: entry.partition,
+            from: entry.from,
+            to: entry.to,
             error: result.err().map(|error| error.to_item()),
         });
     }
@@ -159,14 +161,14 @@ pub(super) async fn balance(
         let table = core.metadata.table();
         let orders = leaders::balance_preferred(&table).len();
         let planned = moves::balance(&table, &live);
-        let shown = planned.iter().map(|one| v1::ReplicaMove {
-            topic_id: id_bytes(one.topic),
-            topic: name_of(&table, one.topic),
-            partition: one.partition,
-            from: one.from,
-            to: one.to,
+        let reported = planned.iter().map(|entry| v1::ReplicaMove {
+            topic_id: id_bytes(entry.topic),
+            topic: name_of(&table, entry.topic),
+            partition: entry.partition,
+            from: entry.from,
+            to: entry.to,
         });
-        (shown.collect::<Vec<v1::ReplicaMove>>(), orders)
+        (reported.collect::<Vec<v1::ReplicaMove>>(), orders)
     };
     let total = moves.len() + orders;
     if request.validate_only || total == 0 {
@@ -181,7 +183,7 @@ pub(super) async fn balance(
     };
     let operation = core.metadata.change(&request.request_id, plan).await?;
     Ok(v1::BalanceResponse {
-        operation: operations::shown(core, operation),
+        operation: operations::describe_by_id(core, operation),
         moves,
     })
 }
@@ -218,7 +220,7 @@ pub(super) async fn force_recover(
         topic: &topic,
         partition: number,
         lost: &lost,
-        take: request.take,
+        selected_broker: request.take,
         survivors: &left,
         claimed_term,
         now_ms: core.clock.now_ms(),
@@ -239,17 +241,17 @@ pub(super) async fn force_recover(
             leader.is_some_and(|(term, _)| term >= taken.term)
         });
         // The recovery is committed even if no leader is elected in time.
-        let _ = tokio::time::timeout(RECOVERED_WITHIN, led).await;
+        let _ = tokio::time::timeout(RECOVERY_ELECTION_TIMEOUT, led).await;
     }
     let committed = left.iter().map(|left| left.report.high_watermark).max();
-    let kept = left.iter().find(|left| left.broker == taken.broker);
+    let survivor = left.iter().find(|left| left.broker == taken.broker);
     Ok(v1::ForceRecoverPartitionResponse {
         survivors: left.iter().map(surviving).collect(),
         taken_broker_id: taken.broker,
         leader_epoch: timberline_storage::leader_epoch(taken.term),
         lost: taken.lost.clone(),
         known_committed: committed.unwrap_or(0),
-        end_offset: kept.map_or(0, |left| left.report.end_offset),
+        end_offset: survivor.map_or(0, |left| left.report.end_offset),
         was_in_sync: in_sync.contains(&taken.broker),
     })
 }

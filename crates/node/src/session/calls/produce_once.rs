@@ -16,10 +16,10 @@ use timberline_record::{BatchBuilder, BatchOptions, Header, ProducerStamp};
 use timberline_state::topic::config::TopicConfig;
 use tokio::sync::oneshot;
 
+use crate::api_errors;
 use crate::core::Core;
 use crate::partition::{Outcome, Partition, TopicHandle};
-use crate::refusals;
-use crate::session::forward::{LEADER_WAIT, leader_in};
+use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::produce::too_large;
 use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Session};
 
@@ -30,7 +30,7 @@ const RECORDS_MAX: usize = 100_000;
 static ROUND_ROBIN: AtomicU32 = AtomicU32::new(0);
 
 /// A submitted batch and its records' indexes in the request.
-struct Sent {
+struct SubmittedBatch {
     partition: i32,
     records: Vec<usize>,
     outcome: oneshot::Receiver<Outcome>,
@@ -51,7 +51,7 @@ impl Forwarded {
     ) -> (Vec<usize>, Result<ProduceOnceResponse, ApiError>) {
         let to = (self.leader, &self.redirect);
         let response = session
-            .forward_to_leader(to, &self.request, LEADER_WAIT)
+            .forward_to_leader(to, &self.request, LEADER_RESPONSE_TIMEOUT)
             .await;
         (self.indexes, response)
     }
@@ -65,7 +65,7 @@ pub(super) async fn produce_once(
 ) -> Result<ProduceOnceResponse, ApiError> {
     let core = session.core();
     session.await_quota(Flow::Produce, "").await;
-    if !session.is_of_peer() {
+    if !session.is_from_peer() {
         session.charge_quota(Flow::Produce, "", request.encoded_len());
     }
     if request.records.is_empty() || request.records.len() > RECORDS_MAX {
@@ -78,7 +78,7 @@ pub(super) async fn produce_once(
     if core.compaction_policy(&topic.config.load()).is_some()
         && request.records.iter().any(|record| record.key.is_none())
     {
-        return Err(refusals::without_key());
+        return Err(api_errors::without_key());
     }
     let stamp = stamp(&request)?;
     let mut results = vec![ProduceOnceResult::default(); request.records.len()];
@@ -86,20 +86,20 @@ pub(super) async fn produce_once(
     for (at, record) in std::mem::take(&mut request.records).into_iter().enumerate() {
         let number = request
             .partition
-            .unwrap_or_else(|| choose(core, &topic, &record));
+            .unwrap_or_else(|| choose_partition(core, &topic, &record));
         results[at].partition = number;
         by_partition.entry(number).or_default().push((at, record));
     }
     // Check before writing anything, so that a wholly rejected call is safe to retry.
     let led = by_partition
         .into_iter()
-        .map(|(number, records)| (core.led(&topic, number), records));
+        .map(|(number, records)| (core.led_partition(&topic, number), records));
     let led: Vec<_> = led.collect();
-    let elsewhere = |error: &ApiError| leader_in(error).filter(|_| !session.is_of_peer());
+    let elsewhere = |error: &ApiError| leader_in(error).filter(|_| !session.is_from_peer());
     if let Some((Err(error), _)) = led.first()
         && led.iter().all(|(partition, _)| {
-            let refused = partition.as_ref().err();
-            refused.is_some_and(|error| elsewhere(error).is_none())
+            let rejected = partition.as_ref().err();
+            rejected.is_some_and(|error| elsewhere(error).is_none())
         })
     {
         return Err(error.clone());
@@ -109,7 +109,7 @@ pub(super) async fn produce_once(
     for (partition, records) in led {
         match partition {
             Ok(partition) => {
-                let part = Part {
+                let part = PartitionWriter {
                     core,
                     topic: &topic,
                     partition: &partition,
@@ -144,7 +144,7 @@ pub(super) async fn produce_once(
             },
         }
     }
-    let forwarded = forwarded.into_iter().map(|one| one.perform(session));
+    let forwarded = forwarded.into_iter().map(|call| call.perform(session));
     for (indexes, response) in join_all(forwarded).await {
         match response {
             Ok(response) => {
@@ -161,7 +161,7 @@ pub(super) async fn produce_once(
         let outcome = batch
             .outcome
             .await
-            .unwrap_or_else(|_| Err(Box::new(refusals::gone())));
+            .unwrap_or_else(|_| Err(Box::new(api_errors::task_ended())));
         for (delta, at) in batch.records.into_iter().enumerate() {
             results[at].partition = batch.partition;
             match &outcome {
@@ -231,7 +231,7 @@ fn stamp(request: &ProduceOnceRequest) -> Result<Option<ProducerStamp>, ApiError
 
 /// Partitions by the key's murmur2 hash, like Kafka's default partitioner. Records without a key go
 /// round-robin to partitions that have a leader.
-fn choose(core: &Core, topic: &TopicHandle, record: &ProduceRecord) -> i32 {
+fn choose_partition(core: &Core, topic: &TopicHandle, record: &ProduceRecord) -> i32 {
     let count = topic.partition_count();
     if let Some(key) = &record.key {
         return partition_of_key(key, count);
@@ -248,7 +248,7 @@ pub(in crate::session) fn partition_of_key(key: &[u8], partitions: usize) -> i32
     ((murmur2(key) & 0x7fff_ffff) % partitions.max(1) as u32) as i32
 }
 
-/// 32-bit MurmurHash2 with the seed that Kafka's clients use, so that a key maps to the same
+/// 32-bit MurmurHash2 with the seed that Kafka clients use, so that a key maps to the same
 /// partition.
 fn murmur2(key: &[u8]) -> u32 {
     const SEED: u32 = 0x9747_b28c;
@@ -272,16 +272,16 @@ fn murmur2(key: &[u8]) -> u32 {
 }
 
 /// Writes the records of a call that belong to one partition.
-struct Part<'a> {
+struct PartitionWriter<'a> {
     core: &'a Core,
     topic: &'a TopicHandle,
     partition: &'a Arc<Partition>,
     stamp: Option<ProducerStamp>,
-    sent: &'a mut Vec<Sent>,
+    sent: &'a mut Vec<SubmittedBatch>,
     results: &'a mut [ProduceOnceResult],
 }
 
-impl Part<'_> {
+impl PartitionWriter<'_> {
     /// Builds batches within the topic's size limit and submits them to the shard. Records that do
     /// not fit fail immediately.
     fn send(mut self, records: Vec<(usize, ProduceRecord)>) {
@@ -327,7 +327,7 @@ fn limit_error(error: &timberline_record::Error, config: &TopicConfig) -> ApiErr
         timberline_record::Error::BatchTooLarge { size, .. } => {
             too_large(*size, config.max_message_bytes)
         }
-        error if error.is_limit() => refusals::from_record(error),
+        error if error.is_limit() => api_errors::from_record(error),
         error => ApiError::invalid("records", error.to_string()),
     }
 }
@@ -338,7 +338,7 @@ fn fail(indexes: &[usize], error: &ApiError, results: &mut [ProduceOnceResult]) 
     }
 }
 
-impl Part<'_> {
+impl PartitionWriter<'_> {
     fn submit(&mut self, builder: BatchBuilder, indexes: Vec<usize>) {
         let (sender, outcome) = oneshot::channel();
         let arrived = self.core.tracing.arrived();
@@ -352,7 +352,7 @@ impl Part<'_> {
                 .submit(arrived, self.topic, self.partition, batch, response)
         });
         match submitted {
-            Ok(()) => self.sent.push(Sent {
+            Ok(()) => self.sent.push(SubmittedBatch {
                 partition: self.partition.number,
                 records: indexes,
                 outcome,

@@ -8,17 +8,17 @@ use timberline_proto::v1::{
     self, ConfigEntry, ConfigSource, OffsetRange, PartitionState, TopicInfo, TrimPartition,
     TrimResult,
 };
-use timberline_state::metadata::plan::{self, KEPT_LEVEL, NewTopic};
+use timberline_state::metadata::plan::{self, NewTopic, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::table::{Topic, id_bytes};
-use timberline_state::topic::config::{KEYS, Key, keeps_all};
+use timberline_state::topic::config::{KEYS, Key, is_compact_policy};
 use timberline_state::topic::name::is_internal;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::describe::describe_topic;
+use crate::api_errors;
 use crate::core::Core;
 use crate::partition::{Ends, Outcome, TopicHandle};
-use crate::refusals;
 use crate::session::{Operation, Session};
 use crate::shard::Work;
 
@@ -74,7 +74,7 @@ async fn create_at(
     }
     let change = core.metadata.change(&request.request_id, plan);
     let id = change.await?;
-    core.all_led(id).await;
+    core.wait_for_leaders(id).await;
     Ok(v1::CreateTopicResponse {
         topic: info_by_id(core, id),
     })
@@ -129,7 +129,7 @@ async fn grow_at(
         return Ok(v1::AddPartitionsResponse::default());
     }
     let id = core.metadata.change(&request.request_id, plan).await?;
-    core.all_led(id).await;
+    core.wait_for_leaders(id).await;
     Ok(v1::AddPartitionsResponse {
         topic: info_by_id(core, id),
     })
@@ -166,12 +166,13 @@ pub(super) async fn list(
     let core = session.core();
     session.confirm_metadata().await?;
     let table = core.metadata.table();
-    let shown = |topic: &&Arc<Topic>| {
-        (request.include_internal || !is_internal(&topic.name)) && session.sees(&topic.name)
+    let is_listed = |topic: &&Arc<Topic>| {
+        (request.include_internal || !is_internal(&topic.name))
+            && session.may_describe_topic(&topic.name)
     };
     let topics = table
         .topics()
-        .filter(shown)
+        .filter(is_listed)
         .map(|topic| describe_topic(core, topic));
     Ok(v1::ListTopicsResponse {
         topics: topics.collect(),
@@ -214,7 +215,7 @@ pub(super) async fn configure(
 ) -> Result<v1::AlterConfigResponse, ApiError> {
     let core = session.core();
     let set = request.changes.iter();
-    let set = set.filter_map(|one| Some((&one.key, one.value.as_ref()?)));
+    let set = set.filter_map(|entry| Some((&entry.key, entry.value.as_ref()?)));
     let keeps = needs_retention_level(core, set)?;
     let plan = |table: &_| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
@@ -244,21 +245,21 @@ fn needs_retention_level<'a>(
     core: &Core,
     mut config: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> Result<bool, ApiError> {
-    let keeps = config.any(|(name, value)| keeps_all(name, value));
+    let keeps = config.any(|(name, value)| is_compact_policy(name, value));
     if !keeps || core.excludes_first_release() {
         return Ok(false);
     }
-    if core.cluster.knows_kafka() {
+    if core.cluster.supports_kafka() {
         return Ok(true);
     }
-    let why = "cleanup.policy=compact can be set once all brokers run this version";
-    Err(ApiError::new(Reason::NotSupported, why))
+    let message = "cleanup.policy=compact can be set once all brokers run this version";
+    Err(ApiError::new(Reason::NotSupported, message))
 }
 
 /// Raises the feature level to exclude brokers that run the first release. If such a broker is
 /// offline and prevents the change, that broker is still rejected until it is upgraded.
 async fn raise_retention_level(core: &Core) {
-    if let Err(error) = core.raise_level(KEPT_LEVEL).await {
+    if let Err(error) = core.raise_level(PERSISTED_GENERATIONS_LEVEL).await {
         tracing::warn!(%error, "could not raise the feature level; brokers of the first release are still rejected");
     }
 }
@@ -272,7 +273,7 @@ type Trim = Result<Option<oneshot::Receiver<Outcome>>, ApiError>;
 
 /// Proposes a trim. Returns no receiver when only validating.
 fn start_trim(core: &Core, topic: &TopicHandle, item: &TrimPartition, check_only: bool) -> Trim {
-    let partition = core.led(topic, item.partition)?;
+    let partition = core.led_partition(topic, item.partition)?;
     let Ends {
         log_start,
         high_watermark,
@@ -308,7 +309,7 @@ async fn finish_trim(topic: &TopicHandle, number: i32, started: Trim) -> TrimRes
     let outcome = match started {
         Ok(Some(receiver)) => match receiver.await {
             Ok(outcome) => outcome.map(drop).map_err(|error| *error),
-            Err(_) => Err(refusals::gone()),
+            Err(_) => Err(api_errors::task_ended()),
         },
         Ok(None) => Ok(()),
         Err(error) => Err(error),
@@ -316,7 +317,7 @@ async fn finish_trim(topic: &TopicHandle, number: i32, started: Trim) -> TrimRes
     TrimResult {
         partition: number,
         log_start_offset: topic
-            .hosted_here(number)
+            .local_partition(number)
             .map_or(0, |partition| partition.log.log_start()),
         error: outcome.err().map(|error| error.to_item()),
     }
@@ -344,8 +345,8 @@ fn partition_states(core: &Core, handle: &TopicHandle) -> Vec<PartitionState> {
 }
 
 fn config_entries(core: &Core, topic: &Topic) -> Vec<ConfigEntry> {
-    let shown = |key: &&Key| key.shows_default() || topic.config.contains_key(key.name);
-    let entries = KEYS.iter().filter(shown).map(|key| {
+    let is_listed = |key: &&Key| key.shows_default() || topic.config.contains_key(key.name);
+    let entries = KEYS.iter().filter(is_listed).map(|key| {
         let default_value = key.default_value(&core.defaults);
         let own = topic.config.get(key.name);
         let source = if own.is_some() {

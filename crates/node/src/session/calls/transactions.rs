@@ -8,7 +8,7 @@ use timberline_proto::v1::{
     EndTransactionRequest, EndTransactionResponse, ListTransactionsRequest,
     ListTransactionsResponse, ProducerIdentity, Transaction, TransactionPhase, TransactionTopic,
 };
-use timberline_state::transactions::api::{Identity, Listed, Participant, State, View};
+use timberline_state::transactions::api::{Identity, ListFilter, Participant, State, View};
 
 use crate::session::Session;
 use crate::session::transactions::{Epochs, TransactionEnd};
@@ -18,7 +18,9 @@ const LISTED_MAX: usize = 10_000;
 
 fn identity(producer: Option<ProducerIdentity>) -> Result<Identity, ApiError> {
     let producer = producer.unwrap_or_default();
-    let epoch = i16::try_from(producer.epoch).ok().filter(|one| *one >= 0);
+    let epoch = i16::try_from(producer.epoch)
+        .ok()
+        .filter(|value| *value >= 0);
     let epoch = epoch
         .ok_or_else(|| ApiError::invalid("producer", "the epoch must be between 0 and 32767"))?;
     Ok(Identity {
@@ -44,21 +46,23 @@ pub(super) async fn begin_producer(
             "the transactional ID is empty",
         ));
     }
-    if !session.knows_epochs_of_transactions() {
-        let why = "a broker of an older version is in the cluster: upgrade it first";
-        return Err(ApiError::new(Reason::UnsupportedVersion, why));
+    if !session.supports_per_transaction_epochs() {
+        let message = "a broker of an older version is in the cluster: upgrade it first";
+        return Err(ApiError::new(Reason::UnsupportedVersion, message));
     }
-    session.at_coordinator(&request, begin_producer_here).await
+    session
+        .at_coordinator(&request, begin_producer_locally)
+        .await
 }
 
-async fn begin_producer_here(
+async fn begin_producer_locally(
     session: &Session,
     request: &BeginProducerRequest,
 ) -> Result<BeginProducerResponse, ApiError> {
     let id = &request.transactional_id;
     let timeout_ms = i32::try_from(request.timeout_ms).unwrap_or(i32::MAX);
     session.transaction_coordinator(id).await?;
-    let returning = request.returning.map(|one| identity(Some(one)));
+    let returning = request.returning.map(|value| identity(Some(value)));
     let returning = returning.transpose()?;
     let producer = session.begin_producer(id, timeout_ms, returning).await?;
     let producer = api_identity(producer);
@@ -81,10 +85,10 @@ pub(super) async fn end(
     session: &Session,
     request: EndTransactionRequest,
 ) -> Result<EndTransactionResponse, ApiError> {
-    session.at_coordinator(&request, end_here).await
+    session.at_coordinator(&request, end_locally).await
 }
 
-async fn end_here(
+async fn end_locally(
     session: &Session,
     request: &EndTransactionRequest,
 ) -> Result<EndTransactionResponse, ApiError> {
@@ -103,10 +107,10 @@ pub(super) async fn describe(
     session: &Session,
     request: DescribeTransactionRequest,
 ) -> Result<DescribeTransactionResponse, ApiError> {
-    session.at_coordinator(&request, describe_here).await
+    session.at_coordinator(&request, describe_locally).await
 }
 
-async fn describe_here(
+async fn describe_locally(
     session: &Session,
     request: &DescribeTransactionRequest,
 ) -> Result<DescribeTransactionResponse, ApiError> {
@@ -119,10 +123,10 @@ pub(super) async fn abort(
     session: &Session,
     request: AbortTransactionRequest,
 ) -> Result<AbortTransactionResponse, ApiError> {
-    session.at_coordinator(&request, abort_here).await
+    session.at_coordinator(&request, abort_locally).await
 }
 
-async fn abort_here(
+async fn abort_locally(
     session: &Session,
     request: &AbortTransactionRequest,
 ) -> Result<AbortTransactionResponse, ApiError> {
@@ -135,14 +139,14 @@ pub(super) async fn list(
     session: &Session,
     request: ListTransactionsRequest,
 ) -> Result<ListTransactionsResponse, ApiError> {
-    let mut response = list_here(session, &request).await;
-    if !session.is_of_peer() {
+    let mut response = list_locally(session, &request).await;
+    if !session.is_from_peer() {
         let cluster = &session.core().cluster;
         let others = cluster.live_brokers().into_iter();
         let others = others.filter(|id| *id != cluster.me());
-        let asked = others.map(|id| session.forward_to_coordinator(id, &request));
-        for answer in join_all(asked).await {
-            match answer {
+        let requests = others.map(|id| session.forward_to_coordinator(id, &request));
+        for result in join_all(requests).await {
+            match result {
                 Ok(more) => {
                     response.transactions.extend(more.transactions);
                     response.errors.extend(more.errors);
@@ -154,8 +158,8 @@ pub(super) async fn list(
     }
     let max = usize::try_from(request.max).ok().filter(|max| *max > 0);
     let max = max.unwrap_or(LISTED_MAX).min(LISTED_MAX);
-    let is_idle = |one: &Transaction| one.phase() == TransactionPhase::Idle;
-    let rank = |one: &Transaction| (is_idle(one), std::cmp::Reverse(one.age_ms));
+    let is_idle = |value: &Transaction| value.phase() == TransactionPhase::Idle;
+    let rank = |value: &Transaction| (is_idle(value), std::cmp::Reverse(value.age_ms));
     let all = &mut response.transactions;
     all.sort_by(|a, b| {
         let by_id = || a.transactional_id.cmp(&b.transactional_id);
@@ -166,23 +170,24 @@ pub(super) async fn list(
     Ok(response)
 }
 
-async fn list_here(
+async fn list_locally(
     session: &Session,
     request: &ListTransactionsRequest,
 ) -> ListTransactionsResponse {
     let mut response = ListTransactionsResponse::default();
     let listed = match request.open_for_ms {
-        Some(_) => Listed::Busy,
-        None => Listed::All,
+        Some(_) => ListFilter::Busy,
+        None => ListFilter::All,
     };
     match session.transactions(listed).await {
         Ok(views) => {
             let views = views.into_iter();
             let named = views.filter(|view| view.name.starts_with(&request.prefix));
             let all = named.map(|view| transaction(session, view));
-            let is_wanted = |one: &Transaction| {
+            let is_wanted = |value: &Transaction| {
                 let open_for = request.open_for_ms;
-                open_for.is_none_or(|ms| one.phase() != TransactionPhase::Idle && one.age_ms >= ms)
+                open_for
+                    .is_none_or(|ms| value.phase() != TransactionPhase::Idle && value.age_ms >= ms)
             };
             response.transactions = all.filter(is_wanted).collect();
         }
@@ -198,7 +203,7 @@ fn transaction(session: &Session, view: View) -> Transaction {
     Transaction {
         topics: topics.collect(),
         has_offsets: view
-            .parts
+            .participants
             .iter()
             .any(|part| matches!(part, Participant::Offsets(_))),
         transactional_id: view.name.to_string(),

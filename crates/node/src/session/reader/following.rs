@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use timberline_proto::error::ApiError;
 
 use crate::core::Core;
-use crate::partition::{Partition, ReadHere, TopicHandle};
+use crate::partition::{LocalReader, Partition, TopicHandle};
 
 /// How long a reader may use a replica not known to be in sync. Covers an election and the new
 /// leader's first contact with its followers.
@@ -22,7 +22,7 @@ pub(super) struct Following {
     topic: Arc<TopicHandle>,
     in_sync_at: Instant,
     ahead_since: Option<Instant>,
-    _here: ReadHere,
+    _reader_guard: LocalReader,
 }
 
 impl Following {
@@ -36,16 +36,17 @@ impl Following {
     ) -> Result<(Following, Arc<Partition>), ApiError> {
         topic.check_number(number)?;
         let elsewhere = || core.cluster.not_leader(topic.id, number, None);
-        let partition = topic.hosted_here(number).ok_or_else(elsewhere)?;
+        let partition = topic.local_partition(number).ok_or_else(elsewhere)?;
         partition.check_open()?;
-        if !partition.lead().is_local && !core.cluster.is_in_sync_here(&partition) {
+        if !partition.leader_state().is_local && !core.cluster.is_local_replica_in_sync(&partition)
+        {
             return Err(redirect(core, &partition));
         }
         let following = Following {
             topic: Arc::clone(topic),
             in_sync_at: Instant::now(),
             ahead_since: None,
-            _here: partition.read_here(),
+            _reader_guard: partition.register_local_reader(),
         };
         Ok((following, partition))
     }
@@ -61,13 +62,13 @@ impl Following {
         offset: i64,
     ) -> Result<(), ApiError> {
         partition.check_open()?;
-        let hosted = self.topic.hosted_here(partition.number);
+        let hosted = self.topic.local_partition(partition.number);
         if hosted.is_none_or(|hosted| !Arc::ptr_eq(&hosted, partition)) {
             let (topic, number) = (partition.topic, partition.number);
             return Err(core.cluster.not_leader(topic, number, None));
         }
         let now = Instant::now();
-        if partition.lead().is_local || core.cluster.is_in_sync_here(partition) {
+        if partition.leader_state().is_local || core.cluster.is_local_replica_in_sync(partition) {
             self.in_sync_at = now;
         }
         self.ahead_since = match offset > partition.log.end_offset() {
@@ -76,7 +77,7 @@ impl Following {
         };
         let ahead = self.ahead_since.map(|since| now - since);
         let leaves = now - self.in_sync_at > OUT_OF_SYNC_MAX
-            || !partition.lead().is_local && ahead.is_some_and(|span| span > AHEAD_MAX);
+            || !partition.leader_state().is_local && ahead.is_some_and(|span| span > AHEAD_MAX);
         match leaves {
             true => Err(redirect(core, partition)),
             false => Ok(()),
@@ -88,5 +89,5 @@ impl Following {
 pub(super) fn redirect(core: &Core, partition: &Partition) -> ApiError {
     let (topic, number) = (partition.topic, partition.number);
     core.cluster
-        .not_leader(topic, number, Some(partition.lead()))
+        .not_leader(topic, number, Some(partition.leader_state()))
 }

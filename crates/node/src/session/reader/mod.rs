@@ -20,9 +20,9 @@ use uuid::Uuid;
 
 use self::following::{Following, redirect};
 use super::{Confirmation, Operation, Resource, Session, blocking};
+use crate::api_errors;
 use crate::core::Core;
 use crate::partition::{Ends, Partition, Signal, TopicHandle};
-use crate::refusals;
 
 /// Number of consecutive empty reads below the high watermark after which the reader fails. One can
 /// result from the log start moving during a read; repeated ones mean that data is missing.
@@ -63,7 +63,7 @@ pub enum Next {
     /// Run this disk read, then poll again.
     Cold(Cold),
     /// The offset is past the local log end. Wait for a majority to confirm leadership, call
-    /// [`Reader::end_is_confirmed`] and poll again. An error ends the reader.
+    /// [`Reader::mark_end_confirmed`] and poll again. An error ends the reader.
     Unconfirmed(Confirmation),
     /// Poll again immediately.
     Again,
@@ -93,11 +93,11 @@ impl Cold {
     pub fn run(self) -> Result<(), ApiError> {
         let done = match self.0 {
             ColdWork::Records(read) => read.run(),
-            ColdWork::Aborted((from, to), lookup, answer) => lookup.run().map(|found| {
-                *answer.lock() = Some(Aborted { from, to, found });
+            ColdWork::Aborted((from, to), lookup, result_slot) => lookup.run().map(|found| {
+                *result_slot.lock() = Some(Aborted { from, to, found });
             }),
         };
-        done.map_err(|error| refusals::from_storage(&error))
+        done.map_err(|error| api_errors::from_storage(&error))
     }
 }
 
@@ -115,7 +115,7 @@ pub struct Reader {
     /// Whether a majority has confirmed leadership since the offset was found to be past the end.
     end_confirmed: bool,
     /// Whether returned batches count in the consumer metrics.
-    counts: bool,
+    counts_in_metrics: bool,
     isolation: Isolation,
     /// Aborted transactions not yet taken, for [`Isolation::Listed`].
     aborted: Vec<AbortedTransaction>,
@@ -129,17 +129,17 @@ pub struct Reader {
 struct Permit {
     session: Session,
     topic: Arc<TopicHandle>,
-    rights: Arc<AclIndex>,
+    acls: Arc<AclIndex>,
 }
 
 impl Permit {
     /// Reauthorizes if the ACLs have changed.
     fn check(&mut self) -> Result<(), ApiError> {
-        let rights = self.session.core().metadata.rights();
-        if !Arc::ptr_eq(&rights, &self.rights) {
+        let acls = self.session.core().metadata.acls();
+        if !Arc::ptr_eq(&acls, &self.acls) {
             let topic = Resource::Topic(&self.topic.name);
             self.session.allow(Operation::Read, topic)?;
-            self.rights = rights;
+            self.acls = acls;
         }
         Ok(())
     }
@@ -158,15 +158,15 @@ impl Session {
         options: ReadOptions,
     ) -> Result<Reader, ApiError> {
         // Capture the ACLs before authorizing, so that a concurrent change triggers a recheck.
-        let rights = self.core().metadata.rights();
+        let acls = self.core().metadata.acls();
         let topic = self.topic_by_id(Operation::Read, topic_id)?;
         let reader = Reader::new(self.core(), &topic, partition, options)?;
         Ok(Reader {
-            counts: true,
+            counts_in_metrics: true,
             permit: Some(Permit {
                 session: self.clone(),
                 topic,
-                rights,
+                acls,
             }),
             ..reader
         })
@@ -201,7 +201,7 @@ impl Reader {
             waiting: false,
             empty_reads: 0,
             end_confirmed: false,
-            counts: false,
+            counts_in_metrics: false,
             isolation: options.isolation,
             aborted: Vec::new(),
             looked_up: Arc::default(),
@@ -226,7 +226,7 @@ impl Reader {
 
     /// Whether this broker leads the partition.
     pub fn leads(&self) -> bool {
-        self.partition.lead().is_local
+        self.partition.leader_state().is_local
     }
 
     /// Moves the reader to another offset.
@@ -282,8 +282,8 @@ impl Reader {
             permit.check()?;
         }
         let partition = Arc::clone(&self.partition);
-        let lead = partition.lead();
-        let follows = self.following.is_some() && !lead.is_local;
+        let leadership = partition.leader_state();
+        let follows = self.following.is_some() && !leadership.is_local;
         match follows {
             true => partition.check_open()?,
             false => self.core.check_readable(&partition)?,
@@ -291,16 +291,19 @@ impl Reader {
         let log = &partition.log;
         let offset = self.cursor.offset();
         // Only a leader that has committed in its term knows the end of the log.
-        if offset > log.end_offset() && !follows && (lead.committed_in_term || !lead.is_local) {
-            if !lead.is_local || self.end_confirmed {
-                return Err(refusals::out_of_range(offset, log));
+        if offset > log.end_offset()
+            && !follows
+            && (leadership.committed_in_term || !leadership.is_local)
+        {
+            if !leadership.is_local || self.end_confirmed {
+                return Err(api_errors::out_of_range(offset, log));
             }
             // A newer leader may have a longer log.
             let (core, led) = (Arc::clone(&self.core), [Arc::clone(&partition)]);
             let confirmed = async move {
                 match core.confirm_leadership(&led).await == [true] {
                     true => Ok(()),
-                    false => Err(refusals::end_unknown()),
+                    false => Err(api_errors::end_unknown()),
                 }
             };
             return Ok(Next::Unconfirmed(Box::pin(confirmed)));
@@ -318,7 +321,7 @@ impl Reader {
         let end = known.as_ref().map_or(i64::MAX, |known| known.to);
         let (before, end) = (self.cursor.clone(), end.min(self.end()));
         match log.read_to(&mut self.cursor, end, max_bytes) {
-            Ok(ReadOutcome::Batches(batches)) if batches.is_empty() => self.found_nothing(),
+            Ok(ReadOutcome::Batches(batches)) if batches.is_empty() => self.handle_empty_read(),
             Ok(ReadOutcome::Batches(mut batches)) => {
                 if self.isolation != Isolation::Uncommitted && log.may_have_aborted(offset) {
                     let to = self.cursor.offset();
@@ -327,21 +330,23 @@ impl Reader {
                         None => log.aborted(offset, to),
                     };
                     match aborted {
-                        Ok(AbortedOutcome::Known(aborted)) => self.leave_out(aborted, &mut batches),
+                        Ok(AbortedOutcome::Known(aborted)) => {
+                            self.filter_aborted(aborted, &mut batches)
+                        }
                         Ok(AbortedOutcome::Cold(lookup)) => {
                             self.cursor = before;
-                            let answer = Arc::clone(&self.looked_up);
-                            let work = ColdWork::Aborted((offset, to), lookup, answer);
+                            let result_slot = Arc::clone(&self.looked_up);
+                            let work = ColdWork::Aborted((offset, to), lookup, result_slot);
                             return Ok(Next::Cold(Cold(work)));
                         }
-                        Err(error) => return Err(refusals::from_storage(&error)),
+                        Err(error) => return Err(api_errors::from_storage(&error)),
                     }
                     if batches.is_empty() {
                         return Ok(Next::Again);
                     }
                 }
                 self.empty_reads = 0;
-                if self.counts {
+                if self.counts_in_metrics {
                     let records = batches.iter().map(|batch| record_count(batch)).sum();
                     let bytes: usize = batches.iter().map(Bytes::len).sum();
                     self.core.metrics.sent(records, bytes as u64);
@@ -352,11 +357,11 @@ impl Reader {
                 *self.looked_up.lock() = known;
                 Ok(Next::Cold(Cold(ColdWork::Records(read))))
             }
-            Err(error) => Err(refusals::from_storage(&error)),
+            Err(error) => Err(api_errors::from_storage(&error)),
         }
     }
 
-    fn leave_out(&mut self, aborted: Vec<AbortedTransaction>, batches: &mut Vec<Bytes>) {
+    fn filter_aborted(&mut self, aborted: Vec<AbortedTransaction>, batches: &mut Vec<Bytes>) {
         match self.isolation {
             Isolation::Listed => self.aborted.extend(aborted),
             _ => remove_aborted(aborted, batches),
@@ -365,7 +370,7 @@ impl Reader {
 
     /// Handles an empty read below the high watermark: retries a few times with a new cursor, then
     /// fails.
-    fn found_nothing(&mut self) -> Result<Next, ApiError> {
+    fn handle_empty_read(&mut self) -> Result<Next, ApiError> {
         self.empty_reads += 1;
         let offset = self.cursor.offset();
         let log = &self.partition.log;
@@ -378,10 +383,10 @@ impl Reader {
         let high_watermark = self.end();
         tracing::error!(replica = %self.partition.replica, offset, high_watermark,
             "no data found below the high watermark");
-        let why = format!(
+        let message = format!(
             "offset {offset} is below the high watermark {high_watermark}, but no data was found"
         );
-        Err(ApiError::new(Reason::Internal, why)
+        Err(ApiError::new(Reason::Internal, message)
             .with("offset", offset)
             .with("high_watermark", high_watermark))
     }
@@ -403,7 +408,7 @@ impl Reader {
     /// Cancels any wakeup registration.
     pub fn unregister(&mut self, signal: &Arc<Signal>, key: u64) {
         if std::mem::take(&mut self.waiting) {
-            self.partition.waiters().forget(signal, key);
+            self.partition.waiters().unregister(signal, key);
         }
     }
 
@@ -414,7 +419,7 @@ impl Reader {
 
     /// Records that a majority has confirmed leadership, so the local log end is current. See
     /// [`Next::Unconfirmed`].
-    pub fn end_is_confirmed(&mut self) {
+    pub fn mark_end_confirmed(&mut self) {
         self.end_confirmed = true;
     }
 
@@ -441,14 +446,14 @@ impl Reader {
     pub fn client_error(&self, error: ApiError) -> ApiError {
         // Damage or lag on a follower affects only that replica, so redirect the client to the
         // leader.
-        let elsewhere = self.following.is_some() && !self.partition.lead().is_local;
+        let elsewhere = self.following.is_some() && !self.partition.leader_state().is_local;
         let final_anywhere = matches!(
             error.reason,
             Some(Reason::UnknownTopic | Reason::PermissionDenied | Reason::Unauthenticated)
         );
         match elsewhere && !final_anywhere {
             true => redirect(&self.core, &self.partition),
-            false => self.core.damage_first(&self.partition, error),
+            false => self.core.retriable_if_repairable(&self.partition, error),
         }
     }
 

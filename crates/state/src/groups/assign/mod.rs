@@ -39,7 +39,9 @@ impl Assignor {
     }
 
     pub fn parse(name: &str) -> Option<Assignor> {
-        Assignor::ALL.into_iter().find(|one| one.name() == name)
+        Assignor::ALL
+            .into_iter()
+            .find(|assignor| assignor.name() == name)
     }
 }
 
@@ -98,7 +100,7 @@ impl AssignorInput<'_> {
 
     /// Scores a member's locality to a partition: 2 if the member is in the preferred leader's
     /// rack, 1 if it is in another replica's rack.
-    fn nearness(&self, topic: u32, partition: u32, member: u32) -> u8 {
+    fn locality(&self, topic: u32, partition: u32, member: u32) -> u8 {
         let Some(rack) = self.members[member as usize].rack else {
             return 0;
         };

@@ -6,7 +6,7 @@
 use super::{AssignorInput, NONE, sticky};
 
 /// Maximum improvement passes. Each must improve locality, so far fewer usually run.
-const ROUNDS_MAX: usize = 16;
+const PASSES_MAX: usize = 16;
 
 pub(super) fn assign(input: &AssignorInput<'_>) -> Vec<u32> {
     let mut owners = sticky::assign(input);
@@ -18,7 +18,7 @@ pub(super) fn assign(input: &AssignorInput<'_>) -> Vec<u32> {
         let pairs = owners.iter().enumerate();
         pairs
             .filter(|(_, owner)| **owner != NONE)
-            .map(|(at, owner)| u64::from(input.nearness(topic_of[at], at as u32, *owner)))
+            .map(|(at, owner)| u64::from(input.locality(topic_of[at], at as u32, *owner)))
             .sum()
     };
     // If subscriptions differ, the balance may change. Balance takes precedence over locality.
@@ -29,8 +29,8 @@ pub(super) fn assign(input: &AssignorInput<'_>) -> Vec<u32> {
         }
         counts.into_iter().map(|count| count * count).sum()
     };
-    for _ in 0..ROUNDS_MAX {
-        let wanted = wanted(input, &owners, &topic_of);
+    for _ in 0..PASSES_MAX {
+        let wanted = preferred_owners(input, &owners, &topic_of);
         let wanted = sticky::Preference { wanted: &wanted };
         let nearer = sticky::from(input, &owners, Some(wanted));
         if balance(&nearer) > balance(&owners) || score(&nearer) <= score(&owners) {
@@ -42,7 +42,7 @@ pub(super) fn assign(input: &AssignorInput<'_>) -> Vec<u32> {
 }
 
 /// Picks a closer subscriber, still under its fair share, for each partition that could have one.
-fn wanted(input: &AssignorInput<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32> {
+fn preferred_owners(input: &AssignorInput<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32> {
     let subscribers = input.subscribers();
     // Subscribers of each topic by rack.
     let by_rack: Vec<std::collections::BTreeMap<u16, Vec<u32>>> = subscribers
@@ -62,7 +62,7 @@ fn wanted(input: &AssignorInput<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32
     let mut nearness = vec![0; plain.len()];
     for (at, owner) in plain.iter().enumerate() {
         if *owner != NONE {
-            nearness[at] = input.nearness(topic_of[at], at as u32, *owner);
+            nearness[at] = input.locality(topic_of[at], at as u32, *owner);
             if nearness[at] == 2 {
                 counts[*owner as usize] += 1;
             }
@@ -71,7 +71,7 @@ fn wanted(input: &AssignorInput<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32
     let assigned = plain.iter().filter(|owner| **owner != NONE).count();
     let share = assigned.div_ceil(input.members.len().max(1));
     // A cursor per topic and rack makes finding a member with capacity cheap.
-    let mut turns = std::collections::HashMap::<(u32, u16), usize>::new();
+    let mut cursors = std::collections::HashMap::<(u32, u16), usize>::new();
     for (at, owner) in plain.iter().enumerate() {
         if *owner == NONE || nearness[at] == 2 {
             continue;
@@ -86,12 +86,12 @@ fn wanted(input: &AssignorInput<'_>, plain: &[u32], topic_of: &[u32]) -> Vec<u32
             let Some(members) = by_rack[number as usize].get(rack) else {
                 continue;
             };
-            let turn = turns.entry((number, *rack)).or_default();
+            let cursor = cursors.entry((number, *rack)).or_default();
             // Members that are full stay full, so skip them permanently.
-            while *turn < members.len() && counts[members[*turn] as usize] >= share {
-                *turn += 1;
+            while *cursor < members.len() && counts[members[*cursor] as usize] >= share {
+                *cursor += 1;
             }
-            if let Some(member) = members.get(*turn) {
+            if let Some(member) = members.get(*cursor) {
                 counts[*member as usize] += 1;
                 wanted[at] = *member;
                 break;

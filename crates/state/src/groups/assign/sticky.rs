@@ -33,20 +33,20 @@ pub(super) fn from(
     if let Some(preference) = preference {
         state.grant(preference.wanted);
     }
-    state.give_free();
+    state.assign_unowned();
     state.rebalance();
     state.owners
 }
 
 struct Balance<'a> {
-    demand: &'a AssignorInput<'a>,
+    input: &'a AssignorInput<'a>,
     topic_of: Vec<u32>,
     /// The class of each topic. Topics with the same subscribers share a class.
     class_of: Vec<u32>,
     /// For each member, the classes of its topics.
     classes: Vec<Vec<u32>>,
     /// A min-heap of members per class. An entry is valid while its count matches the member's.
-    least: Vec<BinaryHeap<Reverse<(u32, u32)>>>,
+    least_loaded: Vec<BinaryHeap<Reverse<(u32, u32)>>>,
     counts: Vec<u32>,
     owners: Vec<u32>,
 }
@@ -73,22 +73,22 @@ impl<'a> Balance<'a> {
             topic_of: demand.topic_of(),
             class_of,
             classes,
-            least,
+            least_loaded: least,
             counts: vec![0; members],
             owners: vec![NONE; demand.held.len()],
-            demand,
+            input: demand,
         }
     }
 
-    fn wants(&self, member: u32, partition: u32) -> bool {
+    fn is_subscribed(&self, member: u32, partition: u32) -> bool {
         let topic = self.topic_of[partition as usize];
-        let wish = self.demand.members.get(member as usize);
-        wish.is_some_and(|wish| wish.topics.binary_search(&topic).is_ok())
+        let spec = self.input.members.get(member as usize);
+        spec.is_some_and(|spec| spec.topics.binary_search(&topic).is_ok())
     }
 
     fn keep(&mut self, owners: &[u32]) {
         for (partition, member) in (0..).zip(owners.iter().copied()) {
-            if member != NONE && self.wants(member, partition) {
+            if member != NONE && self.is_subscribed(member, partition) {
                 self.take(partition, member);
             }
         }
@@ -114,8 +114,8 @@ impl<'a> Balance<'a> {
     }
 
     /// The least loaded subscriber of a class.
-    fn least_of(&mut self, class: u32) -> Option<u32> {
-        let heap = &mut self.least[class as usize];
+    fn least_loaded_of(&mut self, class: u32) -> Option<u32> {
+        let heap = &mut self.least_loaded[class as usize];
         loop {
             let Reverse((count, member)) = heap.peek().copied()?;
             let now = self.counts[member as usize];
@@ -130,11 +130,11 @@ impl<'a> Balance<'a> {
         }
     }
 
-    fn give_free(&mut self) {
+    fn assign_unowned(&mut self) {
         for partition in 0..self.owners.len() as u32 {
             if self.owners[partition as usize] == NONE {
                 let class = self.class_of[self.topic_of[partition as usize] as usize];
-                if let Some(member) = self.least_of(class) {
+                if let Some(member) = self.least_loaded_of(class) {
                     self.take(partition, member);
                 }
             }
@@ -152,10 +152,10 @@ impl<'a> Balance<'a> {
             }
         }
         let counts = self.counts.iter().enumerate();
-        let mut most: BTreeSet<(u32, u32)> = counts.map(|(at, n)| (*n, at as u32)).collect();
+        let mut by_load: BTreeSet<(u32, u32)> = counts.map(|(at, n)| (*n, at as u32)).collect();
         // Each step either narrows a difference of at least two partitions between members, or sets
         // a member aside until it receives a partition.
-        while let Some((count, giver)) = most.pop_last() {
+        while let Some((count, giver)) = by_load.pop_last() {
             if count < 2 {
                 break;
             }
@@ -174,11 +174,11 @@ impl<'a> Balance<'a> {
             self.counts[taker as usize] = taken + 1;
             self.counts[giver as usize] = count - 1;
             for class in &self.classes[giver as usize] {
-                self.least[*class as usize].push(Reverse((count - 1, giver)));
+                self.least_loaded[*class as usize].push(Reverse((count - 1, giver)));
             }
-            most.insert((count - 1, giver));
-            most.remove(&(taken, taker));
-            most.insert((taken + 1, taker));
+            by_load.insert((count - 1, giver));
+            by_load.remove(&(taken, taker));
+            by_load.insert((taken + 1, taker));
         }
     }
 
@@ -199,7 +199,7 @@ impl<'a> Balance<'a> {
                 continue;
             }
             seen.push(class);
-            if let Some(taker) = self.least_of(class) {
+            if let Some(taker) = self.least_loaded_of(class) {
                 let has = self.counts[taker as usize];
                 if has + 2 <= count && best.is_none_or(|(least, _, _)| has < least) {
                     best = Some((has, topic, taker));
@@ -219,16 +219,16 @@ impl<'a> Balance<'a> {
         taker: u32,
     ) -> Option<u32> {
         let partitions = has.get_mut(&topic)?;
-        let racks = self.demand.members[giver as usize].rack.is_some()
-            || self.demand.members[taker as usize].rack.is_some();
+        let racks = self.input.members[giver as usize].rack.is_some()
+            || self.input.members[taker as usize].rack.is_some();
         let value = |partition: u32| {
             let gain = if racks {
-                i16::from(self.demand.nearness(topic, partition, taker))
-                    - i16::from(self.demand.nearness(topic, partition, giver))
+                i16::from(self.input.locality(topic, partition, taker))
+                    - i16::from(self.input.locality(topic, partition, giver))
             } else {
                 0
             };
-            let free = self.demand.held[partition as usize] != giver;
+            let free = self.input.held[partition as usize] != giver;
             (free, gain)
         };
         // Without racks, take the last partition, which favors those that were just assigned.

@@ -8,7 +8,7 @@ use super::*;
 
 struct Case {
     racks: Vec<Vec<Box<[Rack]>>>,
-    wishes: Vec<(Rc<[u32]>, Option<Rack>)>,
+    subscriptions: Vec<(Rc<[u32]>, Option<Rack>)>,
     held: Vec<u32>,
 }
 
@@ -19,12 +19,12 @@ impl Case {
         let racks = |count: &usize| vec![Box::<[Rack]>::default(); *count];
         Case {
             racks: partitions.iter().map(racks).collect(),
-            wishes: vec![(all, None); members],
+            subscriptions: vec![(all, None); members],
             held: vec![NONE; partitions.iter().sum()],
         }
     }
 
-    fn demand(&self) -> AssignorInput<'_> {
+    fn input(&self) -> AssignorInput<'_> {
         let mut base = 0;
         let topics = self.racks.iter().map(|racks| {
             let topic = TopicSpec { racks, base };
@@ -32,19 +32,19 @@ impl Case {
             topic
         });
         let topics = topics.collect();
-        let wish = |(topics, rack): &(Rc<[u32]>, Option<Rack>)| MemberSpec {
+        let spec = |(topics, rack): &(Rc<[u32]>, Option<Rack>)| MemberSpec {
             topics: Rc::clone(topics),
             rack: *rack,
         };
         AssignorInput {
-            members: self.wishes.iter().map(wish).collect(),
+            members: self.subscriptions.iter().map(spec).collect(),
             topics,
             held: self.held.clone(),
         }
     }
 
-    fn answer(&self, assignor: Assignor) -> Vec<u32> {
-        assign(assignor, &self.demand())
+    fn assignment(&self, assignor: Assignor) -> Vec<u32> {
+        assign(assignor, &self.input())
     }
 }
 
@@ -89,38 +89,38 @@ proptest! {
         for (held, seed) in case.held.iter_mut().zip(seed) {
             *held = if (seed as usize) < members { seed } else { NONE };
         }
-        let owners = case.answer(Assignor::Sticky);
+        let owners = case.assignment(Assignor::Sticky);
         let counts = counts(&owners, members);
         prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1);
         prop_assert_eq!(moved(&case.held, &owners), moves_needed(&case.held, members));
         // A second run moves nothing.
         case.held.clone_from(&owners);
-        prop_assert_eq!(case.answer(Assignor::Sticky), owners);
+        prop_assert_eq!(case.assignment(Assignor::Sticky), owners);
     }
 
     #[test]
     fn members_get_only_subscribed_topics(
         partitions in prop::collection::vec(1_usize..20, 1..6),
-        wishes in prop::collection::vec((prop::collection::btree_set(0_u32..6, 0..6), prop::option::of(0_u16..3)), 1..10),
+        subscriptions in prop::collection::vec((prop::collection::btree_set(0_u32..6, 0..6), prop::option::of(0_u16..3)), 1..10),
         seed in prop::collection::vec(0_u32..14, 120),
     ) {
         let mut case = Case::equal(&partitions, 0);
-        for (topics, rack) in wishes {
+        for (topics, rack) in subscriptions {
             let topics = topics.into_iter().filter(|topic| (*topic as usize) < partitions.len());
-            case.wishes.push((topics.collect(), rack));
+            case.subscriptions.push((topics.collect(), rack));
         }
         for (held, seed) in case.held.iter_mut().zip(seed) {
-            *held = if (seed as usize) < case.wishes.len() { seed } else { NONE };
+            *held = if (seed as usize) < case.subscriptions.len() { seed } else { NONE };
         }
         for racks in case.racks.iter_mut().flatten().enumerate() {
             *racks.1 = [racks.0 as u16 % 3, (racks.0 as u16 + 1) % 4].into();
         }
-        let demand = case.demand();
+        let demand = case.input();
         let topic_of = demand.topic_of();
         for assignor in Assignor::ALL {
-            let owners = case.answer(assignor);
+            let owners = case.assignment(assignor);
             for (at, owner) in owners.iter().enumerate() {
-                let wanted = |wish: &MemberSpec| wish.topics.contains(&topic_of[at]);
+                let wanted = |spec: &MemberSpec| spec.topics.contains(&topic_of[at]);
                 if *owner == NONE {
                     prop_assert!(!demand.members.iter().any(wanted));
                 } else {
@@ -139,39 +139,39 @@ proptest! {
         for (at, racks) in case.racks[0].iter_mut().enumerate() {
             *racks = [at as u16 % 3].into();
         }
-        for (wish, rack) in case.wishes.iter_mut().zip(&members) {
-            wish.1 = *rack;
+        for (spec, rack) in case.subscriptions.iter_mut().zip(&members) {
+            spec.1 = *rack;
         }
-        let owners = case.answer(Assignor::RackAware);
+        let owners = case.assignment(Assignor::RackAware);
         let counts = counts(&owners, members.len());
         prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1);
         case.held.clone_from(&owners);
-        prop_assert_eq!(case.answer(Assignor::RackAware), owners);
+        prop_assert_eq!(case.assignment(Assignor::RackAware), owners);
     }
 }
 
 #[test]
-fn members_in_each_rack_get_what_is_led_there() {
+fn members_get_partitions_led_in_their_rack() {
     let mut case = Case::equal(&[90], 6);
     for (at, racks) in case.racks[0].iter_mut().enumerate() {
         let at = at as u16;
         *racks = [at % 3, (at + 1) % 3, (at + 2) % 3].into();
     }
-    for (at, wish) in case.wishes.iter_mut().enumerate() {
-        wish.1 = Some(at as u16 % 3);
+    for (at, spec) in case.subscriptions.iter_mut().enumerate() {
+        spec.1 = Some(at as u16 % 3);
     }
-    let demand = case.demand();
-    let owners = case.answer(Assignor::RackAware);
+    let demand = case.input();
+    let owners = case.assignment(Assignor::RackAware);
     assert_eq!(counts(&owners, 6), [15; 6]);
     for (at, owner) in owners.iter().enumerate() {
-        assert_eq!(demand.nearness(0, at as u32, *owner), 2);
+        assert_eq!(demand.locality(0, at as u32, *owner), 2);
     }
 }
 
 #[test]
 fn ranges_are_contiguous_and_alike_for_like_topics() {
     let case = Case::equal(&[10, 10, 3], 4);
-    let owners = case.answer(Assignor::Range);
+    let owners = case.assignment(Assignor::Range);
     assert_eq!(owners[..10], [0, 0, 0, 1, 1, 1, 2, 2, 3, 3]);
     assert_eq!(owners[10..20], owners[..10]);
     assert_eq!(owners[20..], [0, 1, 2]);
@@ -188,9 +188,9 @@ fn assignors_scale_to_large_groups() {
             *racks.1 = [racks.0 as u16 % 3].into();
         }
         for member in 0..1000 {
-            case.wishes.push((Rc::clone(&all), Some(member % 3)));
+            case.subscriptions.push((Rc::clone(&all), Some(member % 3)));
             if member % 20 == 19 {
-                case.held = case.answer(assignor);
+                case.held = case.assignment(assignor);
             }
         }
         assert_eq!(counts(&case.held, 1000), [10; 1000]);

@@ -29,7 +29,7 @@ pub struct Join {
     pub instance: Option<Arc<str>>,
     pub subscription: Subscription,
     /// Allows subscribing to topics that do not exist yet.
-    pub waits: bool,
+    pub allows_missing_topics: bool,
     /// The requested assignor. `None` selects the group's assignor.
     pub assignor: Option<Assignor>,
     /// Whether the requested assignor is only a vote. If not, a request that differs from the
@@ -73,7 +73,7 @@ pub struct CommitItem {
     /// As in Kafka, a member at its current epoch may commit a partition that it is not assigned.
     pub allows_unassigned: bool,
     /// A validation error from the protocol layer.
-    pub refused: Option<Error>,
+    pub validation_error: Option<Error>,
 }
 
 /// A selection of offsets.
@@ -82,7 +82,7 @@ pub enum OffsetSelection {
     All,
     /// The selected topics and partitions, in response order. `None` selects all of a topic's
     /// partitions that have a committed offset.
-    These(Vec<(crate::groups::parts::TopicId, Option<Vec<u32>>)>),
+    Selected(Vec<(crate::groups::parts::TopicId, Option<Vec<u32>>)>),
 }
 
 /// An input to the state machine.
@@ -105,14 +105,14 @@ pub enum Input {
         link: Link,
         subscription: Subscription,
         /// Allows subscribing to topics that do not exist yet, as in [`Join`].
-        waits: bool,
+        allows_missing_topics: bool,
     },
     Leave {
         link: Link,
         will_return: bool,
     },
     /// The connection closed without a leave request.
-    Broken {
+    Disconnected {
         link: Link,
     },
     Commit {
@@ -126,14 +126,14 @@ pub enum Input {
     CommitInTransaction {
         call: Call,
         group: Arc<str>,
-        member: Option<(Arc<str>, i64)>,
+        transaction: Option<(Arc<str>, i64)>,
         of: InTransaction,
         items: Vec<CommitItem>,
     },
     /// A transaction that contains group offsets has ended.
     EndTransaction {
         call: Call,
-        of: InTransaction,
+        transaction: InTransaction,
         commits: bool,
     },
     /// Lists the partitions for which the group has offsets in open transactions.
@@ -144,7 +144,7 @@ pub enum Input {
     Fetch {
         call: Call,
         group: Arc<str>,
-        which: OffsetSelection,
+        selection: OffsetSelection,
     },
     /// Resets the offsets of a group without members.
     Reset {
@@ -155,7 +155,7 @@ pub enum Input {
     DeleteOffsets {
         call: Call,
         group: Arc<str>,
-        which: OffsetSelection,
+        selection: OffsetSelection,
     },
     DeleteGroup {
         call: Call,
@@ -186,7 +186,7 @@ pub enum Input {
     Classic {
         call: Call,
         group: Arc<str>,
-        question: ClassicRequest,
+        request: ClassicRequest,
     },
     /// The metadata changed.
     Topics(Arc<Topics>),
@@ -214,7 +214,7 @@ impl Input {
     }
 
     /// The group, if this input requires it to be undamaged.
-    pub(super) fn needs_whole(&self) -> Option<&Arc<str>> {
+    pub(super) fn requires_undamaged(&self) -> Option<&Arc<str>> {
         match self {
             Input::Join { join, .. } => Some(&join.group),
             Input::Resume { resume, .. } => Some(&resume.group),
@@ -248,11 +248,11 @@ pub enum Message {
         poll_ms: i64,
     },
     /// A heartbeat response.
-    Beat,
+    Heartbeat,
     /// The member's full assignment, with start offsets for new partitions.
     Assignment {
         epoch: i64,
-        parts: PartitionSet,
+        partitions: PartitionSet,
         starts: Vec<Start>,
     },
     /// Final message: the member left.
@@ -346,7 +346,7 @@ pub(super) fn rank(
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Repair {
     /// The number of unreadable records that are dropped; 0 if no repair was needed.
-    pub unread: usize,
+    pub unreadable: usize,
     /// The number of committed offsets that the repair keeps.
     pub offsets: usize,
 }
@@ -361,8 +361,8 @@ pub enum GroupResponse {
     Measured {
         groups: Vec<Measured>,
         /// The number of groups omitted because of the limits, and how many of them have members.
-        left_out: usize,
-        busy_left_out: usize,
+        omitted: usize,
+        active_omitted: usize,
     },
     Description(Box<Description>),
     Classic(Reply),
@@ -374,8 +374,8 @@ pub enum GroupResponse {
 /// A message to send once all preceding records are committed.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    Tell { link: Link, message: Message },
-    Answer { call: Call, answer: GroupResponse },
+    Send { link: Link, message: Message },
+    Respond { call: Call, response: GroupResponse },
 }
 
 /// The output of processing inputs.
@@ -390,26 +390,26 @@ pub struct Output {
     /// A read requires confirmation that the state is current.
     pub mark: bool,
     /// A snapshot must be written before the effects are released.
-    pub renew: bool,
+    pub needs_snapshot: bool,
 }
 
 impl Output {
     /// For each record, whether it must be written atomically with the previous one.
-    pub fn bonds(&self) -> impl Iterator<Item = bool> + '_ {
+    pub fn atomic_with_previous(&self) -> impl Iterator<Item = bool> + '_ {
         let mut changes = self.changes.iter().peekable();
-        let mut after_one_alone = true;
+        let mut after_standalone = true;
         self.records.iter().enumerate().map(move |(at, record)| {
             let begins = changes.next_if_eq(&&at).is_some();
             let is_alone = record.stands_alone();
-            !std::mem::replace(&mut after_one_alone, is_alone) && !is_alone && !begins
+            !std::mem::replace(&mut after_standalone, is_alone) && !is_alone && !begins
         })
     }
 
     pub(super) fn send(&mut self, link: Link, message: Message) {
-        self.effects.push(Effect::Tell { link, message });
+        self.effects.push(Effect::Send { link, message });
     }
 
-    pub(super) fn respond(&mut self, call: Call, answer: GroupResponse) {
-        self.effects.push(Effect::Answer { call, answer });
+    pub(super) fn respond(&mut self, call: Call, response: GroupResponse) {
+        self.effects.push(Effect::Respond { call, response });
     }
 }

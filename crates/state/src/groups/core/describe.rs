@@ -34,25 +34,27 @@ impl Groups {
             groups.truncate(groups_max);
         }
         groups.sort_unstable_by(|a, b| ranked(a).cmp(&ranked(b)));
-        let mut room = offsets_max;
+        let mut remaining = offsets_max;
         let mut measured = Vec::with_capacity(groups.len());
         for group in groups {
-            if let Some(left) = room.checked_sub(group.offset_count) {
-                room = left;
+            if let Some(left) = remaining.checked_sub(group.offset_count) {
+                remaining = left;
                 let offsets = group.all_offsets();
                 measured.push(Measured {
                     group: Arc::clone(&group.id),
                     members: group.member_count(),
                     empty_since_ms: group.empty_since_ms,
                     rebalances: group.rebalances,
-                    offsets: offsets.map(|(tp, one)| (tp, one.offset)).collect(),
+                    offsets: offsets
+                        .map(|(tp, committed)| (tp, committed.offset))
+                        .collect(),
                 });
             }
         }
-        let shown = measured.iter().filter(|group| group.members > 0);
+        let included = measured.iter().filter(|group| group.members > 0);
         GroupResponse::Measured {
-            left_out: self.groups.len() - measured.len(),
-            busy_left_out: busy - shown.count(),
+            omitted: self.groups.len() - measured.len(),
+            active_omitted: busy - included.count(),
             groups: measured,
         }
     }
@@ -80,7 +82,9 @@ impl Groups {
             summary: summary(group),
             epoch: group.epoch,
             members: members.chain(classic).collect(),
-            offsets: offsets.map(|(tp, one)| (tp, one.clone())).collect(),
+            offsets: offsets
+                .map(|(tp, committed)| (tp, committed.clone()))
+                .collect(),
         })))
     }
 }

@@ -1,14 +1,14 @@
 //! Expiry of old offsets and empty groups.
 //!
-//! Groups are scanned every [`EXPIRY_EVERY_MS`], [`EXPIRY_GROUPS`] at a time so that requests are
-//! not delayed.
+//! Groups are scanned every [`EXPIRY_INTERVAL_MS`], [`EXPIRY_GROUPS`] at a time so that requests
+//! are not delayed.
 
 use std::sync::Arc;
 
 use super::api::Now;
 use super::group::Group;
 use super::{Context, Groups};
-use crate::groups::limits::{EXPIRY_EVERY_MS, EXPIRY_GROUPS};
+use crate::groups::limits::{EXPIRY_GROUPS, EXPIRY_INTERVAL_MS};
 use crate::groups::parts::Tp;
 use crate::groups::record::Record;
 
@@ -18,12 +18,12 @@ pub(super) struct Sweep {
     /// When the next scan starts.
     at_ms: u64,
     /// Groups not yet scanned.
-    left: Vec<Arc<str>>,
+    remaining: Vec<Arc<str>>,
 }
 
 impl Sweep {
     pub(super) fn due_ms(&self) -> u64 {
-        match self.left.is_empty() {
+        match self.remaining.is_empty() {
             true => self.at_ms,
             false => 0,
         }
@@ -33,22 +33,22 @@ impl Sweep {
 impl Groups {
     /// Scans the next groups, if due.
     pub(super) fn expire(&mut self, now: Now) {
-        if self.sweep.left.is_empty() {
+        if self.sweep.remaining.is_empty() {
             if now.mono_ms < self.sweep.at_ms {
                 return;
             }
-            self.sweep.at_ms = now.mono_ms + EXPIRY_EVERY_MS;
-            self.sweep.left = self.groups.keys().cloned().collect();
+            self.sweep.at_ms = now.mono_ms + EXPIRY_INTERVAL_MS;
+            self.sweep.remaining = self.groups.keys().cloned().collect();
         }
-        let from = self.sweep.left.len().saturating_sub(EXPIRY_GROUPS);
-        for id in self.sweep.left.split_off(from) {
+        let from = self.sweep.remaining.len().saturating_sub(EXPIRY_GROUPS);
+        for id in self.sweep.remaining.split_off(from) {
             let over = self.with(now, &id, |group, context| group.expire(context));
             if over == Ok(true) {
                 self.remove_group(&id);
             }
         }
-        if self.sweep.left.is_empty() {
-            self.sweep.left = Vec::new();
+        if self.sweep.remaining.is_empty() {
+            self.sweep.remaining = Vec::new();
             self.shrink();
         }
     }
@@ -68,7 +68,7 @@ impl Groups {
         self.index.remove(&group);
         if group.is_written {
             let group = group.id;
-            self.out.records.push(Record::GroupGone { group });
+            self.out.records.push(Record::GroupDeleted { group });
         }
     }
 }
@@ -90,7 +90,7 @@ impl Group {
         {
             for tp in self.old_offsets(old_ms, context) {
                 self.remove_offset(tp.topic, Some(tp.partition));
-                context.out.records.push(Record::OffsetGone {
+                context.out.records.push(Record::OffsetDeleted {
                     group: Arc::clone(&self.id),
                     topic: tp.topic,
                     partition: Some(tp.partition),
@@ -98,7 +98,7 @@ impl Group {
             }
         }
         let is_used = self.member_count() > 0 || self.offset_count > 0 || !self.pending.is_empty();
-        if is_used || self.classic.is_waited_for() {
+        if is_used || self.classic.has_pending_members() {
             self.is_idle = false;
             return false;
         }
@@ -107,7 +107,9 @@ impl Group {
     }
 
     fn old_offsets(&self, old_ms: i64, context: &Context<'_>) -> Vec<Tp> {
-        let old = self.all_offsets().filter(|(_, one)| one.at_ms <= old_ms);
+        let old = self
+            .all_offsets()
+            .filter(|(_, committed)| committed.at_ms <= old_ms);
         let mut old: Vec<Tp> = old.map(|(tp, _)| tp).collect();
         if !old.is_empty() && self.member_count() > 0 {
             let subscribed = self.subscribed(context.topics);

@@ -143,8 +143,8 @@ impl Member {
     /// When the member is evicted unless it responds.
     pub(super) fn deadline_ms(&self) -> u64 {
         let session = self.last_contact_ms.saturating_add(self.session_ms as u64);
-        let under_way = self.pending_assignment.as_ref();
-        under_way.map_or(session, |under_way| session.min(under_way.until_ms))
+        let pending = self.pending_assignment.as_ref();
+        pending.map_or(session, |pending| session.min(pending.until_ms))
     }
 }
 
@@ -174,7 +174,7 @@ pub(super) struct Group {
     /// Offsets of open transactions, by producer, with the transaction's number.
     pub(super) pending: BTreeMap<i64, (i32, PendingOffsets)>,
     /// The number of offsets received in transactions so far.
-    pub(super) pended: u64,
+    pub(super) pending_sequence: u64,
     /// Topics that gained their first offset or lost their last since the index was updated.
     pub(super) changed_topics: Vec<TopicId>,
     /// When the next target assignment is due, if one is scheduled.
@@ -210,7 +210,7 @@ impl Group {
             offsets: BTreeMap::new(),
             offset_count: 0,
             pending: BTreeMap::new(),
-            pended: 0,
+            pending_sequence: 0,
             changed_topics: Vec::new(),
             retarget_at_ms: None,
             retarget_after_ms: 0,
@@ -287,7 +287,7 @@ impl Group {
         }
     }
 
-    pub(super) fn should_hold(&self, tp: Tp) -> Option<Slot> {
+    pub(super) fn target_owner(&self, tp: Tp) -> Option<Slot> {
         let targets = self.targets.get(&tp.topic)?;
         let slot = *targets.get(tp.partition as usize)?;
         (slot != NONE).then_some(slot)
@@ -345,8 +345,8 @@ impl Group {
         if self.members.is_empty() {
             return match self.classic.phase {
                 classic::Phase::Empty => GroupPhase::Empty,
-                classic::Phase::Gathering { .. } => GroupPhase::Assigning,
-                classic::Phase::Sharing { .. } => GroupPhase::Reconciling,
+                classic::Phase::Joining { .. } => GroupPhase::Assigning,
+                classic::Phase::Syncing { .. } => GroupPhase::Reconciling,
                 classic::Phase::Stable => GroupPhase::Stable,
             };
         }

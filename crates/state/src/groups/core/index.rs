@@ -31,7 +31,7 @@ impl Index {
                     let groups = self.committed.entry(topic).or_default();
                     groups.insert(Arc::clone(&group.id));
                 }
-                false => self.forget(topic, &group.id),
+                false => self.remove_from_topic(topic, &group.id),
             }
         }
     }
@@ -40,11 +40,11 @@ impl Index {
     pub(super) fn remove(&mut self, group: &Group) {
         self.assigned.remove(&group.id);
         for topic in group.offsets.keys() {
-            self.forget(*topic, &group.id);
+            self.remove_from_topic(*topic, &group.id);
         }
     }
 
-    fn forget(&mut self, topic: TopicId, group: &Arc<str>) {
+    fn remove_from_topic(&mut self, topic: TopicId, group: &Arc<str>) {
         if let Some(groups) = self.committed.get_mut(&topic) {
             groups.remove(group);
             if groups.is_empty() {
@@ -54,7 +54,7 @@ impl Index {
     }
 
     /// The groups affected by a change that deletes these topics, in order.
-    pub(super) fn concerned(&self, deleted: &[TopicId]) -> BTreeSet<Arc<str>> {
+    pub(super) fn affected(&self, deleted: &[TopicId]) -> BTreeSet<Arc<str>> {
         let mut groups = self.assigned.clone();
         let committed = deleted.iter().filter_map(|topic| self.committed.get(topic));
         groups.extend(committed.flatten().cloned());

@@ -144,7 +144,7 @@ impl Groups {
     }
 }
 
-pub(super) fn full_of_members(settings: &Settings) -> Error {
+pub(super) fn member_limit_error(settings: &Settings) -> Error {
     Error::Full {
         what: "the group's number of members",
         limit: settings.members_max,
@@ -168,7 +168,11 @@ impl Group {
             self.check_assignor(&join)?;
             return self.rejoin(slot, link, join, record, context);
         }
-        check_topics(&join.subscription, join.waits, context.topics)?;
+        check_topics(
+            &join.subscription,
+            join.allows_missing_topics,
+            context.topics,
+        )?;
         if !self.classic.members.is_empty() {
             // The first member that uses server-side assignment chooses the assignor.
             self.assignor = join.assignor.unwrap_or(self.assignor);
@@ -187,11 +191,11 @@ impl Group {
             self.check_assignor(&join)?;
         }
         if replaced.is_none() && self.members.len() >= context.settings.members_max {
-            return Err(full_of_members(context.settings));
+            return Err(member_limit_error(context.settings));
         }
         let assignor = match is_alone {
             true => join.assignor.unwrap_or(self.assignor),
-            false => self.elected(join.assignor, replaced),
+            false => self.elect_assignor(join.assignor, replaced),
         };
         let changed = self.members.is_empty() || assignor != self.assignor;
         self.assignor = assignor;
@@ -240,22 +244,27 @@ impl Group {
 
     /// Elects the assignor by vote on a join. Ties and unknown preferences, including those sent to
     /// an earlier coordinator, favor the current one.
-    fn elected(&self, comes: Option<Assignor>, replaced: Option<Slot>) -> Assignor {
+    fn elect_assignor(&self, comes: Option<Assignor>, replaced: Option<Slot>) -> Assignor {
         let others = self.members.iter();
         let others = others.filter(|(slot, _)| Some(**slot) != replaced);
-        let wishes: Vec<Assignor> = others
+        let preferences: Vec<Assignor> = others
             .map(|(_, member)| member.preferred)
             .chain([comes])
-            .map(|wish| wish.unwrap_or(self.assignor))
+            .map(|preference| preference.unwrap_or(self.assignor))
             .collect();
-        let votes = |one: Assignor| wishes.iter().filter(|wish| **wish == one).count();
-        let mut most = self.assignor;
-        for one in Assignor::ALL {
-            if votes(one) > votes(most) {
-                most = one;
+        let votes = |candidate: Assignor| {
+            preferences
+                .iter()
+                .filter(|preference| **preference == candidate)
+                .count()
+        };
+        let mut winner = self.assignor;
+        for candidate in Assignor::ALL {
+            if votes(candidate) > votes(winner) {
+                winner = candidate;
             }
         }
-        most
+        winner
     }
 
     fn returning(&self, id: &Arc<str>, epoch: i64, join: &Join) -> Result<Slot, Error> {
@@ -332,9 +341,9 @@ impl Group {
             return Err(Error::Fenced("it has an epoch that it was never given"));
         }
         // The member never learned of partitions that were granted after its epoch.
-        let was_told = |tp| self.holder(tp).is_some_and(|holder| holder.epoch <= epoch);
+        let was_notified = |tp| self.holder(tp).is_some_and(|holder| holder.epoch <= epoch);
         let owned = resume.owned.clone();
-        let owned = owned.unwrap_or_else(|| member.held.filter(was_told));
+        let owned = owned.unwrap_or_else(|| member.held.filter(was_notified));
         self.link(slot, link, Arc::clone(&resume.address), context);
         if let Some(member) = self.members.get_mut(&slot) {
             member.acks_changes_only = true;
@@ -383,7 +392,7 @@ impl Group {
             context.out.send(link, Message::End(Error::InstanceFenced));
         }
         let group = Arc::clone(&self.id);
-        context.out.records.push(Record::MemberGone {
+        context.out.records.push(Record::MemberRemoved {
             group: Arc::clone(&group),
             member: old.id,
         });
@@ -453,7 +462,7 @@ impl Group {
         }
         // Respond after any new assignment, so that polling clients receive it immediately.
         if let Some(link) = link {
-            context.out.send(link, Message::Beat);
+            context.out.send(link, Message::Heartbeat);
         }
     }
 
@@ -524,7 +533,7 @@ impl Group {
         for tp in member.held.iter() {
             self.free(tp);
         }
-        context.out.records.push(Record::MemberGone {
+        context.out.records.push(Record::MemberRemoved {
             group: Arc::clone(&self.id),
             member: member.id,
         });
@@ -554,10 +563,10 @@ impl Group {
         if member.deadline_ms() > now {
             return self.set_timer(slot, context);
         }
-        let heard_until = member
+        let session_deadline = member
             .last_contact_ms
             .saturating_add(member.session_ms as u64);
-        if heard_until <= now {
+        if session_deadline <= now {
             return self.evict(slot, Error::Fenced("its session expired"), context);
         }
         // The member may miss the notification and keep consuming until its session expires.

@@ -167,7 +167,10 @@ impl Groups {
     }
 
     fn apply_input(&mut self, now: Now, input: Input) {
-        if let Some(why) = input.needs_whole().and_then(|id| self.held_back(id)) {
+        if let Some(why) = input
+            .requires_undamaged()
+            .and_then(|id| self.blocking_error(id))
+        {
             return match (&input, input.call()) {
                 (Input::Join { link, .. } | Input::Resume { link, .. }, _) => {
                     self.out.send(*link, api::Message::End(why));
@@ -197,7 +200,7 @@ impl Groups {
             Input::Subscribe {
                 link,
                 subscription,
-                waits,
+                allows_missing_topics: waits,
             } => {
                 self.with_link(now, link, |group, slot, context| {
                     group.subscribe(slot, subscription, waits, context);
@@ -208,7 +211,7 @@ impl Groups {
                     group.leave(slot, will_return, context);
                 });
             }
-            Input::Broken { link } => {
+            Input::Disconnected { link } => {
                 self.with_link(now, link, |group, slot, context| {
                     group.unlink(slot, context);
                 });
@@ -238,14 +241,18 @@ impl Groups {
             Input::CommitInTransaction {
                 call,
                 group,
-                member,
+                transaction: member,
                 of,
                 items,
             } => {
                 let result = self.commit_in_transaction(now, &group, member, of, items);
                 self.respond(call, result);
             }
-            Input::EndTransaction { call, of, commits } => {
+            Input::EndTransaction {
+                call,
+                transaction: of,
+                commits,
+            } => {
                 let response = self.end_transaction(now, of, commits);
                 self.out.respond(call, response);
             }
@@ -254,8 +261,12 @@ impl Groups {
                 self.out.mark = true;
                 self.out.respond(call, response);
             }
-            Input::Fetch { call, group, which } => {
-                let result = self.fetch(&group, &which);
+            Input::Fetch {
+                call,
+                group,
+                selection,
+            } => {
+                let result = self.fetch(&group, &selection);
                 self.out.mark = true;
                 self.respond(call, result);
             }
@@ -267,8 +278,12 @@ impl Groups {
                 let result = self.reset(now, &group, offsets);
                 self.respond(call, result);
             }
-            Input::DeleteOffsets { call, group, which } => {
-                let result = self.delete_offsets(now, &group, &which);
+            Input::DeleteOffsets {
+                call,
+                group,
+                selection,
+            } => {
+                let result = self.delete_offsets(now, &group, &selection);
                 self.respond(call, result);
             }
             Input::DeleteGroup { call, group } => {
@@ -278,15 +293,15 @@ impl Groups {
             Input::Repair {
                 call,
                 group,
-                dry_run: only_look,
+                dry_run,
             } => {
-                let result = self.repair(now, &group, only_look);
+                let result = self.repair(now, &group, dry_run);
                 self.respond(call, result);
             }
             Input::Classic {
                 call,
                 group,
-                question: request,
+                request,
             } => {
                 if let Err(error) = self.handle_classic(now, call, &group, request) {
                     self.out.respond(call, GroupResponse::Failed(error));
@@ -305,7 +320,7 @@ impl Groups {
     }
 
     /// Processes due assignments, timeouts and offset expiry.
-    fn do_due(&mut self, now: Now) {
+    fn process_due(&mut self, now: Now) {
         while let Some((id, slot)) = self.timers.pop(now.mono_ms) {
             let _ = self.with(now, &id, |group, context| group.on_timer(slot, context));
         }
@@ -350,13 +365,13 @@ impl Groups {
                 _ => return Err(Error::Fenced("the group no longer exists")),
             }
         }
-        let asked = self.with(now, id, |group, context| {
+        let result = self.with(now, id, |group, context| {
             group.handle_classic(call, request, context)
         })?;
-        if new && asked.is_err() {
+        if new && result.is_err() {
             self.groups.remove(id);
         }
-        asked
+        result
     }
 
     /// How many groups there are.
@@ -371,7 +386,7 @@ impl Groups {
             .map(|topic| topic.id)
             .filter(|id| self.topics.get(*id).is_none())
             .collect();
-        for id in self.index.concerned(&deleted) {
+        for id in self.index.affected(&deleted) {
             let _ = self.with(now, &id, |group, context| {
                 for topic in &deleted {
                     group.drop_topic(*topic, context);
@@ -391,7 +406,7 @@ impl StateMachine for Groups {
     }
 
     fn tick(&mut self, now: Now) {
-        self.do_due(now);
+        self.process_due(now);
     }
 
     fn deadline_ms(&self) -> u64 {
@@ -410,8 +425,8 @@ impl StateMachine for Groups {
         let members = members.flat_map(|group| group.members.values_mut());
         for member in members.filter(|member| !member.evicted) {
             member.last_contact_ms = now.mono_ms;
-            if let Some(under_way) = &mut member.pending_assignment {
-                under_way.until_ms = now.mono_ms.saturating_add(member.rebalance_ms as u64);
+            if let Some(pending) = &mut member.pending_assignment {
+                pending.until_ms = now.mono_ms.saturating_add(member.rebalance_ms as u64);
             }
         }
     }
@@ -423,15 +438,15 @@ impl StateMachine for Groups {
         }
         let records = output.records.iter().map(|record| record.encode(false));
         machine::Output {
-            records: records.zip(output.bonds()).collect(),
+            records: records.zip(output.atomic_with_previous()).collect(),
             effects: output.effects,
-            needs_snapshot: output.renew,
+            needs_snapshot: output.needs_snapshot,
         }
     }
 
     fn snapshot(&self, emit: &mut dyn FnMut(Vec<u8>)) {
-        emit(Record::ImageBegin.encode(false));
+        emit(Record::SnapshotBegin.encode(false));
         self.each_record(|record| emit(record.encode(record.is_state())));
-        emit(Record::ImageEnd.encode(false));
+        emit(Record::SnapshotEnd.encode(false));
     }
 }

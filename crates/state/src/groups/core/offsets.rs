@@ -56,11 +56,11 @@ impl Groups {
             let bad = |item: &CommitItem| check_item(item, &self.topics).is_err();
             if items.iter().all(bad) {
                 // Do not create a group if every item is invalid.
-                let refuse = |item: &CommitItem| match check_item(item, &self.topics) {
+                let reject = |item: &CommitItem| match check_item(item, &self.topics) {
                     Ok(()) => Ok(item.tp),
                     Err(error) => Err((item.tp, error)),
                 };
-                return Ok(GroupResponse::Items(items.iter().map(refuse).collect()));
+                return Ok(GroupResponse::Items(items.iter().map(reject).collect()));
             }
             self.create(now, id)?;
         }
@@ -84,7 +84,7 @@ impl Groups {
                 match checked {
                     Ok(()) if item.deletes => {
                         if group.remove_offset(tp.topic, Some(tp.partition)) {
-                            context.out.records.push(Record::OffsetGone {
+                            context.out.records.push(Record::OffsetDeleted {
                                 group: Arc::clone(&group.id),
                                 topic: tp.topic,
                                 partition: Some(tp.partition),
@@ -130,7 +130,7 @@ impl Groups {
                 .all_offsets()
                 .map(|(tp, committed)| (tp, Some(committed.clone())))
                 .collect(),
-            OffsetSelection::These(topics) => {
+            OffsetSelection::Selected(topics) => {
                 let mut found = Vec::new();
                 for (topic, partitions) in topics {
                     match partitions {
@@ -173,7 +173,7 @@ impl Groups {
             rewind: true,
             deletes: false,
             allows_unassigned: false,
-            refused: None,
+            validation_error: None,
         });
         self.commit(now, id, None, items.collect())
     }
@@ -188,7 +188,7 @@ impl Groups {
             let subscribed = group.subscribed(context.topics);
             let topics: Vec<(TopicId, Option<Vec<u32>>)> = match selection {
                 OffsetSelection::All => group.offsets.keys().map(|topic| (*topic, None)).collect(),
-                OffsetSelection::These(topics) => topics.clone(),
+                OffsetSelection::Selected(topics) => topics.clone(),
             };
             let mut results = Vec::new();
             for (topic, partitions) in topics {
@@ -204,7 +204,7 @@ impl Groups {
                         continue;
                     }
                     if group.remove_offset(topic, Some(partition)) {
-                        context.out.records.push(Record::OffsetGone {
+                        context.out.records.push(Record::OffsetDeleted {
                             group: Arc::clone(&group.id),
                             topic,
                             partition: Some(partition),
@@ -228,7 +228,7 @@ impl Groups {
 }
 
 pub(super) fn check_item(item: &CommitItem, topics: &Topics) -> Result<()> {
-    if let Some(error) = &item.refused {
+    if let Some(error) = &item.validation_error {
         return Err(error.clone());
     }
     check_partition(item.tp, topics)?;

@@ -34,7 +34,7 @@ impl Group {
         named.sort_unstable();
         let slots: Vec<Slot> = named.into_iter().map(|(_, slot)| slot).collect();
         let (wanted, specs) = self.member_specs(&slots, context);
-        let (demand, total) = self.demand(&slots, &wanted, specs);
+        let (demand, total) = self.assignor_input(&slots, &wanted, specs);
         let owners = assign(self.assignor, &demand);
         let pace = (total + slots.len()) / RETARGET_PER_MS;
         self.retarget_after_ms = context.now.mono_ms + RETARGET_MS + pace as u64;
@@ -90,13 +90,13 @@ impl Group {
         (wanted, specs)
     }
 
-    fn demand<'a>(
+    fn assignor_input<'a>(
         &self,
         slots: &[Slot],
         wanted: &[&'a TopicView],
         members: Vec<MemberSpec>,
     ) -> (AssignorInput<'a>, usize) {
-        let places: HashMap<Slot, u32> = slots.iter().copied().zip(0..).collect();
+        let positions: HashMap<Slot, u32> = slots.iter().copied().zip(0..).collect();
         let mut topics = Vec::with_capacity(wanted.len());
         let mut held = Vec::new();
         for topic in wanted {
@@ -107,8 +107,8 @@ impl Group {
             let holders = self.holders.get(&topic.id);
             for number in 0..topic.partitions() {
                 let holder = holders.and_then(|holders| holders.get(number));
-                let place = holder.and_then(|holder| places.get(&holder.slot));
-                held.push(place.copied().unwrap_or(NONE));
+                let position = holder.and_then(|holder| positions.get(&holder.slot));
+                held.push(position.copied().unwrap_or(NONE));
             }
         }
         let total = held.len();
@@ -201,8 +201,8 @@ impl Group {
         let new = if idle { &assigned } else { &grants };
         // If a partition has offsets in an open transaction, the member fetches its offset after
         // the transaction ends.
-        let settled = new.iter().filter(|tp| !self.is_pending(*tp));
-        let starts = settled.map(|tp| Start {
+        let stable = new.iter().filter(|tp| !self.is_pending(*tp));
+        let starts = stable.map(|tp| Start {
             tp,
             committed: self
                 .offset(tp)
@@ -211,7 +211,7 @@ impl Group {
         let message = Message::Assignment {
             epoch,
             starts: starts.collect(),
-            parts: assigned,
+            partitions: assigned,
         };
         context.out.send(link, message);
         self.set_timer(slot, context);
@@ -223,10 +223,10 @@ impl Group {
             return;
         };
         // Ignore acknowledgments of earlier assignments.
-        let Some(under_way) = member.pending_assignment.take_if(|one| one.epoch == epoch) else {
+        let Some(pending) = member.pending_assignment.take_if(|one| one.epoch == epoch) else {
             return;
         };
-        let released = member.held.minus(&under_way.sent);
+        let released = member.held.minus(&pending.sent);
         self.release(slot, &released, context);
         self.reconcile(slot, context);
     }
@@ -250,7 +250,7 @@ impl Group {
         let mut heirs = BTreeSet::new();
         for tp in parts.iter() {
             self.free(tp);
-            heirs.extend(self.should_hold(tp));
+            heirs.extend(self.target_owner(tp));
         }
         heirs.remove(&slot);
         for heir in heirs {
@@ -262,7 +262,7 @@ impl Group {
     pub(super) fn drop_topic(&mut self, topic: TopicId, context: &mut Context<'_>) {
         let group = Arc::clone(&self.id);
         if self.remove_offset(topic, None) {
-            context.out.records.push(Record::OffsetGone {
+            context.out.records.push(Record::OffsetDeleted {
                 group: Arc::clone(&group),
                 topic,
                 partition: None,
@@ -280,8 +280,8 @@ impl Group {
             }
             member.held.remove_topic(topic);
             member.resend_assignment = true;
-            if let Some(under_way) = &mut member.pending_assignment {
-                under_way.sent.remove_topic(topic);
+            if let Some(pending) = &mut member.pending_assignment {
+                pending.sent.remove_topic(topic);
             }
             context.out.records.push(Record::Grant {
                 group: Arc::clone(&group),

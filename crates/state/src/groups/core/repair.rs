@@ -11,7 +11,7 @@ use super::api::{GroupResponse, Now, Repair};
 use super::group::Group;
 use super::{Context, Groups};
 use crate::groups::error::Error;
-use crate::groups::limits::UNREAD_BYTES_MAX;
+use crate::groups::limits::UNREADABLE_BYTES_MAX;
 use crate::groups::record::Record;
 
 /// The damage found in a group's records.
@@ -19,21 +19,21 @@ use crate::groups::record::Record;
 pub(super) struct Damage {
     /// Partition ownership is unknown.
     pub(super) members: bool,
-    /// Unreadable records, preserved verbatim, up to [`UNREAD_BYTES_MAX`].
+    /// Unreadable records, preserved verbatim, up to [`UNREADABLE_BYTES_MAX`].
     preserved: Vec<Box<[u8]>>,
     preserved_bytes: usize,
-    unread: usize,
+    unreadable: usize,
 }
 
 impl Damage {
     /// Whether the group is blocked until repaired.
     pub(super) fn needs_repair(&self) -> bool {
-        self.unread > 0
+        self.unreadable > 0
     }
 
     pub(super) fn add(&mut self, record: Box<[u8]>) {
-        self.unread += 1;
-        if self.preserved_bytes + record.len() <= UNREAD_BYTES_MAX {
+        self.unreadable += 1;
+        if self.preserved_bytes + record.len() <= UNREADABLE_BYTES_MAX {
             self.preserved_bytes += record.len();
             self.preserved.push(record);
         }
@@ -42,7 +42,7 @@ impl Damage {
 
 impl Groups {
     /// Returns the error that makes a group unavailable, if any.
-    pub(super) fn held_back(&self, id: &Arc<str>) -> Option<Error> {
+    pub(super) fn blocking_error(&self, id: &Arc<str>) -> Option<Error> {
         let group = self.groups.get(id)?;
         let holds = group.damage.needs_repair();
         holds.then(|| Error::Damaged(id.to_string()))
@@ -66,17 +66,17 @@ impl Groups {
     ) -> Result<GroupResponse, Error> {
         let group = self.known(id)?;
         let repair = Repair {
-            unread: group.damage.unread,
+            unreadable: group.damage.unreadable,
             offsets: group.offset_count,
         };
-        if repair.unread > 0 && !dry_run {
+        if repair.unreadable > 0 && !dry_run {
             self.with(now, id, |group, context| {
                 group.damage = Damage::default();
                 // Time spent blocked does not count toward offset expiry.
                 group.empty_since_ms = Some(now.wall_ms);
                 context.out.records.push(group.record());
             })?;
-            self.out.renew = true;
+            self.out.needs_snapshot = true;
         }
         Ok(GroupResponse::Repaired(repair))
     }
@@ -95,7 +95,7 @@ impl Group {
         let longest_ms = sessions.fold(context.settings.session_timeout_ms, i64::max);
         self.retarget_after_ms = context.now.mono_ms.saturating_add(longest_ms as u64);
         for member in self.members.values() {
-            context.out.records.push(Record::MemberGone {
+            context.out.records.push(Record::MemberRemoved {
                 group: Arc::clone(&self.id),
                 member: Arc::clone(&member.id),
             });
@@ -107,10 +107,13 @@ impl Group {
     }
 
     /// The unreadable records, for the next snapshot.
-    pub(super) fn unread(&self) -> impl Iterator<Item = Record> + '_ {
-        self.damage.preserved.iter().map(|bytes| Record::Unread {
-            group: Arc::clone(&self.id),
-            bytes: bytes.clone(),
-        })
+    pub(super) fn unreadable_records(&self) -> impl Iterator<Item = Record> + '_ {
+        self.damage
+            .preserved
+            .iter()
+            .map(|bytes| Record::Unreadable {
+                group: Arc::clone(&self.id),
+                bytes: bytes.clone(),
+            })
     }
 }

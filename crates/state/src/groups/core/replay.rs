@@ -27,7 +27,7 @@ const INCONSISTENCIES_MAX: usize = 100;
 pub struct Inconsistency {
     /// The affected group, if known.
     pub group: Option<Arc<str>>,
-    pub what: &'static str,
+    pub description: &'static str,
 }
 
 /// The inconsistencies found in a log.
@@ -38,11 +38,11 @@ pub(super) struct Inconsistencies {
 }
 
 impl Inconsistencies {
-    fn add(&mut self, group: Option<&Arc<str>>, what: &'static str) {
+    fn add(&mut self, group: Option<&Arc<str>>, description: &'static str) {
         self.count += 1;
         if self.first.len() < INCONSISTENCIES_MAX {
             let group = group.cloned();
-            self.first.push(Inconsistency { group, what });
+            self.first.push(Inconsistency { group, description });
         }
     }
 }
@@ -66,23 +66,23 @@ impl Replay {
     /// Applies the next committed record.
     pub fn apply(&mut self, record: Record, in_snapshot: bool) {
         match (&mut self.snapshot, record) {
-            (snapshot, Record::ImageBegin) => {
+            (snapshot, Record::SnapshotBegin) => {
                 let settings = Arc::clone(&self.state.settings);
                 *snapshot = Some(Groups::new(settings, Arc::default()));
             }
-            (snapshot, Record::ImageEnd) => match snapshot.take() {
+            (snapshot, Record::SnapshotEnd) => match snapshot.take() {
                 Some(whole) => self.state = whole,
                 None => {
-                    let what = "a snapshot end without a start";
-                    self.state.inconsistent.add(None, what);
+                    let description = "a snapshot end without a start";
+                    self.state.inconsistent.add(None, description);
                 }
             },
             (Some(snapshot), record) if in_snapshot => snapshot.apply(record),
             (snapshot, record) => {
                 if in_snapshot && self.state.inconsistent.count == 0 {
                     // The latest record wins.
-                    let what = "a snapshot record without a snapshot start";
-                    self.state.inconsistent.add(None, what);
+                    let description = "a snapshot record without a snapshot start";
+                    self.state.inconsistent.add(None, description);
                 }
                 *snapshot = None;
                 self.state.apply(record);
@@ -91,11 +91,11 @@ impl Replay {
     }
 
     /// Reports an unreadable record whose group is unknown.
-    pub fn skip(&mut self, what: &'static str) {
-        self.state.inconsistent.add(None, what);
+    pub fn skip(&mut self, description: &'static str) {
+        self.state.inconsistent.add(None, description);
         // A completed snapshot replaces the state, so record the damage in the snapshot too.
         if let Some(snapshot) = &mut self.snapshot {
-            snapshot.inconsistent.add(None, what);
+            snapshot.inconsistent.add(None, description);
         }
     }
 
@@ -120,7 +120,7 @@ impl Replay {
         for id in ids {
             let _ = groups.with(now, &id, Group::activate);
         }
-        groups.do_due(now);
+        groups.process_due(now);
         groups
     }
 
@@ -190,7 +190,7 @@ impl Groups {
                     }
                 }
             }
-            Record::MemberGone { group: id, member } => {
+            Record::MemberRemoved { group: id, member } => {
                 let group = groups.get_mut(&id);
                 let gone = group.and_then(|group| {
                     let slot = group.by_id.get(&member).copied()?;
@@ -210,8 +210,8 @@ impl Groups {
                 removed,
             } => {
                 let group = known(groups, &id, inconsistent);
-                if let Some(what) = group.granted(&member, epoch, &added, &removed) {
-                    inconsistent.add(Some(&id), what);
+                if let Some(description) = group.granted(&member, epoch, &added, &removed) {
+                    inconsistent.add(Some(&id), description);
                     group.damage.members = true;
                 }
             }
@@ -221,7 +221,7 @@ impl Groups {
                 committed,
             } => known(groups, &group, inconsistent).set_offset(tp, committed),
             Record::PendingOffset {
-                group,
+                transaction: group,
                 of,
                 tp,
                 committed,
@@ -229,14 +229,18 @@ impl Groups {
                 known(groups, &group, inconsistent).add_pending(of, tp, committed);
                 self.producers.opened(of.producer, &group);
             }
-            Record::TransactionEnded { of, commits, at_ms } => {
+            Record::TransactionEnded {
+                transaction: of,
+                commits,
+                at_ms,
+            } => {
                 for id in self.producers.ended(of, at_ms) {
                     if let Some(group) = groups.get_mut(&id) {
                         group.resolve_pending(of.producer, commits);
                     }
                 }
             }
-            Record::OffsetGone {
+            Record::OffsetDeleted {
                 group: id,
                 topic,
                 partition,
@@ -246,28 +250,32 @@ impl Groups {
                 }
                 None => inconsistent.add(Some(&id), "offset deletion for an unknown group"),
             },
-            Record::GroupGone { group } => {
+            Record::GroupDeleted { group } => {
                 groups.remove(&group);
             }
-            Record::Round { group: id, round } => {
+            Record::Generation {
+                group: id,
+                generation,
+            } => {
                 let group = known(groups, &id, inconsistent);
-                if !group.members.is_empty() && !round.members.is_empty() {
+                if !group.members.is_empty() && !generation.members.is_empty() {
                     inconsistent.add(Some(&id), "members of both protocols");
                     group.damage.members = true;
                 }
-                group.classic = Classic::of(*round);
+                group.classic = Classic::of(*generation);
             }
-            Record::Unread { group: id, bytes } => {
+            Record::Unreadable { group: id, bytes } => {
                 inconsistent.add(Some(&id), "a record that can't be read");
                 named(groups, &id).damage.add(bytes);
             }
             Record::Revision(revision) => self.revision = self.revision.max(revision),
             // `Replay` handles snapshot boundaries.
-            Record::Mark | Record::ImageBegin | Record::ImageEnd => {}
+            Record::Mark | Record::SnapshotBegin | Record::SnapshotEnd => {}
         }
     }
 
-    /// Emits the whole state, for use between [`Record::ImageBegin`] and [`Record::ImageEnd`].
+    /// Emits the whole state, for use between [`Record::SnapshotBegin`] and
+    /// [`Record::SnapshotEnd`].
     pub(super) fn each_record(&self, mut emit: impl FnMut(&Record)) {
         emit(&Record::Revision(self.revision));
         // Ended transactions must precede the offsets of open ones.
@@ -338,9 +346,9 @@ impl Group {
 
     fn snapshot(&self, settings: &Settings, emit: &mut impl FnMut(&Record)) {
         emit(&self.record());
-        self.unread().for_each(|record| emit(&record));
-        if let Some(round) = self.logged_generation(settings) {
-            emit(&round);
+        self.unreadable_records().for_each(|record| emit(&record));
+        if let Some(generation) = self.logged_generation(settings) {
+            emit(&generation);
         }
         for member in self.members.values() {
             emit(&Record::Member {

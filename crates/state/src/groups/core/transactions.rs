@@ -18,7 +18,7 @@ use crate::groups::record::{Committed, Record};
 /// Limits on the retention of ended transactions. They are retained so that a late request cannot
 /// reopen one.
 const ENDED_MAX: usize = 100_000;
-const ENDED_FOR_MS: i64 = 86_400_000;
+const ENDED_RETENTION_MS: i64 = 86_400_000;
 
 /// A transaction's offsets, each with its arrival order.
 pub(super) type PendingOffsets = BTreeMap<Tp, (u64, Committed)>;
@@ -42,32 +42,33 @@ impl Producers {
     }
 
     /// Records the end of a transaction and returns the groups with offsets in it.
-    pub(super) fn ended(&mut self, of: InTransaction, now_ms: i64) -> BTreeSet<Arc<str>> {
+    pub(super) fn ended(&mut self, transaction: InTransaction, now_ms: i64) -> BTreeSet<Arc<str>> {
         if self.ended.len() >= ENDED_MAX {
-            let before = now_ms.saturating_sub(ENDED_FOR_MS);
+            let before = now_ms.saturating_sub(ENDED_RETENTION_MS);
             self.ended.retain(|_, (_, at_ms)| *at_ms > before);
             if self.ended.len() >= ENDED_MAX {
                 self.ended.pop_first();
             }
         }
-        self.ended.insert(of.producer, (of.number, now_ms));
-        self.open.remove(&of.producer).unwrap_or_default()
+        self.ended
+            .insert(transaction.producer, (transaction.number, now_ms));
+        self.open.remove(&transaction.producer).unwrap_or_default()
     }
 
-    fn is_over(&self, of: InTransaction) -> bool {
-        let ended = self.ended.get(&of.producer);
-        ended.is_some_and(|(number, _)| *number >= of.number)
+    fn has_ended(&self, transaction: InTransaction) -> bool {
+        let ended = self.ended.get(&transaction.producer);
+        ended.is_some_and(|(number, _)| *number >= transaction.number)
     }
 
     /// Records for a snapshot.
     pub(super) fn records(&self) -> impl Iterator<Item = Record> {
         self.ended.iter().map(|(producer, (number, at_ms))| {
-            let of = InTransaction {
+            let transaction = InTransaction {
                 producer: *producer,
                 number: *number,
             };
             Record::TransactionEnded {
-                of,
+                transaction,
                 commits: false,
                 at_ms: *at_ms,
             }
@@ -81,11 +82,11 @@ impl Groups {
         now: Now,
         id: &Arc<str>,
         member: Option<(Arc<str>, i64)>,
-        of: InTransaction,
+        transaction: InTransaction,
         items: Vec<CommitItem>,
     ) -> Result<GroupResponse> {
         check_count(items.len())?;
-        if self.producers.is_over(of) {
+        if self.producers.has_ended(transaction) {
             return Err(Error::TransactionOver);
         }
         if !self.groups.contains_key(id) {
@@ -94,7 +95,7 @@ impl Groups {
             }
             self.create(now, id)?;
         }
-        let answer = self.with(now, id, |group, context| {
+        let response = self.with(now, id, |group, context| {
             let slot = match &member {
                 Some((id, generation)) if !group.classic.members.is_empty() => {
                     group.classic_committer(id, *generation)?;
@@ -116,38 +117,38 @@ impl Groups {
                     metadata: item.metadata,
                 };
                 context.out.records.push(Record::PendingOffset {
-                    group: Arc::clone(&group.id),
-                    of,
+                    transaction: Arc::clone(&group.id),
+                    of: transaction,
                     tp,
                     committed: committed.clone(),
                 });
-                group.add_pending(of, tp, committed);
+                group.add_pending(transaction, tp, committed);
                 Ok(tp)
             });
             Ok(GroupResponse::Items(results.collect()))
         })??;
-        self.producers.opened(of.producer, id);
-        Ok(answer)
+        self.producers.opened(transaction.producer, id);
+        Ok(response)
     }
 
     /// Ends a transaction. Idempotent.
     pub(super) fn end_transaction(
         &mut self,
         now: Now,
-        of: InTransaction,
+        transaction: InTransaction,
         commits: bool,
     ) -> GroupResponse {
-        if self.producers.is_over(of) {
+        if self.producers.has_ended(transaction) {
             return GroupResponse::Done;
         }
         self.out.records.push(Record::TransactionEnded {
-            of,
+            transaction,
             commits,
             at_ms: now.wall_ms,
         });
-        for id in self.producers.ended(of, now.wall_ms) {
+        for id in self.producers.ended(transaction, now.wall_ms) {
             let _ = self.with(now, &id, |group, _| {
-                group.resolve_pending(of.producer, commits)
+                group.resolve_pending(transaction.producer, commits)
             });
         }
         GroupResponse::Done
@@ -157,20 +158,20 @@ impl Groups {
     pub(super) fn pending(&self, id: &Arc<str>) -> GroupResponse {
         let group = self.groups.get(id).into_iter();
         let pending = group.flat_map(|group| group.pending.values());
-        let places = pending.flat_map(|(_, offsets)| offsets.keys());
-        GroupResponse::Offsets(places.map(|tp| (*tp, None)).collect())
+        let partitions = pending.flat_map(|(_, offsets)| offsets.keys());
+        GroupResponse::Offsets(partitions.map(|tp| (*tp, None)).collect())
     }
 }
 
 impl Group {
     /// Keeps an offset until its transaction ends.
-    pub(super) fn add_pending(&mut self, of: InTransaction, tp: Tp, committed: Committed) {
-        let (number, offsets) = self.pending.entry(of.producer).or_default();
-        if *number != of.number {
-            (*number, *offsets) = (of.number, BTreeMap::new());
+    pub(super) fn add_pending(&mut self, transaction: InTransaction, tp: Tp, committed: Committed) {
+        let (number, offsets) = self.pending.entry(transaction.producer).or_default();
+        if *number != transaction.number {
+            (*number, *offsets) = (transaction.number, BTreeMap::new());
         }
-        self.pended += 1;
-        offsets.insert(tp, (self.pended, committed));
+        self.pending_sequence += 1;
+        offsets.insert(tp, (self.pending_sequence, committed));
     }
 
     /// Whether an open transaction has an offset for the partition.
@@ -181,7 +182,7 @@ impl Group {
 
     pub(super) fn resolve_pending(&mut self, producer: i64, commits: bool) {
         let pending = self.pending.remove(&producer).filter(|_| commits);
-        for (tp, (order, committed)) in pending.into_iter().flat_map(|one| one.1) {
+        for (tp, (order, committed)) in pending.into_iter().flat_map(|entry| entry.1) {
             self.supersede(tp, order);
             self.put_offset(tp, committed);
         }
@@ -202,22 +203,23 @@ impl Group {
             .pending
             .iter()
             .flat_map(|(producer, (number, offsets))| {
-                let of = InTransaction {
+                let transaction = InTransaction {
                     producer: *producer,
                     number: *number,
                 };
-                offsets.iter().map(move |one| (of, one))
+                offsets.iter().map(move |entry| (transaction, entry))
             });
         let mut all: Vec<_> = all.collect();
         all.sort_by_key(|(_, (_, (order, _)))| *order);
-        let record = |(of, (tp, (_, committed))): (InTransaction, (&Tp, &(u64, Committed)))| {
-            Record::PendingOffset {
-                group: Arc::clone(&self.id),
-                of,
-                tp: *tp,
-                committed: committed.clone(),
-            }
-        };
+        let record =
+            |(transaction, (tp, (_, committed))): (InTransaction, (&Tp, &(u64, Committed)))| {
+                Record::PendingOffset {
+                    transaction: Arc::clone(&self.id),
+                    of: transaction,
+                    tp: *tp,
+                    committed: committed.clone(),
+                }
+            };
         all.into_iter().map(record)
     }
 }

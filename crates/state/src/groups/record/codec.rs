@@ -35,7 +35,7 @@ type Result<T> = std::result::Result<T, Malformed>;
 impl Record {
     /// Encodes the record with its snapshot flag.
     pub fn encode(&self, in_snapshot: bool) -> Vec<u8> {
-        if let Record::Unread { bytes, .. } = self {
+        if let Record::Unreadable { bytes, .. } = self {
             let mut bytes = bytes.to_vec();
             if let Some(kind) = bytes.get_mut(1) {
                 *kind = *kind & !IN_SNAPSHOT | if in_snapshot { IN_SNAPSHOT } else { 0 };
@@ -61,7 +61,7 @@ impl Record {
                 out.text(group);
                 out.member(member);
             }
-            Record::MemberGone { group, member } => {
+            Record::MemberRemoved { group, member } => {
                 out.text(group);
                 out.text(member);
             }
@@ -89,7 +89,7 @@ impl Record {
                 out.committed(committed);
             }
             Record::PendingOffset {
-                group,
+                transaction: group,
                 of,
                 tp,
                 committed,
@@ -100,12 +100,16 @@ impl Record {
                 out.number(tp.partition.into());
                 out.committed(committed);
             }
-            Record::TransactionEnded { of, commits, at_ms } => {
+            Record::TransactionEnded {
+                transaction: of,
+                commits,
+                at_ms,
+            } => {
                 out.transaction(*of);
                 out.number(u64::from(*commits));
                 out.signed(*at_ms);
             }
-            Record::OffsetGone {
+            Record::OffsetDeleted {
                 group,
                 topic,
                 partition,
@@ -114,13 +118,16 @@ impl Record {
                 out.topic(*topic);
                 out.optional(partition.map(i64::from));
             }
-            Record::GroupGone { group } => out.text(group),
-            Record::Round { group, round } => {
+            Record::GroupDeleted { group } => out.text(group),
+            Record::Generation { group, generation } => {
                 out.text(group);
-                out.round(round);
+                out.generation(generation);
             }
             Record::Revision(revision) => out.number(*revision),
-            Record::Mark | Record::ImageBegin | Record::ImageEnd | Record::Unread { .. } => {}
+            Record::Mark
+            | Record::SnapshotBegin
+            | Record::SnapshotEnd
+            | Record::Unreadable { .. } => {}
         }
         out.0
     }
@@ -129,23 +136,23 @@ impl Record {
         match self {
             Record::Group { .. } => 1,
             Record::Member { .. } => 2,
-            Record::MemberGone { .. } => 3,
+            Record::MemberRemoved { .. } => 3,
             Record::Grant { .. } => 4,
             Record::Offset { .. } => 5,
-            Record::OffsetGone { .. } => 6,
-            Record::GroupGone { .. } => 7,
+            Record::OffsetDeleted { .. } => 6,
+            Record::GroupDeleted { .. } => 7,
             Record::Revision(_) => 8,
             Record::Mark => 9,
-            Record::ImageBegin => 10,
-            Record::ImageEnd => 11,
-            Record::Round { .. } => 12,
+            Record::SnapshotBegin => 10,
+            Record::SnapshotEnd => 11,
+            Record::Generation { .. } => 12,
             Record::PendingOffset { .. } => 13,
             Record::TransactionEnded { .. } => TRANSACTION_ENDED,
-            Record::Unread { bytes, .. } => bytes.get(1).map_or(0, |kind| kind & !IN_SNAPSHOT),
+            Record::Unreadable { bytes, .. } => bytes.get(1).map_or(0, |kind| kind & !IN_SNAPSHOT),
         }
     }
 
-    /// Like [`Record::decode`], but returns [`Record::Unread`] if only the group is readable.
+    /// Like [`Record::decode`], but returns [`Record::Unreadable`] if only the group is readable.
     ///
     /// # Errors
     /// `Malformed`.
@@ -158,7 +165,7 @@ impl Record {
             let group = Reader(rest).text().ok();
             let group = group.filter(|group| !of_none && is_id(group));
             let bytes = bytes.into();
-            let unread = group.map(|group| Record::Unread { group, bytes });
+            let unread = group.map(|group| Record::Unreadable { group, bytes });
             Ok((unread.ok_or(error)?, kind & IN_SNAPSHOT != 0))
         })
     }
@@ -186,7 +193,7 @@ impl Record {
                 group: input.text()?,
                 member: Box::new(input.member()?),
             },
-            3 => Record::MemberGone {
+            3 => Record::MemberRemoved {
                 group: input.text()?,
                 member: input.text()?,
             },
@@ -205,7 +212,7 @@ impl Record {
                 },
                 committed: input.committed()?,
             },
-            6 => Record::OffsetGone {
+            6 => Record::OffsetDeleted {
                 group: input.text()?,
                 topic: input.topic()?,
                 partition: match input.optional()? {
@@ -213,19 +220,19 @@ impl Record {
                     Some(number) => Some(partition(number)?),
                 },
             },
-            7 => Record::GroupGone {
+            7 => Record::GroupDeleted {
                 group: input.text()?,
             },
             8 => Record::Revision(input.number()?),
             9 => Record::Mark,
-            10 => Record::ImageBegin,
-            11 => Record::ImageEnd,
-            12 => Record::Round {
+            10 => Record::SnapshotBegin,
+            11 => Record::SnapshotEnd,
+            12 => Record::Generation {
                 group: input.text()?,
-                round: Box::new(input.round()?),
+                generation: Box::new(input.generation()?),
             },
             13 => Record::PendingOffset {
-                group: input.text()?,
+                transaction: input.text()?,
                 of: input.transaction()?,
                 tp: Tp {
                     topic: input.topic()?,
@@ -234,7 +241,7 @@ impl Record {
                 committed: input.committed()?,
             },
             TRANSACTION_ENDED => Record::TransactionEnded {
-                of: input.transaction()?,
+                transaction: input.transaction()?,
                 commits: input.number()? != 0,
                 at_ms: input.signed()?,
             },
@@ -319,7 +326,7 @@ impl Writer {
         self.0.extend_from_slice(bytes);
     }
 
-    fn round(&mut self, round: &GenerationRecord) {
+    fn generation(&mut self, round: &GenerationRecord) {
         self.signed(round.generation.into());
         self.text(&round.kind);
         self.text(&round.protocol);
@@ -489,7 +496,7 @@ impl<'a> Reader<'a> {
         Ok(list)
     }
 
-    fn round(&mut self) -> Result<GenerationRecord> {
+    fn generation(&mut self) -> Result<GenerationRecord> {
         Ok(GenerationRecord {
             generation: i32::try_from(self.signed()?)
                 .map_err(|_| Malformed::Field("generation"))?,

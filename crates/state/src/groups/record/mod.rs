@@ -68,7 +68,7 @@ pub enum Record {
         member: Box<MemberRecord>,
     },
     /// A member left, releasing its partitions.
-    MemberGone { group: Arc<str>, member: Arc<str> },
+    MemberRemoved { group: Arc<str>, member: Arc<str> },
     /// A member's epoch and assignment change.
     Grant {
         group: Arc<str>,
@@ -85,40 +85,40 @@ pub enum Record {
     },
     /// An offset was committed in a transaction that is open.
     PendingOffset {
-        group: Arc<str>,
+        transaction: Arc<str>,
         of: InTransaction,
         tp: Tp,
         committed: Committed,
     },
     /// A transaction ended, in all groups.
     TransactionEnded {
-        of: InTransaction,
+        transaction: InTransaction,
         commits: bool,
         at_ms: i64,
     },
     /// Deletes a committed offset, or all of a topic's offsets if no partition is given.
-    OffsetGone {
+    OffsetDeleted {
         group: Arc<str>,
         topic: TopicId,
         partition: Option<u32>,
     },
     /// A classic group's generation and members.
-    Round {
+    Generation {
         group: Arc<str>,
-        round: Box<GenerationRecord>,
+        generation: Box<GenerationRecord>,
     },
     /// Deletes the group and all its state.
-    GroupGone { group: Arc<str> },
+    GroupDeleted { group: Arc<str> },
     /// The raw bytes of an unreadable record.
-    Unread { group: Arc<str>, bytes: Box<[u8]> },
+    Unreadable { group: Arc<str>, bytes: Box<[u8]> },
     /// The metadata revision that assignments depend on. The next coordinator must have it.
     Revision(u64),
     /// A no-op whose commit confirms leadership.
     Mark,
     /// Starts a snapshot of all groups.
-    ImageBegin,
+    SnapshotBegin,
     /// Completes the snapshot, which replaces all earlier state.
-    ImageEnd,
+    SnapshotEnd,
 }
 
 /// Returns the number that identifies an assignor in log records.
@@ -137,9 +137,9 @@ impl Record {
             self,
             Record::Group { .. }
                 | Record::Member { .. }
-                | Record::MemberGone { .. }
+                | Record::MemberRemoved { .. }
                 | Record::Grant { .. }
-                | Record::Round { .. }
+                | Record::Generation { .. }
         )
     }
 
@@ -153,8 +153,8 @@ impl Record {
                 | Record::Offset { .. }
                 | Record::PendingOffset { .. }
                 | Record::TransactionEnded { .. }
-                | Record::Round { .. }
-                | Record::Unread { .. }
+                | Record::Generation { .. }
+                | Record::Unreadable { .. }
                 | Record::Revision(_)
         )
     }

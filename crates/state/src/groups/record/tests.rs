@@ -35,7 +35,7 @@ fn samples() -> Vec<Record> {
                 epoch: i64::MAX,
             }),
         },
-        Record::MemberGone {
+        Record::MemberRemoved {
             group: group.clone(),
             member: member.clone(),
         },
@@ -58,21 +58,21 @@ fn samples() -> Vec<Record> {
                 metadata: "here".into(),
             },
         },
-        Record::OffsetGone {
+        Record::OffsetDeleted {
             group: group.clone(),
             topic: TopicId(3),
             partition: Some(8),
         },
-        Record::GroupGone {
+        Record::GroupDeleted {
             group: group.clone(),
         },
         Record::Revision(u64::MAX),
         Record::Mark,
-        Record::ImageBegin,
-        Record::ImageEnd,
-        Record::Round {
+        Record::SnapshotBegin,
+        Record::SnapshotEnd,
+        Record::Generation {
             group: group.clone(),
-            round: Box::new(GenerationRecord {
+            generation: Box::new(GenerationRecord {
                 generation: 9,
                 kind: "consumer".into(),
                 protocol: "range".into(),
@@ -95,11 +95,11 @@ fn samples() -> Vec<Record> {
 }
 
 #[test]
-fn records_come_back_as_they_were() {
+fn records_round_trip() {
     for record in samples().into_iter().chain(in_transactions()) {
-        for in_image in [false, true] {
-            let bytes = record.encode(in_image);
-            assert_eq!(Record::decode(&bytes), Ok((record.clone(), in_image)));
+        for in_snapshot in [false, true] {
+            let bytes = record.encode(in_snapshot);
+            assert_eq!(Record::decode(&bytes), Ok((record.clone(), in_snapshot)));
         }
     }
 }
@@ -112,7 +112,7 @@ fn in_transactions() -> Vec<Record> {
     };
     vec![
         Record::PendingOffset {
-            group: "billing".into(),
+            transaction: "billing".into(),
             of,
             tp: tp(3, 8),
             committed: Committed {
@@ -123,7 +123,7 @@ fn in_transactions() -> Vec<Record> {
             },
         },
         Record::TransactionEnded {
-            of,
+            transaction: of,
             commits: true,
             at_ms: -2,
         },
@@ -134,7 +134,7 @@ fn in_transactions() -> Vec<Record> {
 fn the_encoding_of_transactions_stays() {
     let all: Vec<u8> = in_transactions()
         .iter()
-        .flat_map(|one| one.encode(false))
+        .flat_map(|record| record.encode(false))
         .collect();
     let hex: String = all.iter().map(|byte| format!("{byte:02x}")).collect();
     let golden = "010d0762696c6c696e67808080808040d80400000000000000000000000000000003080a0104020468657265\
@@ -145,7 +145,10 @@ fn the_encoding_of_transactions_stays() {
 /// The original version 1 encoding. Existing logs must always remain readable.
 #[test]
 fn the_encoding_of_version_1_stays() {
-    let all: Vec<u8> = samples().iter().flat_map(|one| one.encode(false)).collect();
+    let all: Vec<u8> = samples()
+        .iter()
+        .flat_map(|record| record.encode(false))
+        .collect();
     let hex: String = all.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, GOLDEN);
 }

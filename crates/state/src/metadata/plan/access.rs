@@ -12,7 +12,7 @@ use crate::metadata::table::Table;
 /// The feature level that enables users and ACLs.
 pub const ACCESS_LEVEL: u32 = 2;
 /// Maximum ACLs per request.
-const ACLS_IN_CALL_MAX: usize = 10_000;
+const ACLS_PER_REQUEST_MAX: usize = 10_000;
 
 /// Builds the command that changes a user's passwords.
 ///
@@ -57,8 +57,8 @@ pub fn alter_user(table: &Table, request: &AlterUserRequest) -> Result<Command, 
 /// `INVALID_ARGUMENT`.
 pub fn alter_acls(table: &Table, request: &AlterAclsRequest) -> Result<Command, ApiError> {
     let count = request.add.len() + request.remove.len();
-    if !(1..=ACLS_IN_CALL_MAX).contains(&count) {
-        let message = format!("a request must have 1 to {ACLS_IN_CALL_MAX} ACLs");
+    if !(1..=ACLS_PER_REQUEST_MAX).contains(&count) {
+        let message = format!("a request must have 1 to {ACLS_PER_REQUEST_MAX} ACLs");
         return Err(ApiError::invalid("add", message));
     }
     for acl in request.add.iter().chain(&request.remove) {
@@ -90,7 +90,7 @@ pub fn alter_quota(table: &Table, quota: Option<&Quota>) -> Result<Command, ApiE
     Ok(Command::AlterQuota(quota.clone()))
 }
 
-fn too_many(what: &str, most: usize) -> ApiError {
-    let message = format!("a cluster can have at most {most} {what}");
+fn too_many(resource: &str, max: usize) -> ApiError {
+    let message = format!("a cluster can have at most {max} {resource}");
     ApiError::new(Reason::Overloaded, message)
 }

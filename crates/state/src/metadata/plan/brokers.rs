@@ -11,7 +11,7 @@ use crate::metadata::table::{
 };
 
 /// The feature level that persists classic group generations and allows `cleanup.policy=compact`.
-pub const KEPT_LEVEL: u32 = 2;
+pub const PERSISTED_GENERATIONS_LEVEL: u32 = 2;
 
 /// A broker's registration request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,7 +77,8 @@ pub fn register_broker(
         return Err(directory_abandoned(id));
     }
     let mut others = table.brokers().iter().filter(|(other, _)| **other != id);
-    if let Some((other, _)) = others.find(|(_, one)| one.directory == registration.directory) {
+    if let Some((other, _)) = others.find(|(_, broker)| broker.directory == registration.directory)
+    {
         let message = format!("the data directory belongs to broker {other}, not to broker {id}");
         return Err(ApiError::new(Reason::DuplicateBroker, message).with("broker_id", other));
     }
@@ -184,8 +185,8 @@ pub fn begin_drain(
     ))
 }
 
-fn wrong_state(id: i32, what: &str) -> ApiError {
-    ApiError::new(Reason::BrokerState, format!("broker {id} {what}")).with("broker_id", id)
+fn wrong_state(id: i32, problem: &str) -> ApiError {
+    ApiError::new(Reason::BrokerState, format!("broker {id} {problem}")).with("broker_id", id)
 }
 
 /// Builds the command that reactivates a draining or decommissioning broker. Completed moves are

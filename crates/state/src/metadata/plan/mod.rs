@@ -21,7 +21,7 @@ use crate::topic::{config, name};
 
 /// The feature level that allows trimming the metadata log up to a snapshot. Older brokers read it
 /// from the start.
-pub const CUT_LEVEL: u32 = 3;
+pub const METADATA_TRIM_LEVEL: u32 = 3;
 /// The feature level that enables transactions, whose markers older brokers cannot read.
 pub const TRANSACTIONS_LEVEL: u32 = 4;
 /// The feature level that enables compaction and offset gaps. Only an explicit command raises a
@@ -30,8 +30,9 @@ pub const COMPACTION_LEVEL: u32 = 5;
 
 pub use access::{ACCESS_LEVEL, alter_acls, alter_quota, alter_user};
 pub use brokers::{
-    KEPT_LEVEL, Registration, begin_decommission, begin_drain, directory_abandoned, known_broker,
-    raise_feature_level, register_broker, remove_broker, undrain,
+    PERSISTED_GENERATIONS_LEVEL, Registration, begin_decommission, begin_drain,
+    directory_abandoned, known_broker, raise_feature_level, register_broker, remove_broker,
+    undrain,
 };
 pub use operations::{cancel, finish_completed, known_operation, remaining};
 pub use partitions::{
@@ -157,8 +158,12 @@ pub fn unknown_topic(id: Uuid) -> ApiError {
 
 /// `UNKNOWN_TOPIC` for a name.
 pub fn unknown_topic_named(name: &str) -> ApiError {
-    let shown: String = name.chars().take(80).flat_map(char::escape_debug).collect();
-    ApiError::new(Reason::UnknownTopic, format!("no topic named `{shown}`")).with("topic", shown)
+    let truncated: String = name.chars().take(80).flat_map(char::escape_debug).collect();
+    ApiError::new(
+        Reason::UnknownTopic,
+        format!("no topic named `{truncated}`"),
+    )
+    .with("topic", truncated)
 }
 
 fn check_partitions(
@@ -252,23 +257,23 @@ fn assign(
 ) -> Result<Vec<pb::Partition>, ApiError> {
     let mut next_replica = table.next_replica_id();
     let mut partitions = Vec::with_capacity(wanted.len());
-    for (number, one) in (first..).zip(wanted) {
-        let distinct: HashSet<&i32> = one.brokers.iter().collect();
-        if factor == 0 || one.brokers.len() != factor || distinct.len() != factor {
+    for (number, assignment) in (first..).zip(wanted) {
+        let distinct: HashSet<&i32> = assignment.brokers.iter().collect();
+        if factor == 0 || assignment.brokers.len() != factor || distinct.len() != factor {
             let message = format!(
                 "partition {number} needs {} different brokers",
                 factor.max(1)
             );
             return Err(ApiError::invalid("assignments", message));
         }
-        for id in &one.brokers {
+        for id in &assignment.brokers {
             if !known_broker(table, *id)?.stays() {
                 let message =
                     format!("broker {id} is being decommissioned and cannot receive new replicas");
                 return Err(ApiError::new(Reason::BrokerState, message).with("broker_id", id));
             }
         }
-        let replicas = one.brokers.iter().zip(next_replica..);
+        let replicas = assignment.brokers.iter().zip(next_replica..);
         let replicas = replicas.map(|(broker_id, replica_id)| pb::Replica {
             replica_id,
             broker_id: *broker_id,
@@ -285,7 +290,7 @@ fn assign(
 }
 
 /// Counts brokers eligible for a new topic, including drained ones. Zero if none is active.
-fn staying_brokers(table: &Table) -> usize {
+fn eligible_brokers(table: &Table) -> usize {
     let brokers = table.brokers().values();
     match active_brokers(table) {
         0 => 0,
@@ -329,8 +334,8 @@ pub fn create_topic(
                 other.name, new.name
             )
         };
-        let refused = ApiError::new(Reason::TopicExists, how);
-        return Err(refused
+        let rejected = ApiError::new(Reason::TopicExists, how);
+        return Err(rejected
             .with("topic_id", other.id)
             .with("topic", &other.name)
             .with_field("name"));
@@ -341,7 +346,7 @@ pub fn create_topic(
         Some(_) => i32::try_from(new.assignments.len()).unwrap_or(i32::MAX),
     };
     check_partitions(partitions, 0, table, bounds)?;
-    let brokers = staying_brokers(table);
+    let brokers = eligible_brokers(table);
     let factor = match (assigned, usize::try_from(new.replication_factor)) {
         (Some(assigned), _) => assigned,
         (None, Ok(0)) if brokers > 0 => brokers.min(3),
@@ -455,7 +460,7 @@ pub fn add_partitions(
             );
             return Err(ApiError::invalid("assignments", message));
         }
-        let factor = topic.replicas_each().max(1);
+        let factor = topic.min_replica_count().max(1);
         grown.partitions = assign(table, topic.partitions.len(), assignments, factor)?;
     }
     Ok(Command::AddPartitions(grown))
@@ -481,8 +486,8 @@ pub fn more_partitions(
             format!("the topic has {existing} partitions; partitions only grow"),
         ));
     }
-    let factor = topic.replicas_each().max(1);
-    let brokers = staying_brokers(table);
+    let factor = topic.min_replica_count().max(1);
+    let brokers = eligible_brokers(table);
     if factor > brokers {
         return Err(too_few_brokers(factor as i32, brokers));
     }
@@ -514,7 +519,7 @@ pub fn alter_config(
         match &change.value {
             Some(value) => {
                 config::check(&change.key, value, &bounds.defaults)?;
-                let replicas = topic.replicas_each().max(1);
+                let replicas = topic.min_replica_count().max(1);
                 config::check_in_sync(&change.key, value, replicas)?;
                 set.insert(change.key.clone(), value.clone());
             }

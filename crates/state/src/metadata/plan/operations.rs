@@ -63,8 +63,9 @@ pub fn finish_completed(
         open.filter(|operation| remaining(table, operation, led, live) == 0 && !votes(operation));
     let ends = done.map(|operation| {
         // A move normally ends with its reassignment, unless the topic was deleted.
-        let gone = operation.kind == OperationKind::Move && topic_is_gone(table, operation);
-        let (result, message) = if gone {
+        let topic_deleted =
+            operation.kind == OperationKind::Move && topic_is_deleted(table, operation);
+        let (result, message) = if topic_deleted {
             (OperationResult::Failed, "the topic was deleted")
         } else {
             (OperationResult::Done, "")
@@ -74,7 +75,7 @@ pub fn finish_completed(
     ends.collect()
 }
 
-fn topic_is_gone(table: &Table, operation: &Operation) -> bool {
+fn topic_is_deleted(table: &Table, operation: &Operation) -> bool {
     let topic = operation.partition.map(|(topic, _)| topic);
     topic.is_some_and(|topic| table.topic(topic).is_none())
 }
@@ -96,8 +97,8 @@ fn finish(id: Uuid, result: OperationResult, message: &str, now_ms: i64) -> Comm
 pub fn cancel(table: &Table, id: Uuid, now_ms: i64) -> Result<Command, ApiError> {
     let operation = known_operation(table, id)?;
     if operation.ended.is_some() {
-        let why = format!("operation {id} has ended");
-        return Err(ApiError::new(Reason::UnknownOperation, why).with("operation_id", id));
+        let reason = format!("operation {id} has ended");
+        return Err(ApiError::new(Reason::UnknownOperation, reason).with("operation_id", id));
     }
     let turned = match (operation.broker, operation.partition) {
         (Some(broker), _) => Some(super::undrain(table, broker, now_ms)?),

@@ -63,7 +63,7 @@ fn command(
     partition: i32,
     target: &[Replica],
     operation: Option<Uuid>,
-    began: Option<&Operation>,
+    started: Option<&Operation>,
 ) -> Command {
     Command::ReassignPartition(pb::ReassignPartition {
         topic_id: id_bytes(topic),
@@ -77,7 +77,7 @@ fn command(
             })
             .collect(),
         operation_id: operation.map(id_bytes).unwrap_or_default(),
-        operation: began.map(operation_to),
+        operation: started.map(operation_to),
     })
 }
 
@@ -99,8 +99,8 @@ pub fn move_partition(table: &Table, request: &MovePartition<'_>) -> Result<Comm
     let mut next = table.next_replica_id();
     let mut target = Vec::with_capacity(request.brokers.len());
     for &broker in request.brokers {
-        let mut kept = partition.hosted_on(broker);
-        target.push(kept.next().copied().unwrap_or_else(|| {
+        let mut existing = partition.hosted_on(broker);
+        target.push(existing.next().copied().unwrap_or_else(|| {
             next += 1;
             Replica {
                 id: next - 1,
@@ -110,10 +110,10 @@ pub fn move_partition(table: &Table, request: &MovePartition<'_>) -> Result<Comm
         }));
     }
     if target[..] == partition.replicas[..] {
-        let why = "the partition's replicas are already on those brokers";
-        return Err(ApiError::invalid("brokers", why).with(UNCHANGED, true));
+        let message = "the partition's replicas are already on those brokers";
+        return Err(ApiError::invalid("brokers", message).with(UNCHANGED, true));
     }
-    let began = Operation {
+    let started = Operation {
         id: request.operation,
         kind: OperationKind::Move,
         broker: None,
@@ -122,7 +122,7 @@ pub fn move_partition(table: &Table, request: &MovePartition<'_>) -> Result<Comm
         total: 1,
         ended: None,
     };
-    Ok(command(topic.id, number, &target, None, Some(&began)))
+    Ok(command(topic.id, number, &target, None, Some(&started)))
 }
 
 fn check_brokers(
@@ -132,18 +132,18 @@ fn check_brokers(
     brokers: &[i32],
 ) -> Result<(), ApiError> {
     let replicas = partition.replicas.len();
-    let least = match name::is_internal(&topic.name) {
+    let min_replicas = match name::is_internal(&topic.name) {
         true => replicas,
         false => {
             usize::try_from(topic.replication_factor).map_or(1, |made| made.clamp(1, replicas))
         }
     };
-    if brokers.len() < least {
-        let why = format!(
-            "each partition of the topic needs at least {least} replica(s), but {} broker(s) were specified",
+    if brokers.len() < min_replicas {
+        let message = format!(
+            "each partition of the topic needs at least {min_replicas} replica(s), but {} broker(s) were specified",
             brokers.len()
         );
-        return Err(ApiError::new(Reason::InvalidReplicationFactor, why).with_field("brokers"));
+        return Err(ApiError::new(Reason::InvalidReplicationFactor, message).with_field("brokers"));
     }
     let mut seen = HashSet::new();
     for &id in brokers {
@@ -153,12 +153,16 @@ fn check_brokers(
         }
         let broker = known_broker(table, id)?;
         if !broker.is_active() && partition.hosted_on(id).next().is_none() {
-            let why = format!("broker {id} is not active and cannot receive new replicas");
-            return Err(ApiError::new(Reason::BrokerState, why).with("broker_id", id));
+            let message = format!("broker {id} is not active and cannot receive new replicas");
+            return Err(ApiError::new(Reason::BrokerState, message).with("broker_id", id));
         }
     }
     let placement = Placement::new(table.brokers(), |_, broker| Broker::is_active(broker));
-    let now: Vec<i32> = partition.replicas.iter().map(|one| one.broker).collect();
+    let now: Vec<i32> = partition
+        .replicas
+        .iter()
+        .map(|replica| replica.broker)
+        .collect();
     let most = |brokers| placement.overfull(brokers).map_or(0, |full| full.replicas);
     if most(brokers) > most(&now) {
         return Err(ApiError::invalid(
@@ -173,8 +177,8 @@ fn check_brokers(
 pub fn replace(table: &Table, planned: &Move, operation: Option<Uuid>) -> Option<Command> {
     let topic = table.topic(planned.topic)?;
     let partition = topic.partition(planned.partition)?;
-    let there = table.brokers().get(&planned.to)?.is_active();
-    if partition.reassign.is_some() || !there {
+    let available = table.brokers().get(&planned.to)?.is_active();
+    if partition.reassign.is_some() || !available {
         return None;
     }
     let mut target = partition.replicas.to_vec();
@@ -194,8 +198,8 @@ pub fn replace(table: &Table, planned: &Move, operation: Option<Uuid>) -> Option
 pub fn grow(table: &Table, growth: &Growth) -> Option<Command> {
     let topic = table.topic(growth.topic)?;
     let partition = topic.partition(growth.partition)?;
-    let there = |id: &i32| table.brokers().get(id).is_some_and(Broker::is_active);
-    if partition.reassign.is_some() || !growth.brokers.iter().all(there) {
+    let available = |id: &i32| table.brokers().get(id).is_some_and(Broker::is_active);
+    if partition.reassign.is_some() || !growth.brokers.iter().all(available) {
         return None;
     }
     let new = (table.next_replica_id()..).zip(&growth.brokers);
@@ -266,7 +270,7 @@ pub fn remove_tombstones(table: &Table, replicas: &[u64]) -> Option<Command> {
 
 /// The command that starts a balancing operation of `total` moves and reorderings.
 pub fn begin_balance(total: usize, operation: Uuid, now_ms: i64) -> Command {
-    let began = Operation {
+    let started = Operation {
         id: operation,
         kind: OperationKind::Balance,
         broker: None,
@@ -276,7 +280,7 @@ pub fn begin_balance(total: usize, operation: Uuid, now_ms: i64) -> Command {
         ended: None,
     };
     Command::StartOperation(pb::StartOperation {
-        operation: Some(operation_to(&began)),
+        operation: Some(operation_to(&started)),
     })
 }
 
@@ -289,40 +293,54 @@ pub fn new_leader(
     table: &Table,
     topic: &Topic,
     number: i32,
-    asked: Option<i32>,
+    requested: Option<i32>,
 ) -> Result<i32, ApiError> {
     let partition = known_partition(topic, number)?;
     let mut replicas = partition.replicas.iter().filter(|one| !one.lost);
-    let replica = replicas.find(|one| asked.is_none_or(|asked| asked == one.broker));
+    let replica = replicas.find(|one| requested.is_none_or(|requested| requested == one.broker));
     let to = replica
         .map(|one| one.broker)
-        .ok_or_else(|| no_replica(topic, number, partition, asked))?;
+        .ok_or_else(|| no_replica(topic, number, partition, requested))?;
     if !known_broker(table, to)?.is_active() {
-        let why = format!("broker {to} is not active and cannot become leader");
-        return Err(ApiError::new(Reason::BrokerState, why).with("broker_id", to));
+        let message = format!("broker {to} is not active and cannot become leader");
+        return Err(ApiError::new(Reason::BrokerState, message).with("broker_id", to));
     }
     Ok(to)
 }
 
-fn no_replica(topic: &Topic, number: i32, partition: &Partition, asked: Option<i32>) -> ApiError {
-    let place = format!("partition {number} of `{}`", topic.name);
-    let in_force = partition.replicas.iter().filter(|one| !one.lost);
-    let brokers: Vec<String> = in_force.map(|one| one.broker.to_string()).collect();
-    let comes = |asked: i32| partition.target().iter().any(|one| one.broker == asked);
-    match asked {
-        Some(asked) if comes(asked) => {
-            let why = format!("broker {asked} does not have its replica of {place} yet");
-            ApiError::new(Reason::NotInSync, why).with("broker_id", asked)
+fn no_replica(
+    topic: &Topic,
+    number: i32,
+    partition: &Partition,
+    requested: Option<i32>,
+) -> ApiError {
+    let description = format!("partition {number} of `{}`", topic.name);
+    let in_force = partition.replicas.iter().filter(|replica| !replica.lost);
+    let brokers: Vec<String> = in_force.map(|replica| replica.broker.to_string()).collect();
+    let comes = |requested: i32| {
+        partition
+            .target()
+            .iter()
+            .any(|replica| replica.broker == requested)
+    };
+    match requested {
+        Some(requested) if comes(requested) => {
+            let message =
+                format!("broker {requested} does not have its replica of {description} yet");
+            ApiError::new(Reason::NotInSync, message).with("broker_id", requested)
         }
         // Retrying would not help, because the requested broker has no current or planned replica.
-        Some(asked) if !brokers.is_empty() => {
+        Some(requested) if !brokers.is_empty() => {
             let brokers = brokers.join(", ");
-            let why = format!(
-                "broker {asked} has no replica of {place}; brokers with a replica: {brokers}"
+            let message = format!(
+                "broker {requested} has no replica of {description}; brokers with a replica: {brokers}"
             );
-            ApiError::invalid("broker_id", why)
+            ApiError::invalid("broker_id", message)
         }
-        _ => ApiError::new(Reason::NotInSync, format!("{place} has no active replica")),
+        _ => ApiError::new(
+            Reason::NotInSync,
+            format!("{description} has no active replica"),
+        ),
     }
 }
 
@@ -330,7 +348,13 @@ fn no_replica(topic: &Topic, number: i32, partition: &Partition, asked: Option<i
 /// exactly the current replicas.
 pub fn prefer(table: &Table, topic: Uuid, number: i32, order: &[u64]) -> Option<Command> {
     let partition = table.topic(topic)?.partition(number)?;
-    let find = |id: &u64| partition.replicas.iter().find(|one| one.id == *id).copied();
+    let find = |id: &u64| {
+        partition
+            .replicas
+            .iter()
+            .find(|replica| replica.id == *id)
+            .copied()
+    };
     let target: Vec<Replica> = order.iter().map(find).collect::<Option<_>>()?;
     let distinct: HashSet<&u64> = order.iter().collect();
     let same = distinct.len() == partition.replicas.len() && order.len() == distinct.len();

@@ -53,7 +53,7 @@ pub struct RecoverPartition<'a> {
     /// Brokers declared permanently lost.
     pub lost: &'a BTreeSet<i32>,
     /// Use this broker's replica instead of the most up-to-date one.
-    pub take: Option<i32>,
+    pub selected_broker: Option<i32>,
     /// All replicas that responded.
     pub survivors: &'a [SurvivingReplica],
     /// The highest known term in which a replica claimed leadership.
@@ -118,39 +118,43 @@ pub fn select_survivor(
     request: &RecoverPartition<'_>,
 ) -> Result<SelectedSurvivor, ApiError> {
     let partition = known_partition(request.topic, request.partition)?;
-    let answers = |broker: i32| request.survivors.iter().any(|left| left.broker == broker);
+    let responds = |broker: i32| request.survivors.iter().any(|left| left.broker == broker);
     for &id in request.lost {
         known_broker(table, id)?;
-        if answers(id) {
-            let why = format!("broker {id} responds, so it is not lost");
-            return Err(ApiError::new(Reason::BrokerState, why).with("broker_id", id));
+        if responds(id) {
+            let reason = format!("broker {id} responds, so it is not lost");
+            return Err(ApiError::new(Reason::BrokerState, reason).with("broker_id", id));
         }
     }
-    let gone = |one: &&Replica| one.lost || request.lost.contains(&one.broker);
+    let is_lost = |one: &&Replica| one.lost || request.lost.contains(&one.broker);
     let silent = partition
         .all()
-        .filter(|one| !gone(one) && !answers(one.broker));
+        .filter(|one| !is_lost(one) && !responds(one.broker));
     if let Some(silent) = silent.map(|one| one.broker).next() {
-        let why = format!(
+        let reason = format!(
             "broker {silent} has a replica and does not respond; start it, or name it with --lost if it is permanently lost"
         );
-        return Err(ApiError::invalid("lost", why).with("broker_id", silent));
+        return Err(ApiError::invalid("lost", reason).with("broker_id", silent));
     }
     if is_alive(partition, request.survivors) {
-        let why = format!(
+        let reason = format!(
             "a majority of the replicas of partition {} of `{}` is alive",
             request.partition, request.topic.name
         );
-        return Err(ApiError::new(Reason::MajorityAlive, why));
+        return Err(ApiError::new(Reason::MajorityAlive, reason));
     }
     let usable = request.survivors.iter().filter(|left| left.is_usable());
-    let usable = usable.filter(|left| request.take.is_none_or(|broker| broker == left.broker));
+    let usable = usable.filter(|left| {
+        request
+            .selected_broker
+            .is_none_or(|broker| broker == left.broker)
+    });
     let Some(best) = usable.max_by_key(|left| left.rank()) else {
-        let why = match request.take {
+        let reason = match request.selected_broker {
             Some(broker) => format!("broker {broker} has no replica to recover from"),
             None => "no replica is left to recover from".to_owned(),
         };
-        return Err(ApiError::new(Reason::NoSurvivor, why));
+        return Err(ApiError::new(Reason::NoSurvivor, reason));
     };
     let terms = request.survivors.iter().map(|left| left.report.term);
     let highest = terms
@@ -162,7 +166,7 @@ pub fn select_survivor(
             "the partition has no leader epochs left",
         )
     })?;
-    let lost = partition.all().filter(gone).map(|one| one.broker);
+    let lost = partition.all().filter(is_lost).map(|one| one.broker);
     Ok(SelectedSurvivor {
         broker: best.broker,
         survivor: best.report.replica_id,
@@ -194,23 +198,23 @@ pub fn compare(
     left: &[SurvivingReplica],
     chains: &[u64],
 ) -> Result<(), ApiError> {
-    let mine = left.iter().find(|left| left.broker == taken.broker);
-    let last = mine.map_or(0, |left| left.report.last_index);
+    let survivor = left.iter().find(|left| left.broker == taken.broker);
+    let last = survivor.map_or(0, |left| left.report.last_index);
     for (other, &chain) in left.iter().zip(chains) {
         let report = &other.report;
         let known = report.commit_chain != 0 && chain != 0;
-        let why = if report.commit_index > last {
+        let reason = if report.commit_index > last {
             "lacks entries that are known to be committed"
         } else if known && report.commit_chain != chain {
             "has a divergent log"
         } else {
             continue;
         };
-        let why = format!(
-            "compared with the replica on broker {}, the one on broker {} {why}",
+        let reason = format!(
+            "compared with the replica on broker {}, the one on broker {} {reason}",
             other.broker, taken.broker
         );
-        return Err(ApiError::new(Reason::SurvivorsDiverge, why).with("broker_id", other.broker));
+        return Err(ApiError::new(Reason::SurvivorsDiverge, reason).with("broker_id", other.broker));
     }
     Ok(())
 }

@@ -78,11 +78,11 @@ impl Boot {
         if known.number == 0 || self == known || self.number > known.number {
             return Ok(());
         }
-        let why = format!(
+        let message = format!(
             "the data directory is an older copy: its start count is {}, but the cluster has already seen start {}",
             self.number, known.number
         );
-        Err(ApiError::new(Reason::DirectoryIsOlder, why))
+        Err(ApiError::new(Reason::DirectoryIsOlder, message))
     }
 }
 

@@ -21,7 +21,7 @@ impl Table {
             return Err(Rejected::FeatureLevel);
         }
         if self.generation.is_abandoned(broker.directory) {
-            return Err(Rejected::DirectoryGivenUp);
+            return Err(Rejected::DirectoryAbandoned);
         }
         let other_disk = known.is_some_and(|known| known.directory != broker.directory);
         self.brokers.insert(id, broker);
@@ -36,13 +36,13 @@ impl Table {
     }
 
     pub(super) fn lose_replicas(&mut self, broker: i32) -> Vec<Arc<Topic>> {
-        let had = |topic: &Topic| {
+        let had_replica = |topic: &Topic| {
             let mut partitions = topic.partitions.iter();
             partitions.any(|partition| partition.hosted_on(broker).next().is_some())
         };
         let mut lost = Vec::new();
         for id in self.names.values() {
-            if let Some(topic) = self.topics.get_mut(id).filter(|topic| had(topic)) {
+            if let Some(topic) = self.topics.get_mut(id).filter(|topic| had_replica(topic)) {
                 for partition in &mut Arc::make_mut(topic).partitions {
                     partition.lose(broker);
                 }
@@ -73,12 +73,12 @@ impl Table {
         let superseded = Ended::without_message(OperationResult::Superseded, set.at_ms);
         self.operations
             .end(|one| one.broker == Some(id), &superseded);
-        let began = operation.as_ref().map_or(Uuid::nil(), |one| one.id);
+        let operation_id = operation.as_ref().map_or(Uuid::nil(), |one| one.id);
         operation
             .into_iter()
             .for_each(|one| self.operations.push(one));
         let lost = Vec::new();
-        Ok((Effect::Broker { id, lost }, began))
+        Ok((Effect::Broker { id, lost }, operation_id))
     }
 
     /// Removes a decommissioning broker that hosts no replicas, along with its tombstones.

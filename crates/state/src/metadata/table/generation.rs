@@ -40,14 +40,14 @@ impl Generation {
         self.renamed.get(&directory).copied().unwrap_or(0)
     }
 
-    pub(super) fn from_snapshot(image: &pb::MetadataImage) -> Result<Generation, Rejected> {
+    pub(super) fn from_snapshot(snapshot: &pb::MetadataImage) -> Result<Generation, Rejected> {
         let mut renamed = BTreeMap::new();
-        for one in &image.renamed_metadata {
-            renamed.insert(directory(&one.directory_id)?, one.generation);
+        for entry in &snapshot.renamed_metadata {
+            renamed.insert(directory(&entry.directory_id)?, entry.generation);
         }
         Ok(Generation {
-            number: image.generation,
-            lost: lost_from(&image.lost_directories)?,
+            number: snapshot.generation,
+            lost: lost_from(&snapshot.lost_directories)?,
             renamed,
         })
     }
@@ -77,7 +77,7 @@ fn directory(bytes: &[u8]) -> Result<Uuid, Rejected> {
 
 fn lost_from(lost: &[pb::LostDirectory]) -> Result<BTreeMap<Uuid, i32>, Rejected> {
     let lost = lost.iter();
-    lost.map(|one| Ok((directory(&one.directory_id)?, one.broker_id)))
+    lost.map(|entry| Ok((directory(&entry.directory_id)?, entry.broker_id)))
         .collect()
 }
 
@@ -108,7 +108,10 @@ impl Table {
                 topics.extend(lost.map(|topic| (topic.id, topic)));
             }
         }
-        let broker = self.brokers.iter().find(|(_, one)| one.directory == head);
+        let broker = self
+            .brokers
+            .iter()
+            .find(|(_, entry)| entry.directory == head);
         Ok(Effect::Broker {
             id: broker.map_or(0, |(id, _)| *id),
             lost: topics.into_values().collect(),

@@ -40,7 +40,7 @@ pub use broker::{
 };
 pub use generation::Generation;
 pub use operation::{Ended, Operation, OperationKind, OperationResult, Operations, operation_to};
-pub use requests::REQUESTS_REMEMBERED;
+pub use requests::RETAINED_REQUESTS_MAX;
 pub use topic::{Partition, Reassign, Recovery, Replica, Topic, recovery_to};
 
 use operation::operation_from;
@@ -53,7 +53,7 @@ pub const INDEX_UNKNOWN: u64 = 0;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
     pub id: String,
-    pub founded_at_ms: i64,
+    pub bootstrapped_at_ms: i64,
     /// The version of the configuration defaults that this cluster uses; see [`DEFAULTS`].
     pub defaults: u32,
 }
@@ -107,11 +107,11 @@ pub enum Effect {
     /// in the broker's previous directory; `moves` plans replacements for those replicas.
     Broker { id: i32, lost: Vec<Arc<Topic>> },
     /// A reassignment started, rolled back or finished. Replicas in [`Partition::hosted_on`] may
-    /// need creating, and `buried` are now tombstones.
+    /// need to be created, and those in `tombstoned` are marked for deletion.
     Replicas {
         topic: Arc<Topic>,
         partition: i32,
-        buried: Vec<Replica>,
+        tombstoned: Vec<Replica>,
     },
     /// An unclean recovery. The `retired` replicas stop participating but keep their files.
     Recovered {
@@ -143,7 +143,7 @@ pub enum Rejected {
     #[error("too many operations are open")]
     TooManyOperations,
     #[error("the new partition numbers do not follow the existing ones")]
-    NotDense,
+    NotConsecutive,
     #[error("a replica ID was already used")]
     ReplicaIdTaken,
     #[error("the partition's replicas are being changed already")]
@@ -153,7 +153,7 @@ pub enum Rejected {
     #[error("the metadata generation has changed")]
     OtherGeneration,
     #[error("the data directory was abandoned")]
-    DirectoryGivenUp,
+    DirectoryAbandoned,
     #[error("this reassignment is not in progress")]
     ChangeNotInFlight,
     #[error("the broker hosts replicas, or is not being decommissioned")]
@@ -305,7 +305,7 @@ impl Table {
             Command::FoundCluster(found) => {
                 self.cluster = Some(Cluster {
                     id: found.cluster_id.clone(),
-                    founded_at_ms: found.founded_at_ms,
+                    bootstrapped_at_ms: found.founded_at_ms,
                     defaults: found.defaults,
                 });
                 self.feature_level = self.feature_level.max(found.feature_level);
@@ -384,8 +384,8 @@ impl Table {
                 }
                 nothing
             }
-            Command::Image(image) => {
-                *self = Table::from_snapshot(image)?;
+            Command::Image(snapshot) => {
+                *self = Table::from_snapshot(snapshot)?;
                 (Effect::Replaced, Uuid::nil())
             }
         })

@@ -78,11 +78,11 @@ impl Operations {
         self.evict();
     }
 
-    /// Ends the open operations that `which` picks.
-    pub(super) fn end(&mut self, which: impl Fn(&Operation) -> bool, ended: &Ended) -> usize {
+    /// Ends the open operations that match the predicate.
+    pub(super) fn end(&mut self, predicate: impl Fn(&Operation) -> bool, ended: &Ended) -> usize {
         let mut count = 0;
         for operation in &mut self.list {
-            if operation.ended.is_none() && which(operation) {
+            if operation.ended.is_none() && predicate(operation) {
                 operation.ended = Some(ended.clone());
                 count += 1;
             }

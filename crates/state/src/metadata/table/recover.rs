@@ -31,8 +31,8 @@ impl Table {
             ..recovery_from(recovery)
         };
         let retired: Vec<Replica> = partition.all().copied().collect();
-        let mut there = retired.iter().filter(|one| !one.lost);
-        let survivor = there.find(|one| one.id == recovery.survivor);
+        let mut surviving = retired.iter().filter(|replica| !replica.lost);
+        let survivor = surviving.find(|replica| replica.id == recovery.survivor);
         let heir = Replica {
             id: recovery.replica,
             ..*survivor.ok_or(Rejected::PartitionChanged)?
@@ -44,7 +44,7 @@ impl Table {
             partition.replicas = Box::new([heir]);
             partition.reassign = None;
             partition.revision = index;
-            partition.founding = false;
+            partition.bootstrap = false;
             partition.recovery = Some(recovery);
         })?;
         if let Some(operation) = operation {

@@ -1,8 +1,9 @@
 //! Commands that change which replicas a partition has.
 //!
 //! ```text
-//!  in force {1,2,3} ── Reassign target {1,2,4} ──► 4 is made, caught up as a learner, joint ── Finish ──► {1,2,4}, 3 buried
-//!                                             └─ Cancel ──► target {1,2,3} again, 4 abandoned ── Finish ──► {1,2,3}, 4 buried
+//! {1,2,3} ── Reassign to {1,2,4} ──► 4 is created and catches up as a learner
+//!   ├─ joint configuration ── Finish ──► {1,2,4}, tombstone for 3
+//!   └─ Cancel ──► target {1,2,3} again, 4 abandoned ── Finish ──► {1,2,3}, tombstone for 4
 //! ```
 
 use std::collections::HashSet;
@@ -68,7 +69,7 @@ impl Table {
             None => optional_id(&reassign.operation_id)?,
         };
         self.claim(new.iter())?;
-        let began = operation.as_ref().map_or(id, |one| one.id);
+        let affected_id = operation.as_ref().map_or(id, |one| one.id);
         let at_once = new.is_empty() && !removes;
         if let Some(mut operation) = operation {
             if at_once {
@@ -80,11 +81,11 @@ impl Table {
         let topic = self.change_partition(id, number, |partition| {
             if at_once {
                 partition.replicas = target;
-                partition.founding = false;
+                partition.bootstrap = false;
                 return;
             }
             partition.revision = index;
-            partition.founding = false;
+            partition.bootstrap = false;
             partition.reassign = Some(Reassign {
                 target,
                 abandoned: Box::default(),
@@ -94,9 +95,9 @@ impl Table {
         let effect = Effect::Replicas {
             topic,
             partition: number,
-            buried: Vec::new(),
+            tombstoned: Vec::new(),
         };
-        Ok((effect, began))
+        Ok((effect, affected_id))
     }
 
     /// Makes the target the current replica set.
@@ -109,11 +110,11 @@ impl Table {
         let (id, partition) = self.partition(&finish.topic_id, number)?;
         let late = finish.revision != 0
             && ![finish.revision, super::INDEX_UNKNOWN].contains(&partition.revision);
-        if late || !partition.becomes(&finish.replica_ids) {
+        if late || !partition.has_target(&finish.replica_ids) {
             return Err(Rejected::ChangeNotInFlight);
         }
-        let buried: Vec<Replica> = partition.removing().copied().collect();
-        self.add_tombstones(buried.iter());
+        let tombstoned: Vec<Replica> = partition.removing().copied().collect();
+        self.add_tombstones(tombstoned.iter());
         let mut operation = None;
         let topic = self.change_partition(id, number, |partition| {
             if let Some(change) = partition.reassign.take() {
@@ -121,7 +122,7 @@ impl Table {
                 operation = change.operation;
             }
             partition.revision = index;
-            partition.founding = false;
+            partition.bootstrap = false;
             partition.recovery = None;
         })?;
         if let Some(operation) = operation {
@@ -131,7 +132,7 @@ impl Table {
         Ok(Effect::Replicas {
             topic,
             partition: number,
-            buried,
+            tombstoned,
         })
     }
 
@@ -145,14 +146,14 @@ impl Table {
         let (id, partition) = self.partition(&cancel.topic_id, number)?;
         let adds = partition.adding().next().is_some();
         let removes = partition.removing().next().is_some();
-        if !partition.becomes(&cancel.replica_ids) || !(adds || removes) {
+        if !partition.has_target(&cancel.replica_ids) || !(adds || removes) {
             return Err(Rejected::ChangeNotInFlight);
         }
         let abandoned: Vec<Replica> = partition.adding().copied().collect();
         let mut operation = None;
         let topic = self.change_partition(id, number, |partition| {
             partition.revision = index;
-            partition.founding = false;
+            partition.bootstrap = false;
             if let Some(change) = &mut partition.reassign {
                 change.target = partition.replicas.clone();
                 change.abandoned = change.abandoned.iter().copied().chain(abandoned).collect();
@@ -166,14 +167,16 @@ impl Table {
         Ok(Effect::Replicas {
             topic,
             partition: number,
-            buried: Vec::new(),
+            tombstoned: Vec::new(),
         })
     }
 
     /// A partition move ends with its reassignment. Other kinds of operation span several
     /// reassignments.
     pub(super) fn end_move(&mut self, id: Uuid, ended: &Ended) {
-        let this = |one: &super::Operation| one.id == id && one.kind == OperationKind::Move;
+        let this = |operation: &super::Operation| {
+            operation.id == id && operation.kind == OperationKind::Move
+        };
         self.operations.end(this, ended);
     }
 

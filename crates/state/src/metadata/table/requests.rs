@@ -8,7 +8,7 @@ use uuid::Uuid;
 use uuid::fmt::Hyphenated;
 
 /// The number of request IDs retained. The oldest is evicted first.
-pub const REQUESTS_REMEMBERED: usize = 4096;
+pub const RETAINED_REQUESTS_MAX: usize = 4096;
 
 /// A request ID. Two values are equal exactly when their strings are equal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -41,30 +41,30 @@ impl fmt::Display for RequestId {
 /// Applied requests, each with the ID of the affected object.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Requests {
-    concerned: HashMap<RequestId, Uuid>,
+    affected: HashMap<RequestId, Uuid>,
     /// The request IDs, oldest first.
     order: VecDeque<RequestId>,
 }
 
 impl Requests {
     pub(super) fn get(&self, request: &str) -> Option<Uuid> {
-        self.concerned.get(&request.into()).copied()
+        self.affected.get(&request.into()).copied()
     }
 
     pub(super) fn remember(&mut self, request: &str, concerned: Uuid) {
-        if self.order.len() == REQUESTS_REMEMBERED
+        if self.order.len() == RETAINED_REQUESTS_MAX
             && let Some(oldest) = self.order.pop_front()
         {
-            self.concerned.remove(&oldest);
+            self.affected.remove(&oldest);
         }
         let request = RequestId::from(request);
         self.order.push_back(request.clone());
-        self.concerned.insert(request, concerned);
+        self.affected.insert(request, concerned);
     }
 
     /// Iterates over the applied requests, oldest first.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&RequestId, Uuid)> {
-        let concerned = |request| self.concerned.get(request).copied().unwrap_or_default();
+        let concerned = |request| self.affected.get(request).copied().unwrap_or_default();
         self.order
             .iter()
             .map(move |request| (request, concerned(request)))
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spellings_of_one_uuid_are_different_requests_and_stay_as_they_came() {
+    fn different_spellings_of_a_uuid_are_distinct_and_preserved() {
         let id = Uuid::from_u128(0xabcdef << 64);
         let texts = [
             id.to_string(),
@@ -92,8 +92,8 @@ mod tests {
             requests.remember(text, Uuid::from_u128(number));
             assert_eq!(requests.get(text), Some(Uuid::from_u128(number)));
         }
-        let told: Vec<_> = requests.iter().map(|(id, _)| id.to_string()).collect();
-        assert_eq!(told, texts);
+        let listed: Vec<_> = requests.iter().map(|(id, _)| id.to_string()).collect();
+        assert_eq!(listed, texts);
         assert_eq!(RequestId::from(texts[0].as_str()), RequestId::Uuid(id));
     }
 }

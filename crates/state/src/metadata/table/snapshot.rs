@@ -15,7 +15,7 @@ impl Table {
         pb::MetadataImage {
             cluster: self.cluster.as_ref().map(|cluster| pb::FoundCluster {
                 cluster_id: cluster.id.clone(),
-                founded_at_ms: cluster.founded_at_ms,
+                founded_at_ms: cluster.bootstrapped_at_ms,
                 feature_level: 0,
                 defaults: cluster.defaults,
             }),
@@ -43,7 +43,7 @@ impl Table {
                 .iter()
                 .map(|(producer_id, epoch)| pb::GrantEpoch { producer_id, epoch })
                 .collect(),
-            epochs_forgotten_below: self.epochs.forgotten_below(),
+            epochs_forgotten_below: self.epochs.evicted_below(),
             operations: self.operations.iter().map(operation_to).collect(),
             generation: self.generation.number(),
             lost_directories: self.generation.lost_to(),
@@ -76,7 +76,7 @@ impl Table {
             tombstones: snapshot.tombstones.iter().copied().zip(brokers).collect(),
             cluster: snapshot.cluster.as_ref().map(|cluster| Cluster {
                 id: cluster.cluster_id.clone(),
-                founded_at_ms: cluster.founded_at_ms,
+                bootstrapped_at_ms: cluster.founded_at_ms,
                 defaults: cluster.defaults,
             }),
             epochs: Epochs::new(snapshot.epochs_forgotten_below),
@@ -125,7 +125,7 @@ impl Table {
         let mut partitions = Vec::with_capacity(create.partitions.len());
         for partition in &create.partitions {
             if usize::try_from(partition.partition) != Ok(partitions.len()) {
-                return Err(Rejected::NotDense);
+                return Err(Rejected::NotConsecutive);
             }
             partitions.push(partition_from(partition)?);
         }

@@ -42,7 +42,7 @@ pub struct Partition {
     /// The reassignment in progress.
     pub reassign: Option<Reassign>,
     /// The replicas are the original ones in their original order, so they bootstrap the group.
-    pub founding: bool,
+    pub bootstrap: bool,
     /// The last unclean recovery. Cleared when the replicas change.
     pub recovery: Option<Recovery>,
 }
@@ -114,7 +114,7 @@ impl Partition {
     }
 
     /// Whether the ongoing reassignment targets exactly these replica IDs, in any order.
-    pub(super) fn becomes(&self, ids: &[u64]) -> bool {
+    pub(super) fn has_target(&self, ids: &[u64]) -> bool {
         self.reassign.as_ref().is_some_and(|change| {
             change.target.len() == ids.len() && change.target.iter().all(|r| ids.contains(&r.id))
         })
@@ -145,11 +145,11 @@ impl Topic {
 
     /// The minimum number of replicas per partition: the initial replication factor, or more if
     /// replicas were added.
-    pub fn replicas_each(&self) -> usize {
+    pub fn min_replica_count(&self) -> usize {
         let partitions = self.partitions.iter();
-        let least = partitions.map(|partition| partition.target().len()).min();
+        let min = partitions.map(|partition| partition.target().len()).min();
         let made_with = usize::try_from(self.replication_factor).unwrap_or(0);
-        least.unwrap_or(0).max(made_with)
+        min.unwrap_or(0).max(made_with)
     }
 
     /// Partitions with their numbers.
@@ -174,13 +174,13 @@ pub(super) fn partition_mut(
 }
 
 /// Decodes replicas. Only snapshots carry the `lost` flag.
-pub(super) fn replicas_from(replicas: &[pb::Replica], image: bool) -> Box<[Replica]> {
+pub(super) fn replicas_from(replicas: &[pb::Replica], in_snapshot: bool) -> Box<[Replica]> {
     replicas
         .iter()
         .map(|replica| Replica {
             id: replica.replica_id,
             broker: replica.broker_id,
-            lost: image && replica.lost,
+            lost: in_snapshot && replica.lost,
         })
         .collect()
 }
@@ -211,7 +211,7 @@ pub(super) fn partition_from(partition: &pb::Partition) -> Result<Partition, Rej
         replicas: replicas_from(&partition.replicas, true),
         revision: partition.revision,
         reassign,
-        founding: partition.founding,
+        bootstrap: partition.founding,
         recovery: partition.recovery.map(recovery_from),
     })
 }
@@ -241,7 +241,7 @@ fn partition_to(number: i32, partition: &Partition) -> pb::Partition {
         partition: number,
         replicas: replicas_to(&partition.replicas),
         revision: partition.revision,
-        founding: partition.founding,
+        founding: partition.bootstrap,
         recovery: partition.recovery.as_ref().map(recovery_to),
         target: reassign.map_or_else(Vec::new, |change| replicas_to(&change.target)),
         abandoned: reassign.map_or_else(Vec::new, |change| replicas_to(&change.abandoned)),

@@ -51,13 +51,13 @@ impl Table {
     ) -> Result<(), Rejected> {
         for partition in more {
             if usize::try_from(partition.partition) != Ok(partitions.len()) {
-                return Err(Rejected::NotDense);
+                return Err(Rejected::NotConsecutive);
             }
             partitions.push(Partition {
                 replicas: replicas_from(&partition.replicas, false),
                 revision: index,
                 reassign: None,
-                founding: true,
+                bootstrap: true,
                 recovery: None,
             });
         }
@@ -98,9 +98,9 @@ impl Table {
 
     /// Creates tombstones for replicas. A lost replica has no data and needs no tombstone.
     pub(super) fn add_tombstones<'a>(&mut self, replicas: impl Iterator<Item = &'a Replica>) {
-        let there = replicas.filter(|replica| !replica.lost);
+        let existing = replicas.filter(|replica| !replica.lost);
         self.tombstones
-            .extend(there.map(|replica| (replica.id, replica.broker)));
+            .extend(existing.map(|replica| (replica.id, replica.broker)));
     }
 
     pub(super) fn grow(

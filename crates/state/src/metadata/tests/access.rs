@@ -24,7 +24,7 @@ fn credential(mechanism: ScramMechanism, bytes: usize) -> ScramCredential {
     }
 }
 
-fn rule(name: &str, pattern: AclPattern, deny: bool) -> Acl {
+fn sample_acl(name: &str, pattern: AclPattern, deny: bool) -> Acl {
     Acl {
         resource: AclResource::Topic.into(),
         name: name.to_owned(),
@@ -44,8 +44,8 @@ fn planned(table: &Table) -> [Command; 3] {
     };
     let acls = AlterAclsRequest {
         add: vec![
-            rule("orders", AclPattern::Literal, false),
-            rule("log-", AclPattern::Prefixed, true),
+            sample_acl("orders", AclPattern::Literal, false),
+            sample_acl("log-", AclPattern::Prefixed, true),
         ],
         ..Default::default()
     };
@@ -63,7 +63,7 @@ fn planned(table: &Table) -> [Command; 3] {
 
 #[test]
 fn users_acls_and_quotas_survive_a_snapshot() {
-    let mut table = founded();
+    let mut table = bootstrapped();
     for planned in planned(&table) {
         table.apply(NEXT, &command("", planned)).unwrap();
     }
@@ -71,20 +71,20 @@ fn users_acls_and_quotas_survive_a_snapshot() {
     assert_eq!((access.users.len(), access.acls.len()), (1, 2));
     let limits = access.quotas.values().next().unwrap();
     assert_eq!(limits.produce, Some(1000));
-    let image = Command::Image(table.snapshot());
+    let snapshot = Command::Image(table.snapshot());
     let mut again = Table::default();
-    again.apply(NEXT, &command("", image)).unwrap();
+    again.apply(NEXT, &command("", snapshot)).unwrap();
     assert_eq!(again, table);
     // Removing the last password removes the user.
-    let gone = AlterUserRequest {
+    let removal = AlterUserRequest {
         name: "ann".to_owned(),
         remove: vec![ScramMechanism::Sha256.into()],
         ..Default::default()
     };
-    let removed = plan::alter_user(&table, &gone).unwrap();
+    let removed = plan::alter_user(&table, &removal).unwrap();
     table.apply(NEXT, &command("", removed)).unwrap();
     assert!(table.access().users.is_empty());
-    assert!(plan::alter_user(&table, &gone).is_err());
+    assert!(plan::alter_user(&table, &removal).is_err());
     let none = Quota {
         user: Some("ann".to_owned()),
         ..Default::default()
@@ -96,7 +96,7 @@ fn users_acls_and_quotas_survive_a_snapshot() {
 
 #[test]
 fn invalid_users_and_credentials_are_rejected() {
-    let table = founded();
+    let table = bootstrapped();
     let with = |name: &str, credential: ScramCredential| AlterUserRequest {
         name: name.to_owned(),
         set: vec![credential],
@@ -105,8 +105,8 @@ fn invalid_users_and_credentials_are_rejected() {
     let good = credential(ScramMechanism::Sha512, 64);
     assert!(plan::alter_user(&table, &with("ann", good.clone())).is_ok());
     for name in ["", "*", "a:b", "a,b", "a b", "ann\u{e9}", &"a".repeat(250)] {
-        let refused = plan::alter_user(&table, &with(name, good.clone()));
-        assert!(refused.is_err(), "{name}");
+        let rejected = plan::alter_user(&table, &with(name, good.clone()));
+        assert!(rejected.is_err(), "{name}");
     }
     for (iterations, salt, key) in [
         (100, 16, 64),
@@ -125,8 +125,8 @@ fn invalid_users_and_credentials_are_rejected() {
 }
 
 #[test]
-fn what_the_first_version_wrote_is_read() {
-    let mut table = founded();
+fn first_version_encoding_is_readable() {
+    let mut table = bootstrapped();
     for (text, planned) in WRITTEN.iter().zip(planned(&table)) {
         let bytes: Vec<u8> = (0..text.len() / 2)
             .map(|at| u8::from_str_radix(&text[2 * at..2 * at + 2], 16).unwrap())
@@ -155,7 +155,7 @@ fn quotas_can_be_changed_and_removed_at_the_limit() {
         produce_bytes,
         ..Quota::default()
     };
-    let mut table = founded();
+    let mut table = bootstrapped();
     for user in 0..crate::access::QUOTAS_MAX {
         let set = Command::AlterQuota(quota(user, Some(1)));
         table.apply(NEXT, &command("", set)).unwrap();

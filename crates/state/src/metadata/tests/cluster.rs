@@ -114,11 +114,11 @@ impl Cluster {
     /// Asserts that a snapshot restores the same cluster metadata.
     pub(super) fn check_snapshot(&self) {
         let mut restored = Table::default();
-        let image = pb::MetadataCommand {
+        let snapshot = pb::MetadataCommand {
             request_id: String::new(),
             command: Some(Command::Image(self.table.snapshot())),
         };
-        assert_eq!(restored.apply(1, &image), Ok(Effect::Replaced));
+        assert_eq!(restored.apply(1, &snapshot), Ok(Effect::Replaced));
         assert_eq!(restored, self.table);
     }
 }
@@ -155,18 +155,21 @@ impl Cluster {
 
     /// Begins the moves given, and finishes them.
     pub(super) fn carry_out(&mut self, moves: &[Move]) {
-        for one in moves {
-            let command = plan::replace(&self.table, one, None).expect("the move fits");
+        for planned in moves {
+            let command = plan::replace(&self.table, planned, None).expect("the move fits");
             self.apply(command).unwrap();
         }
-        for one in moves {
-            self.finish(one.topic, one.partition).unwrap();
+        for planned in moves {
+            self.finish(planned.topic, planned.partition).unwrap();
         }
     }
 
     /// Repairs that may begin now.
     pub(super) fn due(&self, liveness: &Liveness) -> Vec<Move> {
-        moves::admit(&self.table, &moves::healing(&self.table, liveness.view()))
+        moves::admit(
+            &self.table,
+            &moves::repair_moves(&self.table, liveness.view()),
+        )
     }
 
     /// Runs repairs until none remain, and returns the moves made.

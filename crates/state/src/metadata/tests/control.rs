@@ -12,12 +12,12 @@ use crate::metadata::placement::Placement;
 use crate::metadata::plan;
 use crate::metadata::table::OperationResult;
 
-const ROUNDS_MAX: usize = 500;
+const PASSES_MAX: usize = 500;
 
 /// Runs reconciliation passes. Each pass's leadership transfers and reassignments complete before
 /// the next pass.
 fn settle(c: &mut Cluster, liveness: &Liveness, leaders: &mut HashMap<(Uuid, i32), i32>) {
-    for _ in 0..ROUNDS_MAX {
+    for _ in 0..PASSES_MAX {
         let everyone = |topic, number| c.brokers(topic, number);
         let soft = SoftState {
             view: liveness.view(),
@@ -30,8 +30,8 @@ fn settle(c: &mut Cluster, liveness: &Liveness, leaders: &mut HashMap<(Uuid, i32
         if due.is_empty() && handed.is_empty() {
             return;
         }
-        for one in handed {
-            leaders.insert((one.topic, one.partition), one.to);
+        for transfer in handed {
+            leaders.insert((transfer.topic, transfer.partition), transfer.to);
         }
         for action in due {
             if let Some(command) = action.plan(&c.table, 50) {
@@ -141,7 +141,7 @@ fn a_cancelled_decommission_leaves_the_broker_active() {
     assert_eq!(result(&c, 1), Some(OperationResult::Superseded));
     assert!(plan::cancel(&c.table, id, 3).is_err());
     let all = c.all_live();
-    assert_eq!(moves::healing(&c.table, all.view()), []);
+    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
 }
 
 #[test]

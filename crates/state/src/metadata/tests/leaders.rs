@@ -77,14 +77,14 @@ fn preferred_leaders_can_be_levelled_by_order_alone() {
             let mut brokers = c.brokers(topic, number);
             brokers.sort_unstable();
             let topic = c.table.topic(topic).unwrap().clone();
-            let wish = plan::MovePartition {
+            let request = plan::MovePartition {
                 topic: &topic,
                 partition: number,
                 brokers: &brokers,
                 operation: operations.next().unwrap(),
                 now_ms: 1,
             };
-            if let Ok(command) = plan::move_partition(&c.table, &wish) {
+            if let Ok(command) = plan::move_partition(&c.table, &request) {
                 c.apply(command).unwrap();
             }
         }
@@ -94,14 +94,14 @@ fn preferred_leaders_can_be_levelled_by_order_alone() {
     for (topic, number, replicas) in leaders::balance_preferred(&c.table) {
         let brokers: Vec<i32> = replicas.iter().map(|one| one.broker).collect();
         let topic = c.table.topic(topic).unwrap().clone();
-        let wish = plan::MovePartition {
+        let request = plan::MovePartition {
             topic: &topic,
             partition: number,
             brokers: &brokers,
             operation: operations.next().unwrap(),
             now_ms: 1,
         };
-        let command = plan::move_partition(&c.table, &wish).unwrap();
+        let command = plan::move_partition(&c.table, &request).unwrap();
         c.apply(command).unwrap();
     }
     assert!(width((1..=3).map(|id| leads(&c, id))) <= 1);
@@ -165,7 +165,7 @@ fn a_broker_can_stop_when_majorities_are_left() {
     assert_eq!(at_risk.len(), 1);
     let one = at_risk[0];
     assert_eq!(
-        (one.topic, one.partition, one.left, one.needed),
+        (one.topic, one.partition, one.remaining, one.needed),
         (t, 0, 1, 2)
     );
     // The majority does not need the lagging replica.

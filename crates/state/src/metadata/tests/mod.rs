@@ -15,9 +15,9 @@ use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_proto::v1::ConfigChange;
 use uuid::Uuid;
 
-use super::epochs::EPOCHS_REMEMBERED;
+use super::epochs::TRACKED_PRODUCERS_MAX;
 use super::plan::{self, Bounds, NewTopic};
-use super::table::{Effect, INDEX_UNKNOWN as NEXT, REQUESTS_REMEMBERED, Rejected, Table};
+use super::table::{Effect, INDEX_UNKNOWN as NEXT, RETAINED_REQUESTS_MAX, Rejected, Table};
 use crate::topic::config::Defaults;
 
 fn bounds() -> Bounds {
@@ -35,7 +35,7 @@ fn command(request: &str, command: Command) -> pb::MetadataCommand {
     }
 }
 
-fn founded() -> Table {
+fn bootstrapped() -> Table {
     let mut table = Table::default();
     for (request, c) in [
         (
@@ -80,8 +80,8 @@ fn create(table: &mut Table, name: &str, partitions: i32) -> Result<Uuid, Option
 }
 
 #[test]
-fn a_topic_lives_grows_and_dies() {
-    let mut table = founded();
+fn topic_is_created_expanded_and_deleted() {
+    let mut table = bootstrapped();
     let id = create(&mut table, "orders", 3).unwrap();
     let topic = table.topic_named("orders").unwrap().clone();
     assert_eq!(
@@ -96,15 +96,15 @@ fn a_topic_lives_grows_and_dies() {
     assert_eq!(table.topic(id).unwrap().partitions[4].replicas[0].id, 5);
     assert_eq!(table.partition_count(), 5);
 
-    let gone = plan::delete_topic(&topic).unwrap();
-    let effect = table.apply(NEXT, &command("", gone.clone())).unwrap();
+    let deleted = plan::delete_topic(&topic).unwrap();
+    let effect = table.apply(NEXT, &command("", deleted.clone())).unwrap();
     assert!(matches!(effect, Effect::Deleted(t) if t.partitions.len() == 5));
     assert_eq!(
         table.tombstones().keys().copied().collect::<Vec<_>>(),
         [1, 2, 3, 4, 5]
     );
     assert_eq!(
-        table.apply(NEXT, &command("", gone)),
+        table.apply(NEXT, &command("", deleted)),
         Err(Rejected::UnknownTopic)
     );
     // A recreated topic is another topic, with replicas of its own.
@@ -115,7 +115,7 @@ fn a_topic_lives_grows_and_dies() {
 
 #[test]
 fn names_collide_as_in_kafka() {
-    let mut table = founded();
+    let mut table = bootstrapped();
     create(&mut table, "a.b", 1).unwrap();
     for name in ["a.b", "a_b"] {
         assert_eq!(create(&mut table, name, 1), Err(Some(Reason::TopicExists)));
@@ -129,7 +129,7 @@ fn names_collide_as_in_kafka() {
 
 #[test]
 fn counts_are_bounded() {
-    let mut table = founded();
+    let mut table = bootstrapped();
     for partitions in [0, -1, i32::MIN, 1001, i32::MAX] {
         assert_eq!(
             create(&mut table, "t", partitions),
@@ -151,8 +151,8 @@ fn counts_are_bounded() {
 }
 
 #[test]
-fn more_replicas_than_brokers_are_refused() {
-    let table = founded();
+fn more_replicas_than_brokers_are_rejected() {
+    let table = bootstrapped();
     let config = HashMap::new();
     for factor in [2, 3, -1, i32::MAX] {
         let new = NewTopic {
@@ -176,7 +176,7 @@ fn more_replicas_than_brokers_are_refused() {
 
 #[test]
 fn a_request_is_applied_once_and_remembered_within_a_bound() {
-    let mut table = founded();
+    let mut table = bootstrapped();
     let reserve = |next| Command::ReserveProducerIds(pb::ReserveProducerIds { next });
     table.apply(NEXT, &command("one", reserve(10))).unwrap();
     assert_eq!(
@@ -184,7 +184,7 @@ fn a_request_is_applied_once_and_remembered_within_a_bound() {
         Err(Rejected::AppliedBefore)
     );
     assert_eq!(table.next_producer_id(), 10);
-    for n in 0..REQUESTS_REMEMBERED {
+    for n in 0..RETAINED_REQUESTS_MAX {
         table
             .apply(NEXT, &command(&format!("r{n}"), reserve(30)))
             .unwrap();
@@ -196,7 +196,7 @@ fn a_request_is_applied_once_and_remembered_within_a_bound() {
 
 #[test]
 fn reservations_never_go_back() {
-    let mut table = founded();
+    let mut table = bootstrapped();
     let reserve = |next| Command::ReserveProducerIds(pb::ReserveProducerIds { next });
     table.apply(NEXT, &command("", reserve(2000))).unwrap();
     table.apply(NEXT, &command("", reserve(1000))).unwrap();
@@ -205,9 +205,9 @@ fn reservations_never_go_back() {
 
 #[test]
 fn snapshot_restores_the_table() {
-    let mut table = founded();
+    let mut table = bootstrapped();
     let id = create(&mut table, "kept", 7).unwrap();
-    let gone = create(&mut table, "gone", 2).unwrap();
+    let deleted = create(&mut table, "gone", 2).unwrap();
     let alter = plan::alter_config(
         table.topic(id).unwrap(),
         &[ConfigChange {
@@ -218,20 +218,20 @@ fn snapshot_restores_the_table() {
     )
     .unwrap();
     table.apply(NEXT, &command("alter", alter)).unwrap();
-    let delete = plan::delete_topic(table.topic(gone).unwrap()).unwrap();
+    let delete = plan::delete_topic(table.topic(deleted).unwrap()).unwrap();
     table.apply(NEXT, &command("delete", delete)).unwrap();
     for grant in [(7, 1), (3, 4), (7, 2)] {
         table.apply(NEXT, &command("", grant_epoch(grant))).unwrap();
     }
 
     let mut restored = Table::default();
-    let image = Command::Image(table.snapshot());
+    let snapshot = Command::Image(table.snapshot());
     assert_eq!(
-        restored.apply(NEXT, &command("", image)),
+        restored.apply(NEXT, &command("", snapshot)),
         Ok(Effect::Replaced)
     );
     assert_eq!(restored, table);
-    assert_eq!(restored.applied_request("delete"), Some(gone));
+    assert_eq!(restored.applied_request("delete"), Some(deleted));
 
     let bury = plan::remove_tombstones(&restored, &[7, 9, 100]).unwrap();
     restored.apply(NEXT, &command("", bury)).unwrap();
@@ -250,7 +250,7 @@ fn grant_epoch((producer_id, epoch): (i64, i32)) -> Command {
 
 #[test]
 fn an_epoch_is_granted_once() {
-    let mut table = founded();
+    let mut table = bootstrapped();
     let reserve = Command::ReserveProducerIds(pb::ReserveProducerIds { next: 1_000_000 });
     table.apply(NEXT, &command("", reserve)).unwrap();
     let raise = |table: &mut Table, id, epoch| {
@@ -281,10 +281,10 @@ fn an_epoch_is_granted_once() {
         Err(Some(Reason::UnknownProducer))
     );
     // Evicted IDs get no more epochs; newer IDs are unaffected.
-    for id in 0..EPOCHS_REMEMBERED as i64 {
+    for id in 0..TRACKED_PRODUCERS_MAX as i64 {
         raise(&mut table, 100 + id, 0).unwrap();
     }
-    assert_eq!(table.epochs().iter().count(), EPOCHS_REMEMBERED);
+    assert_eq!(table.epochs().iter().count(), TRACKED_PRODUCERS_MAX);
     for forgotten in [4, 5, 6] {
         assert_eq!(raise(&mut table, forgotten, 0), Ok(false));
     }
@@ -295,7 +295,7 @@ fn an_epoch_is_granted_once() {
 #[test]
 fn references_are_resolved_once_and_within_a_bound() {
     use timberline_proto::v1::{TopicRef, topic_ref::Ref};
-    let mut table = founded();
+    let mut table = bootstrapped();
     let a = create(&mut table, "a", 3).unwrap();
     create(&mut table, "b", 2).unwrap();
     let by = |name: &str| TopicRef {
@@ -317,7 +317,7 @@ fn references_are_resolved_once_and_within_a_bound() {
 
 #[test]
 fn configuration_is_changed_and_taken_back() {
-    let mut table = founded();
+    let mut table = bootstrapped();
     let id = create(&mut table, "t", 1).unwrap();
     let change = |key: &str, value: Option<&str>| ConfigChange {
         key: key.into(),
@@ -351,7 +351,7 @@ fn configuration_is_changed_and_taken_back() {
 
 #[test]
 fn commands_that_do_not_fit_change_nothing() {
-    let mut table = founded();
+    let mut table = bootstrapped();
     create(&mut table, "t", 1).unwrap();
     let before = table.clone();
     let id = super::table::id_bytes(Uuid::new_v4());
@@ -404,9 +404,9 @@ fn cluster_keeps_its_bootstrap_defaults() {
         };
         let found = command("", Command::FoundCluster(found));
         table.apply(NEXT, &found).unwrap();
-        let image = command("", Command::Image(table.snapshot()));
+        let snapshot = command("", Command::Image(table.snapshot()));
         let mut again = Table::default();
-        again.apply(NEXT, &image).unwrap();
+        again.apply(NEXT, &snapshot).unwrap();
         for table in [&table, &again] {
             assert_eq!(table.cluster().unwrap().opens_groups(), opens);
         }

@@ -16,8 +16,8 @@ use crate::metadata::table::BrokerState;
 fn check_racks(c: &Cluster) {
     for spread in spreads(&c.table) {
         let replicas: usize = spread.values().sum();
-        let most = *spread.values().max().unwrap();
-        assert!(replicas == 1 || most < majority(replicas), "{spread:?}");
+        let max = *spread.values().max().unwrap();
+        assert!(replicas == 1 || max < majority(replicas), "{spread:?}");
     }
 }
 
@@ -35,14 +35,14 @@ proptest! {
             c.topic(&format!("t{at}"), *partitions, *factor);
         }
         let leaver = (leaver % c.table.brokers().len()) as i32 + 1;
-        let had = c.table.replicas_on(leaver);
+        let hosted = c.table.replicas_on(leaver);
         c.set_state(leaver, BrokerState::Decommissioning);
         let all = c.all_live();
-        let plan = moves::healing(&c.table, all.view());
-        prop_assert_eq!(&plan, &moves::healing(&c.table, all.view()));
+        let plan = moves::repair_moves(&c.table, all.view());
+        prop_assert_eq!(&plan, &moves::repair_moves(&c.table, all.view()));
         let moves = c.heal(&all);
         prop_assert_eq!(c.table.replicas_on(leaver), 0);
-        prop_assert_eq!(moves.len(), had);
+        prop_assert_eq!(moves.len(), hosted);
         prop_assert!(moves.iter().all(|one| one.from == leaver && one.reason == MoveReason::Decommission));
         check_racks(&c);
         prop_assert_eq!(moves::violations(&c.table), vec![]);
@@ -95,13 +95,13 @@ proptest! {
         let mut c = cluster(&sizes);
         c.topic("t", partitions, 3);
         let dead = (dead % c.table.brokers().len()) as i32 + 1;
-        let had = c.table.replicas_on(dead);
+        let hosted = c.table.replicas_on(dead);
         let mut all = c.all_live();
         all.live.remove(&dead);
         prop_assert_eq!(c.heal(&all), vec![], "not gone for long enough");
         all.kill(dead);
         let moves = c.heal(&all);
-        prop_assert_eq!(moves.len(), had);
+        prop_assert_eq!(moves.len(), hosted);
         prop_assert_eq!(c.table.replicas_on(dead), 0);
         check_racks(&c);
         // When the broker returns, no replica moves back automatically.
@@ -137,14 +137,14 @@ proptest! {
 }
 
 #[test]
-fn healing_pauses_while_a_whole_rack_is_gone() {
+fn repair_pauses_while_a_whole_rack_is_offline() {
     let mut c = cluster(&[2, 2, 2, 2]);
     c.topic("t", 12, 3);
     let mut all = c.all_live();
     all.kill(1);
-    assert!(!moves::healing(&c.table, all.view()).is_empty());
+    assert!(!moves::repair_moves(&c.table, all.view()).is_empty());
     all.kill(2);
-    assert_eq!(moves::healing(&c.table, all.view()), []);
+    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
     // Once the operator decommissions the rack's brokers, repairs no longer wait for the rack.
     c.set_state(1, BrokerState::Decommissioning);
     c.set_state(2, BrokerState::Decommissioning);
@@ -159,7 +159,7 @@ fn no_rack_gets_a_majority_because_another_is_gone() {
     c.topic("t", 6, 3);
     let mut all = c.all_live();
     all.kill(1);
-    assert_eq!(moves::healing(&c.table, all.view()), []);
+    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
     // A fourth rack provides a valid destination.
     c.register(6, "r3", 1);
     all.live.insert(6);
@@ -168,18 +168,18 @@ fn no_rack_gets_a_majority_because_another_is_gone() {
 }
 
 #[test]
-fn a_lost_disk_is_filled_again_where_it_was() {
+fn lost_replicas_are_rebuilt_on_the_same_broker() {
     let mut c = cluster(&[1, 1, 1]);
     let t = c.topic("t", 3, 3);
     c.register(2, "r1", 2);
     let mut all = c.all_live();
     all.live.remove(&2);
-    assert_eq!(moves::healing(&c.table, all.view()), []);
+    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
     all.live.insert(2);
     c.set_state(2, BrokerState::Draining);
-    assert_eq!(moves::healing(&c.table, all.view()), []);
+    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
     c.set_state(2, BrokerState::Active);
-    let plan = moves::healing(&c.table, all.view());
+    let plan = moves::repair_moves(&c.table, all.view());
     assert!(plan.iter().all(|one| (one.from, one.to) == (2, 2)));
     assert_eq!(c.heal(&all).len(), 3);
     for number in 0..3 {
@@ -199,7 +199,7 @@ fn partitions_without_a_majority_are_not_moved() {
     let mut all = c.all_live();
     all.kill(a);
     all.kill(b);
-    assert_eq!(moves::healing(&c.table, all.view()), []);
+    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
 }
 
 /// Kafka's tools add replicas by listing more brokers.
@@ -210,14 +210,14 @@ fn replicas_are_added_by_naming_more_brokers() {
     let mut operations = (1..).map(Uuid::from_u128);
     let mut name = |c: &mut Cluster, number: i32, brokers: &[i32]| {
         let topic = c.table.topic(t).unwrap().clone();
-        let wish = plan::MovePartition {
+        let request = plan::MovePartition {
             topic: &topic,
             partition: number,
             brokers,
             operation: operations.next().unwrap(),
             now_ms: 1,
         };
-        let command = plan::move_partition(&c.table, &wish)?;
+        let command = plan::move_partition(&c.table, &request)?;
         c.apply(command).unwrap();
         if c.partition(t, number).reassign.is_some() {
             c.finish(t, number).unwrap();
@@ -226,9 +226,9 @@ fn replicas_are_added_by_naming_more_brokers() {
     };
     name(&mut c, 0, &[1, 2, 3]).unwrap();
     assert_eq!(c.brokers(t, 0), [1, 2, 3]);
-    assert_eq!(c.table.topic(t).unwrap().replicas_each(), 1);
+    assert_eq!(c.table.topic(t).unwrap().min_replica_count(), 1);
     name(&mut c, 1, &[3, 1]).unwrap();
-    assert_eq!(c.table.topic(t).unwrap().replicas_each(), 2);
+    assert_eq!(c.table.topic(t).unwrap().min_replica_count(), 2);
     // New partitions get the same number of replicas.
     let topic = c.table.topic(t).unwrap().clone();
     let live = c.table.brokers().keys().copied().collect();
@@ -253,7 +253,7 @@ fn replicas_are_added_by_naming_more_brokers() {
 }
 
 #[test]
-fn changes_of_a_cancelled_operation_are_turned_back() {
+fn changes_of_a_cancelled_operation_are_rolled_back() {
     let mut c = cluster(&[2, 2, 2]);
     let t = c.topic("t", 1, 3);
     let mut all = c.all_live();
@@ -284,7 +284,7 @@ fn stuck_reassignments_are_rolled_back() {
     let replace = plan::replace(&c.table, &plan[0], None).unwrap();
     c.apply(replace).unwrap();
     assert_eq!(moves::stuck(&c.table, all.view()), []);
-    assert_eq!(moves::healing(&c.table, all.view()), []);
+    assert_eq!(moves::repair_moves(&c.table, all.view()), []);
     all.kill(plan[0].to);
     assert_eq!(moves::stuck(&c.table, all.view()), [(t, 0)]);
     let back = plan::roll_back(&c.table, t, 0, 1).unwrap();

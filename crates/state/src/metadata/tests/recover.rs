@@ -15,7 +15,11 @@ use crate::metadata::plan::{
 use crate::metadata::table::{Effect, Rejected, Replica, Table, id_bytes};
 
 /// A surviving replica, with its last entry.
-fn left(broker: i32, replica: u64, (last_term, last_index): (u64, u64)) -> SurvivingReplica {
+fn surviving_replica(
+    broker: i32,
+    replica: u64,
+    (last_term, last_index): (u64, u64),
+) -> SurvivingReplica {
     SurvivingReplica {
         broker,
         report: pb::Survivor {
@@ -35,20 +39,20 @@ fn take(
     topic: Uuid,
     lost: &[i32],
     left: &[SurvivingReplica],
-    asked: Option<i32>,
+    requested: Option<i32>,
 ) -> Result<(SelectedSurvivor, Command), Reason> {
     let lost: BTreeSet<i32> = lost.iter().copied().collect();
-    let wish = RecoverPartition {
+    let request = RecoverPartition {
         topic: table.topic(topic).unwrap(),
         partition: 0,
         lost: &lost,
-        take: asked,
+        selected_broker: requested,
         survivors: left,
         claimed_term: 9,
         now_ms: 5,
     };
-    let taken = plan::select_survivor(table, &wish).map_err(|error| error.reason.unwrap())?;
-    let command = taken.command(table, &wish);
+    let taken = plan::select_survivor(table, &request).map_err(|error| error.reason.unwrap())?;
+    let command = taken.command(table, &request);
     let command = command.map_err(|error| error.reason.unwrap())?;
     Ok((taken, command))
 }
@@ -59,7 +63,7 @@ fn recovered_partition_regains_replicas_across_racks() {
     let topic = c.topic("t", 1, 3);
     let old: Vec<Replica> = c.partition(topic, 0).replicas.to_vec();
     let (taken, recover) = {
-        let survivor = left(old[1].broker, old[1].id, (4, 20));
+        let survivor = surviving_replica(old[1].broker, old[1].id, (4, 20));
         let lost = [old[0].broker, old[2].broker];
         take(&c.table, topic, &lost, &[survivor], None).unwrap()
     };
@@ -104,7 +108,7 @@ fn fewer_brokers_than_replicas_wait_for_more() {
     let mut c = Cluster::new(&["a", "b", "c"]);
     let topic = c.topic("t", 1, 3);
     let old: Vec<Replica> = c.partition(topic, 0).replicas.to_vec();
-    let survivor = left(old[0].broker, old[0].id, (4, 20));
+    let survivor = surviving_replica(old[0].broker, old[0].id, (4, 20));
     let lost = [old[1].broker, old[2].broker];
     let (_, recover) = take(&c.table, topic, &lost, &[survivor], None).unwrap();
     c.apply(recover).unwrap();
@@ -121,7 +125,7 @@ fn most_up_to_date_survivor_is_selected_by_default() {
         let mut replicas = c.partition(topic, 0).replicas.iter();
         replicas.find(|one| one.broker == broker).unwrap().id
     };
-    let one = |broker: i32, last: (u64, u64)| left(broker, id(&c, broker), last);
+    let one = |broker: i32, last: (u64, u64)| surviving_replica(broker, id(&c, broker), last);
     let lost = [3, 4, 5];
     let best = |left: &[SurvivingReplica]| {
         take(&c.table, topic, &lost, left, None).map(|(taken, _)| taken.broker)
@@ -158,23 +162,23 @@ fn live_or_undeclared_replicas_are_not_abandoned() {
     let topic = c.topic("t", 1, 3);
     let old: Vec<Replica> = c.partition(topic, 0).replicas.to_vec();
     let [first, second, third] = [0, 1, 2].map(|at| old[at].broker);
-    let one = |at: usize| left(old[at].broker, old[at].id, (4, 20));
-    let refused = |lost: &[i32], left: &[SurvivingReplica]| {
+    let one = |at: usize| surviving_replica(old[at].broker, old[at].id, (4, 20));
+    let rejected = |lost: &[i32], left: &[SurvivingReplica]| {
         take(&c.table, topic, lost, left, None).unwrap_err()
     };
     // Unresponsive but not declared lost.
-    assert_eq!(refused(&[second], &[one(0)]), Reason::InvalidArgument);
+    assert_eq!(rejected(&[second], &[one(0)]), Reason::InvalidArgument);
     // Declared lost but responsive.
     assert_eq!(
-        refused(&[first, second, third], &[one(0)]),
+        rejected(&[first, second, third], &[one(0)]),
         Reason::BrokerState
     );
-    assert_eq!(refused(&[second, 77], &[one(0)]), Reason::UnknownBroker);
-    assert_eq!(refused(&[third], &[one(0), one(1)]), Reason::MajorityAlive);
+    assert_eq!(rejected(&[second, 77], &[one(0)]), Reason::UnknownBroker);
+    assert_eq!(rejected(&[third], &[one(0), one(1)]), Reason::MajorityAlive);
     let mut leads = one(0);
     leads.report.leads = true;
-    assert_eq!(refused(&[second, third], &[leads]), Reason::MajorityAlive);
-    assert_eq!(refused(&[first, second, third], &[]), Reason::NoSurvivor);
+    assert_eq!(rejected(&[second, third], &[leads]), Reason::MajorityAlive);
+    assert_eq!(rejected(&[first, second, third], &[]), Reason::NoSurvivor);
     // A broker whose disk is already known to be lost need not be declared lost.
     c.register(second, "b", 2);
     c.register(third, "c", 2);
@@ -202,7 +206,7 @@ fn a_change_that_needs_both_majorities_is_stuck_without_either() {
         ..Default::default()
     }))
     .unwrap();
-    let one = |at: usize| left(old[at].broker, old[at].id, (4, 20));
+    let one = |at: usize| surviving_replica(old[at].broker, old[at].id, (4, 20));
     let all = [one(0), one(1), one(2)];
     let (taken, recover) = take(&c.table, topic, &elsewhere, &all, None).unwrap();
     assert_eq!(taken.lost, elsewhere);
@@ -223,7 +227,10 @@ fn diverging_survivors_are_reported_before_recovery() {
         revision: 1,
         lost: vec![3],
     };
-    let both = [left(1, 1, (5, 20)), left(2, 2, (5, 15))];
+    let both = [
+        surviving_replica(1, 1, (5, 20)),
+        surviving_replica(2, 2, (5, 15)),
+    ];
     let compare = |left: &[SurvivingReplica], chains: &[u64]| {
         plan::compare(&taken, left, chains).map_err(|error| error.reason.unwrap())
     };
@@ -231,7 +238,10 @@ fn diverging_survivors_are_reported_before_recovery() {
     assert_eq!(compare(&both, &[77, 78]), Err(Reason::SurvivorsDiverge));
     // Entries deleted below the log start cannot be compared.
     assert_eq!(compare(&both, &[77, 0]), Ok(()));
-    let more = [left(1, 1, (5, 20)), left(2, 2, (4, 25))];
+    let more = [
+        surviving_replica(1, 1, (5, 20)),
+        surviving_replica(2, 2, (4, 25)),
+    ];
     assert_eq!(compare(&more, &[77, 0]), Err(Reason::SurvivorsDiverge));
 }
 
@@ -286,8 +296,8 @@ fn abandoned_directory_never_rejoins() {
         boot: None,
         kafka: None,
     };
-    let refused = plan::register_broker(&c.table, &registration, false).unwrap_err();
-    assert_eq!(refused.reason, Some(Reason::DirectoryGivenUp));
+    let rejected = plan::register_broker(&c.table, &registration, false).unwrap_err();
+    assert_eq!(rejected.reason, Some(Reason::DirectoryGivenUp));
     registration.directory = Uuid::from_u128(1234);
     let register = plan::register_broker(&c.table, &registration, false).unwrap();
     c.apply(register).unwrap();

@@ -67,7 +67,7 @@ fn a_replica_moves() {
     assert_eq!(created, c.index);
 
     let effect = c.apply(reassign(t, 0, &[(4, 4), (2, 2), (3, 3)])).unwrap();
-    assert!(matches!(effect, Effect::Replicas { buried, .. } if buried.is_empty()));
+    assert!(matches!(effect, Effect::Replicas { tombstoned: buried, .. } if buried.is_empty()));
     let p = c.partition(t, 0);
     assert_eq!(p.revision, c.index);
     assert_eq!(p.adding().map(|r| r.id).collect::<Vec<_>>(), [4]);
@@ -81,7 +81,7 @@ fn a_replica_moves() {
     );
 
     let effect = c.finish(t, 0).unwrap();
-    assert!(matches!(effect, Effect::Replicas { buried, .. } if buried[0].id == 1));
+    assert!(matches!(effect, Effect::Replicas { tombstoned: buried, .. } if buried[0].id == 1));
     assert_eq!(c.brokers(t, 0), [4, 2, 3]);
     assert_eq!(c.partition(t, 0).revision, c.index);
     assert_eq!(c.table.tombstones().get(&1), Some(&1));
@@ -122,7 +122,7 @@ fn cancelled_move_keeps_its_replica_until_rollback_finishes() {
 }
 
 #[test]
-fn another_order_is_in_force_at_once() {
+fn reordering_takes_effect_immediately() {
     let mut c = Cluster::new(&["a", "b", "c"]);
     let t = c.topic("t", 1, 3);
     let revision = c.partition(t, 0).revision;
@@ -134,15 +134,15 @@ fn another_order_is_in_force_at_once() {
 }
 
 #[test]
-fn changes_that_do_not_fit_are_refused() {
+fn invalid_changes_are_rejected() {
     let mut c = Cluster::new(&["a", "b", "c"]);
     let t = c.topic("t", 1, 2);
-    for (target, why) in [
+    for (target, reason) in [
         (&[][..], Rejected::Malformed("target")),
         (&[(1, 1), (9, 1)], Rejected::Malformed("target")),
         (&[(1, 1), (9, 7)], Rejected::UnknownBroker),
     ] {
-        assert_eq!(c.apply(reassign(t, 0, target)), Err(why));
+        assert_eq!(c.apply(reassign(t, 0, target)), Err(reason));
     }
     let fits = [(1, 1), (9, 3)];
     assert_eq!(
@@ -157,12 +157,13 @@ fn changes_that_do_not_fit_are_refused() {
 }
 
 #[test]
-fn a_topic_that_dies_takes_the_replicas_in_flight_along() {
+fn topic_deletion_includes_replicas_being_reassigned() {
     let mut c = Cluster::new(&["a", "b", "c"]);
     let t = c.topic("t", 1, 2);
-    let here = c.brokers(t, 0);
-    let free = (1..=3).find(|id| !here.contains(id)).unwrap();
-    c.apply(reassign(t, 0, &[(1, here[0]), (9, free)])).unwrap();
+    let current = c.brokers(t, 0);
+    let free = (1..=3).find(|id| !current.contains(id)).unwrap();
+    c.apply(reassign(t, 0, &[(1, current[0]), (9, free)]))
+        .unwrap();
     let delete = pb::DeleteTopic {
         topic_id: id_bytes(t),
     };
@@ -175,9 +176,9 @@ fn a_topic_that_dies_takes_the_replicas_in_flight_along() {
 fn a_broker_that_lost_its_disk_has_lost_its_replicas() {
     let mut c = Cluster::new(&["a", "b", "c"]);
     let t = c.topic("t", 3, 3);
-    let gone = c.topic("gone", 1, 3);
+    let deleted = c.topic("gone", 1, 3);
     let delete = pb::DeleteTopic {
-        topic_id: id_bytes(gone),
+        topic_id: id_bytes(deleted),
     };
     c.apply(Command::DeleteTopic(delete)).unwrap();
     assert_eq!(c.table.tombstones().len(), 3);
@@ -217,7 +218,7 @@ fn a_broker_that_lost_its_disk_has_lost_its_replicas() {
 }
 
 #[test]
-fn a_broker_goes_when_it_is_empty() {
+fn empty_broker_can_be_removed() {
     let mut c = Cluster::new(&["a", "b"]);
     let t = c.topic("t", 1, 2);
     let remove = |broker_id| {

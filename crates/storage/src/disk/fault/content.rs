@@ -130,7 +130,7 @@ impl Content {
     }
 
     /// Whether `[pos, pos + len)` overlaps an unreadable sector of the file.
-    pub(super) fn meets_bad(&self, pos: u64, len: usize) -> bool {
+    pub(super) fn overlaps_bad_sector(&self, pos: u64, len: usize) -> bool {
         let end = pos.saturating_add(len as u64).min(self.len());
         pos < end
             && self
@@ -260,14 +260,14 @@ impl Content {
             }
         }
         let pending = self.lens.len() as u64 - 1;
-        let kept = match pending {
+        let surviving = match pending {
             0 => 0,
             _ if rng.chance(bias) => pending,
             _ if rng.chance(3) => rng.below(pending),
             _ => 0,
         };
-        lost.lengths = u64::from(kept < pending);
-        for _ in 0..kept {
+        lost.lengths = u64::from(surviving < pending);
+        for _ in 0..surviving {
             self.commit_oldest_length();
         }
         self.lens.truncate(1);
@@ -277,16 +277,16 @@ impl Content {
     }
 
     /// Changes one to eight bytes of a sector, in cache and device alike.
-    pub(super) fn rot(&mut self, number: u64, seed: u64) {
+    pub(super) fn corrupt_sector(&mut self, number: u64, seed: u64) {
         let mut rng = Rng::new(seed);
         let start = number.saturating_mul(SECTOR as u64);
-        let room = self.len().saturating_sub(start).min(SECTOR as u64);
-        if room == 0 {
+        let available = self.len().saturating_sub(start).min(SECTOR as u64);
+        if available == 0 {
             return;
         }
         let mut flips: BTreeMap<usize, u8> = BTreeMap::new();
         for _ in 0..=rng.below(8) {
-            flips.insert(rng.below(room) as usize, 1 + rng.below(255) as u8);
+            flips.insert(rng.below(available) as usize, 1 + rng.below(255) as u8);
         }
         let sector = self.sector(number);
         for block in [&mut sector.cache, &mut sector.dev] {

@@ -201,7 +201,7 @@ impl Tree {
 
     /// Makes an entry durable as it is now, as if another process had changed and synced it.
     pub(super) fn sync_entry(&mut self, key: &Key) -> io::Result<()> {
-        self.dir_mut(key.0)?.keep(&key.1);
+        self.dir_mut(key.0)?.persist(&key.1);
         self.collect();
         Ok(())
     }
@@ -211,7 +211,7 @@ impl Tree {
     pub(super) fn sync_dir_partly(&mut self, ino: Ino, rng: &mut Rng) {
         for group in self.pending_groups() {
             if group.iter().any(|key| key.0 == ino) && rng.chance(5) {
-                self.keep_all(&group);
+                self.persist_all(&group);
             }
         }
     }
@@ -226,7 +226,7 @@ impl Tree {
                 .entry(group.first().map_or(ROOT, |key| key.0))
                 .or_insert_with(|| [0, 5, 10][rng.below(3) as usize]);
             if rng.chance(bias) {
-                self.keep_all(&group);
+                self.persist_all(&group);
             } else {
                 lost += group.len() as u64;
             }
@@ -288,11 +288,11 @@ impl Tree {
     /// The inode may still have another link, because a power loss can preserve both ends of a
     /// rename.
     fn on_unlink(&mut self, ino: Ino) {
-        let names_it = |node: &Node| match node {
+        let links_to_inode = |node: &Node| match node {
             Node::Dir(dir) => dir.cache.values().any(|named| *named == ino),
             Node::File(_) => false,
         };
-        if !self.nodes.values().any(names_it) {
+        if !self.nodes.values().any(links_to_inode) {
             self.unnamed.insert(ino);
         }
     }
@@ -325,10 +325,10 @@ impl Tree {
         groups
     }
 
-    fn keep_all(&mut self, group: &[Key]) {
+    fn persist_all(&mut self, group: &[Key]) {
         for (ino, name) in group {
             if let Some(Node::Dir(dir)) = self.nodes.get_mut(ino) {
-                dir.keep(name);
+                dir.persist(name);
             }
         }
     }
@@ -364,7 +364,7 @@ impl Directory {
     }
 
     /// Makes one entry durable.
-    fn keep(&mut self, name: &str) {
+    fn persist(&mut self, name: &str) {
         match self.cache.get(name) {
             Some(&ino) => self.dev.insert(name.to_owned(), ino),
             None => self.dev.remove(name),

@@ -160,7 +160,7 @@ fn reserve_extends_with_zeros_and_keeps_content() {
 }
 
 #[test]
-fn cut_bytes_do_not_come_back() {
+fn truncated_bytes_do_not_reappear() {
     on_both(|disk, dir| {
         let file = create(disk, &dir.join("f"));
         file.write_at(0, &[&pattern(3000, 5)]).unwrap();
@@ -294,8 +294,8 @@ fn locks_exclude() {
     on_both(|disk, dir| {
         for path in [dir.join("lock"), dir.to_owned()] {
             let held = disk.lock(&path).unwrap();
-            let refused = disk.lock(&path).unwrap_err();
-            assert_eq!(refused.kind(), ErrorKind::WouldBlock);
+            let rejected = disk.lock(&path).unwrap_err();
+            assert_eq!(rejected.kind(), ErrorKind::WouldBlock);
             drop(held);
             drop(disk.lock(&path).unwrap());
         }

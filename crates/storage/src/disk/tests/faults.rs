@@ -171,7 +171,7 @@ fn a_failed_sync_leaves_clean_pages_that_the_device_lacks() {
 }
 
 #[test]
-fn a_lying_sync_succeeds_and_loses() {
+fn falsely_successful_sync_loses_data() {
     let (disk, file) = with_file(4);
     file.write_at(0, &[&sectors(1, 5)]).unwrap();
     disk.lose_next_sync("/f");
@@ -250,7 +250,7 @@ fn rename_is_atomic() {
 }
 
 #[test]
-fn a_lost_directory_takes_its_files_along() {
+fn losing_a_directory_loses_its_files() {
     let mut lost = 0;
     for seed in 0..SEEDS {
         let disk = FaultDisk::new(seed);
@@ -338,7 +338,7 @@ fn writeback_makes_sectors_durable_without_a_sync() {
 }
 
 #[test]
-fn bad_sectors_fail_the_reads_that_meet_them() {
+fn reads_of_bad_sectors_fail() {
     let (disk, file) = with_file(7);
     file.write_at(0, &[&sectors(4, 1)]).unwrap();
     disk.bad_sector(Path::new("/f"), 2).unwrap();
@@ -359,7 +359,7 @@ fn bad_sectors_fail_the_reads_that_meet_them() {
 }
 
 #[test]
-fn planned_faults_strike_the_matching_call_once() {
+fn scheduled_fault_triggers_once_on_the_matching_call() {
     let (disk, file) = with_file(8);
     let other = open(&disk, "/other");
     disk.inject(Fault::WriteError, "/f", 1);
@@ -433,7 +433,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
 }
 
 #[test]
-fn rot_is_in_cache_and_device_and_the_same_for_a_seed() {
+fn corruption_is_deterministic_and_affects_cache_and_device() {
     let rotten = |seed| {
         let (disk, file) = with_file(10);
         file.write_at(0, &[&sectors(3, 1)]).unwrap();
@@ -474,7 +474,7 @@ fn changes_from_outside_are_durable() {
 }
 
 #[test]
-fn a_map_shows_the_cache_of_its_time_and_panics_where_the_real_one_kills() {
+fn map_slices_copy_the_cache_and_panic_instead_of_sigbus() {
     let (_disk, file) = with_file(12);
     let map = file.map(1 << 20).unwrap();
     file.write_at(0, &[b"before"]).unwrap();

@@ -57,14 +57,14 @@ fn failed_reservation_changes_nothing() {
         .unwrap();
     file.write_at(0, &[b"content"]).unwrap();
     let too_much = disk.total_bytes(dir.path()).unwrap() * 2;
-    let refused = file.reserve(0, too_much).unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::StorageFull, "{refused}");
+    let rejected = file.reserve(0, too_much).unwrap_err();
+    assert_eq!(rejected.kind(), ErrorKind::StorageFull, "{rejected}");
     let sparse = disk
         .open(&dir.path().join("g"), OpenMode::CreateNew)
         .unwrap();
     if sparse.set_len(too_much).is_ok() {
-        let refused = sparse.reserve(0, too_much).unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::StorageFull, "{refused}");
+        let rejected = sparse.reserve(0, too_much).unwrap_err();
+        assert_eq!(rejected.kind(), ErrorKind::StorageFull, "{rejected}");
     }
     assert_eq!(file.len().unwrap(), 7);
     let mut buf = [0; 10];
@@ -125,7 +125,7 @@ fn direct_reads_are_used_where_the_file_system_has_them() {
     let file = disk.open(&path, OpenMode::CreateNew).unwrap();
     file.write_at(0, &[&[7; 5000]]).unwrap();
     let direct = rustix::fs::OFlags::DIRECT.bits() as i32;
-    let has_them = std::fs::File::options()
+    let supports_direct_reads = std::fs::File::options()
         .read(true)
         .custom_flags(direct)
         .open(&path)
@@ -133,5 +133,5 @@ fn direct_reads_are_used_where_the_file_system_has_them() {
     let mut buf = [0; 4500];
     assert_eq!(file.read_device_at(600, &mut buf).unwrap(), 4400);
     assert!(buf[..4400].iter().all(|b| *b == 7));
-    assert_eq!(disk.direct_reads_refused(), !has_them);
+    assert_eq!(disk.direct_reads_refused(), !supports_direct_reads);
 }

@@ -11,7 +11,7 @@ use crate::{CONFIG_LEN_MAX, Durability, FrameFault, FrameHeader, FramesOutcome, 
 fn created(disk: &FaultDisk) -> (Store, Arc<Log>) {
     let store = open(disk).store;
     let log = store.create_replica(spec(1), LogConfig::default()).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     (store, log)
 }
 
@@ -40,9 +40,9 @@ fn vote(log: &Arc<Log>, term: u64, vote: u64) -> u64 {
     })
 }
 
-fn finish(store: &Store, cycle: GroupCommit) -> Vec<(ReplicaId, u64)> {
-    store.run_group_commit(&cycle).unwrap();
-    store.finish_group_commit(cycle)
+fn finish(store: &Store, group_commit: GroupCommit) -> Vec<(ReplicaId, u64)> {
+    store.run_group_commit(&group_commit).unwrap();
+    store.finish_group_commit(group_commit)
 }
 
 /// Reads the frames in an index range, verifying them first if necessary.
@@ -55,7 +55,7 @@ pub(super) fn frames(
     let mut all = Vec::new();
     while from + (all.len() as u64) <= to {
         match log.frames(from + all.len() as u64, to, max_bytes).unwrap() {
-            FramesOutcome::Frames(some) => all.extend(some),
+            FramesOutcome::Frames(chunk) => all.extend(chunk),
             FramesOutcome::Cold(cold) => cold.run().unwrap(),
         }
     }
@@ -122,24 +122,24 @@ fn unexpected_frames_get_distinct_errors() {
     let sent = frames(&leader, 1, 2, 1 << 20);
     let (header, payload) = sent[0].clone();
 
-    let refused = |header: &FrameHeader, payload: &Bytes| {
+    let rejected = |header: &FrameHeader, payload: &Bytes| {
         let before = (log.last_index(), log.last_chain(), log.size_bytes());
         let error = log.append_frame(header, payload.clone()).unwrap_err();
         let after = (log.last_index(), log.last_chain(), log.size_bytes());
         assert_eq!(before, after);
         error
     };
-    let fault = |header: &FrameHeader, payload: &Bytes| match refused(header, payload) {
+    let fault = |header: &FrameHeader, payload: &Bytes| match rejected(header, payload) {
         Error::InvalidFrame { fault, .. } => fault,
         other => panic!("{other}"),
     };
-    let next = refused(&sent[1].0, &sent[1].1);
+    let next = rejected(&sent[1].0, &sent[1].1);
     assert!(matches!(next, Error::Refused(_)), "a gap: {next}");
     let mut other = header;
     other.chain += 1;
     let expected = header.chain;
     assert!(matches!(
-        refused(&other, &payload),
+        rejected(&other, &payload),
         Error::Diverged { index: 1, expected: e, .. } if e == expected
     ));
     let mut rotten = payload.to_vec();
@@ -158,11 +158,14 @@ fn unexpected_frames_get_distinct_errors() {
     assert_eq!(fault(&none, &payload), FrameFault::Shape);
 
     log.append_frame(&header, payload).unwrap();
-    let mut behind = sent[1].0;
-    behind.kind = EntryKind::Noop;
-    (behind.term, behind.payload_len, behind.record_count) = (2, 0, 0);
-    behind.payload_crc = 0;
-    assert!(matches!(refused(&behind, &Bytes::new()), Error::Refused(_)));
+    let mut altered = sent[1].0;
+    altered.kind = EntryKind::Noop;
+    (altered.term, altered.payload_len, altered.record_count) = (2, 0, 0);
+    altered.payload_crc = 0;
+    assert!(matches!(
+        rejected(&altered, &Bytes::new()),
+        Error::Refused(_)
+    ));
 }
 
 #[test]
@@ -185,12 +188,12 @@ fn late_group_commit_is_not_credited_after_truncation() {
     let disk = FaultDisk::new(25);
     let (store, log) = created(&disk);
     commands(&log, 1, 6, 100);
-    let cycle = store.begin_group_commit(false).group_commit.unwrap();
+    let group_commit = store.begin_group_commit(false).group_commit.unwrap();
     log.truncate_after(3).unwrap();
     commands(&log, 2, 3, 100);
-    finish(&store, cycle);
+    finish(&store, group_commit);
     assert_eq!(log.durability().index, 3);
-    settle(&store);
+    run_pending_work(&store);
     assert_eq!(log.durability().index, 6);
     let chain = log.last_chain();
     drop((store, log));
@@ -219,12 +222,12 @@ fn late_direct_sync_is_not_credited_after_truncation() {
         store.run_direct(&direct).unwrap();
         cut(1);
         store.finish_direct(direct);
-        let cycle = store.begin_group_commit(false).group_commit.unwrap();
+        let group_commit = store.begin_group_commit(false).group_commit.unwrap();
         cut(2);
         let durable = log.durable_index();
         assert_eq!(durable, 0, "no cycle names the sync yet");
         let has_new = moment < 2;
-        finish(&store, cycle);
+        finish(&store, group_commit);
         // New entries in that group commit are durable through their journal copy.
         let expected = if has_new { 6 } else { 3 };
         assert_eq!(log.durability().index, expected, "cut at moment {moment}");
@@ -235,19 +238,19 @@ fn late_direct_sync_is_not_credited_after_truncation() {
         if has_new {
             assert_eq!((log.last_index(), log.last_term()), (6, 2));
         }
-        let kept = frames(&log, 1, last, 1 << 20);
-        let same = kept.iter().zip(&chain).all(|(a, b)| a.0 == b.0);
+        let retained = frames(&log, 1, last, 1 << 20);
+        let same = retained.iter().zip(&chain).all(|(a, b)| a.0 == b.0);
         assert!(same, "cut at moment {moment}");
     }
 }
 
 #[test]
-fn a_commit_ahead_of_the_sync_is_lowered_to_what_is_found() {
+fn recovery_caps_the_commit_index_at_the_last_durable_entry() {
     let disk = FaultDisk::new(27);
     let (store, log) = created(&disk);
     config(&log, 1, "first");
     commands(&log, 1, 2, 100);
-    settle(&store);
+    run_pending_work(&store);
     config(&log, 1, "second");
     commands(&log, 1, 2, 100);
     // Both followers have synced; this replica has not.
@@ -287,7 +290,7 @@ fn segment_sealed_early_recovers_to_its_durable_prefix() {
     let disk = FaultDisk::new(29);
     let (store, log) = created(&disk);
     commands(&log, 1, 2, 100);
-    settle(&store);
+    run_pending_work(&store);
     commands(&log, 1, 4, 30_000);
     log.commit_to(6);
     log.maybe_roll(&Ages::at(i64::MAX)).unwrap();
@@ -299,15 +302,18 @@ fn segment_sealed_early_recovers_to_its_durable_prefix() {
     assert_eq!(log.durable_index(), 2);
     drop((work, store, log));
     disk.power_loss();
-    for round in 0..3 {
+    for iteration in 0..3 {
         let (store, log) = reopened(&disk);
-        assert_eq!(log.last_index(), 2 + round);
-        commands(&log, 2 + round, 1, 100);
+        assert_eq!(log.last_index(), 2 + iteration);
+        commands(&log, 2 + iteration, 1, 100);
         commit_all(&store, &log);
         while let Some(seal) = store.begin_seal() {
             store.run_seal(seal).unwrap();
         }
-        assert_eq!(frames(&log, 1, 3 + round, 1 << 20).len() as u64, 3 + round);
+        assert_eq!(
+            frames(&log, 1, 3 + iteration, 1 << 20).len() as u64,
+            3 + iteration
+        );
         drop((store, log));
         disk.power_loss();
     }
@@ -320,13 +326,13 @@ fn hard_state_versions_increase_and_are_reported_when_durable() {
     assert_eq!(log.durability(), Durability::default());
     assert_eq!(vote(&log, 3, 1), 1);
     assert_eq!(vote(&log, 3, 1), 1, "nothing changed");
-    let cycle = store.begin_group_commit(false).group_commit.unwrap();
+    let group_commit = store.begin_group_commit(false).group_commit.unwrap();
     assert_eq!(vote(&log, 4, 0), 2);
     assert_eq!(log.durability().hard_version, 0);
-    assert_eq!(finish(&store, cycle), [(ReplicaId(1), 0)]);
+    assert_eq!(finish(&store, group_commit), [(ReplicaId(1), 0)]);
     assert_eq!(log.durability().hard_version, 1);
     assert!(!log.is_hard_state_durable());
-    settle(&store);
+    run_pending_work(&store);
     assert_eq!(log.durability().hard_version, 2);
     drop((store, log));
     disk.power_loss();
@@ -341,11 +347,11 @@ fn a_committed_membership_is_known_after_a_restart() {
     let (store, log) = created(&disk);
     commands(&log, 1, 2, 10);
     config(&log, 1, "members");
-    settle(&store);
+    run_pending_work(&store);
     log.commit_to(3);
     assert_eq!(log.durability().commit, 0);
     assert!(!log.is_hard_state_durable());
-    settle(&store);
+    run_pending_work(&store);
     assert_eq!(log.durability().commit, 3);
     drop((store, log));
     disk.power_loss();
@@ -359,7 +365,7 @@ fn a_commit_index_is_kept_only_with_its_entry() {
     let disk = FaultDisk::new(33);
     let (store, log) = created(&disk);
     commands(&log, 1, 2, 10);
-    settle(&store);
+    run_pending_work(&store);
     config(&log, 1, "members");
     // Large entries are synced directly and become durable with the following group commit.
     commands(&log, 1, 4, 30_000);
@@ -375,7 +381,7 @@ fn commit_index_change_needs_no_group_commit() {
     let disk = FaultDisk::new(31);
     let (store, log) = created(&disk);
     commands(&log, 1, 2, 10);
-    settle(&store);
+    run_pending_work(&store);
     let hard = HardState {
         commit: 2,
         ..log.hard_state()
@@ -401,7 +407,7 @@ fn too_many_terms_raise_the_first_index_over_committed_entries_alone() {
     }
     assert_eq!((log.first_index(), log.first_stored_index()), (4, 1));
     assert_eq!((log.term_at(2), log.term_at(3)), (None, Some(3)));
-    settle(&store);
+    run_pending_work(&store);
     store.checkpoint_now(false).unwrap();
     drop((store, log));
     disk.power_loss();
@@ -424,7 +430,7 @@ fn truncation_invalidates_read_hints() {
     log.truncate_after(3).unwrap();
     commands(&log, 2, 5, 64);
     log.commit_to(8);
-    settle(&store);
+    run_pending_work(&store);
     let terms: Vec<_> = frames(&log, 6, 8, 1).iter().map(|f| f.0.term).collect();
     assert_eq!(terms, [2, 2, 2]);
     assert_eq!(frames(&log, 1, 8, 1 << 20)[5].1.len(), 64);
@@ -445,8 +451,8 @@ fn truncated_segment_is_not_sealed_while_mapped() {
     commit_all(&store, &log);
     let committed = frames(&log, 1, 5, 1 << 20);
     let seal = || store.run_seal(store.begin_seal().unwrap());
-    let refused = seal();
-    assert!(matches!(refused, Err(Error::InUse { .. })), "{refused:?}");
+    let rejected = seal();
+    assert!(matches!(rejected, Err(Error::InUse { .. })), "{rejected:?}");
     for (n, (header, payload)) in held.iter().enumerate() {
         assert_eq!((header.term, header.index), (1, 6 + n as u64));
         assert!(payload.iter().all(|&byte| byte == 5 + n as u8));
@@ -464,8 +470,8 @@ struct NoopListener;
 
 impl crate::Listener for NoopListener {
     fn durable(&self, _: &[(ReplicaId, u64)]) {}
-    fn poisoned(&self, why: &str) {
-        panic!("poisoned: {why}");
+    fn poisoned(&self, reason: &str) {
+        panic!("poisoned: {reason}");
     }
 }
 
@@ -494,9 +500,9 @@ fn deferred_seals_do_not_block_others() {
     commit_all(&store, &free);
     free.close_active(free.commit_index()).unwrap();
     let running = store.start(Arc::new(NoopListener)).unwrap();
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while !free.files.read()[0].is_sealed() {
-        assert!(began.elapsed().as_secs() < 60, "it is not sealed");
+        assert!(started.elapsed().as_secs() < 60, "it is not sealed");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
     drop(held);

@@ -29,9 +29,9 @@ fn written(disk: &FaultDisk) -> Store {
         vote: 2,
         commit: 0,
     });
-    settle(&store);
+    run_pending_work(&store);
     log.commit_to(9);
-    settle(&store);
+    run_pending_work(&store);
     while let Some(seal) = store.begin_seal() {
         store.run_seal(seal).unwrap();
     }
@@ -59,7 +59,7 @@ fn take_over(store: &Store) -> crate::Result<Arc<Log>> {
     Ok(log)
 }
 
-fn try_settle(store: &Store) -> crate::Result<()> {
+fn try_run_pending_work(store: &Store) -> crate::Result<()> {
     loop {
         let work = store.begin_group_commit(false);
         if work.is_empty() {
@@ -69,9 +69,9 @@ fn try_settle(store: &Store) -> crate::Result<()> {
             store.run_direct(&direct)?;
             store.finish_direct(direct);
         }
-        if let Some(cycle) = work.group_commit {
-            store.run_group_commit(&cycle)?;
-            store.finish_group_commit(cycle);
+        if let Some(group_commit) = work.group_commit {
+            store.run_group_commit(&group_commit)?;
+            store.finish_group_commit(group_commit);
         }
     }
 }
@@ -112,7 +112,7 @@ fn renamed_log_keeps_its_state_and_accepts_appends() {
     let store = written(&disk);
     let old = store.log(OLD).unwrap();
     let log = take_over(&store).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     assert!(store.log(OLD).is_none());
     assert_eq!(
         old.capture().row.files.len(),
@@ -122,7 +122,7 @@ fn renamed_log_keeps_its_state_and_accepts_appends() {
     has_all(&log);
     log.append_batch(900, &batch(&["more"], 11, None), 11)
         .unwrap();
-    settle(&store);
+    run_pending_work(&store);
     drop((store, log, old));
     disk.power_loss();
     for _ in 0..2 {
@@ -163,7 +163,7 @@ fn rename_is_atomic_across_power_loss() {
         disk.crash_after(point);
         let done = (|| {
             take_over(&store)?;
-            try_settle(&store)?;
+            try_run_pending_work(&store)?;
             finish(&store, store.begin_checkpoint().ok_or_else(poisoned)?)
         })();
         let crashed = disk.crashed();
@@ -186,7 +186,7 @@ fn rename_is_atomic_across_power_loss() {
                 assert_eq!((log.last_index(), log.hard_state().term), (10, 7));
                 // Repeating the rename gives the same result.
                 take_over(&opened.store).unwrap();
-                settle(&opened.store);
+                run_pending_work(&opened.store);
             }
             NEW => {
                 as_new += 1;
@@ -207,7 +207,7 @@ fn is_crashed_error(done: &crate::Result<()>) -> bool {
 }
 
 #[test]
-fn a_checkpoint_that_began_before_knows_the_log_and_loses_nothing() {
+fn checkpoint_started_before_a_rename_loses_no_data() {
     let disk = FaultDisk::new(3);
     let store = written(&disk);
     for done_first in [true, false] {
@@ -216,10 +216,10 @@ fn a_checkpoint_that_began_before_knows_the_log_and_loses_nothing() {
         let checkpoint = store.begin_checkpoint().unwrap();
         take_over(&store).unwrap();
         if done_first {
-            settle(&store);
+            run_pending_work(&store);
         }
         finish(&store, checkpoint).unwrap();
-        settle(&store);
+        run_pending_work(&store);
         drop(store);
         disk.power_loss();
         let opened = open(&disk);
@@ -236,14 +236,14 @@ fn a_checkpoint_that_began_before_knows_the_log_and_loses_nothing() {
 fn renaming_a_busy_or_missing_log_is_rejected() {
     let disk = FaultDisk::new(5);
     let store = written(&disk);
-    let refused = store.rename_replica(ReplicaId(77), NEW);
-    assert!(matches!(refused, Err(Error::Refused(_))), "{refused:?}");
-    let refused = store.rename_replica(OLD, OLD);
-    assert!(matches!(refused, Err(Error::Refused(_))), "{refused:?}");
+    let rejected = store.rename_replica(ReplicaId(77), NEW);
+    assert!(matches!(rejected, Err(Error::Refused(_))), "{rejected:?}");
+    let rejected = store.rename_replica(OLD, OLD);
+    assert!(matches!(rejected, Err(Error::Refused(_))), "{rejected:?}");
     let log = store.log(OLD).unwrap();
     log.append(7, EntryKind::Noop, Bytes::new(), 1).unwrap();
     let busy = store.rename_replica(OLD, NEW);
     assert!(matches!(busy, Err(Error::InUse { .. })), "{busy:?}");
-    settle(&store);
+    run_pending_work(&store);
     store.rename_replica(OLD, NEW).unwrap();
 }

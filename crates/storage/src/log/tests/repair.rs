@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{batch, open, settle, spec, values};
+use super::{batch, open, run_pending_work, spec, values};
 use crate::disk::FaultDisk;
 use crate::{
     EntryKind, Error, FrameHeader, FramesOutcome, HardState, Log, LogConfig, ReadOutcome, Store,
 };
 
 /// Two replicas' disks with the same sealed, unsealed and uncommitted entries.
-fn twins() -> (FaultDisk, FaultDisk) {
+fn identical_disks() -> (FaultDisk, FaultDisk) {
     let write = |seed| {
         let disk = FaultDisk::new(seed);
         let store = open(&disk).store;
@@ -23,10 +23,10 @@ fn twins() -> (FaultDisk, FaultDisk) {
             let value = format!("{n}-{}", "x".repeat(700));
             log.append_batch(1, &batch(&[&value], 1, None), 1).unwrap();
             if n == 30 {
-                settle(&store);
+                run_pending_work(&store);
                 log.commit_to(log.last_index());
                 log.close_active(log.last_index()).unwrap();
-                settle(&store);
+                run_pending_work(&store);
                 while let Some(seal) = store.begin_seal() {
                     store.run_seal(seal).unwrap();
                 }
@@ -38,7 +38,7 @@ fn twins() -> (FaultDisk, FaultDisk) {
             term: 2,
             ..log.hard_state()
         });
-        settle(&store);
+        run_pending_work(&store);
         store.checkpoint_now(false).unwrap();
         disk
     };
@@ -100,14 +100,14 @@ fn reopen(disk: &FaultDisk) -> (Store, Arc<Log>) {
     (store, log)
 }
 
-type Harm = fn(&FaultDisk, &Path);
+type InjectDamage = fn(&FaultDisk, &Path);
 
 #[test]
 fn deleting_the_journal_or_active_segment_stops_writes() {
-    let (mine, _) = twins();
-    let active = segments(&mine).remove(1);
+    let (local, _) = identical_disks();
+    let active = segments(&local).remove(1);
     for deleted in [active, Path::new(super::DIR).join("journal")] {
-        let disk = mine.fork(7);
+        let disk = local.fork(7);
         disk.kill();
         let (store, log) = reopen(&disk);
         log.commit_to(log.last_index());
@@ -118,20 +118,20 @@ fn deleting_the_journal_or_active_segment_stops_writes() {
         disk.delete_outside(&deleted).unwrap();
         let _ = log.read_blocking(&mut log.cursor(40), 4000);
         store.check_directory();
-        let why = format!(
+        let reason = format!(
             "{} was deleted while the broker was running",
             deleted.display()
         );
-        assert_eq!(store.poisoned(), Some(why));
+        assert_eq!(store.poisoned(), Some(reason));
     }
 }
 
 #[test]
 fn deleted_sealed_segment_is_restored_from_a_peer() {
-    let (mine, other) = twins();
-    let (_kept, whole) = reopen(&other);
+    let (local, other) = identical_disks();
+    let (_source_store, whole) = reopen(&other);
     for was_read in [false, true] {
-        let disk = mine.fork(7);
+        let disk = local.fork(7);
         disk.kill();
         let (store, log) = reopen(&disk);
         log.commit_to(log.last_index());
@@ -174,11 +174,11 @@ fn deleted_sealed_segment_is_restored_from_a_peer() {
 
 #[test]
 fn every_reader_of_a_missing_segment_gets_a_damage_error() {
-    let (mine, _) = twins();
-    mine.kill();
-    let (store, log) = reopen(&mine);
+    let (local, _) = identical_disks();
+    local.kill();
+    let (store, log) = reopen(&local);
     store.shared().handles.close_unused(usize::MAX);
-    mine.delete_outside(&segments(&mine)[0]).unwrap();
+    local.delete_outside(&segments(&local)[0]).unwrap();
     let read = || log.read(&mut log.cursor(0), 4000);
     for outcome in [read(), read()] {
         let Ok(ReadOutcome::Cold(cold)) = outcome else {
@@ -191,19 +191,19 @@ fn every_reader_of_a_missing_segment_gets_a_damage_error() {
 
 #[test]
 fn any_damage_is_repaired_from_a_peer() {
-    let flip: Harm = |disk, path| {
+    let flip: InjectDamage = |disk, path| {
         let byte = disk.raw(path).unwrap()[9000];
         disk.overwrite_outside(path, 9000, &[byte ^ 4]).unwrap();
     };
-    let zero: Harm = |disk, path| disk.overwrite_outside(path, 8192, &[0; 4096]).unwrap();
-    let head: Harm = |disk, path| disk.overwrite_outside(path, 0, &[0; 4096]).unwrap();
-    let cut: Harm = |disk, path| disk.truncate_outside(path, 10_000).unwrap();
-    let delete: Harm = |disk, path| disk.delete_outside(path).unwrap();
-    let (mine, other) = twins();
-    let (_kept, whole) = reopen(&other);
+    let zero: InjectDamage = |disk, path| disk.overwrite_outside(path, 8192, &[0; 4096]).unwrap();
+    let head: InjectDamage = |disk, path| disk.overwrite_outside(path, 0, &[0; 4096]).unwrap();
+    let cut: InjectDamage = |disk, path| disk.truncate_outside(path, 10_000).unwrap();
+    let delete: InjectDamage = |disk, path| disk.delete_outside(path).unwrap();
+    let (local, other) = identical_disks();
+    let (_source_store, whole) = reopen(&other);
     for (at, harm) in [flip, zero, head, cut, delete].into_iter().enumerate() {
         for file in 0..2 {
-            let disk = mine.fork(7);
+            let disk = local.fork(7);
             disk.kill();
             harm(&disk, &segments(&disk)[file]);
             let (store, log) = reopen(&disk);
@@ -227,64 +227,65 @@ fn any_damage_is_repaired_from_a_peer() {
 
 #[test]
 fn divergent_frames_are_rejected() {
-    let (mine, other) = twins();
-    mine.overwrite_outside(&segments(&mine)[0], 8192, &[0; 4096])
+    let (local, other) = identical_disks();
+    local
+        .overwrite_outside(&segments(&local)[0], 8192, &[0; 4096])
         .unwrap();
-    let (_store, log) = reopen(&mine);
-    let (_kept, whole) = reopen(&other);
+    let (_store, log) = reopen(&local);
+    let (_source_store, whole) = reopen(&other);
     let file = log.file_ids()[0];
     let mut gap = log.check_file(file, |_| {}).unwrap().remove(0);
-    let before = segments(&mine)
+    let before = segments(&local)
         .iter()
-        .map(|path| mine.raw(path).unwrap())
+        .map(|path| local.raw(path).unwrap())
         .collect::<Vec<_>>();
     let wrong = frames(&whole, gap.from() + 1, gap.to());
-    let refused = log.repair_gap(&mut gap, &wrong, u64::MAX);
-    assert!(matches!(refused, Err(Error::Diverged { .. })));
+    let rejected = log.repair_gap(&mut gap, &wrong, u64::MAX);
+    assert!(matches!(rejected, Err(Error::Diverged { .. })));
     let mut torn = frames(&whole, gap.from(), gap.to());
     torn[0].1 = Bytes::from(vec![7; torn[0].1.len()]);
-    let refused = log.repair_gap(&mut gap, &torn, u64::MAX);
-    assert!(matches!(refused, Err(Error::InvalidFrame { .. })));
-    let after = segments(&mine)
+    let rejected = log.repair_gap(&mut gap, &torn, u64::MAX);
+    assert!(matches!(rejected, Err(Error::InvalidFrame { .. })));
+    let after = segments(&local)
         .iter()
-        .map(|path| mine.raw(path).unwrap())
+        .map(|path| local.raw(path).unwrap())
         .collect::<Vec<_>>();
     assert!(before == after);
 }
 
 #[test]
 fn log_with_lost_tail_accepts_only_refills() {
-    let (mine, other) = twins();
-    let (_kept, whole) = reopen(&other);
+    let (local, other) = identical_disks();
+    let (_source_store, whole) = reopen(&other);
     // The last entries were appended after the last checkpoint, and the journal has no copy of
     // them.
-    let (store, log) = reopen(&mine);
+    let (store, log) = reopen(&local);
     let big = "y".repeat(100_000);
     let large = batch(&[&big], 1, None);
     for log in [&log, &whole] {
         log.append_batch(2, &large, 1).unwrap();
     }
-    settle(&store);
+    run_pending_work(&store);
     drop((store, log));
-    mine.kill();
-    let last = segments(&mine).pop().unwrap();
-    let bytes = mine.raw(&last).unwrap();
-    let value = bytes.windows(64).position(|some| some == [b'y'; 64]);
+    local.kill();
+    let last = segments(&local).pop().unwrap();
+    let bytes = local.raw(&last).unwrap();
+    let value = bytes.windows(64).position(|window| window == [b'y'; 64]);
     // A position in the 64-byte frame header, which precedes the 61-byte batch header.
     let header = value.unwrap() as u64 - 125;
-    mine.overwrite_outside(&last, header, &[0; 4096]).unwrap();
-    let (store, log) = reopen(&mine);
+    local.overwrite_outside(&last, header, &[0; 4096]).unwrap();
+    let (store, log) = reopen(&local);
     assert!(log.broken().is_some());
     let (header, payload) = frames(&whole, 63, 63).remove(0);
     assert!(log.append_frame(&header, payload.clone()).is_err());
     log.refill(&header, payload).unwrap();
     assert!(log.broken().is_some(), "not before all of it is durable");
-    settle(&store);
+    run_pending_work(&store);
     assert_eq!(log.durable_index(), 63);
-    log.refilled();
+    log.finish_refill();
     store.checkpoint_now(false).unwrap();
     drop((store, log));
-    let (_store, log) = reopen(&mine);
+    let (_store, log) = reopen(&local);
     assert_eq!((log.broken(), log.unverified()), (None, None));
     assert_eq!(log.last_chain(), whole.last_chain());
 }

@@ -6,15 +6,17 @@ const HOUR: i64 = 3_600_000;
 const DAY: i64 = 24 * HOUR;
 
 /// A configuration with the given retention. Only the test rolls segments.
-fn keeps(kept_ms: i64) -> LogConfig {
+fn retention_config(retention_ms: i64) -> LogConfig {
     LogConfig {
-        retention_ms: Some(kept_ms as u64),
+        retention_ms: Some(retention_ms as u64),
         ..LogConfig::default()
     }
 }
 
 fn hourly(store: &Store) -> Arc<Log> {
-    store.create_replica(spec(1), keeps(HOUR)).unwrap()
+    store
+        .create_replica(spec(1), retention_config(HOUR))
+        .unwrap()
 }
 
 fn seal_all(store: &Store) {
@@ -70,7 +72,7 @@ fn expired_active_segment_is_deleted() {
 }
 
 #[test]
-fn a_follower_begins_a_file_with_that_log_start_too() {
+fn follower_also_rolls_when_all_records_are_trimmed() {
     let disk = FaultDisk::new(41);
     let opened = open(&disk);
     let log = hourly(&opened.store);
@@ -94,31 +96,42 @@ fn a_follower_begins_a_file_with_that_log_start_too() {
 }
 
 #[test]
-fn records_age_by_their_own_time_but_not_into_the_future() {
+fn age_uses_record_timestamps_capped_at_append_time() {
     // Record timestamp, append time and expected expiry.
     let cases = [
         ("written now", DAY, DAY, 2 * DAY),
         ("filled in afterwards", DAY, 9 * DAY, 9 * DAY + HOUR),
         ("a producer years ahead", 9_000 * DAY, DAY, 2 * DAY),
     ];
-    for (what, own, appended, until) in cases {
+    for (case, own, appended, until) in cases {
         let disk = FaultDisk::new(43);
         let opened = open(&disk);
-        let log = opened.store.create_replica(spec(1), keeps(DAY)).unwrap();
+        let log = opened
+            .store
+            .create_replica(spec(1), retention_config(DAY))
+            .unwrap();
         log.append_batch(1, &batch(&["r"], own, None), appended)
             .unwrap();
         commit_all(&opened.store, &log);
-        assert_eq!(log.retention_target(&Ages::at(until)), None, "{what}");
+        assert_eq!(log.retention_target(&Ages::at(until)), None, "{case}");
         assert_eq!(
             log.retention_target(&Ages::at(until + 1)),
             Some(1),
-            "{what}"
+            "{case}"
         );
         // After a clock jump, ages are measured from the jump.
-        let kept = since(21 * DAY);
-        assert_eq!(log.retention_target(&kept), None, "{what}, clock jumped");
-        let gone = since(21 * DAY + 1);
-        assert_eq!(log.retention_target(&gone), Some(1), "{what}, clock jumped");
+        let before_expiry = since(21 * DAY);
+        assert_eq!(
+            log.retention_target(&before_expiry),
+            None,
+            "{case}, clock jumped"
+        );
+        let after_expiry = since(21 * DAY + 1);
+        assert_eq!(
+            log.retention_target(&after_expiry),
+            Some(1),
+            "{case}, clock jumped"
+        );
     }
 }
 
@@ -139,7 +152,7 @@ fn segment_age_is_loaded_from_the_footer_after_restart() {
     drop((log, opened));
     let opened = open(&disk);
     let log = opened.logs[0].clone();
-    log.set_config(keeps(DAY));
+    log.set_config(retention_config(DAY));
     log.commit_to(log.last_index());
     let ages = Ages::at(9 * DAY + HOUR + 1);
     assert_eq!(log.retention_target(&ages), None, "not known yet");
@@ -220,13 +233,13 @@ fn state_log_discards_superseded_entries() {
     for _ in 0..100 {
         command(&log, 5_000);
     }
-    let image = command(&log, 30_000);
-    log.discard_before(image);
+    let snapshot = command(&log, 30_000);
+    log.discard_before(snapshot);
     opened.store.checkpoint_now(false).unwrap();
     assert_eq!(log.first_stored_index(), 1, "it is not committed yet");
     commit_all(&opened.store, &log);
     seal_all(&opened.store);
-    log.discard_before(image);
+    log.discard_before(snapshot);
     for _ in 0..20 {
         command(&log, 5_000);
     }
@@ -236,11 +249,15 @@ fn state_log_discards_superseded_entries() {
         opened.store.checkpoint_now(false).unwrap();
     }
     let first = log.first_stored_index();
-    assert!((image - 12..=image).contains(&first), "{first} of {image}");
+    assert!(
+        (snapshot - 12..=snapshot).contains(&first),
+        "{first} of {snapshot}"
+    );
     assert!(log.size_bytes() < 300_000, "{}", log.size_bytes());
     let on_disk = |disk: &FaultDisk| {
         let files = disk.files().into_iter();
-        let segments = files.filter(|(path, _)| path.extension().is_some_and(|one| one == "seg"));
+        let segments =
+            files.filter(|(path, _)| path.extension().is_some_and(|extension| extension == "seg"));
         segments.count()
     };
     assert_eq!(on_disk(&disk), log.segments());
@@ -291,7 +308,8 @@ fn damage_before_the_read_range_is_ignored() {
     let left = disk.fork(56);
     left.kill();
     let segment = left.files().into_iter().map(|(path, _)| path);
-    let mut segments = segment.filter(|path| path.extension().is_some_and(|one| one == "seg"));
+    let mut segments =
+        segment.filter(|path| path.extension().is_some_and(|extension| extension == "seg"));
     // A byte position inside the fourth entry.
     let at = 512 + 3 * 3_064 + 1_000;
     let path = segments.next().unwrap();

@@ -17,12 +17,12 @@ fn small() -> LogConfig {
 fn created(disk: &FaultDisk) -> (Store, Arc<Log>) {
     let store = open(disk).store;
     let log = store.create_replica(spec(1), small()).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     (store, log)
 }
 
 fn seal_all(store: &Store) {
-    settle(store);
+    run_pending_work(store);
     while let Some(seal) = store.begin_seal() {
         store.run_seal(seal).unwrap();
     }
@@ -61,12 +61,12 @@ fn leader(disk: &FaultDisk) -> (Store, Arc<Log>) {
     term(&log, 5);
     config(5, AFTER);
     produce(&log, 5, 20..30);
-    settle(&store);
+    run_pending_work(&store);
     log.commit_to(log.last_index());
     log.close_active(log.last_index()).unwrap();
     seal_all(&store);
     produce(&log, 5, 30..33);
-    settle(&store);
+    run_pending_work(&store);
     log.commit_to(log.last_index());
     (store, log)
 }
@@ -77,7 +77,7 @@ fn newest(log: &Arc<Log>) -> Snapshot {
 }
 
 /// Transfers the missing data in chunks, in reverse order.
-fn ship(from: &Snapshot, to: &mut Install) {
+fn transfer(from: &Snapshot, to: &mut Install) {
     for missing in to.missing().into_iter().rev() {
         for range in missing.ranges {
             let mut pieces: Vec<u64> = range.clone().step_by(3_000).collect();
@@ -111,13 +111,13 @@ fn check_installed(log: &Arc<Log>, from: &Arc<Log>, index: u64) {
     assert_eq!(log.hard_state().commit, index);
     assert!(log.hard_state().term >= 5);
     assert_eq!((log.unverified(), log.quarantined()), (None, vec![]));
-    let (theirs, ours) = (values(from, 0), values(log, 0));
-    assert_eq!(ours, theirs[..ours.len()]);
-    assert_eq!(ours.len() as i64, log.high_watermark());
+    let (source, received) = (values(from, 0), values(log, 0));
+    assert_eq!(received, source[..received.len()]);
+    assert_eq!(received.len() as i64, log.high_watermark());
     let repeated = ProducerStamp {
         id: 7,
         epoch: 0,
-        base_sequence: ours.len() as i32 - 1,
+        base_sequence: received.len() as i32 - 1,
     };
     let repeated = batch(&["again"], 0, Some(repeated));
     assert!(matches!(
@@ -128,17 +128,17 @@ fn check_installed(log: &Arc<Log>, from: &Arc<Log>, index: u64) {
 
 #[test]
 fn installed_snapshot_is_durable() {
-    let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
-    let (_sender, from) = leader(&there);
+    let (sender_disk, receiver_disk) = (FaultDisk::new(1), FaultDisk::new(2));
+    let (_sender, from) = leader(&sender_disk);
     let snapshot = newest(&from);
     assert!(snapshot.manifest().segments.len() > 2);
-    let (store, log) = created(&here);
+    let (store, log) = created(&receiver_disk);
     // Give the log a divergent tail.
     term(&log, 1);
     log.append(1, EntryKind::Command, "lost".into(), 1).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     let mut install = log.begin_install(snapshot.manifest().clone()).unwrap();
-    ship(&snapshot, &mut install);
+    transfer(&snapshot, &mut install);
     let index = snapshot.manifest().last().index;
     log.install(install).unwrap();
     check_installed(&log, &from, index);
@@ -147,7 +147,7 @@ fn installed_snapshot_is_durable() {
         0,
         "nothing is promised before the sync"
     );
-    settle(&store);
+    run_pending_work(&store);
     assert_eq!(log.durability().index, index);
     // The leader's next entries continue after the snapshot.
     let next = match from.frames(index + 1, from.last_index(), 1 << 20).unwrap() {
@@ -157,15 +157,15 @@ fn installed_snapshot_is_durable() {
     for (header, payload) in next {
         log.append_frame(&header, payload).unwrap();
     }
-    settle(&store);
+    run_pending_work(&store);
     assert_eq!(log.last_chain(), from.last_chain());
     drop((store, log));
 
     for power_loss in [true, false] {
         if power_loss {
-            here.power_loss();
+            receiver_disk.power_loss();
         }
-        let opened = open(&here);
+        let opened = open(&receiver_disk);
         assert_eq!(opened.report.damage, Vec::<String>::new());
         let log = opened.logs[0].clone();
         assert_eq!(log.last_chain(), from.last_chain());
@@ -175,25 +175,25 @@ fn installed_snapshot_is_durable() {
         opened.store.checkpoint_now(false).unwrap();
         opened.store.close().unwrap();
     }
-    let left = here.files();
+    let left = receiver_disk.files();
     assert!(
         !left
             .iter()
             .any(|(p, _)| p.extension().is_some_and(|e| e == "ins"))
     );
-    let report = verify_directory(Arc::new(here.clone()), Path::new(DIR)).unwrap();
+    let report = verify_directory(Arc::new(receiver_disk.clone()), Path::new(DIR)).unwrap();
     assert_eq!((report.damage, report.notes), (vec![], vec![]));
 }
 
 #[test]
 fn reader_continues_in_the_snapshot_and_skips_uncommitted_entries() {
-    let there = FaultDisk::new(1);
-    let (_sender, from) = leader(&there);
+    let sender_disk = FaultDisk::new(1);
+    let (_sender, from) = leader(&sender_disk);
     let all = values(&from, 0);
     let snapshot = newest(&from);
     let boundaries: Vec<u64> = {
         let segments = snapshot.manifest().segments.iter();
-        segments.map(|one| one.first.index).collect()
+        segments.map(|segment| segment.first.index).collect()
     };
     // The follower has a prefix of the leader's log in its own segments, followed by divergent
     // entries.
@@ -216,17 +216,17 @@ fn reader_continues_in_the_snapshot_and_skips_uncommitted_entries() {
             let batch = batch(&[&format!("lost {lost}")], 0, None);
             log.append_batch(2, &batch, 5_000).unwrap();
         }
-        settle(&store);
-        let (mut parked, mut behind) = (log.cursor(0), log.cursor(0));
+        run_pending_work(&store);
+        let (mut parked, mut lagging) = (log.cursor(0), log.cursor(0));
         while parked.offset() < high_watermark {
             assert!(!log.read_blocking(&mut parked, 1 << 20).unwrap().is_empty());
         }
-        log.read_blocking(&mut behind, 1).unwrap();
+        log.read_blocking(&mut lagging, 1).unwrap();
 
         let mut install = log.begin_install(snapshot.manifest().clone()).unwrap();
-        ship(&snapshot, &mut install);
+        transfer(&snapshot, &mut install);
         log.install(install).unwrap();
-        for cursor in [&mut parked, &mut behind] {
+        for cursor in [&mut parked, &mut lagging] {
             let mut next = cursor.offset();
             while next < log.high_watermark() {
                 let batches = log.read_blocking(cursor, 1 << 20).unwrap();
@@ -248,22 +248,22 @@ fn reader_continues_in_the_snapshot_and_skips_uncommitted_entries() {
 
 #[test]
 fn a_crash_before_the_record_leaves_the_log_as_it_was() {
-    let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
-    let (_sender, from) = leader(&there);
+    let (sender_disk, receiver_disk) = (FaultDisk::new(1), FaultDisk::new(2));
+    let (_sender, from) = leader(&sender_disk);
     let snapshot = newest(&from);
-    let (store, log) = created(&here);
+    let (store, log) = created(&receiver_disk);
     term(&log, 1);
     log.append(1, EntryKind::Command, "kept".into(), 1).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     let mut install = log.begin_install(snapshot.manifest().clone()).unwrap();
-    ship(&snapshot, &mut install);
+    transfer(&snapshot, &mut install);
     log.install(install).unwrap();
     drop((store, log));
-    here.power_loss();
-    let opened = open(&here);
+    receiver_disk.power_loss();
+    let opened = open(&receiver_disk);
     assert_eq!(opened.logs[0].last_index(), 1);
     assert!(opened.report.files_deleted > 2 && opened.report.foreign.is_empty());
-    let segments = here.files().into_iter().map(|(path, _)| path);
+    let segments = receiver_disk.files().into_iter().map(|(path, _)| path);
     assert_eq!(segments.filter(|p| p.starts_with("/data/logs")).count(), 1);
 }
 
@@ -279,76 +279,78 @@ fn send(from: &Arc<Log>, to: &Arc<Log>, indexes: std::ops::RangeInclusive<u64>) 
 }
 
 #[test]
-fn a_lost_journal_or_table_makes_no_staged_snapshot_the_log_and_loses_no_installed_one() {
-    let there = FaultDisk::new(1);
-    let (_sender, from) = leader(&there);
+fn journal_or_table_loss_recovers_installed_but_not_staged_snapshots() {
+    let sender_disk = FaultDisk::new(1);
+    let (_sender, from) = leader(&sender_disk);
     let snapshot = newest(&from);
     let index = snapshot.manifest().last().index;
     for lost in [&["journal"][..], &["table.0", "table.1"]] {
         for installed in [false, true] {
-            let here = FaultDisk::new(2);
-            let (store, log) = created(&here);
+            let receiver_disk = FaultDisk::new(2);
+            let (store, log) = created(&receiver_disk);
             term(&log, 5);
             send(&from, &log, 1..=10);
-            settle(&store);
+            run_pending_work(&store);
             log.commit_to(5);
             store.checkpoint_now(false).unwrap();
             let mut install = log.begin_install(snapshot.manifest().clone()).unwrap();
-            ship(&snapshot, &mut install);
+            transfer(&snapshot, &mut install);
             if installed {
                 log.install(install).unwrap();
-                settle(&store);
+                run_pending_work(&store);
                 send(&from, &log, index + 1..=from.last_index());
-                settle(&store);
+                run_pending_work(&store);
                 store.checkpoint_now(false).unwrap();
-                here.crash_after(0);
+                receiver_disk.crash_after(0);
             } else {
-                here.crash_after(0);
+                receiver_disk.crash_after(0);
                 drop(install);
             }
             let last = (log.last_index(), log.last_chain());
             drop((store, log));
-            here.kill();
+            receiver_disk.kill();
             for name in lost {
-                here.delete_outside(&Path::new(DIR).join(name)).unwrap();
+                receiver_disk
+                    .delete_outside(&Path::new(DIR).join(name))
+                    .unwrap();
             }
-            let opened = open(&here);
+            let opened = open(&receiver_disk);
             let log = &opened.logs[0];
             let case = format!("{lost:?}, installed {installed}: {:?}", opened.report);
             assert!(opened.report.ends_lost && log.broken().is_some(), "{case}");
             assert_eq!((log.last_index(), log.last_chain()), last, "{case}");
             assert_eq!(log.first_index(), 1, "{case}");
             log.commit_to(last.0);
-            let kept = values(log, 0);
-            assert_eq!(kept, values(&from, 0)[..kept.len()], "{case}");
-            assert_eq!(kept.len() as i64, log.end_offset(), "{case}");
+            let retained = values(log, 0);
+            assert_eq!(retained, values(&from, 0)[..retained.len()], "{case}");
+            assert_eq!(retained.len() as i64, log.end_offset(), "{case}");
         }
     }
 }
 
 #[test]
 fn a_dropped_install_leaves_nothing_and_another_may_begin() {
-    let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
-    let (_sender, from) = leader(&there);
+    let (sender_disk, receiver_disk) = (FaultDisk::new(1), FaultDisk::new(2));
+    let (_sender, from) = leader(&sender_disk);
     let snapshot = newest(&from);
-    let (_store, log) = created(&here);
+    let (_store, log) = created(&receiver_disk);
     let mut install = log.begin_install(snapshot.manifest().clone()).unwrap();
     let second = log.begin_install(snapshot.manifest().clone());
     assert!(matches!(second, Err(Error::Refused(_))));
-    ship(&snapshot, &mut install);
+    transfer(&snapshot, &mut install);
     drop(install);
-    let left = here.files();
+    let left = receiver_disk.files();
     assert!(!left.iter().any(|(path, _)| path.starts_with("/data/logs")));
     log.begin_install(snapshot.manifest().clone()).unwrap();
 }
 
 #[test]
 fn corrupt_segment_is_rejected_and_requested_again() {
-    let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
-    let (_sender, from) = leader(&there);
+    let (sender_disk, receiver_disk) = (FaultDisk::new(1), FaultDisk::new(2));
+    let (_sender, from) = leader(&sender_disk);
     let snapshot = newest(&from);
     let last = snapshot.manifest().segments.len() - 1;
-    let (_store, log) = created(&here);
+    let (_store, log) = created(&receiver_disk);
     let mut install = log.begin_install(snapshot.manifest().clone()).unwrap();
     for segment in [0, last] {
         let whole = all_bytes(&snapshot, segment);
@@ -366,30 +368,30 @@ fn corrupt_segment_is_rejected_and_requested_again() {
             assert!(install.missing().iter().any(|m| m.segment == segment));
         }
     }
-    ship(&snapshot, &mut install);
+    transfer(&snapshot, &mut install);
     log.install(install).unwrap();
 }
 
 #[test]
 fn invalid_manifest_is_rejected() {
-    let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
-    let (_sender, from) = leader(&there);
+    let (sender_disk, receiver_disk) = (FaultDisk::new(1), FaultDisk::new(2));
+    let (_sender, from) = leader(&sender_disk);
     let good = newest(&from).manifest().clone();
-    let (_store, log) = created(&here);
-    let refused = |change: &dyn Fn(&mut SnapshotManifest)| {
+    let (_store, log) = created(&receiver_disk);
+    let rejected = |change: &dyn Fn(&mut SnapshotManifest)| {
         let mut manifest = good.clone();
         change(&mut manifest);
         assert!(log.begin_install(manifest.clone()).is_err(), "{manifest:?}");
     };
-    refused(&|m| m.segments.clear());
-    refused(&|m| m.partition += 1);
-    refused(&|m| m.segments[1] = m.segments[0]);
-    refused(&|m| m.membership_index = 0);
-    refused(&|m| m.membership_index = u64::MAX);
-    refused(&|m| m.log_start = -1);
-    refused(&|m| m.segments[0].frames_end = u64::MAX);
-    refused(&|m| m.segments[0].footer_len = u64::MAX);
-    refused(&|m| m.segments[0].first.index = u64::MAX);
+    rejected(&|m| m.segments.clear());
+    rejected(&|m| m.partition += 1);
+    rejected(&|m| m.segments[1] = m.segments[0]);
+    rejected(&|m| m.membership_index = 0);
+    rejected(&|m| m.membership_index = u64::MAX);
+    rejected(&|m| m.log_start = -1);
+    rejected(&|m| m.segments[0].frames_end = u64::MAX);
+    rejected(&|m| m.segments[0].footer_len = u64::MAX);
+    rejected(&|m| m.segments[0].first.index = u64::MAX);
     // A membership that is not in the entries does not match the last footer.
     let mut other = good.clone();
     other.membership = "voters: 9".into();
@@ -402,14 +404,14 @@ fn invalid_manifest_is_rejected() {
 
 #[test]
 fn divergent_snapshot_is_rejected() {
-    let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
-    let (_sender, from) = leader(&there);
+    let (sender_disk, receiver_disk) = (FaultDisk::new(1), FaultDisk::new(2));
+    let (_sender, from) = leader(&sender_disk);
     let snapshot = newest(&from);
-    let (store, log) = created(&here);
+    let (store, log) = created(&receiver_disk);
     term(&log, 1);
     log.append(1, EntryKind::Command, "other".into(), 1)
         .unwrap();
-    settle(&store);
+    run_pending_work(&store);
     log.commit_to(1);
     let mut install = log.begin_install(snapshot.manifest().clone()).unwrap();
     let outcome = install.write(0, FIRST_FRAME, &all_bytes(&snapshot, 0));
@@ -418,10 +420,10 @@ fn divergent_snapshot_is_rejected() {
 
 #[test]
 fn transfer_resumes_with_another_sender() {
-    let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
-    let (sender, from) = leader(&there);
+    let (sender_disk, receiver_disk) = (FaultDisk::new(1), FaultDisk::new(2));
+    let (sender, from) = leader(&sender_disk);
     let first = newest(&from);
-    let (_store, log) = created(&here);
+    let (_store, log) = created(&receiver_disk);
     let mut install = log.begin_install(first.manifest().clone()).unwrap();
     // Transfer one whole segment and half of the next.
     install
@@ -434,7 +436,7 @@ fn transfer_resumes_with_another_sender() {
     drop(first);
     log.close_active(log.last_index()).unwrap();
     produce(&from, 5, 33..50);
-    settle(&sender);
+    run_pending_work(&sender);
     from.commit_to(from.last_index());
     from.close_active(from.last_index()).unwrap();
     seal_all(&sender);
@@ -446,7 +448,7 @@ fn transfer_resumes_with_another_sender() {
         missing[0].ranges[0].start,
         FIRST_FRAME + half.len() as u64 / 2
     );
-    ship(&second, &mut install);
+    transfer(&second, &mut install);
     log.install(install).unwrap();
     check_installed(&log, &from, second.manifest().last().index);
 }
@@ -459,7 +461,7 @@ fn snapshot_pins_and_releases_its_segments() {
     let segments = log.segments();
     let forget = |upto: i64| {
         log.append_log_start(5, upto, 2_000).unwrap();
-        settle(&store);
+        run_pending_work(&store);
         log.commit_to(log.last_index());
         for _ in 0..3 {
             store.checkpoint_now(false).unwrap();
@@ -491,7 +493,7 @@ fn pinned_bytes_are_limited() {
     term(&log, 5);
     log.append(5, EntryKind::Config, AFTER.into(), 1).unwrap();
     produce(&log, 5, 0..30);
-    settle(&store);
+    run_pending_work(&store);
     log.commit_to(log.last_index());
     log.close_active(1).unwrap();
     seal_all(&store);
@@ -499,7 +501,7 @@ fn pinned_bytes_are_limited() {
     let index = log.boundary().unwrap().index;
     assert!(matches!(log.snapshot(index), Err(Error::Refused(_))));
     log.append_log_start(5, 25, 2_000).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     log.commit_to(log.last_index());
     for _ in 0..3 {
         store.checkpoint_now(false).unwrap();
@@ -549,56 +551,58 @@ fn close_active_is_idempotent() {
 
 #[test]
 fn a_snapshot_may_end_in_the_middle_of_a_file() {
-    let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
-    let (theirs, from) = leader(&there);
+    let (sender_disk, receiver_disk) = (FaultDisk::new(1), FaultDisk::new(2));
+    let (source, from) = leader(&sender_disk);
     produce(&from, 5, 33..36);
-    settle(&theirs);
+    run_pending_work(&source);
     let (index, last) = (from.last_index() - 2, from.last_index());
     from.commit_to(index);
     from.close_active(index).unwrap();
-    seal_all(&theirs);
+    seal_all(&source);
     assert!(from.boundary().unwrap().index < index);
-    from.bound_at_commit();
+    from.set_boundary_at_commit();
     let early = newest(&from);
     assert_eq!(early.manifest().last().index, index);
     // Later commits and sealing the segment do not affect the snapshot.
     from.commit_to(last);
-    seal_all(&theirs);
+    seal_all(&source);
     assert_eq!(from.boundary().unwrap().index, last);
     let late = from.snapshot(index).unwrap().unwrap();
     assert_eq!(late.manifest(), early.manifest());
-    let (store, log) = created(&here);
+    let (store, log) = created(&receiver_disk);
     let mut install = log.begin_install(early.manifest().clone()).unwrap();
-    ship(&late, &mut install);
+    transfer(&late, &mut install);
     log.install(install).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     check_installed(&log, &from, index);
     drop((store, log));
-    here.power_loss();
-    let store = open(&here).store;
+    receiver_disk.power_loss();
+    let store = open(&receiver_disk).store;
     check_installed(&store.logs()[0], &from, index);
 }
 
 #[test]
 fn snapshot_repairs_a_log_and_damage_is_not_sent() {
-    let (there, here) = (FaultDisk::new(1), FaultDisk::new(2));
-    let (sender, from) = leader(&there);
+    let (sender_disk, receiver_disk) = (FaultDisk::new(1), FaultDisk::new(2));
+    let (sender, from) = leader(&sender_disk);
     let snapshot = newest(&from);
-    let (store, log) = created(&here);
+    let (store, log) = created(&receiver_disk);
     let mut install = log.begin_install(snapshot.manifest().clone()).unwrap();
-    ship(&snapshot, &mut install);
+    transfer(&snapshot, &mut install);
     log.install(install).unwrap();
-    settle(&store);
+    run_pending_work(&store);
     store.checkpoint_now(false).unwrap();
     store.checkpoint_now(false).unwrap();
     drop((store, log));
-    for (path, _) in here.files() {
+    for (path, _) in receiver_disk.files() {
         if path.extension().is_some_and(|e| e == "seg") {
-            let file = here.open(&path, crate::disk::OpenMode::Existing).unwrap();
+            let file = receiver_disk
+                .open(&path, crate::disk::OpenMode::Existing)
+                .unwrap();
             file.write_at(FIRST_FRAME + 100, &[b"rot"]).unwrap();
         }
     }
-    let opened = open(&here);
+    let opened = open(&receiver_disk);
     let log = opened.logs[0].clone();
     let held = newest(&log);
     assert!(matches!(held.verify(0), Err(Error::Damaged { .. })));
@@ -610,13 +614,13 @@ fn snapshot_repairs_a_log_and_damage_is_not_sent() {
     let again = log.begin_install(snapshot.manifest().clone());
     assert!(matches!(again, Err(Error::Refused(_))));
     produce(&from, 5, 33..40);
-    settle(&sender);
+    run_pending_work(&sender);
     from.commit_to(from.last_index());
     from.close_active(from.last_index()).unwrap();
     seal_all(&sender);
     let longer = newest(&from);
     let mut install = log.begin_install(longer.manifest().clone()).unwrap();
-    ship(&longer, &mut install);
+    transfer(&longer, &mut install);
     log.install(install).unwrap();
     check_installed(&log, &from, longer.manifest().last().index);
 }

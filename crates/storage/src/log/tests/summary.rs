@@ -22,29 +22,39 @@ fn stalled_writer_does_not_block_status_queries() {
     log.append(3, EntryKind::Config, members.clone(), 5000)
         .unwrap();
     commit_all(&opened.store, &log);
-    settle(&opened.store);
-    let (asked, answer) = mpsc::channel();
+    run_pending_work(&opened.store);
+    let (sender, receiver) = mpsc::channel();
     let writing = log.state.lock();
-    let asking = Arc::clone(&log);
-    let asker = std::thread::spawn(move || {
-        let durable = asking.durability();
-        let told = (
+    let queried_log = Arc::clone(&log);
+    let query_thread = std::thread::spawn(move || {
+        let durable = queried_log.durability();
+        let status = (
             (
-                asking.last_index(),
-                asking.last_term(),
-                asking.commit_index(),
+                queried_log.last_index(),
+                queried_log.last_term(),
+                queried_log.commit_index(),
             ),
-            (asking.last_append_time_ms(), asking.hard_state().term),
-            (durable.index, asking.durable_index()),
-            (asking.membership(), asking.last_membership()),
-            (asking.is_hard_state_durable(), asking.last_chain() != 0),
-            (asking.broken(), asking.unverified(), asking.quarantined()),
+            (
+                queried_log.last_append_time_ms(),
+                queried_log.hard_state().term,
+            ),
+            (durable.index, queried_log.durable_index()),
+            (queried_log.membership(), queried_log.last_membership()),
+            (
+                queried_log.is_hard_state_durable(),
+                queried_log.last_chain() != 0,
+            ),
+            (
+                queried_log.broken(),
+                queried_log.unverified(),
+                queried_log.quarantined(),
+            ),
         );
-        asked.send(told).unwrap();
+        sender.send(status).unwrap();
     });
-    let told = answer.recv_timeout(Duration::from_secs(20));
+    let status = receiver.recv_timeout(Duration::from_secs(20));
     drop(writing);
-    asker.join().unwrap();
+    query_thread.join().unwrap();
     let expected = (
         (1, 3, 1),
         (5000, 3),
@@ -53,5 +63,5 @@ fn stalled_writer_does_not_block_status_queries() {
         (true, true),
         (None, None, Vec::new()),
     );
-    assert_eq!(told.unwrap(), expected);
+    assert_eq!(status.unwrap(), expected);
 }

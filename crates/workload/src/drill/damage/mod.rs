@@ -1,18 +1,18 @@
 //! `timberline drill damage`: damages a stopped broker's files and checks recovery.
 //!
 //! After a topic is filled, each trial kills or stops a broker, changes a byte, zeroes a page, or
-//! truncates or removes a file (`harm`), and restarts the broker.
+//! truncates or removes a file (`inject`), and restarts the broker.
 //!
 //! **Three brokers** (this module) run under load. All records must be readable from the damaged
 //! broker's rack (`scan`), and the cluster must repair itself. A broker that does not recover is
 //! counted and restarted with an empty directory. Finally all records and directories are verified.
 //!
-//! **One broker** (`alone`) starts each trial from a copy of the same directory. Only damaged
-//! records may be missing.
+//! **One broker** (`single_broker`) starts each trial from a copy of the same directory. Only
+//! damaged records may be missing.
 
-mod alone;
-mod harm;
+mod inject;
 mod scan;
+mod single_broker;
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -22,10 +22,10 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use timberline_client::{Client, NewTopic, Producer, ProducerOptions, TopicId};
 
-use self::harm::{Struck, Target, Trial};
+use self::inject::{InjectedDamage, Target, Trial};
 use self::scan::{Layout, scan};
 use super::gaps::GapSummary;
-use super::load::{Load, Loaded, Plan};
+use super::load::{Load, LoadResult, Plan};
 use super::tail::{ends_of, read_all};
 use super::tracker::{RECORDS_MAX, Tracker};
 use super::{REPLICAS, START_TIMEOUT, STOP_TIMEOUT, TOPIC};
@@ -84,17 +84,17 @@ pub enum DamageDrillEvent {
         seed: u64,
     },
     /// A trial is over.
-    Tried {
+    TrialFinished {
         /// The trial number, starting at 1.
         trial: u64,
         /// The ID of the damaged broker.
         broker: i32,
         /// A description of the injected damage.
-        what: String,
+        description: String,
         /// The problem found, if any.
-        wrong: Option<String>,
+        problem: Option<String>,
         /// Time from broker start until repair completed.
-        whole: Option<Duration>,
+        repair_time: Option<Duration>,
     },
     /// All records are being read back and every data directory verified.
     Reading,
@@ -148,9 +148,9 @@ impl DamageDrillReport {
         not_started + not_whole + wrong + lost + errors + damaged_after == 0
     }
 
-    fn found(&mut self, trial: u64, struck: &str, what: &str) {
+    fn add_finding(&mut self, trial: u64, injected: &str, message: &str) {
         self.findings
-            .push(format!("trial {trial}, {struck}: {what}"));
+            .push(format!("trial {trial}, {injected}: {message}"));
     }
 }
 
@@ -185,7 +185,11 @@ async fn run_unboxed(
         seed,
     });
     let outcome = match options.cluster.brokers {
-        1 => harness.alone(options.times, &mut report, &mut notify).await,
+        1 => {
+            harness
+                .run_single_broker(options.times, &mut report, &mut notify)
+                .await
+        }
         _ => harness.under_load(options, &mut report, &mut notify).await,
     };
     if let Err(error) = outcome {
@@ -199,7 +203,7 @@ async fn run_unboxed(
 }
 
 fn check(options: &DamageDrillOptions) -> Result<()> {
-    let invalid = |what: String| Err(Error::Invalid(what));
+    let invalid = |message: String| Err(Error::Invalid(message));
     let brokers = options.cluster.brokers;
     if brokers != 1 && brokers < REPLICAS {
         return invalid(format!(
@@ -332,30 +336,34 @@ impl Harness {
         let ids: Vec<i32> = self.cluster.specs().map(|spec| spec.id).collect();
         let trial = Trial::of(self.seed, number, ids.len(), &targets);
         let broker = ids[trial.broker];
-        let struck = self.strike(&trial, broker).await?;
+        let injected = self.inject_damage(&trial, broker).await?;
         let started = Instant::now();
         self.cluster.restart(broker)?;
-        let (wrong, whole) = match self.come_back(broker, report).await {
-            Ok(took) => (None, Some(took)),
-            Err(what) => {
-                report.found(number, &format!("broker {broker}, {}", struck.what), &what);
+        let (wrong, whole) = match self.restart_and_await_repair(broker, report).await {
+            Ok(elapsed) => (None, Some(elapsed)),
+            Err(message) => {
+                report.add_finding(
+                    number,
+                    &format!("broker {broker}, {}", injected.description),
+                    &message,
+                );
                 self.replace(broker).await?;
-                (Some(what), None)
+                (Some(message), None)
             }
         };
         times.push(whole.unwrap_or_else(|| started.elapsed()));
-        notify(DamageDrillEvent::Tried {
+        notify(DamageDrillEvent::TrialFinished {
             trial: number,
             broker,
-            what: struck.what,
-            wrong,
-            whole,
+            description: injected.description,
+            problem: wrong,
+            repair_time: whole,
         });
         Ok(())
     }
 
     /// Stops a broker and damages its data directory.
-    async fn strike(&mut self, trial: &Trial, broker: i32) -> Result<Struck> {
+    async fn inject_damage(&mut self, trial: &Trial, broker: i32) -> Result<InjectedDamage> {
         match trial.clean {
             true => {
                 self.cluster.terminate(broker, STOP_TIMEOUT).await?;
@@ -363,7 +371,7 @@ impl Harness {
             false => self.cluster.kill(broker)?,
         }
         let dir = self.data_dir(broker)?;
-        trial.strike(&dir, self.topic)
+        trial.inject(&dir, self.topic)
     }
 
     fn spec(&self, broker: i32) -> Option<&BrokerSpec> {
@@ -377,7 +385,7 @@ impl Harness {
     }
 
     /// Restarts a broker and returns the repair time, excluding time spent reading.
-    async fn come_back(
+    async fn restart_and_await_repair(
         &mut self,
         broker: i32,
         report: &mut DamageDrillReport,
@@ -393,7 +401,7 @@ impl Harness {
         }
         let in_sync = self.wait_in_sync(broker, report).await?;
         let read_from = begun + in_sync;
-        self.read_near(broker, report).await?;
+        self.read_from_rack(broker, report).await?;
         let read_until = Instant::now();
         // Reading may have revealed further damage.
         self.wait_in_sync(broker, report).await?;
@@ -412,8 +420,8 @@ impl Harness {
             let missing = match self.client.admin().cluster_info().await {
                 Ok(status) => match (status.leaderless, status.under_replicated) {
                     (0, 0) => None,
-                    (leaderless, behind) => Some(format!(
-                        "{leaderless} partitions are without a leader, {behind} not in sync"
+                    (leaderless, lagging) => Some(format!(
+                        "{leaderless} partitions are without a leader, {lagging} not in sync"
                     )),
                 },
                 Err(error) => Some(error.to_string()),
@@ -447,7 +455,11 @@ impl Harness {
 
     /// Reads all records as a consumer in the broker's rack, which fetches from that broker's
     /// in-sync replicas.
-    async fn read_near(&self, broker: i32, report: &mut DamageDrillReport) -> Result<(), String> {
+    async fn read_from_rack(
+        &self,
+        broker: i32,
+        report: &mut DamageDrillReport,
+    ) -> Result<(), String> {
         let rack = self.spec(broker).and_then(|spec| spec.rack.clone());
         let scanned = async {
             let client = Client::connect(self.cluster.client_options().rack(rack)).await?;
@@ -483,14 +495,18 @@ impl Harness {
         process.wait_ready(START_TIMEOUT).await?;
         let mut ignored = DamageDrillReport::default();
         let whole = self.wait_in_sync(broker, &mut ignored).await;
-        whole.map(drop).map_err(|what| {
+        whole.map(drop).map_err(|message| {
             Error::Invalid(format!(
-                "broker {broker} did not rebuild its replicas from an empty directory: {what}"
+                "broker {broker} did not rebuild its replicas from an empty directory: {message}"
             ))
         })
     }
 
-    async fn read_back(&self, mut loaded: Loaded, report: &mut DamageDrillReport) -> Result<()> {
+    async fn read_back(
+        &self,
+        mut loaded: LoadResult,
+        report: &mut DamageDrillReport,
+    ) -> Result<()> {
         let scan = scan(&self.client, TOPIC, &self.layout).await?;
         report.wrong += scan.wrong;
         report.errors += scan.errors.len() as u64;
@@ -501,7 +517,7 @@ impl Harness {
             PARTITIONS,
             |partition, offset, value| {
                 let at = partition as usize;
-                if let (Some(books), Some(end)) = (loaded.books.get_mut(at), ends.get(at))
+                if let (Some(books), Some(end)) = (loaded.trackers.get_mut(at), ends.get(at))
                     && offset >= *end
                 {
                     books.read(value, offset);
@@ -509,7 +525,7 @@ impl Harness {
             },
         )
         .await?;
-        let verdicts: Vec<_> = loaded.books.iter().map(Tracker::verdict).collect();
+        let verdicts: Vec<_> = loaded.trackers.iter().map(Tracker::verdict).collect();
         let lost: u64 = verdicts.iter().map(|verdict| verdict.lost).sum();
         report.acknowledged = ends.iter().sum::<i64>() as u64;
         report.acknowledged += verdicts
@@ -548,10 +564,10 @@ impl Harness {
             if !output.status.success() {
                 report.damaged_after += 1;
                 // Standard output lists the damage, and standard error summarizes it.
-                let said = [output.stdout, output.stderr].concat();
-                let said = String::from_utf8_lossy(&said);
+                let output_text = [output.stdout, output.stderr].concat();
+                let output_text = String::from_utf8_lossy(&output_text);
                 report.findings.push(format!(
-                    "broker {broker} is still damaged after the drill: {said}"
+                    "broker {broker} is still damaged after the drill: {output_text}"
                 ));
             }
         }

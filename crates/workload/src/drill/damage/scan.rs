@@ -5,7 +5,7 @@ use std::time::Duration;
 use timberline_client::{Client, ConsumerOptions, Error as ClientError, Position, RecordBatch};
 
 use crate::drill::tail::ends_of;
-use crate::drill::tracker::{Seen, recognize};
+use crate::drill::tracker::{DecodedValue, recognize};
 use crate::error::{Error, Result};
 
 /// Timeout for an expected record.
@@ -27,20 +27,20 @@ impl Layout {
     /// Whether this record is valid at this offset. `last` is the sequence number of the previous
     /// background-load record. Records that the producer abandoned may be missing, but none may be
     /// duplicated or reordered.
-    fn is_right(&self, partition: i32, offset: i64, value: &[u8], last: &mut Option<u64>) -> bool {
+    fn is_valid(&self, partition: i32, offset: i64, value: &[u8], last: &mut Option<u64>) -> bool {
         let end = self.fill_ends.get(partition as usize).copied();
         if offset < end.unwrap_or_default() {
-            let written = Seen::Record {
+            let written = DecodedValue::Record {
                 partition,
                 number: offset as u64,
             };
             return recognize(self.fill_run, value) == written;
         }
         match recognize(self.load_run, value) {
-            Seen::Record {
-                partition: its,
+            DecodedValue::Record {
+                partition: record_partition,
                 number,
-            } => its == partition && last.replace(number) < Some(number),
+            } => record_partition == partition && last.replace(number) < Some(number),
             _ => false,
         }
     }
@@ -146,7 +146,7 @@ impl Scan {
             let value = record.value.unwrap_or_default();
             let again = record.offset < *next;
             let last = &mut self.last[partition as usize];
-            let right = layout.is_right(partition, record.offset, &value, last);
+            let right = layout.is_valid(partition, record.offset, &value, last);
             self.wrong += u64::from(again || !right);
             self.read += 1;
             *next = record.offset + 1;

@@ -13,12 +13,12 @@ use timberline_client::{
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::drill::tail::Noted;
-use crate::drill::tracker::{Seen, recognize};
+use crate::drill::tail::ObservedRecord;
+use crate::drill::tracker::{DecodedValue, recognize};
 use crate::error::{Error, Result};
 
 /// Commit interval per member. Three members make about 100 commits per second.
-const COMMIT_EVERY: Duration = Duration::from_millis(25);
+const COMMIT_INTERVAL: Duration = Duration::from_millis(25);
 /// Timeout for a member to leave the group.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,7 +42,7 @@ struct Observations {
     partitions: Vec<Observation>,
     /// Only records sent after this time are measured.
     from_ms: i64,
-    noted: Vec<Noted>,
+    consumed: Vec<ObservedRecord>,
     /// The last acknowledged offset commit of each partition.
     committed: BTreeMap<i32, i64>,
     commits: u64,
@@ -54,22 +54,22 @@ struct Observations {
 /// Tracks the reads and commits of a group's members.
 pub(super) struct Watch {
     run: u64,
-    sights: Mutex<Observations>,
+    observations: Mutex<Observations>,
 }
 
 impl Watch {
     pub(super) fn new(run: u64, partitions: usize) -> Arc<Watch> {
-        let sight = Observation {
+        let observation = Observation {
             owner: None,
             since: None,
             worst: Duration::ZERO,
         };
         Arc::new(Watch {
             run,
-            sights: Mutex::new(Observations {
-                partitions: vec![sight; partitions],
+            observations: Mutex::new(Observations {
+                partitions: vec![observation; partitions],
                 from_ms: unix_ms(),
-                noted: Vec::new(),
+                consumed: Vec::new(),
                 committed: BTreeMap::new(),
                 commits: 0,
                 commit_gaps: BTreeMap::new(),
@@ -79,19 +79,21 @@ impl Watch {
     }
 
     fn lock(&self) -> MutexGuard<'_, Observations> {
-        self.sights.lock().unwrap_or_else(PoisonError::into_inner)
+        self.observations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Restarts the measurement, ignoring records that were already sent.
     pub(super) fn begin(&self) {
-        let mut sights = self.lock();
-        sights.from_ms = unix_ms();
-        for sight in &mut sights.partitions {
-            sight.since = None;
-            sight.worst = Duration::ZERO;
+        let mut observations = self.lock();
+        observations.from_ms = unix_ms();
+        for observation in &mut observations.partitions {
+            observation.since = None;
+            observation.worst = Duration::ZERO;
         }
         let now = Instant::now();
-        for gap in sights.commit_gaps.values_mut() {
+        for gap in observations.commit_gaps.values_mut() {
             *gap = (now, Duration::ZERO);
         }
     }
@@ -100,8 +102,8 @@ impl Watch {
         self.lock().partitions.clone()
     }
 
-    pub(super) fn take_noted(&self) -> Vec<Noted> {
-        std::mem::take(&mut self.lock().noted)
+    pub(super) fn take_consumed(&self) -> Vec<ObservedRecord> {
+        std::mem::take(&mut self.lock().consumed)
     }
 
     pub(super) fn committed(&self) -> BTreeMap<i32, i64> {
@@ -123,7 +125,7 @@ impl Watch {
     }
 
     /// Stops tracking a departed member.
-    pub(super) fn forget(&self, member: usize) {
+    pub(super) fn remove_member(&self, member: usize) {
         self.lock().commit_gaps.remove(&member);
     }
 
@@ -142,45 +144,45 @@ impl Watch {
         let mut youngest = i64::MIN;
         let mut worst = Duration::ZERO;
         let mut guard = self.lock();
-        let sights = &mut *guard;
+        let observations = &mut *guard;
         for record in batch.records() {
             let record = record?;
             youngest = youngest.max(record.timestamp_ms);
-            if record.timestamp_ms >= sights.from_ms {
-                let took = (now_ms - record.timestamp_ms).max(0) as u64;
-                worst = worst.max(Duration::from_millis(took));
+            if record.timestamp_ms >= observations.from_ms {
+                let latency = (now_ms - record.timestamp_ms).max(0) as u64;
+                worst = worst.max(Duration::from_millis(latency));
             }
             let seen = recognize(self.run, &record.value.unwrap_or_default());
-            if seen != Seen::Foreign {
-                noted.push(Noted {
+            if seen != DecodedValue::Foreign {
+                noted.push(ObservedRecord {
                     partition: batch.partition(),
                     offset: record.offset,
                     seen,
                 });
             }
         }
-        sights.noted.append(&mut noted);
-        let from_ms = sights.from_ms;
-        if let Some(sight) = sights.partitions.get_mut(batch.partition() as usize) {
-            if sight.owner != Some(member) {
-                sight.owner = Some(member);
-                sight.since = None;
+        observations.consumed.append(&mut noted);
+        let from_ms = observations.from_ms;
+        if let Some(observation) = observations.partitions.get_mut(batch.partition() as usize) {
+            if observation.owner != Some(member) {
+                observation.owner = Some(member);
+                observation.since = None;
             }
             if youngest >= from_ms {
-                sight.since.get_or_insert(now);
+                observation.since.get_or_insert(now);
             }
-            sight.worst = sight.worst.max(worst);
+            observation.worst = observation.worst.max(worst);
         }
         Ok(())
     }
 
     fn committed_now(&self, member: usize, partition: i32, offset: i64) {
-        let mut sights = self.lock();
-        sights.commits += 1;
-        let known = sights.committed.entry(partition).or_insert(offset);
+        let mut observations = self.lock();
+        observations.commits += 1;
+        let known = observations.committed.entry(partition).or_insert(offset);
         *known = (*known).max(offset);
         let now = Instant::now();
-        let (last, longest) = sights
+        let (last, longest) = observations
             .commit_gaps
             .entry(member)
             .or_insert((now, Duration::ZERO));
@@ -270,7 +272,7 @@ async fn run(
         watch.read(number, &batch)?;
         // Commit only the currently assigned partitions, because others may have moved to another
         // member.
-        if commits && committed_at.elapsed() >= COMMIT_EVERY {
+        if commits && committed_at.elapsed() >= COMMIT_INTERVAL {
             let commit = OffsetCommit::after_batch(&batch);
             consumer.commit_offsets([commit]).await?;
             watch.committed_now(number, batch.partition(), batch.next_offset());

@@ -24,7 +24,7 @@ use timberline_client::{
 };
 
 use self::consumers::{Member, Observation, Watch};
-use self::report::Figures;
+use self::report::Measurements;
 pub use self::report::{GroupDrillReport, Takeovers};
 use super::load::{Load, Plan};
 use super::tail::ends_of;
@@ -36,13 +36,13 @@ use crate::error::{Error, Result};
 use crate::observer::Observer;
 
 /// A partition that was not reassigned counts as stalled if it lags by more than this.
-const PAUSE: Duration = Duration::from_millis(500);
+const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 /// Timeout for the group to resume consuming all partitions.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+const STABLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between checks of consumer progress.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval between polls of the group state.
-const GROUP_EVERY: Duration = Duration::from_millis(50);
+const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Undisturbed time before and after each fault.
 const QUIET: Duration = Duration::from_millis(1_000);
 /// Maximum number of consumers in a drill.
@@ -108,7 +108,7 @@ pub enum GroupDrillEvent {
         /// The 1-based repetition number.
         round: u64,
         /// Time since the last consumer started.
-        took: Duration,
+        elapsed: Duration,
         /// Number of partitions that stalled without being reassigned.
         paused: usize,
     },
@@ -119,10 +119,10 @@ pub enum GroupDrillEvent {
         /// Whether the consumer was killed instead of leaving gracefully.
         killed: bool,
         /// Time since the consumer was killed or began to leave.
-        took: Duration,
+        elapsed: Duration,
     },
     /// The group has recovered after its coordinator was killed.
-    Coordinated {
+    CoordinatorRecovered {
         /// The 1-based repetition number.
         round: u64,
         /// The ID of the killed coordinator.
@@ -167,7 +167,7 @@ async fn run_unboxed(
         session_timeout_ms: options.session.as_millis() as u64,
         ..GroupDrillReport::default()
     };
-    let mut figures = Figures::default();
+    let mut figures = Measurements::default();
     let outcome = harness.rounds(&mut figures, &mut notify).await;
     figures.fill(options.kind, &mut report);
     if let Err(error) = outcome {
@@ -181,7 +181,7 @@ async fn run_unboxed(
 }
 
 fn check(options: &GroupDrillOptions) -> Result<()> {
-    let invalid = |what: String| Err(Error::Invalid(what));
+    let invalid = |message: String| Err(Error::Invalid(message));
     if options.times == 0 || options.partitions < 1 {
         return invalid("a drill requires at least one repetition and one partition".to_owned());
     }
@@ -253,21 +253,21 @@ impl<'a> Harness<'a> {
 
     async fn rounds(
         &mut self,
-        figures: &mut Figures,
+        figures: &mut Measurements,
         notify: &mut (impl FnMut(GroupDrillEvent) + Send),
     ) -> Result<()> {
         if self.options.kind != GroupDrillKind::GroupJoin {
             for _ in 0..self.options.consumers {
                 self.join()?;
             }
-            self.settle(Instant::now()).await?;
+            self.wait_stable(Instant::now()).await?;
         }
         for round in 1..=self.options.times {
             match self.options.kind {
-                GroupDrillKind::GroupJoin => self.round_of_joins(round, figures, notify).await?,
-                GroupDrillKind::GroupKill => self.round_of_kills(round, figures, notify).await?,
+                GroupDrillKind::GroupJoin => self.run_joins(round, figures, notify).await?,
+                GroupDrillKind::GroupKill => self.run_member_kills(round, figures, notify).await?,
                 GroupDrillKind::CoordinatorKill => {
-                    self.round_of_coordinators(round, figures, notify).await?;
+                    self.run_coordinator_kill(round, figures, notify).await?;
                 }
             }
             figures.rounds += 1;
@@ -293,16 +293,16 @@ impl<'a> Harness<'a> {
         Ok(())
     }
 
-    async fn round_of_joins(
+    async fn run_joins(
         &mut self,
         round: u64,
-        figures: &mut Figures,
+        figures: &mut Measurements,
         notify: &mut (impl FnMut(GroupDrillEvent) + Send),
     ) -> Result<()> {
         if self.members.is_empty() {
             self.join()?;
         }
-        self.settle(Instant::now()).await?;
+        self.wait_stable(Instant::now()).await?;
         tokio::time::sleep(QUIET).await;
         let before = self.watch.partitions();
         self.watch.begin();
@@ -311,24 +311,30 @@ impl<'a> Harness<'a> {
             last = Instant::now();
             self.join()?;
         }
-        let after = self.settle(last).await?;
-        let took = after.iter().filter_map(|sight| sight.since).max();
-        let took = took.map_or(Duration::ZERO, |at| at.saturating_duration_since(last));
+        let after = self.wait_stable(last).await?;
+        let elapsed = after
+            .iter()
+            .filter_map(|observation| observation.since)
+            .max();
+        let elapsed = elapsed.map_or(Duration::ZERO, |at| at.saturating_duration_since(last));
         let stayed: Vec<&Observation> = before
             .iter()
             .zip(&after)
             .filter(|(before, after)| before.owner == after.owner)
             .map(|(_, after)| after)
             .collect();
-        let paused = stayed.iter().filter(|sight| sight.worst > PAUSE).count();
-        figures.joins.push(took);
+        let paused = stayed
+            .iter()
+            .filter(|observation| observation.worst > STALL_THRESHOLD)
+            .count();
+        figures.joins.push(elapsed);
         figures.paused += paused as u64;
         figures.unmoved += stayed.len() as u64;
-        let worst = stayed.iter().map(|sight| sight.worst).max();
+        let worst = stayed.iter().map(|observation| observation.worst).max();
         figures.worst_unmoved.push(worst.unwrap_or_default());
         notify(GroupDrillEvent::Joined {
             round,
-            took,
+            elapsed,
             paused,
         });
         // Keep one member so that consumption continues.
@@ -340,10 +346,10 @@ impl<'a> Harness<'a> {
         Ok(())
     }
 
-    async fn round_of_kills(
+    async fn run_member_kills(
         &mut self,
         round: u64,
-        figures: &mut Figures,
+        figures: &mut Measurements,
         notify: &mut (impl FnMut(GroupDrillEvent) + Send),
     ) -> Result<()> {
         for killed in [true, false] {
@@ -357,31 +363,31 @@ impl<'a> Harness<'a> {
                 true => member.kill(),
                 false => member.leave().await,
             }
-            let after = self.settle(begun).await?;
-            self.watch.forget(number);
-            let had = before.iter().zip(&after);
-            let had = had.filter(|(before, _)| before.owner == Some(number));
-            let took = had.filter_map(|(_, after)| after.since).max();
-            let took = took.map_or(Duration::ZERO, |at| at.saturating_duration_since(begun));
+            let after = self.wait_stable(begun).await?;
+            self.watch.remove_member(number);
+            let pairs = before.iter().zip(&after);
+            let pairs = pairs.filter(|(before, _)| before.owner == Some(number));
+            let elapsed = pairs.filter_map(|(_, after)| after.since).max();
+            let elapsed = elapsed.map_or(Duration::ZERO, |at| at.saturating_duration_since(begun));
             match killed {
-                true => figures.kills.push(took),
-                false => figures.leaves.push(took),
+                true => figures.kills.push(elapsed),
+                false => figures.leaves.push(elapsed),
             }
             notify(GroupDrillEvent::TakenOver {
                 round,
                 killed,
-                took,
+                elapsed,
             });
             self.join()?;
-            self.settle(Instant::now()).await?;
+            self.wait_stable(Instant::now()).await?;
         }
         Ok(())
     }
 
-    async fn round_of_coordinators(
+    async fn run_coordinator_kill(
         &mut self,
         round: u64,
-        figures: &mut Figures,
+        figures: &mut Measurements,
         notify: &mut (impl FnMut(GroupDrillEvent) + Send),
     ) -> Result<()> {
         tokio::time::sleep(QUIET).await;
@@ -390,7 +396,7 @@ impl<'a> Harness<'a> {
         self.watch.begin();
         self.cluster.kill(broker)?;
         tokio::time::sleep(QUIET).await;
-        let after = self.settle(Instant::now()).await?;
+        let after = self.wait_stable(Instant::now()).await?;
         self.check_offsets(figures).await?;
         self.cluster.restart(broker)?;
         let process = self.cluster.process(broker)?;
@@ -406,39 +412,39 @@ impl<'a> Harness<'a> {
         let moved = before.iter().zip(&after);
         let moved = moved.filter(|(before, after)| before.owner != after.owner);
         figures.moved += moved.count() as u64;
-        notify(GroupDrillEvent::Coordinated { round, broker, gap });
+        notify(GroupDrillEvent::CoordinatorRecovered { round, broker, gap });
         Ok(())
     }
 
     /// Compares stored offsets with acknowledged commits and the previous check.
-    async fn check_offsets(&mut self, figures: &mut Figures) -> Result<()> {
-        let answered = self.watch.committed();
+    async fn check_offsets(&mut self, figures: &mut Measurements) -> Result<()> {
+        let acknowledged = self.watch.committed();
         let admin = self.client.admin();
         let stands = admin.group_offsets(TOPIC, &[]).await?;
         let stands: BTreeMap<i32, i64> = stands
             .iter()
-            .filter_map(|one| Some((one.partition, one.offset?)))
+            .filter_map(|entry| Some((entry.partition, entry.offset?)))
             .collect();
-        let behind = |than: &BTreeMap<i32, i64>| {
-            let behind = |(partition, offset): &(&i32, &i64)| {
+        let count_below = |than: &BTreeMap<i32, i64>| {
+            let count_below = |(partition, offset): &(&i32, &i64)| {
                 stands.get(partition).is_none_or(|stands| stands < *offset)
             };
-            than.iter().filter(behind).count() as u64
+            than.iter().filter(count_below).count() as u64
         };
-        figures.lost_commits += behind(&answered);
-        figures.moved_back += behind(&self.last_offsets);
+        figures.lost_commits += count_below(&acknowledged);
+        figures.moved_back += count_below(&self.last_offsets);
         self.last_offsets = stands;
         Ok(())
     }
 
     /// Waits until the group is stable and each partition's owner has read a record sent since
     /// monitoring began.
-    async fn settle(&mut self, since: Instant) -> Result<Vec<Observation>> {
-        let mut looked = Instant::now();
+    async fn wait_stable(&mut self, since: Instant) -> Result<Vec<Observation>> {
+        let mut checked_at = Instant::now();
         let mut stable = false;
         loop {
-            if looked.elapsed() >= GROUP_EVERY {
-                looked = Instant::now();
+            if checked_at.elapsed() >= GROUP_POLL_INTERVAL {
+                checked_at = Instant::now();
                 let group = self.client.admin().describe_group(TOPIC, false).await;
                 stable = group.as_ref().is_ok_and(|group| {
                     group.state == GroupState::Stable && group.members.len() == self.members.len()
@@ -452,11 +458,14 @@ impl<'a> Harness<'a> {
                 return Err(Error::Invalid(format!("a group member failed: {error}")));
             }
             self.cluster.check_alive()?;
-            if since.elapsed() > SETTLE_TIMEOUT {
-                let silent = seen.iter().filter(|sight| sight.since.is_none()).count();
+            if since.elapsed() > STABLE_TIMEOUT {
+                let silent = seen
+                    .iter()
+                    .filter(|observation| observation.since.is_none())
+                    .count();
                 return Err(Error::Unread {
                     partitions: silent,
-                    after: SETTLE_TIMEOUT,
+                    after: STABLE_TIMEOUT,
                 });
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -466,18 +475,16 @@ impl<'a> Harness<'a> {
     /// Whether all partitions are being consumed and are evenly spread over the live members.
     fn all_read(&self, seen: &[Observation]) -> bool {
         let mut counts: BTreeMap<usize, usize> =
-            self.members.iter().map(|one| (one.number, 0)).collect();
-        for sight in seen {
-            let owner = sight.owner.filter(|_| sight.since.is_some());
+            self.members.iter().map(|entry| (entry.number, 0)).collect();
+        for observation in seen {
+            let owner = observation.owner.filter(|_| observation.since.is_some());
             match owner.and_then(|owner| counts.get_mut(&owner)) {
                 Some(count) => *count += 1,
                 None => return false,
             }
         }
-        let (least, most) = (counts.values().min(), counts.values().max());
-        least
-            .zip(most)
-            .is_some_and(|(least, most)| most - least <= 1)
+        let (min, max) = (counts.values().min(), counts.values().max());
+        min.zip(max).is_some_and(|(min, max)| max - min <= 1)
     }
 
     /// Stops the load, waits for the members to read the remaining records, and computes the
@@ -496,21 +503,25 @@ impl<'a> Harness<'a> {
         if let Some(error) = loaded.first_error {
             report.failure.get_or_insert_with(|| error.to_string());
         }
-        let acknowledged = loaded.books.iter().map(Tracker::acknowledged_count).sum();
+        let acknowledged = loaded
+            .trackers
+            .iter()
+            .map(Tracker::acknowledged_count)
+            .sum();
         notify(GroupDrillEvent::Reading { acknowledged });
         if self.members.is_empty() {
             self.join()?;
         }
-        let ends = ends_of(&self.client, TOPIC, loaded.books.len()).await?;
+        let ends = ends_of(&self.client, TOPIC, loaded.trackers.len()).await?;
         let mut reached = vec![0; ends.len()];
         let begun = Instant::now();
         loop {
-            for noted in self.watch.take_noted() {
+            for noted in self.watch.take_consumed() {
                 let at = noted.partition as usize;
-                if let (Some(books), Some(reached)) =
-                    (loaded.books.get_mut(at), reached.get_mut(at))
+                if let (Some(trackers), Some(reached)) =
+                    (loaded.trackers.get_mut(at), reached.get_mut(at))
                 {
-                    books.seen(noted.seen, noted.offset);
+                    trackers.read_decoded(noted.seen, noted.offset);
                     *reached = (*reached).max(noted.offset + 1);
                 }
             }
@@ -518,7 +529,7 @@ impl<'a> Harness<'a> {
                 break;
             }
             // Records still missing after the timeout count as lost.
-            if begun.elapsed() > SETTLE_TIMEOUT {
+            if begun.elapsed() > STABLE_TIMEOUT {
                 break;
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -526,8 +537,8 @@ impl<'a> Harness<'a> {
         if let Some(error) = self.watch.error() {
             report.fail(&error);
         }
-        for books in &loaded.books {
-            let verdict = books.verdict();
+        for trackers in &loaded.trackers {
+            let verdict = trackers.verdict();
             report.acknowledged += verdict.acknowledged;
             report.read += verdict.read;
             report.lost += verdict.lost;

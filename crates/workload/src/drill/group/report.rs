@@ -90,7 +90,7 @@ impl GroupDrillReport {
 
 /// Measurements from all repetitions.
 #[derive(Default)]
-pub(super) struct Figures {
+pub(super) struct Measurements {
     pub(super) rounds: u64,
     pub(super) joins: Vec<Duration>,
     pub(super) paused: u64,
@@ -105,7 +105,7 @@ pub(super) struct Figures {
     pub(super) commit_gaps: Vec<Duration>,
 }
 
-impl Figures {
+impl Measurements {
     pub(super) fn fill(self, kind: GroupDrillKind, report: &mut GroupDrillReport) {
         report.times = self.rounds;
         match kind {
@@ -141,7 +141,7 @@ mod tests {
     fn json_fields_are_stable() {
         let fields = |kind| {
             let mut report = GroupDrillReport::default();
-            Figures::default().fill(kind, &mut report);
+            Measurements::default().fill(kind, &mut report);
             serde_json::to_value(&report).unwrap()
         };
         let join = fields(GroupDrillKind::GroupJoin);

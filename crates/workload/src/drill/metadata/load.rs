@@ -11,34 +11,40 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::model::{Model, Moment};
-use super::notes::{Lane, Notes};
+use super::notes::{DrillState, PartitionKey};
 use super::wait_for_flag;
 use crate::drill::tracker::{SIZE_MIN, Tracker, value};
 
 /// Maximum number of in-flight records. The sender waits at this limit.
-const OPEN_MAX: usize = 1 << 14;
+const IN_FLIGHT_MAX: usize = 1 << 14;
 /// Backoff after the producer rejects a record.
-const PAUSE: Duration = Duration::from_millis(250);
+const BACKOFF: Duration = Duration::from_millis(250);
 
 /// Generates load on the partitions of one topic.
 pub(super) struct Load {
-    notes: Arc<Notes>,
+    notes: Arc<DrillState>,
     topic: Arc<str>,
-    turn: u64,
+    incarnation: u64,
     run: u64,
-    every: Duration,
+    interval: Duration,
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<Tracker>>,
 }
 
 impl Load {
-    pub(super) fn new(notes: Arc<Notes>, topic: &str, turn: u64, run: u64, rate: f64) -> Load {
+    pub(super) fn new(
+        notes: Arc<DrillState>,
+        topic: &str,
+        incarnation: u64,
+        run: u64,
+        rate: f64,
+    ) -> Load {
         Load {
             notes,
             topic: topic.into(),
-            turn,
+            incarnation,
             run,
-            every: Duration::from_secs_f64(1.0 / rate),
+            interval: Duration::from_secs_f64(1.0 / rate),
             stop: watch::Sender::new(false),
             tasks: Vec::new(),
         }
@@ -51,10 +57,10 @@ impl Load {
             let sender = Sender {
                 notes: Arc::clone(&self.notes),
                 producer: producer.clone(),
-                lane: (Arc::clone(&self.topic), self.turn, partition),
+                partition_key: (Arc::clone(&self.topic), self.incarnation, partition),
                 run: self.run,
-                every: self.every,
-                books: Tracker::new(self.run, partition),
+                interval: self.interval,
+                tracker: Tracker::new(self.run, partition),
                 requested_at: self.notes.model(Model::now),
                 failing: false,
             };
@@ -69,20 +75,20 @@ impl Load {
         self.stop.send_replace(true);
         let mut books = Vec::with_capacity(self.tasks.len());
         for (partition, task) in self.tasks.into_iter().enumerate() {
-            let kept = task.await;
-            books.push(kept.unwrap_or_else(|_| Tracker::new(self.run, partition as i32)));
+            let result = task.await;
+            books.push(result.unwrap_or_else(|_| Tracker::new(self.run, partition as i32)));
         }
         books
     }
 }
 
 struct Sender {
-    notes: Arc<Notes>,
+    notes: Arc<DrillState>,
     producer: Producer,
-    lane: Lane,
+    partition_key: PartitionKey,
     run: u64,
-    every: Duration,
-    books: Tracker,
+    interval: Duration,
+    tracker: Tracker,
     /// A time at which the partition already existed.
     requested_at: Moment,
     /// Whether the last record failed. Further consecutive failures are counted but not reported.
@@ -91,7 +97,7 @@ struct Sender {
 
 impl Sender {
     async fn run(mut self, stopped: watch::Receiver<bool>) -> Tracker {
-        self.notes.begin_lane(self.lane.clone());
+        self.notes.track_partition(self.partition_key.clone());
         let mut open = FuturesOrdered::new();
         let mut due = Instant::now();
         let mut number = 0;
@@ -100,35 +106,35 @@ impl Sender {
             tokio::select! {
                 biased;
                 Some((number, due, outcome)) = open.next(), if !open.is_empty() => {
-                    self.ended(number, due, outcome);
+                    self.record_outcome(number, due, outcome);
                 }
                 () = wait_for_flag(&stopped) => break,
-                () = tokio::time::sleep_until(due.into()), if open.len() < OPEN_MAX => {
-                    let value = value(self.run, self.lane.2, number, &filler);
-                    let record = ProducerRecord::value(Arc::clone(&self.lane.0), value).with_partition(self.lane.2);
-                    self.books.sent(number);
+                () = tokio::time::sleep_until(due.into()), if open.len() < IN_FLIGHT_MAX => {
+                    let value = value(self.run, self.partition_key.2, number, &filler);
+                    let record = ProducerRecord::value(Arc::clone(&self.partition_key.0), value).with_partition(self.partition_key.2);
+                    self.tracker.sent(number);
                     match self.producer.send(record).await {
                         Ok(delivery) => {
                             open.push_back(async move { (number, due, delivery.await) });
                             number += 1;
-                            due += self.every;
+                            due += self.interval;
                         }
                         Err(error) => {
-                            self.refused(&error);
-                            due = Instant::now() + PAUSE;
+                            self.record_rejection(&error);
+                            due = Instant::now() + BACKOFF;
                         }
                     }
                 }
             }
         }
         while let Some((number, due, outcome)) = open.next().await {
-            self.ended(number, due, outcome);
+            self.record_outcome(number, due, outcome);
         }
-        self.notes.end_lane(&self.lane);
-        self.books
+        self.notes.untrack_partition(&self.partition_key);
+        self.tracker
     }
 
-    fn ended(
+    fn record_outcome(
         &mut self,
         number: u64,
         due: Instant,
@@ -136,21 +142,23 @@ impl Sender {
     ) {
         match outcome {
             Ok(stored) => {
-                self.books.acknowledged(number, stored.offset);
-                self.notes.acknowledged(&self.lane, due, stored.offset);
+                self.tracker.acknowledged(number, stored.offset);
+                self.notes
+                    .acknowledged(&self.partition_key, due, stored.offset);
                 self.failing = false;
             }
-            Err(error) => self.refused(&error),
+            Err(error) => self.record_rejection(&error),
         }
     }
 
-    fn refused(&mut self, error: &timberline_client::Error) {
+    fn record_rejection(&mut self, error: &timberline_client::Error) {
         if std::mem::replace(&mut self.failing, true) {
             self.notes.count(|counts| counts.errors += 1);
             return;
         }
-        let (topic, _, partition) = &self.lane;
+        let (topic, _, partition) = &self.partition_key;
         let doing = format!("producing to {topic}/{partition}");
-        self.notes.refused(&doing, topic, self.requested_at, error);
+        self.notes
+            .record_rejection(&doing, topic, self.requested_at, error);
     }
 }

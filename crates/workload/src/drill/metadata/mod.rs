@@ -26,10 +26,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::notes::{Counts, FindingKind, Notes};
+use self::notes::{Counts, DrillState, FindingKind};
 use self::plan::{Fault, FaultKind};
 use super::gaps::GapSummary;
-use super::{REPLICAS, SILENCE_TIMEOUT, START_TIMEOUT};
+use super::{ACK_GAP_TIMEOUT, REPLICAS, START_TIMEOUT};
 use crate::OnEvent;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
@@ -69,7 +69,7 @@ pub struct MetadataDrillOptions {
 #[non_exhaustive]
 pub enum MetadataDrillEvent {
     /// The cluster is ready and topics are being created.
-    Begun {
+    Started {
         /// Bootstrap addresses.
         bootstrap: String,
         /// Directory for logs and data.
@@ -82,14 +82,14 @@ pub enum MetadataDrillEvent {
         /// The round number, starting at 1.
         round: u64,
         /// The affected brokers and their faults.
-        struck: Vec<(i32, &'static str)>,
+        faults: Vec<(i32, &'static str)>,
         /// The longest gap between consecutive acknowledgements in any one partition.
         gap: Duration,
         /// The partition with the longest gap.
         partition: String,
     },
     /// A check failed.
-    Found(String),
+    Finding(String),
     /// Fault injection has ended, and topics are being finalized.
     Ending,
 }
@@ -146,8 +146,8 @@ impl MetadataDrillReport {
         let Counts {
             topics,
             changes,
-            responses: answers,
-            untrue,
+            responses,
+            incorrect: untrue,
             errors,
             acknowledged,
             read,
@@ -157,7 +157,7 @@ impl MetadataDrillReport {
         *self = MetadataDrillReport {
             topics,
             changes,
-            answers,
+            answers: responses,
             untrue,
             errors,
             acknowledged,
@@ -195,8 +195,8 @@ async fn run_unboxed(
         .cluster
         .specs()
         .map(|spec| spec.addresses.grpc.to_string());
-    let notes = Arc::new(Notes::new(seed, addresses.collect()));
-    notify(MetadataDrillEvent::Begun {
+    let notes = Arc::new(DrillState::new(seed, addresses.collect()));
+    notify(MetadataDrillEvent::Started {
         bootstrap: harness.cluster.bootstrap(),
         dir: options.cluster.dir.clone(),
         seed,
@@ -205,31 +205,29 @@ async fn run_unboxed(
     let quiet = watch::Sender::new(false);
     // Dropping the set cancels the tasks on every exit path.
     let mut topics = JoinSet::new();
-    for place in 0..options.topics {
+    for slot in 0..options.topics {
         let notes = Arc::clone(&notes);
-        topics.spawn(topic::keep_making(
+        topics.spawn(topic::run_topics(
             notes,
-            place,
+            slot,
             brokers,
             options.rate,
             stop.subscribe(),
         ));
     }
-    let mut askers = JoinSet::new();
+    let mut queries = JoinSet::new();
     let program: Arc<Path> = options.cluster.program.as_path().into();
-    for place in 0..QUERY_TASKS {
+    for slot in 0..QUERY_TASKS {
         let (notes, program) = (Arc::clone(&notes), Arc::clone(&program));
         let stopped = quiet.subscribe();
-        askers.spawn(queries::run_queries(
-            notes, program, place, brokers, stopped,
-        ));
+        queries.spawn(queries::run_queries(notes, program, slot, brokers, stopped));
     }
 
     let mut report = MetadataDrillReport {
         seed,
         ..MetadataDrillReport::default()
     };
-    let mut told = 0;
+    let mut reported = 0;
     let mut gaps = Vec::new();
     for round in 1..=options.times {
         let faults = plan::round(seed, round, &harness.ids, options.cuts);
@@ -238,17 +236,17 @@ async fn run_unboxed(
         gaps.push(gap);
         notify(MetadataDrillEvent::Round {
             round,
-            struck: faults
+            faults: faults
                 .iter()
-                .map(|fault| (fault.broker, fault.strike.as_str()))
+                .map(|fault| (fault.broker, fault.kind.as_str()))
                 .collect(),
             gap,
             partition,
         });
-        report_findings(&notes, &mut told, &mut notify);
-        report.strikes(&faults);
+        report_findings(&notes, &mut reported, &mut notify);
+        report.count_faults(&faults);
         if let Err(error) = outcome {
-            notes.found(
+            notes.add_finding(
                 FindingKind::Error,
                 format!("round {round} did not complete: {error}"),
             );
@@ -260,8 +258,8 @@ async fn run_unboxed(
     stop.send_replace(true);
     while topics.join_next().await.is_some() {}
     quiet.send_replace(true);
-    while askers.join_next().await.is_some() {}
-    report_findings(&notes, &mut told, &mut notify);
+    while queries.join_next().await.is_some() {}
+    report_findings(&notes, &mut reported, &mut notify);
     drop(harness);
     report.count(&notes.counts());
     report.answer_ms = notes.response_latency();
@@ -271,15 +269,19 @@ async fn run_unboxed(
     Ok(report)
 }
 
-fn report_findings(notes: &Notes, told: &mut usize, notify: &mut impl FnMut(MetadataDrillEvent)) {
-    for finding in notes.findings(*told) {
-        *told += 1;
-        notify(MetadataDrillEvent::Found(finding));
+fn report_findings(
+    notes: &DrillState,
+    reported: &mut usize,
+    notify: &mut impl FnMut(MetadataDrillEvent),
+) {
+    for finding in notes.findings(*reported) {
+        *reported += 1;
+        notify(MetadataDrillEvent::Finding(finding));
     }
 }
 
 fn check(options: &MetadataDrillOptions) -> Result<()> {
-    let invalid = |what: String| Err(Error::Invalid(what));
+    let invalid = |message: String| Err(Error::Invalid(message));
     if options.times == 0 || !(1..=TOPICS_MAX).contains(&options.topics) {
         return invalid(format!(
             "the drill requires at least one round, and 1 to {TOPICS_MAX} topics at a time"
@@ -297,9 +299,9 @@ fn check(options: &MetadataDrillOptions) -> Result<()> {
 }
 
 impl MetadataDrillReport {
-    fn strikes(&mut self, faults: &[Fault]) {
+    fn count_faults(&mut self, faults: &[Fault]) {
         for fault in faults {
-            match fault.strike {
+            match fault.kind {
                 FaultKind::Kill => self.kills += 1,
                 FaultKind::Pause => self.pauses += 1,
                 FaultKind::Cut { .. } => self.cuts += 1,
@@ -309,9 +311,9 @@ impl MetadataDrillReport {
 }
 
 /// Waits until the flag is set or its sender is dropped.
-async fn wait_for_flag(word: &watch::Receiver<bool>) {
-    let mut word = word.clone();
-    let _ = word.wait_for(|said| *said).await;
+async fn wait_for_flag(flag: &watch::Receiver<bool>) {
+    let mut flag = flag.clone();
+    let _ = flag.wait_for(|is_set| *is_set).await;
 }
 
 /// The cluster under test.
@@ -346,26 +348,26 @@ impl Harness {
             relays,
             ids,
         };
-        harness.name_processes();
+        harness.register_processes();
         harness.cluster.wait_ready(START_TIMEOUT).await?;
         Ok(harness)
     }
 
-    fn name_processes(&self) {
+    fn register_processes(&self) {
         for (spec, process) in self.cluster.running() {
             self.relays.started(spec.id, process.pid);
         }
     }
 
     /// Injects the faults and waits until every partition acknowledges records again.
-    async fn round(&mut self, faults: &[Fault], notes: &Notes) -> Result<()> {
+    async fn round(&mut self, faults: &[Fault], notes: &DrillState) -> Result<()> {
         let begun = Instant::now();
         let mut moments: Vec<(Duration, bool, &Fault)> = faults
             .iter()
             .flat_map(|fault| {
                 [
                     (fault.after, true, fault),
-                    (fault.after + fault.lasts, false, fault),
+                    (fault.after + fault.duration, false, fault),
                 ]
             })
             .collect();
@@ -373,34 +375,34 @@ impl Harness {
         for (at, begins, fault) in moments {
             tokio::time::sleep_until((begun + at).into()).await;
             match begins {
-                true => self.strike(fault)?,
-                false => self.end(fault)?,
+                true => self.begin_fault(fault)?,
+                false => self.end_fault(fault)?,
             }
         }
         let over = Instant::now();
         self.cluster.wait_ready(START_TIMEOUT).await?;
         loop {
-            let silent = notes.silent_since(over);
+            let silent = notes.stalled_since(over);
             let Some((topic, _, partition)) = silent.first() else {
                 return Ok(());
             };
             self.cluster.check_alive()?;
-            if over.elapsed() > SILENCE_TIMEOUT {
-                notes.found(
+            if over.elapsed() > ACK_GAP_TIMEOUT {
+                notes.add_finding(
                     FindingKind::Error,
                     format!("{topic}/{partition} acknowledges nothing"),
                 );
-                return Err(Error::Silent {
+                return Err(Error::Stalled {
                     partitions: silent.len(),
-                    after: SILENCE_TIMEOUT,
+                    after: ACK_GAP_TIMEOUT,
                 });
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    fn strike(&mut self, fault: &Fault) -> Result<()> {
-        match fault.strike {
+    fn begin_fault(&mut self, fault: &Fault) -> Result<()> {
+        match fault.kind {
             FaultKind::Kill => self.cluster.kill(fault.broker),
             FaultKind::Pause => self.cluster.process(fault.broker)?.pause(),
             FaultKind::Cut { from, to } => {
@@ -410,11 +412,11 @@ impl Harness {
         }
     }
 
-    fn end(&mut self, fault: &Fault) -> Result<()> {
-        match fault.strike {
+    fn end_fault(&mut self, fault: &Fault) -> Result<()> {
+        match fault.kind {
             FaultKind::Kill => {
                 self.cluster.restart(fault.broker)?;
-                self.name_processes();
+                self.register_processes();
                 Ok(())
             }
             FaultKind::Pause => self.cluster.process(fault.broker)?.resume(),

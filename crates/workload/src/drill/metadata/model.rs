@@ -21,12 +21,12 @@ struct Change {
 
 impl Change {
     /// Whether the change had definitely taken effect by `at`.
-    fn surely(&self, at: Moment) -> bool {
+    fn definitely_applied(&self, at: Moment) -> bool {
         self.done.is_some_and(|done| done <= at)
     }
 
     /// Whether the change may have taken effect by `at`.
-    fn maybe(&self, at: Moment) -> bool {
+    fn possibly_applied(&self, at: Moment) -> bool {
         self.begun <= at
     }
 }
@@ -47,12 +47,12 @@ struct Incarnation {
 #[derive(Clone, Debug)]
 pub(super) struct Ticket {
     topic: String,
-    life: usize,
-    what: What,
+    incarnation: usize,
+    kind: ChangeKind,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum What {
+enum ChangeKind {
     Created,
     Grown(usize),
     Configured(usize),
@@ -84,8 +84,8 @@ impl Model {
     /// Records the start of a request to create a topic.
     pub(super) fn create(&mut self, topic: &str, partitions: i64, retention_ms: i64) -> Ticket {
         let created = self.begin();
-        let lives = self.topics.entry(topic.to_owned()).or_default();
-        lives.push(Incarnation {
+        let incarnations = self.topics.entry(topic.to_owned()).or_default();
+        incarnations.push(Incarnation {
             id: None,
             created,
             deleted: None,
@@ -94,53 +94,57 @@ impl Model {
         });
         Ticket {
             topic: topic.to_owned(),
-            life: lives.len() - 1,
-            what: What::Created,
+            incarnation: incarnations.len() - 1,
+            kind: ChangeKind::Created,
         }
     }
 
     /// Records the start of a request to grow a topic to `total` partitions.
     pub(super) fn grow(&mut self, topic: &str, total: i64) -> Option<Ticket> {
-        self.change(topic, |life, change| {
-            life.totals.push((total, change));
-            What::Grown(life.totals.len() - 1)
+        self.change(topic, |incarnation, change| {
+            incarnation.totals.push((total, change));
+            ChangeKind::Grown(incarnation.totals.len() - 1)
         })
     }
 
     /// Records the start of a request to change a topic's `retention.ms`.
     pub(super) fn configure(&mut self, topic: &str, retention_ms: i64) -> Option<Ticket> {
-        self.change(topic, |life, change| {
-            life.retentions.push((retention_ms, change));
-            What::Configured(life.retentions.len() - 1)
+        self.change(topic, |incarnation, change| {
+            incarnation.retentions.push((retention_ms, change));
+            ChangeKind::Configured(incarnation.retentions.len() - 1)
         })
     }
 
     /// Records the start of a request to delete a topic.
     pub(super) fn delete(&mut self, topic: &str) -> Option<Ticket> {
-        self.change(topic, |life, change| {
-            life.deleted = Some(change);
-            What::Deleted
+        self.change(topic, |incarnation, change| {
+            incarnation.deleted = Some(change);
+            ChangeKind::Deleted
         })
     }
 
     /// Records that a change was acknowledged. For a creation, `id` is the new topic ID.
     pub(super) fn acknowledged(&mut self, ticket: &Ticket, id: Option<TopicId>) {
         let now = self.now();
-        let lives = self.topics.get_mut(&ticket.topic);
-        let Some(life) = lives.and_then(|lives| lives.get_mut(ticket.life)) else {
+        let incarnations = self.topics.get_mut(&ticket.topic);
+        let Some(incarnation) =
+            incarnations.and_then(|incarnations| incarnations.get_mut(ticket.incarnation))
+        else {
             return;
         };
-        let change = match ticket.what {
-            What::Created => {
-                life.id = id;
+        let change = match ticket.kind {
+            ChangeKind::Created => {
+                incarnation.id = id;
                 // The initial settings take effect with the creation.
-                life.totals[0].1.done = Some(now);
-                life.retentions[0].1.done = Some(now);
-                Some(&mut life.created)
+                incarnation.totals[0].1.done = Some(now);
+                incarnation.retentions[0].1.done = Some(now);
+                Some(&mut incarnation.created)
             }
-            What::Grown(at) => life.totals.get_mut(at).map(|(_, change)| change),
-            What::Configured(at) => life.retentions.get_mut(at).map(|(_, change)| change),
-            What::Deleted => life.deleted.as_mut(),
+            ChangeKind::Grown(at) => incarnation.totals.get_mut(at).map(|(_, change)| change),
+            ChangeKind::Configured(at) => {
+                incarnation.retentions.get_mut(at).map(|(_, change)| change)
+            }
+            ChangeKind::Deleted => incarnation.deleted.as_mut(),
         };
         if let Some(change) = change {
             change.done = Some(now);
@@ -153,10 +157,10 @@ impl Model {
     }
 
     /// Names of existing topics that are not being deleted.
-    pub(super) fn living(&self) -> Vec<String> {
-        let living = self.topics.iter().filter(|(_, lives)| {
-            let last = lives.last();
-            last.is_some_and(|life| life.deleted.is_none())
+    pub(super) fn existing(&self) -> Vec<String> {
+        let living = self.topics.iter().filter(|(_, incarnations)| {
+            let last = incarnations.last();
+            last.is_some_and(|incarnation| incarnation.deleted.is_none())
         });
         living.map(|(name, _)| name.clone()).collect()
     }
@@ -165,13 +169,18 @@ impl Model {
     ///
     /// # Errors
     /// Describes how the response contradicts the model.
-    pub(super) fn denied(&mut self, topic: &str, asked: Moment) -> Result<(), String> {
-        let answered = self.now();
-        let there = |life: &&Incarnation| {
-            let deleted = life.deleted;
-            life.created.surely(asked) && !deleted.is_some_and(|change| change.maybe(answered))
+    pub(super) fn check_missing(
+        &mut self,
+        topic: &str,
+        requested_at: Moment,
+    ) -> Result<(), String> {
+        let responded_at = self.now();
+        let exists = |incarnation: &&Incarnation| {
+            let deleted = incarnation.deleted;
+            incarnation.created.definitely_applied(requested_at)
+                && !deleted.is_some_and(|change| change.possibly_applied(responded_at))
         };
-        match self.lives(topic).iter().find(there) {
+        match self.incarnations(topic).iter().find(exists) {
             Some(_) => Err(format!("{topic} exists but was reported as missing")),
             None => Ok(()),
         }
@@ -181,33 +190,41 @@ impl Model {
     ///
     /// # Errors
     /// Describes how the response contradicts the model.
-    pub(super) fn there(
+    pub(super) fn check_exists(
         &mut self,
         topic: &str,
         reported: ReportedTopic,
-        asked: Moment,
+        requested_at: Moment,
     ) -> Result<(), String> {
-        let answered = self.now();
-        let lives = self.lives(topic).iter().filter(|life| {
-            let deleted = life.deleted;
-            let known = life.id.is_none() || reported.id.is_none() || life.id == reported.id;
-            known && life.created.maybe(answered) && !deleted.is_some_and(|one| one.surely(asked))
+        let responded_at = self.now();
+        let incarnations = self.incarnations(topic).iter().filter(|incarnation| {
+            let deleted = incarnation.deleted;
+            let known =
+                incarnation.id.is_none() || reported.id.is_none() || incarnation.id == reported.id;
+            known
+                && incarnation.created.possibly_applied(responded_at)
+                && !deleted.is_some_and(|change| change.definitely_applied(requested_at))
         });
         let mut wrong = match self.topics.contains_key(topic) {
             true => format!("{topic} was deleted but was reported to exist"),
             false => format!("{topic} was never created but was reported to exist"),
         };
-        for life in lives {
+        for incarnation in incarnations {
             let values = [
-                ("partitions", &life.totals, reported.partitions),
-                ("retention.ms", &life.retentions, reported.retention_ms),
+                ("partitions", &incarnation.totals, reported.partitions),
+                (
+                    "retention.ms",
+                    &incarnation.retentions,
+                    reported.retention_ms,
+                ),
             ];
-            let untrue = values.into_iter().find_map(|(what, values, reported)| {
-                let reported =
-                    reported.filter(|reported| !may_be(values, *reported, asked, answered))?;
-                let least = least(values, asked);
+            let untrue = values.into_iter().find_map(|(kind, values, reported)| {
+                let reported = reported.filter(|reported| {
+                    !is_possible(values, *reported, requested_at, responded_at)
+                })?;
+                let confirmed = last_confirmed(values, requested_at);
                 Some(format!(
-                    "{topic} has {what} {least} or a later value, but {reported} was reported"
+                    "{topic} has {kind} {confirmed} or a later value, but {reported} was reported"
                 ))
             });
             match untrue {
@@ -228,26 +245,29 @@ impl Model {
     fn change(
         &mut self,
         topic: &str,
-        make: impl FnOnce(&mut Incarnation, Change) -> What,
+        make: impl FnOnce(&mut Incarnation, Change) -> ChangeKind,
     ) -> Option<Ticket> {
         let change = self.begin();
-        let lives = self.topics.get_mut(topic)?;
-        let at = lives.len().checked_sub(1)?;
+        let incarnations = self.topics.get_mut(topic)?;
+        let at = incarnations.len().checked_sub(1)?;
         Some(Ticket {
             topic: topic.to_owned(),
-            life: at,
-            what: make(&mut lives[at], change),
+            incarnation: at,
+            kind: make(&mut incarnations[at], change),
         })
     }
 
-    fn lives(&self, topic: &str) -> &[Incarnation] {
+    fn incarnations(&self, topic: &str) -> &[Incarnation] {
         self.topics.get(topic).map_or(&[], Vec::as_slice)
     }
 }
 
 /// The latest value that had definitely taken effect when the request started.
-fn least(values: &[(i64, Change)], asked: Moment) -> i64 {
-    let mut sure = values.iter().rev().filter(|(_, one)| one.surely(asked));
+fn last_confirmed(values: &[(i64, Change)], requested_at: Moment) -> i64 {
+    let mut sure = values
+        .iter()
+        .rev()
+        .filter(|(_, change)| change.definitely_applied(requested_at));
     sure.next()
         .or(values.first())
         .map_or(0, |(value, _)| *value)
@@ -255,12 +275,18 @@ fn least(values: &[(i64, Change)], asked: Moment) -> i64 {
 
 /// Whether the reported value could have been current at some point between the request and the
 /// response.
-fn may_be(values: &[(i64, Change)], reported: i64, asked: Moment, answered: Moment) -> bool {
+fn is_possible(
+    values: &[(i64, Change)],
+    reported: i64,
+    requested_at: Moment,
+    responded_at: Moment,
+) -> bool {
     values.iter().enumerate().any(|(at, (value, change))| {
         let mut later = values[at + 1..].iter();
         // A change with an unknown outcome may take effect after later changes.
-        let replaced = change.done.is_some() && later.any(|(_, later)| later.surely(asked));
-        *value == reported && change.maybe(answered) && !replaced
+        let replaced =
+            change.done.is_some() && later.any(|(_, later)| later.definitely_applied(requested_at));
+        *value == reported && change.possibly_applied(responded_at) && !replaced
     })
 }
 
@@ -293,19 +319,23 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_whose_creation_was_acknowledged_is_never_denied() {
+    fn created_topic_must_not_be_reported_missing() {
         let mut model = Model::default();
         let before = model.now();
         let ticket = model.create("a", 2, 10);
         let during = model.now();
-        assert_eq!(model.denied("a", during), Ok(()));
-        assert_eq!(model.there("a", partitions(2), before), Ok(()));
+        assert_eq!(model.check_missing("a", during), Ok(()));
+        assert_eq!(model.check_exists("a", partitions(2), before), Ok(()));
         model.acknowledged(&ticket, Some(ID));
         // The request started before the topic's creation was acknowledged.
-        assert_eq!(model.denied("a", during), Ok(()));
+        assert_eq!(model.check_missing("a", during), Ok(()));
         let after = model.now();
-        assert!(model.denied("a", after).is_err());
-        assert!(model.there("b", ReportedTopic::default(), after).is_err());
+        assert!(model.check_missing("a", after).is_err());
+        assert!(
+            model
+                .check_exists("b", ReportedTopic::default(), after)
+                .is_err()
+        );
     }
 
     #[test]
@@ -314,61 +344,61 @@ mod tests {
         let before = model.now();
         let ticket = model.delete("a").unwrap();
         let during = model.now();
-        assert_eq!(model.denied("a", before), Ok(()));
-        assert_eq!(model.there("a", partitions(2), during), Ok(()));
+        assert_eq!(model.check_missing("a", before), Ok(()));
+        assert_eq!(model.check_exists("a", partitions(2), during), Ok(()));
         model.acknowledged(&ticket, None);
-        assert_eq!(model.there("a", partitions(2), during), Ok(()));
+        assert_eq!(model.check_exists("a", partitions(2), during), Ok(()));
         let after = model.now();
-        assert!(model.there("a", partitions(2), after).is_err());
-        assert_eq!(model.denied("a", after), Ok(()));
+        assert!(model.check_exists("a", partitions(2), after).is_err());
+        assert_eq!(model.check_missing("a", after), Ok(()));
     }
 
     #[test]
-    fn one_that_is_made_again_is_another() {
+    fn recreated_topic_is_a_new_incarnation() {
         let mut model = with_topic();
         let ticket = model.delete("a").unwrap();
         model.acknowledged(&ticket, None);
         let ticket = model.create("a", 1, 10);
         model.acknowledged(&ticket, Some(OTHER));
         let now = model.now();
-        assert!(model.denied("a", now).is_err());
-        assert_eq!(model.there("a", partitions(1), now), Ok(()));
+        assert!(model.check_missing("a", now).is_err());
+        assert_eq!(model.check_exists("a", partitions(1), now), Ok(()));
         let old = ReportedTopic {
             id: Some(ID),
             ..ReportedTopic::default()
         };
-        assert!(model.there("a", old, now).is_err());
+        assert!(model.check_exists("a", old, now).is_err());
     }
 
     #[test]
-    fn partitions_never_become_fewer() {
+    fn partition_count_never_decreases() {
         let mut model = with_topic();
         let ticket = model.grow("a", 5).unwrap();
         let during = model.now();
-        assert_eq!(model.there("a", partitions(2), during), Ok(()));
-        assert_eq!(model.there("a", partitions(5), during), Ok(()));
-        assert!(model.there("a", partitions(3), during).is_err());
+        assert_eq!(model.check_exists("a", partitions(2), during), Ok(()));
+        assert_eq!(model.check_exists("a", partitions(5), during), Ok(()));
+        assert!(model.check_exists("a", partitions(3), during).is_err());
         model.acknowledged(&ticket, None);
-        assert_eq!(model.there("a", partitions(2), during), Ok(()));
+        assert_eq!(model.check_exists("a", partitions(2), during), Ok(()));
         let after = model.now();
-        assert!(model.there("a", partitions(2), after).is_err());
+        assert!(model.check_exists("a", partitions(2), after).is_err());
     }
 
     #[test]
-    fn a_configuration_is_never_an_older_one_unless_its_outcome_is_unknown() {
+    fn stale_configuration_is_invalid_unless_the_outcome_is_unknown() {
         let mut model = with_topic();
         let first = model.configure("a", 20).unwrap();
         model.acknowledged(&first, None);
         let now = model.now();
-        assert!(model.there("a", retention(10), now).is_err());
-        assert_eq!(model.there("a", retention(20), now), Ok(()));
+        assert!(model.check_exists("a", retention(10), now).is_err());
+        assert_eq!(model.check_exists("a", retention(20), now), Ok(()));
         let _unknown = model.configure("a", 30).unwrap();
         let third = model.configure("a", 40).unwrap();
         model.acknowledged(&third, None);
         let now = model.now();
-        assert!(model.there("a", retention(20), now).is_err());
-        assert_eq!(model.there("a", retention(30), now), Ok(()));
-        assert_eq!(model.there("a", retention(40), now), Ok(()));
+        assert!(model.check_exists("a", retention(20), now).is_err());
+        assert_eq!(model.check_exists("a", retention(30), now), Ok(()));
+        assert_eq!(model.check_exists("a", retention(40), now), Ok(()));
     }
 
     #[test]
@@ -376,7 +406,7 @@ mod tests {
         let mut model = Model::default();
         model.create("a", 2, 10);
         let later = model.now();
-        assert_eq!(model.denied("a", later), Ok(()));
-        assert_eq!(model.there("a", partitions(2), later), Ok(()));
+        assert_eq!(model.check_missing("a", later), Ok(()));
+        assert_eq!(model.check_exists("a", partitions(2), later), Ok(()));
     }
 }

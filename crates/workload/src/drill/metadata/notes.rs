@@ -14,13 +14,13 @@ use crate::ledger::Verdict;
 pub(super) const FINDINGS_MAX: usize = 200;
 
 /// A partition under load: topic, incarnation and partition number.
-pub(super) type Lane = (Arc<str>, u64, i32);
+pub(super) type PartitionKey = (Arc<str>, u64, i32);
 
 /// The kind of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FindingKind {
     /// An incorrect response.
-    Untrue,
+    IncorrectResponse,
     /// A client error that retries should have hidden.
     Error,
     /// A record anomaly, counted by the partition's tracker.
@@ -33,7 +33,7 @@ pub(super) struct Counts {
     pub(super) topics: u64,
     pub(super) changes: u64,
     pub(super) responses: u64,
-    pub(super) untrue: u64,
+    pub(super) incorrect: u64,
     pub(super) errors: u64,
     pub(super) acknowledged: u64,
     pub(super) read: u64,
@@ -43,7 +43,7 @@ pub(super) struct Counts {
 
 /// Progress of a partition under load.
 #[derive(Clone, Copy, Debug)]
-struct Pulse {
+struct PartitionProgress {
     /// Time of the last acknowledgement, or the start of the load.
     last: Instant,
     /// Scheduled send time of the newest acknowledged record.
@@ -59,24 +59,24 @@ struct Progress {
     /// Response latencies.
     response_latencies: Latencies,
     findings: Vec<String>,
-    lanes: BTreeMap<Lane, Pulse>,
+    partitions: BTreeMap<PartitionKey, PartitionProgress>,
     /// The longest acknowledgement gap that ended in this round, and its partition.
-    longest: (Duration, Option<Lane>),
+    longest: (Duration, Option<PartitionKey>),
     /// Acknowledged commits by group and partition. Each group is named after its topic.
     committed: BTreeMap<String, BTreeMap<i32, i64>>,
 }
 
 /// State shared by all tasks of a drill.
-pub(super) struct Notes {
+pub(super) struct DrillState {
     pub(super) seed: u64,
     /// The client address of each broker.
     addresses: Vec<String>,
     state: Mutex<Progress>,
 }
 
-impl Notes {
-    pub(super) fn new(seed: u64, addresses: Vec<String>) -> Notes {
-        Notes {
+impl DrillState {
+    pub(super) fn new(seed: u64, addresses: Vec<String>) -> DrillState {
+        DrillState {
             seed,
             addresses,
             state: Mutex::default(),
@@ -131,10 +131,10 @@ impl Notes {
     }
 
     /// Records a request's latency.
-    pub(super) fn record_response(&self, took: Duration) {
+    pub(super) fn record_response(&self, latency: Duration) {
         let mut state = self.lock();
         state.counts.responses += 1;
-        state.response_latencies.add(took);
+        state.response_latencies.add(latency);
     }
 
     /// Summarizes the response latencies.
@@ -143,23 +143,23 @@ impl Notes {
     }
 
     /// Records a problem that the drill found.
-    pub(super) fn found(&self, wrong: FindingKind, what: impl Into<String>) {
+    pub(super) fn add_finding(&self, kind: FindingKind, description: impl Into<String>) {
         let mut state = self.lock();
-        match wrong {
-            FindingKind::Untrue => state.counts.untrue += 1,
+        match kind {
+            FindingKind::IncorrectResponse => state.counts.incorrect += 1,
             FindingKind::Error => state.counts.errors += 1,
             FindingKind::Record => {}
         }
         if state.findings.len() < FINDINGS_MAX {
             state
                 .findings
-                .push(format!("{} {}", time_of_day(), what.into()));
+                .push(format!("{} {}", time_of_day(), description.into()));
         }
     }
 
     /// Records a client error.
     pub(super) fn failed(&self, doing: &str, error: &ClientError) {
-        self.found(FindingKind::Error, format!("{doing}: {error}"));
+        self.add_finding(FindingKind::Error, format!("{doing}: {error}"));
     }
 
     /// Returns the problems found, skipping the first `seen`.
@@ -168,21 +168,29 @@ impl Notes {
     }
 
     /// Classifies a topic error as an incorrect response or a client error.
-    pub(super) fn refused(&self, doing: &str, topic: &str, asked: Moment, error: &ClientError) {
+    pub(super) fn record_rejection(
+        &self,
+        doing: &str,
+        topic: &str,
+        requested_at: Moment,
+        error: &ClientError,
+    ) {
         let judged = match error.reason() {
-            Some(Reason::UnknownTopic) => self.model(|model| model.denied(topic, asked)),
+            Some(Reason::UnknownTopic) => {
+                self.model(|model| model.check_missing(topic, requested_at))
+            }
             _ => {
                 self.failed(doing, error);
                 return;
             }
         };
         if let Err(untrue) = judged {
-            self.found(FindingKind::Untrue, format!("{doing}: {untrue}"));
+            self.add_finding(FindingKind::IncorrectResponse, format!("{doing}: {untrue}"));
         }
     }
 
     /// Records the result of reading a topic back.
-    pub(super) fn read_back(&self, what: &str, verdict: &Verdict) {
+    pub(super) fn read_back(&self, description: &str, verdict: &Verdict) {
         let strange = verdict.altered + verdict.misplaced + verdict.unknown + verdict.out_of_order;
         self.count(|counts| {
             counts.acknowledged += verdict.acknowledged;
@@ -202,88 +210,88 @@ impl Notes {
                 out_of_order,
                 ..
             } = verdict;
-            let what = format!(
-                "{what}: of {acknowledged} acknowledged records {lost} are lost, {duplicated} duplicated, {altered} altered, {misplaced} misplaced, {out_of_order} out of order; {unknown} were never sent"
+            let description = format!(
+                "{description}: of {acknowledged} acknowledged records {lost} are lost, {duplicated} duplicated, {altered} altered, {misplaced} misplaced, {out_of_order} out of order; {unknown} were never sent"
             );
-            self.found(FindingKind::Record, what);
+            self.add_finding(FindingKind::Record, description);
         }
     }
 
     // Tracking of partitions under load.
 
     /// Starts tracking the load on a partition.
-    pub(super) fn begin_lane(&self, lane: Lane) {
-        let pulse = Pulse {
+    pub(super) fn track_partition(&self, key: PartitionKey) {
+        let progress = PartitionProgress {
             last: Instant::now(),
             due: None,
             end: 0,
         };
-        self.lock().lanes.insert(lane, pulse);
+        self.lock().partitions.insert(key, progress);
     }
 
     /// Records that a record scheduled at `due` was acknowledged at `offset`.
-    pub(super) fn acknowledged(&self, lane: &Lane, due: Instant, offset: i64) {
+    pub(super) fn acknowledged(&self, key: &PartitionKey, due: Instant, offset: i64) {
         let now = Instant::now();
         let mut state = self.lock();
-        let Some(pulse) = state.lanes.get_mut(lane) else {
+        let Some(progress) = state.partitions.get_mut(key) else {
             return;
         };
-        let gap = now.saturating_duration_since(pulse.last);
-        pulse.last = now;
-        pulse.due = pulse.due.max(Some(due));
-        pulse.end = pulse.end.max(offset + 1);
+        let gap = now.saturating_duration_since(progress.last);
+        progress.last = now;
+        progress.due = progress.due.max(Some(due));
+        progress.end = progress.end.max(offset + 1);
         if gap > state.longest.0 {
-            state.longest = (gap, Some(lane.clone()));
+            state.longest = (gap, Some(key.clone()));
         }
     }
 
     /// Stops tracking a partition's load.
-    pub(super) fn end_lane(&self, lane: &Lane) {
-        self.lock().lanes.remove(lane);
+    pub(super) fn untrack_partition(&self, key: &PartitionKey) {
+        self.lock().partitions.remove(key);
     }
 
     /// Partitions under load that have not acknowledged any record scheduled after `since`.
-    pub(super) fn silent_since(&self, since: Instant) -> Vec<Lane> {
+    pub(super) fn stalled_since(&self, since: Instant) -> Vec<PartitionKey> {
         let state = self.lock();
         let silent = state
-            .lanes
+            .partitions
             .iter()
-            .filter(|(_, pulse)| pulse.due.is_none_or(|due| due <= since));
-        silent.map(|(lane, _)| lane.clone()).collect()
+            .filter(|(_, progress)| progress.due.is_none_or(|due| due <= since));
+        silent.map(|(key, _)| key.clone()).collect()
     }
 
     /// Returns the longest gap since the last call, including ongoing gaps, and its partition.
     pub(super) fn take_longest(&self) -> (Duration, String) {
         let now = Instant::now();
         let mut state = self.lock();
-        let (mut longest, mut lane) = std::mem::take(&mut state.longest);
-        for (open, pulse) in &state.lanes {
-            let gap = now.saturating_duration_since(pulse.last);
+        let (mut longest, mut key) = std::mem::take(&mut state.longest);
+        for (open, progress) in &state.partitions {
+            let gap = now.saturating_duration_since(progress.last);
             if gap > longest {
-                (longest, lane) = (gap, Some(open.clone()));
+                (longest, key) = (gap, Some(open.clone()));
             }
         }
-        let at = lane.map_or(String::new(), |(topic, _, partition)| {
+        let at = key.map_or(String::new(), |(topic, _, partition)| {
             format!("{topic}/{partition}")
         });
         (longest, at)
     }
 
     /// A topic's partitions under load, with their minimum end offsets.
-    pub(super) fn ends(&self, topic: &str) -> Vec<(Lane, i64)> {
+    pub(super) fn ends(&self, topic: &str) -> Vec<(PartitionKey, i64)> {
         let state = self.lock();
         let lanes = state
-            .lanes
+            .partitions
             .iter()
             .filter(|((name, ..), _)| &**name == topic);
         lanes
-            .map(|(lane, pulse)| (lane.clone(), pulse.end))
+            .map(|(key, progress)| (key.clone(), progress.end))
             .collect()
     }
 
     /// Whether the partition is still under load.
-    pub(super) fn is_lane(&self, lane: &Lane) -> bool {
-        self.lock().lanes.contains_key(lane)
+    pub(super) fn is_tracked(&self, key: &PartitionKey) -> bool {
+        self.lock().partitions.contains_key(key)
     }
 
     // Tracking of consumer groups.
@@ -302,7 +310,7 @@ impl Notes {
     }
 
     /// Stops tracking a group whose topic is about to be deleted.
-    pub(super) fn forget_group(&self, group: &str) {
+    pub(super) fn untrack_group(&self, group: &str) {
         self.lock().committed.remove(group);
     }
 }

@@ -8,9 +8,9 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
 /// Faults are injected within this time of the start of a round.
-const STRIKE_WITHIN_MS: u64 = 1_500;
+const FAULT_WINDOW_MS: u64 = 1_500;
 /// Maximum duration of a fault.
-const AWAY_MS_MAX: u64 = 4_000;
+const FAULT_MS_MAX: u64 = 4_000;
 /// Maximum number of partitions in a new topic.
 const PARTITIONS_MAX: i64 = 3;
 /// Maximum number of changes during a topic's lifetime.
@@ -18,7 +18,7 @@ const STEPS_MAX: usize = 6;
 /// Maximum delay between changes to a topic, in ms.
 const STEP_MS_MAX: u64 = 2_500;
 /// Number of consecutive topics that reuse one name.
-const LIVES: u64 = 3;
+const INCARNATIONS_PER_NAME: u64 = 3;
 
 /// The kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,10 +51,10 @@ impl FaultKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
     pub(super) broker: i32,
-    pub(super) strike: FaultKind,
+    pub(super) kind: FaultKind,
     /// Delay from the start of the round.
     pub(super) after: Duration,
-    pub(super) lasts: Duration,
+    pub(super) duration: Duration,
 }
 
 /// Plans faults for one, two or all brokers. Half of the rounds affect only one broker.
@@ -70,7 +70,7 @@ pub(super) fn round(seed: u64, round: u64, brokers: &[i32], cuts: bool) -> Vec<F
     struck.truncate(count);
     let fault = |broker| Fault {
         broker,
-        strike: match rng.random_range(0..if cuts { 8 } else { 6 }) {
+        kind: match rng.random_range(0..if cuts { 8 } else { 6 }) {
             0..=3 => FaultKind::Kill,
             4 | 5 => FaultKind::Pause,
             6 => FaultKind::Cut {
@@ -82,8 +82,8 @@ pub(super) fn round(seed: u64, round: u64, brokers: &[i32], cuts: bool) -> Vec<F
                 FaultKind::Cut { from, to: !from }
             }
         },
-        after: Duration::from_millis(rng.random_range(0..STRIKE_WITHIN_MS)),
-        lasts: Duration::from_millis(rng.random_range(0..AWAY_MS_MAX)),
+        after: Duration::from_millis(rng.random_range(0..FAULT_WINDOW_MS)),
+        duration: Duration::from_millis(rng.random_range(0..FAULT_MS_MAX)),
     };
     struck.into_iter().map(fault).collect()
 }
@@ -109,11 +109,11 @@ pub(super) struct TopicPlan {
 }
 
 /// Plans the topic for the given slot and iteration.
-pub(super) fn topic(seed: u64, place: u64, turn: u64) -> TopicPlan {
-    let mut rng = stream(seed, place + 1, turn);
+pub(super) fn topic(seed: u64, slot: u64, iteration: u64) -> TopicPlan {
+    let mut rng = stream(seed, slot + 1, iteration);
     let steps = rng.random_range(1..=STEPS_MAX);
     TopicPlan {
-        name: format!("topic-{place}-{}", turn / LIVES),
+        name: format!("topic-{slot}-{}", iteration / INCARNATIONS_PER_NAME),
         partitions: rng.random_range(1..=PARTITIONS_MAX),
         members: rng.random_range(0..=2),
         steps: (0..steps)
@@ -130,13 +130,13 @@ pub(super) fn topic(seed: u64, place: u64, turn: u64) -> TopicPlan {
 }
 
 /// The next iteration that uses a different topic name.
-pub(super) fn next_name(turn: u64) -> u64 {
-    (turn / LIVES + 1) * LIVES
+pub(super) fn next_name(iteration: u64) -> u64 {
+    (iteration / INCARNATIONS_PER_NAME + 1) * INCARNATIONS_PER_NAME
 }
 
 /// An independent random stream for each round and topic.
-pub(super) fn stream(seed: u64, place: u64, turn: u64) -> SmallRng {
-    let mixed = xxhash_rust::xxh3::xxh3_64_with_seed(&turn.to_be_bytes(), place);
+pub(super) fn stream(seed: u64, slot: u64, iteration: u64) -> SmallRng {
+    let mixed = xxhash_rust::xxh3::xxh3_64_with_seed(&iteration.to_be_bytes(), slot);
     SmallRng::seed_from_u64(seed ^ mixed)
 }
 
@@ -145,13 +145,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_repeats_its_choices_and_another_has_others() {
+    fn plans_are_determined_by_the_seed() {
         let rounds = |seed| -> Vec<_> {
             (1..20)
                 .map(|at| round(seed, at, &[1, 2, 3], true))
                 .collect()
         };
-        let topics = |seed| -> Vec<_> { (0..20).map(|turn| topic(seed, 1, turn)).collect() };
+        let topics =
+            |seed| -> Vec<_> { (0..20).map(|iteration| topic(seed, 1, iteration)).collect() };
         assert_eq!(rounds(7), rounds(7));
         assert_ne!(rounds(7), rounds(8));
         assert_eq!(topics(7), topics(7));
@@ -164,7 +165,7 @@ mod tests {
         for count in 1..=3 {
             assert!(faults.iter().any(|round| round.len() == count));
         }
-        for strike in [
+        for kind in [
             FaultKind::Kill,
             FaultKind::Pause,
             FaultKind::Cut {
@@ -180,9 +181,9 @@ mod tests {
                 to: true,
             },
         ] {
-            assert!(faults.iter().flatten().any(|fault| fault.strike == strike));
+            assert!(faults.iter().flatten().any(|fault| fault.kind == kind));
         }
-        let cut = |fault: &Fault| matches!(fault.strike, FaultKind::Cut { .. });
+        let cut = |fault: &Fault| matches!(fault.kind, FaultKind::Cut { .. });
         assert!((0..200).all(|at| !round(3, at, &[1, 2, 3], false).iter().any(cut)));
     }
 }

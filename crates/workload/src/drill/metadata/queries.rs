@@ -14,7 +14,7 @@ use timberline_client::{Client, ConfigEntry, Error as ClientError, Position, Rea
 use tokio::sync::watch;
 
 use super::model::{Model, Moment, ReportedTopic};
-use super::notes::{FindingKind, Notes};
+use super::notes::{DrillState, FindingKind};
 use super::plan;
 use super::{REQUEST_TIMEOUT, wait_for_flag as is_told};
 
@@ -25,13 +25,13 @@ const STREAM: u64 = 1 << 32;
 
 /// Sends requests until stopped.
 pub(super) async fn run_queries(
-    notes: Arc<Notes>,
+    notes: Arc<DrillState>,
     program: Arc<Path>,
-    place: u64,
+    slot: u64,
     brokers: usize,
     stopped: watch::Receiver<bool>,
 ) {
-    let mut rng = plan::stream(notes.seed, STREAM, place);
+    let mut rng = plan::stream(notes.seed, STREAM, slot);
     while !*stopped.borrow() {
         let first = rng.random_range(0..brokers.max(1));
         let Some(client) = notes.client(first, REQUEST_TIMEOUT).await else {
@@ -45,16 +45,16 @@ pub(super) async fn run_queries(
             first,
             brokers,
         };
-        let asked = Instant::now();
-        question.ask(&mut rng).await;
-        notes.record_response(asked.elapsed());
+        let started_at = Instant::now();
+        question.send_random(&mut rng).await;
+        notes.record_response(started_at.elapsed());
         let pause = Duration::from_millis(rng.random_range(0..PAUSE_MS_MAX));
         let _ = tokio::time::timeout(pause, is_told(&stopped)).await;
     }
 }
 
 struct Query<'a> {
-    notes: &'a Notes,
+    notes: &'a DrillState,
     client: Client,
     program: &'a Path,
     /// Index of the broker to contact first.
@@ -64,11 +64,11 @@ struct Query<'a> {
 }
 
 impl Query<'_> {
-    async fn ask(&self, rng: &mut SmallRng) {
+    async fn send_random(&self, rng: &mut SmallRng) {
         let kind = rng.random_range(0..10);
         // Prefer existing topics.
         let names = self.notes.model(|model| match rng.random_bool(0.75) {
-            true => model.living(),
+            true => model.existing(),
             false => model.names(),
         });
         let topic = names.choose(rng);
@@ -93,7 +93,7 @@ impl Query<'_> {
         let listed = listed
             .iter()
             .map(|info| (info.name.clone(), reported_details(info)));
-        self.judge_list("the list of topics", &listed.collect());
+        self.validate_list("the list of topics", &listed.collect());
     }
 
     /// Checks the topic list printed by `timberline topic list`.
@@ -110,13 +110,13 @@ impl Query<'_> {
             Ok(output) => {
                 let said = String::from_utf8_lossy(&output.stderr);
                 let said = said.lines().find(|line| line.starts_with("error"));
-                let what = format!("{doing}: {}", said.unwrap_or_default());
-                return self.notes.found(FindingKind::Error, what);
+                let message = format!("{doing}: {}", said.unwrap_or_default());
+                return self.notes.add_finding(FindingKind::Error, message);
             }
             Err(error) => {
                 return self
                     .notes
-                    .found(FindingKind::Error, format!("{doing}: {error}"));
+                    .add_finding(FindingKind::Error, format!("{doing}: {error}"));
             }
         };
         let text = String::from_utf8_lossy(&output.stdout);
@@ -131,18 +131,18 @@ impl Query<'_> {
             };
             Some((name, reported))
         };
-        self.judge_list(doing, &text.lines().filter_map(row).collect());
+        self.validate_list(doing, &text.lines().filter_map(row).collect());
     }
 
-    fn judge_list(&self, doing: &str, listed: &BTreeMap<String, ReportedTopic>) {
+    fn validate_list(&self, doing: &str, listed: &BTreeMap<String, ReportedTopic>) {
         for (name, reported) in listed {
-            self.judge(doing, |model| {
-                model.there(name, *reported, self.requested_at)
+            self.validate(doing, |model| {
+                model.check_exists(name, *reported, self.requested_at)
             });
         }
         for name in self.notes.model(|model| model.names()) {
             if !listed.contains_key(&name) {
-                self.judge(doing, |model| model.denied(&name, self.requested_at));
+                self.validate(doing, |model| model.check_missing(&name, self.requested_at));
             }
         }
     }
@@ -155,11 +155,13 @@ impl Query<'_> {
                     retention_ms: retention_of(&described.config),
                     ..reported_details(&described.topic)
                 };
-                self.judge(&doing, |model| {
-                    model.there(topic, reported, self.requested_at)
+                self.validate(&doing, |model| {
+                    model.check_exists(topic, reported, self.requested_at)
                 });
             }
-            Err(error) => self.notes.refused(&doing, topic, self.requested_at, &error),
+            Err(error) => self
+                .notes
+                .record_rejection(&doing, topic, self.requested_at, &error),
         }
     }
 
@@ -171,21 +173,25 @@ impl Query<'_> {
                     retention_ms: retention_of(&entries),
                     ..ReportedTopic::default()
                 };
-                self.judge(&doing, |model| {
-                    model.there(topic, reported, self.requested_at)
+                self.validate(&doing, |model| {
+                    model.check_exists(topic, reported, self.requested_at)
                 });
             }
-            Err(error) => self.notes.refused(&doing, topic, self.requested_at, &error),
+            Err(error) => self
+                .notes
+                .record_rejection(&doing, topic, self.requested_at, &error),
         }
     }
 
     async fn metadata(&self, topic: &str) {
-        let doing = format!("asking where {topic} is");
+        let doing = format!("fetching the metadata of {topic}");
         match self.client.metadata(topic).await {
-            Ok(info) => self.judge(&doing, |model| {
-                model.there(topic, reported_details(&info), self.requested_at)
+            Ok(info) => self.validate(&doing, |model| {
+                model.check_exists(topic, reported_details(&info), self.requested_at)
             }),
-            Err(error) => self.notes.refused(&doing, topic, self.requested_at, &error),
+            Err(error) => self
+                .notes
+                .record_rejection(&doing, topic, self.requested_at, &error),
         }
     }
 
@@ -208,20 +214,25 @@ impl Query<'_> {
         }
         let offsets = match self.client.admin().list_offsets(topic, &items).await {
             Ok(offsets) => offsets,
-            Err(error) => return self.notes.refused(&doing, topic, self.requested_at, &error),
+            Err(error) => {
+                return self
+                    .notes
+                    .record_rejection(&doing, topic, self.requested_at, &error);
+            }
         };
         for ((lane, acknowledged), reported) in lanes.iter().zip(offsets.chunks(2)) {
             let [first, end] = reported else { continue };
             // The topic may have been deleted and recreated in the meantime.
-            if !self.notes.is_lane(lane) {
+            if !self.notes.is_tracked(lane) {
                 return;
             }
             if first.offset != 0 || end.offset < *acknowledged {
-                let what = format!(
+                let message = format!(
                     "{doing}: partition {} begins at {} and ends at {}, but {acknowledged} records were acknowledged starting at offset 0",
                     lane.2, first.offset, end.offset
                 );
-                self.notes.found(FindingKind::Untrue, what);
+                self.notes
+                    .add_finding(FindingKind::IncorrectResponse, message);
             }
         }
     }
@@ -230,8 +241,9 @@ impl Query<'_> {
         match self.client.cluster().await {
             Ok(cluster) if cluster.brokers.len() < self.brokers => {
                 let known = cluster.brokers.len();
-                let what = format!("the cluster reports {known} of {} brokers", self.brokers);
-                self.notes.found(FindingKind::Untrue, what);
+                let message = format!("the cluster reports {known} of {} brokers", self.brokers);
+                self.notes
+                    .add_finding(FindingKind::IncorrectResponse, message);
             }
             Ok(_) => {}
             Err(error) => self.notes.failed("listing the cluster's brokers", &error),
@@ -247,9 +259,11 @@ impl Query<'_> {
             Err(error) => return self.notes.failed("listing groups", &error),
         };
         for group in committed.keys() {
-            if listed.groups.iter().all(|one| one.group != *group) && self.is_tracked(group) {
-                let what = format!("listing groups: {group} has committed offsets but is missing");
-                self.notes.found(FindingKind::Untrue, what);
+            if listed.groups.iter().all(|entry| entry.group != *group) && self.is_tracked(group) {
+                let message =
+                    format!("listing groups: {group} has committed offsets but is missing");
+                self.notes
+                    .add_finding(FindingKind::IncorrectResponse, message);
             }
         }
     }
@@ -262,20 +276,21 @@ impl Query<'_> {
         let doing = format!("fetching the committed offsets of {group}");
         let reported = match self.client.admin().group_offsets(group, &[]).await {
             Ok(reported) => reported,
-            Err(error) if is_denial(&error) => Vec::new(),
+            Err(error) if is_not_found(&error) => Vec::new(),
             Err(error) => return self.notes.failed(&doing, &error),
         };
         let reported: BTreeMap<i32, i64> = reported
             .iter()
-            .filter_map(|one| Some((one.partition, one.offset?)))
+            .filter_map(|entry| Some((entry.partition, entry.offset?)))
             .collect();
         for (partition, offset) in committed {
             let reported = reported.get(partition);
             if reported.is_none_or(|reported| reported < offset) && self.is_tracked(group) {
-                let what = format!(
+                let message = format!(
                     "{doing}: {offset} was acknowledged in partition {partition}, but {reported:?} was returned"
                 );
-                self.notes.found(FindingKind::Untrue, what);
+                self.notes
+                    .add_finding(FindingKind::IncorrectResponse, message);
             }
         }
     }
@@ -285,15 +300,15 @@ impl Query<'_> {
         self.notes.groups().contains_key(group)
     }
 
-    fn judge(&self, doing: &str, judge: impl FnOnce(&mut Model) -> Result<(), String>) {
+    fn validate(&self, doing: &str, judge: impl FnOnce(&mut Model) -> Result<(), String>) {
         if let Err(untrue) = self.notes.model(judge) {
             self.notes
-                .found(FindingKind::Untrue, format!("{doing}: {untrue}"));
+                .add_finding(FindingKind::IncorrectResponse, format!("{doing}: {untrue}"));
         }
     }
 }
 
-fn is_denial(error: &ClientError) -> bool {
+fn is_not_found(error: &ClientError) -> bool {
     matches!(
         error.reason(),
         Some(Reason::UnknownGroup | Reason::UnknownTopic)

@@ -12,16 +12,16 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::model::{Model, Moment};
-use super::notes::{FindingKind, Notes};
+use super::notes::{DrillState, FindingKind};
 use super::{CHECK_INTERVAL, REQUEST_TIMEOUT, wait_for_flag};
-use crate::drill::tracker::{Seen, recognize};
+use crate::drill::tracker::{DecodedValue, recognize};
 
 /// How long readers may take to get the last records.
-const REST_TIMEOUT: Duration = Duration::from_secs(60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Commit interval per member.
-const COMMIT_EVERY: Duration = Duration::from_millis(250);
+const COMMIT_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before starting a new consumer after an error.
-const PAUSE: Duration = Duration::from_millis(250);
+const BACKOFF: Duration = Duration::from_millis(250);
 
 /// The sequence number read at each partition and offset, or `None` if the record does not belong
 /// to this topic.
@@ -43,25 +43,25 @@ pub(super) struct Readers {
 }
 
 struct Shared {
-    notes: Arc<Notes>,
+    notes: Arc<DrillState>,
     topic: Arc<str>,
     run: u64,
     /// A time at which the topic already existed.
     requested_at: Moment,
-    sights: Mutex<Observations>,
+    observations: Mutex<Observations>,
 }
 
 /// The group that reads this topic.
-pub(super) fn group_of(topic: &str, turn: u64) -> String {
-    format!("{topic}-readers-{turn}")
+pub(super) fn group_of(topic: &str, iteration: u64) -> String {
+    format!("{topic}-readers-{iteration}")
 }
 
 impl Readers {
     /// Starts `members` group members, or a standalone consumer if `members` is 0.
     pub(super) fn start(
-        notes: Arc<Notes>,
+        notes: Arc<DrillState>,
         topic: &str,
-        turn: u64,
+        iteration: u64,
         run: u64,
         partitions: i64,
         members: usize,
@@ -71,17 +71,17 @@ impl Readers {
             notes,
             topic: topic.into(),
             run,
-            sights: Mutex::default(),
+            observations: Mutex::default(),
         });
         let partitions = watch::Sender::new(partitions);
         let close = watch::Sender::new(false);
         let mut tasks = Vec::new();
         if members == 0 {
-            let alone = Arc::clone(&shared).alone(partitions.subscribe(), close.subscribe());
+            let alone = Arc::clone(&shared).standalone(partitions.subscribe(), close.subscribe());
             tasks.push(tokio::spawn(alone));
         }
         for number in 0..members {
-            let group = group_of(topic, turn);
+            let group = group_of(topic, iteration);
             let member = Arc::clone(&shared).member(number, group, close.subscribe());
             tasks.push(tokio::spawn(member));
         }
@@ -89,7 +89,7 @@ impl Readers {
             shared,
             partitions,
             close,
-            group: (members > 0).then(|| group_of(topic, turn)),
+            group: (members > 0).then(|| group_of(topic, iteration)),
             tasks,
         }
     }
@@ -104,7 +104,7 @@ impl Readers {
         let begun = Instant::now();
         let missing = loop {
             let missing = stored.map_or(Gaps::new(), |stored| self.shared.missing(stored));
-            if missing.is_empty() || begun.elapsed() > REST_TIMEOUT {
+            if missing.is_empty() || begun.elapsed() > DRAIN_TIMEOUT {
                 break missing;
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -122,30 +122,33 @@ impl Readers {
             return;
         };
         let Shared { notes, topic, .. } = &*self.shared;
-        let sights = self.shared.lock();
-        let wrong = sights.iter().filter(|((partition, offset), number)| {
+        let observations = self.shared.lock();
+        let wrong = observations.iter().filter(|((partition, offset), number)| {
             let stored = stored.get(*partition as usize);
             let stored = stored.and_then(|stored| stored.get(offset)).copied();
             stored != **number
         });
         let wrong = wrong.count();
         if wrong > 0 {
-            let what = format!("tailing {topic}: {wrong} records differed from the stored records");
-            notes.found(FindingKind::Error, what);
+            let message =
+                format!("tailing {topic}: {wrong} records differed from the stored records");
+            notes.add_finding(FindingKind::Error, message);
         }
     }
 }
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Observations> {
-        self.sights.lock().unwrap_or_else(PoisonError::into_inner)
+        self.observations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn missing(&self, stored: &[Stored]) -> Gaps {
-        let sights = self.lock();
+        let observations = self.lock();
         let all = stored.iter().zip(0..);
         let gaps = all.filter_map(|(stored, partition)| {
-            let unseen = |offset: &&i64| !sights.contains_key(&(partition, **offset));
+            let unseen = |offset: &&i64| !observations.contains_key(&(partition, **offset));
             let mut unseen = stored.keys().filter(unseen);
             let first = *unseen.next()?;
             Some((partition, (first, 1 + unseen.count())))
@@ -155,9 +158,12 @@ impl Shared {
 
     /// Reports missing records, with the group's assignment.
     async fn report_missing(&self, missing: &Gaps, group: Option<&str>) {
-        let mut what = format!("reading {} along, within {REST_TIMEOUT:?}", self.topic);
+        let mut message = format!(
+            "tailing {} did not finish within {DRAIN_TIMEOUT:?}",
+            self.topic
+        );
         for (partition, (from, count)) in missing {
-            what += &format!(
+            message += &format!(
                 "; {count} records of partition {partition} were not received, starting at offset {from}"
             );
         }
@@ -165,18 +171,18 @@ impl Shared {
             && let Some(client) = self.notes.client(0, REQUEST_TIMEOUT).await
         {
             match client.admin().describe_group(group, true).await {
-                Ok(group) => what += &format!("; {group:?}"),
-                Err(error) => what += &format!("; cannot describe the group: {error}"),
+                Ok(group) => message += &format!("; {group:?}"),
+                Err(error) => message += &format!("; cannot describe the group: {error}"),
             }
         }
-        self.notes.found(FindingKind::Error, what);
+        self.notes.add_finding(FindingKind::Error, message);
     }
 
     fn read(&self, batch: &RecordBatch) -> Result<(), ClientError> {
         for record in batch.records() {
             let record = record?;
             let number = match recognize(self.run, &record.value.unwrap_or_default()) {
-                Seen::Record { partition, number } if partition == batch.partition() => {
+                DecodedValue::Record { partition, number } if partition == batch.partition() => {
                     Some(number)
                 }
                 _ => None,
@@ -188,21 +194,25 @@ impl Shared {
     }
 
     /// Runs a consumer, counting each error and restarting after it.
-    async fn again<F>(&self, who: &str, close: watch::Receiver<bool>, work: impl Fn(Client) -> F)
-    where
+    async fn run_with_restarts<F>(
+        &self,
+        reader_name: &str,
+        close: watch::Receiver<bool>,
+        work: impl Fn(Client) -> F,
+    ) where
         F: Future<Output = Result<(), ClientError>>,
     {
-        for turn in 0.. {
-            let Some(client) = self.notes.client(turn, REQUEST_TIMEOUT).await else {
+        for iteration in 0.. {
+            let Some(client) = self.notes.client(iteration, REQUEST_TIMEOUT).await else {
                 return;
             };
             let Err(error) = work(client).await else {
                 return;
             };
-            let doing = format!("{who} of {}", self.topic);
+            let doing = format!("{reader_name} of {}", self.topic);
             self.notes
-                .refused(&doing, &self.topic, self.requested_at, &error);
-            if tokio::time::timeout(PAUSE, wait_for_flag(&close))
+                .record_rejection(&doing, &self.topic, self.requested_at, &error);
+            if tokio::time::timeout(BACKOFF, wait_for_flag(&close))
                 .await
                 .is_ok()
             {
@@ -211,16 +221,17 @@ impl Shared {
         }
     }
 
-    async fn alone(
+    async fn standalone(
         self: Arc<Self>,
         partitions: watch::Receiver<i64>,
         close: watch::Receiver<bool>,
     ) {
-        let work = |client| self.read_alone(client, partitions.clone(), close.clone());
-        self.again("a consumer", close.clone(), work).await;
+        let work = |client| self.read_standalone(client, partitions.clone(), close.clone());
+        self.run_with_restarts("a consumer", close.clone(), work)
+            .await;
     }
 
-    async fn read_alone(
+    async fn read_standalone(
         &self,
         client: Client,
         mut partitions: watch::Receiver<i64>,
@@ -242,13 +253,13 @@ impl Shared {
             };
             let position = positions.entry(batch.partition()).or_default();
             if batch.first_offset() != *position {
-                let what = format!(
+                let message = format!(
                     "a consumer of {}/{} received offset {} but expected {position}",
                     self.topic,
                     batch.partition(),
                     batch.first_offset(),
                 );
-                self.notes.found(FindingKind::Error, what);
+                self.notes.add_finding(FindingKind::Error, message);
             }
             *position = batch.next_offset();
             self.read(&batch)?;
@@ -256,9 +267,10 @@ impl Shared {
     }
 
     async fn member(self: Arc<Self>, number: usize, group: String, close: watch::Receiver<bool>) {
-        let who = format!("member {number} of the group");
+        let reader_name = format!("member {number} of the group");
         let work = |client| self.read_in_group(client, &group, close.clone());
-        self.again(&who, close.clone(), work).await;
+        self.run_with_restarts(&reader_name, close.clone(), work)
+            .await;
     }
 
     async fn read_in_group(
@@ -278,7 +290,7 @@ impl Shared {
                 () = wait_for_flag(&close) => break,
             };
             self.read(&batch)?;
-            if committed.elapsed() >= COMMIT_EVERY {
+            if committed.elapsed() >= COMMIT_INTERVAL {
                 let commit = OffsetCommit::after_batch(&batch);
                 match consumer.commit_offsets([commit]).await {
                     Ok(()) => {
@@ -299,9 +311,9 @@ impl Shared {
 }
 
 fn has_moved(error: &ClientError) -> bool {
-    let refused = matches!(
+    let rejected = matches!(
         error.reason(),
         Some(Reason::MemberFenced | Reason::NotAssigned | Reason::CommitBehind)
     );
-    refused || matches!(error, ClientError::NotAssigned { .. })
+    rejected || matches!(error, ClientError::NotAssigned { .. })
 }

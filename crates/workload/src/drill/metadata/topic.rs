@@ -14,12 +14,12 @@ use tokio::sync::watch;
 
 use super::load::Load;
 use super::model::{Model, Ticket};
-use super::notes::{FindingKind, Notes};
+use super::notes::{DrillState, FindingKind};
 use super::plan::{self, Step, TopicPlan};
 use super::reader::{Readers, Stored, group_of};
 use super::{REPLICAS, REQUEST_TIMEOUT, wait_for_flag};
 use crate::drill::tail::read_all;
-use crate::drill::tracker::{Seen, Tracker, recognize};
+use crate::drill::tracker::{DecodedValue, Tracker, recognize};
 use crate::error::Error;
 
 /// Initial retention in milliseconds.
@@ -30,43 +30,43 @@ const RETENTION_MS: i64 = 604_800_000;
 const SEGMENT_MS: &str = "1000";
 
 /// Creates and tests topics one after another until stopped.
-pub(super) async fn keep_making(
-    notes: Arc<Notes>,
-    place: u64,
+pub(super) async fn run_topics(
+    notes: Arc<DrillState>,
+    slot: u64,
     brokers: usize,
     rate: f64,
     stopped: watch::Receiver<bool>,
 ) {
-    let mut turn = 0;
+    let mut iteration = 0;
     while !*stopped.borrow() {
         let topic = Topic {
-            plan: plan::topic(notes.seed, place, turn),
+            plan: plan::topic(notes.seed, slot, iteration),
             notes: Arc::clone(&notes),
             replicas: REPLICAS.min(brokers) as i32,
-            turn,
+            iteration,
             rate,
             stopped: stopped.clone(),
         };
-        turn = match topic.live((place + turn) as usize).await {
-            Some(()) => turn + 1,
+        iteration = match topic.run_lifecycle((slot + iteration) as usize).await {
+            Some(()) => iteration + 1,
             // The topic's state is unknown, so do not reuse its name.
-            None => plan::next_name(turn),
+            None => plan::next_name(iteration),
         };
     }
 }
 
 struct Topic {
-    notes: Arc<Notes>,
+    notes: Arc<DrillState>,
     plan: TopicPlan,
     replicas: i32,
-    turn: u64,
+    iteration: u64,
     rate: f64,
     stopped: watch::Receiver<bool>,
 }
 
 impl Topic {
     /// Runs the topic's lifecycle. Returns `None` if the outcome of a change is unknown.
-    async fn live(mut self, first: usize) -> Option<()> {
+    async fn run_lifecycle(mut self, first: usize) -> Option<()> {
         let client = self.notes.client(first, REQUEST_TIMEOUT).await?;
         let admin = client.admin();
         self.create(&admin).await?;
@@ -79,11 +79,17 @@ impl Topic {
         let producer = client
             .producer(ProducerOptions::default().linger(Duration::ZERO))
             .await;
-        let producer = self.known("making a producer", producer)?;
-        let mut load = Load::new(Arc::clone(&self.notes), &name, self.turn, run, self.rate);
+        let producer = self.ok_or_report("making a producer", producer)?;
+        let mut load = Load::new(
+            Arc::clone(&self.notes),
+            &name,
+            self.iteration,
+            run,
+            self.rate,
+        );
         load.grow(&producer, total);
         let notes = Arc::clone(&self.notes);
-        let readers = Readers::start(notes, &name, self.turn, run, total, self.plan.members);
+        let readers = Readers::start(notes, &name, self.iteration, run, total, self.plan.members);
         let mut known = Some(());
         for (pause, step) in std::mem::take(&mut self.plan.steps) {
             if tokio::time::timeout(pause, wait_for_flag(&self.stopped))
@@ -112,7 +118,7 @@ impl Topic {
             }
         }
         self.read_back(load, readers, run).await;
-        self.notes.forget_group(&group_of(&name, self.turn));
+        self.notes.untrack_group(&group_of(&name, self.iteration));
         known?;
         self.delete(&admin).await
     }
@@ -129,7 +135,7 @@ impl Topic {
             .config("retention.ms", RETENTION_FIRST_MS.to_string())
             .config("segment.ms", SEGMENT_MS);
         let made = admin.create_topic(new).await;
-        let info = self.known(&format!("creating {name}"), made)?;
+        let info = self.ok_or_report(&format!("creating {name}"), made)?;
         self.acknowledged(&ticket, Some(info.topic_id));
         self.notes.count(|counts| counts.topics += 1);
         Some(())
@@ -142,7 +148,7 @@ impl Topic {
             .model(|model| model.configure(name, retention_ms))?;
         let change = ConfigChange::set("retention.ms", retention_ms.to_string());
         let changed = admin.alter_config(name, &[change], false).await;
-        self.known(&format!("configuring {name}"), changed)?;
+        self.ok_or_report(&format!("configuring {name}"), changed)?;
         self.acknowledged(&ticket, None);
         Some(())
     }
@@ -151,7 +157,7 @@ impl Topic {
         let name = &self.plan.name;
         let ticket = self.notes.model(|model| model.grow(name, total))?;
         let grown = admin.add_partitions(name, total as i32, false).await;
-        self.known(&format!("adding partitions to {name}"), grown)?;
+        self.ok_or_report(&format!("adding partitions to {name}"), grown)?;
         self.acknowledged(&ticket, None);
         Some(())
     }
@@ -160,7 +166,7 @@ impl Topic {
         let name = &self.plan.name;
         let ticket = self.notes.model(|model| model.delete(name))?;
         let deleted = admin.delete_topic(name, false).await;
-        self.known(&format!("deleting {name}"), deleted)?;
+        self.ok_or_report(&format!("deleting {name}"), deleted)?;
         self.acknowledged(&ticket, None);
         Some(())
     }
@@ -171,7 +177,7 @@ impl Topic {
     }
 
     /// Reports any error as a failure, because client timeouts are longer than the injected faults.
-    fn known<T>(&self, doing: &str, outcome: Result<T, ClientError>) -> Option<T> {
+    fn ok_or_report<T>(&self, doing: &str, outcome: Result<T, ClientError>) -> Option<T> {
         let failed = |error: &ClientError| self.notes.failed(doing, error);
         outcome.inspect_err(failed).ok()
     }
@@ -185,8 +191,8 @@ impl Topic {
         match self.read_all(&mut books, &mut stored, run).await {
             Some(()) => {
                 for (partition, books) in books.iter().enumerate() {
-                    let what = format!("{name}/{partition}");
-                    self.notes.read_back(&what, &books.verdict());
+                    let label = format!("{name}/{partition}");
+                    self.notes.read_back(&label, &books.verdict());
                 }
                 readers.finish(Some(&stored)).await;
             }
@@ -196,17 +202,17 @@ impl Topic {
 
     async fn read_all(&self, books: &mut [Tracker], stored: &mut [Stored], run: u64) -> Option<()> {
         let name = &self.plan.name;
-        let asked = self.notes.model(Model::now);
+        let requested_at = self.notes.model(Model::now);
         let client = self
             .notes
-            .client(self.turn as usize + 1, REQUEST_TIMEOUT)
+            .client(self.iteration as usize + 1, REQUEST_TIMEOUT)
             .await?;
         let partitions = books.len();
         let note = |partition: i32, offset, value: &[u8]| {
             let at = partition as usize;
             if let (Some(books), Some(stored)) = (books.get_mut(at), stored.get_mut(at)) {
                 books.read(value, offset);
-                if let Seen::Record { number, .. } = recognize(run, value) {
+                if let DecodedValue::Record { number, .. } = recognize(run, value) {
                     stored.insert(offset, number);
                 }
             }
@@ -214,10 +220,13 @@ impl Topic {
         let doing = format!("reading {name} back");
         match read_all(&client, name, partitions, note).await {
             Ok(()) => return Some(()),
-            Err(Error::Client(error)) => self.notes.refused(&doing, name, asked, &error),
+            Err(Error::Client(error)) => {
+                self.notes
+                    .record_rejection(&doing, name, requested_at, &error)
+            }
             Err(error) => self
                 .notes
-                .found(FindingKind::Error, format!("{doing}: {error}")),
+                .add_finding(FindingKind::Error, format!("{doing}: {error}")),
         }
         None
     }

@@ -13,8 +13,8 @@ use timberline_client::{
     ProducerRecord, Quota,
 };
 
-use super::kafka::{Kafka, Sent};
-use super::{Harness, ONCE, PARTITIONS, STAYS};
+use super::kafka::{Kafka, SendOutcome};
+use super::{Harness, PARTITIONS, PERMANENT_TOPIC, SINGLE_BATCH_TOPIC};
 use crate::drill::{CATCH_UP_TIMEOUT, REPLICAS, START_TIMEOUT, STOP_TIMEOUT, wait_done};
 use crate::error::{Error, Result};
 use crate::observer::POLL_INTERVAL;
@@ -43,7 +43,7 @@ const CONCURRENCY: usize = 16;
 /// Number of days for which batches are kept for resending.
 const WRITTEN_MAX: usize = 16;
 /// Produce quota in bytes per second.
-const LIMIT_BYTES: u64 = 10 << 20;
+const QUOTA_BYTES: u64 = 10 << 20;
 
 /// Counts of generated activity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,12 +84,14 @@ pub(super) struct Written {
 /// Runs all futures with bounded concurrency.
 async fn all<F: Future<Output = Result<()>>>(work: impl IntoIterator<Item = F>) -> Result<()> {
     let work = futures::stream::iter(work).map(Ok);
-    work.try_for_each_concurrent(CONCURRENCY, |one| one).await
+    work.try_for_each_concurrent(CONCURRENCY, |item| item).await
 }
 
 /// Runs a short-lived group consumer that reads from a topic once.
-pub(super) async fn visit(client: &Client, group: &str) -> Result<()> {
-    let options = GroupOptions::new(group).topics([STAYS]).auto_commit(None);
+pub(super) async fn consume_once(client: &Client, group: &str) -> Result<()> {
+    let options = GroupOptions::new(group)
+        .topics([PERMANENT_TOPIC])
+        .auto_commit(None);
     let mut member = client.group_consumer(options).await?;
     let read = tokio::time::timeout(CATCH_UP_TIMEOUT, member.recv()).await;
     read.map_err(|_| Error::Unread {
@@ -104,18 +106,21 @@ pub(super) async fn visit(client: &Client, group: &str) -> Result<()> {
 pub(super) async fn change_setting(client: &Client, number: u64) -> Result<()> {
     const WEEK_MS: u64 = 7 * 86_400_000;
     let change = ConfigChange::set("retention.ms", (WEEK_MS + number).to_string());
-    client.admin().alter_config(STAYS, &[change], false).await?;
+    client
+        .admin()
+        .alter_config(PERMANENT_TOPIC, &[change], false)
+        .await?;
     Ok(())
 }
 
 impl Harness<'_> {
     /// Scales a daily count by `portion`.
-    fn part(&self, of: usize) -> usize {
+    fn scaled(&self, of: usize) -> usize {
         (of * self.options.portion as usize / 100).max(1)
     }
 
-    pub(super) async fn live_through(&mut self, day: u32) -> Result<()> {
-        self.come_and_go().await?;
+    pub(super) async fn simulate_day(&mut self, day: u32) -> Result<()> {
+        self.churn_topics_and_groups().await?;
         self.change_settings().await?;
         self.commit().await?;
         self.produce_once().await?;
@@ -132,8 +137,8 @@ impl Harness<'_> {
     }
 
     /// Creates short-lived topics that receive one record and groups that read one record.
-    async fn come_and_go(&mut self) -> Result<()> {
-        let (topics, groups) = (self.part(TOPICS), self.part(GROUPS));
+    async fn churn_topics_and_groups(&mut self) -> Result<()> {
+        let (topics, groups) = (self.scaled(TOPICS), self.scaled(GROUPS));
         let topics: Vec<_> = (0..topics).map(|_| self.name("topic")).collect();
         let groups: Vec<_> = (0..groups).map(|_| self.name("group")).collect();
         let client = &self.client;
@@ -149,7 +154,7 @@ impl Harness<'_> {
         }))
         .await?;
         producer.close().await?;
-        all(groups.iter().map(|name| visit(client, name))).await?;
+        all(groups.iter().map(|name| consume_once(client, name))).await?;
         self.counts.topics += topics.len() as u64;
         self.counts.groups += groups.len() as u64;
         Ok(())
@@ -157,7 +162,7 @@ impl Harness<'_> {
 
     async fn change_settings(&mut self) -> Result<()> {
         let (client, from) = (&self.client, self.counts.settings);
-        let count = self.part(SETTINGS) as u64;
+        let count = self.scaled(SETTINGS) as u64;
         let numbers = from..from + count;
         all(numbers.map(|number| change_setting(client, number))).await?;
         self.counts.settings += count;
@@ -165,19 +170,20 @@ impl Harness<'_> {
     }
 
     async fn commit(&mut self) -> Result<()> {
-        let (admin, count) = (&self.client.admin(), self.part(COMMITS));
+        let (admin, count) = (&self.client.admin(), self.scaled(COMMITS));
         let groups: Vec<_> = (0..WORKERS).map(|at| format!("worker-{at}")).collect();
         all((0..count).map(|at| {
             let group = &groups[at % WORKERS];
             async move {
                 let offset = |partition| {
-                    let mut one = OffsetCommit::new(STAYS, partition, (at / WORKERS % 2) as i64);
-                    one.rewind = true;
-                    one
+                    let mut item =
+                        OffsetCommit::new(PERMANENT_TOPIC, partition, (at / WORKERS % 2) as i64);
+                    item.rewind = true;
+                    item
                 };
                 let offsets: Vec<_> = (0..PARTITIONS).map(offset).collect();
                 let outcomes = admin.commit_group_offsets(group, &offsets).await?;
-                match outcomes.into_iter().find_map(|one| one.error) {
+                match outcomes.into_iter().find_map(|item| item.error) {
                     Some(error) => Err(Error::Invalid(format!(
                         "committing offsets of {group}: {error}"
                     ))),
@@ -193,7 +199,7 @@ impl Harness<'_> {
     /// Runs single-batch producers, and resends earlier batches as if their responses had been
     /// lost.
     async fn produce_once(&mut self) -> Result<()> {
-        let batches = self.new_producers(self.part(PRODUCERS)).await?;
+        let batches = self.new_producers(self.scaled(PRODUCERS)).await?;
         let offsets = self.write(&batches).await?;
         self.counts.producers += batches.len() as u64;
         self.written.push_back(Written {
@@ -206,7 +212,7 @@ impl Harness<'_> {
             || self
                 .written
                 .front()
-                .is_some_and(|one| one.at.elapsed() > known_for)
+                .is_some_and(|item| item.at.elapsed() > known_for)
         {
             self.written.pop_front();
         }
@@ -222,28 +228,38 @@ impl Harness<'_> {
 
     /// Initializes `count` producers and returns the first batch of each.
     pub(super) async fn new_producers(&self, count: usize) -> Result<Vec<Bytes>> {
-        self.leader_of_once().await?.new_producers(count).await
+        self.single_batch_leader().await?.new_producers(count).await
     }
 
     /// Writes batches to the current leader and returns their offsets.
     pub(super) async fn write(&self, batches: &[Bytes]) -> Result<Vec<i64>> {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
-            match self.leader_of_once().await?.send(ONCE, batches).await? {
-                Sent::At(offsets) => return Ok(offsets),
-                Sent::Again(code) if Instant::now() > until => {
-                    let why = format!("cannot write to {ONCE}: {code:?}");
-                    return Err(Error::Invalid(why));
+            match self
+                .single_batch_leader()
+                .await?
+                .send(SINGLE_BATCH_TOPIC, batches)
+                .await?
+            {
+                SendOutcome::Written(offsets) => return Ok(offsets),
+                SendOutcome::Retry(code) if Instant::now() > until => {
+                    let message = format!("cannot write to {SINGLE_BATCH_TOPIC}: {code:?}");
+                    return Err(Error::Invalid(message));
                 }
-                Sent::Again(_) => tokio::time::sleep(POLL_INTERVAL).await,
+                SendOutcome::Retry(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    pub(super) async fn leader_of_once(&self) -> Result<Kafka> {
+    pub(super) async fn single_batch_leader(&self) -> Result<Kafka> {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
         while Instant::now() < until {
-            let leader = self.observer.fetch_topic(ONCE).await?.partitions[0].leader_id;
+            let leader = self
+                .observer
+                .fetch_topic(SINGLE_BATCH_TOPIC)
+                .await?
+                .partitions[0]
+                .leader_id;
             let leads = |id: i32| leader == Some(id);
             let mut running = self.cluster.running().map(|(spec, _)| spec);
             let address = running.find(|spec| leads(spec.id));
@@ -264,10 +280,13 @@ impl Harness<'_> {
             .filter_map(|(spec, _)| spec.addresses.kafka)
             .collect();
         let (addresses, tls) = (&addresses, &self.tls);
-        let (kafka, grpc) = (self.part(KAFKA_CONNECTIONS), self.part(GRPC_CONNECTIONS));
+        let (kafka, grpc) = (
+            self.scaled(KAFKA_CONNECTIONS),
+            self.scaled(GRPC_CONNECTIONS),
+        );
         all((0..kafka).map(|at| async move {
             let mut kafka = Kafka::connect(addresses[at % addresses.len()], tls).await?;
-            kafka.ask_versions(1).await
+            kafka.request_api_versions(1).await
         }))
         .await?;
         let reach = &self.reach(self.tls.clone());
@@ -288,11 +307,11 @@ impl Harness<'_> {
     /// Opens all streams before closing any of them.
     async fn stream(&mut self) -> Result<()> {
         let client = &self.client;
-        let open = futures::stream::iter(0..self.part(STREAMS)).map(|at| async move {
+        let open = futures::stream::iter(0..self.scaled(STREAMS)).map(|at| async move {
             let mut consumer = client.consumer(ConsumerOptions::default()).await?;
             let partition = at as i32 % PARTITIONS;
             consumer
-                .assign(STAYS, partition, Position::Earliest)
+                .assign(PERMANENT_TOPIC, partition, Position::Earliest)
                 .await?;
             consumer.recv().await?;
             Ok::<_, Error>(consumer)
@@ -303,9 +322,9 @@ impl Harness<'_> {
     }
 
     /// Allows the token's user to write to the permanent topic.
-    pub(super) async fn let_in(&self) -> Result<()> {
-        let rule = may_write(&self.options.token.1);
-        Ok(self.client.admin().alter_acls(&[rule], &[]).await?)
+    pub(super) async fn authorize_token_user(&self) -> Result<()> {
+        let acl = write_acl(&self.options.token.1);
+        Ok(self.client.admin().alter_acls(&[acl], &[]).await?)
     }
 
     /// Creates, uses and deletes a password user with an ACL and a quota, and also writes with a
@@ -319,11 +338,11 @@ impl Harness<'_> {
             ..Quota::default()
         };
         admin.set_password(&name, &password).await?;
-        admin.alter_acls(&[may_write(&name)], &[]).await?;
-        admin.set_quota(&limit(Some(LIMIT_BYTES))).await?;
+        admin.alter_acls(&[write_acl(&name)], &[]).await?;
+        admin.set_quota(&limit(Some(QUOTA_BYTES))).await?;
         self.write_as(Login::new(&name, &password)).await?;
         admin.set_quota(&limit(None)).await?;
-        admin.alter_acls(&[], &[may_write(&name)]).await?;
+        admin.alter_acls(&[], &[write_acl(&name)]).await?;
         admin.delete_user(&name).await?;
         self.write_as(Login::token(&self.options.token.0)).await?;
         self.counts.users += 1;
@@ -336,7 +355,7 @@ impl Harness<'_> {
         let trust = trust.map_err(|error| Error::Invalid(error.to_string()))?;
         let client = Client::connect(self.reach(trust).login(Some(login))).await?;
         let producer = client.producer(ProducerOptions::default()).await?;
-        let record = ProducerRecord::value(STAYS, "as a user");
+        let record = ProducerRecord::value(PERMANENT_TOPIC, "as a user");
         producer.send(record).await?.await?;
         Ok(producer.close().await?)
     }
@@ -346,10 +365,10 @@ impl Harness<'_> {
         self.cluster.specs().skip(1).map(|spec| spec.id).collect()
     }
 
-    async fn restart_another(&mut self, turn: u32) -> Result<()> {
+    async fn restart_another(&mut self, iteration: u32) -> Result<()> {
         let others = self.others();
-        let id = others[turn as usize % others.len()];
-        match (turn as usize / others.len()).is_multiple_of(2) {
+        let id = others[iteration as usize % others.len()];
+        match (iteration as usize / others.len()).is_multiple_of(2) {
             true => self.cluster.kill(id)?,
             false => drop(self.cluster.terminate(id, STOP_TIMEOUT).await?),
         }
@@ -375,7 +394,7 @@ impl Harness<'_> {
         let home = home
             .and_then(|spec| spec.data_dir.parent())
             .map(std::path::Path::to_owned);
-        self.cluster.forget(id)?;
+        self.cluster.remove(id)?;
         if let Some(home) = home {
             let failed = Error::io(format!("deleting {}", home.display()));
             std::fs::remove_dir_all(home).map_err(failed)?;
@@ -385,10 +404,10 @@ impl Harness<'_> {
     }
 }
 
-fn may_write(user: &str) -> Acl {
+fn write_acl(user: &str) -> Acl {
     Acl {
         resource: AclResource::Topic,
-        name: STAYS.to_owned(),
+        name: PERMANENT_TOPIC.to_owned(),
         prefix: false,
         user: user.to_owned(),
         host: "*".to_owned(),

@@ -37,11 +37,11 @@ pub(super) struct Kafka {
 
 /// The outcome of sending batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Sent {
+pub(super) enum SendOutcome {
     /// The batches were written at these base offsets.
-    At(Vec<i64>),
+    Written(Vec<i64>),
     /// The broker is not the leader; the batches can be retried.
-    Again(Code),
+    Retry(Code),
 }
 
 impl Kafka {
@@ -51,7 +51,7 @@ impl Kafka {
             stream.set_nodelay(true)?;
             tls.shake_hands(&address.to_string(), stream).await
         };
-        let stream = within(address, connected).await?;
+        let stream = with_timeout(address, connected).await?;
         Ok(Kafka {
             address,
             stream: Box::new(stream),
@@ -59,9 +59,9 @@ impl Kafka {
     }
 
     /// Sends ApiVersions the given number of times.
-    pub(super) async fn ask_versions(&mut self, times: usize) -> Result<()> {
+    pub(super) async fn request_api_versions(&mut self, times: usize) -> Result<()> {
         let requests = vec![api_versions::Request::default(); times];
-        self.ask(&requests, 0).await?;
+        self.request(&requests, 0).await?;
         Ok(())
     }
 
@@ -71,17 +71,17 @@ impl Kafka {
             transaction_timeout_ms: 60_000,
             ..Default::default()
         };
-        let ids = self.ask(&vec![request; count], 1).await?;
+        let ids = self.request(&vec![request; count], 1).await?;
         let batch = |id: init_producer_id::Response| match id.error_code {
             0 => first_batch(id.producer_id, id.producer_epoch),
-            code => Err(refused("InitProducerId", code)),
+            code => Err(request_error("InitProducerId", code)),
         };
         ids.into_iter().map(batch).collect()
     }
 
     /// Sends batches to a topic's first partition, pipelining all requests before reading any
     /// response.
-    pub(super) async fn send(&mut self, topic: &str, batches: &[Bytes]) -> Result<Sent> {
+    pub(super) async fn send(&mut self, topic: &str, batches: &[Bytes]) -> Result<SendOutcome> {
         let request = |batch: &Bytes| produce::Request {
             acks: ACKS_ALL,
             timeout_ms: 30_000,
@@ -97,11 +97,11 @@ impl Kafka {
         };
         let requests: Vec<_> = batches.iter().map(request).collect();
         let mut offsets = Vec::with_capacity(batches.len());
-        for told in self.ask(&requests, 3).await? {
-            let mut topics = told.responses.into_iter();
+        for response in self.request(&requests, 3).await? {
+            let mut topics = response.responses.into_iter();
             let partition = topics
                 .next()
-                .and_then(|one| one.partition_responses.into_iter().next());
+                .and_then(|entry| entry.partition_responses.into_iter().next());
             let partition = partition.unwrap_or_default();
             let passes = [
                 Code::NotLeaderOrFollower,
@@ -114,22 +114,26 @@ impl Kafka {
                 .find(|code| code.number() == partition.error_code);
             match (partition.error_code, passing) {
                 (0, _) => offsets.push(partition.base_offset),
-                (_, Some(code)) => return Ok(Sent::Again(code)),
-                (code, None) => return Err(refused("a batch", code)),
+                (_, Some(code)) => return Ok(SendOutcome::Retry(code)),
+                (code, None) => return Err(request_error("a batch", code)),
             }
         }
-        Ok(Sent::At(offsets))
+        Ok(SendOutcome::Written(offsets))
     }
 
     /// Returns the responses in request order.
-    async fn ask<R: Request>(&mut self, requests: &[R], version: i16) -> Result<Vec<R::Response>> {
-        let mut answers = Vec::with_capacity(requests.len());
-        for some in requests.chunks(REQUESTS_MAX) {
+    async fn request<R: Request>(
+        &mut self,
+        requests: &[R],
+        version: i16,
+    ) -> Result<Vec<R::Response>> {
+        let mut responses = Vec::with_capacity(requests.len());
+        for chunk in requests.chunks(REQUESTS_MAX) {
             let address = self.address;
-            let asked = within(address, self.exchange(some, version)).await?;
-            answers.extend(asked);
+            let result = with_timeout(address, self.exchange(chunk, version)).await?;
+            responses.extend(result);
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     async fn exchange<R: Request>(
@@ -137,14 +141,14 @@ impl Kafka {
         requests: &[R],
         version: i16,
     ) -> io::Result<Vec<R::Response>> {
-        let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+        let invalid = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
         for (request, id) in requests.iter().zip(0..) {
             for piece in frame::request(request, version, id, CLIENT) {
                 self.stream.write_all(&piece).await?;
             }
         }
         self.stream.flush().await?;
-        let mut answers = Vec::with_capacity(requests.len());
+        let mut responses = Vec::with_capacity(requests.len());
         for expected in 0..requests.len() as i32 {
             let length = self.stream.read_u32().await? as usize;
             if length > RESPONSE_BYTES_MAX {
@@ -157,13 +161,16 @@ impl Kafka {
             if id != expected {
                 return Err(invalid("a response to a different request".to_owned()));
             }
-            answers.push(response);
+            responses.push(response);
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 
-async fn within<T>(address: SocketAddr, work: impl Future<Output = io::Result<T>>) -> Result<T> {
+async fn with_timeout<T>(
+    address: SocketAddr,
+    work: impl Future<Output = io::Result<T>>,
+) -> Result<T> {
     let done = timeout(RESPONSE_TIMEOUT, work).await;
     let done = done.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     done.map_err(Error::io(format!(
@@ -171,8 +178,8 @@ async fn within<T>(address: SocketAddr, work: impl Future<Output = io::Result<T>
     )))
 }
 
-fn refused(what: &str, code: i16) -> Error {
-    Error::Invalid(format!("{what} failed with Kafka error code {code}"))
+fn request_error(operation: &str, code: i16) -> Error {
+    Error::Invalid(format!("{operation} failed with Kafka error code {code}"))
 }
 
 fn first_batch(id: i64, epoch: i16) -> Result<Bytes> {

@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::churn::{change_setting, visit};
-use super::{Harness, ONCE, SETTLE, STAYS, SoakFigures};
+use super::churn::{change_setting, consume_once};
+use super::{Harness, PERMANENT_TOPIC, SETTLE, SINGLE_BATCH_TOPIC, SoakFigures};
 use crate::drill::{START_TIMEOUT, STOP_TIMEOUT};
 use crate::error::{Error, Result};
 use crate::usage::{CpuTime, OnDisk, memory_bytes, on_disk, open_files};
@@ -18,26 +18,26 @@ const METADATA_LOG: &str = "logs/00000000000000000000000000000000";
 const POOL: &str = "pool";
 
 /// Sample counts, which determine measurement precision.
-struct Effort {
+struct SampleCounts {
     tries: u32,
-    questions: usize,
+    baseline_requests: usize,
     changes: usize,
     producers: usize,
     joins: usize,
     starts: u32,
 }
 
-const EXACT: Effort = Effort {
+const EXACT: SampleCounts = SampleCounts {
     tries: 6,
-    questions: 5_000,
+    baseline_requests: 5_000,
     changes: 300,
     producers: 500,
     joins: 20,
     starts: 6,
 };
-const BRIEF: Effort = Effort {
+const BRIEF: SampleCounts = SampleCounts {
     tries: 1,
-    questions: 500,
+    baseline_requests: 500,
     changes: 20,
     producers: 50,
     joins: 2,
@@ -47,7 +47,7 @@ const BRIEF: Effort = Effort {
 /// An operation whose cost is measured.
 #[derive(Clone, Copy)]
 enum Probe {
-    Question,
+    BaselineRequest,
     TopicChange,
     FirstBatch,
     Join,
@@ -62,7 +62,7 @@ fn ms(time: Duration) -> f64 {
 }
 
 /// The order in which clusters are measured.
-fn turns(clusters: usize, tries: u32) -> impl Iterator<Item = usize> {
+fn measurement_order(clusters: usize, tries: u32) -> impl Iterator<Item = usize> {
     (0..tries).flat_map(move |round| {
         (0..clusters).map(move |at| match round % 2 {
             0 => at,
@@ -72,9 +72,9 @@ fn turns(clusters: usize, tries: u32) -> impl Iterator<Item = usize> {
 }
 
 /// Updates a running minimum, where 0 means unset.
-fn lower(least: &mut f64, value: f64) {
-    *least = if *least > 0.0 {
-        least.min(value)
+fn update_min(minimum: &mut f64, value: f64) {
+    *minimum = if *minimum > 0.0 {
+        minimum.min(value)
     } else {
         value
     };
@@ -88,30 +88,30 @@ pub(super) async fn measure<const N: usize>(
     let effort = if exactly { EXACT } else { BRIEF };
     let mut all = [SoakFigures::default(); N];
     for (harness, figures) in stages.iter_mut().zip(&mut all) {
-        *figures = harness.at_rest().await?;
+        *figures = harness.measure_idle().await?;
         harness.mirror.pause()?;
     }
     for (probe, count) in [
-        (Probe::Question, effort.questions),
+        (Probe::BaselineRequest, effort.baseline_requests),
         (Probe::TopicChange, effort.changes),
         (Probe::FirstBatch, effort.producers),
         (Probe::Join, effort.joins),
     ] {
-        for at in turns(N, effort.tries) {
-            let least = match probe {
-                Probe::Question => &mut all[at].question_ms,
+        for at in measurement_order(N, effort.tries) {
+            let minimum = match probe {
+                Probe::BaselineRequest => &mut all[at].question_ms,
                 Probe::TopicChange => &mut all[at].topic_change_ms,
                 Probe::FirstBatch => &mut all[at].first_batch_ms,
                 Probe::Join => &mut all[at].join_ms,
             };
-            lower(least, stages[at].cost(probe, count).await?);
+            update_min(minimum, stages[at].cost(probe, count).await?);
         }
     }
-    for at in turns(N, effort.starts) {
-        let (time, memory) = stages[at].start_again().await?;
-        lower(&mut all[at].start_ms, time);
+    for at in measurement_order(N, effort.starts) {
+        let (time, memory) = stages[at].measure_restart().await?;
+        update_min(&mut all[at].start_ms, time);
         // Memory retained by the allocator varies by about 10% between starts.
-        lower(&mut all[at].restarted_memory_mb, memory);
+        update_min(&mut all[at].restarted_memory_mb, memory);
     }
     for harness in stages {
         harness.mirror.resume()?;
@@ -120,19 +120,19 @@ pub(super) async fn measure<const N: usize>(
 }
 
 impl Harness<'_> {
-    async fn at_rest(&mut self) -> Result<SoakFigures> {
-        let mut kept = vec![Path::new(POOL).to_owned()];
-        for topic in [STAYS, ONCE] {
+    async fn measure_idle(&mut self) -> Result<SoakFigures> {
+        let mut excluded = vec![Path::new(POOL).to_owned()];
+        for topic in [PERMANENT_TOPIC, SINGLE_BATCH_TOPIC] {
             let id = self.observer.fetch_topic(topic).await?.topic_id.0;
             let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
-            kept.push(Path::new("logs").join(id));
+            excluded.push(Path::new("logs").join(id));
         }
-        let is_kept = |path: &Path| kept.iter().any(|one| path.ends_with(one));
+        let is_excluded = |path: &Path| excluded.iter().any(|suffix| path.ends_with(suffix));
         let (mut disk, mut metadata) = (OnDisk::default(), OnDisk::default());
         let mut pool = 0;
         for spec in self.cluster.specs() {
             pool = pool.max(on_disk(&spec.data_dir.join(POOL), &|_| false)?.bytes);
-            let all = on_disk(&spec.data_dir, &is_kept)?;
+            let all = on_disk(&spec.data_dir, &is_excluded)?;
             disk.bytes = disk.bytes.max(all.bytes);
             disk.files = disk.files.max(all.files);
             let log = on_disk(&spec.data_dir.join(METADATA_LOG), &|_| false)?;
@@ -160,10 +160,10 @@ impl Harness<'_> {
             Probe::FirstBatch => self.new_producers(count).await?,
             _ => Vec::new(),
         };
-        let mut connection = self.leader_of_once().await?;
+        let mut connection = self.single_batch_leader().await?;
         let before = self.cpu_time()?;
         match probe {
-            Probe::Question => connection.ask_versions(count).await?,
+            Probe::BaselineRequest => connection.request_api_versions(count).await?,
             Probe::TopicChange => {
                 for _ in 0..count {
                     change_setting(&self.client, self.counts.settings).await?;
@@ -173,7 +173,7 @@ impl Harness<'_> {
             Probe::FirstBatch => drop(self.write(&batches).await?),
             Probe::Join => {
                 for name in &names {
-                    visit(&self.client, name).await?;
+                    consume_once(&self.client, name).await?;
                 }
             }
         }
@@ -194,7 +194,7 @@ impl Harness<'_> {
     }
 
     /// Restarts a broker. Returns its startup CPU time in milliseconds and its idle memory in MB.
-    async fn start_again(&mut self) -> Result<(f64, f64)> {
+    async fn measure_restart(&mut self) -> Result<(f64, f64)> {
         let others = self.others();
         let id = *others
             .first()
@@ -217,7 +217,10 @@ mod tests {
 
     #[test]
     fn no_cluster_is_always_first() {
-        assert_eq!(turns(2, 3).collect::<Vec<_>>(), [0, 1, 1, 0, 0, 1]);
-        assert_eq!(turns(1, 2).collect::<Vec<_>>(), [0, 0]);
+        assert_eq!(
+            measurement_order(2, 3).collect::<Vec<_>>(),
+            [0, 1, 1, 0, 0, 1]
+        );
+        assert_eq!(measurement_order(1, 2).collect::<Vec<_>>(), [0, 0]);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use timberline_client::{Client, Position};
 
-use super::{ONCE, PARTITIONS, STAYS, SoakOptions};
+use super::{PARTITIONS, PERMANENT_TOPIC, SINGLE_BATCH_TOPIC, SoakOptions};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::drill::{CATCH_UP_TIMEOUT, START_TIMEOUT};
 use crate::error::{Error, Result};
@@ -46,7 +46,14 @@ impl Mirror {
         let errors = output.try_clone();
         let errors = errors.map_err(Error::io(format!("opening {}", log.display())))?;
         let process = Command::new(program)
-            .args(["mirror", "--topic", STAYS, "--topic", ONCE, "--from"])
+            .args([
+                "mirror",
+                "--topic",
+                PERMANENT_TOPIC,
+                "--topic",
+                SINGLE_BATCH_TOPIC,
+                "--from",
+            ])
             .arg(kafka.join(","))
             .arg("--from-tls-ca")
             .arg(certificate("ca.pem"))
@@ -77,8 +84,8 @@ impl Mirror {
             let ended = ended.map_err(Error::io("checking the mirror process"))?;
             if ended.is_some() || Instant::now() > until {
                 let tail = tail_of(&self.log);
-                let why = format!("the mirror stopped copying; its last output was:\n{tail}");
-                return Err(Error::Invalid(why));
+                let message = format!("the mirror stopped copying; its last output was:\n{tail}");
+                return Err(Error::Invalid(message));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -98,12 +105,12 @@ impl Mirror {
 /// Returns the end offsets of the mirrored topics.
 async fn ends(client: &Client) -> Result<Vec<i64>> {
     let mut ends = Vec::new();
-    for (topic, partitions) in [(STAYS, PARTITIONS), (ONCE, 1)] {
-        let asked: Vec<_> = (0..partitions)
+    for (topic, partitions) in [(PERMANENT_TOPIC, PARTITIONS), (SINGLE_BATCH_TOPIC, 1)] {
+        let requested: Vec<_> = (0..partitions)
             .map(|partition| (partition, Position::Latest))
             .collect();
-        let found = client.admin().list_offsets(topic, &asked).await?;
-        ends.extend(found.into_iter().map(|one| one.offset));
+        let found = client.admin().list_offsets(topic, &requested).await?;
+        ends.extend(found.into_iter().map(|entry| entry.offset));
     }
     Ok(ends)
 }

@@ -39,11 +39,11 @@ pub use verdict::{SoakFigures, SoakRow};
 
 /// Permanent topics: one is read and reconfigured, the other receives batches from short-lived
 /// producers.
-const STAYS: &str = "stays";
-const ONCE: &str = "once";
+const PERMANENT_TOPIC: &str = "stays";
+const SINGLE_BATCH_TOPIC: &str = "once";
 const PARTITIONS: i32 = 6;
 /// Minimum number of days for timings to be distinguishable from noise.
-pub const TIMES_FROM_DAYS: u32 = 28;
+pub const TIMING_DAYS_MIN: u32 = 28;
 /// Minimum number of simulated days, one for each of the three measurements.
 pub const DAYS_MIN: u32 = 3;
 /// The day of the baseline measurement, by which bounded caches such as the request ID cache are
@@ -51,7 +51,7 @@ pub const DAYS_MIN: u32 = 3;
 const FIRST_WEEK: u32 = 7;
 /// Idle time as a multiple of the expiry time. It allows offsets to expire first and then groups,
 /// whose expiry is checked once a minute.
-const REST: u32 = 3;
+const IDLE_FACTOR: u32 = 3;
 /// Idle time before a measurement, so that preferred leaders are restored and free memory is
 /// released.
 const SETTLE: Duration = Duration::from_secs(5);
@@ -99,10 +99,10 @@ pub enum SoakEvent {
         /// The 1-based day number.
         day: u32,
         /// Elapsed time.
-        took: Duration,
+        elapsed: Duration,
     },
     /// The cluster is idling.
-    Resting {
+    Idling {
         /// The idle duration.
         time: Duration,
     },
@@ -130,7 +130,7 @@ pub struct SoakReport {
 
 impl SoakReport {
     /// The failed checks.
-    pub fn broken(&self) -> impl Iterator<Item = &SoakRow> {
+    pub fn failed_checks(&self) -> impl Iterator<Item = &SoakRow> {
         self.rows.iter().filter(|row| !row.holds)
     }
 }
@@ -146,7 +146,7 @@ struct Harness<'a> {
     mirror: Mirror,
     counts: SoakCounts,
     /// Counter for generating unique group and topic names.
-    named: u64,
+    name_counter: u64,
     /// Batches that may be resent, with their original offsets.
     written: VecDeque<churn::Written>,
 }
@@ -168,11 +168,12 @@ async fn run_unboxed(
     mut notify: OnEvent<'_, SoakEvent>,
 ) -> Result<SoakReport> {
     if options.cluster.brokers < REPLICAS || options.days < DAYS_MIN {
-        let why = format!("the soak test requires at least {REPLICAS} brokers and {DAYS_MIN} days");
-        return Err(Error::Invalid(why));
+        let message =
+            format!("the soak test requires at least {REPLICAS} brokers and {DAYS_MIN} days");
+        return Err(Error::Invalid(message));
     }
-    let began = Instant::now();
-    let with_times = options.days >= TIMES_FROM_DAYS;
+    let started_at = Instant::now();
+    let with_times = options.days >= TIMING_DAYS_MIN;
     let second_options = options.for_second_cluster();
     let mut harness = Harness::start(options).await?;
     notify(SoakEvent::Started {
@@ -183,22 +184,22 @@ async fn run_unboxed(
     let first = if with_times { FIRST_WEEK } else { 1 };
     for day in 1..=options.days {
         let since = Instant::now();
-        harness.live_through(day).await?;
+        harness.simulate_day(day).await?;
         notify(SoakEvent::Day {
             day,
-            took: since.elapsed(),
+            elapsed: since.elapsed(),
         });
         let rest = match day {
             _ if day == first => SETTLE,
             _ if day == options.days || day == options.days.div_ceil(2) => {
-                SETTLE.max(options.expiry * REST)
+                SETTLE.max(options.expiry * IDLE_FACTOR)
             }
             _ => continue,
         };
-        notify(SoakEvent::Resting { time: rest });
+        notify(SoakEvent::Idling { time: rest });
         let rested = tokio::time::sleep(rest);
         let measured = if with_times && day == options.days {
-            let mut second = Harness::a_week_old(&second_options).await?;
+            let mut second = Harness::start_reference_cluster(&second_options).await?;
             rested.await;
             let [old, new] = measure([&mut harness, &mut second], true).await?;
             young = Some(new);
@@ -214,14 +215,14 @@ async fn run_unboxed(
     let [first, middle, last] = figures.as_slice() else {
         return Err(Error::Invalid("expected three measurements".to_owned()));
     };
-    let rows = verdict::judge(
+    let rows = verdict::evaluate(
         [first, middle, last],
         young.as_ref(),
         harness.counts.written_twice,
     );
     Ok(SoakReport {
         days: options.days,
-        seconds: began.elapsed().as_secs_f64(),
+        seconds: started_at.elapsed().as_secs_f64(),
         counts: harness.counts,
         rows,
         figures,
@@ -245,37 +246,37 @@ impl Harness<'_> {
         let tls = administrator(&options.certificates)?;
         let reach: ClientOptions = cluster.client_options().tls(Some(tls.clone()));
         let client = Client::connect(reach.clone()).await?;
-        for (name, partitions) in [(STAYS, PARTITIONS), (ONCE, 1)] {
+        for (name, partitions) in [(PERMANENT_TOPIC, PARTITIONS), (SINGLE_BATCH_TOPIC, 1)] {
             let topic = NewTopic::new(name, partitions).replication_factor(REPLICAS as i32);
             client.admin().create_topic(topic).await?;
         }
         let producer = client.producer(ProducerOptions::default()).await?;
         for partition in 0..PARTITIONS {
-            let record = ProducerRecord::value(STAYS, "first").with_partition(partition);
+            let record = ProducerRecord::value(PERMANENT_TOPIC, "first").with_partition(partition);
             producer.send(record).await?.await?;
         }
         producer.close().await?;
         let harness = Harness {
-            observer: Observer::connect(reach, STAYS).await?,
+            observer: Observer::connect(reach, PERMANENT_TOPIC).await?,
             mirror: Mirror::start(options, &cluster).await?,
             options,
             cluster,
             client,
             tls,
             counts: SoakCounts::default(),
-            named: 0,
+            name_counter: 0,
             written: VecDeque::new(),
         };
-        harness.let_in().await?;
+        harness.authorize_token_user().await?;
         harness.wait_in_sync().await?;
         Ok(harness)
     }
 
     /// Returns an idle cluster that has completed one simulated week.
-    async fn a_week_old(options: &SoakOptions) -> Result<Harness<'_>> {
+    async fn start_reference_cluster(options: &SoakOptions) -> Result<Harness<'_>> {
         let mut harness = Harness::start(options).await?;
         for day in 1..=FIRST_WEEK {
-            harness.live_through(day).await?;
+            harness.simulate_day(day).await?;
         }
         tokio::time::sleep(SETTLE).await;
         Ok(harness)
@@ -285,9 +286,9 @@ impl Harness<'_> {
     async fn wait_in_sync(&self) -> Result<()> {
         let until = Instant::now() + CATCH_UP_TIMEOUT;
         while Instant::now() < until {
-            let looked = self.observer.fetch().await;
-            let other = self.observer.fetch_topic(ONCE).await;
-            if looked.is_ok_and(|topic| is_fully_replicated(&topic, REPLICAS))
+            let fetched = self.observer.fetch().await;
+            let other = self.observer.fetch_topic(SINGLE_BATCH_TOPIC).await;
+            if fetched.is_ok_and(|topic| is_fully_replicated(&topic, REPLICAS))
                 && other.is_ok_and(|topic| is_fully_replicated(&topic, REPLICAS))
             {
                 return Ok(());
@@ -301,7 +302,7 @@ impl Harness<'_> {
 
     /// Returns a unique name.
     fn name(&mut self, kind: &str) -> String {
-        self.named += 1;
-        format!("{kind}-{}", self.named)
+        self.name_counter += 1;
+        format!("{kind}-{}", self.name_counter)
     }
 }

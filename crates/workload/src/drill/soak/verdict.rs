@@ -56,9 +56,9 @@ pub struct SoakRow {
 }
 
 impl SoakRow {
-    fn new(what: &str, [first, middle, last]: [f64; 3], limit: f64, judged: bool) -> SoakRow {
+    fn new(name: &str, [first, middle, last]: [f64; 3], limit: f64, judged: bool) -> SoakRow {
         SoakRow {
-            what: what.to_owned(),
+            what: name.to_owned(),
             first,
             middle,
             last,
@@ -77,26 +77,26 @@ enum Limit {
     AtMost(f64),
 }
 
-struct Rule {
-    what: &'static str,
-    of: fn(&SoakFigures) -> f64,
+struct Check {
+    name: &'static str,
+    value: fn(&SoakFigures) -> f64,
     limit: Limit,
     is_time: bool,
 }
 
-const fn size(what: &'static str, of: fn(&SoakFigures) -> f64, limit: Limit) -> Rule {
-    Rule {
-        what,
-        of,
+const fn size(name: &'static str, of: fn(&SoakFigures) -> f64, limit: Limit) -> Check {
+    Check {
+        name,
+        value: of,
         limit,
         is_time: false,
     }
 }
 
-const fn time(what: &'static str, of: fn(&SoakFigures) -> f64) -> Rule {
-    Rule {
-        what,
-        of,
+const fn time(name: &'static str, of: fn(&SoakFigures) -> f64) -> Check {
+    Check {
+        name,
+        value: of,
         limit: Limit::Times(1.2, 0.0),
         is_time: true,
     }
@@ -109,7 +109,7 @@ const METADATA_LOG_MB: f64 = 33.6;
 /// The default of `storage.pool_bytes`.
 const POOL_MB: f64 = 4_295.0;
 
-const RULES: [Rule; 11] = [
+const CHECKS: [Check; 11] = [
     size(
         "memory at rest, MB",
         |all| all.memory_mb,
@@ -149,36 +149,36 @@ const RULES: [Rule; 11] = [
 
 /// Checks the three measurements against their limits. Timings are enforced only with a `young`
 /// reference cluster.
-pub(super) fn judge(
+pub(super) fn evaluate(
     figures: [&SoakFigures; 3],
     young: Option<&SoakFigures>,
     written_twice: u64,
 ) -> Vec<SoakRow> {
     let with_times = young.is_some();
-    let row = |rule: &Rule| {
-        let mut values = figures.map(rule.of);
-        if let Some(young) = young.filter(|_| rule.is_time) {
-            values[0] = (rule.of)(young);
+    let row = |check: &Check| {
+        let mut values = figures.map(check.value);
+        if let Some(young) = young.filter(|_| check.is_time) {
+            values[0] = (check.value)(young);
         }
-        let limit = match rule.limit {
+        let limit = match check.limit {
             Limit::Times(factor, _) if with_times => values[0] * factor,
             Limit::Times(factor, chance) => values[0] * factor + chance,
-            Limit::AtMost(most) => most,
+            Limit::AtMost(maximum) => maximum,
         };
-        SoakRow::new(rule.what, values, limit, with_times || !rule.is_time)
+        SoakRow::new(check.name, values, limit, with_times || !check.is_time)
     };
     let twice = [0.0, 0.0, written_twice as f64];
     let twice = SoakRow::new("repeated batches written twice", twice, 0.0, true);
-    RULES.iter().map(row).chain([twice]).collect()
+    CHECKS.iter().map(row).chain([twice]).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn broken(last: &SoakFigures, written_twice: u64, with_times: bool) -> Vec<String> {
+    fn failed_checks(last: &SoakFigures, written_twice: u64, with_times: bool) -> Vec<String> {
         let first = figures();
-        let rows = judge(
+        let rows = evaluate(
             [&first, &first, last],
             with_times.then_some(&first),
             written_twice,
@@ -206,19 +206,19 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_is_as_on_the_first_day_holds() {
-        assert!(broken(&figures(), 0, true).is_empty());
+    fn unchanged_measurements_pass() {
+        assert!(failed_checks(&figures(), 0, true).is_empty());
     }
 
     #[test]
-    fn what_grew_is_named() {
+    fn growth_is_reported() {
         let grown = SoakFigures {
             memory_mb: 53.0,
             metadata_log_mb: 40.0,
             ..figures()
         };
         assert_eq!(
-            broken(&grown, 1, true),
+            failed_checks(&grown, 1, true),
             [
                 "memory at rest, MB",
                 "metadata log, MB",
@@ -233,9 +233,9 @@ mod tests {
             join_ms: 3.0,
             ..figures()
         };
-        assert_eq!(broken(&slow, 0, true), ["a join, ms"]);
-        let rows = judge([&figures(), &figures(), &slow], Some(&slow), 0);
+        assert_eq!(failed_checks(&slow, 0, true), ["a join, ms"]);
+        let rows = evaluate([&figures(), &figures(), &slow], Some(&slow), 0);
         assert!(rows.iter().all(|row| row.holds), "the machine is slower");
-        assert!(broken(&slow, 0, false).is_empty());
+        assert!(failed_checks(&slow, 0, false).is_empty());
     }
 }

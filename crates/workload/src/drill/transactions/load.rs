@@ -15,7 +15,7 @@ use crate::history::{Ending, WrittenTransaction};
 use crate::latency::Latencies;
 
 /// Interval between records written to the source topic.
-const SOURCE_EVERY: Duration = Duration::from_millis(5);
+const SOURCE_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of records copied per transaction.
 const COPIED_MAX: usize = 50;
 /// Out of every this many transactions, the last is aborted and the second to last is dropped.
@@ -23,7 +23,7 @@ const ABORTED_EVERY: u64 = 8;
 
 /// The transactions and measurements recorded by one task.
 #[derive(Default)]
-pub(super) struct Noted {
+pub(super) struct TaskHistory {
     pub(super) transactions: Vec<WrittenTransaction>,
     pub(super) commits: Latencies,
     pub(super) errors: Vec<String>,
@@ -35,7 +35,7 @@ pub(super) struct Writer {
     pub(super) partitions: i32,
     pub(super) open_for: Duration,
     pub(super) shared: Arc<Shared>,
-    pub(super) noted: Noted,
+    pub(super) history: TaskHistory,
 }
 
 /// Encodes a record value: a unique number followed by the source record's number.
@@ -49,7 +49,7 @@ pub(super) fn numbers(value: &[u8]) -> Option<(u64, u64)> {
 }
 
 impl Writer {
-    pub(super) async fn run(mut self) -> Noted {
+    pub(super) async fn run(mut self) -> TaskHistory {
         let mut count = 0;
         while !self.shared.is_stopped() {
             count += 1;
@@ -58,14 +58,14 @@ impl Writer {
                 ..WrittenTransaction::default()
             };
             if let Err(error) = self.write(count, &mut transaction).await {
-                self.noted
+                self.history
                     .errors
                     .push(format!("writer {}: {error}", self.number));
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            self.noted.transactions.push(transaction);
+            self.history.transactions.push(transaction);
         }
-        self.noted
+        self.history
     }
 
     async fn write(
@@ -104,7 +104,7 @@ impl Writer {
                 committed?;
                 noted.ending = Ending::Committed;
                 if shared.measures.load(Ordering::Relaxed) {
-                    self.noted.commits.add(begun.elapsed());
+                    self.history.commits.add(begun.elapsed());
                 }
             }
         }
@@ -119,12 +119,12 @@ pub(super) struct Copier {
     pub(super) number: u32,
     pub(super) partitions: i32,
     pub(super) shared: Arc<Shared>,
-    pub(super) noted: Noted,
+    pub(super) history: TaskHistory,
 }
 
 impl Copier {
     /// Copies records until the source producer has stopped and all its records are copied.
-    pub(super) async fn run(mut self) -> Result<Noted> {
+    pub(super) async fn run(mut self) -> Result<TaskHistory> {
         loop {
             let next = tokio::time::timeout(Duration::from_secs(1), self.consumer.recv()).await;
             let first = match next {
@@ -143,13 +143,13 @@ impl Copier {
                 ..WrittenTransaction::default()
             };
             if let Err(error) = self.copy(records, &mut noted).await {
-                self.noted.errors.push(format!("copier: {error}"));
+                self.history.errors.push(format!("copier: {error}"));
                 self.consumer.rewind().await?;
             }
-            self.noted.transactions.push(noted);
+            self.history.transactions.push(noted);
         }
         self.consumer.close().await?;
-        Ok(self.noted)
+        Ok(self.history)
     }
 
     async fn copy(
@@ -193,7 +193,7 @@ pub(super) async fn feed(producer: Producer, partitions: i32, shared: Arc<Shared
         let record = ProducerRecord::value(SOURCE, value(0, count));
         let partition = (count % u64::from(partitions.unsigned_abs())) as i32;
         let _delivery = producer.send(record.with_partition(partition)).await?;
-        tokio::time::sleep(SOURCE_EVERY).await;
+        tokio::time::sleep(SOURCE_INTERVAL).await;
     }
     producer.close().await?;
     Ok(count)

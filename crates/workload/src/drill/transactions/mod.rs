@@ -23,8 +23,8 @@ use timberline_client::{Client, GroupOptions, NewTopic, ProducerOptions, Transac
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use self::load::{Copier, Noted, Writer, feed, measure};
-use self::reading::{committed, consumer, ends, read_along, read_back};
+use self::load::{Copier, TaskHistory, Writer, feed, measure};
+use self::reading::{committed, consumer, ends, read_back, tail};
 use super::gaps::GapSummary;
 use super::{CATCH_UP_TIMEOUT, START_TIMEOUT, wait_in_sync};
 use crate::OnEvent;
@@ -32,7 +32,7 @@ use crate::cluster::{Cluster, ClusterOptions};
 use crate::error::{Error, Result};
 use crate::history::{Anomaly, Ending, History, LiveRead};
 use crate::latency::{Latencies, LatencySummary};
-use crate::observer::{Observer, most_leading};
+use crate::observer::{Observer, busiest_leader};
 
 const WRITTEN: &str = "written";
 const SOURCE: &str = "source";
@@ -42,7 +42,7 @@ const PROBE: &str = "probe";
 const GROUP: &str = "copier";
 const REPLICAS: usize = 3;
 /// How long a writer may be without a commit before the drill gives up.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const COMMIT_GAP_TIMEOUT: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum number of anomalies reported individually.
 const REPORTED_MAX: usize = 20;
@@ -76,14 +76,14 @@ pub enum TransactionsEvent {
         dir: PathBuf,
     },
     /// The cluster has recovered after a broker was killed.
-    Struck {
+    Recovered {
         /// The 1-based repetition number.
         round: u64,
         /// The broker ID.
         broker: i32,
         /// True if the broker was killed because it was a transaction coordinator, false if because
         /// it led the most partitions.
-        coordinated: bool,
+        was_coordinator: bool,
         /// The longest time between two commits of one writer.
         pause: Duration,
     },
@@ -193,8 +193,8 @@ async fn run_unboxed(
 ) -> Result<TransactionsReport> {
     let begun = Instant::now();
     if options.partitions < 1 || options.writers < 1 {
-        let why = "the drill requires at least one writer and one partition";
-        return Err(Error::Invalid(why.to_owned()));
+        let message = "the drill requires at least one writer and one partition";
+        return Err(Error::Invalid(message.to_owned()));
     }
     let mut cluster = Cluster::start(&options.cluster)?;
     cluster.wait_ready(START_TIMEOUT).await?;
@@ -234,24 +234,24 @@ async fn run_unboxed(
         replicas,
         shared: Arc::clone(&shared),
     };
-    let gone_through = async {
+    let run_result = async {
         harness.wait_commits().await?;
         shared.measures.store(true, Ordering::Relaxed);
         tokio::time::sleep(options.quiet).await;
         shared.measures.store(false, Ordering::Relaxed);
         for round in 1..=options.times {
-            let (broker, coordinated, pause) = harness.strike(round).await?;
-            notify(TransactionsEvent::Struck {
+            let (broker, coordinated, pause) = harness.kill_and_recover(round).await?;
+            notify(TransactionsEvent::Recovered {
                 round,
                 broker,
-                coordinated,
+                was_coordinator: coordinated,
                 pause,
             });
             pauses.push(pause);
         }
         Ok::<(), Error>(())
     };
-    if let Err(error) = gone_through.await {
+    if let Err(error) = run_result.await {
         report.fail(&error);
     }
     report.times = pauses.len() as u64;
@@ -280,9 +280,9 @@ impl Harness {
         while !self.shared.have_committed_since(since) {
             self.cluster.check_alive()?;
             let silent = Duration::from_micros(self.shared.now() - since);
-            if silent > SILENCE_TIMEOUT {
-                let why = format!("a writer has committed nothing for {silent:?}");
-                return Err(Error::Invalid(why));
+            if silent > COMMIT_GAP_TIMEOUT {
+                let message = format!("a writer has committed nothing for {silent:?}");
+                return Err(Error::Invalid(message));
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -290,7 +290,7 @@ impl Harness {
     }
 
     /// Kills a broker and waits for the cluster to recover.
-    async fn strike(&mut self, round: u64) -> Result<(i32, bool, Duration)> {
+    async fn kill_and_recover(&mut self, round: u64) -> Result<(i32, bool, Duration)> {
         let coordinated = round.is_multiple_of(2);
         let victim = match coordinated {
             true => {
@@ -301,7 +301,7 @@ impl Harness {
             false => {
                 let topic = self.observer.fetch().await?;
                 let nobody = || Error::Invalid("no partition has a leader".to_owned());
-                most_leading(&topic).ok_or_else(nobody)?
+                busiest_leader(&topic).ok_or_else(nobody)?
             }
         };
         self.shared.take_pause();
@@ -323,11 +323,11 @@ fn writer_id(writer: u32) -> String {
 
 /// All producer and consumer tasks.
 struct Load {
-    writers: Vec<JoinHandle<Noted>>,
-    copier: JoinHandle<Result<Noted>>,
+    writers: Vec<JoinHandle<TaskHistory>>,
+    copier: JoinHandle<Result<TaskHistory>>,
     source: JoinHandle<Result<u64>>,
     probe: JoinHandle<Latencies>,
-    along: JoinHandle<Result<Vec<LiveRead>>>,
+    tail: JoinHandle<Result<Vec<LiveRead>>>,
     ends: watch::Sender<Option<Vec<i64>>>,
 }
 
@@ -349,7 +349,7 @@ impl Load {
                 partitions: options.partitions,
                 open_for: options.open_for,
                 shared: Arc::clone(shared),
-                noted: Noted::default(),
+                history: TaskHistory::default(),
             };
             writers.push(tokio::spawn(writer.run()));
         }
@@ -368,18 +368,18 @@ impl Load {
             number: options.writers,
             partitions: options.partitions,
             shared: Arc::clone(shared),
-            noted: Noted::default(),
+            history: TaskHistory::default(),
         };
         let source = client.producer(producer.clone()).await?;
         let probe = client.producer(producer).await?;
         let along = consumer(client, WRITTEN, options.partitions).await?;
-        let (ends, told) = watch::channel(None);
+        let (ends, reported) = watch::channel(None);
         Ok(Load {
             writers,
             copier: tokio::spawn(copier.run()),
             source: tokio::spawn(feed(source, options.partitions, Arc::clone(shared))),
             probe: tokio::spawn(measure(probe, Arc::clone(shared))),
-            along: tokio::spawn(read_along(along, told, Arc::clone(shared))),
+            tail: tokio::spawn(tail(along, reported, Arc::clone(shared))),
             ends,
         })
     }
@@ -393,7 +393,7 @@ impl Load {
     ) -> Result<()> {
         let mut history = History::default();
         let mut commits = Latencies::default();
-        let mut take = |noted: Noted| {
+        let mut take = |noted: TaskHistory| {
             for transaction in &noted.transactions {
                 match transaction.ending {
                     Ending::Committed => report.committed += 1,
@@ -416,12 +416,12 @@ impl Load {
         let partitions = options.partitions;
         let ends = ends(client, WRITTEN, partitions).await?;
         self.ends.send_replace(Some(ends));
-        history.live = self.along.await??;
+        history.live = self.tail.await??;
         for (topic, number) in [(WRITTEN, 0), (COPIES, 1)] {
             let read = read_back(client, topic, partitions).await?;
             let values = |(partition, values): (i32, Vec<(u64, u64)>)| {
-                let place = history_partition(number, partition, partitions);
-                (place, values.into_iter().map(|(value, _)| value).collect())
+                let index = history_partition(number, partition, partitions);
+                (index, values.into_iter().map(|(value, _)| value).collect())
             };
             if topic == COPIES {
                 report.copied = check_copies(&read, fed, report);
@@ -429,16 +429,18 @@ impl Load {
             history.last.extend(read.into_iter().map(values));
         }
         let group = client.admin().describe_group(GROUP, true).await?;
-        for one in group.partitions {
-            let place = history_partition(2, one.partition, partitions);
-            history.offsets.extend(one.committed.map(|at| (place, at)));
+        for entry in group.partitions {
+            let index = history_partition(2, entry.partition, partitions);
+            history
+                .offsets
+                .extend(entry.committed.map(|at| (index, at)));
         }
         let anomalies = history.anomalies();
         report.anomalies += anomalies.len() as u64;
-        let told = anomalies.iter().take(REPORTED_MAX);
+        let reported = anomalies.iter().take(REPORTED_MAX);
         report
             .findings
-            .extend(told.map(|one: &Anomaly| format!("{one:?}")));
+            .extend(reported.map(|entry: &Anomaly| format!("{entry:?}")));
         Ok(())
     }
 }

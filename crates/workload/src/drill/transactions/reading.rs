@@ -8,7 +8,7 @@ use timberline_client::{Client, Consumer, ConsumerOptions, Isolation, Position};
 use tokio::sync::watch;
 
 use super::load::numbers;
-use super::{SILENCE_TIMEOUT, Shared, WRITTEN};
+use super::{COMMIT_GAP_TIMEOUT, Shared, WRITTEN};
 use crate::drill::tail::ends_of;
 use crate::error::{Error, Result};
 use crate::history::LiveRead;
@@ -29,7 +29,7 @@ pub(super) async fn consumer(client: &Client, topic: &str, partitions: i32) -> R
 
 /// Returns the end offsets of all partitions once none has an open transaction.
 pub(super) async fn ends(client: &Client, topic: &str, partitions: i32) -> Result<Vec<i64>> {
-    let until = Instant::now() + SILENCE_TIMEOUT;
+    let until = Instant::now() + COMMIT_GAP_TIMEOUT;
     loop {
         let admin = client.admin();
         let listed = admin.list_transactions("", Some(Duration::ZERO)).await?;
@@ -37,8 +37,8 @@ pub(super) async fn ends(client: &Client, topic: &str, partitions: i32) -> Resul
             break;
         }
         if Instant::now() > until {
-            let why = format!("transactions are still open: {:?}", listed.transactions);
-            return Err(Error::Invalid(why));
+            let message = format!("transactions are still open: {:?}", listed.transactions);
+            return Err(Error::Invalid(message));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -51,7 +51,7 @@ fn is_read(consumer: &Consumer, topic: &str, ends: &[i64]) -> bool {
 }
 
 /// Tails the topic until the end offsets are supplied and reached.
-pub(super) async fn read_along(
+pub(super) async fn tail(
     mut consumer: Consumer,
     mut ends: watch::Receiver<Option<Vec<i64>>>,
     shared: Arc<Shared>,
@@ -87,10 +87,11 @@ pub(super) async fn read_back(
 ) -> Result<BTreeMap<i32, Vec<(u64, u64)>>> {
     let ends = ends(client, topic, partitions).await?;
     let mut consumer = consumer(client, topic, partitions).await?;
-    let mut read: BTreeMap<i32, Vec<(u64, u64)>> =
-        (0..partitions).map(|one| (one, Vec::new())).collect();
+    let mut read: BTreeMap<i32, Vec<(u64, u64)>> = (0..partitions)
+        .map(|partition| (partition, Vec::new()))
+        .collect();
     while !is_read(&consumer, topic, &ends) {
-        let next = tokio::time::timeout(SILENCE_TIMEOUT, consumer.recv_batch()).await;
+        let next = tokio::time::timeout(COMMIT_GAP_TIMEOUT, consumer.recv_batch()).await;
         let batch =
             next.map_err(|_| Error::Invalid(format!("cannot read {topic} to its end")))??;
         for record in batch.records() {

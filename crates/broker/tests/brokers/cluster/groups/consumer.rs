@@ -52,7 +52,7 @@ async fn find_by(
     None
 }
 
-pub(crate) fn wants(group: &str, topics: &[&str]) -> JoinHello {
+pub(crate) fn join_hello(group: &str, topics: &[&str]) -> JoinHello {
     JoinHello {
         hello: Some(Hello {
             software: "test".to_owned(),
@@ -87,8 +87,8 @@ impl Link {
         up.send(first).await.unwrap();
         let down = groups(to).join(ReceiverStream::new(requests)).await;
         let mut down = down.map_err(|status| api_error(&status))?.into_inner();
-        let answer = down.message().await.map_err(|status| api_error(&status))?;
-        let kind = answer.and_then(|answer| answer.kind);
+        let response = down.message().await.map_err(|status| api_error(&status))?;
+        let kind = response.and_then(|response| response.kind);
         let kind = kind.ok_or_else(|| ApiError::new(Reason::Draining, "the stream ended"))?;
         match kind {
             join_response::Kind::Failure(failure) => {
@@ -107,7 +107,7 @@ impl Link {
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Held {
+pub(super) struct ConsumerState {
     pub(super) member: Option<String>,
     pub(super) epoch: i64,
     pub(super) parts: BTreeMap<Tp, Option<i64>>,
@@ -120,7 +120,7 @@ pub(super) struct Held {
 }
 
 pub(crate) struct Consumer {
-    pub(super) held: Arc<Mutex<Held>>,
+    pub(super) held: Arc<Mutex<ConsumerState>>,
     leave: watch::Sender<bool>,
     pub(super) brokers: Arc<Mutex<Vec<String>>>,
     task: JoinHandle<()>,
@@ -139,7 +139,7 @@ impl Consumer {
     }
 
     pub(super) fn start_by(connect: Connect, brokers: Vec<String>, hello: JoinHello) -> Consumer {
-        let held = Arc::new(Mutex::new(Held::default()));
+        let held = Arc::new(Mutex::new(ConsumerState::default()));
         let brokers = Arc::new(Mutex::new(brokers));
         let (leave, leaving) = watch::channel(false);
         let task = tokio::spawn(run(
@@ -157,7 +157,7 @@ impl Consumer {
         }
     }
 
-    pub(super) fn now(&self) -> Held {
+    pub(super) fn now(&self) -> ConsumerState {
         self.held.lock().clone()
     }
 
@@ -171,7 +171,7 @@ impl Consumer {
 async fn run(
     connect: Connect,
     hello: JoinHello,
-    held: Arc<Mutex<Held>>,
+    held: Arc<Mutex<ConsumerState>>,
     brokers: Arc<Mutex<Vec<String>>>,
     mut leaving: watch::Receiver<bool>,
 ) {
@@ -184,7 +184,7 @@ async fn run(
                 Err(error) => {
                     let mut held = held.lock();
                     match error.reason {
-                        Some(Reason::MemberFenced) => *held = Held::default(),
+                        Some(Reason::MemberFenced) => *held = ConsumerState::default(),
                         Some(reason) if !reason.is_retriable() => {
                             held.failed = Some(reason);
                             return;
@@ -202,7 +202,7 @@ async fn run(
 async fn stream(
     to: Channel,
     hello: &JoinHello,
-    held: &Mutex<Held>,
+    held: &Mutex<ConsumerState>,
     leaving: &mut watch::Receiver<bool>,
 ) -> Result<bool, ApiError> {
     let mut hello = hello.clone();
@@ -226,19 +226,19 @@ async fn stream(
         }
     }
     let first = join_request::Kind::Hello(hello);
-    let (mut link, answer) = Link::open(to, first).await?;
-    let join_response::Kind::Hello(welcome) = answer else {
+    let (mut link, response) = Link::open(to, first).await?;
+    let join_response::Kind::Hello(welcome) = response else {
         return Ok(false);
     };
     held.lock().member = Some(welcome.member_id);
-    let beat = Duration::from_millis(welcome.heartbeat_interval_ms as u64);
-    let mut beats = tokio::time::interval(beat);
+    let heartbeat_interval = Duration::from_millis(welcome.heartbeat_interval_ms as u64);
+    let mut heartbeats = tokio::time::interval(heartbeat_interval);
     let mut applied = None;
     loop {
         tokio::select! {
-            _ = beats.tick() => {
-                let beat = JoinHeartbeat { applied_epoch: applied, since_poll_ms: 0 };
-                if !link.send_message(join_request::Kind::Heartbeat(beat)).await {
+            _ = heartbeats.tick() => {
+                let heartbeat_interval = JoinHeartbeat { applied_epoch: applied, since_poll_ms: 0 };
+                if !link.send_message(join_request::Kind::Heartbeat(heartbeat_interval)).await {
                     return Ok(false);
                 }
             }
@@ -252,7 +252,7 @@ async fn stream(
                     join_response::Kind::Assignment(assignment) => {
                         applied = Some(assignment.member_epoch);
                         apply(&mut held.lock(), assignment);
-                        beats.reset_immediately();
+                        heartbeats.reset_immediately();
                     }
                     join_response::Kind::Failure(failure) => {
                         return Err(ApiError::from_item(&failure.error.unwrap()));
@@ -267,13 +267,16 @@ async fn stream(
     }
 }
 
-fn apply(held: &mut Held, assignment: JoinAssignment) {
+fn apply(held: &mut ConsumerState, assignment: JoinAssignment) {
     let named: Vec<Tp> = assignment
         .partitions
         .iter()
         .flat_map(|topic| {
             let id = topic.topic_id.clone();
-            topic.partitions.iter().map(move |one| (id.clone(), *one))
+            topic
+                .partitions
+                .iter()
+                .map(move |entry| (id.clone(), *entry))
         })
         .collect();
     let before = held.parts.len();
@@ -289,9 +292,9 @@ fn apply(held: &mut Held, assignment: JoinAssignment) {
 }
 
 /// Waits until the partitions are evenly assigned, each to exactly one consumer.
-pub(super) async fn shared(consumers: &[&Consumer], partitions: usize) {
+pub(super) async fn await_balanced(consumers: &[&Consumer], partitions: usize) {
     until("the partitions are shared", async || {
-        let held: Vec<_> = consumers.iter().map(|one| one.now().parts).collect();
+        let held: Vec<_> = consumers.iter().map(|entry| entry.now().parts).collect();
         let mut all: Vec<&Tp> = held.iter().flat_map(BTreeMap::keys).collect();
         all.sort();
         all.dedup();

@@ -1,7 +1,7 @@
 //! Consumer groups on a cluster: assignment, coordinator failover, offsets and rejected requests.
 
 pub(crate) mod consumer;
-mod refused;
+mod rejections;
 mod scale;
 
 use std::collections::BTreeMap;
@@ -31,11 +31,11 @@ pub(crate) async fn commit(
         member_epoch: member.map(|(_, epoch)| epoch),
         items,
     };
-    let answer = groups(to).commit(request).await;
-    let answer = answer.map_err(|status| api_error(&status))?.into_inner();
-    let results = answer.results.into_iter();
+    let response = groups(to).commit(request).await;
+    let response = response.map_err(|status| api_error(&status))?.into_inner();
+    let results = response.results.into_iter();
     Ok(results
-        .map(|one| one.error.as_ref().map(ApiError::from_item))
+        .map(|entry| entry.error.as_ref().map(ApiError::from_item))
         .collect())
 }
 
@@ -54,11 +54,11 @@ async fn fetch(to: Channel, group: &str) -> Result<BTreeMap<i32, i64>, ApiError>
         group_id: group.to_owned(),
         topics: Vec::new(),
     };
-    let answer = groups(to).fetch_offsets(request).await;
-    let answer = answer.map_err(|status| api_error(&status))?.into_inner();
-    let offsets = answer.offsets.into_iter();
+    let response = groups(to).fetch_offsets(request).await;
+    let response = response.map_err(|status| api_error(&status))?.into_inner();
+    let offsets = response.offsets.into_iter();
     Ok(offsets
-        .map(|one| (one.partition, one.offset.unwrap()))
+        .map(|entry| (entry.partition, entry.offset.unwrap()))
         .collect())
 }
 
@@ -67,8 +67,8 @@ async fn describe(to: Channel, group: &str) -> Result<DescribeGroupResponse, Api
         group_id: group.to_owned(),
         no_lag: false,
     };
-    let answer = groups(to).describe_group(request).await;
-    answer
+    let response = groups(to).describe_group(request).await;
+    response
         .map(tonic::Response::into_inner)
         .map_err(|status| api_error(&status))
 }
@@ -76,7 +76,7 @@ async fn describe(to: Channel, group: &str) -> Result<DescribeGroupResponse, Api
 pub(crate) async fn coordinator(cluster: &Cluster, group: &str) -> i32 {
     until("a coordinator", async || {
         let found = find(&cluster.addresses(), group).await?;
-        let up = cluster.up().any(|one| one.id == found.broker_id);
+        let up = cluster.up().any(|entry| entry.id == found.broker_id);
         up.then_some(found.broker_id)
     })
     .await
@@ -87,8 +87,8 @@ async fn fill(cluster: &Cluster, topic: &str, partitions: i32, records: usize) {
     for number in 0..partitions {
         let leader = cluster.leader(topic, number).await.leader_id.unwrap();
         let mut request = once(topic, number, "x", None);
-        let one = request.records.pop().unwrap();
-        request.records = vec![one; records];
+        let entry = request.records.pop().unwrap();
+        request.records = vec![entry; records];
         put(cluster.at(leader).channel(), request).await.unwrap();
     }
 }
@@ -97,20 +97,20 @@ async fn fill(cluster: &Cluster, topic: &str, partitions: i32, records: usize) {
 async fn partitions_are_reassigned_when_members_leave_or_die() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 12, 3).await;
-    let join = || Consumer::start(&cluster, wants("g", &["t"]));
+    let join = || Consumer::start(&cluster, join_hello("g", &["t"]));
     let first = join();
-    shared(&[&first], 12).await;
+    await_balanced(&[&first], 12).await;
     let (second, third) = (join(), join());
-    shared(&[&first, &second, &third], 12).await;
+    await_balanced(&[&first, &second, &third], 12).await;
     let described = describe(cluster.at(1).channel(), "g").await.unwrap();
     assert_eq!(described.members.len(), 3);
     assert_eq!(described.partitions.len(), 12);
     third.leave().await;
-    shared(&[&first, &second], 12).await;
+    await_balanced(&[&first, &second], 12).await;
     // The remaining member kept its partitions.
     assert_eq!(first.now().granted, 2);
     drop(second);
-    shared(&[&first], 12).await;
+    await_balanced(&[&first], 12).await;
     first.leave().await;
     let described = describe(cluster.at(2).channel(), "g").await.unwrap();
     assert_eq!(described.state(), GroupState::Empty);
@@ -122,8 +122,8 @@ async fn no_commit_is_lost_and_nothing_moves_when_coordinators_die() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 4, 3).await;
     fill(&cluster, "t", 4, 100_000).await;
-    let consumer = Consumer::start(&cluster, wants("g", &["t"]));
-    shared(&[&consumer], 4).await;
+    let consumer = Consumer::start(&cluster, join_hello("g", &["t"]));
+    await_balanced(&[&consumer], 4).await;
     cluster.in_sync("__groups", 3).await;
     let before = consumer.now();
     let stop = Arc::new(AtomicBool::new(false));
@@ -154,7 +154,7 @@ async fn no_commit_is_lost_and_nothing_moves_when_coordinators_die() {
             }
         }
     });
-    for round in 0..4 {
+    for iteration in 0..4 {
         let from = *acked.lock();
         until("commits go on", async || {
             (*acked.lock() >= from + 20).then_some(())
@@ -162,7 +162,7 @@ async fn no_commit_is_lost_and_nothing_moves_when_coordinators_die() {
         .await;
         let dead = coordinator(&cluster, "g").await;
         let sure = *acked.lock();
-        cluster.at_mut(dead).crash(round % 2 == 1).await;
+        cluster.at_mut(dead).crash(iteration % 2 == 1).await;
         consumer.brokers.lock().clone_from(&cluster.addresses());
         let next = coordinator(&cluster, "g").await;
         assert_ne!(next, dead);
@@ -205,7 +205,7 @@ async fn any_broker_serves_group_calls_and_reports_lag() {
         let described = describe(to(), "g").await.unwrap();
         let lags = described.partitions.iter();
         let lags: Vec<_> = lags
-            .map(|one| (one.lag, one.lag_ms.map(|ms| ms > 0)))
+            .map(|entry| (entry.lag, entry.lag_ms.map(|ms| ms > 0)))
             .collect();
         assert_eq!(lags, [(Some(6), Some(true)), (Some(0), Some(false))]);
         let listed = until("a list of all coordinators", async || {
@@ -227,8 +227,8 @@ async fn any_broker_serves_group_calls_and_reports_lag() {
             }],
             validate_only,
         };
-        let answer = groups(cluster.at(2).channel()).reset_offsets(request).await;
-        answer.unwrap().into_inner().results.pop().unwrap()
+        let response = groups(cluster.at(2).channel()).reset_offsets(request).await;
+        response.unwrap().into_inner().results.pop().unwrap()
     };
     use reset_offsets_item::To;
     let latest = reset(To::Latest(true), true).await;
@@ -268,14 +268,14 @@ async fn any_broker_serves_group_calls_and_reports_lag() {
 }
 
 #[tokio::test]
-async fn the_log_is_rewritten_and_everything_is_still_there() {
+async fn group_state_survives_a_log_rewrite() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 400, 1).await;
     let text = "m".repeat(1000);
     // Send several MiB of offset commits to one coordinator.
-    for round in 0..12 {
+    for iteration in 0..12 {
         let items = (0..400).map(|number| CommitItem {
-            metadata: format!("{text}{round}"),
+            metadata: format!("{text}{iteration}"),
             ..item(&topic, number, 0)
         });
         let done = until("a commit", async || {
@@ -293,8 +293,8 @@ async fn the_log_is_rewritten_and_everything_is_still_there() {
             };
             let described = member.admin().describe_topic(request).await.ok()?;
             let partitions = described.into_inner().partitions;
-            if let Some(one) = partitions.iter().find(|one| one.log_start_offset > 0) {
-                return Some(one.partition);
+            if let Some(entry) = partitions.iter().find(|entry| entry.log_start_offset > 0) {
+                return Some(entry.partition);
             }
         }
         None
@@ -311,25 +311,25 @@ async fn the_log_is_rewritten_and_everything_is_still_there() {
     .await;
     assert_eq!(offsets.len(), 400);
     let described = describe(cluster.at(3).channel(), "g").await.unwrap();
-    let last = |one: &GroupPartition| one.metadata.ends_with("m11");
+    let last = |entry: &GroupPartition| entry.metadata.ends_with("m11");
     assert!(described.partitions.iter().all(last));
 }
 
 #[tokio::test]
-async fn topics_that_come_grow_and_go_are_followed() {
+async fn assignments_follow_created_expanded_and_deleted_topics() {
     let cluster = Cluster::start(2).await;
     cluster.topic("ta", 3, 1).await;
-    let mut pattern = wants("g", &[]);
+    let mut pattern = join_hello("g", &[]);
     pattern.subscription = Some(Subscription {
         topics: Vec::new(),
         topic_pattern: Some("t[a-z]".to_owned()),
         wait_for_topics: false,
     });
     let consumer = Consumer::start(&cluster, pattern);
-    shared(&[&consumer], 3).await;
+    await_balanced(&[&consumer], 3).await;
     cluster.topic("tb", 2, 1).await;
     cluster.topic("other", 2, 1).await;
-    shared(&[&consumer], 5).await;
+    await_balanced(&[&consumer], 5).await;
     let request = AddPartitionsRequest {
         topic: Some(by_name("ta")),
         total: 6,
@@ -337,20 +337,20 @@ async fn topics_that_come_grow_and_go_are_followed() {
     };
     let mut admin = cluster.at(1).admin();
     admin.add_partitions(request).await.unwrap();
-    shared(&[&consumer], 8).await;
+    await_balanced(&[&consumer], 8).await;
     let request = DeleteTopicRequest {
         topic: Some(by_name("ta")),
         ..DeleteTopicRequest::default()
     };
     admin.delete_topic(request).await.unwrap();
-    shared(&[&consumer], 2).await;
+    await_balanced(&[&consumer], 2).await;
 }
 
 #[allow(clippy::print_stdout, reason = "figures, for people")]
 /// Prints how long a group takes to react when members join, leave or crash. Run with
 /// `GROUPS_TIMES=1 cargo test --release -p timberline-broker --test brokers -- --nocapture times`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn times_of_joining_leaving_and_dying() {
+async fn times_of_joins_leaves_and_crashes() {
     let large = std::env::var_os("GROUPS_TIMES").is_some();
     let (partitions, members) = if large { (900, 10) } else { (60, 4) };
     let cluster = Cluster::start(3).await;
@@ -358,24 +358,24 @@ async fn times_of_joining_leaving_and_dying() {
     let begin = std::time::Instant::now();
     let mut consumers = Vec::new();
     for _ in 0..members {
-        consumers.push(Consumer::start(&cluster, wants("g", &["t"])));
+        consumers.push(Consumer::start(&cluster, join_hello("g", &["t"])));
     }
-    shared(&consumers.iter().collect::<Vec<_>>(), partitions as usize).await;
+    await_balanced(&consumers.iter().collect::<Vec<_>>(), partitions as usize).await;
     println!(
         "{members} members hold {partitions} partitions after {:?}",
         begin.elapsed()
     );
     let begin = std::time::Instant::now();
-    consumers.push(Consumer::start(&cluster, wants("g", &["t"])));
-    shared(&consumers.iter().collect::<Vec<_>>(), partitions as usize).await;
+    consumers.push(Consumer::start(&cluster, join_hello("g", &["t"])));
+    await_balanced(&consumers.iter().collect::<Vec<_>>(), partitions as usize).await;
     println!("one more after {:?}", begin.elapsed());
     let begin = std::time::Instant::now();
     consumers.pop().unwrap().leave().await;
-    shared(&consumers.iter().collect::<Vec<_>>(), partitions as usize).await;
+    await_balanced(&consumers.iter().collect::<Vec<_>>(), partitions as usize).await;
     println!("one less after {:?}", begin.elapsed());
     let begin = std::time::Instant::now();
     drop(consumers.pop());
-    shared(&consumers.iter().collect::<Vec<_>>(), partitions as usize).await;
+    await_balanced(&consumers.iter().collect::<Vec<_>>(), partitions as usize).await;
     println!("one killed, session of 3 s, after {:?}", begin.elapsed());
 }
 

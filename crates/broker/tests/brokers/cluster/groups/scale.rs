@@ -30,12 +30,12 @@ fn shared_connections() -> Connect {
     let known: Mutex<HashMap<String, (usize, Vec<Channel>)>> = Mutex::default();
     Arc::new(move |address: &str| {
         let mut known = known.lock();
-        let (turn, channels) = known.entry(address.to_owned()).or_insert_with(|| {
+        let (next_index, channels) = known.entry(address.to_owned()).or_insert_with(|| {
             let channels = std::iter::repeat_with(|| channel(address));
             (0, channels.take(CONNECTIONS).collect())
         });
-        *turn += 1;
-        channels[*turn % CONNECTIONS].clone()
+        *next_index += 1;
+        channels[*next_index % CONNECTIONS].clone()
     })
 }
 
@@ -52,7 +52,7 @@ async fn many_groups_converge() {
     let connect = shared_connections();
     let consumers: Vec<Vec<Consumer>> = (0..groups)
         .map(|group| {
-            let mut hello = wants(&format!("g{group}"), &["t"]);
+            let mut hello = join_hello(&format!("g{group}"), &["t"]);
             // A join whose response is lost leaves a member that must expire before the test does.
             hello.session_timeout_ms = 15_000;
             let start = || Consumer::start_by(Arc::clone(&connect), brokers.clone(), hello.clone());
@@ -61,7 +61,9 @@ async fn many_groups_converge() {
         .collect();
     until("all groups share their partitions", async || {
         let whole = |group: &Vec<Consumer>| {
-            let counts = group.iter().map(|one| one.held.lock().parts.len());
+            let counts = group
+                .iter()
+                .map(|consumer| consumer.held.lock().parts.len());
             let level = counts.clone().all(|count| (1..=2).contains(&count));
             level && counts.sum::<usize>() == PARTITIONS
         };

@@ -47,18 +47,18 @@ impl Cluster {
 
     /// Starts all stopped brokers concurrently and waits until they are fully connected.
     pub(crate) async fn start_all(&mut self) {
-        let down = self.members.values_mut().filter(|one| !one.is_up());
+        let down = self.members.values_mut().filter(|member| !member.is_up());
         let started = futures::future::join_all(down.map(Member::start)).await;
-        started.into_iter().for_each(|one| one.unwrap());
+        started.into_iter().for_each(|member| member.unwrap());
         self.all_live().await;
     }
 
     /// Like [`Cluster::start_all`], except for broker `id`.
     pub(crate) async fn start_all_but(&mut self, id: i32) {
         let down = self.members.values_mut();
-        let down = down.filter(|one| !one.is_up() && one.id != id);
+        let down = down.filter(|member| !member.is_up() && member.id != id);
         let started = futures::future::join_all(down.map(Member::start)).await;
-        started.into_iter().for_each(|one| one.unwrap());
+        started.into_iter().for_each(|member| member.unwrap());
         self.all_live().await;
     }
 
@@ -88,7 +88,7 @@ impl Cluster {
     }
 
     pub(crate) fn up(&self) -> impl Iterator<Item = &Member> {
-        self.members.values().filter(|one| one.is_up())
+        self.members.values().filter(|member| member.is_up())
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {
@@ -101,7 +101,7 @@ impl Cluster {
         until("everybody sees everybody", async || {
             let mut controllers = BTreeSet::new();
             for member in self.up() {
-                let cluster = member.sees_cluster().await?;
+                let cluster = member.cluster_view().await?;
                 let live = cluster.brokers.iter().filter(|broker| broker.live);
                 let live: Vec<i32> = live.map(|broker| broker.broker_id).collect();
                 if live != up || cluster.cluster_id.is_empty() {
@@ -117,20 +117,20 @@ impl Cluster {
     /// Waits until all brokers agree on the controller.
     pub(crate) async fn controller(&self) -> i32 {
         until("one controller", async || {
-            let mut said = BTreeSet::new();
+            let mut reported = BTreeSet::new();
             for member in self.up() {
-                said.insert(member.sees_cluster().await?.controller_id?);
+                reported.insert(member.cluster_view().await?.controller_id?);
             }
-            let one = said.pop_first()?;
-            (said.is_empty() && self.at(one).is_up()).then_some(one)
+            let one = reported.pop_first()?;
+            (reported.is_empty() && self.at(one).is_up()).then_some(one)
         })
         .await
     }
 
     /// A running broker other than the controller.
-    pub(crate) async fn another(&self) -> i32 {
+    pub(crate) async fn non_controller(&self) -> i32 {
         let controller = self.controller().await;
-        self.up().find(|one| one.id != controller).unwrap().id
+        self.up().find(|member| member.id != controller).unwrap().id
     }
 
     /// Creates a topic and waits until every broker reports all replicas in sync.
@@ -148,7 +148,7 @@ impl Cluster {
         until("all replicas in sync", async || {
             let mut seen = BTreeSet::new();
             for member in self.up() {
-                let mut topics = member.sees().await.topics.into_iter();
+                let mut topics = member.metadata_view().await.topics.into_iter();
                 let topic = topics.find(|one| one.name == topic)?;
                 let whole = topic.partitions.iter().all(|one| {
                     let leader = one.leader_id.filter(|id| self.at(*id).is_up());
@@ -165,13 +165,13 @@ impl Cluster {
     /// Waits until all running brokers agree on the leader.
     pub(crate) async fn leader(&self, topic: &str, number: i32) -> PartitionInfo {
         until("one leader", async || {
-            let mut said = BTreeMap::new();
+            let mut reported = BTreeMap::new();
             for member in self.up() {
-                let seen = member.sees_partition(topic, number).await?;
-                said.insert((seen.leader_id?, seen.leader_epoch), seen);
+                let seen = member.partition_view(topic, number).await?;
+                reported.insert((seen.leader_id?, seen.leader_epoch), seen);
             }
-            let ((id, _), seen) = said.pop_first()?;
-            (said.is_empty() && self.at(id).is_up()).then_some(seen)
+            let ((id, _), seen) = reported.pop_first()?;
+            (reported.is_empty() && self.at(id).is_up()).then_some(seen)
         })
         .await
     }

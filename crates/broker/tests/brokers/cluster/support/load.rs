@@ -139,9 +139,10 @@ impl Sender {
                 if let Some(error) = error.as_ref().filter(|error| !should_retry(error)) {
                     return Err(error.clone());
                 }
-                let told = error.and_then(|error| error.metadata.get("leader_address").cloned());
-                address = match told.filter(|told| *told != address) {
-                    Some(told) => told,
+                let redirect =
+                    error.and_then(|error| error.metadata.get("leader_address").cloned());
+                address = match redirect.filter(|redirect| *redirect != address) {
+                    Some(redirect) => redirect,
                     None => {
                         tokio::time::sleep(POLL_INTERVAL).await;
                         let brokers = self.brokers.lock();

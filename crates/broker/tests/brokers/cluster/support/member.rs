@@ -162,9 +162,9 @@ impl Member {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: t\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         (status, body.to_owned())
     }
@@ -214,40 +214,40 @@ impl Member {
     /// Allocates a producer ID.
     pub(crate) async fn new_producer(&self) -> i64 {
         let request = InitProducerRequest::default();
-        let answer = self.producer().init_producer(request).await;
-        answer.unwrap().into_inner().producer_id
+        let response = self.producer().init_producer(request).await;
+        response.unwrap().into_inner().producer_id
     }
 
     /// Returns the broker's metadata, once the broker can verify that the metadata is up to date.
-    pub(crate) async fn sees(&self) -> GetMetadataResponse {
-        let look = async || {
+    pub(crate) async fn metadata_view(&self) -> GetMetadataResponse {
+        let check = async || {
             let all = GetMetadataRequest::default();
             match self.metadata().get_metadata(all).await {
                 Err(status) if status.code() == tonic::Code::Unavailable => None,
-                answer => Some(answer.unwrap().into_inner()),
+                response => Some(response.unwrap().into_inner()),
             }
         };
-        until("the metadata are known", look).await
+        until("the metadata are known", check).await
     }
 
     /// This broker's view of the brokers and the controller.
-    pub(crate) async fn sees_cluster(&self) -> Option<ClusterInfo> {
+    pub(crate) async fn cluster_view(&self) -> Option<ClusterInfo> {
         let request = GetMetadataRequest {
             no_topics: true,
             ..GetMetadataRequest::default()
         };
-        let answer = self.metadata().get_metadata(request).await;
-        answer.unwrap().into_inner().cluster
+        let response = self.metadata().get_metadata(request).await;
+        response.unwrap().into_inner().cluster
     }
 
     /// This broker's view of a partition.
-    pub(crate) async fn sees_partition(&self, topic: &str, number: i32) -> Option<PartitionInfo> {
+    pub(crate) async fn partition_view(&self, topic: &str, number: i32) -> Option<PartitionInfo> {
         let request = GetMetadataRequest {
             topics: vec![by_name(topic)],
             ..GetMetadataRequest::default()
         };
-        let answer = self.metadata().get_metadata(request).await.ok()?;
-        let topic = answer.into_inner().topics.into_iter().next()?;
+        let response = self.metadata().get_metadata(request).await.ok()?;
+        let topic = response.into_inner().topics.into_iter().next()?;
         topic.partitions.into_iter().nth(number as usize)
     }
 

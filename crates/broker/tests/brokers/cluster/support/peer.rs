@@ -11,8 +11,8 @@ use super::channel;
 /// Requests a peer listener's status.
 pub(crate) async fn status(peer: &str) -> Result<pb::StatusResponse, Status> {
     let mut calls = PeerCallServiceClient::new(channel(peer));
-    let answer = calls.status(pb::StatusRequest::default()).await?;
-    Ok(answer.into_inner())
+    let response = calls.status(pb::StatusRequest::default()).await?;
+    Ok(response.into_inner())
 }
 
 /// Opens a peer stream with an unknown directory ID.
@@ -49,7 +49,7 @@ pub(crate) async fn exchange(
     let mut service = PeerServiceClient::new(channel(peer));
     let failed = |status: Status| ApiError::from_status(&status);
     let stream = tokio_stream::iter(messages.collect::<Vec<_>>());
-    let mut answers = service.exchange(stream).await.map_err(failed)?.into_inner();
-    let first = answers.message().await.map_err(failed)?;
+    let mut responses = service.exchange(stream).await.map_err(failed)?.into_inner();
+    let first = responses.message().await.map_err(failed)?;
     Ok(first.unwrap().answer.unwrap())
 }

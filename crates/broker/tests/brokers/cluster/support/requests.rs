@@ -46,9 +46,9 @@ pub(crate) fn once(
 /// Sends the request to one broker and returns the offset or error.
 pub(crate) async fn put(channel: Channel, request: ProduceOnceRequest) -> Result<i64, ApiError> {
     let mut producer = ProducerServiceClient::new(channel);
-    let answer = producer.produce_once(request).await;
-    let answer = answer.map_err(|status: Status| ApiError::from_status(&status))?;
-    let result = answer.into_inner().results.pop().unwrap();
+    let response = producer.produce_once(request).await;
+    let response = response.map_err(|status: Status| ApiError::from_status(&status))?;
+    let result = response.into_inner().results.pop().unwrap();
     match result.error {
         Some(error) => Err(ApiError::from_item(&error)),
         None => Ok(result.offset),
@@ -78,11 +78,11 @@ pub(crate) async fn transfer(cluster: &Cluster, topic: &str, to: i32) {
         };
         let any = cluster.up().next()?;
         let moved = any.admin().transfer_leader(request).await;
-        if let Err(refused) = &moved {
-            let why = reason(refused);
+        if let Err(rejection) = &moved {
+            let cause = reason(rejection);
             // The target may still be catching up, or an election may have intervened.
             let again = ["NOT_IN_SYNC", "NOT_LEADER", "NO_LEADER", "TIMEOUT"];
-            assert!(again.contains(&why.as_str()), "{refused}");
+            assert!(again.contains(&cause.as_str()), "{rejection}");
             return None;
         }
         (cluster.leader(topic, 0).await.leader_id == Some(to)).then_some(())

@@ -48,7 +48,7 @@ fn metadata_log(dir: &Path) -> (u64, PathBuf) {
 }
 
 #[tokio::test]
-async fn the_metadata_log_of_a_released_version_is_cut() {
+async fn the_metadata_log_of_a_released_version_is_truncated() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("data");
     packed::unpack(&std::fs::read(fixture()).unwrap(), &dir);
@@ -74,7 +74,7 @@ async fn the_metadata_log_of_a_released_version_is_cut() {
         };
         let topic = broker.admin().describe_topic(describe).await.unwrap();
         let mut config = topic.into_inner().config.into_iter();
-        let retention = config.find(|one| one.key == "retention.ms").unwrap();
+        let retention = config.find(|entry| entry.key == "retention.ms").unwrap();
         assert_eq!(retention.value, (86_400_000 + last / TOPICS).to_string());
         broker.restart().await;
     }

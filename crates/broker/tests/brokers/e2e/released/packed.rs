@@ -21,7 +21,7 @@ const KINDS: [EntryKind; 4] = [
     EntryKind::Command,
 ];
 /// Position in a segment header of the preceding entry's index, chain hash and time.
-const CUT: usize = 52;
+const PRECEDING_ENTRY_POSITION: usize = 52;
 const WINDOW_LOG: u32 = 27;
 
 fn number<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
@@ -30,9 +30,13 @@ fn number<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 
 /// The index, hash chain value and timestamp before a segment's first entry.
 fn before(head: &[u8]) -> (u64, u64, i64) {
-    let index = u64::from_le_bytes(number(head, CUT + 16));
-    let chain = u64::from_le_bytes(number(head, CUT + 32));
-    (index, chain, i64::from_le_bytes(number(head, CUT + 48)))
+    let index = u64::from_le_bytes(number(head, PRECEDING_ENTRY_POSITION + 16));
+    let chain = u64::from_le_bytes(number(head, PRECEDING_ENTRY_POSITION + 32));
+    (
+        index,
+        chain,
+        i64::from_le_bytes(number(head, PRECEDING_ENTRY_POSITION + 48)),
+    )
 }
 
 fn files(dir: &Path) -> Vec<String> {
@@ -106,9 +110,9 @@ pub(super) fn unpack(packed: &[u8], dir: &Path) {
     decoder.read_to_end(&mut all).unwrap();
     let mut rest = &all[..];
     let mut take = || {
-        let (len, behind) = rest.split_first_chunk::<4>()?;
-        let (bytes, behind) = behind.split_at(u32::from_le_bytes(*len) as usize);
-        rest = behind;
+        let (len, after) = rest.split_first_chunk::<4>()?;
+        let (bytes, after) = after.split_at(u32::from_le_bytes(*len) as usize);
+        rest = after;
         Some(bytes)
     };
     while let Some(name) = take() {
@@ -120,8 +124,8 @@ pub(super) fn unpack(packed: &[u8], dir: &Path) {
         };
         for entry in entries.chunks_exact(21) {
             let len = u32::from_le_bytes(number(entry, 1));
-            let (payload, behind) = payloads.split_at(len as usize);
-            payloads = behind;
+            let (payload, after) = payloads.split_at(len as usize);
+            payloads = after;
             index += 1;
             time_ms += u64::from_le_bytes(number(entry, 13)) as i64;
             let mut header = FrameHeader {

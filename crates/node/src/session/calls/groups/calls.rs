@@ -26,12 +26,12 @@ use timberline_state::groups::record::Committed;
 use timberline_state::metadata::table::id_bytes;
 
 /// The retry delay suggested while a group has offsets pending in a transaction.
-const RETRY_PENDING: Duration = Duration::from_millis(50);
+const PENDING_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) fn check_count(count: usize) -> Result<(), ApiError> {
     if count == 0 || count > ITEMS_MAX {
-        let why = format!("a call must have 1 to {ITEMS_MAX} items");
-        return Err(ApiError::invalid("items", why));
+        let reason = format!("a call must have 1 to {ITEMS_MAX} items");
+        return Err(ApiError::invalid("items", reason));
     }
     Ok(())
 }
@@ -75,7 +75,7 @@ pub(super) async fn fetch_offsets(
     request: &FetchOffsetsRequest,
 ) -> Result<FetchOffsetsResponse, ApiError> {
     let core = session.core();
-    let which = convert::selection(core, &request.topics)?;
+    let selection = convert::selection(core, &request.topics)?;
     let group: Arc<str> = Arc::from(request.group_id.as_str());
     let pending = match request.settled {
         // Check for pending offsets before reading the committed ones. A transaction that ends in
@@ -83,15 +83,19 @@ pub(super) async fn fetch_offsets(
         true => pending(handle, &group).await?,
         false => BTreeSet::new(),
     };
-    let reply = handle.call(|call| Input::Fetch { call, group, which });
+    let reply = handle.call(|call| Input::Fetch {
+        call,
+        group,
+        selection,
+    });
     let offsets = match reply.await? {
         GroupResponse::Offsets(offsets) => offsets,
         other => return Err(unexpected(other)),
     };
     if offsets.iter().any(|(tp, _)| pending.contains(tp)) {
-        let why = "offsets of these partitions are in a transaction that has not ended";
-        let error = ApiError::new(Reason::ConcurrentTransactions, why);
-        return Err(error.with_retry_after(RETRY_PENDING));
+        let reason = "offsets of these partitions are in a transaction that has not ended";
+        let error = ApiError::new(Reason::ConcurrentTransactions, reason);
+        return Err(error.with_retry_after(PENDING_RETRY_DELAY));
     }
     let mut names = HashMap::new();
     let offsets = offsets.into_iter().map(|(tp, committed)| {
@@ -113,7 +117,9 @@ pub(super) async fn fetch_offsets(
         offset
     });
     Ok(FetchOffsetsResponse {
-        offsets: offsets.filter(|one| session.sees(&one.topic)).collect(),
+        offsets: offsets
+            .filter(|entry| session.may_describe_topic(&entry.topic))
+            .collect(),
     })
 }
 
@@ -173,11 +179,11 @@ pub(super) async fn reset_offsets(
         GroupResponse::Items(outcomes) => outcomes,
         other => return Err(unexpected(other)),
     };
-    let pending = results.iter_mut().filter(|one| good(one).is_some());
+    let pending = results.iter_mut().filter(|entry| good(entry).is_some());
     for ((_, result), outcomes) in pending.zip(outcomes) {
         result.error = outcomes
             .err()
-            .map(|(_, why)| convert::error(&why).to_item());
+            .map(|(_, reason)| convert::error(&reason).to_item());
     }
     Ok(ResetOffsetsResponse {
         results: results.into_iter().map(|(_, result)| result).collect(),
@@ -185,12 +191,12 @@ pub(super) async fn reset_offsets(
 }
 
 /// Lists the groups of all responding coordinators in the cluster.
-pub(super) async fn list_everywhere(
+pub(super) async fn list_cluster_wide(
     session: &Session,
     request: &ListGroupsRequest,
 ) -> Result<ListGroupsResponse, ApiError> {
     let core = session.core();
-    let mut response = list_here(session, request).await?;
+    let mut response = list_locally(session, request).await?;
     let others = core.cluster.live_brokers();
     let others = others.into_iter().filter(|id| *id != core.cluster.me());
     let requests = others.map(|id| session.forward_to_coordinator(id, request));
@@ -213,7 +219,7 @@ pub(super) async fn list_everywhere(
 }
 
 /// Lists the groups that this broker coordinates.
-pub(super) async fn list_here(
+pub(super) async fn list_locally(
     session: &Session,
     request: &ListGroupsRequest,
 ) -> Result<ListGroupsResponse, ApiError> {
@@ -226,7 +232,7 @@ pub(super) async fn list_here(
     });
     let mut response = ListGroupsResponse::default();
     for (number, reply) in join_all(requests).await {
-        let term = active.iter().find(|(one, _)| *one == number);
+        let term = active.iter().find(|(entry, _)| *entry == number);
         let term = term.map_or(0, |(_, handle)| handle.term);
         match reply {
             // A majority has not confirmed this broker's leadership, so leave these groups to the
@@ -234,8 +240,8 @@ pub(super) async fn list_here(
             Ok(GroupResponse::Groups(_)) if !coordinators.is_confirmed(number, term).await => {}
             Ok(GroupResponse::Groups(groups)) => {
                 response.coordinators.push(number);
-                let groups = groups.iter().map(|one| convert::summary(core, one));
-                let groups = groups.filter(|one| session.sees_group(&one.group_id));
+                let groups = groups.iter().map(|entry| convert::summary(core, entry));
+                let groups = groups.filter(|entry| session.may_describe_group(&entry.group_id));
                 response.groups.extend(groups);
             }
             Ok(other) => response.errors.push(unexpected(other).to_item()),
@@ -269,10 +275,12 @@ pub(super) async fn describe_group(
         classic_kind: summary.classic_kind,
         group_epoch: description.epoch,
         coordinator_id: summary.coordinator_id,
-        members: members.map(|one| convert::member(core, one)).collect(),
+        members: members.map(|entry| convert::member(core, entry)).collect(),
         partitions: partitions(core, &description),
     };
-    response.partitions.retain(|one| session.sees(&one.topic));
+    response
+        .partitions
+        .retain(|entry| session.may_describe_topic(&entry.topic));
     if !request.no_lag {
         lag::add(core, &mut response.partitions).await;
     }
@@ -302,9 +310,9 @@ fn partitions(core: &Core, description: &Description) -> Vec<GroupPartition> {
                 topic: name.clone(),
                 partition: tp.partition as i32,
                 member_id: member.unwrap_or_default().to_owned(),
-                committed_offset: committed.map(|one| one.offset),
-                committed_at_ms: committed.map(|one| one.at_ms),
-                metadata: committed.map_or_else(String::new, |one| one.metadata.to_string()),
+                committed_offset: committed.map(|entry| entry.offset),
+                committed_at_ms: committed.map(|entry| entry.at_ms),
+                metadata: committed.map_or_else(String::new, |entry| entry.metadata.to_string()),
                 ..GroupPartition::default()
             }
         })
@@ -339,7 +347,7 @@ pub(super) async fn repair_group(
     });
     match reply.await? {
         GroupResponse::Repaired(repair) => Ok(RepairGroupResponse {
-            unread_records: repair.unread as i32,
+            unread_records: repair.unreadable as i32,
             offsets: repair.offsets as i32,
         }),
         other => Err(unexpected(other)),
@@ -353,16 +361,20 @@ pub(super) async fn delete_offsets(
 ) -> Result<DeleteOffsetsResponse, ApiError> {
     let core = session.core();
     check_count(request.topics.len())?;
-    for one in &request.topics {
-        session.allow(Operation::Read, Resource::Named(one.topic.as_ref()))?;
+    for entry in &request.topics {
+        session.allow(Operation::Read, Resource::Named(entry.topic.as_ref()))?;
     }
-    let which = convert::selection(core, &request.topics)?;
+    let selection = convert::selection(core, &request.topics)?;
     let group = Arc::from(request.group_id.as_str());
-    let reply = handle.call(|call| Input::DeleteOffsets { call, group, which });
+    let reply = handle.call(|call| Input::DeleteOffsets {
+        call,
+        group,
+        selection,
+    });
     match reply.await? {
         GroupResponse::Items(outcomes) => {
-            let results = outcomes.into_iter().map(|one| {
-                let result = convert::item_result(one);
+            let results = outcomes.into_iter().map(|entry| {
+                let result = convert::item_result(entry);
                 DeleteOffsetsResult {
                     topic_id: result.topic_id,
                     partition: result.partition,

@@ -32,14 +32,14 @@ impl Session {
     ) -> BoxFuture<'a, Option<QueuedCommit>> {
         Box::pin(async move {
             let (started, active) = (Instant::now(), self.begin().ok()?);
-            let (operation, resource) = request.needs();
-            if let Err(refusal) = self.allow(operation, resource) {
+            let (operation, resource) = request.required_permission();
+            if let Err(rejection) = self.allow(operation, resource) {
                 // Fail now: falling back would audit the denial twice.
-                return Some(self.counted_commit(request, started, async { Err(refusal) }));
+                return Some(self.counted_commit(request, started, async { Err(rejection) }));
             }
             check_group_id(&request.group_id).ok()?;
             let found = self.node.coordinators.find(&request.group_id).await;
-            let handle = found.and_then(Location::here).ok()?;
+            let handle = found.and_then(Location::require_local).ok()?;
             let committing = queue(self, &handle, request, None).await.ok()?;
             Some(self.counted_commit(request, started, async move {
                 let _active = active;
@@ -52,12 +52,12 @@ impl Session {
         &self,
         request: &CommitRequest,
         started: Instant,
-        answer: impl Future<Output = Result<CommitResponse, ApiError>> + Send + 'static,
+        response: impl Future<Output = Result<CommitResponse, ApiError>> + Send + 'static,
     ) -> QueuedCommit {
         self.count_request(request);
         let session = self.clone();
         Box::pin(async move {
-            let result = answer.await;
+            let result = response.await;
             session.count_response::<CommitRequest>(&result, started);
             result
         })
@@ -78,11 +78,11 @@ impl Committing {
     async fn response(self) -> Result<CommitResponse, ApiError> {
         let mut results = self.results;
         if let Some(queued) = self.queued {
-            let answered = match queued.response().await? {
-                GroupResponse::Items(answered) => answered,
+            let outcomes = match queued.response().await? {
+                GroupResponse::Items(outcomes) => outcomes,
                 other => return Err(unexpected(other)),
             };
-            for (at, result) in self.indexes.into_iter().zip(answered) {
+            for (at, result) in self.indexes.into_iter().zip(outcomes) {
                 results[at] = convert::item_result(result);
             }
         }
@@ -162,7 +162,7 @@ async fn queue(
                     // Kafka clients commit a negative offset to clear their position.
                     deletes: item.offset < 0 && item.rewind && item.anywhere,
                     allows_unassigned: session.caller.is_kafka(),
-                    refused: None,
+                    validation_error: None,
                 });
                 anywhere.push(item.anywhere);
             }
@@ -185,7 +185,7 @@ async fn queue(
         Some(of) => Input::CommitInTransaction {
             call,
             group,
-            member,
+            transaction: member,
             of,
             items,
         },

@@ -110,7 +110,7 @@ pub(in crate::session) fn subscription(
     if wanted.wait_for_topics && wanted.topics.is_empty() && wanted.topic_pattern.is_none() {
         return Ok(Subscription::default());
     }
-    Subscription::new(wanted.topics, wanted.topic_pattern).map_err(|why| error(&why))
+    Subscription::new(wanted.topics, wanted.topic_pattern).map_err(|cause| error(&cause))
 }
 
 /// Converts a member's join request.
@@ -143,7 +143,8 @@ pub(in crate::session) fn join(hello: JoinHello, address: String) -> Result<Join
             None => Uuid::new_v4().to_string().into(),
         },
         instance: hello.instance_id.map(Arc::from),
-        waits: (hello.subscription.as_ref()).is_some_and(|wanted| wanted.wait_for_topics),
+        allows_missing_topics: (hello.subscription.as_ref())
+            .is_some_and(|wanted| wanted.wait_for_topics),
         subscription: subscription(hello.subscription)?,
         assignor,
         votes: false,
@@ -219,17 +220,17 @@ pub(in crate::session) fn message(
             max_poll_interval_ms: poll_ms,
             coordinator_epoch: coordinator_epoch as i64,
         }),
-        Message::Beat => join_response::Kind::Beat(v1::JoinBeat {}),
+        Message::Heartbeat => join_response::Kind::Beat(v1::JoinBeat {}),
         Message::Assignment {
             epoch,
-            parts,
+            partitions: parts,
             starts,
         } => join_response::Kind::Assignment(JoinAssignment {
             member_epoch: epoch,
             partitions: topic_partitions(core, &parts),
             starts: starts.into_iter().map(start).collect(),
         }),
-        Message::End(why) => failure(&error(&why)),
+        Message::End(cause) => failure(&error(&cause)),
         Message::Left => return None,
     })
 }
@@ -250,30 +251,33 @@ pub(in crate::session) fn selection(
     if topics.is_empty() {
         return Ok(OffsetSelection::All);
     }
-    let count: usize = topics.iter().map(|one| one.partitions.len().max(1)).sum();
+    let count: usize = topics
+        .iter()
+        .map(|entry| entry.partitions.len().max(1))
+        .sum();
     if count > ITEMS_MAX {
-        let why = format!("a request can contain at most {ITEMS_MAX} partitions");
-        return Err(ApiError::invalid("topics", why));
+        let cause = format!("a request can contain at most {ITEMS_MAX} partitions");
+        return Err(ApiError::invalid("topics", cause));
     }
-    let mut which = Vec::with_capacity(topics.len());
+    let mut selected = Vec::with_capacity(topics.len());
     for wanted in topics {
         let topic = topic(core, wanted.topic.as_ref())?;
         let numbers = wanted.partitions.iter().map(|number| partition(*number));
         let numbers: Vec<u32> = numbers.collect::<Result<_, _>>()?;
-        which.push((topic, (!numbers.is_empty()).then_some(numbers)));
+        selected.push((topic, (!numbers.is_empty()).then_some(numbers)));
     }
-    Ok(OffsetSelection::These(which))
+    Ok(OffsetSelection::Selected(selected))
 }
 
 pub(in crate::session) fn item_result(result: Result<Tp, (Tp, Error)>) -> CommitResult {
-    let (tp, why) = match result {
+    let (tp, cause) = match result {
         Ok(tp) => (tp, None),
-        Err((tp, why)) => (tp, Some(error(&why).to_item())),
+        Err((tp, cause)) => (tp, Some(error(&cause).to_item())),
     };
     CommitResult {
         topic_id: bytes(tp.topic),
         partition: tp.partition as i32,
-        error: why,
+        error: cause,
     }
 }
 
@@ -320,7 +324,10 @@ pub(in crate::session) fn member(core: &Core, member: &MemberView) -> GroupMembe
         target: topic_partitions(core, &member.target),
         connected: member.connected,
         session_timeout_ms: member.session_ms,
-        classic_metadata: member.classic.as_ref().map(|(said, _)| said.clone()),
+        classic_metadata: member
+            .classic
+            .as_ref()
+            .map(|(reported, _)| reported.clone()),
         classic_assignment: member.classic.as_ref().map(|(_, given)| given.clone()),
     }
 }

@@ -28,30 +28,33 @@ pub(super) async fn reject_beyond_end(
     items: &mut [CommitItem],
     anywhere: &[bool],
 ) {
-    let mut far = Vec::new();
+    let mut beyond_local_end = Vec::new();
     let mut queries = Vec::new();
-    let asked = items.iter().zip(anywhere).enumerate();
-    for (at, (item, _)) in asked.filter(|(_, (_, anywhere))| !**anywhere) {
+    let requested = items.iter().zip(anywhere).enumerate();
+    for (at, (item, _)) in requested.filter(|(_, (_, anywhere))| !**anywhere) {
         let topic = convert::uuid(item.tp.topic);
         let number = item.tp.partition as i32;
-        let here = core.directory.by_id(topic);
-        let here = here.and_then(|topic| topic.hosted_here(number));
-        let known = here.map_or(0, |partition| partition.ends().high_watermark);
+        let local_topic = core.directory.by_id(topic);
+        let local_topic = local_topic.and_then(|topic| topic.local_partition(number));
+        let known = local_topic.map_or(0, |partition| partition.ends().high_watermark);
         if item.offset > known {
-            far.push(at);
+            beyond_local_end.push(at);
             queries.push(position_query(topic, number));
         }
     }
-    if far.is_empty() {
+    if beyond_local_end.is_empty() {
         return;
     }
-    for (at, response) in far.into_iter().zip(fetch_positions(core, &queries).await) {
+    for (at, response) in beyond_local_end
+        .into_iter()
+        .zip(fetch_positions(core, &queries).await)
+    {
         let item = &mut items[at];
         if let Ok(Position { end, .. }) = response
             && item.offset > end
         {
             let offset = item.offset;
-            item.refused = Some(Error::BeyondEnd { offset, end });
+            item.validation_error = Some(Error::BeyondEnd { offset, end });
         }
     }
 }
@@ -69,30 +72,33 @@ fn position_query(topic: Uuid, partition: i32) -> PositionQuery {
 pub(super) async fn add(core: &Arc<Core>, partitions: &mut [GroupPartition]) {
     let queries: Vec<PositionQuery> = partitions
         .iter()
-        .map(|one| PositionQuery {
+        .map(|entry| PositionQuery {
             // Without a committed offset, the whole partition counts as lag.
-            age_of: Some(one.committed_offset.unwrap_or(0)),
-            ..position_query(topic_id(&one.topic_id).unwrap_or_default(), one.partition)
+            age_of: Some(entry.committed_offset.unwrap_or(0)),
+            ..position_query(
+                topic_id(&entry.topic_id).unwrap_or_default(),
+                entry.partition,
+            )
         })
         .collect();
-    for (one, response) in partitions
+    for (entry, response) in partitions
         .iter_mut()
         .zip(fetch_positions(core, &queries).await)
     {
         match response {
             Ok(position) => {
-                let from = one.committed_offset.unwrap_or(0).max(position.log_start);
+                let from = entry.committed_offset.unwrap_or(0).max(position.log_start);
                 let lag = (position.end - from).max(0);
-                one.log_start_offset = Some(position.log_start);
-                one.end_offset = Some(position.end);
-                one.lag = Some(lag);
-                one.lag_ms = Some(if lag == 0 {
+                entry.log_start_offset = Some(position.log_start);
+                entry.end_offset = Some(position.end);
+                entry.lag = Some(lag);
+                entry.lag_ms = Some(if lag == 0 {
                     0
                 } else {
                     position.age_ms.unwrap_or(0)
                 });
             }
-            Err(error) => one.error = Some(error.to_item()),
+            Err(error) => entry.error = Some(error.to_item()),
         }
     }
 }
@@ -107,7 +113,7 @@ pub(super) async fn resolve_reset(
     before: &HashMap<Tp, Committed>,
 ) -> Result<Vec<(Option<Tp>, ResetOffsetsResult)>, ApiError> {
     let mut results = Vec::new();
-    let mut asked: Vec<(usize, To, PositionQuery)> = Vec::new();
+    let mut requested: Vec<(usize, To, PositionQuery)> = Vec::new();
     for item in items {
         match targets(core, item) {
             Err(error) => {
@@ -134,26 +140,27 @@ pub(super) async fn resolve_reset(
                         time_ms,
                         ..position_query(topic, number)
                     };
-                    asked.push((results.len(), to, query));
+                    requested.push((results.len(), to, query));
                     let result = ResetOffsetsResult {
                         topic_id: id_bytes(topic),
                         topic: name.clone(),
                         partition: number,
-                        offset_before: before.get(&tp).map(|one| one.offset),
+                        offset_before: before.get(&tp).map(|entry| entry.offset),
                         ..ResetOffsetsResult::default()
                     };
                     results.push((Some(tp), result));
                     if results.len() > ITEMS_MAX {
-                        let why = format!("a request can contain at most {ITEMS_MAX} partitions");
-                        return Err(ApiError::invalid("items", why));
+                        let message =
+                            format!("a request can contain at most {ITEMS_MAX} partitions");
+                        return Err(ApiError::invalid("items", message));
                     }
                 }
             }
         }
     }
-    let queries: Vec<PositionQuery> = asked.iter().map(|(.., query)| *query).collect();
+    let queries: Vec<PositionQuery> = requested.iter().map(|(.., query)| *query).collect();
     let responses = fetch_positions(core, &queries).await;
-    for ((at, to, _), response) in asked.into_iter().zip(responses) {
+    for ((at, to, _), response) in requested.into_iter().zip(responses) {
         let result = &mut results[at].1;
         let target =
             response.and_then(|position| target_offset(&to, &position, result.offset_before));

@@ -32,7 +32,7 @@ use crate::state_machines::{Location, OtherBroker, moving};
 /// client timeouts.
 const LIST_WAIT: Duration = Duration::from_secs(2);
 /// Delay between attempts to list groups on all brokers.
-const LIST_EVERY: Duration = Duration::from_millis(100);
+const LIST_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 impl Session {
     /// Runs a call at the group's coordinator. If the call reads state, the coordinator's
     /// leadership is confirmed before responding.
@@ -41,13 +41,17 @@ impl Session {
         group: &str,
         request: &C,
         reads_state: bool,
-        work: impl AsyncFn(&Session, &Handle, &C) -> Result<C::Answer, ApiError>,
-    ) -> Result<C::Answer, ApiError> {
+        work: impl AsyncFn(&Session, &Handle, &C) -> Result<C::Response, ApiError>,
+    ) -> Result<C::Response, ApiError> {
         check_group_id(group).map_err(|error| convert::error(&error))?;
         let coordinators = &self.node.coordinators;
         let deadline = coordinator_deadline();
         loop {
-            let result = match coordinators.find(group).await.and_then(Location::here) {
+            let result = match coordinators
+                .find(group)
+                .await
+                .and_then(Location::require_local)
+            {
                 Ok(handle) => {
                     let result = work(self, &handle, request).await;
                     let reads_state = match &result {
@@ -62,7 +66,7 @@ impl Session {
                 }
                 Err(error) => Err(error),
             };
-            if let Some(result) = self.or_coordinator(request, result, deadline).await {
+            if let Some(result) = self.forward_if_redirected(request, result, deadline).await {
                 return result;
             }
         }
@@ -76,12 +80,12 @@ pub(super) async fn find_coordinator(
     check_group_id(&request.group_id).map_err(|error| convert::error(&error))?;
     let core = session.core();
     let broker = match session.node.coordinators.find(&request.group_id).await? {
-        Location::Here(handle) => OtherBroker {
+        Location::Local(handle) => OtherBroker {
             id: core.cluster.me(),
-            address: session.as_reached(&core.grpc_address),
+            address: session.address_for_caller(&core.grpc_address),
             term: handle.term,
         },
-        Location::Elsewhere(broker) => broker,
+        Location::Remote(broker) => broker,
     };
     Ok(FindCoordinatorResponse {
         broker_id: broker.id,
@@ -92,11 +96,13 @@ pub(super) async fn find_coordinator(
 
 impl Session {
     /// Whether the list includes every partition of the groups topic that this broker leads.
-    pub fn are_all_coordinators_here(&self, answered: &[i32]) -> bool {
+    pub fn includes_all_local_coordinators(&self, responded: &[i32]) -> bool {
         let topic = self.core().directory.by_name(TOPIC);
         let hosted = topic.map_or_else(Vec::new, |topic| topic.hosted());
-        let mut led = hosted.iter().filter(|partition| partition.lead().is_local);
-        led.all(|partition| answered.contains(&partition.number))
+        let mut led = hosted
+            .iter()
+            .filter(|partition| partition.leader_state().is_local);
+        led.all(|partition| responded.contains(&partition.number))
     }
 }
 
@@ -104,29 +110,32 @@ pub(super) async fn list(
     session: &Session,
     request: ListGroupsRequest,
 ) -> Result<ListGroupsResponse, ApiError> {
-    if session.is_of_peer() {
-        return calls::list_here(session, &request).await;
+    if session.is_from_peer() {
+        return calls::list_locally(session, &request).await;
     }
     session.confirm_metadata().await?;
     // Just after a broker fails, some groups have no coordinator. Wait, so that a partial list is
     // not mistaken for a complete one.
     let deadline = Instant::now() + LIST_WAIT;
     loop {
-        let mut response = calls::list_everywhere(session, &request).await?;
-        let missing = session.node.coordinators.not_among(&response.coordinators);
+        let mut response = calls::list_cluster_wide(session, &request).await?;
+        let missing = session
+            .node
+            .coordinators
+            .missing_partitions(&response.coordinators);
         if missing.is_empty() {
             response.errors.clear();
             return Ok(response);
         }
         let core = session.core();
-        let is_electable = |number: &i32| core.can_be_led(TOPIC, *number);
+        let is_electable = |number: &i32| core.can_elect_leader(TOPIC, *number);
         if Instant::now() >= deadline || !missing.iter().any(is_electable) {
             let message = format!("no coordinator responds for partitions {missing:?} of {TOPIC}");
             let error = ApiError::new(Reason::NoCoordinator, message);
             response.errors.push(error.to_item());
             return Ok(response);
         }
-        tokio::time::sleep(LIST_EVERY).await;
+        tokio::time::sleep(LIST_RETRY_INTERVAL).await;
     }
 }
 

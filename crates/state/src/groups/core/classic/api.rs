@@ -44,7 +44,7 @@ pub struct Join {
 
 /// A member's assignment from the leader.
 #[derive(Clone, Debug)]
-pub struct Share {
+pub struct MemberAssignment {
     pub member: Arc<str>,
     pub assignment: Bytes,
     /// The assignment decoded as partitions, if possible.
@@ -60,7 +60,7 @@ pub enum ClassicRequest {
         member: MemberIdentity,
         /// The expected protocol type and name, if given.
         expects: (Option<Arc<str>>, Option<Arc<str>>),
-        shares: Vec<Share>,
+        assignments: Vec<MemberAssignment>,
     },
     Heartbeat(MemberIdentity),
     Leave(Vec<MemberIdentity>),
@@ -79,9 +79,9 @@ pub struct JoinedMember {
 #[derive(Clone, Debug)]
 pub enum Reply {
     /// The group uses server-side assignment, so the member must join with that protocol.
-    Assigned,
+    ServerAssigned,
     /// The member must rejoin with this member ID.
-    Promised(Arc<str>),
+    MemberIdRequired(Arc<str>),
     /// A generation begins.
     Joined {
         member: Arc<str>,
@@ -90,16 +90,16 @@ pub enum Reply {
         protocol: Arc<str>,
         leader: Arc<str>,
         /// The member list, sent only to the leader.
-        fellows: Vec<JoinedMember>,
+        members: Vec<JoinedMember>,
         /// The leader should skip assignment.
-        skips: bool,
+        skip_assignment: bool,
     },
     Synced {
         kind: Arc<str>,
         protocol: Arc<str>,
         assignment: Bytes,
     },
-    Fine,
+    Success,
     /// One result per requested member.
     Left(Vec<Result<(), crate::groups::error::Error>>),
 }

@@ -7,7 +7,7 @@ use super::{Classic, Member, Phase};
 use crate::groups::core::Context;
 use crate::groups::core::api::{Call, GroupResponse};
 use crate::groups::core::group::Group;
-use crate::groups::core::membership::{check_id, check_range, check_text, full_of_members};
+use crate::groups::core::membership::{check_id, check_range, check_text, member_limit_error};
 use crate::groups::error::Error;
 use crate::groups::limits::{PROTOCOLS_MAX, REBALANCE_MS, SESSION_MS};
 
@@ -40,7 +40,7 @@ impl Group {
             if classic.members.contains_key(&join.member.id) {
                 return self.classic_rejoin(call, join, context);
             }
-            if classic.promised.remove(&join.member.id).is_none() {
+            if classic.pending_members.remove(&join.member.id).is_none() {
                 return Err(Error::Fenced("its session expired, or it left"));
             }
             let id = Arc::clone(&join.member.id);
@@ -48,17 +48,17 @@ impl Group {
         }
         let instance = join.member.instance.as_ref();
         if let Some(old) = instance.and_then(|instance| classic.instances.get(instance).cloned()) {
-            return self.take_over(call, &old, join, context);
+            return self.replace_static_member(call, &old, join, context);
         }
         let id = Arc::clone(&join.new_id);
         if join.requires_member_id && join.member.instance.is_none() {
             let limit = context.settings.members_max;
-            if classic.members.len() + classic.promised.len() >= limit {
-                return Err(full_of_members(context.settings));
+            if classic.members.len() + classic.pending_members.len() >= limit {
+                return Err(member_limit_error(context.settings));
             }
             let until = context.now.mono_ms.saturating_add(join.session_ms as u64);
-            classic.promised.insert(Arc::clone(&id), until);
-            let promised = GroupResponse::Classic(Reply::Promised(id));
+            classic.pending_members.insert(Arc::clone(&id), until);
+            let promised = GroupResponse::Classic(Reply::MemberIdRequired(id));
             context.out.respond(call, promised);
             return Ok(());
         }
@@ -74,9 +74,9 @@ impl Group {
         context: &mut Context<'_>,
     ) -> Result<(), Error> {
         if self.classic.members.len() >= context.settings.members_max {
-            return Err(full_of_members(context.settings));
+            return Err(member_limit_error(context.settings));
         }
-        self.classic.open();
+        self.classic.save_logged_generation();
         if let Some(instance) = &join.member.instance {
             let (instance, id) = (Arc::clone(instance), Arc::clone(&id));
             self.classic.instances.insert(instance, id);
@@ -97,7 +97,7 @@ impl Group {
         join: Join,
         context: &mut Context<'_>,
     ) -> Result<(), Error> {
-        self.classic.open();
+        self.classic.save_logged_generation();
         let id = Arc::clone(&join.member.id);
         let leads = self.classic.leader == id;
         let phase = self.classic.phase;
@@ -106,17 +106,17 @@ impl Group {
         };
         let same = member.protocols == join.protocols;
         if let Some((before, _)) = member.joining.take() {
-            let asked_again = GroupResponse::Failed(Error::Rebalancing);
-            context.out.respond(before, asked_again);
+            let superseded = GroupResponse::Failed(Error::Rebalancing);
+            context.out.respond(before, superseded);
         }
         member.update(&join, context.now.mono_ms);
-        let told = match phase {
-            Phase::Sharing { .. } => same,
+        let responds_immediately = match phase {
+            Phase::Syncing { .. } => same,
             // A rejoining leader triggers a rebalance.
             Phase::Stable => same && !leads,
-            Phase::Empty | Phase::Gathering { .. } => false,
+            Phase::Empty | Phase::Joining { .. } => false,
         };
-        if told {
+        if responds_immediately {
             let joined = self.classic.joined(&id, false);
             context.out.respond(call, GroupResponse::Classic(joined));
             return Ok(());
@@ -128,14 +128,14 @@ impl Group {
 
     /// Replaces a restarted static member under a new ID, without a rebalance if its subscription
     /// is unchanged.
-    fn take_over(
+    fn replace_static_member(
         &mut self,
         call: Call,
         old: &Arc<str>,
         join: Join,
         context: &mut Context<'_>,
     ) -> Result<(), Error> {
-        self.classic.open();
+        self.classic.save_logged_generation();
         let id = Arc::clone(&join.new_id);
         let led = self.classic.leader == *old;
         let Some(mut member) = self.classic.remove(old) else {
@@ -193,13 +193,13 @@ impl Group {
             }
         };
         let id = id.ok_or(Error::Fenced("no member has this instance ID"))?;
-        if classic.promised.remove(&id).is_some() {
+        if classic.pending_members.remove(&id).is_some() {
             return Ok(());
         }
-        classic.open();
-        let gone = classic.remove(&id);
-        let gone = gone.ok_or(Error::Fenced("its session expired, or it left"))?;
-        for call in gone.waiting() {
+        classic.save_logged_generation();
+        let removed = classic.remove(&id);
+        let removed = removed.ok_or(Error::Fenced("its session expired, or it left"))?;
+        for call in removed.waiting() {
             let fenced = GroupResponse::Failed(Error::Fenced("it left"));
             context.out.respond(call, fenced);
         }

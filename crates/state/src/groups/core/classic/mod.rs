@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!         join              all joined, or timeout           leader assigns
-//! Empty ───────► Gathering ───────────────────────► Sharing ───────────────► Stable
+//! Empty ───────► Joining ─────────────────────────► Syncing ───────────────► Stable
 //!   ▲ no members  │   ▲                                │ join or leave         │
 //!   └─────────────┘   └────────────────────────────────┴───────────────────────┘
 //! ```
@@ -46,7 +46,7 @@ pub(super) enum Phase {
     #[default]
     Empty,
     /// Members are joining (Kafka's `PreparingRebalance`).
-    Gathering {
+    Joining {
         /// Deadline for rejoining.
         until_ms: u64,
         /// The first generation also waits for new members, until this time at most.
@@ -54,7 +54,7 @@ pub(super) enum Phase {
     },
     /// The leader is assigning (`CompletingRebalance`). Members that do not sync in time are
     /// removed.
-    Sharing {
+    Syncing {
         until_ms: u64,
     },
     Stable,
@@ -87,9 +87,9 @@ enum Logged {
     #[default]
     Nothing,
     /// The current generation.
-    This,
+    Current,
     /// The previous generation, during a rebalance.
-    Before(Box<GenerationRecord>),
+    Previous(Box<GenerationRecord>),
 }
 
 /// A group's state for the classic protocol.
@@ -103,7 +103,7 @@ pub(super) struct Classic {
     pub(super) members: BTreeMap<Arc<str>, Member>,
     instances: HashMap<Arc<str>, Arc<str>>,
     /// Issued but unused member IDs and their deadlines. They count toward the member limit.
-    promised: HashMap<Arc<str>, u64>,
+    pending_members: HashMap<Arc<str>, u64>,
     /// When the timer fires.
     timer_at_ms: Option<u64>,
     logged: Logged,
@@ -153,24 +153,24 @@ impl Group {
             }
             let reply = match request {
                 ClassicRequest::Leave(members) => Reply::Left(self.evict_named(&members, context)),
-                _ => Reply::Assigned,
+                _ => Reply::ServerAssigned,
             };
             context.out.respond(call, GroupResponse::Classic(reply));
             return Ok(());
         }
-        let asked = match request {
+        let result = match request {
             ClassicRequest::Join(join) => self.classic_join(call, *join, context),
             ClassicRequest::Sync {
                 member,
                 expects,
-                shares,
+                assignments: shares,
             } => self.classic_sync(call, &member, &expects, shares, context),
             ClassicRequest::Heartbeat(member) => {
-                let beat = self.classic.heartbeat(&member, context.now.mono_ms);
-                beat.map(|()| {
+                let heartbeat = self.classic.heartbeat(&member, context.now.mono_ms);
+                heartbeat.map(|()| {
                     context
                         .out
-                        .respond(call, GroupResponse::Classic(Reply::Fine))
+                        .respond(call, GroupResponse::Classic(Reply::Success))
                 })
             }
             ClassicRequest::Leave(members) => {
@@ -188,7 +188,7 @@ impl Group {
             }
         };
         self.set_classic_timer(context);
-        asked
+        result
     }
 
     /// Checks that a classic member may commit offsets.
@@ -204,7 +204,7 @@ impl Group {
         };
         self.classic.member(&member)?;
         match self.classic.phase {
-            Phase::Sharing { .. } => Err(Error::Rebalancing),
+            Phase::Syncing { .. } => Err(Error::Rebalancing),
             _ => Ok(()),
         }
     }
@@ -218,16 +218,16 @@ impl Group {
             return;
         }
         classic.timer_at_ms = None;
-        classic.promised.retain(|_, until| *until > now);
-        let gone: Vec<Arc<str>> = classic
+        classic.pending_members.retain(|_, until| *until > now);
+        let expired: Vec<Arc<str>> = classic
             .members
             .iter()
-            .filter(|(_, member)| classic.is_over(member, now))
+            .filter(|(_, member)| classic.is_expired(member, now))
             .map(|(id, _)| Arc::clone(id))
             .collect();
-        if !gone.is_empty() {
-            self.classic.open();
-            for id in &gone {
+        if !expired.is_empty() {
+            self.classic.save_logged_generation();
+            for id in &expired {
                 self.classic.remove(id);
             }
             self.rebalance_after_leave(context);
@@ -260,28 +260,33 @@ impl Group {
         let is_stale = !matches!(self.classic.logged, Logged::Nothing);
         let is_stale = is_stale && !injected(context.settings, Bug::KeepStaleRound);
         if context.persists_generations || is_stale {
-            self.classic.logged = Logged::This;
-            context.out.records.push(Record::Round {
+            self.classic.logged = Logged::Current;
+            context.out.records.push(Record::Generation {
                 group: Arc::clone(&self.id),
-                round: Box::new(self.classic.record()),
+                generation: Box::new(self.classic.record()),
             });
         }
     }
 
     /// The last persisted generation, for snapshots.
     pub(super) fn logged_generation(&self, settings: &Settings) -> Option<Record> {
-        let round = match &self.classic.logged {
+        let record = match &self.classic.logged {
             Logged::Nothing => return None,
-            Logged::Before(round) if !injected(settings, Bug::ImageOfOpenRound) => round.clone(),
-            Logged::Before(_) | Logged::This => Box::new(self.classic.record()),
+            Logged::Previous(record) if !injected(settings, Bug::SnapshotDuringRebalance) => {
+                record.clone()
+            }
+            Logged::Previous(_) | Logged::Current => Box::new(self.classic.record()),
         };
         let group = Arc::clone(&self.id);
-        Some(Record::Round { group, round })
+        Some(Record::Generation {
+            group,
+            generation: record,
+        })
     }
 
     /// Ends the generation so that members must rejoin.
     pub(super) fn end_generation(&mut self, context: &mut Context<'_>) {
-        self.classic.open();
+        self.classic.save_logged_generation();
         self.classic.disband();
         self.classic.generation = self.classic.generation.checked_add(1).unwrap_or(1);
         if !matches!(self.classic.logged, Logged::Nothing) {
@@ -292,9 +297,9 @@ impl Group {
 
 impl Classic {
     /// Saves the persisted generation before membership changes.
-    fn open(&mut self) {
-        if let Logged::This = self.logged {
-            self.logged = Logged::Before(Box::new(self.record()));
+    fn save_logged_generation(&mut self) {
+        if let Logged::Current = self.logged {
+            self.logged = Logged::Previous(Box::new(self.record()));
         }
     }
 
@@ -308,8 +313,8 @@ impl Classic {
     }
 
     /// Whether a client has been issued a member ID but has not yet joined with it.
-    pub(super) fn is_waited_for(&self) -> bool {
-        !self.promised.is_empty()
+    pub(super) fn has_pending_members(&self) -> bool {
+        !self.pending_members.is_empty()
     }
 
     /// The members' session timeouts in ms.
@@ -343,7 +348,7 @@ impl Classic {
             member.last_contact_ms = now_ms;
         }
         match self.phase {
-            Phase::Gathering { .. } => Err(Error::Rebalancing),
+            Phase::Joining { .. } => Err(Error::Rebalancing),
             _ => Ok(()),
         }
     }
@@ -358,12 +363,12 @@ impl Classic {
 
     /// Whether the member's session has expired. A session cannot expire while the member has a
     /// pending request.
-    fn is_over(&self, member: &Member, now_ms: u64) -> bool {
-        self.member_until(member)
+    fn is_expired(&self, member: &Member, now_ms: u64) -> bool {
+        self.member_deadline_ms(member)
             .is_some_and(|until| until <= now_ms)
     }
 
-    fn member_until(&self, member: &Member) -> Option<u64> {
+    fn member_deadline_ms(&self, member: &Member) -> Option<u64> {
         if member.joining.is_some() || member.syncing.is_some() {
             return None;
         }
@@ -371,7 +376,7 @@ impl Classic {
             .last_contact_ms
             .saturating_add(member.session_ms as u64);
         Some(match self.phase {
-            Phase::Sharing { until_ms } if !member.has_synced => session.min(until_ms),
+            Phase::Syncing { until_ms } if !member.has_synced => session.min(until_ms),
             _ => session,
         })
     }
@@ -379,10 +384,10 @@ impl Classic {
     /// The next deadline.
     fn deadline_ms(&self) -> Option<u64> {
         let members = self.members.values();
-        let sessions = members.filter_map(|member| self.member_until(member));
-        let promised = self.promised.values().copied();
+        let sessions = members.filter_map(|member| self.member_deadline_ms(member));
+        let promised = self.pending_members.values().copied();
         let phase = match self.phase {
-            Phase::Gathering { until_ms, .. } | Phase::Sharing { until_ms } => Some(until_ms),
+            Phase::Joining { until_ms, .. } | Phase::Syncing { until_ms } => Some(until_ms),
             Phase::Empty | Phase::Stable => None,
         };
         sessions.chain(promised).chain(phase).min()
@@ -432,20 +437,20 @@ impl Classic {
     }
 
     /// Restores a persisted generation.
-    pub(super) fn of(round: GenerationRecord) -> Classic {
+    pub(super) fn of(record: GenerationRecord) -> Classic {
         let mut classic = Classic {
-            phase: match round.members.is_empty() {
+            phase: match record.members.is_empty() {
                 true => Phase::Empty,
                 false => Phase::Stable,
             },
-            generation: round.generation,
-            kind: round.kind,
-            protocol: round.protocol,
-            leader: round.leader,
-            logged: Logged::This,
+            generation: record.generation,
+            kind: record.kind,
+            protocol: record.protocol,
+            leader: record.leader,
+            logged: Logged::Current,
             ..Classic::default()
         };
-        for member in round.members {
+        for member in record.members {
             if let Some(instance) = &member.instance {
                 let id = Arc::clone(&member.id);
                 classic.instances.insert(Arc::clone(instance), id);

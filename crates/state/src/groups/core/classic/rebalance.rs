@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::api::{JoinedMember, MemberIdentity, Reply, Share};
+use super::api::{JoinedMember, MemberAssignment, MemberIdentity, Reply};
 use super::{Classic, Phase};
 use crate::groups::core::Context;
 use crate::groups::core::api::{Call, GroupResponse};
@@ -21,25 +21,25 @@ impl Group {
         let wait = context.settings.initial_rebalance_delay_ms as u64;
         let longest = self.classic.longest_rebalance_ms();
         self.classic.phase = match self.classic.phase {
-            Phase::Empty => Phase::Gathering {
+            Phase::Empty => Phase::Joining {
                 until_ms: now + wait.min(longest),
                 latest_ms: Some(now + longest),
             },
             // Extend the wait, since more members may follow.
-            Phase::Gathering {
+            Phase::Joining {
                 latest_ms: Some(latest),
                 ..
-            } => Phase::Gathering {
+            } => Phase::Joining {
                 until_ms: (now + wait).min(latest),
                 latest_ms: Some(latest),
             },
-            Phase::Gathering { until_ms, .. } => Phase::Gathering {
+            Phase::Joining { until_ms, .. } => Phase::Joining {
                 until_ms,
                 latest_ms: None,
             },
-            Phase::Sharing { .. } | Phase::Stable => {
+            Phase::Syncing { .. } | Phase::Stable => {
                 self.classic.interrupt(context);
-                Phase::Gathering {
+                Phase::Joining {
                     until_ms: now + longest,
                     latest_ms: None,
                 }
@@ -52,14 +52,14 @@ impl Group {
     pub(super) fn rebalance_after_leave(&mut self, context: &mut Context<'_>) {
         match self.classic.phase {
             Phase::Empty => {}
-            Phase::Gathering { .. } => self.complete_if_due(context),
-            Phase::Sharing { .. } | Phase::Stable => self.prepare_rebalance(context),
+            Phase::Joining { .. } => self.complete_if_due(context),
+            Phase::Syncing { .. } | Phase::Stable => self.prepare_rebalance(context),
         }
     }
 
     /// Ends the join phase once all members have joined or it times out.
     pub(super) fn complete_if_due(&mut self, context: &mut Context<'_>) {
-        let Phase::Gathering {
+        let Phase::Joining {
             until_ms,
             latest_ms,
         } = self.classic.phase
@@ -69,17 +69,18 @@ impl Group {
         let now = context.now.mono_ms;
         let classic = &mut self.classic;
         let mut members = classic.members.values();
-        let all = members.all(|member| member.joining.is_some()) && classic.promised.is_empty();
+        let all =
+            members.all(|member| member.joining.is_some()) && classic.pending_members.is_empty();
         let nobody = classic.members.is_empty();
         if !nobody && now < until_ms && (latest_ms.is_some() || !all) {
             return;
         }
-        let gone = classic.members.iter().filter(|(_, member)| {
+        let absent = classic.members.iter().filter(|(_, member)| {
             // A static member is kept until its session expires.
             member.joining.is_none() && member.instance.is_none()
         });
-        let gone: Vec<Arc<str>> = gone.map(|(id, _)| Arc::clone(id)).collect();
-        for id in &gone {
+        let absent: Vec<Arc<str>> = absent.map(|(id, _)| Arc::clone(id)).collect();
+        for id in &absent {
             classic.remove(id);
         }
         classic.generation = classic.generation.checked_add(1).unwrap_or(1);
@@ -93,25 +94,25 @@ impl Group {
         }
         if !classic.members.values().any(|one| one.joining.is_some()) {
             // Only absent static members remain, so wait for one to return.
-            classic.phase = Phase::Gathering {
+            classic.phase = Phase::Joining {
                 until_ms: now + classic.longest_rebalance_ms(),
                 latest_ms: None,
             };
             return;
         }
         classic.choose();
-        classic.phase = Phase::Sharing {
+        classic.phase = Phase::Syncing {
             until_ms: now + classic.longest_rebalance_ms(),
         };
-        let mut told = Vec::new();
+        let mut responses = Vec::new();
         for (id, member) in &mut classic.members {
             member.has_synced = false;
             if let Some((call, _)) = member.joining.take() {
                 member.last_contact_ms = now;
-                told.push((call, Arc::clone(id)));
+                responses.push((call, Arc::clone(id)));
             }
         }
-        for (call, id) in told {
+        for (call, id) in responses {
             let joined = self.classic.joined(&id, false);
             context.out.respond(call, GroupResponse::Classic(joined));
         }
@@ -127,14 +128,14 @@ impl Group {
         call: Call,
         named: &MemberIdentity,
         (kind, protocol): &(Option<Arc<str>>, Option<Arc<str>>),
-        shares: Vec<Share>,
+        assignments: Vec<MemberAssignment>,
         context: &mut Context<'_>,
     ) -> Result<(), Error> {
         let now = context.now.mono_ms;
         let classic = &mut self.classic;
         classic.member(named)?;
-        let other = |asked: &Option<Arc<str>>, has: &Arc<str>| {
-            asked.as_ref().is_some_and(|asked| asked != has)
+        let other = |expected: &Option<Arc<str>>, has: &Arc<str>| {
+            expected.as_ref().is_some_and(|expected| expected != has)
         };
         if other(kind, &classic.kind) || other(protocol, &classic.protocol) {
             return Err(Error::OtherProtocol);
@@ -146,17 +147,17 @@ impl Group {
         };
         member.last_contact_ms = now;
         match phase {
-            Phase::Empty | Phase::Gathering { .. } => return Err(Error::Rebalancing),
+            Phase::Empty | Phase::Joining { .. } => return Err(Error::Rebalancing),
             Phase::Stable => {
                 member.has_synced = true;
                 let synced = classic.synced(&named.id);
                 context.out.respond(call, GroupResponse::Classic(synced));
                 return Ok(());
             }
-            Phase::Sharing { .. } => {}
+            Phase::Syncing { .. } => {}
         }
         if leads {
-            classic.check_size(&shares)?;
+            classic.check_size(&assignments)?;
         }
         let Some(member) = classic.members.get_mut(&named.id) else {
             return Err(Error::Fenced("it left"));
@@ -170,7 +171,7 @@ impl Group {
         if !leads {
             return Ok(());
         }
-        classic.store_assignments(shares, context.topics);
+        classic.store_assignments(assignments, context.topics);
         classic.phase = Phase::Stable;
         self.persist_generation(context);
         let classic = &mut self.classic;
@@ -216,35 +217,36 @@ impl Classic {
             let liked = liked.find(|name| members.iter().all(|other| other.knows(name)));
             *votes.entry(liked.unwrap_or(&self.protocol)).or_default() += 1;
         }
-        let most = votes.into_iter().max_by_key(|(name, votes)| {
+        let winner = votes.into_iter().max_by_key(|(name, votes)| {
             let name: &str = name;
             (*votes, std::cmp::Reverse(name.to_owned()))
         });
-        if let Some((name, _)) = most {
+        if let Some((name, _)) = winner {
             self.protocol = Arc::clone(name);
         }
-        let there = |id: &Arc<str>| {
+        let has_joined = |id: &Arc<str>| {
             let member = self.members.get(id);
             member.is_some_and(|member| member.joining.is_some())
         };
-        if !there(&self.leader) {
-            let first = self.members.keys().find(|id| there(id));
+        if !has_joined(&self.leader) {
+            let first = self.members.keys().find(|id| has_joined(id));
             self.leader = first.cloned().unwrap_or_default();
         }
     }
 
-    /// Checks that the generation fits in a record, using current assignments if `shares` is empty.
+    /// Checks that the generation fits in a record, using the current assignments if none are
+    /// given.
     ///
     /// # Errors
     /// `Full`.
-    pub(super) fn check_size(&self, shares: &[Share]) -> Result<(), Error> {
+    pub(super) fn check_size(&self, assignments: &[MemberAssignment]) -> Result<(), Error> {
         let members = self.members.values();
-        let said = members.flat_map(|member| &member.protocols);
-        let said: usize = said.map(|(_, metadata)| metadata.len()).sum();
-        let members = self.members.values().filter(|_| shares.is_empty());
+        let protocols = members.flat_map(|member| &member.protocols);
+        let protocols: usize = protocols.map(|(_, metadata)| metadata.len()).sum();
+        let members = self.members.values().filter(|_| assignments.is_empty());
         let has: usize = members.map(|member| member.assignment.len()).sum();
-        let given: usize = shares.iter().map(|share| share.assignment.len()).sum();
-        match said + has + given <= GENERATION_BYTES_MAX {
+        let given: usize = assignments.iter().map(|share| share.assignment.len()).sum();
+        match protocols + has + given <= GENERATION_BYTES_MAX {
             true => Ok(()),
             false => Err(Error::Full {
                 what: "the size in bytes of the group's member metadata and assignments",
@@ -253,12 +255,12 @@ impl Classic {
         }
     }
 
-    fn store_assignments(&mut self, shares: Vec<Share>, topics: &Topics) {
+    fn store_assignments(&mut self, assignments: Vec<MemberAssignment>, topics: &Topics) {
         for member in self.members.values_mut() {
             member.assignment = bytes::Bytes::new();
             member.held = PartitionSet::default();
         }
-        for share in shares {
+        for share in assignments {
             let Some(member) = self.members.get_mut(&share.member) else {
                 continue;
             };
@@ -279,8 +281,8 @@ impl Classic {
     /// Builds a member's join response.
     pub(super) fn joined(&self, id: &Arc<str>, skips: bool) -> Reply {
         let leads = self.leader == *id;
-        let fellows = self.members.iter().filter(|_| leads);
-        let fellows = fellows.map(|(id, member)| JoinedMember {
+        let joined_members = self.members.iter().filter(|_| leads);
+        let joined_members = joined_members.map(|(id, member)| JoinedMember {
             id: Arc::clone(id),
             instance: member.instance.clone(),
             metadata: member.metadata(&self.protocol),
@@ -291,8 +293,8 @@ impl Classic {
             kind: Arc::clone(&self.kind),
             protocol: Arc::clone(&self.protocol),
             leader: Arc::clone(&self.leader),
-            fellows: fellows.collect(),
-            skips,
+            members: joined_members.collect(),
+            skip_assignment: skips,
         }
     }
 

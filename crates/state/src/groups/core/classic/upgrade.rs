@@ -8,7 +8,7 @@ use super::api::MemberIdentity;
 use crate::groups::core::Context;
 use crate::groups::core::api::{GroupResponse, Join};
 use crate::groups::core::group::{Group, Holder, Member};
-use crate::groups::core::membership::full_of_members;
+use crate::groups::core::membership::member_limit_error;
 use crate::groups::error::Error;
 use crate::groups::limits::REBALANCE_MS;
 use crate::groups::parts::PartitionSet;
@@ -33,20 +33,23 @@ impl Group {
         if classic.members.is_empty() {
             return Ok(());
         }
-        let mut ways = classic.members.values().flat_map(|one| &one.protocols);
+        let mut ways = classic
+            .members
+            .values()
+            .flat_map(|member| &member.protocols);
         if !context.upgrades || ways.any(|(name, _)| !REPLACEABLE.contains(&&**name)) {
             return Err(Error::OtherProtocol);
         }
         let namesake = classic.members.get(&join.new_id);
-        if namesake.is_some_and(|one| one.instance != join.instance) {
-            let why = "another member of the group has this id";
-            return Err(Error::invalid("new_member_id", why));
+        if namesake.is_some_and(|member| member.instance != join.instance) {
+            let reason = "another member of the group has this id";
+            return Err(Error::invalid("new_member_id", reason));
         }
         let instance = join.instance.as_ref();
         let replaces = instance.is_some_and(|instance| classic.instances.contains_key(instance));
         match classic.members.len() < context.settings.members_max + usize::from(replaces) {
             true => Ok(()),
-            false => Err(full_of_members(context.settings)),
+            false => Err(member_limit_error(context.settings)),
         }
     }
 

@@ -20,7 +20,7 @@ fn world() -> World {
     world
 }
 
-fn come(id: &str, new_id: &str, instance: Option<&str>) -> Join {
+fn join_request(id: &str, new_id: &str, instance: Option<&str>) -> Join {
     Join {
         member: MemberIdentity {
             id: id.into(),
@@ -42,12 +42,12 @@ fn come(id: &str, new_id: &str, instance: Option<&str>) -> Join {
 
 impl World {
     /// Sends a request without waiting for the response.
-    fn question(&mut self, question: ClassicRequest) -> Call {
+    fn send_request(&mut self, request: ClassicRequest) -> Call {
         let call = self.fresh();
         self.step(Input::Classic {
             call,
             group: "g".into(),
-            question,
+            request,
         });
         call
     }
@@ -60,32 +60,34 @@ impl World {
         }
     }
 
-    fn come(&mut self, join: Join) -> Call {
-        self.question(ClassicRequest::Join(Box::new(join)))
+    fn classic_join(&mut self, join: Join) -> Call {
+        self.send_request(ClassicRequest::Join(Box::new(join)))
     }
 
     /// Performs a new member's join steps and returns its pending join request.
     fn new_member(&mut self, id: &str) -> Call {
-        let first = self.come(come("", id, None));
-        assert!(matches!(self.reply(first), Some(Ok(Reply::Promised(told))) if *told == *id));
-        self.come(come(id, "", None))
+        let first = self.classic_join(join_request("", id, None));
+        assert!(
+            matches!(self.reply(first), Some(Ok(Reply::MemberIdRequired(received))) if *received == *id)
+        );
+        self.classic_join(join_request(id, "", None))
     }
 
     fn sync(&mut self, id: &str, generation: i32, shares: &[(&str, &[u32])]) -> Call {
-        let share = |(member, numbers): &(&str, &[u32])| Share {
+        let share = |(member, numbers): &(&str, &[u32])| MemberAssignment {
             member: (*member).into(),
             assignment: Bytes::from(format!("{numbers:?}")),
             held: vec![("t".into(), numbers.to_vec())],
         };
-        self.question(ClassicRequest::Sync {
+        self.send_request(ClassicRequest::Sync {
             member: named(id, generation),
             expects: (Some("consumer".into()), None),
-            shares: shares.iter().map(share).collect(),
+            assignments: shares.iter().map(share).collect(),
         })
     }
 
     fn classic_heartbeat(&mut self, id: &str, generation: i32) -> Result<(), Error> {
-        let call = self.question(ClassicRequest::Heartbeat(named(id, generation)));
+        let call = self.send_request(ClassicRequest::Heartbeat(named(id, generation)));
         self.reply(call).unwrap().map(drop)
     }
 }
@@ -103,8 +105,8 @@ fn joined(reply: Option<Result<Reply, Error>>) -> (i32, String, usize, bool) {
         Some(Ok(Reply::Joined {
             generation,
             leader,
-            fellows,
-            skips,
+            members: fellows,
+            skip_assignment: skips,
             ..
         })) => (generation, leader.to_string(), fellows.len(), skips),
         other => panic!("{other:?}"),
@@ -145,20 +147,20 @@ fn members_join_sync_and_rebalance() {
     world.pass(600);
     assert!(world.reply(c).is_none(), "the others have to come first");
     assert_eq!(world.classic_heartbeat("a", 1), Err(Error::Rebalancing));
-    let a = world.come(come("a", "", None));
-    let b = world.come(come("b", "", None));
+    let a = world.classic_join(join_request("a", "", None));
+    let b = world.classic_join(join_request("b", "", None));
     assert_eq!(joined(world.reply(b)), (2, "a".to_owned(), 0, false));
     assert_eq!(joined(world.reply(a)), (2, "a".to_owned(), 3, false));
     assert_eq!(joined(world.reply(c)).0, 2);
     // The group leader leaves before assigning partitions, so another member assigns them.
     let waiting = world.sync("b", 2, &[]);
-    world.question(ClassicRequest::Leave(vec![named("a", 2)]));
+    world.send_request(ClassicRequest::Leave(vec![named("a", 2)]));
     assert!(matches!(
         world.reply(waiting),
         Some(Err(Error::Rebalancing))
     ));
-    let b = world.come(come("b", "", None));
-    let c = world.come(come("c", "", None));
+    let b = world.classic_join(join_request("b", "", None));
+    let c = world.classic_join(join_request("c", "", None));
     assert_eq!(joined(world.reply(b)), (3, "b".to_owned(), 2, false));
     assert_eq!(joined(world.reply(c)).0, 3);
 }
@@ -168,9 +170,9 @@ fn members_join_sync_and_rebalance() {
 fn removing_a_member_fails_its_pending_request() {
     let mut world = world();
     pair(&mut world);
-    let waits = world.come(come("a", "", None));
+    let waits = world.classic_join(join_request("a", "", None));
     assert!(world.reply(waits).is_none());
-    let left = world.question(ClassicRequest::Leave(vec![named("a", -1)]));
+    let left = world.send_request(ClassicRequest::Leave(vec![named("a", -1)]));
     assert!(matches!(world.reply(left), Some(Ok(Reply::Left(all))) if all == [Ok(())]));
     assert!(matches!(world.reply(waits), Some(Err(Error::Fenced(_)))));
 }
@@ -179,12 +181,12 @@ fn removing_a_member_fails_its_pending_request() {
 fn leave_of_a_non_member_causes_no_rebalance() {
     let mut world = world();
     pair(&mut world);
-    let promised = world.come(come("", "c", None));
+    let promised = world.classic_join(join_request("", "c", None));
     assert!(matches!(
         world.reply(promised),
-        Some(Ok(Reply::Promised(_)))
+        Some(Ok(Reply::MemberIdRequired(_)))
     ));
-    let left = world.question(ClassicRequest::Leave(vec![named("x", -1), named("c", -1)]));
+    let left = world.send_request(ClassicRequest::Leave(vec![named("x", -1), named("c", -1)]));
     let Some(Ok(Reply::Left(results))) = world.reply(left) else {
         panic!("no answer")
     };
@@ -203,10 +205,10 @@ fn oversized_assignment_is_rejected() {
     world.pass(600);
     assert_eq!(joined(world.reply(a)).0, 1);
     let mut share = |bytes: usize| {
-        let call = world.question(ClassicRequest::Sync {
+        let call = world.send_request(ClassicRequest::Sync {
             member: named("a", 1),
             expects: (None, None),
-            shares: vec![Share {
+            assignments: vec![MemberAssignment {
                 member: "a".into(),
                 assignment: Bytes::from(vec![0; bytes]),
                 held: Vec::new(),
@@ -214,10 +216,10 @@ fn oversized_assignment_is_rejected() {
         });
         world.reply(call)
     };
-    let refused = share(GENERATION_BYTES_MAX);
+    let rejected = share(GENERATION_BYTES_MAX);
     assert!(
-        matches!(refused, Some(Err(Error::Full { .. }))),
-        "{refused:?}"
+        matches!(rejected, Some(Err(Error::Full { .. }))),
+        "{rejected:?}"
     );
     assert_eq!(
         assignment(share(GENERATION_BYTES_MAX - 1)).len(),
@@ -229,15 +231,15 @@ fn oversized_assignment_is_rejected() {
 #[test]
 fn a_member_may_take_days_for_its_records() {
     let mut world = world();
-    let mut slow = come("", "a", Some("one"));
+    let mut slow = join_request("", "a", Some("one"));
     slow.rebalance_ms = i32::MAX.into();
-    let slow = world.come(slow);
+    let slow = world.classic_join(slow);
     world.pass(600);
     assert_eq!(joined(world.reply(slow)).0, 1);
 }
 
 #[test]
-fn offsets_are_committed_by_members_of_the_round() {
+fn only_members_of_the_generation_commit_offsets() {
     let mut world = world();
     pair(&mut world);
     let items = || vec![item(tp(1, 0), 5)];
@@ -255,19 +257,22 @@ fn offsets_are_committed_by_members_of_the_round() {
 fn protocol_upgrade_preserves_assignments() {
     let mut world = world();
     pair(&mut world);
-    let waits = world.come(come("a", "", None));
+    let waits = world.classic_join(join_request("a", "", None));
     let link = world.join(join("g", "new", "t"));
-    let told = world.take(link);
-    assert!(!format!("{told:?}").contains("End"), "{told:?}");
+    let received = world.take(link);
+    assert!(!format!("{received:?}").contains("End"), "{received:?}");
     assert_eq!(world.reply(waits).unwrap().unwrap_err(), Error::Rebalancing);
-    for image in [false, true] {
+    for snapshot in [false, true] {
         world.core.allow_upgrades(true);
-        let beat = world.question(ClassicRequest::Heartbeat(named("a", 1)));
-        assert!(matches!(world.reply(beat), Some(Ok(Reply::Assigned))));
+        let heartbeat = world.send_request(ClassicRequest::Heartbeat(named("a", 1)));
+        assert!(matches!(
+            world.reply(heartbeat),
+            Some(Ok(Reply::ServerAssigned))
+        ));
         // The member can commit its progress until a client reconnects with its ID.
         let commit = world.commit_as("g", Some(("a", 1)), vec![item(tp(1, 0), 5)]);
         assert_eq!(commit, Ok(vec![None]));
-        if image {
+        if snapshot {
             world.write_snapshot(None);
         }
         world.fail_over();
@@ -276,17 +281,17 @@ fn protocol_upgrade_preserves_assignments() {
 
 #[test]
 fn groups_with_custom_assignors_are_not_upgraded() {
-    for brokers_know_it in [true, false] {
+    for supported in [true, false] {
         let mut world = world();
-        world.core.allow_upgrades(brokers_know_it);
-        let mut worker = come("", "w", Some("one"));
-        if brokers_know_it {
+        world.core.allow_upgrades(supported);
+        let mut worker = join_request("", "w", Some("one"));
+        if supported {
             worker.protocols = vec![("stream".into(), Bytes::new())];
         }
-        world.come(worker);
+        world.classic_join(worker);
         let link = world.join(join("g", "new", "t"));
-        let told = world.take(link);
-        assert!(format!("{told:?}").contains("OtherProtocol"));
+        let received = world.take(link);
+        assert!(format!("{received:?}").contains("OtherProtocol"));
     }
 }
 
@@ -295,7 +300,7 @@ fn leaving_before_rejoining_frees_partitions() {
     let mut world = world();
     pair(&mut world);
     let link = world.join(join("g", "new", "t"));
-    let left = world.question(ClassicRequest::Leave(vec![named("a", 1), named("b", 1)]));
+    let left = world.send_request(ClassicRequest::Leave(vec![named("a", 1), named("b", 1)]));
     assert!(matches!(world.reply(left), Some(Ok(Reply::Left(all))) if all == [Ok(()), Ok(())]));
     let held = world.settle(&[link]);
     assert_eq!(held[&link].1.len(), 6);
@@ -305,8 +310,8 @@ fn leaving_before_rejoining_frees_partitions() {
 fn generation_survives_coordinator_failover() {
     let mut world = world();
     pair(&mut world);
-    for image in [false, true] {
-        if image {
+    for snapshot in [false, true] {
+        if snapshot {
             world.write_snapshot(None);
         }
         world.fail_over();
@@ -321,15 +326,15 @@ fn generation_survives_coordinator_failover() {
     assert_eq!(world.classic_heartbeat("a", 1), Ok(()));
     world.pass(200);
     assert_eq!(world.classic_heartbeat("a", 1), Err(Error::Rebalancing));
-    let a = world.come(come("a", "", None));
+    let a = world.classic_join(join_request("a", "", None));
     assert_eq!(joined(world.reply(a)), (2, "a".to_owned(), 1, false));
 }
 
 #[test]
 fn static_member_restart_causes_no_rebalance() {
     let mut world = world();
-    let a = world.come(come("", "a-1", Some("one")));
-    let b = world.come(come("", "b-1", Some("two")));
+    let a = world.classic_join(join_request("", "a-1", Some("one")));
+    let b = world.classic_join(join_request("", "b-1", Some("two")));
     world.pass(600);
     assert_eq!(joined(world.reply(a)).0, 1);
     assert_eq!(joined(world.reply(b)).0, 1);
@@ -339,9 +344,9 @@ fn static_member_restart_causes_no_rebalance() {
         [("b-1", "b-2", "two", false), ("a-1", "a-2", "one", true)]
     {
         // The member's metadata also includes its previous partitions and generation.
-        let mut again = come("", after, Some(instance));
+        let mut again = join_request("", after, Some(instance));
         again.protocols[0].1 = Bytes::from_static(b"t, round 1");
-        let again = world.come(again);
+        let again = world.classic_join(again);
         let (generation, .., skipped) = joined(world.reply(again));
         assert_eq!((generation, skipped), (1, skips), "{after}");
         assert!(world.classic_heartbeat(before, 1).is_err());
@@ -351,25 +356,25 @@ fn static_member_restart_causes_no_rebalance() {
         instance: Some("two".into()),
         ..named("b-1", 1)
     };
-    let old = world.question(ClassicRequest::Heartbeat(old));
+    let old = world.send_request(ClassicRequest::Heartbeat(old));
     assert!(matches!(world.reply(old), Some(Err(Error::InstanceFenced))));
 }
 
 #[test]
-fn members_that_share_no_protocol_are_refused() {
+fn members_without_a_common_protocol_are_rejected() {
     let mut world = world();
     pair(&mut world);
-    let mut other = come("", "c", None);
+    let mut other = join_request("", "c", None);
     other.protocols = vec![("sticky".into(), Bytes::new())];
-    let mut connect = come("", "c", None);
+    let mut connect = join_request("", "c", None);
     connect.kind = "connect".into();
-    let mut none = come("", "c", None);
+    let mut none = join_request("", "c", None);
     none.protocols.clear();
-    let mut short = come("", "c", None);
+    let mut short = join_request("", "c", None);
     short.session_ms = 1;
     for join in [other, connect, none, short] {
-        let refused = world.come(join);
-        assert!(matches!(world.reply(refused), Some(Err(_))));
+        let rejected = world.classic_join(join);
+        assert!(matches!(world.reply(rejected), Some(Err(_))));
     }
     assert_eq!(world.classic_heartbeat("a", 1), Ok(()));
 }
@@ -404,13 +409,13 @@ fn step(world: &mut World, clients: &mut BTreeMap<usize, Client>, at: usize) {
         client.pending_call = Some(match (client.id.is_empty(), &client.reads) {
             (true, _) => {
                 let id = format!("{at}-{}", world.now.mono_ms);
-                world.come(come("", &id, None))
+                world.classic_join(join_request("", &id, None))
             }
             (_, None) => {
                 let id = client.id.clone();
-                world.come(come(&id, "", None))
+                world.classic_join(join_request(&id, "", None))
             }
-            _ => world.question(ClassicRequest::Heartbeat(named(
+            _ => world.send_request(ClassicRequest::Heartbeat(named(
                 &client.id,
                 client.generation,
             ))),
@@ -422,10 +427,10 @@ fn step(world: &mut World, clients: &mut BTreeMap<usize, Client>, at: usize) {
     };
     client.pending_call = None;
     match reply {
-        Ok(Reply::Promised(id)) => client.id = id.to_string(),
+        Ok(Reply::MemberIdRequired(id)) => client.id = id.to_string(),
         Ok(Reply::Joined {
             generation,
-            fellows,
+            members: fellows,
             ..
         }) => {
             client.generation = generation;
@@ -451,7 +456,7 @@ fn step(world: &mut World, clients: &mut BTreeMap<usize, Client>, at: usize) {
 }
 
 #[test]
-fn random_histories_come_to_rest_with_everything_read_once() {
+fn random_runs_converge_with_one_consumer_per_partition() {
     for seed in 1..100 {
         let (mut world, mut draws) = (world(), Draws(seed * 7919));
         let mut clients: BTreeMap<usize, Client> = BTreeMap::new();

@@ -28,22 +28,32 @@ fn only_moved_partitions_pause_and_are_revoked_first() {
     assert_eq!(held[&a].1.len(), 6);
     let b = world.join(join("g", "b", "t"));
     world.pass(100);
-    let told = world.take(a);
-    let Some(Message::Assignment { epoch, parts, .. }) = told.last() else {
-        panic!("{told:?}");
+    let messages = world.take(a);
+    let Some(Message::Assignment {
+        epoch,
+        partitions: parts,
+        ..
+    }) = messages.last()
+    else {
+        panic!("{messages:?}");
     };
     assert_eq!(parts.len(), 3);
     // Until `a` releases its partitions, `b` gets none, even after more heartbeats.
     world.heartbeat(a, Some(held[&a].0));
     world.pass(1000);
     for message in world.take(b) {
-        if let Message::Assignment { epoch, parts, .. } = message {
+        if let Message::Assignment {
+            epoch,
+            partitions: parts,
+            ..
+        } = message
+        {
             assert!(parts.is_empty());
             world.heartbeat(b, Some(epoch));
         }
     }
     world.pass(1000);
-    assert_eq!(world.take(b), [Message::Beat]);
+    assert_eq!(world.take(b), [Message::Heartbeat]);
     world.heartbeat(a, Some(*epoch));
     let held = world.settle(&[a, b]);
     assert_eq!(held[&b].1.len(), 3);
@@ -55,9 +65,14 @@ fn only_moved_partitions_pause_and_are_revoked_first() {
     });
     assert!(world.take(b).contains(&Message::Left));
     world.pass(30);
-    let told = world.take(a);
-    let Some(Message::Assignment { parts, starts, .. }) = told.last() else {
-        panic!("{told:?}");
+    let messages = world.take(a);
+    let Some(Message::Assignment {
+        partitions: parts,
+        starts,
+        ..
+    }) = messages.last()
+    else {
+        panic!("{messages:?}");
     };
     assert_eq!((parts.len(), starts.len()), (6, 3));
 }
@@ -80,7 +95,7 @@ fn responses_require_commit_and_leadership() {
 }
 
 #[test]
-fn a_member_comes_back_after_a_failover_and_goes_on() {
+fn member_resumes_after_a_failover() {
     let mut world = world();
     let a = world.join(join("g", "a", "t"));
     let b = world.join(join("g", "b", "t"));
@@ -95,14 +110,14 @@ fn a_member_comes_back_after_a_failover_and_goes_on() {
     back.returning = Some(("a".into(), before.0));
     back.owned = before.1.clone();
     let link = world.join(back);
-    let told = world.take(link);
+    let messages = world.take(link);
     let Some(Message::Assignment {
         epoch,
-        parts,
+        partitions: parts,
         starts,
-    }) = told.last()
+    }) = messages.last()
     else {
-        panic!("{told:?}");
+        panic!("{messages:?}");
     };
     assert_eq!((*epoch, parts, starts.len()), (before.0, &before.1, 0));
     assert_eq!(world.fetch("g").unwrap()[&first], 7);
@@ -138,10 +153,10 @@ fn commit_requires_ownership_at_the_given_epoch() {
         world.commit_as("g", Some(("a", epoch)), mine(10)),
         Ok(vec![None])
     );
-    let behind = Some(Error::CommitBehind { committed: 10 });
+    let stale = Some(Error::CommitBehind { committed: 10 });
     assert_eq!(
         world.commit_as("g", Some(("a", epoch)), mine(9)),
-        Ok(vec![behind])
+        Ok(vec![stale])
     );
     let mut back = item(tp(1, 0), 9);
     back.rewind = true;
@@ -154,15 +169,15 @@ fn commit_requires_ownership_at_the_given_epoch() {
         Ok(vec![Some(Error::NotAssigned)])
     );
     for member in [("a", epoch + 1), ("b", epoch)] {
-        let refused = world.commit_as("g", Some(member), mine(11));
-        assert!(matches!(refused, Err(Error::Fenced(_))));
+        let rejected = world.commit_as("g", Some(member), mine(11));
+        assert!(matches!(rejected, Err(Error::Fenced(_))));
     }
     assert_eq!(
         world.commit_as("g", None, mine(11)),
         Err(Error::NotEmpty(1))
     );
-    let places = vec![item(tp(1, 6), 1), item(tp(9, 0), 1), item(tp(1, 1), -1)];
-    let errors = world.commit_as("g", Some(("a", epoch)), places).unwrap();
+    let items = vec![item(tp(1, 6), 1), item(tp(9, 0), 1), item(tp(1, 1), -1)];
+    let errors = world.commit_as("g", Some(("a", epoch)), items).unwrap();
     assert!(matches!(errors[0], Some(Error::UnknownPartition { .. })));
     assert!(matches!(errors[1], Some(Error::UnknownTopic(_))));
     assert!(matches!(errors[2], Some(Error::Invalid { .. })));
@@ -203,14 +218,24 @@ fn a_static_member_replaces_its_predecessor() {
     let before = world.settle(&[a, other])[&a].clone();
     let b = world.join(fixed("b"));
     assert_eq!(ended(&world.take(a)), Some(&Error::InstanceFenced));
-    let told = world.take(b);
-    let Some(Message::Assignment { parts, starts, .. }) = told.last() else {
-        panic!("{told:?}");
+    let messages = world.take(b);
+    let Some(Message::Assignment {
+        partitions: parts,
+        starts,
+        ..
+    }) = messages.last()
+    else {
+        panic!("{messages:?}");
     };
     assert_eq!((parts, starts.len()), (&before.1, 3));
-    assert!(world.take(other).iter().all(|one| *one == Message::Beat));
-    let place = before.1.iter().next().unwrap();
-    let late = world.commit_as("g", Some(("a", before.0)), vec![item(place, 1)]);
+    assert!(
+        world
+            .take(other)
+            .iter()
+            .all(|one| *one == Message::Heartbeat)
+    );
+    let partition = before.1.iter().next().unwrap();
+    let late = world.commit_as("g", Some(("a", before.0)), vec![item(partition, 1)]);
     assert!(matches!(late, Err(Error::Fenced(_))));
     // The member leaves temporarily, so its partitions are not reassigned.
     world.settle(&[b, other]);
@@ -219,7 +244,12 @@ fn a_static_member_replaces_its_predecessor() {
         will_return: true,
     });
     world.pass(1000);
-    assert!(world.take(other).iter().all(|one| *one == Message::Beat));
+    assert!(
+        world
+            .take(other)
+            .iter()
+            .all(|one| *one == Message::Heartbeat)
+    );
     world.fail_over();
     let c = world.join(fixed("c"));
     assert!(world.settle(&[c])[&c].1 == before.1);
@@ -246,7 +276,9 @@ fn unresponsive_slow_or_stuck_members_are_evicted() {
     let c = world.join(join("g", "c", "t"));
     world.pass(100);
     world.pass(1_000);
-    assert!(matches!(ended(&world.take(b)), Some(Error::Fenced(why)) if why.contains("release")));
+    assert!(
+        matches!(ended(&world.take(b)), Some(Error::Fenced(reason)) if reason.contains("release"))
+    );
     // The member's partitions are not reassigned while it may be unaware of its removal.
     assert!(world.settle(&[c])[&c].1.is_empty());
     for _ in 0..3 {
@@ -269,50 +301,52 @@ fn unresponsive_slow_or_stuck_members_are_evicted() {
 #[test]
 fn invalid_joins_are_rejected_and_leave_no_state() {
     let mut world = world();
-    let refuse = |world: &mut World, change: &dyn Fn(&mut Join)| {
+    let reject = |world: &mut World, change: &dyn Fn(&mut Join)| {
         let mut wrong = join("g", "wrong", "t");
         change(&mut wrong);
         let link = world.join(wrong);
-        let told = world.take(link);
-        ended(&told).cloned().unwrap_or_else(|| panic!("{told:?}"))
+        let messages = world.take(link);
+        ended(&messages)
+            .cloned()
+            .unwrap_or_else(|| panic!("{messages:?}"))
     };
     let invalid =
         |error: Error, field: &str| matches!(error, Error::Invalid { field: f, .. } if f == field);
     assert!(invalid(
-        refuse(&mut world, &|j| j.group = "".into()),
+        reject(&mut world, &|j| j.group = "".into()),
         "group_id"
     ));
     assert!(invalid(
-        refuse(&mut world, &|j| j.group = "a\nb".into()),
+        reject(&mut world, &|j| j.group = "a\nb".into()),
         "group_id"
     ));
     assert!(invalid(
-        refuse(&mut world, &|j| j.instance = Some("x".repeat(250).into())),
+        reject(&mut world, &|j| j.instance = Some("x".repeat(250).into())),
         "instance_id"
     ));
     assert!(invalid(
-        refuse(&mut world, &|j| j.session_ms = 1),
+        reject(&mut world, &|j| j.session_ms = 1),
         "session_timeout_ms"
     ));
     assert!(invalid(
-        refuse(&mut world, &|j| j.session_ms = -1),
+        reject(&mut world, &|j| j.session_ms = -1),
         "session_timeout_ms"
     ));
     assert!(invalid(
-        refuse(&mut world, &|j| j.rebalance_ms = i64::MAX),
+        reject(&mut world, &|j| j.rebalance_ms = i64::MAX),
         "rebalance_timeout_ms"
     ));
     assert!(invalid(
-        refuse(&mut world, &|j| j.poll_ms = i64::MIN),
+        reject(&mut world, &|j| j.poll_ms = i64::MIN),
         "max_poll_interval_ms"
     ));
     let to = |topic: &str| Subscription::new(vec![topic.to_owned()], None).unwrap();
     assert_eq!(
-        refuse(&mut world, &|j| j.subscription = to("nope")),
+        reject(&mut world, &|j| j.subscription = to("nope")),
         Error::UnknownTopicNamed("nope".to_owned())
     );
     assert!(invalid(
-        refuse(&mut world, &|j| j.subscription = to("__groups")),
+        reject(&mut world, &|j| j.subscription = to("__groups")),
         "subscription.topics"
     ));
     assert_eq!(world.core.count(), 0);
@@ -329,7 +363,7 @@ fn invalid_joins_are_rejected_and_leave_no_state() {
     let a = world.join(join("g", "a", "t"));
     world.settle(&[a]);
     assert_eq!(
-        refuse(&mut world, &|j| j.assignor = Some(Assignor::Range)),
+        reject(&mut world, &|j| j.assignor = Some(Assignor::Range)),
         Error::InconsistentAssignor("sticky")
     );
     let full = std::sync::Arc::new(crate::groups::limits::Settings {
@@ -339,13 +373,13 @@ fn invalid_joins_are_rejected_and_leave_no_state() {
     world.settings = full;
     world.fail_over();
     assert!(matches!(
-        refuse(&mut world, &|_| ()),
+        reject(&mut world, &|_| ()),
         Error::Full { limit: 1, .. }
     ));
 }
 
 #[test]
-fn topics_come_grow_and_go() {
+fn topics_are_created_expanded_and_deleted() {
     let mut world = world();
     let mut all = join("g", "a", "t");
     all.subscription = Subscription::new(vec![], Some(".*".to_owned())).unwrap();
@@ -379,30 +413,34 @@ fn offsets_are_moved_deleted_and_expire() {
     let mut world = world();
     let items = vec![item(tp(1, 0), 10), item(tp(2, 0), 20)];
     assert_eq!(world.commit_as("g", None, items), Ok(vec![None, None]));
-    let answer = world.call(|call| Input::Reset {
+    let response = world.call(|call| Input::Reset {
         call,
         group: "g".into(),
         offsets: vec![(tp(1, 0), 3)],
     });
-    assert!(matches!(answer, GroupResponse::Items(items) if items[0].is_ok()));
+    assert!(matches!(response, GroupResponse::Items(items) if items[0].is_ok()));
     assert_eq!(world.fetch("g").unwrap()[&tp(1, 0)], 3);
     let a = world.join(join("g", "a", "t"));
     world.settle(&[a]);
-    let which = || OffsetSelection::These(vec![(tp(1, 0).topic, None), (tp(2, 0).topic, None)]);
-    let answer = world.call(|call| Input::DeleteOffsets {
+    let selection =
+        || OffsetSelection::Selected(vec![(tp(1, 0).topic, None), (tp(2, 0).topic, None)]);
+    let response = world.call(|call| Input::DeleteOffsets {
         call,
         group: "g".into(),
-        which: which(),
+        selection: selection(),
     });
-    let GroupResponse::Items(results) = answer else {
-        panic!("{answer:?}");
+    let GroupResponse::Items(results) = response else {
+        panic!("{response:?}");
     };
     assert!(results[0].is_err() && results[1].is_ok());
-    let refused = world.call(|call| Input::DeleteGroup {
+    let rejected = world.call(|call| Input::DeleteGroup {
         call,
         group: "g".into(),
     });
-    assert!(matches!(refused, GroupResponse::Failed(Error::NotEmpty(1))));
+    assert!(matches!(
+        rejected,
+        GroupResponse::Failed(Error::NotEmpty(1))
+    ));
     world.step(Input::Leave {
         link: a,
         will_return: false,
@@ -487,7 +525,7 @@ fn a_read_waits_for_a_commit_of_its_own() {
     world.input(Input::Fetch {
         call,
         group: "g".into(),
-        which: OffsetSelection::All,
+        selection: OffsetSelection::All,
     });
     assert!(world.responses.is_empty());
     world.commit();
@@ -511,13 +549,13 @@ fn the_assignor_that_most_members_want_is_taken() {
     ] {
         world.join(want(id, wanted));
         world.pass(30);
-        let answer = world.call(|call| Input::List {
+        let response = world.call(|call| Input::List {
             call,
             prefix: String::new(),
         });
         assert!(
-            matches!(&answer, GroupResponse::Groups(groups) if groups[0].assignor == taken),
-            "{id}: {answer:?}"
+            matches!(&response, GroupResponse::Groups(groups) if groups[0].assignor == taken),
+            "{id}: {response:?}"
         );
     }
 }
@@ -526,11 +564,11 @@ fn the_assignor_that_most_members_want_is_taken() {
 fn group_state_reflects_current_activity() {
     let mut world = world();
     let state = |world: &mut World| {
-        let answer = world.call(|call| Input::List {
+        let response = world.call(|call| Input::List {
             call,
             prefix: String::new(),
         });
-        match answer {
+        match response {
             GroupResponse::Groups(groups) => groups[0].state,
             other => panic!("{other:?}"),
         }
@@ -539,7 +577,7 @@ fn group_state_reflects_current_activity() {
     assert_eq!(state(&mut world), GroupPhase::Reconciling);
     world.settle(&[a]);
     assert_eq!(state(&mut world), GroupPhase::Stable);
-    world.step(Input::Broken { link: a });
+    world.step(Input::Disconnected { link: a });
     world.pass(20_000);
     assert_eq!(state(&mut world), GroupPhase::Empty);
     assert!(PartitionSet::default().is_empty());
@@ -554,11 +592,11 @@ fn member_that_missed_a_revocation_keeps_its_other_partitions() {
     assert_eq!(parts.len(), 3);
     world.join(join("g", "m2", "t"));
     world.pass(1_000);
-    let told = world.take(one);
+    let messages = world.take(one);
     let newer =
         |message: &Message| matches!(message, Message::Assignment { epoch: at, .. } if *at > epoch);
-    assert!(told.iter().any(newer), "{told:?}");
-    world.die(|appended| appended);
+    assert!(messages.iter().any(newer), "{messages:?}");
+    world.crash(|appended| appended);
     let again = world.fresh();
     let resume = Box::new(Resume {
         group: "g".into(),

@@ -67,7 +67,7 @@ fn offset(group: &str, tp: Tp, offset: i64) -> Record {
 /// A coordinator that replays these records.
 fn world(records: &[Record]) -> World {
     let mut world = World::new(topics(1, &[("t", 1, 4)]));
-    world.log = records.iter().map(|one| one.encode(false)).collect();
+    world.log = records.iter().map(|record| record.encode(false)).collect();
     let replay = world.replay();
     world.core = replay.finish(world.now, Arc::clone(&world.topics));
     world.collect();
@@ -75,7 +75,7 @@ fn world(records: &[Record]) -> World {
     world
 }
 
-fn round(group: &str, members: usize) -> Record {
+fn generation_record(group: &str, members: usize) -> Record {
     let member = crate::groups::core::classic::api::MemberRecord {
         id: "c".into(),
         instance: None,
@@ -88,9 +88,9 @@ fn round(group: &str, members: usize) -> Record {
         assignment: bytes::Bytes::new(),
         held: PartitionSet::default(),
     };
-    Record::Round {
+    Record::Generation {
         group: group.into(),
-        round: Box::new(GenerationRecord {
+        generation: Box::new(GenerationRecord {
             generation: 1,
             kind: "consumer".into(),
             protocol: "range".into(),
@@ -105,7 +105,7 @@ fn round(group: &str, members: usize) -> Record {
 #[test]
 fn records_before_the_group_record_are_applied() {
     let mut world = world(&[
-        round("a", 0),
+        generation_record("a", 0),
         group("a", None),
         member("a", "m"),
         offset("b", tp(1, 0), 7),
@@ -124,7 +124,7 @@ fn inconsistent_ownership_evicts_members_and_keeps_offsets() {
     for contradiction in [
         vec![grant("a", "x", &[tp(1, 3)])],
         vec![member("a", "n"), grant("a", "n", &[tp(1, 0), tp(1, 1)])],
-        vec![round("a", 1)],
+        vec![generation_record("a", 1)],
     ] {
         let mut log = vec![group("a", None), member("a", "m")];
         log.push(grant("a", "m", &[tp(1, 0)]));
@@ -134,8 +134,8 @@ fn inconsistent_ownership_evicts_members_and_keeps_offsets() {
         let mut old = join("a", "x", "t");
         old.returning = Some(("m".into(), 2));
         let link = world.join(old);
-        let told = world.take(link);
-        assert!(matches!(told[..], [Message::End(Error::Fenced(_))]));
+        let messages = world.take(link);
+        assert!(matches!(messages[..], [Message::End(Error::Fenced(_))]));
         // The old member may not have noticed yet, so no other member consumes until its session
         // expires.
         let link = world.join(join("a", "new", "t"));
@@ -143,8 +143,11 @@ fn inconsistent_ownership_evicts_members_and_keeps_offsets() {
             world.pass(1_000);
             world.heartbeat(link, None);
         }
-        let told = world.take(link);
-        assert!(!format!("{told:?}").contains("Assignment"), "{told:?}");
+        let messages = world.take(link);
+        assert!(
+            !format!("{messages:?}").contains("Assignment"),
+            "{messages:?}"
+        );
         assert_eq!(world.settle(&[link])[&link].1.len(), 4);
         assert_eq!(world.fetch("a").unwrap()[&tp(1, 0)], 7);
         // The records that the coordinator wrote are consistent on their own.
@@ -154,7 +157,7 @@ fn inconsistent_ownership_evicts_members_and_keeps_offsets() {
 }
 
 #[test]
-fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
+fn group_with_an_unreadable_record_waits_for_repair() {
     let mut world = world(&[
         group("a", Some(5)),
         offset("a", tp(1, 0), 7),
@@ -169,13 +172,13 @@ fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
         world.collect();
         world.commit();
     };
-    let repair = |world: &mut World, only_look| {
-        let answer = world.call(|call| Input::Repair {
+    let repair = |world: &mut World, dry_run| {
+        let response = world.call(|call| Input::Repair {
             call,
             group: "a".into(),
-            dry_run: only_look,
+            dry_run,
         });
-        match answer {
+        match response {
             GroupResponse::Repaired(repair) => repair,
             other => panic!("{other:?}"),
         }
@@ -196,18 +199,18 @@ fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
         // The group was unavailable during this time, so none of its state expires.
         world.pass(30 * 86_400_000);
         let expected = Repair {
-            unread: 1,
+            unreadable: 1,
             offsets: 1,
         };
         assert_eq!(repair(&mut world, true), expected);
         world.write_snapshot(None);
     }
-    assert_eq!(repair(&mut world, false).unread, 1);
+    assert_eq!(repair(&mut world, false).unreadable, 1);
     assert_eq!(world.fetch("a").unwrap()[&tp(1, 0)], 7);
     assert_eq!(
         repair(&mut world, false),
         Repair {
-            unread: 0,
+            unreadable: 0,
             offsets: 1
         }
     );
@@ -221,7 +224,7 @@ fn a_group_with_a_record_that_cant_be_read_waits_for_its_repair() {
 fn others(world: &World, replay: Replay) -> BTreeMap<String, Record> {
     let groups = replay.finish(world.now, Arc::clone(&world.topics));
     let mut all = persisted_state(&groups);
-    all.retain(|what, _| !what.starts_with('a'));
+    all.retain(|key, _| !key.starts_with('a'));
     all
 }
 

@@ -16,7 +16,7 @@ use super::world::*;
 use crate::groups::bugs::Bug;
 use crate::groups::core::api::*;
 use crate::groups::core::classic::api::{
-    ClassicRequest, Join as Come, MemberIdentity, Reply, Share,
+    ClassicRequest, Join as Come, MemberAssignment, MemberIdentity, Reply,
 };
 use crate::groups::limits::Settings;
 use crate::groups::parts::{TopicId, Tp};
@@ -36,7 +36,7 @@ struct Known {
     group: Arc<str>,
     id: Arc<str>,
     generation: i32,
-    fellows: Vec<Arc<str>>,
+    members: Vec<Arc<str>>,
 }
 
 struct Mix {
@@ -51,7 +51,7 @@ struct Mix {
     is_classic: bool,
     pending_calls: BTreeMap<Call, Arc<str>>,
     revision: u64,
-    met: BTreeMap<&'static str, usize>,
+    coverage: BTreeMap<&'static str, usize>,
 }
 
 impl Mix {
@@ -72,12 +72,12 @@ impl Mix {
             is_classic: false,
             pending_calls: BTreeMap::new(),
             revision: 1,
-            met: BTreeMap::new(),
+            coverage: BTreeMap::new(),
         }
     }
 
-    fn meet(&mut self, what: &'static str) {
-        *self.met.entry(what).or_default() += 1;
+    fn cover(&mut self, event: &'static str) {
+        *self.coverage.entry(event).or_default() += 1;
     }
 
     fn one_of<T: Clone>(&mut self, all: &[T]) -> Option<T> {
@@ -120,18 +120,18 @@ impl Mix {
         Subscription::new(named, pattern).unwrap()
     }
 
-    fn ask(&mut self, group: &Arc<str>, input: impl FnOnce(Call, Arc<str>) -> Input) {
+    fn send(&mut self, group: &Arc<str>, input: impl FnOnce(Call, Arc<str>) -> Input) {
         let call = self.world.fresh();
         self.pending_calls.insert(call, Arc::clone(group));
         let input = input(call, Arc::clone(group));
         self.world.input(input);
     }
 
-    fn question(&mut self, group: &Arc<str>, question: ClassicRequest) {
-        self.ask(group, |call, group| Input::Classic {
+    fn send_classic(&mut self, group: &Arc<str>, request: ClassicRequest) {
+        self.send(group, |call, group| Input::Classic {
             call,
             group,
-            question,
+            request,
         });
     }
 
@@ -139,7 +139,7 @@ impl Mix {
         let (group, link) = (self.group(), self.world.fresh());
         let id = self.id(&group);
         let mut join = join(&group, &id, "t");
-        join.waits = true;
+        join.allows_missing_topics = true;
         join.subscription = self.subscription();
         join.instance = self.instance();
         join.session_ms = self.one_of(&[500, 3_000, 10_000]).unwrap();
@@ -167,7 +167,7 @@ impl Mix {
         self.world.input(Input::Join { link, join });
     }
 
-    fn come(&mut self) {
+    fn classic_join(&mut self) {
         let group = self.group();
         let instance = self.instance();
         let known = match self.rng.one_in(3) {
@@ -191,14 +191,14 @@ impl Mix {
             requires_member_id: !self.rng.one_in(4),
             may_skip: self.rng.one_in(2),
         };
-        self.question(&group, ClassicRequest::Join(Box::new(join)));
+        self.send_classic(&group, ClassicRequest::Join(Box::new(join)));
     }
 
     /// A member identity, either received from the coordinator or invented.
     fn named(&mut self, group: &Arc<str>) -> (MemberIdentity, Known) {
         let id = self.id(group);
-        let mut told = self.classic.iter().rev();
-        let known = told.find(|one| one.group == *group && one.id == id);
+        let mut received = self.classic.iter().rev();
+        let known = received.find(|one| one.group == *group && one.id == id);
         let mut known = known.cloned().unwrap_or_default();
         if self.rng.one_in(8) {
             known.generation = self.rng.below(6) as i32;
@@ -214,18 +214,18 @@ impl Mix {
     fn sync(&mut self) {
         let group = self.group();
         let (member, known) = self.named(&group);
-        let shares = known.fellows.iter().map(|fellow| Share {
+        let shares = known.members.iter().map(|fellow| MemberAssignment {
             member: Arc::clone(fellow),
             assignment: Bytes::from(fellow.to_string()),
             held: vec![("t".into(), vec![self.rng.below(3) as u32])],
         });
         let shares = shares.collect();
-        let question = ClassicRequest::Sync {
+        let request = ClassicRequest::Sync {
             member,
             expects: (None, None),
-            shares,
+            assignments: shares,
         };
-        self.question(&group, question);
+        self.send_classic(&group, request);
     }
 
     fn commit(&mut self) {
@@ -244,7 +244,7 @@ impl Mix {
             item
         });
         let items = items.collect();
-        self.ask(&group, |call, group| Input::Commit {
+        self.send(&group, |call, group| Input::Commit {
             call,
             group,
             member,
@@ -254,15 +254,23 @@ impl Mix {
 
     fn manage(&mut self) {
         let group = self.group();
-        let which = match self.rng.one_in(2) {
+        let selection = match self.rng.one_in(2) {
             true => OffsetSelection::All,
-            false => OffsetSelection::These(vec![(self.tp().topic, None)]),
+            false => OffsetSelection::Selected(vec![(self.tp().topic, None)]),
         };
         let offsets = vec![(self.tp(), self.rng.below(9) as i64)];
-        let what = self.rng.below(6);
-        self.ask(&group, |call, group| match what {
-            0 => Input::Fetch { call, group, which },
-            1 => Input::DeleteOffsets { call, group, which },
+        let event = self.rng.below(6);
+        self.send(&group, |call, group| match event {
+            0 => Input::Fetch {
+                call,
+                group,
+                selection,
+            },
+            1 => Input::DeleteOffsets {
+                call,
+                group,
+                selection,
+            },
             2 => Input::DeleteGroup { call, group },
             3 => Input::Describe { call, group },
             4 => Input::Repair {
@@ -298,8 +306,8 @@ impl Mix {
             0..=14 if self.is_classic => self.sync(),
             0..=14 => self.join(),
             15..=34 => {
-                let told = self.epochs.get(&link).copied();
-                let applied = told.filter(|_| !self.rng.one_in(4));
+                let received = self.epochs.get(&link).copied();
+                let applied = received.filter(|_| !self.rng.one_in(4));
                 self.world.input(Input::Heartbeat {
                     link,
                     applied,
@@ -311,27 +319,27 @@ impl Mix {
                 self.world.input(Input::Subscribe {
                     link,
                     subscription,
-                    waits: true,
+                    allows_missing_topics: true,
                 });
             }
             38..=41 => {
                 let will_return = self.rng.one_in(2);
                 self.world.input(Input::Leave { link, will_return });
             }
-            42..=44 => self.world.input(Input::Broken { link }),
+            42..=44 => self.world.input(Input::Disconnected { link }),
             45..=54 => self.commit(),
             55..=60 => self.manage(),
-            61..=73 => self.come(),
+            61..=73 => self.classic_join(),
             74..=83 => self.sync(),
             84..=87 => {
                 let group = self.group();
                 let (member, _) = self.named(&group);
-                self.question(&group, ClassicRequest::Heartbeat(member));
+                self.send_classic(&group, ClassicRequest::Heartbeat(member));
             }
             88..=90 => {
                 let group = self.group();
                 let (member, _) = self.named(&group);
-                self.question(&group, ClassicRequest::Leave(vec![member]));
+                self.send_classic(&group, ClassicRequest::Leave(vec![member]));
             }
             91..=92 => self.change_topics(),
             93..=94 => {
@@ -353,14 +361,14 @@ impl Mix {
 
     fn fail_over(&mut self) {
         let rng = &mut self.rng;
-        self.world.die(|of| rng.below(of as u64 + 1) as usize);
+        self.world.crash(|of| rng.below(of as u64 + 1) as usize);
         self.world.core.persist_generations(true);
         self.world.core.allow_upgrades(true);
         // Requests sent before the failover get no response.
         self.pending_calls.clear();
         self.world.responses.clear();
         self.links.clear();
-        self.meet("failover");
+        self.cover("failover");
     }
 
     fn receive_responses(&mut self) {
@@ -369,33 +377,33 @@ impl Mix {
                 match message {
                     Message::Assignment { epoch, .. } => {
                         self.epochs.insert(link, epoch);
-                        self.meet("assignment");
+                        self.cover("assignment");
                     }
                     Message::End(_) | Message::Left => self.links.retain(|one| *one != link),
-                    Message::Welcome { .. } | Message::Beat => {}
+                    Message::Welcome { .. } | Message::Heartbeat => {}
                 }
             }
         }
-        for (call, answer) in std::mem::take(&mut self.world.responses) {
+        for (call, response) in std::mem::take(&mut self.world.responses) {
             let group = self
                 .pending_calls
                 .remove(&call)
                 .expect("asked once, answered once");
-            let (what, told) = match answer {
-                GroupResponse::Classic(Reply::Promised(id)) => {
+            let (event, received) = match response {
+                GroupResponse::Classic(Reply::MemberIdRequired(id)) => {
                     let (group, generation) = (Arc::clone(&group), -1);
                     let known = Known {
                         group,
                         id,
                         generation,
-                        fellows: Vec::new(),
+                        members: Vec::new(),
                     };
                     ("promise", Some(known))
                 }
                 GroupResponse::Classic(Reply::Joined {
                     member,
                     generation,
-                    fellows,
+                    members: fellows,
                     ..
                 }) => {
                     let fellows = fellows.into_iter().map(|fellow| fellow.id).collect();
@@ -403,17 +411,17 @@ impl Mix {
                         group: Arc::clone(&group),
                         id: member,
                         generation,
-                        fellows,
+                        members: fellows,
                     };
                     ("round", Some(known))
                 }
                 GroupResponse::Classic(Reply::Synced { .. }) => ("share", None),
-                GroupResponse::Classic(Reply::Assigned) => ("upgraded", None),
+                GroupResponse::Classic(Reply::ServerAssigned) => ("upgraded", None),
                 GroupResponse::Items(items) if items.iter().any(Result::is_ok) => ("offset", None),
                 _ => ("other", None),
             };
-            self.meet(what);
-            if let Some(known) = told {
+            self.cover(event);
+            if let Some(known) = received {
                 let old = |one: &Known| one.group == known.group && one.id == known.id;
                 self.classic.retain(|one| !old(one));
                 self.classic.push_back(known);
@@ -439,7 +447,7 @@ impl Mix {
             }
         }
         self.rest();
-        self.met
+        self.coverage
     }
 
     /// Lets time pass without requests.
@@ -486,11 +494,11 @@ fn random_requests_produce_a_consistent_log() {
     let mut met: BTreeMap<&str, usize> = BTreeMap::new();
     for seed in 0..seeds(150) {
         let seen = catch_unwind(|| Mix::new(seed, None).run());
-        for (what, times) in seen.unwrap_or_else(|_| panic!("seed {seed}")) {
-            *met.entry(what).or_default() += times;
+        for (event, times) in seen.unwrap_or_else(|_| panic!("seed {seed}")) {
+            *met.entry(event).or_default() += times;
         }
     }
-    for what in [
+    for event in [
         "assignment",
         "failover",
         "offset",
@@ -499,13 +507,13 @@ fn random_requests_produce_a_consistent_log() {
         "share",
         "upgraded",
     ] {
-        assert!(met.get(what).is_some_and(|times| *times > 20), "{met:?}");
+        assert!(met.get(event).is_some_and(|times| *times > 20), "{met:?}");
     }
 }
 
 /// A crash during a protocol upgrade or member replacement loses no member and frees no partition
 /// in use.
-fn changes_are_whole(bug: Option<Bug>) {
+fn check_changes_are_atomic(bug: Option<Bug>) {
     for keep in 0..30 {
         let settings = Settings {
             bug,
@@ -524,7 +532,7 @@ fn changes_are_whole(bug: Option<Bug>) {
             let link = world.fresh();
             let join = Box::new(fixed(id));
             world.input(Input::Join { link, join });
-            world.die(|of| keep.min(of));
+            world.crash(|of| keep.min(of));
             world.core.persist_generations(true);
             world.core.allow_upgrades(true);
             let GroupResponse::Description(group) = world.call(|call| Input::Describe {
@@ -544,25 +552,25 @@ fn changes_are_whole(bug: Option<Bug>) {
 }
 
 #[test]
-fn a_change_is_made_as_a_whole_or_not_at_all() {
-    changes_are_whole(None);
+fn changes_are_atomic() {
+    check_changes_are_atomic(None);
 }
 
 #[test]
 fn injected_bugs_are_detected() {
     // Panics are expected, but only on this thread.
-    let here = std::thread::current().id();
-    let told = std::panic::take_hook();
+    let test_thread = std::thread::current().id();
+    let received = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        if std::thread::current().id() != here {
-            told(panic);
+        if std::thread::current().id() != test_thread {
+            received(panic);
         }
     }));
     let is_missed = |bug: &&Bug| {
         let fails = |seed: &u64| match bug {
             // A partially written change also replays consistently, so this bug needs its own
             // check.
-            Bug::CutChanges => catch_unwind(|| changes_are_whole(Some(**bug))).is_err(),
+            Bug::CutChanges => catch_unwind(|| check_changes_are_atomic(Some(**bug))).is_err(),
             _ => fails(*seed, Some(**bug)),
         };
         let found = (0..INJECTED_BUG_SEEDS).find(fails);

@@ -48,9 +48,9 @@ struct Client {
     reports_changes_only: bool,
     heartbeat_at: u64,
     /// The send times of heartbeats that have no response yet.
-    unanswered: VecDeque<u64>,
+    pending_heartbeats: VecDeque<u64>,
     /// The client may consume until this time.
-    may_until: u64,
+    lease_until: u64,
     silent_until: u64,
     gone: bool,
     /// Another member has taken this instance ID.
@@ -72,7 +72,7 @@ impl Client {
         self.received = None;
         self.applied = false;
         self.reports_changes_only = false;
-        self.unanswered.clear();
+        self.pending_heartbeats.clear();
     }
 }
 
@@ -85,7 +85,7 @@ struct Sim {
     commits: BTreeMap<Call, (usize, Vec<(Tp, i64)>)>,
     partitions: usize,
     names: u64,
-    met: BTreeMap<&'static str, usize>,
+    coverage: BTreeMap<&'static str, usize>,
 }
 
 impl Sim {
@@ -100,12 +100,12 @@ impl Sim {
             commits: BTreeMap::new(),
             partitions: 11,
             names: 0,
-            met: BTreeMap::new(),
+            coverage: BTreeMap::new(),
         }
     }
 
-    fn meet(&mut self, what: &'static str) {
-        *self.met.entry(what).or_default() += 1;
+    fn cover(&mut self, event: &'static str) {
+        *self.coverage.entry(event).or_default() += 1;
     }
 
     fn now(&self) -> u64 {
@@ -128,7 +128,7 @@ impl Sim {
             client.reports_changes_only = true;
             client.link = Some(link);
             client.heartbeat_at = now + HEARTBEAT_MS;
-            client.unanswered.push_back(now);
+            client.pending_heartbeats.push_back(now);
             let resume = Box::new(Resume {
                 group: "g".into(),
                 member: member.as_str().into(),
@@ -137,7 +137,7 @@ impl Sim {
                 owned: None,
             });
             self.world.input(Input::Resume { link, resume });
-            return self.meet("resumed");
+            return self.cover("resumed");
         }
         let mut join = join("g", &format!("m{}", self.names), "t");
         let pattern = at.is_multiple_of(3).then(|| "[tu]".to_owned());
@@ -155,7 +155,7 @@ impl Sim {
         client.replaced &= client.member.is_some();
         client.link = Some(link);
         client.heartbeat_at = now + HEARTBEAT_MS;
-        client.unanswered.push_back(now);
+        client.pending_heartbeats.push_back(now);
         if join.returning.is_none() && join.instance.is_some() {
             for other in &mut self.clients {
                 other.replaced |= other.instance == join.instance.as_deref().map(str::to_owned)
@@ -173,7 +173,7 @@ impl Sim {
             return;
         }
         // By the client's own clock, other members may now consume its partitions.
-        if client.member.is_some() && client.may_until <= now {
+        if client.member.is_some() && client.lease_until <= now {
             client.stop();
         }
         let Some(link) = client.link else {
@@ -188,18 +188,18 @@ impl Sim {
             match message {
                 Message::Welcome { member, .. } => {
                     client.member = Some(member.to_string());
-                    if let Some(sent) = client.unanswered.pop_front() {
-                        client.may_until = sent + SESSION_MS;
+                    if let Some(sent) = client.pending_heartbeats.pop_front() {
+                        client.lease_until = sent + SESSION_MS;
                     }
                 }
-                Message::Beat => {
-                    if let Some(sent) = client.unanswered.pop_front() {
-                        client.may_until = sent + SESSION_MS;
+                Message::Heartbeat => {
+                    if let Some(sent) = client.pending_heartbeats.pop_front() {
+                        client.lease_until = sent + SESSION_MS;
                     }
                 }
                 Message::Assignment {
                     epoch,
-                    parts,
+                    partitions: parts,
                     starts,
                 } => {
                     let is_one = client.received.is_none() || client.reports_changes_only;
@@ -209,12 +209,12 @@ impl Sim {
                 Message::Left => ended = true,
                 Message::End(error) => {
                     ended = true;
-                    let what = match error {
+                    let event = match error {
                         crate::groups::error::Error::Fenced(_) => "fenced",
                         crate::groups::error::Error::InstanceFenced => "instance fenced",
                         other => panic!("{other}"),
                     };
-                    self.meet(what);
+                    self.cover(event);
                 }
             }
         }
@@ -227,7 +227,7 @@ impl Sim {
         let client = &mut self.clients[at];
         if client.heartbeat_at <= now && client.member.is_some() {
             client.heartbeat_at = now + HEARTBEAT_MS;
-            client.unanswered.push_back(now);
+            client.pending_heartbeats.push_back(now);
             let applied = client.applied.then_some(client.epoch);
             self.world.input(Input::Heartbeat {
                 link,
@@ -283,7 +283,7 @@ impl Sim {
             assert!(offset >= acked, "{:?} moved back", start.tp);
         }
         if !parts.is_empty() {
-            self.meet("assigned");
+            self.cover("assigned");
         }
     }
 
@@ -318,9 +318,9 @@ impl Sim {
     }
 
     fn handle_responses(&mut self) {
-        for (call, answer) in std::mem::take(&mut self.world.responses) {
+        for (call, response) in std::mem::take(&mut self.world.responses) {
             let Some((_, items)) = self.commits.remove(&call) else {
-                if let GroupResponse::Offsets(offsets) = answer {
+                if let GroupResponse::Offsets(offsets) = response {
                     let offsets: BTreeMap<Tp, i64> = offsets
                         .into_iter()
                         .filter_map(|(tp, one)| Some((tp, one?.offset)))
@@ -328,19 +328,19 @@ impl Sim {
                     for (tp, acked) in &self.acked {
                         assert!(offsets.get(tp).is_some_and(|offset| offset >= acked));
                     }
-                    self.meet("read");
+                    self.cover("read");
                 }
                 continue;
             };
-            if let GroupResponse::Items(results) = answer {
+            if let GroupResponse::Items(results) = response {
                 for (result, (tp, offset)) in results.into_iter().zip(items) {
                     match result {
                         Ok(_) => {
                             let acked = self.acked.entry(tp).or_default();
                             *acked = offset.max(*acked);
-                            self.meet("committed");
+                            self.cover("committed");
                         }
-                        Err(_) => self.meet("commit refused"),
+                        Err(_) => self.cover("commit refused"),
                     }
                 }
             }
@@ -350,7 +350,7 @@ impl Sim {
     fn check(&self) {
         let mut readers: BTreeMap<Tp, &str> = BTreeMap::new();
         for client in &self.clients {
-            if client.gone || client.replaced || client.may_until <= self.now() {
+            if client.gone || client.replaced || client.lease_until <= self.now() {
                 continue;
             }
             for tp in &client.reads {
@@ -381,18 +381,18 @@ impl Sim {
                 // The client crashes, and another process may replace it.
                 self.clients[at].stop();
                 self.clients[at].gone = self.rng.one_in(4);
-                self.meet("crash");
+                self.cover("crash");
             }
             (6 | 7, Some(at)) => {
                 let for_ms = self.rng.below(3 * SESSION_MS);
                 self.clients[at].silent_until = now + for_ms;
-                self.meet("silence");
+                self.cover("silence");
             }
             (8 | 9, Some(at)) => {
                 if let Some(link) = self.clients[at].link {
                     self.clients[at].disconnect();
-                    self.world.input(Input::Broken { link });
-                    self.meet("broken");
+                    self.world.input(Input::Disconnected { link });
+                    self.cover("broken");
                 }
             }
             (10, Some(at)) => {
@@ -401,7 +401,7 @@ impl Sim {
                     self.clients[at].reads.clear();
                     self.world.input(Input::Leave { link, will_return });
                     self.clients[at].stop();
-                    self.meet("leave");
+                    self.cover("leave");
                 }
             }
             (11, _) if self.rng.one_in(2) => self.fail_over(),
@@ -414,7 +414,7 @@ impl Sim {
                     // The snapshot was interrupted because its leader failed.
                     self.fail_over();
                 }
-                self.meet("image");
+                self.cover("image");
             }
             (16, _) if self.partitions < 20 => {
                 self.partitions += 1;
@@ -428,7 +428,7 @@ impl Sim {
                 self.world.input(Input::Fetch {
                     call,
                     group: "g".into(),
-                    which: OffsetSelection::All,
+                    selection: OffsetSelection::All,
                 });
             }
             _ => {}
@@ -439,12 +439,12 @@ impl Sim {
     /// lost.
     fn fail_over(&mut self) {
         let rng = &mut self.rng;
-        self.world.die(|of| rng.below(of as u64 + 1) as usize);
+        self.world.crash(|of| rng.below(of as u64 + 1) as usize);
         self.commits.clear();
         for client in &mut self.clients {
             client.disconnect();
         }
-        self.meet("failover");
+        self.cover("failover");
     }
 
     fn pass(&mut self) {
@@ -488,7 +488,7 @@ impl Sim {
             self.check();
         }
         self.settled();
-        self.met
+        self.coverage
     }
 
     fn settled(&mut self) {
@@ -497,14 +497,14 @@ impl Sim {
         }
         let counts: Vec<usize> = self.clients.iter().map(|one| one.reads.len()).collect();
         assert_eq!(counts.iter().sum::<usize>(), self.partitions, "{counts:?}");
-        let (least, most) = (counts.iter().min().unwrap(), counts.iter().max().unwrap());
-        assert!(most - least <= 1, "{counts:?}");
-        let answer = self.world.call(|call| Input::Describe {
+        let (min, max) = (counts.iter().min().unwrap(), counts.iter().max().unwrap());
+        assert!(max - min <= 1, "{counts:?}");
+        let response = self.world.call(|call| Input::Describe {
             call,
             group: "g".into(),
         });
-        let GroupResponse::Description(described) = answer else {
-            panic!("{answer:?}");
+        let GroupResponse::Description(described) = response else {
+            panic!("{response:?}");
         };
         assert_eq!(described.summary.state, GroupPhase::Stable);
         assert_eq!(described.members.len(), self.clients.len());
@@ -526,8 +526,8 @@ fn random_histories() {
             Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < seeds)
         {
             let seen = std::panic::catch_unwind(|| Sim::new(seed).run());
-            for (what, times) in seen.unwrap_or_else(|_| panic!("seed {seed}")) {
-                *met.entry(what).or_default() += times;
+            for (event, times) in seen.unwrap_or_else(|_| panic!("seed {seed}")) {
+                *met.entry(event).or_default() += times;
             }
         }
         met
@@ -536,12 +536,12 @@ fn random_histories() {
     let mut met: BTreeMap<&str, usize> = BTreeMap::new();
     std::thread::scope(|scope| {
         let running: Vec<_> = (0..threads).map(|_| scope.spawn(run)).collect();
-        for (what, times) in running.into_iter().flat_map(|one| one.join().unwrap()) {
-            *met.entry(what).or_default() += times;
+        for (event, times) in running.into_iter().flat_map(|one| one.join().unwrap()) {
+            *met.entry(event).or_default() += times;
         }
     });
     // Together, the seeds must cover every event.
-    for what in [
+    for event in [
         "assigned",
         "committed",
         "commit refused",
@@ -552,6 +552,6 @@ fn random_histories() {
         "read",
         "resumed",
     ] {
-        assert!(met.get(what).is_some_and(|times| *times > 10), "{met:?}");
+        assert!(met.get(event).is_some_and(|times| *times > 10), "{met:?}");
     }
 }

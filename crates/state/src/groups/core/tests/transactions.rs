@@ -11,34 +11,38 @@ fn pend(
     of: InTransaction,
     items: Vec<CommitItem>,
 ) -> Result<(), Error> {
-    let answer = world.call(|call| Input::CommitInTransaction {
+    let response = world.call(|call| Input::CommitInTransaction {
         call,
         group: "g".into(),
-        member: member.map(|(id, epoch)| (id.into(), epoch)),
+        transaction: member.map(|(id, epoch)| (id.into(), epoch)),
         of,
         items,
     });
-    match answer {
+    match response {
         GroupResponse::Items(items) => items
             .into_iter()
-            .try_for_each(|one| one.map(drop).map_err(|(_, error)| error)),
+            .try_for_each(|result| result.map(drop).map_err(|(_, error)| error)),
         GroupResponse::Failed(error) => Err(error),
         other => panic!("{other:?}"),
     }
 }
 
 fn end(world: &mut World, of: InTransaction, commits: bool) {
-    let answer = world.call(|call| Input::EndTransaction { call, of, commits });
-    assert!(matches!(answer, GroupResponse::Done));
+    let response = world.call(|call| Input::EndTransaction {
+        call,
+        transaction: of,
+        commits,
+    });
+    assert!(matches!(response, GroupResponse::Done));
 }
 
 fn pending(world: &mut World) -> usize {
-    let answer = world.call(|call| Input::Pending {
+    let response = world.call(|call| Input::Pending {
         call,
         group: "g".into(),
     });
-    match answer {
-        GroupResponse::Offsets(places) => places.len(),
+    match response {
+        GroupResponse::Offsets(partitions) => partitions.len(),
         other => panic!("{other:?}"),
     }
 }
@@ -48,7 +52,7 @@ fn transaction(producer: i64, number: i32) -> InTransaction {
 }
 
 #[test]
-fn offsets_settle_whatever_became_of_their_members() {
+fn offsets_are_resolved_regardless_of_membership_changes() {
     let mut world = World::new(topics(1, &[("t", 1, 6)]));
     let a = world.join(join("g", "a", "t"));
     let (epoch, parts) = world.settle(&[a])[&a].clone();
@@ -123,12 +127,12 @@ fn non_members_cannot_commit() {
     let mut world = World::new(topics(1, &[("t", 1, 6)]));
     let a = world.join(join("g", "a", "t"));
     let (epoch, _) = world.settle(&[a])[&a].clone();
-    let refused = pend(
+    let rejected = pend(
         &mut world,
         Some(("b", epoch)),
         transaction(7, 1),
         vec![item(tp(1, 0), 5)],
     );
-    assert!(matches!(refused, Err(Error::Fenced(_))));
+    assert!(matches!(rejected, Err(Error::Fenced(_))));
     assert_eq!(pending(&mut world), 0);
 }

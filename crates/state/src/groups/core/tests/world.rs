@@ -67,7 +67,7 @@ pub(super) fn join(group: &str, id: &str, to: &str) -> Join {
         new_id: id.into(),
         instance: None,
         subscription: Subscription::new(vec![to.to_owned()], None).unwrap(),
-        waits: false,
+        allows_missing_topics: false,
         assignor: None,
         session_ms: 0,
         rebalance_ms: 0,
@@ -88,7 +88,7 @@ pub(super) fn item(tp: Tp, offset: i64) -> CommitItem {
         leader_epoch: None,
         metadata: Box::default(),
         rewind: false,
-        refused: None,
+        validation_error: None,
     }
 }
 
@@ -152,11 +152,11 @@ impl World {
             persisted_state(&self.core),
             persisted_state(self.reader.state()),
         );
-        for (what, record) in &known {
-            assert_eq!(Some(record), read.get(what), "{what} is not in the log");
+        for (key, record) in &known {
+            assert_eq!(Some(record), read.get(key), "{key} is not in the log");
         }
-        for what in read.keys() {
-            assert!(known.contains_key(what), "{what} is in the log alone");
+        for key in read.keys() {
+            assert!(known.contains_key(key), "{key} is in the log alone");
         }
     }
 
@@ -166,11 +166,11 @@ impl World {
             self.log.extend(records.into_iter().map(|(bytes, _)| bytes));
             for effect in effects {
                 match effect {
-                    Effect::Tell { link, message } => {
+                    Effect::Send { link, message } => {
                         self.delivered.entry(link).or_default().push(message);
                     }
-                    Effect::Answer { call, answer } => {
-                        let before = self.responses.insert(call, answer);
+                    Effect::Respond { call, response } => {
+                        let before = self.responses.insert(call, response);
                         assert!(before.is_none(), "a call is answered twice");
                     }
                 }
@@ -224,7 +224,12 @@ impl World {
             for link in links {
                 self.heartbeat(*link, None);
                 for message in self.take(*link) {
-                    if let Message::Assignment { epoch, parts, .. } = message {
+                    if let Message::Assignment {
+                        epoch,
+                        partitions: parts,
+                        ..
+                    } = message
+                    {
                         held.insert(*link, (epoch, parts));
                         self.heartbeat(*link, Some(epoch));
                     }
@@ -246,13 +251,13 @@ impl World {
         member: Option<(&str, i64)>,
         items: Vec<CommitItem>,
     ) -> Result<Vec<Option<Error>>, Error> {
-        let answer = self.call(|call| Input::Commit {
+        let response = self.call(|call| Input::Commit {
             call,
             group: group.into(),
             member: member.map(|(id, epoch)| (id.into(), epoch)),
             items,
         });
-        match answer {
+        match response {
             GroupResponse::Items(items) => Ok(items
                 .into_iter()
                 .map(|one| one.err().map(|(_, error)| error))
@@ -263,12 +268,12 @@ impl World {
     }
 
     pub(super) fn fetch(&mut self, group: &str) -> Result<BTreeMap<Tp, i64>, Error> {
-        let answer = self.call(|call| Input::Fetch {
+        let response = self.call(|call| Input::Fetch {
             call,
             group: group.into(),
-            which: OffsetSelection::All,
+            selection: OffsetSelection::All,
         });
-        match answer {
+        match response {
             GroupResponse::Offsets(all) => Ok(all
                 .into_iter()
                 .filter_map(|(tp, one)| Some((tp, one?.offset)))
@@ -280,7 +285,7 @@ impl World {
 
     /// Crashes the coordinator after `choose` of its pending records were committed but not
     /// acknowledged.
-    pub(super) fn die(&mut self, choose: impl FnOnce(usize) -> usize) {
+    pub(super) fn crash(&mut self, choose: impl FnOnce(usize) -> usize) {
         let pending = std::mem::take(&mut self.pending);
         let mut records: Vec<_> = pending.into_iter().flat_map(|one| one.records).collect();
         let mut keep = choose(records.len());
@@ -314,33 +319,33 @@ impl World {
     pub(super) fn write_snapshot(&mut self, keep: Option<usize>) {
         // The snapshot follows all records that it covers.
         self.commit();
-        let mut image = vec![Record::ImageBegin.encode(false)];
+        let mut snapshot = vec![Record::SnapshotBegin.encode(false)];
         self.core
-            .each_record(|record| image.push(record.encode(record.is_state())));
-        image.push(Record::ImageEnd.encode(false));
+            .each_record(|record| snapshot.push(record.encode(record.is_state())));
+        snapshot.push(Record::SnapshotEnd.encode(false));
         match keep {
             Some(keep) => {
-                image.truncate(keep.min(image.len() - 1));
-                self.log.extend(image);
+                snapshot.truncate(keep.min(snapshot.len() - 1));
+                self.log.extend(snapshot);
             }
-            None => self.log = image,
+            None => self.log = snapshot,
         }
         self.reader = self.replay();
     }
 }
 
 fn read(replay: &mut Replay, bytes: &[u8]) {
-    let (record, in_image) = Record::read(bytes).unwrap();
-    replay.apply(record, in_image);
+    let (record, in_snapshot) = Record::read(bytes).unwrap();
+    replay.apply(record, in_snapshot);
 }
 
 /// The snapshot's records, by subject.
 pub(super) fn persisted_state(groups: &Groups) -> BTreeMap<String, Record> {
     let mut all = BTreeMap::new();
     groups.each_record(|record| {
-        let what = match record {
+        let key = match record {
             Record::Group { group, .. } => format!("{group}"),
-            Record::Round { group, .. } => format!("{group}: round"),
+            Record::Generation { group, .. } => format!("{group}: round"),
             Record::Member { group, member } => format!("{group}: member {}", member.id),
             Record::Grant {
                 group,
@@ -349,10 +354,10 @@ pub(super) fn persisted_state(groups: &Groups) -> BTreeMap<String, Record> {
                 ..
             } => format!("{group}: what {member} got at {epoch}"),
             Record::Offset { group, tp, .. } => format!("{group}: {tp:?}"),
-            Record::Unread { group, .. } => format!("{group}: unread {}", all.len()),
+            Record::Unreadable { group, .. } => format!("{group}: unread {}", all.len()),
             other => format!("{other:?}"),
         };
-        let before = all.insert(what, record.clone());
+        let before = all.insert(key, record.clone());
         assert!(before.is_none(), "{before:?} and {record:?}");
     });
     all

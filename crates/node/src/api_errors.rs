@@ -9,7 +9,7 @@ use timberline_proto::error::{ApiError, Reason};
 const RETRY_AFTER_FULL: Duration = Duration::from_secs(1);
 
 /// Retry delay during a leadership transfer, which takes about two messages.
-const RETRY_HANDING_OVER: Duration = Duration::from_millis(10);
+const RETRY_AFTER_TRANSFER: Duration = Duration::from_millis(10);
 
 /// Retry delay while an earlier batch is missing. Kafka clients back off for 100 ms before
 /// resending a batch after a connection failure.
@@ -50,12 +50,12 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
 }
 
 /// Advice for a write that the operating system denied.
-pub(crate) const WHY_FORBIDDEN: &str = "whether the broker's user owns the files in the data directory, and whether they are immutable (lsattr) or read-only";
+pub(crate) const PERMISSION_ADVICE: &str = "whether the broker's user owns the files in the data directory, and whether they are immutable (lsattr) or read-only";
 
 /// The error for a local disk failure. Another broker may succeed.
 pub(crate) fn disk_failed(error: &timberline_storage::Error) -> ApiError {
     let message = match is_forbidden(error) {
-        true => format!("{error}; see {WHY_FORBIDDEN}"),
+        true => format!("{error}; see {PERMISSION_ADVICE}"),
         false => error.to_string(),
     };
     ApiError::new(Reason::StoragePoisoned, message)
@@ -68,20 +68,20 @@ fn is_forbidden(error: &timberline_storage::Error) -> bool {
 }
 
 /// The error during a leadership transfer. The client looks up the new leader.
-pub(crate) fn handing_over() -> ApiError {
+pub(crate) fn transferring_leadership() -> ApiError {
     ApiError::new(
         Reason::NoLeader,
         "the partition's leadership is being transferred",
     )
-    .with_retry_after(RETRY_HANDING_OVER)
+    .with_retry_after(RETRY_AFTER_TRANSFER)
 }
 
 /// The error for a batch sent after one that must be resent. The delay is longer if this broker
 /// never saw the earlier batch.
-pub(crate) fn early(refused_here: bool) -> ApiError {
+pub(crate) fn earlier_batch_missing(rejected_locally: bool) -> ApiError {
     let message = "an earlier batch was rejected or is still in flight: resend both in order";
-    ApiError::new(Reason::NoLeader, message).with_retry_after(match refused_here {
-        true => RETRY_HANDING_OVER,
+    ApiError::new(Reason::NoLeader, message).with_retry_after(match rejected_locally {
+        true => RETRY_AFTER_TRANSFER,
         false => RETRY_MISSING,
     })
 }
@@ -97,11 +97,11 @@ pub(crate) fn from_record(error: &timberline_record::Error) -> ApiError {
     } else {
         Reason::CorruptBatch
     };
-    let refused = ApiError::new(reason, error.to_string()).with_field("batch");
+    let rejected = ApiError::new(reason, error.to_string()).with_field("batch");
     // Truncation and checksum errors can occur in transit. Other errors would recur on every retry.
     match error {
-        Error::Truncated { .. } | Error::CrcMismatch { .. } => refused,
-        _ => refused.with(MALFORMED, true),
+        Error::Truncated { .. } | Error::CrcMismatch { .. } => rejected,
+        _ => rejected.with(MALFORMED, true),
     }
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn draining() -> ApiError {
 }
 
 /// The error for a task or thread that has ended, which happens only during shutdown.
-pub(crate) fn gone() -> ApiError {
+pub(crate) fn task_ended() -> ApiError {
     draining()
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn end_unknown() -> ApiError {
         Reason::OffsetNotAvailable,
         "the partition's leader has not confirmed its end offset yet",
     )
-    .with_retry_after(RETRY_HANDING_OVER)
+    .with_retry_after(RETRY_AFTER_TRANSFER)
 }
 
 /// `OFFSET_OUT_OF_RANGE` with the valid range.
@@ -136,8 +136,8 @@ pub(crate) fn out_of_range(offset: i64, log: &timberline_storage::Log) -> ApiErr
 
 /// The error for a record without a key in a compacted topic.
 pub(crate) fn without_key() -> ApiError {
-    let why = "the topic is compacted (cleanup.policy), so each record needs a key";
-    ApiError::invalid("key", why).with(MALFORMED, true)
+    let message = "the topic is compacted (cleanup.policy), so each record needs a key";
+    ApiError::invalid("key", message).with(MALFORMED, true)
 }
 
 #[cfg(test)]
@@ -145,13 +145,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_another_user_are_no_fault_of_the_broker() {
-        let refused = timberline_storage::Error::Io {
+    fn files_of_another_user_are_not_reported_as_a_broker_fault() {
+        let rejected = timberline_storage::Error::Io {
             what: "opening 1.seg".to_owned(),
             source: ErrorKind::PermissionDenied.into(),
         };
-        let told = from_storage(&refused);
-        assert_eq!(told.reason, Some(Reason::StoragePoisoned));
-        assert!(told.message.contains("own"), "{}", told.message);
+        let reported = from_storage(&rejected);
+        assert_eq!(reported.reason, Some(Reason::StoragePoisoned));
+        assert!(reported.message.contains("own"), "{}", reported.message);
     }
 }

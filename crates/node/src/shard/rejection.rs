@@ -6,33 +6,43 @@ use timberline_record::BatchHeader;
 use timberline_replica::{Rejection, TransactionFault};
 use timberline_storage::{Error as StorageError, SequenceCheck};
 
+use crate::api_errors;
 use crate::leadership::Cluster;
 use crate::partition::Partition;
-use crate::refusals;
 
-pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Rejection) -> ApiError {
-    let not_leader = |lead| cluster.not_leader(partition.topic, partition.number, lead);
-    match why {
-        Rejection::NotLeader(lead) => not_leader(Some(lead)),
+pub(super) fn rejection_error(
+    cluster: &Cluster,
+    partition: &Partition,
+    cause: Rejection,
+) -> ApiError {
+    let not_leader = |leadership| cluster.not_leader(partition.topic, partition.number, leadership);
+    match cause {
+        Rejection::NotLeader(leadership) => not_leader(Some(leadership)),
         Rejection::Sequence(header, check) => sequence_error(&header, check),
         Rejection::Transaction(header, fault) => transaction_error(&header, fault),
-        Rejection::Early { refused_here } => refusals::early(refused_here),
-        Rejection::Record(error) => refusals::from_record(&error),
-        Rejection::Group(ProposalRejection::NotLeader { .. }) => not_leader(Some(partition.lead())),
-        Rejection::Group(ProposalRejection::TransferringLeadership) => refusals::handing_over(),
+        Rejection::Early { rejected_locally } => {
+            api_errors::earlier_batch_missing(rejected_locally)
+        }
+        Rejection::Record(error) => api_errors::from_record(&error),
+        Rejection::Group(ProposalRejection::NotLeader { .. }) => {
+            not_leader(Some(partition.leader_state()))
+        }
+        Rejection::Group(ProposalRejection::TransferringLeadership) => {
+            api_errors::transferring_leadership()
+        }
         // The disk is at fault, and the next leader will accept the batch. After a fatal error the
         // producer would resend later batches under a new epoch, duplicating them.
         Rejection::Group(ProposalRejection::Storage(error @ StorageError::Io { .. }))
             if !error.is_shortage() =>
         {
-            refusals::disk_failed(&error)
+            api_errors::disk_failed(&error)
         }
-        Rejection::Group(ProposalRejection::Storage(error)) => refusals::from_storage(&error),
-        Rejection::Group(ProposalRejection::Membership(why)) => {
-            ApiError::new(Reason::Overloaded, why)
+        Rejection::Group(ProposalRejection::Storage(error)) => api_errors::from_storage(&error),
+        Rejection::Group(ProposalRejection::Membership(cause)) => {
+            ApiError::new(Reason::Overloaded, cause)
         }
-        Rejection::Group(ProposalRejection::Stopped(why)) | Rejection::Poisoned(why) => {
-            ApiError::new(Reason::StoragePoisoned, why)
+        Rejection::Group(ProposalRejection::Stopped(cause)) | Rejection::Poisoned(cause) => {
+            ApiError::new(Reason::StoragePoisoned, cause)
         }
         Rejection::OutOfRange {
             target,
@@ -57,16 +67,16 @@ pub(super) fn refused(cluster: &Cluster, partition: &Partition, why: Rejection) 
             "no other replica can currently take over leadership",
         ),
         Rejection::Released => match partition.check_open() {
-            Ok(()) => not_leader(Some(partition.lead())),
+            Ok(()) => not_leader(Some(partition.leader_state())),
             Err(error) => error,
         },
-        Rejection::Stopping => refusals::draining(),
+        Rejection::Stopping => api_errors::draining(),
     }
 }
 
 fn transaction_error(header: &BatchHeader, fault: TransactionFault) -> ApiError {
     let id = header.producer_id;
-    let (reason, why) = match fault {
+    let (reason, cause) = match fault {
         TransactionFault::NotRegistered => (
             Reason::NotInTransaction,
             "the partition is not part of a transaction of the producer",
@@ -80,7 +90,7 @@ fn transaction_error(header: &BatchHeader, fault: TransactionFault) -> ApiError 
             "too many producers are in transactions in this partition",
         ),
     };
-    ApiError::new(reason, why).with("producer_id", id)
+    ApiError::new(reason, cause).with("producer_id", id)
 }
 
 fn sequence_error(header: &BatchHeader, check: SequenceCheck) -> ApiError {

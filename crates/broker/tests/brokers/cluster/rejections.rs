@@ -16,9 +16,9 @@ fn rejection(result: Result<(), Error>) -> String {
 }
 
 /// The result of the first start to finish. The other broker then has no peer to compare with.
-async fn either(one: &mut Member, other: &mut Member) -> Result<(), Error> {
+async fn either(first: &mut Member, other: &mut Member) -> Result<(), Error> {
     tokio::select! {
-        result = one.start() => result,
+        result = first.start() => result,
         result = other.start() => result,
     }
 }
@@ -26,8 +26,8 @@ async fn either(one: &mut Member, other: &mut Member) -> Result<(), Error> {
 #[tokio::test]
 async fn conflicting_seeds_are_reported() {
     let seeds = [free_peer(), free_peer()];
-    let mut one = Member::new(1, "a", &seeds[0], &seeds);
-    let mut two = Member::new(
+    let mut first = Member::new(1, "a", &seeds[0], &seeds);
+    let mut second = Member::new(
         2,
         "b",
         &seeds[1],
@@ -38,29 +38,32 @@ async fn conflicting_seeds_are_reported() {
         ],
     );
     // The second broker's seed list reaches the first broker under two names.
-    let why = rejection(either(&mut one, &mut two).await);
-    assert!(why.contains("disagree") && why.contains("--seeds"), "{why}");
+    let message = rejection(either(&mut first, &mut second).await);
+    assert!(
+        message.contains("disagree") && message.contains("--seeds"),
+        "{message}"
+    );
 }
 
 #[tokio::test]
 async fn duplicate_seed_ids_are_reported() {
     let seeds = [free_peer(), free_peer()];
-    let mut one = Member::new(1, "a", &seeds[0], &seeds);
+    let mut first = Member::new(1, "a", &seeds[0], &seeds);
     let mut twin = Member::new(1, "b", &seeds[1], &seeds);
     twin.disk = timberline_storage::disk::FaultDisk::new(99);
-    let why = rejection(either(&mut one, &mut twin).await);
-    assert!(why.contains("broker id 1"), "{why}");
+    let message = rejection(either(&mut first, &mut twin).await);
+    assert!(message.contains("broker id 1"), "{message}");
 }
 
 #[tokio::test]
-async fn an_id_that_lives_is_not_given_twice() {
+async fn the_id_of_a_live_broker_cannot_be_reused() {
     let cluster = Cluster::start(3).await;
     let mut twin = Member::new(2, "x", &free_peer(), &cluster.seeds);
     twin.disk = timberline_storage::disk::FaultDisk::new(99);
-    let why = rejection(twin.start().await);
+    let message = rejection(twin.start().await);
     assert!(
-        why.contains("BROKER_ID_IN_USE") && why.contains("broker 2"),
-        "{why}"
+        message.contains("BROKER_ID_IN_USE") && message.contains("broker 2"),
+        "{message}"
     );
     // The running broker is unaffected.
     cluster.all_live().await;
@@ -68,44 +71,44 @@ async fn an_id_that_lives_is_not_given_twice() {
 }
 
 #[tokio::test]
-async fn a_broker_of_another_cluster_is_refused() {
+async fn a_broker_of_another_cluster_is_rejected() {
     let cluster = Cluster::start(3).await;
-    let here = cluster.at(1).cluster_id();
+    let cluster_id = cluster.at(1).cluster_id();
     let mut other = Cluster::start(1).await;
     let id = other.at(1).cluster_id();
     other.at_mut(1).stop().await;
     // The broker has another cluster's directory but this cluster's seeds.
     let stranger = other.at_mut(1);
     stranger.config.cluster.seeds.0.clone_from(&cluster.seeds);
-    let why = rejection(stranger.start().await);
+    let message = rejection(stranger.start().await);
     assert!(
-        why.contains("WRONG_CLUSTER") && why.contains(&id) && why.contains(&here),
-        "{why}"
+        message.contains("WRONG_CLUSTER") && message.contains(&id) && message.contains(&cluster_id),
+        "{message}"
     );
-    let refused = hello(&cluster.seeds[0], &id, 1).await.unwrap_err();
-    assert_eq!(refused.reason, Some(Reason::WrongCluster));
-    assert!(refused.message.contains(&id), "{refused}");
-    let seen = cluster.at(1).sees_cluster().await.unwrap();
+    let rejected = hello(&cluster.seeds[0], &id, 1).await.unwrap_err();
+    assert_eq!(rejected.reason, Some(Reason::WrongCluster));
+    assert!(rejected.message.contains(&id), "{rejected}");
+    let seen = cluster.at(1).cluster_view().await.unwrap();
     assert_eq!(seen.brokers.len(), 3);
     cluster.topic("t", 1, 3).await;
 }
 
 #[tokio::test]
-async fn strangers_and_impostors_are_not_listened_to() {
+async fn unknown_and_impersonating_peers_are_rejected() {
     let cluster = Cluster::start(3).await;
     let id = cluster.at(1).cluster_id();
     let seed = &cluster.seeds[0];
-    for (cluster_id, broker, why) in [
+    for (cluster_id, broker, message) in [
         ("another", 2, Reason::WrongCluster),
         ("", 2, Reason::WrongCluster),
         (&id, 2, Reason::DuplicateBroker),
         (&id, 9, Reason::UnknownBroker),
     ] {
-        let refused = hello(seed, cluster_id, broker).await.unwrap_err();
+        let rejected = hello(seed, cluster_id, broker).await.unwrap_err();
         assert_eq!(
-            refused.reason,
-            Some(why),
-            "{cluster_id} {broker}: {refused}"
+            rejected.reason,
+            Some(message),
+            "{cluster_id} {broker}: {rejected}"
         );
     }
     let unspoken = exchange(seed, Vec::new()).await.unwrap_err();
@@ -118,15 +121,15 @@ async fn strangers_and_impostors_are_not_listened_to() {
 }
 
 #[tokio::test]
-async fn more_replicas_than_brokers_are_refused() {
+async fn more_replicas_than_brokers_are_rejected() {
     let cluster = Cluster::start(3).await;
     for member in cluster.up() {
-        let refused = member.admin().create_topic(create("t", 1, 4)).await;
-        let refused = refused.unwrap_err();
-        assert_eq!(reason(&refused), "INVALID_REPLICATION_FACTOR");
-        assert!(refused.message().contains('3'), "{}", refused.message());
+        let rejected = member.admin().create_topic(create("t", 1, 4)).await;
+        let rejected = rejected.unwrap_err();
+        assert_eq!(reason(&rejected), "INVALID_REPLICATION_FACTOR");
+        assert!(rejected.message().contains('3'), "{}", rejected.message());
     }
-    assert!(cluster.at(1).sees().await.topics.is_empty());
+    assert!(cluster.at(1).metadata_view().await.topics.is_empty());
 }
 
 #[tokio::test]

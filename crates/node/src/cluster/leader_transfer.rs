@@ -9,11 +9,11 @@ use timberline_proto::internal as pb;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
+use crate::api_errors;
 use crate::core::Core;
 use crate::leadership::leadership;
 use crate::partition::Partition;
 use crate::peer::internal_request;
-use crate::refusals;
 use crate::shard::Work;
 
 /// Internal RPC that makes a leader transfer its leadership.
@@ -35,7 +35,7 @@ impl Core {
         to: i32,
     ) -> Result<(), ApiError> {
         let hosted = self.cluster.hosted(topic, partition);
-        if let Some(hosted) = hosted.filter(|hosted| hosted.lead().is_local) {
+        if let Some(hosted) = hosted.filter(|hosted| hosted.leader_state().is_local) {
             if to == self.cluster.me() {
                 return Ok(());
             }
@@ -57,11 +57,11 @@ impl Core {
     ///
     /// # Errors
     /// See [`Core::transfer`].
-    pub(crate) async fn transfer_here(&self, wanted: &pb::Leadership) -> Result<(), ApiError> {
+    pub(crate) async fn handle_transfer(&self, wanted: &pb::Leadership) -> Result<(), ApiError> {
         let topic = Uuid::from_slice(&wanted.topic_id)
             .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
         let hosted = self.cluster.hosted(topic, wanted.partition);
-        let hosted = hosted.filter(|hosted| hosted.lead().is_local);
+        let hosted = hosted.filter(|hosted| hosted.leader_state().is_local);
         let hosted =
             hosted.ok_or_else(|| self.cluster.not_leader(topic, wanted.partition, None))?;
         self.transfer_local_leadership(hosted, wanted.broker_id)
@@ -77,9 +77,9 @@ impl Core {
         partition: Arc<Partition>,
         to: i32,
     ) -> Result<(), ApiError> {
-        let term = partition.lead().term;
+        let term = partition.leader_state().term;
         let mut changes = self.cluster.changes();
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.shards.submit(
             partition.replica,
             Work::Transfer {
@@ -88,10 +88,10 @@ impl Core {
                 reply: Some(reply),
             },
         );
-        answer.await.map_err(|_| refusals::gone())??;
+        response.await.map_err(|_| api_errors::task_ended())??;
         let led = changes.wait_for(|_| {
-            let lead = partition.lead();
-            lead.term > term && lead.leader == Some(to)
+            let leadership = partition.leader_state();
+            leadership.term > term && leadership.leader == Some(to)
         });
         match tokio::time::timeout(TRANSFER_TIMEOUT, led).await {
             Ok(Ok(_)) => Ok(()),

@@ -16,7 +16,7 @@ pub(crate) struct UncheckpointedRecords {
     /// Offset, digest and timestamp of each record not yet removed by retention or compaction.
     records: VecDeque<(i64, u64, i64)>,
     /// Whether the target preserves source timestamps.
-    with_times: bool,
+    preserves_timestamps: bool,
 }
 
 impl UncheckpointedRecords {
@@ -27,7 +27,7 @@ impl UncheckpointedRecords {
             next,
             end,
             records: VecDeque::new(),
-            with_times,
+            preserves_timestamps: with_times,
         }
     }
 
@@ -50,7 +50,8 @@ impl UncheckpointedRecords {
     fn is_copy_of(&self, record: &Record) -> impl Fn(&(i64, u64, i64)) -> bool + use<> {
         let wanted = digest(record.key.as_ref(), record.value.as_ref());
         // A source record without a timestamp was given one when copied.
-        let wanted_time = Some(record.timestamp).filter(|time| self.with_times && *time >= 0);
+        let wanted_time =
+            Some(record.timestamp).filter(|time| self.preserves_timestamps && *time >= 0);
         move |(_, digest, time)| {
             *digest == wanted && wanted_time.is_none_or(|wanted| wanted == *time)
         }
@@ -70,12 +71,12 @@ impl UncheckpointedRecords {
     }
 
     /// Whether the target has a different record at this offset. Call in offset order.
-    pub(crate) fn has_other_than(&mut self, record: &Record) -> bool {
+    pub(crate) fn conflicts_with(&mut self, record: &Record) -> bool {
         let passed = self
             .records
             .partition_point(|(offset, ..)| *offset <= record.offset);
         let last = self.records.drain(..passed).next_back();
-        last.is_some_and(|here| here.0 == record.offset && !self.is_copy_of(record)(&here))
+        last.is_some_and(|entry| entry.0 == record.offset && !self.is_copy_of(record)(&entry))
     }
 
     /// Returns the target's end offset.
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_found_once_and_in_order() {
+    fn records_are_matched_once_and_in_order() {
         let mut written = written(0, &["a", "a", "b", "c"]);
         assert_eq!(written.end(), 14);
         assert_eq!(written.take(&record("a", 5)), Some(10));
@@ -125,14 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn at_its_offset_a_record_is_the_same_or_gone() {
+    fn record_at_a_preserved_offset_must_match_or_be_absent() {
         let mut written = written(12, &["c", "d"]);
         let at = [(11, "b"), (12, "c"), (13, "x")].map(|(offset, value)| Record {
             offset,
             ..record(value, 5)
         });
         assert_eq!(
-            at.map(|record| written.has_other_than(&record)),
+            at.map(|record| written.conflicts_with(&record)),
             [false, false, true]
         );
     }

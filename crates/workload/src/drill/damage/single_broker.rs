@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use timberline_client::{Client, ProducerRecord};
 
-use super::harm::{Harm, Struck, Target, Trial};
+use super::inject::{DamageKind, InjectedDamage, Target, Trial};
 use super::scan::{Scan, scan};
 use super::{
     DamageDrillEvent, DamageDrillReport, Harness, PARTITIONS, RECORD_BYTES, START_TIMEOUT,
@@ -16,12 +16,12 @@ use crate::error::{Error, Result};
 
 /// Allowed data loss in bytes beyond the damage itself, because one changed byte destroys a whole
 /// batch. This exceeds the size of two batches.
-const BATCHES_BYTES: u64 = 1 << 20;
+const LOSS_MARGIN_BYTES: u64 = 1 << 20;
 /// Timeout for an undamaged partition to acknowledge a record.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Harness {
-    pub(super) async fn alone(
+    pub(super) async fn run_single_broker(
         &mut self,
         times: u64,
         report: &mut DamageDrillReport,
@@ -35,14 +35,14 @@ impl Harness {
         let dir = self.data_dir(broker)?;
         // Save one copy of the data directory after a kill and another after a clean shutdown.
         self.cluster.kill(broker)?;
-        let killed = keep(&dir, "killed")?;
+        let killed = save_copy(&dir, "killed")?;
         self.cluster.restart(broker)?;
         self.cluster
             .process(broker)?
             .wait_ready(START_TIMEOUT)
             .await?;
         self.cluster.terminate(broker, STOP_TIMEOUT).await?;
-        let stopped = keep(&dir, "stopped")?;
+        let stopped = save_copy(&dir, "stopped")?;
 
         let targets = [
             Target::Segment,
@@ -57,7 +57,7 @@ impl Harness {
             let from = if trial.clean { &stopped } else { &killed };
             remove(&dir)?;
             copy(from, &dir)?;
-            let struck = trial.strike(&dir, self.topic)?;
+            let injected = trial.inject(&dir, self.topic)?;
             let begun = Instant::now();
             self.cluster.restart(broker)?;
             let started = self
@@ -68,24 +68,24 @@ impl Harness {
             let wrong = match started {
                 Ok(_) => {
                     starts.push(begun.elapsed());
-                    self.check_data(&trial, &struck, report).await.err()
+                    self.check_data(&trial, &injected, report).await.err()
                 }
                 Err(error) => {
                     report.not_started += 1;
                     Some(format!("the broker failed to start: {error}"))
                 }
             };
-            if let Some(what) = &wrong {
-                report.found(number, &struck.what, what);
+            if let Some(problem) = &wrong {
+                report.add_finding(number, &injected.description, problem);
             }
             self.cluster.kill(broker)?;
             report.trials += 1;
-            notify(DamageDrillEvent::Tried {
+            notify(DamageDrillEvent::TrialFinished {
                 trial: number,
                 broker,
-                what: struck.what,
-                wrong,
-                whole: None,
+                description: injected.description,
+                problem: wrong,
+                repair_time: None,
             });
         }
         report.whole_after_ms = GapSummary::of(starts);
@@ -97,7 +97,7 @@ impl Harness {
     async fn check_data(
         &self,
         trial: &Trial,
-        struck: &Struck,
+        injected: &InjectedDamage,
         report: &mut DamageDrillReport,
     ) -> Result<(), String> {
         let failed =
@@ -112,9 +112,9 @@ impl Harness {
         // Count records lost from the end of a truncated log.
         seen.count_ends(&self.layout.fill_ends);
         report.wrong += seen.wrong;
-        let lost = unexpected_loss(trial, struck, &seen);
+        let lost = unexpected_loss(trial, injected, &seen);
         report.lost += lost;
-        for partition in (0..PARTITIONS as i32).filter(|one| struck.partition != Some(*one)) {
+        for partition in (0..PARTITIONS as i32).filter(|one| injected.partition != Some(*one)) {
             let record = ProducerRecord::value(TOPIC, "on")
                 .with_partition(partition)
                 .with_delivery_timeout(WRITE_TIMEOUT);
@@ -140,10 +140,12 @@ impl Harness {
 }
 
 /// Records that are missing though they were not damaged.
-fn unexpected_loss(trial: &Trial, struck: &Struck, seen: &Scan) -> u64 {
-    let due_bytes = match (trial.target, trial.harm) {
-        (Target::Segment | Target::Footer, Harm::Flip | Harm::Zero) => BATCHES_BYTES,
-        (Target::Segment | Target::Footer, _) => struck.bytes + BATCHES_BYTES,
+fn unexpected_loss(trial: &Trial, injected: &InjectedDamage, seen: &Scan) -> u64 {
+    let due_bytes = match (trial.target, trial.kind) {
+        (Target::Segment | Target::Footer, DamageKind::Flip | DamageKind::Zero) => {
+            LOSS_MARGIN_BYTES
+        }
+        (Target::Segment | Target::Footer, _) => injected.bytes + LOSS_MARGIN_BYTES,
         // The journal holds the only copy of recent records, except after a clean shutdown.
         (Target::Journal, _) if !trial.clean => u64::MAX,
         _ => 0,
@@ -151,18 +153,18 @@ fn unexpected_loss(trial: &Trial, struck: &Struck, seen: &Scan) -> u64 {
     let due = due_bytes / RECORD_BYTES as u64;
     let missing = seen.missing.iter().zip(0..);
     missing
-        .map(|(missing, partition)| match struck.partition {
-            Some(struck) if struck != partition => *missing as u64,
+        .map(|(missing, partition)| match injected.partition {
+            Some(injected) if injected != partition => *missing as u64,
             _ => (*missing as u64).saturating_sub(due),
         })
         .sum()
 }
 
 /// Copies the directory to a sibling named `name`.
-fn keep(dir: &Path, name: &str) -> Result<PathBuf> {
-    let kept = dir.with_file_name(name);
-    copy(dir, &kept)?;
-    Ok(kept)
+fn save_copy(dir: &Path, name: &str) -> Result<PathBuf> {
+    let saved = dir.with_file_name(name);
+    copy(dir, &saved)?;
+    Ok(saved)
 }
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
@@ -189,33 +191,45 @@ fn remove(dir: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn undue_of(clean: bool, target: Target, harm: Harm, missing: [i64; 3]) -> u64 {
+    fn unexpected_loss_for(
+        clean: bool,
+        target: Target,
+        harm: DamageKind,
+        missing: [i64; 3],
+    ) -> u64 {
         let mut trial = Trial::of(1, 1, 1, &[target]);
-        (trial.clean, trial.harm) = (clean, harm);
-        let struck = Struck {
-            what: String::new(),
+        (trial.clean, trial.kind) = (clean, harm);
+        let injected = InjectedDamage {
+            description: String::new(),
             bytes: 2 << 20,
             partition: (target == Target::Segment).then_some(1),
         };
         let mut seen = Scan::default();
         seen.missing = missing.to_vec();
-        unexpected_loss(&trial, &struck, &seen)
+        unexpected_loss(&trial, &injected, &seen)
     }
 
     #[test]
-    fn only_what_was_damaged_may_be_missing() {
-        let flipped = |missing| undue_of(false, Target::Segment, Harm::Flip, missing);
+    fn only_damaged_records_may_be_missing() {
+        let flipped =
+            |missing| unexpected_loss_for(false, Target::Segment, DamageKind::Flip, missing);
         assert_eq!(flipped([0, 300, 0]), 0);
         assert_eq!(flipped([0, 1_025, 0]), 1);
         assert_eq!(flipped([2, 300, 0]), 2);
         assert_eq!(
-            undue_of(true, Target::Segment, Harm::Remove, [0, 3_000, 0]),
+            unexpected_loss_for(true, Target::Segment, DamageKind::Remove, [0, 3_000, 0]),
             0
         );
-        assert_eq!(undue_of(true, Target::Table, Harm::Remove, [0, 1, 0]), 1);
-        assert_eq!(undue_of(true, Target::Journal, Harm::Remove, [1, 1, 1]), 3);
         assert_eq!(
-            undue_of(false, Target::Journal, Harm::Remove, [1, 9_000, 1]),
+            unexpected_loss_for(true, Target::Table, DamageKind::Remove, [0, 1, 0]),
+            1
+        );
+        assert_eq!(
+            unexpected_loss_for(true, Target::Journal, DamageKind::Remove, [1, 1, 1]),
+            3
+        );
+        assert_eq!(
+            unexpected_loss_for(false, Target::Journal, DamageKind::Remove, [1, 9_000, 1]),
             0
         );
     }

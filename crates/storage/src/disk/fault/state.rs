@@ -20,13 +20,13 @@ const UNLIMITED: u64 = 1 << 50;
 /// Exclusive upper bound on the number of sectors written by one write-back hint.
 const HINTED_SECTORS_MAX: u64 = 16;
 /// Maximum number of pending injected faults.
-const MAX_PLANNED: usize = 4096;
+const MAX_SCHEDULED_FAULTS: usize = 4096;
 
-/// A fault that [`super::FaultDisk::inject`] plans.
+/// A fault that [`super::FaultDisk::inject`] schedules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fault {
-    /// A sync of a file fails with EIO and loses sectors that the cache goes on showing as clean; a
-    /// sync of a directory fails with EIO and leaves its entries pending.
+    /// A file sync fails with EIO and loses sectors, which remain in the cache as clean. A
+    /// directory sync fails with EIO and leaves its entries pending.
     SyncError,
     /// As [`Fault::SyncError`], but the error is `StorageFull`.
     SyncFull,
@@ -101,14 +101,14 @@ pub(super) fn crashed_error() -> io::Error {
 }
 
 #[derive(Clone, Debug)]
-struct Planned {
+struct ScheduledFault {
     fault: Fault,
     path_part: String,
     skip: u64,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct World {
+pub(super) struct DiskState {
     pub(super) tree: Tree,
     rng: Rng,
     /// The number of operations remaining until the scheduled crash.
@@ -118,14 +118,14 @@ pub(super) struct World {
     pub(super) epoch: u64,
     locks: BTreeMap<Ino, u64>,
     next_lock: u64,
-    planned: Vec<Planned>,
+    scheduled: Vec<ScheduledFault>,
     pub(super) capacity: Option<u64>,
     pub(super) map_error: Option<ErrorKind>,
     pub(super) stats: DiskStats,
 }
 
 /// Host and process lifecycle.
-impl World {
+impl DiskState {
     pub(super) fn new(seed: u64) -> Self {
         Self {
             tree: Tree::new(),
@@ -135,7 +135,7 @@ impl World {
             epoch: 0,
             locks: BTreeMap::new(),
             next_lock: 0,
-            planned: Vec::new(),
+            scheduled: Vec::new(),
             capacity: None,
             map_error: None,
             stats: DiskStats::default(),
@@ -202,13 +202,16 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn clear_planned(&mut self) {
-        self.planned.clear();
+    pub(super) fn clear_scheduled(&mut self) {
+        self.scheduled.clear();
     }
 
-    pub(super) fn plan(&mut self, fault: Fault, path_part: &str, skip: u64) {
-        assert!(self.planned.len() < MAX_PLANNED, "too many planned faults");
-        self.planned.push(Planned {
+    pub(super) fn schedule(&mut self, fault: Fault, path_part: &str, skip: u64) {
+        assert!(
+            self.scheduled.len() < MAX_SCHEDULED_FAULTS,
+            "too many planned faults"
+        );
+        self.scheduled.push(ScheduledFault {
             fault,
             path_part: path_part.to_owned(),
             skip,
@@ -251,12 +254,12 @@ impl World {
     /// Returns the first of `faults` that is scheduled for this call. A matching call counts once
     /// towards each scheduled fault.
     fn take_fault(&mut self, faults: &[Fault], path: &Path) -> Option<Fault> {
-        if self.planned.is_empty() {
+        if self.scheduled.is_empty() {
             return None;
         }
         let path = path.to_string_lossy();
         let mut hit = None;
-        for (i, planned) in self.planned.iter_mut().enumerate() {
+        for (i, planned) in self.scheduled.iter_mut().enumerate() {
             if !faults.contains(&planned.fault) || !path.contains(&planned.path_part) {
                 continue;
             }
@@ -266,12 +269,12 @@ impl World {
                 hit = Some(i);
             }
         }
-        hit.map(|i| self.planned.remove(i).fault)
+        hit.map(|i| self.scheduled.remove(i).fault)
     }
 }
 
 /// Directory operations.
-impl World {
+impl DiskState {
     pub(super) fn open(&mut self, path: &Path, mode: OpenMode) -> io::Result<Ino> {
         self.alive()?;
         match self.tree.find(path) {
@@ -426,7 +429,7 @@ fn fault_error(fault: Fault) -> io::Error {
 }
 
 /// File content operations.
-impl World {
+impl DiskState {
     pub(super) fn total_bytes(&self) -> u64 {
         self.capacity.unwrap_or(UNLIMITED)
     }
@@ -450,7 +453,7 @@ impl World {
         }
         let struck = self.take_fault(&[Fault::ReadError], path).is_some();
         let file = self.tree.file(ino)?;
-        if struck || file.meets_bad(pos, buf.len()) {
+        if struck || file.overlaps_bad_sector(pos, buf.len()) {
             self.stats.read_errors += 1;
             return Err(Errno::IO.into());
         }

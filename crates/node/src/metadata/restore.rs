@@ -30,19 +30,19 @@ pub(super) fn rebuild_snapshot(
     if lost.is_empty() {
         return None;
     }
-    let mut image = table.snapshot();
+    let mut snapshot = table.snapshot();
     let highest = on_disk.keys().map(|replica| replica.0 + 1).max();
     let mut next_id = table.next_replica_id().max(highest.unwrap_or(0));
     for (id, logs) in lost {
-        let known = image
+        let known = snapshot
             .topics
             .iter()
             .position(|topic| topic.topic_id == id_bytes(id));
         let at = known.unwrap_or_else(|| {
-            image.topics.push(topic(table, id, &logs));
-            image.topics.len() - 1
+            snapshot.topics.push(topic(table, id, &logs));
+            snapshot.topics.len() - 1
         });
-        let topic = &mut image.topics[at];
+        let topic = &mut snapshot.topics[at];
         let last = logs.keys().next_back().copied().unwrap_or(0);
         let last = match topic.name == groups::TOPIC {
             true => last.max(groups::PARTITIONS - 1),
@@ -70,8 +70,8 @@ pub(super) fn rebuild_snapshot(
         }
         tracing::error!(topic = %topic.name, partitions = logs.len(), "partitions on this disk are missing from the metadata; they are served under this topic name, and none of their data is deleted");
     }
-    image.next_replica_id = next_id;
-    Some(image)
+    snapshot.next_replica_id = next_id;
+    Some(snapshot)
 }
 
 /// Logs on disk that have neither a partition nor a tombstone in the cluster metadata.
@@ -96,7 +96,7 @@ fn lost(table: &Table, on_disk: &HashMap<ReplicaId, Arc<Log>>) -> BTreeMap<Uuid,
 
 /// Builds a topic definition with no partitions yet.
 fn topic(table: &Table, id: Uuid, logs: &Logs) -> pb::CreateTopic {
-    let is_groups = table.topic_named(groups::TOPIC).is_none() && are_of_groups(logs.values());
+    let is_groups = table.topic_named(groups::TOPIC).is_none() && are_group_logs(logs.values());
     let (name, config) = match is_groups {
         true => (groups::TOPIC.to_owned(), groups::config()),
         false => {
@@ -118,7 +118,7 @@ fn topic(table: &Table, id: Uuid, logs: &Logs) -> pb::CreateTopic {
 
 /// Whether an unnamed topic's logs belong to the consumer groups topic: every non-empty log must
 /// start with a group coordinator record. Blocking.
-fn are_of_groups<'a>(logs: impl Iterator<Item = &'a Arc<Log>>) -> bool {
+fn are_group_logs<'a>(logs: impl Iterator<Item = &'a Arc<Log>>) -> bool {
     let mut firsts = logs.filter_map(first_value).peekable();
     firsts.peek().is_some() && firsts.all(|value| Record::decode(&value).is_ok())
 }
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_that_lacks_nothing_stays_as_it_is() {
+    fn complete_metadata_is_unchanged() {
         assert_eq!(
             rebuild_snapshot(&Table::default(), &HashMap::new(), 1),
             None

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rules_defaults_are_those_of_the_configuration() {
+    fn state_machine_defaults_match_the_configuration_defaults() {
         let config = BrokerConfig::default();
         assert_eq!(config.topic_defaults(), Defaults::default());
         assert_eq!(config.group_settings(), Settings::default());

@@ -11,7 +11,7 @@ use crate::cluster::support::*;
 /// the error.
 type Case = (Reason, &'static str, Box<dyn Fn(&mut JoinHello)>);
 
-async fn refused(cluster: &Cluster, group: &str, hello: JoinHello) -> ApiError {
+async fn rejection(cluster: &Cluster, group: &str, hello: JoinHello) -> ApiError {
     let at = coordinator(cluster, group).await;
     let first = join_request::Kind::Hello(hello);
     let opened = Link::open(cluster.at(at).channel(), first).await;
@@ -22,14 +22,14 @@ async fn refused(cluster: &Cluster, group: &str, hello: JoinHello) -> ApiError {
 async fn invalid_joins_get_actionable_errors() {
     let cluster = Cluster::start(1).await;
     cluster.topic("t", 4, 1).await;
-    let joined = Consumer::start(&cluster, wants("g", &["t"]));
-    shared(&[&joined], 4).await;
+    let joined = Consumer::start(&cluster, join_hello("g", &["t"]));
+    await_balanced(&[&joined], 4).await;
     let cases: Vec<Case> = vec![
         (Reason::UnknownTopic, "subscription.topics", {
-            Box::new(|h| h.subscription = wants("g", &["nope"]).subscription)
+            Box::new(|h| h.subscription = join_hello("g", &["nope"]).subscription)
         }),
         (Reason::InvalidArgument, "subscription.topics", {
-            Box::new(|h| h.subscription = wants("g", &["__groups"]).subscription)
+            Box::new(|h| h.subscription = join_hello("g", &["__groups"]).subscription)
         }),
         (Reason::InvalidArgument, "subscription", {
             Box::new(|h| h.subscription = None)
@@ -66,17 +66,17 @@ async fn invalid_joins_get_actionable_errors() {
         }),
     ];
     for (reason, field, change) in cases {
-        let mut wrong = wants("g", &["t"]);
+        let mut wrong = join_hello("g", &["t"]);
         change(&mut wrong);
-        let error = refused(&cluster, "g", wrong).await;
+        let error = rejection(&cluster, "g", wrong).await;
         assert_eq!(error.reason, Some(reason), "{error}");
         assert_eq!(error.field.unwrap_or_default(), field);
     }
-    let beat = join_request::Kind::Heartbeat(JoinHeartbeat::default());
-    let early = Link::open(cluster.at(1).channel(), beat).await;
+    let heartbeat = join_request::Kind::Heartbeat(JoinHeartbeat::default());
+    let early = Link::open(cluster.at(1).channel(), heartbeat).await;
     let early = early.map(|(_, kind)| kind).unwrap_err();
     assert_eq!(early.reason, Some(Reason::HandshakeRequired));
-    let mut nameless = wants("g", &["t"]);
+    let mut nameless = join_hello("g", &["t"]);
     nameless.group_id = String::new();
     let first = join_request::Kind::Hello(nameless);
     let nameless = Link::open(cluster.at(1).channel(), first).await;
@@ -87,7 +87,7 @@ async fn invalid_joins_get_actionable_errors() {
 }
 
 #[tokio::test]
-async fn bad_commits_are_refused_one_by_one() {
+async fn invalid_commit_items_are_rejected_individually() {
     let cluster = Cluster::start(3).await;
     let topic = cluster.topic("t", 3, 1).await;
     fill(&cluster, "t", 3, 10).await;
@@ -115,7 +115,7 @@ async fn bad_commits_are_refused_one_by_one() {
     let results = commit(to(), "g", None, items).await.unwrap();
     let reasons: Vec<_> = results
         .into_iter()
-        .map(|one| one.map(|error| error.reason.unwrap()))
+        .map(|entry| entry.map(|error| error.reason.unwrap()))
         .collect();
     let wanted = [
         None,
@@ -131,34 +131,34 @@ async fn bad_commits_are_refused_one_by_one() {
     let none = commit(to(), "g", None, Vec::new()).await.unwrap_err();
     assert_eq!(none.field.as_deref(), Some("items"));
 
-    let member = Consumer::start(&cluster, wants("g", &["t"]));
-    shared(&[&member], 3).await;
+    let member = Consumer::start(&cluster, join_hello("g", &["t"]));
+    await_balanced(&[&member], 3).await;
     let held = member.now();
     assert_eq!(held.parts[&(topic.clone(), 0)], Some(10));
     let id = held.member.unwrap();
-    let one = || vec![item(&topic, 0, 10)];
+    let entry = || vec![item(&topic, 0, 10)];
     let reason = |result: Result<Vec<Option<ApiError>>, ApiError>| match result {
         Ok(results) => results[0].as_ref().and_then(|error| error.reason),
         Err(error) => error.reason,
     };
-    let mine = commit(to(), "g", Some((&id, held.epoch)), one()).await;
-    assert_eq!(reason(mine), None);
-    let anybody = commit(to(), "g", None, one()).await;
+    let member_commit = commit(to(), "g", Some((&id, held.epoch)), entry()).await;
+    assert_eq!(reason(member_commit), None);
+    let anybody = commit(to(), "g", None, entry()).await;
     assert_eq!(reason(anybody), Some(Reason::GroupNotEmpty));
-    let early = commit(to(), "g", Some((&id, held.epoch - 1)), one()).await;
+    let early = commit(to(), "g", Some((&id, held.epoch - 1)), entry()).await;
     assert_eq!(reason(early), Some(Reason::NotAssigned));
-    let ahead = commit(to(), "g", Some((&id, held.epoch + 1)), one()).await;
+    let ahead = commit(to(), "g", Some((&id, held.epoch + 1)), entry()).await;
     assert_eq!(reason(ahead), Some(Reason::MemberFenced));
-    let behind = vec![item(&topic, 0, 9)];
-    let behind = commit(to(), "g", Some((&id, held.epoch)), behind).await;
-    assert_eq!(reason(behind), Some(Reason::CommitBehind));
+    let lower_offset = vec![item(&topic, 0, 9)];
+    let lower_offset = commit(to(), "g", Some((&id, held.epoch)), lower_offset).await;
+    assert_eq!(reason(lower_offset), Some(Reason::CommitBehind));
     let request = DeleteGroupRequest {
         group_id: "g".to_owned(),
     };
     let full = groups(to()).delete_group(request).await.unwrap_err();
     assert_eq!(api_error(&full).reason, Some(Reason::GroupNotEmpty));
     member.leave().await;
-    let fenced = commit(to(), "g", Some((&id, held.epoch)), one()).await;
+    let fenced = commit(to(), "g", Some((&id, held.epoch)), entry()).await;
     assert_eq!(reason(fenced), Some(Reason::MemberFenced));
 }
 
@@ -167,35 +167,35 @@ async fn non_coordinator_reports_the_coordinator() {
     let cluster = Cluster::start(3).await;
     cluster.topic("t", 1, 1).await;
     let at = coordinator(&cluster, "g").await;
-    for member in cluster.up().filter(|one| one.id != at) {
-        let first = join_request::Kind::Hello(wants("g", &["t"]));
-        let told = Link::open(member.channel(), first).await;
-        let told = told.map(|(_, kind)| kind).unwrap_err();
-        assert_eq!(told.reason, Some(Reason::NotCoordinator));
-        assert_eq!(told.metadata["coordinator_id"], at.to_string());
-        let address = &told.metadata["coordinator_address"];
+    for member in cluster.up().filter(|entry| entry.id != at) {
+        let first = join_request::Kind::Hello(join_hello("g", &["t"]));
+        let response = Link::open(member.channel(), first).await;
+        let response = response.map(|(_, kind)| kind).unwrap_err();
+        assert_eq!(response.reason, Some(Reason::NotCoordinator));
+        assert_eq!(response.metadata["coordinator_id"], at.to_string());
+        let address = &response.metadata["coordinator_address"];
         assert_eq!(*address, cluster.at(at).address());
     }
 }
 
 #[tokio::test]
-async fn a_static_member_replaces_and_one_that_does_not_poll_is_put_out() {
+async fn static_members_are_replaced_and_non_polling_members_are_evicted() {
     let cluster = Cluster::start(1).await;
     cluster.topic("t", 4, 1).await;
     let fixed = || JoinHello {
         instance_id: Some("i".to_owned()),
-        ..wants("g", &["t"])
+        ..join_hello("g", &["t"])
     };
     let first = Consumer::start(&cluster, fixed());
-    shared(&[&first], 4).await;
+    await_balanced(&[&first], 4).await;
     let second = Consumer::start(&cluster, fixed());
-    shared(&[&second], 4).await;
+    await_balanced(&[&second], 4).await;
     until("the first is fenced", async || {
         (first.now().failed == Some(Reason::InstanceFenced)).then_some(())
     })
     .await;
     second.leave().await;
-    let first = join_request::Kind::Hello(wants("g", &["t"]));
+    let first = join_request::Kind::Hello(join_hello("g", &["t"]));
     let (mut link, _) = Link::open(cluster.at(1).channel(), first).await.unwrap();
     let stuck = JoinHeartbeat {
         applied_epoch: None,
@@ -216,7 +216,7 @@ async fn a_static_member_replaces_and_one_that_does_not_poll_is_put_out() {
 }
 
 #[tokio::test]
-async fn the_groups_topic_is_the_brokers_own() {
+async fn the_groups_topic_is_internal() {
     let cluster = Cluster::start(1).await;
     coordinator(&cluster, "g").await;
     let to = || cluster.at(1).channel();

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{BATCHES_REMEMBERED, BatchMetadata, LastMarker, Producer, Producers, Transactions};
+use super::{BATCHES_TRACKED, BatchMetadata, LastMarker, Producer, Producers, Transactions};
 use crate::codec::{Malformed, Put, Reader};
 
 /// Flag in the producer count: the last abort offset follows, and producers may have transaction
@@ -13,7 +13,7 @@ use crate::codec::{Malformed, Put, Reader};
 const TRANSACTIONS: u32 = 1 << 31;
 /// Flag in the epoch field: the epoch did not start at sequence 0. Older versions read only the low
 /// 16 bits.
-const BEGAN_LATER: u32 = 1 << 16;
+const NONZERO_START: u32 = 1 << 16;
 /// Flag in the epoch field: transaction state follows the producer's batches.
 const IN_TRANSACTIONS: u32 = 1 << 17;
 
@@ -34,14 +34,14 @@ impl Producers {
         }
         for (id, producer) in &self.map {
             out.i64(*id);
-            let began = if producer.started_at_zero {
+            let start_flag = if producer.started_at_zero {
                 0
             } else {
-                BEGAN_LATER
+                NONZERO_START
             };
             let transactions = producer.transactions.as_deref();
             let follows = transactions.map_or(0, |_| IN_TRANSACTIONS);
-            out.u32(u32::from(producer.epoch as u16) | began | follows);
+            out.u32(u32::from(producer.epoch as u16) | start_flag | follows);
             out.u32(producer.batches.len() as u32);
             for mark in &producer.batches {
                 out.u32(mark.first_sequence as u32);
@@ -74,7 +74,7 @@ impl Producers {
             let id = reader.i64()?;
             let epoch = reader.u32()?;
             let count = reader.count(32)?;
-            if count > BATCHES_REMEMBERED {
+            if count > BATCHES_TRACKED {
                 return Err(Malformed("too many batches for one producer"));
             }
             let mut marks = Vec::with_capacity(count);
@@ -101,7 +101,7 @@ impl Producers {
             };
             let producer = Producer {
                 epoch: epoch as u16 as i16,
-                started_at_zero: epoch & BEGAN_LATER == 0,
+                started_at_zero: epoch & NONZERO_START == 0,
                 batches: marks,
                 transactions,
             };

@@ -3,7 +3,7 @@
 `record` runs against Apache Kafka and adds the outcomes to `expected`. A scenario that depends on timing has one line for each outcome
 seen. Delete a scenario's lines before recording if the scenario, a client or Kafka has changed.
 
-`check` runs against Timberline and requires one of those outcomes. A line `mishaps: CLIENT SCENARIO | reason` in
+`check` runs against Timberline and requires one of those outcomes. A line `scenarios: CLIENT SCENARIO | reason` in
 compare/known-differences allows other errors, but the consumer must still get the records that were committed.
 
 SCENARIOS is a regular expression that selects by SUITE/SCENARIO, such as `outage/` or `late_`. ROUNDS repeats the scenarios.
@@ -25,7 +25,7 @@ from client import Client
 from clusters import TESTS, Cluster, Kafka, Timberline
 from scenarios import OUTAGE, SUITES, Lockstep, Scenario, Suite, Test, supports
 
-EXPECTED = TESTS / "mishaps/expected"
+EXPECTED = TESTS / "scenarios/expected"
 KNOWN_DIFFERENCES = TESTS / "compare/known-differences"
 HEADER = "# Recorded from Apache Kafka by `bash tests/kafka/run record`. Several lines for one client and scenario are alternatives."
 CLIENTS = "java", "java-old", "librdkafka", "franz"
@@ -48,7 +48,7 @@ class Outcome:
 
 def command(client: str, homes: Path) -> list[str]:
     if client == "librdkafka":
-        return [sys.executable, str(TESTS / "mishaps/steps.py")]
+        return [sys.executable, str(TESTS / "scenarios/steps.py")]
     if client == "franz":
         return [str(homes / "franz"), "steps"]
     classpath = f"{homes}/{client}/lib/*:{homes}/{client}/classes"
@@ -67,7 +67,7 @@ def run_suite(suite: Suite, scenarios: list[Scenario], cluster: Cluster, command
     with ThreadPoolExecutor(len(commands)) as pool, ExitStack() as cleanup:
 
         def launch(client: str) -> Client:
-            log = cluster.directory.with_name(f"mishaps-{suite.name}-{client}.log")
+            log = cluster.directory.with_name(f"scenarios-{suite.name}-{client}.log")
             return cleanup.enter_context(closing(Client([*commands[client], cluster.bootstrap], log)))
 
         cleanup.callback(cluster.down)
@@ -103,7 +103,7 @@ def check(outcome: Outcome) -> bool:
     expected = [line for line in read_lines(EXPECTED) if line.startswith(f"{outcome.key}:")]
     if str(outcome) in expected:
         return True
-    is_listed = any(line.split("|")[0].strip() == f"mishaps: {outcome.key}" for line in read_lines(KNOWN_DIFFERENCES))
+    is_listed = any(line.split("|")[0].strip() == f"scenarios: {outcome.key}" for line in read_lines(KNOWN_DIFFERENCES))
     # A commit that reported an error may have succeeded. Its records are accepted only if they are also read on Kafka.
     may_have_committed = (
         any(error.startswith("commit ") for error in outcome.errors)
@@ -135,7 +135,7 @@ def main() -> int:
     for suite in SUITES:
         scenarios = [one for one in suite.scenarios if re.search(pattern, f"{suite.name}/{one.__name__}")]
         if scenarios and not (arguments.short and suite is OUTAGE):
-            cluster = cluster_type(arguments.work / f"mishaps-{suite.name}", suite.brokers, suite.producer_expiry_s)
+            cluster = cluster_type(arguments.work / f"scenarios-{suite.name}", suite.brokers, suite.producer_expiry_s)
             with closing(run_suite(suite, scenarios * rounds, cluster, commands)) as outcomes:
                 results += map(handle, outcomes)
     print(f"    {len(results)} outcomes, {results.count(False)} unexpected")

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::inbox::Inbox;
-use super::refused::refused;
+use super::rejection::rejection_error;
 use super::{OnCommit, Work};
 use crate::ack::{Ticket, Wakes};
 use crate::clock::Clock;
@@ -60,17 +60,17 @@ pub(super) struct ShardContext {
 impl ShardContext {
     /// Returns a sequence error only after a majority confirms leadership, because a broker that
     /// hung may have missed writes. The batch keeps its in-flight permit meanwhile.
-    fn respond_if_leader(&self, hosted: &Hosted, waiter: Waiter, why: Rejection) {
+    fn respond_if_leader(&self, hosted: &Hosted, waiter: Waiter, cause: Rejection) {
         let partition = Arc::clone(&hosted.partition);
         let (cluster, metrics) = (Arc::clone(&self.cluster), Arc::clone(&self.metrics));
         self.runtime.spawn(async move {
             let confirmed = confirm_leadership(&cluster, std::slice::from_ref(&partition)).await;
-            let why = match confirmed == [true] {
-                true => why,
-                false => Rejection::NotLeader(partition.lead()),
+            let cause = match confirmed == [true] {
+                true => cause,
+                false => Rejection::NotLeader(partition.leader_state()),
             };
             let mut wakes = Wakes::default();
-            let outcome = Err(Box::new(refused(&cluster, &partition, why)));
+            let outcome = Err(Box::new(rejection_error(&cluster, &partition, cause)));
             complete(waiter, outcome, &metrics, &mut wakes);
             wakes.wake();
         });
@@ -99,7 +99,7 @@ impl Host for ShardContext {
     }
 
     fn is_current(&self) -> bool {
-        self.may_vote && self.cluster.currency().is_current() && !self.cluster.is_leaving()
+        self.may_vote && self.cluster.freshness().is_current() && !self.cluster.is_leaving()
     }
 
     fn confirmed(&self) -> Option<u64> {
@@ -107,8 +107,8 @@ impl Host for ShardContext {
         fresh.map(|confirmed| confirmed.revision)
     }
 
-    fn is_read_here(&self, hosted: &Hosted) -> bool {
-        hosted.partition.is_read_here()
+    fn serves_reads(&self, hosted: &Hosted) -> bool {
+        hosted.partition.has_local_reader()
     }
 
     fn appended(&mut self, waiter: &mut Waiter) {
@@ -119,10 +119,14 @@ impl Host for ShardContext {
 
     fn respond(&mut self, hosted: &Hosted, waiter: Waiter, outcome: Result<Acked, Rejection>) {
         let outcome = match outcome {
-            Err(why @ Rejection::Sequence(..)) if self.cluster.peers().is_some() => {
-                return self.respond_if_leader(hosted, waiter, why);
+            Err(cause @ Rejection::Sequence(..)) if self.cluster.peers().is_some() => {
+                return self.respond_if_leader(hosted, waiter, cause);
             }
-            Err(why) => Err(Box::new(refused(&self.cluster, &hosted.partition, why))),
+            Err(cause) => Err(Box::new(rejection_error(
+                &self.cluster,
+                &hosted.partition,
+                cause,
+            ))),
             Ok(acked) => Ok(acked),
         };
         complete(waiter, outcome, &self.metrics, &mut self.wakes);
@@ -140,8 +144,8 @@ impl Host for ShardContext {
         tracing::info!(%replica, from, revision, "retention is advancing the log start offset");
     }
 
-    fn set_leadership(&mut self, hosted: &Hosted, lead: LeaderState) {
-        hosted.partition.set_lead(lead);
+    fn set_leadership(&mut self, hosted: &Hosted, leadership: LeaderState) {
+        hosted.partition.set_leader_state(leadership);
     }
 
     fn set_in_sync(&mut self, hosted: &Hosted, brokers: Vec<i32>) -> bool {
@@ -152,11 +156,13 @@ impl Host for ShardContext {
         hosted.partition.set_progress(progress);
     }
 
-    fn announce_leadership(&mut self, hosted: &Hosted, lead: LeaderState) {
+    fn announce_leadership(&mut self, hosted: &Hosted, leadership: LeaderState) {
         // Do not record leadership for a deleted topic.
         if hosted.partition.check_open().is_ok() {
-            let told = self.cluster.note_lead(&hosted.partition, lead);
-            self.leaderships.extend(told);
+            let update = self
+                .cluster
+                .record_leadership(&hosted.partition, leadership);
+            self.leaderships.extend(update);
         }
     }
 
@@ -209,7 +215,7 @@ impl Host for ShardContext {
             if let Err(error) = cold.run() {
                 tracing::warn!(%replica, %error, "reading entries for a follower");
             }
-            let _ = inbox.push(Work::ColdDone { replica, node });
+            let _ = inbox.push(Work::DiskReadDone { replica, node });
         });
     }
 
@@ -230,11 +236,11 @@ impl Host for ShardContext {
             Fault::Roll(error) => tracing::warn!(%replica, %error, "rolling a segment by age"),
             Fault::Reopen(error) => tracing::error!(%replica, %error, "reopening the Raft group"),
             Fault::Compact(why) => {
-                let error = refused(&self.cluster, &hosted.partition, why);
+                let error = rejection_error(&self.cluster, &hosted.partition, why);
                 tracing::warn!(%replica, %error, "compaction was not proposed");
             }
             Fault::Retain(why) => {
-                let error = refused(&self.cluster, &hosted.partition, why);
+                let error = rejection_error(&self.cluster, &hosted.partition, why);
                 tracing::warn!(%replica, %error, "retention");
             }
         }

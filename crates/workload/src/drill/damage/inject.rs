@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 /// Size of a disk page in bytes.
 const PAGE_BYTES: u64 = 4096;
 /// Chunk size when scanning for the end of the used data.
-const PIECE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// The topic ID of the metadata log.
 const METADATA: TopicId = TopicId([0; 16]);
 
@@ -34,7 +34,7 @@ pub(super) enum Target {
 
 /// The kind of damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Harm {
+pub(super) enum DamageKind {
     /// Flip one bit.
     Flip,
     /// Overwrite one 4 KiB page with zeros.
@@ -53,7 +53,7 @@ pub(super) struct Trial {
     /// Whether the broker is stopped gracefully instead of killed.
     pub(super) clean: bool,
     pub(super) target: Target,
-    pub(super) harm: Harm,
+    pub(super) kind: DamageKind,
     /// Relative position of the damage within the used part of the file, from 0 to 1.
     at: f64,
     /// Random value that selects the file.
@@ -62,15 +62,20 @@ pub(super) struct Trial {
 
 impl Trial {
     /// Derives a trial from the seed and its index, independently of earlier trials.
-    pub(super) fn of(seed: u64, turn: u64, brokers: usize, targets: &[Target]) -> Trial {
-        let mixed = xxhash_rust::xxh3::xxh3_64(&turn.to_be_bytes());
+    pub(super) fn of(seed: u64, index: u64, brokers: usize, targets: &[Target]) -> Trial {
+        let mixed = xxhash_rust::xxh3::xxh3_64(&index.to_be_bytes());
         let mut rng = SmallRng::seed_from_u64(seed ^ mixed);
-        let harms = [Harm::Flip, Harm::Zero, Harm::Truncate, Harm::Remove];
+        let harms = [
+            DamageKind::Flip,
+            DamageKind::Zero,
+            DamageKind::Truncate,
+            DamageKind::Remove,
+        ];
         Trial {
             broker: rng.random_range(0..brokers.max(1)),
             clean: rng.random_bool(0.25),
             target: *targets.choose(&mut rng).unwrap_or(&Target::Segment),
-            harm: *harms.choose(&mut rng).unwrap_or(&Harm::Flip),
+            kind: *harms.choose(&mut rng).unwrap_or(&DamageKind::Flip),
             at: rng.random(),
             pick: rng.random(),
         }
@@ -80,7 +85,7 @@ impl Trial {
     ///
     /// # Errors
     /// [`Error::Io`], or [`Error::Invalid`] if there is no file of the target kind.
-    pub(super) fn strike(&self, data_dir: &Path, topic: TopicId) -> Result<Struck> {
+    pub(super) fn inject(&self, data_dir: &Path, topic: TopicId) -> Result<InjectedDamage> {
         let files = match self.target {
             Target::Segment | Target::Footer => segments(data_dir, |id| id == topic)?,
             Target::Internal => segments(data_dir, |id| id != topic)?,
@@ -89,8 +94,8 @@ impl Trial {
         };
         let at = (self.pick % files.len().max(1) as u64) as usize;
         let Some(path) = files.into_iter().nth(at) else {
-            let what = format!("{} has no file to be damaged", data_dir.display());
-            return Err(Error::Invalid(what));
+            let message = format!("{} has no file to be damaged", data_dir.display());
+            return Err(Error::Invalid(message));
         };
         let io = || Error::io(format!("damaging {}", path.display()));
         let file = OpenOptions::new()
@@ -104,35 +109,38 @@ impl Trial {
             Target::Footer => used.saturating_sub(PAGE_BYTES),
             _ => 0,
         };
-        let place = from + ((used - from) as f64 * self.at) as u64;
-        let place = place.min(used.saturating_sub(1));
-        let (done, bytes) = match self.harm {
-            Harm::Flip => {
+        let position = from + ((used - from) as f64 * self.at) as u64;
+        let position = position.min(used.saturating_sub(1));
+        let (done, bytes) = match self.kind {
+            DamageKind::Flip => {
                 let mut byte = [0];
-                file.read_exact_at(&mut byte, place).map_err(io())?;
+                file.read_exact_at(&mut byte, position).map_err(io())?;
                 byte[0] ^= 1 << (self.pick >> 32 & 7);
-                file.write_all_at(&byte, place).map_err(io())?;
-                (format!("byte {place} changed"), 1)
+                file.write_all_at(&byte, position).map_err(io())?;
+                (format!("byte {position} changed"), 1)
             }
-            Harm::Zero => {
-                let page = place / PAGE_BYTES * PAGE_BYTES;
+            DamageKind::Zero => {
+                let page = position / PAGE_BYTES * PAGE_BYTES;
                 let bytes = PAGE_BYTES.min(used - page);
                 file.write_all_at(&vec![0; bytes as usize], page)
                     .map_err(io())?;
                 (format!("{bytes} bytes zeroed at position {page}"), bytes)
             }
-            Harm::Truncate => {
-                file.set_len(place).map_err(io())?;
-                (format!("cut to {place} of {used} bytes"), used - place)
+            DamageKind::Truncate => {
+                file.set_len(position).map_err(io())?;
+                (
+                    format!("cut to {position} of {used} bytes"),
+                    used - position,
+                )
             }
-            Harm::Remove => {
+            DamageKind::Remove => {
                 std::fs::remove_file(&path).map_err(io())?;
                 (format!("with {used} bytes removed"), used)
             }
         };
         let name = path.strip_prefix(data_dir).unwrap_or(&path);
-        Ok(Struck {
-            what: format!("{} {done}", name.display()),
+        Ok(InjectedDamage {
+            description: format!("{} {done}", name.display()),
             bytes,
             partition: partition_of(&path).filter(|_| self.target != Target::Internal),
         })
@@ -141,9 +149,9 @@ impl Trial {
 
 /// A description of the injected damage.
 #[derive(Clone, Debug)]
-pub(super) struct Struck {
+pub(super) struct InjectedDamage {
     /// A human-readable description.
-    pub(super) what: String,
+    pub(super) description: String,
     /// Number of damaged bytes.
     pub(super) bytes: u64,
     /// The partition that owns the damaged segment, if it belongs to the drill topic.
@@ -188,7 +196,7 @@ fn partition_of(segment: &Path) -> Option<i32> {
 fn used_bytes(file: &File) -> std::io::Result<u64> {
     let mut end = file.metadata()?.len();
     while end > 0 {
-        let from = end.saturating_sub(PIECE_BYTES);
+        let from = end.saturating_sub(CHUNK_BYTES);
         let mut piece = vec![0; (end - from) as usize];
         file.read_exact_at(&mut piece, from)?;
         if let Some(last) = piece.iter().rposition(|byte| *byte != 0) {
@@ -205,45 +213,45 @@ mod tests {
 
     const TOPIC: TopicId = TopicId([0x1f; 16]);
 
-    fn trial(target: Target, harm: Harm) -> Trial {
+    fn trial(target: Target, kind: DamageKind) -> Trial {
         Trial {
             broker: 0,
             clean: false,
             target,
-            harm,
+            kind,
             at: 0.5,
             pick: 0,
         }
     }
 
     #[test]
-    fn each_harm_changes_what_is_used_of_one_file() {
+    fn each_damage_kind_changes_the_used_part_of_one_file() {
         let dir = tempfile::tempdir().unwrap();
         let logs = dir.path().join("logs").join("1f".repeat(16));
         std::fs::create_dir_all(&logs).unwrap();
         let segment = logs.join("00003-0000000000000001.seg");
         let mut bytes = vec![7; 10_000];
         bytes.resize(1 << 21, 0);
-        let strike = |target, harm| {
+        let strike = |target, kind| {
             std::fs::write(&segment, &bytes).unwrap();
-            trial(target, harm).strike(dir.path(), TOPIC).unwrap()
+            trial(target, kind).inject(dir.path(), TOPIC).unwrap()
         };
-        let struck = strike(Target::Segment, Harm::Flip);
-        assert_eq!((struck.partition, struck.bytes), (Some(3), 1));
+        let injected = strike(Target::Segment, DamageKind::Flip);
+        assert_eq!((injected.partition, injected.bytes), (Some(3), 1));
         let after = std::fs::read(&segment).unwrap();
         let changed: Vec<_> = (0..bytes.len())
             .filter(|at| after[*at] != bytes[*at])
             .collect();
         assert_eq!(changed, [5_000]);
-        strike(Target::Segment, Harm::Zero);
+        strike(Target::Segment, DamageKind::Zero);
         assert_eq!(std::fs::read(&segment).unwrap()[4096..8192], [0; 4096]);
-        strike(Target::Footer, Harm::Truncate);
+        strike(Target::Footer, DamageKind::Truncate);
         assert_eq!(segment.metadata().unwrap().len(), 10_000 - 2_048);
-        strike(Target::Segment, Harm::Remove);
+        strike(Target::Segment, DamageKind::Remove);
         assert!(!segment.exists());
         assert!(
-            trial(Target::Internal, Harm::Flip)
-                .strike(dir.path(), TOPIC)
+            trial(Target::Internal, DamageKind::Flip)
+                .inject(dir.path(), TOPIC)
                 .is_err()
         );
     }
@@ -253,7 +261,7 @@ mod tests {
         let targets = [Target::Segment, Target::Table];
         let trials = |seed| -> Vec<_> {
             (0..50)
-                .map(|turn| Trial::of(seed, turn, 3, &targets))
+                .map(|index| Trial::of(seed, index, 3, &targets))
                 .collect()
         };
         assert_eq!(trials(1), trials(1));

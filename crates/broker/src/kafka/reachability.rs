@@ -22,7 +22,7 @@ const UNREACHABLE: &str = "no response at that address";
 /// Checks the address once and logs any problem.
 pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<Arc<BrokerTls>>) {
     let session = Session::new(&node, Caller::client(None));
-    let advertised = listener.address(session.here().1).to_owned();
+    let advertised = listener.address(session.local_broker().1).to_owned();
     let listen = &node.config().listen;
     let (key, address, advertise_key) = match listener {
         ListenerName::Main => ("listen.kafka", listen.kafka.0, "listen.kafka_advertise"),
@@ -38,10 +38,10 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
     let address = address.map_or_else(String::new, |address| address.to_string());
     match why.starts_with(UNREACHABLE) {
         true => {
-            tracing::warn!(address = advertised, %why, "this broker does not reach itself at the address advertised to Kafka's clients, which can be normal behind NAT or a firewall. If clients cannot connect either, correct {advertise_key}, or {key}, which is {address}")
+            tracing::warn!(address = advertised, %why, "this broker does not reach itself at the address advertised to Kafka clients, which can be normal behind NAT or a firewall. If clients cannot connect either, correct {advertise_key}, or {key}, which is {address}")
         }
         false => {
-            tracing::warn!(address = advertised, %why, "the address advertised to Kafka's clients is wrong; set {advertise_key} to an address at which they can reach this broker")
+            tracing::warn!(address = advertised, %why, "the address advertised to Kafka clients is wrong; set {advertise_key} to an address at which they can reach this broker")
         }
     }
 }
@@ -53,11 +53,11 @@ async fn problem(
     advertised: &str,
     tls: Option<&BrokerTls>,
 ) -> Option<String> {
-    let (me, _) = session.here();
+    let (me, _) = session.local_broker();
     let brokers = session.brokers();
     let mut others = brokers
         .iter()
-        .filter(|(id, _)| **id != me && session.lives(**id));
+        .filter(|(id, _)| **id != me && session.is_broker_live(**id));
     if let Some((id, _)) = others.find(|(_, broker)| listener.address(&broker.kafka) == advertised)
     {
         return Some(format!("broker {id} advertises the same address"));
@@ -69,7 +69,7 @@ async fn problem(
         Ok(Ok(false)) => Some("another server responds at that address".to_owned()),
         // A server is listening but cannot be identified.
         Ok(Err(error)) if error.to_string().starts_with(TLS_FAILED) => {
-            tracing::warn!(address = advertised, %error, "Kafka's clients may refuse the certificate at the advertised address");
+            tracing::warn!(address = advertised, %error, "Kafka clients may refuse the certificate at the advertised address");
             None
         }
         // This host has run out of ephemeral ports.

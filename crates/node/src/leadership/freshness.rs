@@ -35,7 +35,7 @@ pub(crate) struct MetadataFreshness {
     confirmed: Mutex<Option<Confirmed>>,
     /// Allows one request at a time. Callers that arrive during a request share the result of the
     /// next request.
-    asking: tokio::sync::Mutex<Option<(Instant, Result<Confirmed, ApiError>)>>,
+    last_request: tokio::sync::Mutex<Option<(Instant, Result<Confirmed, ApiError>)>>,
 }
 
 impl MetadataFreshness {
@@ -46,31 +46,31 @@ impl MetadataFreshness {
         confirmed.is_some_and(|confirmed| confirmed.requested_at.elapsed() < CURRENT_FOR)
     }
 
-    /// Runs `ask`, or reuses the result of a request started after this call. `ask` returns a
-    /// locally applied revision that a majority has confirmed.
+    /// Runs `request`, or reuses the result of a request started after this call. `request` returns
+    /// a locally applied revision that a majority has confirmed.
     ///
     /// # Errors
-    /// `ask` failed.
+    /// `request` failed.
     pub(crate) async fn confirm_once(
         &self,
-        ask: impl Future<Output = Result<u64, ApiError>>,
+        request: impl Future<Output = Result<u64, ApiError>>,
     ) -> Result<Confirmed, ApiError> {
         let called_at = Instant::now();
-        let mut last = self.asking.lock().await;
-        if let Some((asked_at, answer)) = &*last
-            && *asked_at >= called_at
+        let mut last = self.last_request.lock().await;
+        if let Some((sent_at, response)) = &*last
+            && *sent_at >= called_at
         {
-            return answer.clone();
+            return response.clone();
         }
-        let asked_at = Instant::now();
-        let answer = ask.await.map(|revision| Confirmed {
-            requested_at: asked_at,
+        let sent_at = Instant::now();
+        let response = request.await.map(|revision| Confirmed {
+            requested_at: sent_at,
             revision,
         });
-        if let Ok(confirmed) = answer {
+        if let Ok(confirmed) = response {
             *self.confirmed.lock() = Some(confirmed);
         }
-        *last = Some((asked_at, answer.clone()));
-        answer
+        *last = Some((sent_at, response.clone()));
+        response
     }
 }

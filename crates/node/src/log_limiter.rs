@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// Minimum interval between messages with the same key.
-const EVERY: Duration = Duration::from_secs(10);
+const MIN_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum tracked keys. Messages with further keys are suppressed.
 const KEYS_MAX: usize = 256;
 
@@ -19,7 +19,7 @@ pub struct LogLimiter<K> {
 struct LastLogged {
     at: Instant,
     /// Number of messages suppressed since the last logged one.
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl<K> Default for LogLimiter<K> {
@@ -39,15 +39,15 @@ impl<K: Eq + Hash> LogLimiter<K> {
     fn due_at(&self, key: K, now: Instant) -> Option<u64> {
         let mut logged = self.logged.lock();
         if let Some(known) = logged.get_mut(&key) {
-            if now.saturating_duration_since(known.at) < EVERY {
-                known.left_out += 1;
+            if now.saturating_duration_since(known.at) < MIN_INTERVAL {
+                known.suppressed += 1;
                 return None;
             }
             known.at = now;
-            return Some(std::mem::take(&mut known.left_out));
+            return Some(std::mem::take(&mut known.suppressed));
         }
         if logged.len() >= KEYS_MAX {
-            logged.retain(|_, known| now.saturating_duration_since(known.at) < EVERY);
+            logged.retain(|_, known| now.saturating_duration_since(known.at) < MIN_INTERVAL);
         }
         if logged.len() >= KEYS_MAX {
             return None;
@@ -56,7 +56,7 @@ impl<K: Eq + Hash> LogLimiter<K> {
             key,
             LastLogged {
                 at: now,
-                left_out: 0,
+                suppressed: 0,
             },
         );
         Some(0)
@@ -86,6 +86,6 @@ mod tests {
         let begun = Instant::now();
         let due = (0..1000).filter(|key| quiet.due_at(*key, begun).is_some());
         assert_eq!(due.count(), KEYS_MAX);
-        assert_eq!(quiet.due_at(1000, begun + EVERY), Some(0));
+        assert_eq!(quiet.due_at(1000, begun + MIN_INTERVAL), Some(0));
     }
 }
