@@ -232,6 +232,7 @@ fn survivors_value(recovery: &ForcedRecovery) -> Value {
             "end_offset": entry.end_offset,
             "bytes": entry.bytes,
             "chain": format!("{:016x}", entry.chain),
+            "unverified": entry.unproven,
             "unproven": entry.unproven,
             "damaged_ranges": entry.damaged_ranges,
             "checked_index": entry.checked_index,
@@ -433,6 +434,7 @@ fn replica_value(entry: &MetadataReplica) -> Value {
             "rack": known.rack,
             "grpc": known.grpc,
             "votes": known.votes,
+            "abandoned": known.given_up,
             "given_up": known.given_up,
         })
     };
@@ -446,6 +448,7 @@ fn replica_value(entry: &MetadataReplica) -> Value {
         "term": entry.term,
         "commit_index": entry.commit_index,
         "chain": format!("{:016x}", entry.chain),
+        "unverified": entry.unproven,
         "unproven": entry.unproven,
         "topics": entry.topics,
         "partitions": entry.partitions,

@@ -70,8 +70,8 @@ pub use group::{
     MemberState, OffsetCommit, PendingCommit, RebalanceListener, Revocation, TopicPartition,
 };
 pub use operations::{
-    BrokerState, CanStop, ForcedRecovery, FragileRack, LeaderMove, Operation, OperationKind,
-    OperationState, PartitionAtRisk, Reassignment, ReplicaMove,
+    BrokerState, CanStop, CriticalRack, ForcedRecovery, FragileRack, LeaderMove, Operation,
+    OperationKind, OperationState, PartitionAtRisk, Reassignment, ReplicaMove, SurvivingReplica,
 };
 pub use options::{
     ClientOptions, Codec, ConsumerOptions, Isolation, Login, OffsetReset, ProducerOptions,

@@ -185,6 +185,9 @@ pub struct FragileRack {
     pub partitions: i32,
 }
 
+/// A rack whose loss would leave partitions without a majority. Alias of [`FragileRack`].
+pub type CriticalRack = FragileRack;
+
 impl From<v1::Operation> for Operation {
     fn from(wire: v1::Operation) -> Operation {
         Operation {

@@ -143,6 +143,13 @@ impl Default for ClientOptions {
 }
 
 impl ClientOptions {
+    /// Sets how long connecting is retried while no broker responds (`connect_patience`).
+    #[must_use]
+    pub fn with_connect_retry_timeout(mut self, timeout: Duration) -> Self {
+        self.connect_patience = timeout;
+        self
+    }
+
     builders! {
         client_id: String,
         rack: Option<String>,

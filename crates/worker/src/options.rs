@@ -58,6 +58,13 @@ macro_rules! setters {
 }
 
 impl Options {
+    /// Sets how long a partition may keep failing before the worker exits (`patience`).
+    #[must_use]
+    pub fn with_retry_timeout(mut self, timeout: Duration) -> Self {
+        self.patience = timeout;
+        self
+    }
+
     /// Creates the default options, with local stores in `directory`.
     pub fn new(directory: impl Into<PathBuf>, snapshots: SnapshotStore) -> Options {
         Options {

@@ -147,8 +147,10 @@ metrics! {
     MAPPED: Gauge "timberline_mapped_segments" [] Broker ("1") "Segment files mapped into memory.";
     POOL_SIZE: Gauge "timberline_segment_pool_bytes" [] Broker ("1") "Bytes of deleted segments that are waiting for reuse or being freed.";
     SEGMENTS_REUSED: Counter "timberline_segments_reused_total" [] Broker ("1") "Segments created by reusing a deleted segment's file.";
-    PRODUCERS_DROPPED: Counter "timberline_producers_forgotten_total" [] Broker ("1")
+    PRODUCERS_EVICTED: Counter "timberline_producers_evicted_total" [] Broker ("1")
         "Producers evicted before `log.producer_expiry` from partitions that this broker leads, because of the limit of 10,000 per partition. Their retried batches are not deduplicated.";
+    PRODUCERS_DROPPED: Counter "timberline_producers_forgotten_total" [] Broker ("1")
+        "Older name of timberline_producers_evicted_total.";
 
     // Compaction.
     COMPACTION_DIRTY: Gauge "timberline_compaction_dirty_bytes" [] Broker ("1") "Uncompacted bytes in this broker's replicas of compacted topics.";
@@ -192,10 +194,14 @@ metrics! {
     GROUP_REBALANCES: Counter "timberline_group_rebalances_total" ["group"] Broker ("`metrics.groups_max`")
         "Rebalances that moved partitions since this broker became the group's coordinator.";
     GROUPS: Gauge "timberline_groups" [] Broker ("1") "Groups that this broker coordinates.";
-    GROUPS_LEFT_OUT: Gauge "timberline_groups_left_out" [] Broker ("1")
+    GROUPS_OMITTED: Gauge "timberline_groups_omitted" [] Broker ("1")
         "Groups on this broker that have no series because of metrics.groups_max or metrics.group_partitions_max.";
-    BUSY_GROUPS_LEFT_OUT: Gauge "timberline_groups_left_out_with_members" [] Broker ("1")
+    GROUPS_LEFT_OUT: Gauge "timberline_groups_left_out" [] Broker ("1")
+        "Older name of timberline_groups_omitted.";
+    BUSY_GROUPS_OMITTED: Gauge "timberline_groups_omitted_with_members" [] Broker ("1")
         "Groups that have members but no series, so their lag is not reported.";
+    BUSY_GROUPS_LEFT_OUT: Gauge "timberline_groups_left_out_with_members" [] Broker ("1")
+        "Older name of timberline_groups_omitted_with_members.";
     GROUPS_DAMAGED: Gauge "timberline_groups_damaged" [] Broker ("1")
         "Groups on this broker that are waiting for a repair because their log has unreadable records.";
     GROUPS_BROKEN: Gauge "timberline_group_partitions_unreadable" [] Broker ("1")
@@ -290,7 +296,7 @@ fn unit(spec: &Spec) -> &'static str {
 /// Generates the metrics reference, `docs/metrics.md`.
 pub fn reference_markdown() -> String {
     let mut text = String::from(
-        "# Metrics\n\nGenerated from `crates/node/src/metrics/catalog.rs`; do not edit by hand. Regenerate it with `UPDATE_DOCS=1 cargo test -p timberline-node`.\n\nEvery broker serves metrics on its HTTP port in the Prometheus text format. Unknown values are omitted. Some values are reported by only one broker (the partition leader, the group coordinator or the controller), so sums over all brokers are correct. *Series* is the maximum number of series per broker, and per bucket for a histogram.\n\n- The cost of scraping is bounded: one page is rendered at a time, and concurrent requests share the result.\n- Consumer lag is updated in the background every `metrics.group_interval` while metrics are being scraped, so the first scrape does not include it. Partitions without a committed offset add no lag. Lag in records and in seconds is as of the last update.\n- `metrics.groups_max` and `metrics.group_partitions_max` limit the group series. Groups with members come first, then the most recently active. `timberline_groups_left_out` counts the rest. Set `metrics.groups_max` to 0 to disable group series.\n- `timberline_partition_unavailable_seconds` is an upper bound, because a leader's last message can precede its failure by one heartbeat interval. It excludes the time, at most 0.1 s, that a leadership transfer waits for the successor to catch up.\n",
+        "# Metrics\n\nGenerated from `crates/node/src/metrics/catalog.rs`; do not edit by hand. Regenerate it with `UPDATE_DOCS=1 cargo test -p timberline-node`.\n\nEvery broker serves metrics on its HTTP port in the Prometheus text format. Unknown values are omitted. Some values are reported by only one broker (the partition leader, the group coordinator or the controller), so sums over all brokers are correct. *Series* is the maximum number of series per broker, and per bucket for a histogram.\n\n- The cost of scraping is bounded: one page is rendered at a time, and concurrent requests share the result.\n- Consumer lag is updated in the background every `metrics.group_interval` while metrics are being scraped, so the first scrape does not include it. Partitions without a committed offset add no lag. Lag in records and in seconds is as of the last update.\n- `metrics.groups_max` and `metrics.group_partitions_max` limit the group series. Groups with members come first, then the most recently active. `timberline_groups_omitted` counts the rest. Set `metrics.groups_max` to 0 to disable group series.\n- `timberline_partition_unavailable_seconds` is an upper bound, because a leader's last message can precede its failure by one heartbeat interval. It excludes the time, at most 0.1 s, that a leadership transfer waits for the successor to catch up.\n",
     );
     for page in Page::ALL {
         let _ = writeln!(text, "\n## `{}`\n\n{}\n", page.path(), page.description());

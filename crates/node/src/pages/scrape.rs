@@ -12,12 +12,13 @@ use super::{process, replicas};
 use crate::clock::now_ms;
 use crate::core::Core;
 use crate::metrics::catalog::{
-    BROKERS, BROKERS_LIVE, BUILD_INFO, BUSY_GROUPS_LEFT_OUT, CERTIFICATE_LIFETIME,
-    CERTIFICATE_REMAINING, CLOCK_OFFSET, CONTROLLER, DISK_FREE, DISK_SIZE, GROUP_LAG_RECORDS,
-    GROUP_LAG_SECONDS, GROUP_MEMBERS, GROUP_REBALANCES, GROUPS, GROUPS_BROKEN, GROUPS_DAMAGED,
-    GROUPS_LEFT_OUT, LEARNER_GAP, LOG_SIZE, MAPPED, PARTITIONS, PEER_BATCHES, PEER_BYTES_DROPPED,
-    PEER_CONNECTIONS, PEER_DROPPED, PEER_MALFORMED, PEER_RECEIVED, PEER_SENT, PEER_UPDATES_DROPPED,
-    POOL_SIZE, PRODUCERS_DROPPED, QUEUE_BYTES, QUEUE_ITEMS, RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS,
+    BROKERS, BROKERS_LIVE, BUILD_INFO, BUSY_GROUPS_LEFT_OUT, BUSY_GROUPS_OMITTED,
+    CERTIFICATE_LIFETIME, CERTIFICATE_REMAINING, CLOCK_OFFSET, CONTROLLER, DISK_FREE, DISK_SIZE,
+    GROUP_LAG_RECORDS, GROUP_LAG_SECONDS, GROUP_MEMBERS, GROUP_REBALANCES, GROUPS, GROUPS_BROKEN,
+    GROUPS_DAMAGED, GROUPS_LEFT_OUT, GROUPS_OMITTED, LEARNER_GAP, LOG_SIZE, MAPPED, PARTITIONS,
+    PEER_BATCHES, PEER_BYTES_DROPPED, PEER_CONNECTIONS, PEER_DROPPED, PEER_MALFORMED,
+    PEER_RECEIVED, PEER_SENT, PEER_UPDATES_DROPPED, POOL_SIZE, PRODUCERS_DROPPED,
+    PRODUCERS_EVICTED, QUEUE_BYTES, QUEUE_ITEMS, RACK_LOSS_SURVIVABLE, RACK_VIOLATIONS,
     REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED, TOPICS, TRANSACTION_AGE, TRANSACTIONS_OPEN,
     WRITABLE,
 };
@@ -67,6 +68,7 @@ fn disk(core: &Core, text: &mut Text) {
     text.unlabeled(&MAPPED, stats.mapped_segments);
     text.unlabeled(&POOL_SIZE, stats.pool_bytes);
     text.unlabeled(&SEGMENTS_REUSED, stats.reused_segments);
+    text.unlabeled(&PRODUCERS_EVICTED, stats.producers_dropped);
     text.unlabeled(&PRODUCERS_DROPPED, stats.producers_dropped);
     super::compaction::write(core, &stats, text);
     if let Some(bytes) = stats.disk_free_bytes {
@@ -187,7 +189,9 @@ fn groups(pages: &Pages, text: &mut Text, names: bool) {
     }
     let (left_out, busy) = found.omitted();
     text.unlabeled(&GROUPS, groups.len() + left_out);
+    text.unlabeled(&GROUPS_OMITTED, left_out);
     text.unlabeled(&GROUPS_LEFT_OUT, left_out);
+    text.unlabeled(&BUSY_GROUPS_OMITTED, busy);
     text.unlabeled(&BUSY_GROUPS_LEFT_OUT, busy);
 }
 
