@@ -942,7 +942,8 @@ impl Sim {
             let cut = replica.last() < before.0;
             let after = (replica.last(), replica.committed);
             ensure!(
-                // The lost checkpoint table had a later commit index.
+                // Damage is exempt: it may destroy the checkpoint table that held the latest commit
+                // index.
                 !clean || after == before || damaged,
                 "r{id}: a clean stop changed (last, commit) from {before:?} to {after:?}"
             );

@@ -746,7 +746,8 @@ mod tests {
         assert_eq!(report.logs[0].frames, 5);
         let path = segment(&disk);
         let end = FIRST_FRAME + report.logs[0].bytes;
-        // Frames have 64 + 100 bytes plus padding. Flip the significant header and payload bytes.
+        // Each frame has a 64-byte header, a 100-byte payload and 4 bytes of padding. Flip one bit
+        // at a time; damage outside the padding must be detected.
         let mut at = FIRST_FRAME;
         while at < end {
             let in_frame = (at - FIRST_FRAME) % 168;

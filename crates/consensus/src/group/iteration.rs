@@ -10,8 +10,8 @@ use crate::log_store::LogStore;
 use crate::membership::ConfigEntry;
 use crate::raft_storage::conf_state;
 
-/// Capacity, in entries, that the raft-rs buffer retains between iterations. A replica that is
-/// catching up may need thousands.
+/// The raft-rs entry buffer shrinks to this capacity after each iteration, because catching up can
+/// grow it to thousands of entries.
 const RETAINED_ENTRY_CAPACITY: usize = 32;
 
 impl<S: LogStore> Group<S> {

@@ -86,7 +86,8 @@ pub struct Replica<O: Host> {
     last_in_sync_check: (u64, u64),
     /// The last index at election, used for followers that have not responded yet.
     last_index_at_election: u64,
-    /// Window start and count of leadership transfers caused by failed appends.
+    /// Rate-limits leadership transfers after failed appends: when the current window began, and
+    /// the number of transfers since then.
     disk_error_transfers: Option<(Instant, u8)>,
     /// Pending snapshot offers and their times. Unused offers are repeated.
     offered: Vec<(NodeId, Instant)>,

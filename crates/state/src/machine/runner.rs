@@ -12,8 +12,8 @@ const CHANGE_BYTES_MAX: usize = 8 << 20;
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 /// No more inputs are taken while this many effects are held back.
 const EFFECTS_MAX: usize = 65_536;
-/// Minimum bytes between snapshots. Small, because each start may create a segment and only a
-/// snapshot allows deleting segments.
+/// Minimum log growth between snapshots, in bytes. Kept small because each restart may add a
+/// segment, and segments can be deleted only after a snapshot.
 const SNAPSHOT_AFTER_BYTES: u64 = 128 << 10;
 /// The log must also have grown by this multiple of the last snapshot's size.
 const SNAPSHOT_FACTOR: u64 = 4;

@@ -30,7 +30,8 @@ impl Listing {
 pub(crate) fn list(shared: &Shared, report: &mut RecoveryReport) -> Result<Listing> {
     let mut listing = Listing::default();
     let logs = shared.logs_dir();
-    // An existing topic directory may not be durable yet, and will not be created again.
+    // Mark `logs/` for syncing, because a topic directory from the previous run may not be durable
+    // yet.
     shared.dirs.changed(&logs);
     let context = |path: &PathBuf| Error::io(format!("listing {}", path.display()));
     let topics = match shared.disk.list(&logs) {

@@ -181,7 +181,8 @@ async fn consumer_protocol_members_share_partitions() {
     assert_eq!((left.error_code, left.member_epoch), (0, -1));
 }
 
-/// A client-side pattern may match no topic yet, and a poll interval may be hours long.
+/// A client sends an empty subscription when its pattern matches no topic yet. Also checks that a
+/// 24-hour rebalance timeout is accepted.
 #[tokio::test]
 async fn a_member_may_have_an_empty_subscription() {
     let broker = TestBroker::start().await;

@@ -5,7 +5,8 @@
 
 use super::{AssignorInput, NONE, sticky};
 
-/// Maximum improvement passes. Each must improve locality, so far fewer usually run.
+/// Maximum number of passes. The loop usually ends much earlier, once a pass fails to improve
+/// locality.
 const PASSES_MAX: usize = 16;
 
 pub(super) fn assign(input: &AssignorInput<'_>) -> Vec<u32> {
