@@ -18,7 +18,10 @@ pub(crate) fn internal_request(method: &str, payload: Bytes) -> pb::ForwardReque
     pb::ForwardRequest {
         method: method.to_owned(),
         payload,
-        caller: None,
+        caller: Some(pb::Caller {
+            is_broker: true,
+            ..pb::Caller::default()
+        }),
     }
 }
 
