@@ -567,6 +567,11 @@ impl Sim {
         match store.finish_checkpoint(checkpoint) {
             Ok(()) => {
                 self.note("finish checkpoint".into());
+                // Erase as early as the store allows. Later operations notice if this poisons it.
+                let mut now = std::time::Instant::now();
+                for _ in 0..8 {
+                    now = store.erase_journal(now).ok().flatten().unwrap_or(now);
+                }
                 for id in std::mem::take(&mut self.removed_before_checkpoint) {
                     if let Some(replica) = self.replicas.get_mut(&id) {
                         replica.must_be_absent = true;

@@ -264,6 +264,10 @@ impl Store {
             // Defer deletion: recovery from the older checkpoint table needs these segments to
             // rebuild producer state.
             let due = std::mem::replace(&mut checkpoints.pending_deletion, checkpoint.deletable);
+            if !due.is_empty() {
+                let tail = journal.tail;
+                journal.erasure.request(tail);
+            }
             (due, !checkpoints.pending_deletion.is_empty())
         };
         if more {

@@ -14,6 +14,7 @@ use std::time::Instant;
 use parking_lot::MutexGuard;
 
 use crate::bugs::Bug;
+use crate::erase::Erasure;
 use crate::error::{Error, Result};
 use crate::ids::{FileId, ReplicaId};
 use crate::journal::encoding::{GroupCommitBuilder, REMOVE_RECORD};
@@ -49,6 +50,7 @@ pub(crate) struct Journal {
     pub(crate) direct_bytes: u64,
     /// Whether zero-filling ahead of the journal head has been requested.
     pub(crate) prewriting: bool,
+    pub(crate) erasure: Erasure,
     pub(crate) scratch: Vec<u8>,
 }
 

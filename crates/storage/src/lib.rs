@@ -29,6 +29,7 @@ mod compaction;
 mod descriptors;
 mod dirs;
 pub mod disk;
+mod erase;
 mod error;
 mod failed_writes;
 mod file_header;

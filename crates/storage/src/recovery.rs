@@ -34,6 +34,7 @@ use uuid::Uuid;
 use crate::bugs::Bug;
 use crate::checkpoint::{self, Checkpoints};
 use crate::disk::{DirLock, DiskFile, OpenMode};
+use crate::erase::Erasure;
 use crate::error::{Error, Result};
 use crate::file_header::FIRST_FRAME;
 use crate::group_commit::{Journal, JournalCounters};
@@ -340,6 +341,7 @@ fn assemble(
                 direct_running: 0,
                 direct_bytes: 0,
                 prewriting: false,
+                erasure: Erasure::at_startup(head),
                 scratch: Vec::new(),
             }),
             checkpoints: Mutex::new(Checkpoints {

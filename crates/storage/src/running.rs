@@ -84,7 +84,7 @@ impl Store {
             run_optional_tasks(&store, &aheads);
         })?);
         let store = self.clone();
-        threads.push(spawn(self, "upkeep".into(), move || {
+        threads.push(spawn(self, "maintenance".into(), move || {
             run_maintenance(&store, &work)
         })?);
         let store = self.clone();
@@ -244,6 +244,10 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>) {
             closed_at = Instant::now();
         }
         free_memory::release_if_due();
+        // An error has already poisoned the directory.
+        let erase_at = store.erase_journal(Instant::now()).ok().flatten();
+        let release_at = Instant::now() + RELEASE_INTERVAL;
+        let wake_at = erase_at.map_or(release_at, |at| at.min(release_at));
         let checkpoint = {
             let mut queue = shared.queue.lock();
             if queue.stop {
@@ -257,18 +261,15 @@ fn run_maintenance(store: &Store, pool: &Sender<Sync>) {
                 retry_at = None;
             }
             if shared.poisoned().is_some() || idle && queue.deferred_seals.is_empty() {
-                shared
-                    .wake_maintenance
-                    .wait_for(&mut queue, RELEASE_INTERVAL);
+                shared.wake_maintenance.wait_until(&mut queue, wake_at);
                 continue;
             }
             if idle {
                 let at = *retry_at.get_or_insert_with(|| Instant::now() + SEAL_RETRY);
-                if shared
+                shared
                     .wake_maintenance
-                    .wait_until(&mut queue, at)
-                    .timed_out()
-                {
+                    .wait_until(&mut queue, at.min(wake_at));
+                if Instant::now() >= at {
                     retry_at = None;
                     drop(queue);
                     store.retry_seals();

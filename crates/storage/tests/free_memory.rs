@@ -50,7 +50,7 @@ fn idle_threads_release_memory_periodically() {
     let started = Instant::now();
     let opened = Store::open(Arc::new(RealDisk::new()), dir.path(), options).unwrap();
     let running = opened.store.start(Arc::new(NoopListener)).unwrap();
-    let threads = ["flusher", "upkeep", "compact-0"];
+    let threads = ["flusher", "maintenance", "compact-0"];
     while threads.iter().any(|thread| calls_of(thread) < 2) {
         assert!(started.elapsed() < STALLED_AFTER, "{CALLS:?}");
         free_memory::release_if_due();

@@ -126,6 +126,11 @@ impl Ring {
         self.put(0, &bytes[until_wrap..])
     }
 
+    /// Overwrites at most 64 KiB at an absolute position with zeros, without syncing.
+    pub(crate) fn erase(&mut self, at: u64, len: u64) -> Result<()> {
+        self.write(at, &ZEROS[..len as usize])
+    }
+
     /// Whether zeros should be written ahead of this head.
     pub(crate) fn is_prewrite_due(&self, head: u64) -> bool {
         self.prewritten < self.len.min(head + PREWRITE_BYTES - PREWRITE_RESUME_BYTES)
