@@ -16,6 +16,7 @@
 //! - `coordinators`: consumer groups. `transactions`: the coordinator and partition leader sides of
 //!   transactions. `state_machines`: the replicated state machines that both use. `canary`: the
 //!   canary topic. `positions`: end offsets, fetched from partition leaders.
+//! - `explain`: diagnoses consumer groups from the observations in `activity`.
 //! - `cluster`: discovery, the controller's reconciliation, and moving, copying and repairing
 //!   replicas.
 //! - `core`: the broker's components. `metadata`: applying and changing the metadata log.
@@ -38,6 +39,7 @@
 
 mod access;
 mod ack;
+mod activity;
 mod addresses;
 mod api_errors;
 mod canary;
@@ -51,6 +53,7 @@ mod damage;
 mod debug;
 mod error;
 mod events;
+mod explain;
 pub mod last_resort;
 mod leadership;
 mod lifecycle;

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use crate::activity::ClientActivity;
 use crate::config::BrokerConfig;
 use crate::coordinators::Coordinators;
 use crate::core::Core;
@@ -22,6 +23,7 @@ pub struct Node {
     pub(crate) coordinators: Arc<Coordinators>,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) pages: Arc<Pages>,
+    pub(crate) activity: ClientActivity,
 }
 
 impl Node {
@@ -29,6 +31,7 @@ impl Node {
         let coordinators = Coordinators::new(&core);
         let transactions = Transactions::new(&core, &coordinators);
         Arc::new(Node {
+            activity: ClientActivity::default(),
             pages: Pages::new(&coordinators, &transactions),
             transactions,
             coordinators,

@@ -48,6 +48,14 @@ pub struct Position {
     pub age_ms: Option<i64>,
     /// The offset for the requested time.
     pub at_time: Option<i64>,
+    /// The first record at or after the offset whose age was requested, or else the end.
+    pub next_record: i64,
+    /// The number of records from there. An upper bound if it is large.
+    pub unread: i64,
+    /// The oldest open transaction, if an age was requested.
+    pub open_transaction: Option<pb::OpenTransaction>,
+    /// The size of the leader's replica.
+    pub size_bytes: Option<u64>,
 }
 
 /// Returns the results in query order.
@@ -96,7 +104,7 @@ async fn fetch_from_leader(
     leader: i32,
     queries: Vec<PositionQuery>,
 ) -> Result<Vec<Result<Position, ApiError>>, ApiError> {
-    let items = queries.into_iter().map(|question| pb::PositionsItem {
+    let items = queries.iter().map(|question| pb::PositionsItem {
         topic_id: id_bytes(question.topic),
         partition: question.partition,
         age_of: question.age_of,
@@ -118,17 +126,30 @@ async fn fetch_from_leader(
         pb::PositionsResponse::decode(payload)
             .map_err(|error| ApiError::new(Reason::MalformedMessage, error.to_string()))?
     };
-    let results = response.results.into_iter().map(|result| {
-        if let Some(error) = result.error {
-            return Err(ApiError::from_item(&error));
-        }
-        Ok(Position {
-            log_start: result.log_start_offset,
-            end: result.end_offset,
-            age_ms: result.age_ms,
-            at_time: result.offset_at_time,
-        })
-    });
+    let results = response
+        .results
+        .into_iter()
+        .zip(queries)
+        .map(|(result, query)| {
+            if let Some(error) = result.error {
+                return Err(ApiError::from_item(&error));
+            }
+            let from = query
+                .age_of
+                .unwrap_or(0)
+                .max(result.log_start_offset)
+                .min(result.end_offset);
+            Ok(Position {
+                next_record: result.next_record.unwrap_or(from),
+                unread: result.unread.unwrap_or(result.end_offset - from),
+                open_transaction: result.open_transaction,
+                size_bytes: result.size_bytes,
+                log_start: result.log_start_offset,
+                end: result.end_offset,
+                age_ms: result.age_ms,
+                at_time: result.offset_at_time,
+            })
+        });
     Ok(results.collect())
 }
 
@@ -188,10 +209,29 @@ fn look_up(core: &Core, item: &pb::PositionsItem) -> Result<pb::PositionsResult,
     let ends = partition.authoritative_ends()?;
     let log = &partition.log;
     let storage = |error| api_errors::from_storage(&error);
-    let appended = match item.age_of {
-        Some(offset) => log.append_time_of(offset).map_err(storage)?,
-        None => None,
+    let age_of = |offset| {
+        let appended = log.append_time_of(offset).map_err(storage)?;
+        Ok::<_, ApiError>(appended.map(|at| (core.clock.now_ms() - at).max(0)))
     };
+    let (mut unread, mut age_ms, mut open_transaction) = (None, None, None);
+    if let Some(offset) = item.age_of {
+        // If the log cannot be read, the requester counts offsets instead.
+        unread = partition
+            .unread(offset.max(ends.log_start), ends.high_watermark)
+            .ok();
+        age_ms = age_of(unread.map_or(offset, |unread| unread.first))?;
+        if ends.stable < ends.high_watermark {
+            let producers = log.producers().into_iter();
+            let oldest = producers
+                .filter_map(|producer| Some((producer.open_since?, producer.id)))
+                .min();
+            open_transaction = oldest.map(|(offset, producer_id)| pb::OpenTransaction {
+                producer_id,
+                offset: offset.max(ends.log_start),
+                age_ms: age_of(offset).ok().flatten().unwrap_or(0),
+            });
+        }
+    }
     let at_time = match item.timestamp_ms {
         Some(time) => {
             let found = log.offset_for_time(time).map_err(storage)?;
@@ -202,7 +242,11 @@ fn look_up(core: &Core, item: &pb::PositionsItem) -> Result<pb::PositionsResult,
     Ok(pb::PositionsResult {
         log_start_offset: ends.log_start,
         end_offset: ends.high_watermark,
-        age_ms: appended.map(|at| (core.clock.now_ms() - at).max(0)),
+        age_ms,
+        next_record: unread.map(|unread| unread.first),
+        unread: unread.map(|unread| unread.count),
+        open_transaction,
+        size_bytes: Some(log.size_bytes()),
         offset_at_time: at_time,
         error: None,
     })

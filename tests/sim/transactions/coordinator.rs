@@ -226,7 +226,7 @@ impl World {
                 let step = Step::Request(Caller::Internal, Input::Ids(ids));
                 self.after(5, Event::Transactions(step));
             }
-            Effect::Decided { .. } => {}
+            Effect::Decided { .. } | Effect::TimedOut(_) => {}
         }
     }
 

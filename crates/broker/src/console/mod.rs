@@ -148,6 +148,13 @@ async fn serve(console: &Arc<Console>, request: Request) -> Result<Response, Api
         (&Method::GET, ["api", "topics", name, "records"]) => {
             records::list(console, &cluster, name, &query).await
         }
+        (&Method::GET, ["api", "topics", name, "records", partition, offset]) => {
+            let position = (
+                request::number("partition", partition)?,
+                request::number("offset", offset)?,
+            );
+            records::export(console, &cluster, name, position).await
+        }
         (&Method::GET, ["api", page @ ..]) => {
             let view = View::parse(page, &query)?;
             console.touch();

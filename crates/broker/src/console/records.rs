@@ -6,8 +6,11 @@
 use std::time::Duration;
 
 use axum::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::internal::console_browse_request::From;
@@ -40,6 +43,8 @@ struct List {
     /// Number of partitions in the topic. A request that names no partition may read only some of
     /// them.
     partitions_count: usize,
+    /// Number of records examined.
+    scanned: i64,
 }
 
 /// The result for one partition.
@@ -65,6 +70,8 @@ struct Row {
     value: Option<Preview>,
     headers: Vec<(Preview, Option<Preview>)>,
     headers_count: i32,
+    /// `committed`, or the state of the record's transaction: `open` or `aborted`.
+    state: &'static str,
 }
 
 /// A prefix of a byte string, as text if it is UTF-8 and otherwise as hexadecimal.
@@ -112,7 +119,18 @@ pub(super) async fn list(
     name: &str,
     query: &Query,
 ) -> Result<Response, ApiError> {
-    query.allow_only(&["partition", "offset", "time_ms", "tail", "limit", "bytes"])?;
+    query.allow_only(&[
+        "partition",
+        "offset",
+        "time_ms",
+        "tail",
+        "limit",
+        "bytes",
+        "key",
+        "value",
+        "header",
+        "start",
+    ])?;
     let topic = find_topic(cluster, name)?;
     let partition: Option<i32> = query.number("partition")?;
     let count = topic.partitions.len();
@@ -125,6 +143,8 @@ pub(super) async fn list(
     let limit = query.bounded("limit", RECORDS_DEFAULT, 1, RECORDS_MAX)?;
     let from = start_position(query, partition, limit)?;
     let bytes = query.bounded("bytes", PREFIX_DEFAULT, 0, PREFIX_MAX)?;
+    let [key, value, header] =
+        ["key", "value", "header"].map(|name| query.text(name).unwrap_or_default());
     let _slot = console.browses.acquire().await;
     let numbers: Vec<i32> = match partition {
         Some(number) => vec![number],
@@ -137,6 +157,9 @@ pub(super) async fn list(
             from: Some(from),
             records: limit,
             prefix_bytes: bytes.min(RESPONSE_BYTES / limit),
+            key_contains: key.to_owned(),
+            value_contains: value.to_owned(),
+            header_contains: header.to_owned(),
         };
         let topic = &topic;
         async move { (number, from_leader(cluster, topic, &request).await) }
@@ -145,6 +168,7 @@ pub(super) async fn list(
         records: Vec::new(),
         partitions: Vec::new(),
         partitions_count: count,
+        scanned: 0,
     };
     for (number, response) in join_all(requests).await {
         match response {
@@ -169,13 +193,13 @@ pub(super) async fn list(
 
 /// Where the listing starts; the tail by default.
 fn start_position(query: &Query, partition: Option<i32>, limit: i32) -> Result<From, ApiError> {
-    let specified = ["offset", "time_ms", "tail"]
+    let specified = ["start", "offset", "time_ms", "tail"]
         .into_iter()
         .filter(|name| query.text(name).is_some());
     if specified.count() > 1 {
         return Err(ApiError::invalid(
             "offset",
-            "specify only one of offset, time_ms and tail",
+            "specify only one of start, offset, time_ms and tail",
         ));
     }
     if let Some(offset) = query.number::<i64>("offset")? {
@@ -184,6 +208,9 @@ fn start_position(query: &Query, partition: Option<i32>, limit: i32) -> Result<F
             return Err(ApiError::invalid("offset", message));
         }
         return Ok(From::Offset(offset));
+    }
+    if query.flag("start")? {
+        return Ok(From::TimestampMs(i64::MIN));
     }
     if let Some(time) = query.number::<i64>("time_ms")? {
         return Ok(From::TimestampMs(time));
@@ -197,9 +224,21 @@ async fn from_leader(
     request: &pb::ConsoleBrowseRequest,
 ) -> Result<pb::ConsoleBrowseResponse, ApiError> {
     let leader = cluster.leader_of(topic.id, request.partition)?;
-    cluster
+    let response = cluster
         .call_at(leader, request.clone(), BROWSE_TIMEOUT)
-        .await
+        .await?;
+    let filters = [
+        &request.key_contains,
+        &request.value_contains,
+        &request.header_contains,
+    ];
+    if response.scanned.is_none() && filters.iter().any(|text| !text.is_empty()) {
+        return Err(ApiError::new(
+            Reason::NotSupported,
+            format!("broker {leader} must be upgraded before it can search"),
+        ));
+    }
+    Ok(response)
 }
 
 impl List {
@@ -211,6 +250,7 @@ impl List {
             next: Some(response.next_offset),
             error: None,
         });
+        self.scanned += response.scanned.unwrap_or(0);
         for record in response.records {
             let headers = record.headers.into_iter();
             let headers = headers.map(|header| {
@@ -225,6 +265,11 @@ impl List {
                 key: record.key.map(Preview::of),
                 value: record.value.map(Preview::of),
                 headers_count: record.headers_count,
+                state: match (record.aborted, record.open) {
+                    (true, _) => "aborted",
+                    (_, true) => "open",
+                    _ => "committed",
+                },
             });
         }
     }
@@ -243,6 +288,59 @@ impl List {
         }
         self.records.truncate(limit);
     }
+}
+
+/// Returns one whole record in the format of `timberline consume -o jsonl`.
+///
+/// # Errors
+/// `OFFSET_OUT_OF_RANGE` if there is no record at the offset, or any fetch error.
+pub(super) async fn export(
+    console: &Console,
+    cluster: &Overview,
+    name: &str,
+    (partition, offset): (i32, i64),
+) -> Result<Response, ApiError> {
+    let _slot = console.browses.acquire().await;
+    let request = v1::FetchOnceRequest {
+        topic: Some(by_name(name)),
+        partition,
+        offset,
+        max_records: 1,
+        ..Default::default()
+    };
+    let record = cluster
+        .call(request)
+        .await?
+        .records
+        .pop()
+        .filter(|record| record.offset == offset);
+    let record = record.ok_or_else(|| {
+        ApiError::new(
+            Reason::OffsetOutOfRange,
+            format!("there is no record at offset {offset}"),
+        )
+    })?;
+    let with = |mut object: Value, field: &str, bytes: Option<&[u8]>| {
+        match bytes.map(str::from_utf8).transpose() {
+            Ok(text) => object[field] = text.into(),
+            Err(_) => {
+                object[format!("{field}_base64")] = bytes.map(|bytes| STANDARD.encode(bytes)).into()
+            }
+        }
+        object
+    };
+    let headers = record
+        .headers
+        .iter()
+        .map(|header| with(json!({"key": header.key}), "value", header.value.as_deref()));
+    let line = json!({"topic": name, "partition": partition, "offset": offset, "timestamp_ms": record.timestamp_ms});
+    let mut line = with(
+        with(line, "key", record.key.as_deref()),
+        "value",
+        record.value.as_deref(),
+    );
+    line["headers"] = headers.collect();
+    Ok(json(encoded(&line)))
 }
 
 /// A record submitted through the form.

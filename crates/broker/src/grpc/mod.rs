@@ -168,6 +168,7 @@ service! {
     reset_offsets(ResetOffsetsRequest) -> ResetOffsetsResponse;
     list_groups(ListGroupsRequest) -> ListGroupsResponse;
     describe_group(DescribeGroupRequest) -> DescribeGroupResponse;
+    explain_group(ExplainGroupRequest) -> ExplainGroupResponse;
     delete_group(DeleteGroupRequest) -> DeleteGroupResponse;
     delete_offsets(DeleteOffsetsRequest) -> DeleteOffsetsResponse;
     repair_group(RepairGroupRequest) -> RepairGroupResponse;

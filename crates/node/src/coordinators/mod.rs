@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 pub(crate) use self::link::{LinkReceiver, LinkSender, link};
 pub(crate) use self::log::GROUPS_TOPIC;
 use self::view::View;
+use crate::activity::Histories;
 use crate::core::Core;
 use crate::state_machines::{
     self, Coordinator, Location, Running, StateMachineTopic, leads, moving, supervise,
@@ -62,6 +63,7 @@ pub(crate) struct Coordinators {
     settings: Arc<Settings>,
     pub(crate) running: Running<Groups>,
     view: View,
+    pub(crate) histories: Histories,
     creating: tokio::sync::Mutex<()>,
     /// Groups awaiting repair, by partition. Partitions with no such groups are omitted.
     damaged: Mutex<BTreeMap<i32, Vec<Arc<str>>>>,
@@ -83,6 +85,7 @@ impl Coordinators {
             settings: Arc::new(core.config.group_settings()),
             running: Running::default(),
             view: View::default(),
+            histories: Histories::default(),
             creating: tokio::sync::Mutex::default(),
             damaged: Mutex::default(),
         })

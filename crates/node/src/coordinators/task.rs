@@ -15,6 +15,11 @@ use super::{Coordinators, Envelope, GROUPS_TOPIC, Handle, LinkSender, Reply};
 use crate::core::Core;
 use crate::state_machines::{Driver, Running, Service, StateMachineTopic, now};
 
+/// How often committed offsets are sampled for `group explain`, and the limits per coordinator.
+const SAMPLE_INTERVAL_MS: u64 = 2000;
+const SAMPLED_GROUPS_MAX: usize = 128;
+const SAMPLED_OFFSETS_MAX: usize = 10_000;
+
 /// Logs inconsistencies found during replay. Returns whether there were any.
 fn log_inconsistencies(core: &Core, partition: i32, replay: &Replay) -> bool {
     let (first, count) = replay.inconsistencies();
@@ -34,10 +39,37 @@ fn log_inconsistencies(core: &Core, partition: i32, replay: &Replay) -> bool {
 pub(super) struct GroupService {
     coordinators: Arc<Coordinators>,
     topics: Arc<Topics>,
+    partition: i32,
+    next_sample_ms: u64,
     /// The senders for the group members' open streams.
     links: HashMap<u64, LinkSender>,
     /// Pending calls.
     calls: HashMap<u64, oneshot::Sender<GroupResponse>>,
+}
+
+impl GroupService {
+    fn update_histories(&mut self, driver: &mut Driver<Groups>) {
+        let (histories, now_ms) = (&self.coordinators.histories, driver.now().mono_ms);
+        let groups = driver.runner.machine();
+        for event in groups.take_events() {
+            histories.record_event(event);
+        }
+        if now_ms >= self.next_sample_ms
+            && let GroupResponse::Measured { groups, .. } =
+                groups.measure(SAMPLED_GROUPS_MAX, SAMPLED_OFFSETS_MAX)
+        {
+            self.next_sample_ms = now_ms + SAMPLE_INTERVAL_MS;
+            histories.record_offsets(self.partition, groups);
+        }
+    }
+}
+
+impl Drop for GroupService {
+    fn drop(&mut self) {
+        self.coordinators
+            .histories
+            .record_offsets(self.partition, Vec::new());
+    }
 }
 
 impl Service for GroupService {
@@ -82,6 +114,8 @@ impl Service for GroupService {
             coordinators: Arc::clone(shared),
             topics,
             links: HashMap::new(),
+            partition,
+            next_sample_ms: 0,
             calls: HashMap::new(),
         };
         (service, runner)
@@ -134,6 +168,7 @@ impl Service for GroupService {
     }
 
     fn perform(&mut self, driver: &mut Driver<Groups>, effects: Vec<Effect>) {
+        self.update_histories(driver);
         let mut slow = Vec::new();
         for effect in effects {
             match effect {

@@ -306,8 +306,7 @@ async fn collect_group_metrics(
                 number: tp.partition.to_string(),
                 committed: *committed,
                 lag: position.and_then(|position| {
-                    let from = (*committed).max(position.log_start);
-                    let records = (position.end - from).max(0);
+                    let records = position.unread;
                     let seconds = match records {
                         0 => 0.0,
                         _ => position.age_ms? as f64 / 1000.0,

@@ -8,6 +8,7 @@ mod directory;
 mod ends;
 mod metadata;
 mod outcome;
+mod unread;
 mod wait;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -17,6 +18,8 @@ use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_storage::{Log, ReplicaId};
 use uuid::Uuid;
+
+use crate::activity::Fetches;
 
 pub(crate) use directory::{Directory, TopicHandle};
 pub use ends::Ends;
@@ -36,6 +39,7 @@ pub(crate) struct Partition {
     pub(crate) number: i32,
     pub(crate) replica: ReplicaId,
     pub(crate) log: Arc<Log>,
+    pub(crate) fetches: Fetches,
     /// Bytes proposed and still awaiting a response.
     in_flight: AtomicU64,
     leader_state: Mutex<LeaderState>,
@@ -83,6 +87,7 @@ impl Partition {
             read_only: OnceLock::new(),
             waiters: Waiters::default(),
             readers: AtomicUsize::new(0),
+            fetches: Fetches::default(),
             log,
         })
     }

@@ -18,6 +18,7 @@ use timberline_state::topic::name::{CANARY, is_internal};
 use super::calls::access::subject;
 use super::{Call, Session};
 use crate::access::Entry;
+use crate::activity::Denial;
 use crate::config::Maybe;
 use crate::partition::TopicHandle;
 
@@ -100,7 +101,7 @@ impl Session {
             name,
         };
         let decided = control.decide(&acls, &access_request);
-        let noted = control.enforce(&access_request, self.caller.source(), decided);
+        let noted = self.enforce(&access_request, decided);
         match resource {
             Resource::Named(Some(TopicRef {
                 r#ref: Some(topic_ref::Ref::Id(id)),
@@ -109,6 +110,29 @@ impl Session {
             }
             _ => noted,
         }
+    }
+
+    /// Applies a decision, and remembers a denial for `group explain`.
+    fn enforce(
+        &self,
+        request: &AccessRequest<'_>,
+        decision: Result<(), String>,
+    ) -> Result<(), ApiError> {
+        let result = self
+            .core()
+            .access
+            .enforce(request, self.caller.source(), decision);
+        if result.is_err() && self.is_from_client() {
+            self.node.activity.record_denial(Denial {
+                client: self.caller.key(),
+                user: request.user.to_owned(),
+                host: request.host.to_owned(),
+                operation: request.operation,
+                resource: request.resource,
+                name: request.name.to_owned(),
+            });
+        }
+        result
     }
 
     /// Whether the caller may describe a topic. Not audited.
@@ -256,7 +280,7 @@ impl Session {
                 resource: AclResource::Topic,
                 name: &format!("{begins}*"),
             };
-            control.enforce(&access_request, self.caller.source(), decided)?;
+            self.enforce(&access_request, decided)?;
         }
         Ok(())
     }

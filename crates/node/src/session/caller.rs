@@ -6,8 +6,10 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwapOption;
 use timberline_proto::internal as pb;
 use timberline_tls::PeerCertificate;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::access::{Source, User, Validity};
+use crate::activity::ClientKey;
 use crate::addresses::as_reached;
 use crate::listen::Origin;
 
@@ -129,6 +131,16 @@ impl Caller {
             })
         });
         Some(Arc::clone(user))
+    }
+
+    /// Identifies the client across its connections to all brokers.
+    pub(super) fn key(&self) -> ClientKey {
+        let user = self.user();
+        let user = user.as_ref().map_or("", |user| &*user.name);
+        let parts = [user, &self.host, self.source().client];
+        parts
+            .iter()
+            .fold(0, |seed, part| xxh3_64_with_seed(part.as_bytes(), seed))
     }
 
     /// Whether the caller presented a broker's certificate.

@@ -11,6 +11,18 @@ use super::calls::groups::convert;
 use super::{Operation, Resource, Session};
 
 impl Session {
+    /// Records the reason that a member gives for rejoining or leaving, before the request is sent.
+    pub fn record_member_reason(&self, group: &str, member: &str, reason: Option<&str>) {
+        if let Some(reason) = reason
+            && self.may(Operation::Read, Resource::Group(group))
+        {
+            self.node
+                .coordinators
+                .histories
+                .record_reason(group, member, reason);
+        }
+    }
+
     /// Sends a request to the group's coordinator, which must be local.
     ///
     /// # Errors
@@ -24,6 +36,7 @@ impl Session {
     ) -> Result<Reply, ApiError> {
         check_group_id(group).map_err(|cause| convert::error(&cause))?;
         self.allow(Operation::Read, Resource::Group(group))?;
+        self.record_group(group);
         let _active = self.begin()?;
         self.core().raise_level_for_groups().await;
         let handle = self.node.coordinators.find(group).await?.require_local()?;

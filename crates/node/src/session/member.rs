@@ -85,6 +85,7 @@ impl Session {
         self.respond_to_hello(&hello.hello.clone().unwrap_or_default())?;
         check_group_id(&hello.group_id).map_err(|cause| convert::error(&cause))?;
         self.allow(Operation::Read, Resource::Group(&hello.group_id))?;
+        self.record_group(&hello.group_id);
         if let Some(wanted) = &hello.subscription {
             self.allow_subscription(wanted)?;
         }
@@ -113,6 +114,7 @@ impl Session {
     ) -> Result<Member, ApiError> {
         check_group_id(group).map_err(|cause| convert::error(&cause))?;
         self.allow(Operation::Read, Resource::Group(group))?;
+        self.record_group(group);
         let owned = owned.map(convert::parts).transpose()?;
         let group: Arc<str> = group.into();
         let handle = self.coordinator(&group).await?;
@@ -192,6 +194,7 @@ impl Member {
         // The permission may have been revoked.
         self.session
             .allow(Operation::Read, Resource::Group(&self.group))?;
+        self.session.record_group(&self.group);
         if let Some(join_request::Kind::Subscription(wanted)) = &kind {
             self.session.allow_subscription(wanted)?;
         }

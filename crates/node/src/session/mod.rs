@@ -41,6 +41,7 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use prost::Message;
 use timberline_proto::error::ApiError;
+use timberline_state::access::limit;
 use tonic::Code;
 
 use crate::api_errors;
@@ -141,9 +142,32 @@ impl Session {
         let user = self.caller.user();
         let user = user.as_ref().map_or(ANONYMOUS, |user| &*user.name);
         let entity = (user, client_id);
-        core.access
+        let delay = core
+            .access
             .throttles
-            .take(rights.access(), entity, flow, amount)
+            .take(rights.access(), entity, flow, amount);
+        if !delay.is_zero()
+            && flow != Flow::Produce
+            && let Some((_, rate)) = limit(&rights.access().quotas, user, client_id, flow)
+        {
+            let quota = match flow {
+                Flow::Consume => format!("consume quota of {rate} bytes per second"),
+                _ => "request quota".to_owned(),
+            };
+            let client = self.caller.source().client;
+            let quota = format!("client {client:?} of user {user:?} exceeds its {quota}");
+            self.node
+                .activity
+                .record_throttle(self.caller.key(), delay, quota);
+        }
+        delay
+    }
+
+    /// Associates this client with a group, so that its fetches count as the group's.
+    fn record_group(&self, group: &str) {
+        if self.is_from_client() {
+            self.node.activity.record_group(group, self.caller.key());
+        }
     }
 
     /// Maximum size of a fetch response for this caller: the number of bytes that its quota allows
@@ -156,7 +180,7 @@ impl Session {
         }
         let user = self.caller.user();
         let user = user.as_ref().map_or(ANONYMOUS, |user| &*user.name);
-        let quota = timberline_state::access::limit(quotas, user, client_id, Flow::Consume);
+        let quota = limit(quotas, user, client_id, Flow::Consume);
         quota.map_or(usize::MAX, |(_, rate)| rate.max(1) as usize)
     }
 

@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, oneshot};
 use super::ending::end;
 use super::{Envelope, Handle, TRANSACTIONS_TOPIC, Transactions};
 use crate::core::Core;
+use crate::log_limiter::LogLimiter;
 use crate::state_machines::{Driver, Replay, Running, Service, StateMachineTopic, now};
 
 /// Maximum number of aborts whose markers are sent concurrently. Commits are already bounded
@@ -64,6 +65,7 @@ pub(super) struct TransactionService {
     handle: Handle,
     calls: HashMap<Call, oneshot::Sender<TransactionResponse>>,
     abort_permits: Arc<Semaphore>,
+    timeout_log: LogLimiter<Arc<str>>,
 }
 
 impl Service for TransactionService {
@@ -122,6 +124,7 @@ impl Service for TransactionService {
             handle,
             calls: HashMap::new(),
             abort_permits: Arc::new(Semaphore::new(ABORTS_MAX)),
+            timeout_log: LogLimiter::default(),
         };
         (service, runner)
     }
@@ -168,6 +171,15 @@ impl TransactionService {
                 });
             }
             Effect::Decided { commits } => core.metrics.transaction_ended(commits),
+            Effect::TimedOut(id) => {
+                if let Some(suppressed) = self.timeout_log.due(Arc::clone(&id)) {
+                    tracing::warn!(
+                        transactional_id = &*id,
+                        suppressed,
+                        "aborting a transaction that exceeded its timeout"
+                    );
+                }
+            }
             Effect::RequestIds(count) => {
                 tokio::spawn(async move {
                     let ids = producer_ids(&core, partition, count).await;

@@ -196,6 +196,14 @@ pub struct ConsoleBrowseRequest {
     /// Bytes of a key, a value or a header that are sent.
     #[prost(int32, tag = "7")]
     pub prefix_bytes: i32,
+    /// Only records that contain all of the following are returned. An empty string matches any.
+    #[prost(string, tag = "8")]
+    pub key_contains: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub value_contains: ::prost::alloc::string::String,
+    /// `NAME=TEXT`, or text to find in any header's name or value.
+    #[prost(string, tag = "10")]
+    pub header_contains: ::prost::alloc::string::String,
     #[prost(oneof = "console_browse_request::From", tags = "3, 4, 5")]
     pub from: ::core::option::Option<console_browse_request::From>,
 }
@@ -224,6 +232,9 @@ pub struct ConsoleBrowseResponse {
     pub high_watermark: i64,
     #[prost(int64, tag = "4")]
     pub log_start_offset: i64,
+    /// The number of records examined. Absent from older brokers, which do not filter.
+    #[prost(int64, optional, tag = "5")]
+    pub scanned: ::core::option::Option<i64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsoleRecord {
@@ -240,6 +251,11 @@ pub struct ConsoleRecord {
     pub headers: ::prost::alloc::vec::Vec<ConsoleHeader>,
     #[prost(int32, tag = "6")]
     pub headers_count: i32,
+    /// Whether the record's transaction was aborted, or is still open.
+    #[prost(bool, tag = "7")]
+    pub aborted: bool,
+    #[prost(bool, tag = "8")]
+    pub open: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsoleHeader {
@@ -298,6 +314,89 @@ pub struct PositionsResult {
     pub offset_at_time: ::core::option::Option<i64>,
     #[prost(message, optional, tag = "5")]
     pub error: ::core::option::Option<super::super::v1::ItemError>,
+    /// The first record at or after `age_of`, and an upper bound on the number of records from there.
+    /// Markers and aborted records are not records. Older brokers send none of the following fields.
+    #[prost(int64, optional, tag = "6")]
+    pub next_record: ::core::option::Option<i64>,
+    #[prost(int64, optional, tag = "7")]
+    pub unread: ::core::option::Option<i64>,
+    /// The partition's oldest open transaction. Sent only with `age_of`.
+    #[prost(message, optional, tag = "8")]
+    pub open_transaction: ::core::option::Option<OpenTransaction>,
+    #[prost(uint64, optional, tag = "9")]
+    pub size_bytes: ::core::option::Option<u64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenTransaction {
+    #[prost(int64, tag = "1")]
+    pub producer_id: i64,
+    /// The last stable offset.
+    #[prost(int64, tag = "2")]
+    pub offset: i64,
+    #[prost(int64, tag = "3")]
+    pub age_ms: i64,
+}
+/// Requests what the receiver has observed of a group's clients.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConsumerActivityRequest {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    /// Hashes of the identities of the clients that the coordinator has seen.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub clients: ::prost::alloc::vec::Vec<u64>,
+    #[prost(string, repeated, tag = "3")]
+    pub topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConsumerActivityResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub fetches: ::prost::alloc::vec::Vec<FetchActivity>,
+    #[prost(message, repeated, tag = "2")]
+    pub denials: ::prost::alloc::vec::Vec<AccessDenial>,
+    /// Descriptions of the quotas that currently delay these clients.
+    #[prost(string, repeated, tag = "3")]
+    pub throttles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Open transactions that the receiver coordinates and that write to the topics.
+    #[prost(message, repeated, tag = "4")]
+    pub transactions: ::prost::alloc::vec::Vec<super::super::v1::Transaction>,
+}
+/// One client's fetches from one partition.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FetchActivity {
+    #[prost(string, tag = "1")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    #[prost(bool, tag = "3")]
+    pub read_committed: bool,
+    /// The offset at which the client began to read, and the next offset to be sent to it.
+    #[prost(int64, tag = "4")]
+    pub start_offset: i64,
+    #[prost(int64, tag = "5")]
+    pub next_offset: i64,
+    /// Time since either offset changed.
+    #[prost(int64, tag = "6")]
+    pub idle_ms: i64,
+    /// The last deleted offset that the client requested, if that was recent.
+    #[prost(int64, optional, tag = "7")]
+    pub deleted_offset: ::core::option::Option<i64>,
+    /// Offsets appended to the partition per second.
+    #[prost(double, optional, tag = "8")]
+    pub write_rate: ::core::option::Option<f64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessDenial {
+    /// Absent if access to the group was denied.
+    #[prost(string, optional, tag = "1")]
+    pub topic: ::core::option::Option<::prost::alloc::string::String>,
+    /// Absent unless the caller may describe the cluster.
+    #[prost(string, optional, tag = "2")]
+    pub user: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, tag = "3")]
+    pub description: ::prost::alloc::string::String,
+    /// Whether the client has been admitted to the group before.
+    #[prost(bool, tag = "4")]
+    pub is_known_client: bool,
 }
 /// One entry of the metadata log.
 #[derive(Clone, PartialEq, ::prost::Message)]

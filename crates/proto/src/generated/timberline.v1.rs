@@ -5628,7 +5628,8 @@ pub struct GroupPartition {
     #[prost(int64, optional, tag = "9")]
     pub end_offset: ::core::option::Option<i64>,
     /// Number of records between the committed offset and `end_offset`. If no offset is committed, the
-    /// count begins at the log start.
+    /// count begins at the log start. 0 if only transaction markers, aborted records or compacted
+    /// offsets remain. A large lag is an upper bound, because it may include such offsets.
     #[prost(int64, optional, tag = "10")]
     pub lag: ::core::option::Option<i64>,
     /// Time since the first unconsumed record was appended. 0 if there is no lag.
@@ -5682,6 +5683,62 @@ pub struct DeleteOffsetsResult {
     pub partition: i32,
     #[prost(message, optional, tag = "3")]
     pub error: ::core::option::Option<ItemError>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainGroupRequest {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    /// How long a record may remain uncommitted before its partition counts as lagging. 0 selects
+    /// 12,000 ms. The limit is extended for groups that are known to commit less often.
+    #[prost(int64, tag = "2")]
+    pub max_delay_ms: i64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExplainGroupResponse {
+    /// `healthy`, `problem` or `unknown`.
+    #[prost(string, tag = "1")]
+    pub status: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub summary: ::prost::alloc::string::String,
+    /// The causes, most important first. Empty unless the status is `problem`.
+    #[prost(message, repeated, tag = "3")]
+    pub findings: ::prost::alloc::vec::Vec<GroupFinding>,
+    /// Observations that are not causes, and evidence that was unavailable.
+    #[prost(string, repeated, tag = "4")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// One cause of a group's lag.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupFinding {
+    /// A stable name such as `open_transaction`; docs/group-explain.md lists them.
+    #[prost(string, tag = "1")]
+    pub cause: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub summary: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub evidence: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How to resolve the problem.
+    #[prost(string, tag = "4")]
+    pub advice: ::prost::alloc::string::String,
+    /// The shell command to run next.
+    #[prost(string, tag = "5")]
+    pub command: ::prost::alloc::string::String,
+    /// Up to 20 affected partitions, highest lag first.
+    #[prost(message, repeated, tag = "6")]
+    pub partitions: ::prost::alloc::vec::Vec<AffectedPartition>,
+    /// The time to catch up at the current rates. Absent if unknown or if the lag is not shrinking.
+    #[prost(int64, optional, tag = "7")]
+    pub catch_up_ms: ::core::option::Option<i64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AffectedPartition {
+    #[prost(string, tag = "1")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    /// The first record that the group has not committed, if known.
+    #[prost(int64, optional, tag = "3")]
+    pub offset: ::core::option::Option<i64>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -5997,6 +6054,31 @@ pub mod group_service_client {
                 .insert(GrpcMethod::new("timberline.v1.GroupService", "DescribeGroup"));
             self.inner.unary(req, path, codec).await
         }
+        /// Diagnoses why a group lags.
+        pub async fn explain_group(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExplainGroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainGroupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SizedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.GroupService/ExplainGroup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.GroupService", "ExplainGroup"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes a group and its committed offsets. The group must have no members.
         pub async fn delete_group(
             &mut self,
@@ -6144,6 +6226,14 @@ pub mod group_service_server {
             request: tonic::Request<super::DescribeGroupRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DescribeGroupResponse>,
+            tonic::Status,
+        >;
+        /// Diagnoses why a group lags.
+        async fn explain_group(
+            &self,
+            request: tonic::Request<super::ExplainGroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainGroupResponse>,
             tonic::Status,
         >;
         /// Deletes a group and its committed offsets. The group must have no members.
@@ -6550,6 +6640,51 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeGroupSvc(inner);
+                        let codec = crate::codec::SizedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.GroupService/ExplainGroup" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExplainGroupSvc<T: GroupService>(pub Arc<T>);
+                    impl<
+                        T: GroupService,
+                    > tonic::server::UnaryService<super::ExplainGroupRequest>
+                    for ExplainGroupSvc<T> {
+                        type Response = super::ExplainGroupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExplainGroupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as GroupService>::explain_group(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExplainGroupSvc(inner);
                         let codec = crate::codec::SizedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -257,6 +257,8 @@ pub enum Effect {
     End(EndOfTransaction),
     /// The outcome was decided. Used for metrics.
     Decided { commits: bool },
+    /// The transaction with this ID is aborted because its timeout expired. Used for the log.
+    TimedOut(Arc<str>),
     /// Requests producer IDs, which arrive as [`Input::Ids`].
     RequestIds(usize),
 }

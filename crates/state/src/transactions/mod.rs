@@ -682,12 +682,15 @@ impl StateMachine for Transactions {
             let is_late = |entry: &TransactionalId| {
                 entry.phase == Phase::Open && entry.deadline_ms <= now.mono_ms
             };
-            if self.all.get(&name).is_some_and(is_late) && !self.abort(now, &name) {
+            let timed_out = self.all.get(&name).is_some_and(is_late);
+            if timed_out && !self.abort(now, &name) {
                 // Retry once a new producer ID is available.
                 self.deadlines
                     .insert((now.mono_ms + WAIT_MS, Arc::clone(&name)));
             } else if let Some(entry) = self.all.get(&name) {
                 self.deadlines.extend(entry.due(&name));
+                self.effects
+                    .extend(timed_out.then_some(Effect::TimedOut(name)));
             }
         }
         // Do not delay pending effects with this write.

@@ -63,7 +63,7 @@ impl World {
                         );
                     }
                     Effect::End(ending) => self.endings.push(ending),
-                    Effect::Decided { .. } => {}
+                    Effect::Decided { .. } | Effect::TimedOut(_) => {}
                     Effect::RequestIds(count) => ids.extend((0..count as i64).map(|n| {
                         self.calls += 1;
                         (self.calls as i64) * 1000 + n

@@ -40,6 +40,11 @@ pub(in crate::kafka) async fn join(
 ) -> HandlerResult<join_group::Response> {
     let id = Uuid::new_v4();
     let wanted = assigned::subscription(&request);
+    client.session.record_member_reason(
+        &request.group_id,
+        &request.member_id,
+        request.reason.as_deref(),
+    );
     // Old versions use the session timeout as the rebalance timeout.
     let rebalance_ms = match request.rebalance_timeout_ms {
         -1 => request.session_timeout_ms,
@@ -218,6 +223,13 @@ pub(in crate::kafka) async fn leave(
             ..leave_group::MemberIdentity::default()
         }],
     };
+    for member in &members {
+        client.session.record_member_reason(
+            &request.group_id,
+            &member.member_id,
+            member.reason.as_deref(),
+        );
+    }
     let leaving = members
         .iter()
         .map(|entry| named(&entry.member_id, entry.group_instance_id.as_ref(), -1));

@@ -315,6 +315,13 @@ impl GroupService for Groups {
         unscripted()
     }
 
+    async fn explain_group(
+        &self,
+        _: Request<v1::ExplainGroupRequest>,
+    ) -> Result<Response<v1::ExplainGroupResponse>, Status> {
+        unscripted()
+    }
+
     async fn repair_group(
         &self,
         _: Request<v1::RepairGroupRequest>,

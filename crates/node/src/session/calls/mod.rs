@@ -8,6 +8,7 @@
 
 pub(super) mod access;
 mod brokers;
+mod browse;
 mod console;
 mod copy;
 pub(super) mod describe;
@@ -142,6 +143,8 @@ calls! {
     "ResetOffsets" local Read Group(&q.group_id), v1::ResetOffsetsRequest => v1::ResetOffsetsResponse, groups::reset_offsets;
     "ListGroups" local Describe Visible, v1::ListGroupsRequest => v1::ListGroupsResponse, groups::list;
     "DescribeGroup" local Describe Group(&q.group_id), v1::DescribeGroupRequest => v1::DescribeGroupResponse, groups::describe;
+    "ExplainGroup" local Describe Group(&q.group_id), v1::ExplainGroupRequest => v1::ExplainGroupResponse, groups::explain;
+    "internal.ConsumerActivity" local Describe Group(&q.group_id), pb::ConsumerActivityRequest => pb::ConsumerActivityResponse, groups::activity;
     "DeleteGroup" local Delete Group(&q.group_id), v1::DeleteGroupRequest => v1::DeleteGroupResponse, groups::delete;
     "DeleteOffsets" local Delete Group(&q.group_id), v1::DeleteOffsetsRequest => v1::DeleteOffsetsResponse, groups::delete_offsets;
     "RepairGroup" local Delete Group(&q.group_id), v1::RepairGroupRequest => v1::RepairGroupResponse, groups::repair;
@@ -163,5 +166,5 @@ calls! {
     // Console queries, local or from other brokers.
     "internal.Console.Status" local Describe Cluster, pb::ConsoleStatusRequest => pb::ConsoleStatusResponse, console::status;
     "internal.Console.Replicas" local Describe Cluster, pb::ConsoleReplicasRequest => pb::ConsoleReplicasResponse, console::replicas;
-    "internal.Console.Browse" local Describe Cluster, pb::ConsoleBrowseRequest => pb::ConsoleBrowseResponse, console::browse;
+    "internal.Console.Browse" local Describe Cluster, pb::ConsoleBrowseRequest => pb::ConsoleBrowseResponse, browse::browse;
 }

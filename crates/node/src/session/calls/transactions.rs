@@ -170,7 +170,7 @@ pub(super) async fn list(
     Ok(response)
 }
 
-async fn list_locally(
+pub(super) async fn list_locally(
     session: &Session,
     request: &ListTransactionsRequest,
 ) -> ListTransactionsResponse {

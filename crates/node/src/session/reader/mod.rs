@@ -20,6 +20,7 @@ use uuid::Uuid;
 
 use self::following::{Following, redirect};
 use super::{Confirmation, Operation, Resource, Session, blocking};
+use crate::activity::Fetcher;
 use crate::api_errors;
 use crate::core::Core;
 use crate::partition::{Ends, Partition, Signal, TopicHandle};
@@ -114,8 +115,8 @@ pub struct Reader {
     empty_reads: u8,
     /// Whether a majority has confirmed leadership since the offset was found to be past the end.
     end_confirmed: bool,
-    /// Whether returned batches count in the consumer metrics.
-    counts_in_metrics: bool,
+    /// Set for a consumer, whose reads count in the metrics and in `group explain`.
+    fetcher: Option<Fetcher>,
     isolation: Isolation,
     /// Aborted transactions not yet taken, for [`Isolation::Listed`].
     aborted: Vec<AbortedTransaction>,
@@ -161,15 +162,21 @@ impl Session {
         let acls = self.core().metadata.acls();
         let topic = self.topic_by_id(Operation::Read, topic_id)?;
         let reader = Reader::new(self.core(), &topic, partition, options)?;
-        Ok(Reader {
-            counts_in_metrics: true,
+        let reader = Reader {
+            fetcher: Some(Fetcher {
+                client: self.caller.key(),
+                connection: xxhash_rust::xxh3::xxh3_64(self.caller.address.as_bytes()),
+                read_committed: options.isolation != Isolation::Uncommitted,
+            }),
             permit: Some(Permit {
                 session: self.clone(),
                 topic,
                 acls,
             }),
             ..reader
-        })
+        };
+        reader.record_fetch(options.offset);
+        Ok(reader)
     }
 }
 
@@ -201,7 +208,7 @@ impl Reader {
             waiting: false,
             empty_reads: 0,
             end_confirmed: false,
-            counts_in_metrics: false,
+            fetcher: None,
             isolation: options.isolation,
             aborted: Vec::new(),
             looked_up: Arc::default(),
@@ -346,7 +353,8 @@ impl Reader {
                     }
                 }
                 self.empty_reads = 0;
-                if self.counts_in_metrics {
+                if self.fetcher.is_some() {
+                    self.record_fetch(offset);
                     let records = batches.iter().map(|batch| record_count(batch)).sum();
                     let bytes: usize = batches.iter().map(Bytes::len).sum();
                     self.core.metrics.sent(records, bytes as u64);
@@ -357,7 +365,21 @@ impl Reader {
                 *self.looked_up.lock() = known;
                 Ok(Next::Cold(Cold(ColdWork::Records(read))))
             }
-            Err(error) => Err(api_errors::from_storage(&error)),
+            Err(error) => {
+                self.record_fetch(offset);
+                Err(api_errors::from_storage(&error))
+            }
+        }
+    }
+
+    fn record_fetch(&self, from: i64) {
+        if let Some(fetcher) = self.fetcher {
+            let log = &self.partition.log;
+            self.partition.fetches.record(
+                fetcher,
+                (from, self.offset()),
+                (log.log_start(), log.high_watermark()),
+            );
         }
     }
 

@@ -296,6 +296,8 @@ pub struct MemberView {
     pub held: PartitionSet,
     pub target: PartitionSet,
     pub connected: bool,
+    /// Time since the last heartbeat.
+    pub silent_ms: i64,
     pub session_ms: i64,
     /// A classic member's metadata and assignment.
     pub classic: Option<(bytes::Bytes, bytes::Bytes)>,

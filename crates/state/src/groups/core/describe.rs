@@ -21,7 +21,7 @@ impl Groups {
     }
 
     /// Collects metrics within the limits, preferring active and recently active groups.
-    pub(super) fn measure(&self, groups_max: usize, offsets_max: usize) -> GroupResponse {
+    pub fn measure(&self, groups_max: usize, offsets_max: usize) -> GroupResponse {
         fn ranked(group: &Group) -> (Reverse<i64>, &str) {
             rank(group.member_count(), group.empty_since_ms, &group.id)
         }
@@ -59,7 +59,7 @@ impl Groups {
         }
     }
 
-    pub(super) fn describe(&self, id: &Arc<str>) -> Result<GroupResponse, Error> {
+    pub(super) fn describe(&self, now_ms: u64, id: &Arc<str>) -> Result<GroupResponse, Error> {
         let group = self.groups.get(id);
         let group = group.ok_or_else(|| Error::UnknownGroup(id.to_string()))?;
         let members = group.members.values().map(|member| MemberView {
@@ -73,10 +73,11 @@ impl Groups {
             held: member.held.clone(),
             target: member.target.clone(),
             connected: member.link.is_some(),
+            silent_ms: now_ms.saturating_sub(member.last_contact_ms) as i64,
             session_ms: member.session_ms,
             classic: None,
         });
-        let classic = group.classic.views();
+        let classic = group.classic.views(now_ms);
         let offsets = group.all_offsets();
         Ok(GroupResponse::Description(Box::new(Description {
             summary: summary(group),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::api::{Join, Link, Message, Now, Resume};
+use super::events::Change;
 use super::group::{Group, Holder, Member, Slot};
 use super::{Context, Groups, classic};
 use crate::groups::assign::Assignor;
@@ -213,6 +214,7 @@ impl Group {
         member.link = Some(link);
         let slot = match replaced {
             Some(slot) => {
+                self.report(slot, Change::Replaced, context);
                 self.replace(slot, member, context);
                 slot
             }
@@ -226,6 +228,7 @@ impl Group {
             }
         };
         context.links.insert(link, (Arc::clone(&self.id), slot));
+        self.report(slot, Change::Joined, context);
         self.welcome(slot, context);
         self.set_timer(slot, context);
         self.retarget(context);
@@ -453,7 +456,7 @@ impl Group {
                 since_ms: since_poll_ms,
                 max_ms: member.poll_ms,
             };
-            return self.evict(slot, reason, context);
+            return self.evict(slot, Change::PollTimeout, reason, context);
         }
         member.last_contact_ms = context.now.mono_ms;
         let link = member.link;
@@ -476,7 +479,7 @@ impl Group {
         let admitted = self.patterns.admit(&subscription);
         let admitted = admitted.and_then(|()| check_topics(&subscription, waits, context.topics));
         if let Err(reason) = admitted {
-            return self.evict(slot, reason, context);
+            return self.evict(slot, Change::InvalidSubscription, reason, context);
         }
         let Some(member) = self.members.get_mut(&slot) else {
             return;
@@ -489,6 +492,7 @@ impl Group {
                 member: Box::new(member.record()),
             });
             self.retarget(context);
+            self.report(slot, Change::Resubscribed, context);
         }
     }
 
@@ -502,6 +506,7 @@ impl Group {
         if will_return && member.instance.is_some() {
             return self.unlink(slot, context);
         }
+        self.report(slot, Change::Left, context);
         self.remove(slot, context);
     }
 
@@ -514,7 +519,14 @@ impl Group {
         }
     }
 
-    pub(super) fn evict(&mut self, slot: Slot, reason: Error, context: &mut Context<'_>) {
+    pub(super) fn evict(
+        &mut self,
+        slot: Slot,
+        change: Change,
+        reason: Error,
+        context: &mut Context<'_>,
+    ) {
+        self.report(slot, change, context);
         let link = self.members.get(&slot).and_then(|member| member.link);
         if let Some(link) = link {
             context.out.send(link, Message::End(reason));
@@ -567,8 +579,17 @@ impl Group {
             .last_contact_ms
             .saturating_add(member.session_ms as u64);
         if session_deadline <= now {
-            return self.evict(slot, Error::Fenced("its session expired"), context);
+            return self.evict(
+                slot,
+                Change::SessionExpired,
+                Error::Fenced("its session expired"),
+                context,
+            );
         }
+        self.report(slot, Change::RebalanceTimeout, context);
+        let Some(member) = self.members.get_mut(&slot) else {
+            return;
+        };
         // The member may miss the notification and keep consuming until its session expires.
         member.evicted = true;
         member.pending_assignment = None;

@@ -17,6 +17,7 @@
 pub mod api;
 pub mod classic;
 mod describe;
+pub mod events;
 mod expiry;
 mod group;
 mod index;
@@ -79,6 +80,7 @@ pub struct Groups {
     /// Inconsistencies found during replay.
     inconsistent: Inconsistencies,
     out: Output,
+    events: Vec<events::MembershipEvent>,
 }
 
 /// The coordinator state available to a group.
@@ -92,6 +94,7 @@ struct Context<'a> {
     persists_generations: bool,
     upgrades: bool,
     out: &'a mut Output,
+    events: &'a mut Vec<events::MembershipEvent>,
 }
 
 impl Groups {
@@ -111,6 +114,7 @@ impl Groups {
             producers: transactions::Producers::default(),
             inconsistent: Inconsistencies::default(),
             out: Output::default(),
+            events: Vec::new(),
         }
     }
 
@@ -135,6 +139,7 @@ impl Groups {
             persists_generations: self.persists_generations,
             upgrades: self.upgrades,
             out: &mut self.out,
+            events: &mut self.events,
         };
         let result = work(group, &mut context);
         group.is_idle &= group.member_count() == 0;
@@ -308,7 +313,7 @@ impl Groups {
                 }
             }
             Input::Describe { call, group } => {
-                let result = self.describe(&group);
+                let result = self.describe(now.mono_ms, &group);
                 self.respond(call, result);
             }
         }

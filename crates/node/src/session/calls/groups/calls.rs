@@ -61,7 +61,7 @@ pub(super) async fn pending_offsets(
 }
 
 /// Partitions with offsets pending in unfinished transactions.
-async fn pending(handle: &Handle, group: &Arc<str>) -> Result<BTreeSet<Tp>, ApiError> {
+pub(super) async fn pending(handle: &Handle, group: &Arc<str>) -> Result<BTreeSet<Tp>, ApiError> {
     let group = Arc::clone(group);
     match handle.call(|call| Input::Pending { call, group }).await? {
         GroupResponse::Offsets(parts) => Ok(parts.into_iter().map(|(tp, _)| tp).collect()),
@@ -251,7 +251,7 @@ pub(super) async fn list_locally(
     Ok(response)
 }
 
-async fn describe(handle: &Handle, group: &str) -> Result<Description, ApiError> {
+pub(super) async fn describe(handle: &Handle, group: &str) -> Result<Description, ApiError> {
     let group = Arc::from(group);
     match handle.call(|call| Input::Describe { call, group }).await? {
         GroupResponse::Description(description) => Ok(*description),
@@ -320,7 +320,7 @@ fn partitions(core: &Core, description: &Description) -> Vec<GroupPartition> {
 }
 
 pub(super) async fn delete_group(
-    _: &Session,
+    session: &Session,
     handle: &Handle,
     request: &DeleteGroupRequest,
 ) -> Result<DeleteGroupResponse, ApiError> {
@@ -329,7 +329,14 @@ pub(super) async fn delete_group(
         .call(|call| Input::DeleteGroup { call, group })
         .await?
     {
-        GroupResponse::Done => Ok(DeleteGroupResponse {}),
+        GroupResponse::Done => {
+            session
+                .node
+                .coordinators
+                .histories
+                .remove(&request.group_id);
+            Ok(DeleteGroupResponse {})
+        }
         other => Err(unexpected(other)),
     }
 }

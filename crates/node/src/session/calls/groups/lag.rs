@@ -87,8 +87,7 @@ pub(super) async fn add(core: &Arc<Core>, partitions: &mut [GroupPartition]) {
     {
         match response {
             Ok(position) => {
-                let from = entry.committed_offset.unwrap_or(0).max(position.log_start);
-                let lag = (position.end - from).max(0);
+                let lag = position.unread;
                 entry.log_start_offset = Some(position.log_start);
                 entry.end_offset = Some(position.end);
                 entry.lag = Some(lag);

@@ -6,6 +6,7 @@
 mod calls;
 pub(in crate::session) mod commit;
 pub(in crate::session) mod convert;
+mod evidence;
 mod lag;
 
 use std::time::Duration;
@@ -14,15 +15,16 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_proto::v1::{
     CommitRequest, CommitResponse, DeleteGroupRequest, DeleteGroupResponse, DeleteOffsetsRequest,
-    DeleteOffsetsResponse, DescribeGroupRequest, DescribeGroupResponse, FetchOffsetsRequest,
-    FetchOffsetsResponse, FindCoordinatorRequest, FindCoordinatorResponse, ListGroupsRequest,
-    ListGroupsResponse, RepairGroupRequest, RepairGroupResponse, ResetOffsetsRequest,
-    ResetOffsetsResponse,
+    DeleteOffsetsResponse, DescribeGroupRequest, DescribeGroupResponse, ExplainGroupRequest,
+    ExplainGroupResponse, FetchOffsetsRequest, FetchOffsetsResponse, FindCoordinatorRequest,
+    FindCoordinatorResponse, ListGroupsRequest, ListGroupsResponse, RepairGroupRequest,
+    RepairGroupResponse, ResetOffsetsRequest, ResetOffsetsResponse,
 };
 use timberline_state::groups::core::{Groups, check_group_id};
 use timberline_state::groups::topic::TOPIC;
 use tokio::time::Instant;
 
+pub(super) use self::evidence::activity;
 use crate::coordinators::Handle;
 use crate::session::forward::coordinator_deadline;
 use crate::session::{Call, Session};
@@ -78,6 +80,7 @@ pub(super) async fn find_coordinator(
     request: FindCoordinatorRequest,
 ) -> Result<FindCoordinatorResponse, ApiError> {
     check_group_id(&request.group_id).map_err(|error| convert::error(&error))?;
+    session.record_group(&request.group_id);
     let core = session.core();
     let broker = match session.node.coordinators.find(&request.group_id).await? {
         Location::Local(handle) => OtherBroker {
@@ -195,6 +198,15 @@ pub(super) async fn describe(
     let group = &request.group_id;
     session
         .coordinated(group, &request, true, calls::describe_group)
+        .await
+}
+
+pub(super) async fn explain(
+    session: &Session,
+    request: ExplainGroupRequest,
+) -> Result<ExplainGroupResponse, ApiError> {
+    session
+        .coordinated(&request.group_id, &request, true, evidence::explain_group)
         .await
 }
 

@@ -6,6 +6,7 @@ use super::api::{Join, MemberIdentity, Reply};
 use super::{Classic, Member, Phase};
 use crate::groups::core::Context;
 use crate::groups::core::api::{Call, GroupResponse};
+use crate::groups::core::events::Change;
 use crate::groups::core::group::Group;
 use crate::groups::core::membership::{check_id, check_range, check_text, member_limit_error};
 use crate::groups::error::Error;
@@ -85,7 +86,8 @@ impl Group {
             self.classic.kind = Arc::clone(&join.kind);
         }
         let member = Member::new(call, join, context.now.mono_ms);
-        self.classic.members.insert(id, member);
+        self.classic.members.insert(Arc::clone(&id), member);
+        self.report_classic(&id, Change::Joined, context);
         self.prepare_rebalance(context);
         Ok(())
     }
@@ -105,6 +107,10 @@ impl Group {
             return Err(Error::Fenced("it left"));
         };
         let same = member.protocols == join.protocols;
+        let change = match member.topics == join.topics {
+            true => Change::Rejoined,
+            false => Change::Resubscribed,
+        };
         if let Some((before, _)) = member.joining.take() {
             let superseded = GroupResponse::Failed(Error::Rebalancing);
             context.out.respond(before, superseded);
@@ -122,6 +128,9 @@ impl Group {
             return Ok(());
         }
         member.joining = Some((call, join.may_skip));
+        if !matches!(phase, Phase::Joining { .. }) {
+            self.report_classic(&id, change, context);
+        }
         self.prepare_rebalance(context);
         Ok(())
     }
@@ -138,6 +147,7 @@ impl Group {
         self.classic.save_logged_generation();
         let id = Arc::clone(&join.new_id);
         let led = self.classic.leader == *old;
+        self.report_classic(old, Change::Replaced, context);
         let Some(mut member) = self.classic.remove(old) else {
             return Err(Error::InstanceFenced);
         };
@@ -159,6 +169,7 @@ impl Group {
             self.classic.leader = Arc::clone(&id);
         }
         self.classic.members.insert(Arc::clone(&id), member);
+        self.report_classic(&id, Change::Joined, context);
         let stays = same
             && self.classic.phase == Phase::Stable
             && (!led || may_skip)
@@ -197,7 +208,8 @@ impl Group {
             return Ok(());
         }
         classic.save_logged_generation();
-        let removed = classic.remove(&id);
+        self.report_classic(&id, Change::Left, context);
+        let removed = self.classic.remove(&id);
         let removed = removed.ok_or(Error::Fenced("its session expired, or it left"))?;
         for call in removed.waiting() {
             let fenced = GroupResponse::Failed(Error::Fenced("it left"));

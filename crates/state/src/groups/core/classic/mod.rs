@@ -31,6 +31,7 @@ use super::Context;
 use super::api::{Call, GroupResponse, MemberView};
 use super::group::{Group, Slot, within};
 use crate::groups::bugs::Bug;
+use crate::groups::core::events::Change;
 use crate::groups::error::Error;
 use crate::groups::limits::{REBALANCE_MS, SESSION_MS, Settings, TIMER_MS_MAX, injected};
 use crate::groups::parts::PartitionSet;
@@ -219,15 +220,21 @@ impl Group {
         }
         classic.timer_at_ms = None;
         classic.pending_members.retain(|_, until| *until > now);
-        let expired: Vec<Arc<str>> = classic
+        let expired: Vec<(Arc<str>, Change)> = classic
             .members
             .iter()
             .filter(|(_, member)| classic.is_expired(member, now))
-            .map(|(id, _)| Arc::clone(id))
+            .map(|(id, member)| {
+                match now.saturating_sub(member.last_contact_ms) >= member.session_ms as u64 {
+                    true => (Arc::clone(id), Change::SessionExpired),
+                    false => (Arc::clone(id), Change::RebalanceTimeout),
+                }
+            })
             .collect();
         if !expired.is_empty() {
             self.classic.save_logged_generation();
-            for id in &expired {
+            for (id, change) in &expired {
+                self.report_classic(id, *change, context);
                 self.classic.remove(id);
             }
             self.rebalance_after_leave(context);
@@ -394,8 +401,8 @@ impl Classic {
     }
 
     /// Returns the members' details for a group description.
-    pub(super) fn views(&self) -> impl Iterator<Item = MemberView> + '_ {
-        self.members.iter().map(|(id, member)| MemberView {
+    pub(super) fn views(&self, now_ms: u64) -> impl Iterator<Item = MemberView> + '_ {
+        self.members.iter().map(move |(id, member)| MemberView {
             id: Arc::clone(id),
             instance: member.instance.clone(),
             client_id: Arc::clone(&member.client_id),
@@ -409,6 +416,7 @@ impl Classic {
             held: member.held.clone(),
             target: member.held.clone(),
             connected: true,
+            silent_ms: now_ms.saturating_sub(member.last_contact_ms) as i64,
             session_ms: member.session_ms,
             classic: Some((member.metadata(&self.protocol), member.assignment.clone())),
         })

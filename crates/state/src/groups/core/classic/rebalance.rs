@@ -8,6 +8,7 @@ use super::api::{JoinedMember, MemberAssignment, MemberIdentity, Reply};
 use super::{Classic, Phase};
 use crate::groups::core::Context;
 use crate::groups::core::api::{Call, GroupResponse};
+use crate::groups::core::events::Change;
 use crate::groups::core::group::Group;
 use crate::groups::error::Error;
 use crate::groups::limits::GENERATION_BYTES_MAX;
@@ -81,8 +82,10 @@ impl Group {
         });
         let absent: Vec<Arc<str>> = absent.map(|(id, _)| Arc::clone(id)).collect();
         for id in &absent {
-            classic.remove(id);
+            self.report_classic(id, Change::RebalanceTimeout, context);
+            self.classic.remove(id);
         }
+        let classic = &mut self.classic;
         classic.generation = classic.generation.checked_add(1).unwrap_or(1);
         if classic.members.is_empty() {
             classic.phase = Phase::Empty;

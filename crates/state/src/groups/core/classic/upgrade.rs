@@ -7,6 +7,7 @@ use super::Classic;
 use super::api::MemberIdentity;
 use crate::groups::core::Context;
 use crate::groups::core::api::{GroupResponse, Join};
+use crate::groups::core::events::Change;
 use crate::groups::core::group::{Group, Holder, Member};
 use crate::groups::core::membership::member_limit_error;
 use crate::groups::error::Error;
@@ -133,7 +134,7 @@ impl Group {
             };
             results.push(match slot.copied() {
                 Some(slot) => {
-                    self.evict(slot, Error::Fenced("it left"), context);
+                    self.evict(slot, Change::Left, Error::Fenced("it left"), context);
                     Ok(())
                 }
                 None => Err(Error::Fenced("its session expired, or it left")),

@@ -1,0 +1,564 @@
+//! Puts each cause into words: a summary, the evidence, advice and the next command.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use timberline_proto::v1::{AffectedPartition, ExplainGroupResponse, GroupFinding};
+
+use super::{Cause, EVENT_WINDOW, Evidence, PartitionEvidence, REBALANCES_MIN, millis};
+use crate::activity::Event;
+
+/// Maximum number of findings, of partitions per finding, and of similar lines of evidence.
+const FINDINGS_MAX: usize = 10;
+const PARTITIONS_MAX: usize = 20;
+const LINES_MAX: usize = 5;
+
+type Partitions<'a> = &'a [&'a PartitionEvidence];
+
+/// Quotes a name for a POSIX shell.
+pub(super) fn quote(name: &str) -> String {
+    let is_plain = |char: char| char.is_ascii_alphanumeric() || "._-:/@".contains(char);
+    match !name.is_empty() && name.chars().all(is_plain) {
+        true => name.to_owned(),
+        false => format!("'{}'", name.replace('\'', r"'\''")),
+    }
+}
+
+/// Builds a command whose only positional argument is a name, which must not be taken for a flag.
+pub(super) fn command(subcommand: &str, name: &str, flags: &str) -> String {
+    match name.starts_with('-') {
+        true => format!("timberline {subcommand}{flags} -- {}", quote(name)),
+        false => format!("timberline {subcommand} {}{flags}", quote(name)),
+    }
+}
+
+fn span(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
+    }
+}
+
+fn records(count: i64) -> String {
+    format!("{count} record{}", if count == 1 { "" } else { "s" })
+}
+
+fn label(partition: &PartitionEvidence) -> String {
+    format!("{}/{}", partition.topic, partition.number)
+}
+
+fn labels(partitions: Partitions<'_>) -> String {
+    match partitions {
+        [] => String::new(),
+        [only] => label(only),
+        [first, second] => format!("{} and {}", label(first), label(second)),
+        [first, rest @ ..] => format!("{} and {} other partitions", label(first), rest.len()),
+    }
+}
+
+fn lines(
+    partitions: Partitions<'_>,
+    describe: impl Fn(&PartitionEvidence) -> String,
+) -> Vec<String> {
+    let line =
+        |partition: &&PartitionEvidence| format!("{}: {}.", label(partition), describe(partition));
+    partitions.iter().take(LINES_MAX).map(line).collect()
+}
+
+fn lag(partition: &PartitionEvidence) -> String {
+    let position = &partition.position;
+    match &partition.error {
+        Some(error) => error.message.clone(),
+        None => format!(
+            "lag of {} from offset {}, written {} ago",
+            records(position.unread),
+            position.next_record,
+            span(partition.delay())
+        ),
+    }
+}
+
+fn show_record(partition: &PartitionEvidence) -> String {
+    let flags = format!(
+        " --partition {} --from {} --count 1 -o json",
+        partition.number, partition.position.next_record
+    );
+    command("consume", &partition.topic, &flags)
+}
+
+fn finding(
+    cause: &str,
+    summary: String,
+    evidence: Vec<String>,
+    advice: &str,
+    command: String,
+) -> GroupFinding {
+    GroupFinding {
+        cause: cause.to_owned(),
+        summary,
+        evidence,
+        advice: advice.to_owned(),
+        command,
+        ..GroupFinding::default()
+    }
+}
+
+impl Evidence {
+    fn event_lines(&self, events: &[&Event]) -> Vec<String> {
+        let line = |event: &&Event| {
+            let member = &event.membership;
+            let reason = event.reason.as_ref().map(|reason| format!(" ({reason:?})"));
+            format!(
+                "{} ago, client {:?} at {} (member {}) {}{}.",
+                span(self.now - event.at),
+                member.client_id,
+                member.address,
+                member.member,
+                member.change.description(),
+                reason.unwrap_or_default()
+            )
+        };
+        events.iter().rev().take(LINES_MAX).map(line).collect()
+    }
+
+    fn access_denied(&self) -> Option<GroupFinding> {
+        let first = self.denials().next()?;
+        let (kind, name) = first
+            .topic
+            .as_ref()
+            .map_or(("group", &self.group), |topic| ("topic", topic));
+        let evidence: BTreeSet<_> = self
+            .denials()
+            .map(|denial| denial.description.clone())
+            .collect();
+        let next = match &first.user {
+            Some(user) => format!(
+                "timberline acl explain -- {} read {}",
+                quote(user),
+                quote(&format!("{kind}:{name}"))
+            ),
+            None => "timberline acl list".to_owned(),
+        };
+        let advice =
+            "If the client is legitimate, grant it read permission with `timberline acl add`.";
+        Some(finding(
+            "access_denied",
+            format!("The ACLs deny a client access to {kind} {name:?}."),
+            evidence.into_iter().take(LINES_MAX).collect(),
+            advice,
+            next,
+        ))
+    }
+
+    fn open_transaction(&self, producer: i64, partitions: Partitions<'_>) -> GroupFinding {
+        let open =
+            |partition: &PartitionEvidence| partition.position.open_transaction.unwrap_or_default();
+        let mut evidence = lines(partitions, |partition| {
+            format!(
+                "last stable offset {}, end offset {}",
+                open(partition).offset,
+                partition.position.end
+            )
+        });
+        let mut known = self.activity.transactions.iter();
+        let (name, age_ms, next) = match known.find(|known| {
+            known
+                .producer
+                .is_some_and(|identity| identity.id == producer)
+        }) {
+            Some(known) => {
+                evidence.push(format!(
+                    "The transaction times out in {}.",
+                    span(millis(known.timeout_ms - known.age_ms))
+                ));
+                let id = &known.transactional_id;
+                (
+                    format!("Transaction {id:?}"),
+                    known.age_ms,
+                    command("transaction describe", id, ""),
+                )
+            }
+            None => (
+                format!("A transaction of producer {producer}"),
+                open(partitions[0]).age_ms,
+                "timberline transaction list".to_owned(),
+            ),
+        };
+        let summary = format!(
+            "{name} has been open for {} and blocks read_committed consumers of {}.",
+            span(millis(age_ms)),
+            labels(partitions)
+        );
+        let advice =
+            "Let the producer finish, or end the transaction with `timberline transaction abort`.";
+        finding("open_transaction", summary, evidence, advice, next)
+    }
+
+    fn crash_loop(&self, partitions: Partitions<'_>) -> GroupFinding {
+        // The partition that stopped first is the likely culprit.
+        let mut partitions = partitions.to_vec();
+        partitions.sort_by_key(|partition| std::cmp::Reverse(partition.stalled_for().as_secs()));
+        let (first, restarts) = (partitions[0], self.restarts(partitions[0]));
+        let summary = format!(
+            "Consumers left and rejoined {} times without getting past offset {} of {}, which suggests a crash loop.",
+            restarts.len(),
+            first.position.next_record,
+            label(first)
+        );
+        let evidence = [lines(&partitions, lag), self.event_lines(&restarts)].concat();
+        let advice = "Check the application's log for a failure on this record or one soon after it, or for processing that exceeds max.poll.interval.ms. To skip the record, stop the consumers and use `timberline group seek`.";
+        finding("crash_loop", summary, evidence, advice, show_record(first))
+    }
+
+    fn rebalances(&self) -> GroupFinding {
+        let mut events = self.disruptions(EVENT_WINDOW, REBALANCES_MIN);
+        let summary = match events[..] {
+            [first, .., last] => format!(
+                "The group rebalanced at least {} times in {}, most recently because client {:?} {}.",
+                events.len(),
+                span(self.now - first.at),
+                last.membership.client_id,
+                last.membership.change.description()
+            ),
+            _ => {
+                events = self.events.iter().collect();
+                "A rebalance is waiting for members to rejoin or release their partitions."
+                    .to_owned()
+            }
+        };
+        let advice = "Check these clients for restarts, and for processing that exceeds max.poll.interval.ms. Static membership (group.instance.id) avoids rebalances on restart.";
+        finding(
+            "rebalances",
+            summary,
+            self.event_lines(&events),
+            advice,
+            command("group describe", &self.group, " -o wide"),
+        )
+    }
+
+    fn stalled_member(&self, member: usize, partitions: Partitions<'_>) -> GroupFinding {
+        let (member, first) = (&self.members[member], partitions[0]);
+        let mut evidence = lines(partitions, |partition| match partition.last_fetch() {
+            Some(fetch) if fetch.next_offset > partition.position.next_record => format!(
+                "{}; fetched up to offset {} as of {} ago, but not committed",
+                lag(partition),
+                fetch.next_offset,
+                span(millis(fetch.idle_ms))
+            ),
+            _ => format!("{}; no fetch of these records was seen", lag(partition)),
+        });
+        evidence.push(format!(
+            "The client is member {} at {}, with a session timeout of {}.",
+            member.id,
+            member.address,
+            span(millis(member.session_ms))
+        ));
+        let state = match millis(member.silent_ms) {
+            silence
+                if silence >= self.max_delay.max(Duration::from_secs(10)) || !member.connected =>
+            {
+                "has stopped sending heartbeats and"
+            }
+            _ => "sends heartbeats but",
+        };
+        let summary = format!(
+            "Client {:?} {state} has committed no progress on {} for {}.",
+            member.client_id,
+            labels(partitions),
+            span(first.stalled_for())
+        );
+        let advice = "Check whether the application is blocked or paused. If it commits less often by design, raise --max-delay.";
+        finding(
+            "stalled_member",
+            summary,
+            evidence,
+            advice,
+            show_record(first),
+        )
+    }
+
+    /// Adds the rates and the time to catch up.
+    fn with_forecast(&self, mut finding: GroupFinding, partitions: Partitions<'_>) -> GroupFinding {
+        let advancing = partitions
+            .iter()
+            .filter(|partition| self.advances(partition));
+        let read: f64 = advancing
+            .filter_map(|partition| partition.read_rate())
+            .sum();
+        // Without an observed rate, use the average since the first unread record.
+        let written = partitions.iter().map(|partition| {
+            let observed = partition.last_fetch().and_then(|fetch| fetch.write_rate);
+            observed.unwrap_or_else(|| {
+                partition.position.unread as f64 / partition.delay().as_secs_f64()
+            })
+        });
+        let written: f64 = written.sum();
+        let lag: i64 = partitions
+            .iter()
+            .map(|partition| partition.position.unread)
+            .sum();
+        finding.catch_up_ms =
+            (read > written).then(|| (1000.0 * lag as f64 / (read - written)) as i64);
+        finding.summary += &match finding.catch_up_ms {
+            Some(ms) => format!(
+                " At the current rates, the group will catch up in {}.",
+                span(millis(ms))
+            ),
+            None => " At the current rates, the group will never catch up.".to_owned(),
+        };
+        finding.evidence.insert(
+            0,
+            format!(
+                "Producers write {written:.1} records per second, and the group commits {read:.1}."
+            ),
+        );
+        finding
+    }
+
+    fn describe(&self, cause: Cause, partitions: Partitions<'_>) -> Option<GroupFinding> {
+        let (names, lags) = (labels(partitions), lines(partitions, lag));
+        let watch = command("group lag", &self.group, " --watch");
+        Some(match cause {
+            Cause::Unknown => return None,
+            Cause::AccessDenied => self.access_denied()?,
+            Cause::OpenTransaction(producer) => self.open_transaction(producer, partitions),
+            Cause::CrashLoop => self.crash_loop(partitions),
+            Cause::Rebalances => self.rebalances(),
+            Cause::StalledMember(member) => self.stalled_member(member, partitions),
+            Cause::GroupDamaged => {
+                let summary =
+                    "The group's stored state is damaged, so it rejects joins and commits.";
+                finding(
+                    "group_damaged",
+                    summary.to_owned(),
+                    lags,
+                    "Repair the group.",
+                    command("group repair", &self.group, " --dry-run"),
+                )
+            }
+            Cause::NoLeader => {
+                let advice =
+                    "Restart the brokers that hold the replicas, or restore their network.";
+                finding(
+                    "no_leader",
+                    format!("There is no reachable leader for {names}."),
+                    lags,
+                    advice,
+                    "timberline partition list --unhealthy".to_owned(),
+                )
+            }
+            Cause::RecordsLost => {
+                let summary = format!(
+                    "Retention or a trim deleted records of {names} before the group read them."
+                );
+                let evidence = lines(partitions, |partition| {
+                    format!(
+                        "the group was at offset {}, but the log starts at {}",
+                        partition.lost_from().unwrap_or(0),
+                        partition.position.log_start
+                    )
+                });
+                let advice = "Increase the retention. Consumers continue according to auto.offset.reset, or from an offset set with `timberline group seek`.";
+                finding(
+                    "records_lost",
+                    summary,
+                    evidence,
+                    advice,
+                    command("topic config", &partitions[0].topic, ""),
+                )
+            }
+            Cause::PendingOffsets => {
+                let summary =
+                    format!("An open transaction holds the group's new offsets for {names}.");
+                let advice = "Let the application commit, or end its transaction with `timberline transaction abort`.";
+                finding(
+                    "open_transaction",
+                    summary,
+                    lags,
+                    advice,
+                    "timberline transaction list".to_owned(),
+                )
+            }
+            Cause::Quota => {
+                let evidence = self
+                    .activity
+                    .throttles
+                    .iter()
+                    .take(LINES_MAX)
+                    .cloned()
+                    .chain(lags)
+                    .collect();
+                let advice = "Raise the quota with `timberline quota set`.";
+                finding(
+                    "quota",
+                    "A quota throttles the group's consumers.".to_owned(),
+                    evidence,
+                    advice,
+                    "timberline quota list".to_owned(),
+                )
+            }
+            Cause::NoMembers => {
+                let evidence = [lags, self.event_lines(self.events.last().as_slice())].concat();
+                let advice = "Start the consumers, or check those that assign partitions without joining. Delete the group if it is no longer used.";
+                finding(
+                    "no_members",
+                    format!("The group has no members to read {names}."),
+                    evidence,
+                    advice,
+                    watch,
+                )
+            }
+            Cause::HotPartition => {
+                let summary = format!(
+                    "{names} is a hot partition: it receives far more records than the others."
+                );
+                let advice = "More consumers will not help. Find the frequent keys and spread them, or speed up processing.";
+                let flags = format!(
+                    r" --partition {} --tail 1000 --until-end --format '%k\n'",
+                    partitions[0].number
+                );
+                let next = command("consume", &partitions[0].topic, &flags)
+                    + " | sort | uniq -c | sort -rn | head";
+                self.with_forecast(
+                    finding("hot_partition", summary, lags, advice, next),
+                    partitions,
+                )
+            }
+            Cause::SlowConsumers => {
+                let (moving, waiting): (Vec<_>, Vec<_>) = partitions
+                    .iter()
+                    .partition(|partition| self.advances(partition));
+                let waiting = lines(&waiting, |partition| {
+                    format!(
+                        "no progress for {}; it is paused, or waits for its consumer's other partitions",
+                        span(partition.stalled_for())
+                    )
+                });
+                let (names, lags) = (
+                    if moving.is_empty() {
+                        names
+                    } else {
+                        labels(&moving)
+                    },
+                    [lags, waiting].concat(),
+                );
+                let summary = format!(
+                    "The consumers make progress on {names}, but have been slower than the producers."
+                );
+                let advice = match self.members.len() < self.partitions.len() {
+                    true => "Add consumers, up to one per partition, or speed up processing.",
+                    false => "Speed up processing, or add both partitions and consumers.",
+                };
+                self.with_forecast(
+                    finding("slow_consumers", summary, lags, advice, watch),
+                    partitions,
+                )
+            }
+        })
+    }
+
+    /// Observations that are not causes.
+    fn notes(&self, causes: &BTreeMap<Cause, Vec<&PartitionEvidence>>) -> Vec<String> {
+        let mut notes = self.gaps.clone();
+        if let Some(unexplained) = causes.get(&Cause::Unknown) {
+            notes.extend(lines(unexplained, lag));
+            notes.extend(self.event_lines(self.events.last().as_slice()));
+        }
+        let mut note = |text: &str, applies: &dyn Fn(&PartitionEvidence) -> bool| {
+            let partitions: Vec<_> = self
+                .partitions
+                .iter()
+                .filter(|partition| applies(partition))
+                .collect();
+            if !partitions.is_empty() {
+                notes.push(format!("{}: {text}.", labels(&partitions)));
+            }
+        };
+        note(
+            "the group has committed offsets, but no member subscribes to the topic",
+            &|partition| self.is_unsubscribed(partition),
+        );
+        note(
+            "one unread offset was deleted, which may have been a transaction marker",
+            &|partition| partition.committed == Some(partition.position.log_start - 1),
+        );
+        note(
+            "an open transaction will also delay read_committed consumers",
+            &|partition| {
+                let is_ahead = |open: timberline_proto::internal::OpenTransaction| {
+                    open.offset > partition.position.next_record
+                        && millis(open.age_ms) >= self.max_delay
+                };
+                partition.position.open_transaction.is_some_and(is_ahead)
+                    && self.blocking_producer(partition).is_none()
+            },
+        );
+        notes
+    }
+}
+
+pub(super) fn report(
+    evidence: &Evidence,
+    causes: &BTreeMap<Cause, Vec<&PartitionEvidence>>,
+) -> ExplainGroupResponse {
+    let affected = |partition: &&PartitionEvidence| AffectedPartition {
+        topic: partition.topic.clone(),
+        partition: partition.number,
+        offset: (partition.position.unread > 0).then_some(partition.position.next_record),
+    };
+    let findings = causes.iter().filter_map(|(cause, partitions)| {
+        Some(GroupFinding {
+            partitions: partitions
+                .iter()
+                .take(PARTITIONS_MAX)
+                .map(affected)
+                .collect(),
+            ..evidence.describe(*cause, partitions)?
+        })
+    });
+    let findings: Vec<_> = findings.take(FINDINGS_MAX).collect();
+    let mut notes = evidence.notes(causes);
+    if causes.len() > FINDINGS_MAX {
+        notes.push(format!("Only the first {FINDINGS_MAX} findings are shown."));
+    }
+    let subscribed = evidence
+        .partitions
+        .iter()
+        .filter(|partition| !evidence.is_unsubscribed(partition));
+    let (lag, delay) = subscribed.fold((0, Duration::ZERO), |(lag, delay), partition| {
+        (
+            lag + partition.position.unread,
+            delay.max(partition.delay()),
+        )
+    });
+    let (status, summary) = match findings.first() {
+        Some(first) => ("problem", first.summary.clone()),
+        None if !causes.is_empty() => (
+            "unknown",
+            format!(
+                "The group lags, but the cause is unknown. If it has just started or rebalanced, check again in {}.",
+                span(evidence.max_delay)
+            ),
+        ),
+        None if !evidence.gaps.is_empty() => (
+            "unknown",
+            "No lag was found, but the group could not be examined fully.".to_owned(),
+        ),
+        None if lag == 0 => ("healthy", "The group has no unread records.".to_owned()),
+        None => (
+            "healthy",
+            format!(
+                "The lag is {} and {}, which is within the normal delay between commits.",
+                records(lag),
+                span(delay)
+            ),
+        ),
+    };
+    ExplainGroupResponse {
+        status: status.to_owned(),
+        summary,
+        findings,
+        notes,
+    }
+}

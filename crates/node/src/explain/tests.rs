@@ -1,0 +1,194 @@
+//! Cases that take minutes with real clients, mostly near misses. `tests/kafka/explain` creates
+//! each cause for real.
+
+use std::sync::Arc;
+
+use timberline_proto::internal::OpenTransaction;
+use timberline_state::groups::core::events::MembershipEvent;
+use timberline_state::groups::subscription::Subscription;
+
+use super::*;
+
+fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+/// A stable group whose only member has been at offset 100 of 200 for `stalled` seconds.
+fn group(stalled: u64) -> Evidence {
+    let mut evidence = Evidence::new("g", seconds(12), Instant::now() + seconds(10_000));
+    evidence.phase = GroupPhase::Stable;
+    evidence.members.push(MemberView {
+        id: "owner".into(),
+        instance: None,
+        client_id: "app".into(),
+        address: "".into(),
+        rack: "".into(),
+        epoch: 1,
+        subscription: Arc::new(Subscription {
+            topics: vec!["t".into()],
+            pattern: None,
+        }),
+        held: Default::default(),
+        target: Default::default(),
+        connected: true,
+        silent_ms: 0,
+        session_ms: 45_000,
+        classic: None,
+    });
+    evidence.partitions.push(PartitionEvidence {
+        topic: "t".to_owned(),
+        owner: Some(0),
+        committed: Some(100),
+        unchanged_for: Some(seconds(stalled)),
+        position: Position {
+            end: 200,
+            next_record: 100,
+            unread: 100,
+            age_ms: Some(1000 * stalled as i64),
+            ..Position::default()
+        },
+        ..PartitionEvidence::default()
+    });
+    evidence
+}
+
+fn add_events(evidence: &mut Evidence, member: &str, ages: &[u64], changes: &[Change]) {
+    for age in ages {
+        evidence.events.extend(changes.iter().map(|&change| Event {
+            at: evidence.now - seconds(*age),
+            membership: MembershipEvent {
+                group: "g".into(),
+                member: member.into(),
+                client_id: "app".into(),
+                address: "".into(),
+                change,
+                topics: Vec::new(),
+            },
+            reason: None,
+        }));
+    }
+}
+
+fn causes(evidence: &Evidence) -> Vec<Cause> {
+    evidence.causes().into_keys().collect()
+}
+
+const RESTART: &[Change] = &[Change::SessionExpired, Change::Joined];
+
+#[test]
+fn infrequent_commits_are_not_a_stall() {
+    for (stalled, expected) in [(29, vec![]), (50, vec![Cause::StalledMember(0)])] {
+        let mut evidence = group(stalled);
+        let last = evidence.now - seconds(stalled);
+        evidence.partitions[0].progress = Some(
+            Progress::new(last - seconds(60), 0)
+                .observe(last - seconds(30), 50)
+                .observe(last, 100),
+        );
+        assert_eq!(causes(&evidence), expected);
+    }
+}
+
+#[test]
+fn scaling_and_past_restarts_are_not_repeated_rebalances() {
+    let mut evidence = group(1);
+    add_events(&mut evidence, "other", &[900, 890, 880, 870], RESTART);
+    add_events(
+        &mut evidence,
+        "other",
+        &[50, 40, 30, 20],
+        &[Change::Joined, Change::Rejoined],
+    );
+    add_events(&mut evidence, "other", &[9, 8, 7, 6], &[Change::Left]);
+    assert_eq!(causes(&evidence), []);
+}
+
+#[test]
+fn a_slow_crash_loop_is_blamed_only_on_the_member_that_restarts() {
+    for (member, expected) in [
+        ("owner", vec![Cause::CrashLoop]),
+        ("other", vec![Cause::Rebalances, Cause::StalledMember(0)]),
+    ] {
+        let mut evidence = group(1000);
+        add_events(&mut evidence, member, &[800, 500, 200], RESTART);
+        assert_eq!(causes(&evidence), expected);
+    }
+}
+
+#[test]
+fn a_rolling_restart_is_not_a_problem() {
+    let mut evidence = group(1);
+    for age in [40, 30, 20, 10] {
+        add_events(
+            &mut evidence,
+            &format!("old-{age}"),
+            &[age],
+            &[Change::Left],
+        );
+        add_events(
+            &mut evidence,
+            &format!("new-{age}"),
+            &[age],
+            &[Change::Joined],
+        );
+    }
+    assert_eq!(causes(&evidence), []);
+}
+
+#[test]
+fn a_new_member_gets_time_to_commit() {
+    let mut evidence = group(1000);
+    add_events(&mut evidence, "owner", &[3], &[Change::Joined]);
+    assert_eq!(diagnose(&evidence).status, "unknown");
+}
+
+#[test]
+fn a_transaction_blocks_only_committed_readers_that_have_reached_it() {
+    for (offset, read_committed, expected) in [
+        (100, true, vec![Cause::OpenTransaction(7)]),
+        (100, false, vec![Cause::StalledMember(0)]),
+        (
+            150,
+            true,
+            vec![Cause::OpenTransaction(7), Cause::StalledMember(0)],
+        ),
+    ] {
+        let mut evidence = group(60);
+        let partition = &mut evidence.partitions[0];
+        partition.position.open_transaction = Some(OpenTransaction {
+            producer_id: 7,
+            offset,
+            age_ms: 60_000,
+        });
+        partition.fetches.push(FetchActivity {
+            read_committed,
+            next_offset: offset,
+            ..FetchActivity::default()
+        });
+        assert_eq!(causes(&evidence), expected);
+    }
+}
+
+#[test]
+fn the_time_to_catch_up_follows_from_both_rates() {
+    for (write_rate, expected) in [(0.0, Some(10_000)), (8.0, Some(50_000)), (10.0, None)] {
+        let mut evidence = group(60);
+        let (now, partition) = (evidence.now, &mut evidence.partitions[0]);
+        partition.unchanged_for = Some(Duration::ZERO);
+        partition.progress = Some(Progress::new(now - seconds(10), 0).observe(now, 100));
+        partition.fetches.push(FetchActivity {
+            write_rate: Some(write_rate),
+            ..FetchActivity::default()
+        });
+        assert_eq!(diagnose(&evidence).findings[0].catch_up_ms, expected);
+    }
+}
+
+#[test]
+fn names_stay_arguments_in_suggested_commands() {
+    assert_eq!(findings::quote("a'; $(b)"), r"'a'\''; $(b)'");
+    assert_eq!(
+        findings::command("group lag", "--yes", " --watch"),
+        "timberline group lag --watch -- --yes"
+    );
+}

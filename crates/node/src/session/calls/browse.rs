@@ -1,0 +1,228 @@
+//! The leader's side of the record browser: a bounded scan that filters records, truncates them
+//! and marks those of aborted and open transactions.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use memchr::memmem;
+use timberline_proto::error::ApiError;
+use timberline_proto::internal as pb;
+use timberline_proto::internal::console_browse_request::From;
+use timberline_record::{Batch, BatchHeader, Header, Limits, Record};
+use timberline_storage::Log;
+
+use crate::api_errors;
+use crate::partition::{Ends, Partition};
+use crate::session::{Operation, Session, blocking};
+
+/// Maximum headers shown per record, and bytes per header.
+const HEADERS_MAX: usize = 16;
+const HEADER_BYTES: usize = 256;
+/// Maximum bytes per log read.
+const READ_BYTES: usize = 1 << 20;
+/// The limits of one request. A longer search consists of several requests, so it ends soon after
+/// the browser stops sending them.
+const SCAN_BYTES_MAX: usize = 64 << 20;
+const SCAN_TIME_MAX: Duration = Duration::from_secs(1);
+
+pub(super) async fn browse(
+    session: &Session,
+    request: pb::ConsoleBrowseRequest,
+) -> Result<pb::ConsoleBrowseResponse, ApiError> {
+    let topic = session.topic_by_id(Operation::Read, &request.topic_id)?;
+    let partition = session.core().readable(&topic, request.partition)?;
+    let ends = partition.authoritative_ends()?;
+    let mut scan = Scan {
+        partition,
+        request,
+        started: Instant::now(),
+        bytes: 0,
+        scanned: 0,
+    };
+    blocking(move || scan.run(ends)).await?
+}
+
+struct Scan {
+    partition: Arc<Partition>,
+    request: pb::ConsoleBrowseRequest,
+    started: Instant,
+    bytes: usize,
+    scanned: i64,
+}
+
+impl Scan {
+    fn run(&mut self, ends: Ends) -> Result<pb::ConsoleBrowseResponse, ApiError> {
+        let mut from = start_offset(&self.partition.log, ends, self.request.from)?;
+        let (end, limit) = (ends.high_watermark, self.request.records.max(0) as usize);
+        let (mut records, next_offset) = self.read(from, end, limit, false)?;
+        if let Some(From::Tail(count)) = self.request.from {
+            // Not every offset is a matching record, so look further back in growing steps.
+            let count = limit.min(count.max(0) as usize);
+            while records.len() < count && from > ends.log_start && !self.is_exhausted() {
+                let (to, scanned) = (from, self.scanned);
+                from = (to - (end - to)).max(ends.log_start);
+                match self.read(from, to, count - records.len(), true) {
+                    Ok((older, next)) if next >= to => records = [older, records].concat(),
+                    // An incomplete step is discarded, so that the result has no hole.
+                    _ => {
+                        self.scanned = scanned;
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(pb::ConsoleBrowseResponse {
+            records,
+            next_offset,
+            high_watermark: end,
+            log_start_offset: ends.log_start,
+            scanned: Some(self.scanned),
+        })
+    }
+
+    fn is_exhausted(&self) -> bool {
+        // Every request makes some progress.
+        self.bytes >= SCAN_BYTES_MAX || self.bytes > 0 && self.started.elapsed() >= SCAN_TIME_MAX
+    }
+
+    /// Returns the first `limit` matches in `from..to`, or the `last` ones, and the offset at which
+    /// the scan stopped.
+    fn read(
+        &mut self,
+        from: i64,
+        to: i64,
+        limit: usize,
+        last: bool,
+    ) -> Result<(Vec<pb::ConsoleRecord>, i64), ApiError> {
+        let invalid = |error| api_errors::from_record(&error);
+        let log = Arc::clone(&self.partition.log);
+        let (mut cursor, mut found) = (log.cursor(from), Vec::new());
+        while cursor.offset() < to {
+            let offset = cursor.offset();
+            let batches = match log.read_blocking(&mut cursor, READ_BYTES) {
+                Ok(batches) if batches.is_empty() => break,
+                Ok(batches) => batches,
+                // Return the records before the damage. The next request reports the error.
+                Err(_) if !found.is_empty() => return Ok((found, offset)),
+                Err(error) => return Err(api_errors::from_storage(&error)),
+            };
+            // In this order, a transaction that is aborted meanwhile never appears committed.
+            let mut open = log.producers();
+            open.retain(|producer| producer.open_since.is_some());
+            let mut live = batches.clone();
+            self.partition
+                .remove_aborted(offset, cursor.offset(), &mut live)?;
+            let live: HashSet<i64> = live
+                .iter()
+                .filter_map(|batch| Some(BatchHeader::decode(batch).ok()?.base_offset))
+                .collect();
+            for batch in batches {
+                let batch = Batch::parse(batch).map_err(invalid)?;
+                let header = batch.header();
+                if self.is_exhausted() {
+                    return Ok((found, header.base_offset.max(from)));
+                }
+                self.bytes += batch.bytes().len();
+                if header.is_control() {
+                    continue;
+                }
+                let aborted = !live.contains(&header.base_offset);
+                let open = !aborted
+                    && open.iter().any(|producer| {
+                        producer.id == header.producer_id
+                            && producer.open_since <= Some(header.base_offset)
+                    });
+                for record in batch.records(&Limits::stored()).map_err(invalid)? {
+                    let record = record.map_err(invalid)?;
+                    if record.offset >= to || !last && found.len() >= limit {
+                        return Ok((found, record.offset.clamp(from, to)));
+                    }
+                    self.scanned += i64::from(record.offset >= from);
+                    if record.offset >= from && self.matches(&record) {
+                        let record =
+                            truncate_record(record, self.request.prefix_bytes.max(0) as usize);
+                        found.push(pb::ConsoleRecord {
+                            aborted,
+                            open,
+                            ..record
+                        });
+                        found.drain(..found.len().saturating_sub(limit));
+                    }
+                }
+            }
+        }
+        Ok((found, cursor.offset().min(to)))
+    }
+
+    fn matches(&self, record: &Record) -> bool {
+        let contains = |bytes: Option<&Bytes>, text: &str| {
+            text.is_empty()
+                || bytes.is_some_and(|bytes| memmem::find(bytes, text.as_bytes()).is_some())
+        };
+        let wanted = &self.request.header_contains;
+        let is_wanted = |header: &Header| {
+            let value = header.value.as_ref();
+            let is_pair = wanted
+                .split_once('=')
+                .is_some_and(|(name, text)| header.key == name && contains(value, text));
+            is_pair || contains(Some(&header.key), wanted) || contains(value, wanted)
+        };
+        contains(record.key.as_ref(), &self.request.key_contains)
+            && contains(record.value.as_ref(), &self.request.value_contains)
+            && (wanted.is_empty() || record.headers.iter().any(is_wanted))
+    }
+}
+
+/// Resolves a listing's start offset. Blocking.
+fn start_offset(log: &Arc<Log>, ends: Ends, from: Option<From>) -> Result<i64, ApiError> {
+    let (start, end) = (ends.log_start, ends.high_watermark);
+    Ok(match from {
+        Some(From::Offset(offset)) if offset < start || offset > end => {
+            return Err(api_errors::out_of_range(offset, log));
+        }
+        Some(From::Offset(offset)) => offset,
+        Some(From::TimestampMs(i64::MIN)) => start,
+        Some(From::TimestampMs(time)) => {
+            let found = log.offset_for_time(time);
+            let found = found.map_err(|error| api_errors::from_storage(&error))?;
+            found.map_or(end, |(offset, _)| offset)
+        }
+        Some(From::Tail(count)) => (end - i64::from(count.max(0))).max(start),
+        None => end,
+    })
+}
+
+fn truncate_bytes(bytes: &Bytes, prefix: usize) -> pb::ConsoleBytes {
+    pb::ConsoleBytes {
+        // Copy, because a slice would keep the whole batch alive.
+        prefix: Bytes::copy_from_slice(&bytes[..bytes.len().min(prefix)]),
+        size: bytes.len() as u64,
+    }
+}
+
+fn truncate_record(record: Record, prefix: usize) -> pb::ConsoleRecord {
+    let of_header = prefix.min(HEADER_BYTES);
+    let headers = record.headers.iter().take(HEADERS_MAX);
+    pb::ConsoleRecord {
+        offset: record.offset,
+        timestamp_ms: record.timestamp,
+        key: record.key.as_ref().map(|key| truncate_bytes(key, prefix)),
+        value: record
+            .value
+            .as_ref()
+            .map(|value| truncate_bytes(value, prefix)),
+        headers: headers
+            .map(|header| pb::ConsoleHeader {
+                key: Some(truncate_bytes(&header.key, of_header)),
+                value: header
+                    .value
+                    .as_ref()
+                    .map(|value| truncate_bytes(value, of_header)),
+            })
+            .collect(),
+        headers_count: record.headers.len() as i32,
+        ..pb::ConsoleRecord::default()
+    }
+}

@@ -1,0 +1,328 @@
+//! Collects the evidence for `ExplainGroup`: the coordinator's state, then every broker's
+//! observations, then the leaders' offsets. Each part is filtered by the caller's permissions.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal::{
+    AccessDenial, ConsumerActivityRequest, ConsumerActivityResponse, FetchActivity,
+};
+use timberline_proto::v1::{ExplainGroupRequest, ExplainGroupResponse, ListTransactionsRequest};
+use timberline_state::access::{AccessRequest, AclResource};
+use timberline_state::groups::core::api::{Description, GroupPhase};
+use timberline_state::groups::parts::{TopicId, Tp};
+
+use super::{calls, convert};
+use crate::activity::{Denial, GroupHistory};
+use crate::coordinators::Handle;
+use crate::explain::{self, Evidence, PartitionEvidence};
+use crate::positions::{PositionQuery, fetch_positions};
+use crate::session::calls::transactions;
+use crate::session::{Operation, Resource, Session};
+
+/// Timeout for a broker's observations. The diagnosis continues without them.
+const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(2);
+/// A little more than two automatic commits of a Kafka consumer.
+const MAX_DELAY_DEFAULT_MS: u64 = 12_000;
+
+pub(super) async fn explain_group(
+    session: &Session,
+    handle: &Handle,
+    request: &ExplainGroupRequest,
+) -> Result<ExplainGroupResponse, ApiError> {
+    let group = &request.group_id;
+    let max_delay = Duration::from_millis(match u64::try_from(request.max_delay_ms) {
+        Ok(0) => MAX_DELAY_DEFAULT_MS,
+        Ok(ms) => ms,
+        Err(_) => {
+            return Err(ApiError::invalid(
+                "max_delay_ms",
+                "max_delay_ms is negative",
+            ));
+        }
+    });
+    let mut evidence = Evidence::new(group, max_delay, Instant::now());
+    let description = match calls::describe(handle, group).await {
+        // A group whose first member is denied access never comes into existence.
+        Err(error) if error.reason == Some(Reason::UnknownGroup) => {
+            add_activity(session, BTreeSet::new(), &mut evidence).await;
+            return match evidence.activity.denials.is_empty() {
+                true => Err(error),
+                false => Ok(explain::diagnose(&evidence)),
+            };
+        }
+        description => description?,
+    };
+    let history = session.node.coordinators.histories.of(group);
+    let mut partitions = partitions(session, &description, &history, &mut evidence);
+    if description.summary.state != GroupPhase::Damaged {
+        for tp in calls::pending(handle, &description.summary.group).await? {
+            partitions
+                .entry(tp)
+                .and_modify(|partition| partition.has_pending_offset = true);
+        }
+    }
+    let subscribed = description
+        .members
+        .iter()
+        .flat_map(|member| &member.subscription.topics);
+    let mut topics: BTreeSet<String> = subscribed.map(ToString::to_string).collect();
+    topics.retain(|topic| session.may_describe_topic(topic));
+    let missing = topics
+        .iter()
+        .filter(|topic| session.core().directory.by_name(topic).is_none());
+    evidence.gaps.extend(
+        missing
+            .take(1)
+            .map(|topic| format!("The subscribed topic {topic:?} does not exist.")),
+    );
+    topics.extend(partitions.values().map(|partition| partition.topic.clone()));
+    add_activity(session, topics, &mut evidence).await;
+    add_positions(session, partitions, &mut evidence).await;
+    evidence.phase = description.summary.state;
+    evidence.members = description.members;
+    evidence.events = history.events;
+    Ok(explain::diagnose(&evidence))
+}
+
+/// The visible partitions that are or recently were assigned, or have a committed offset.
+fn partitions(
+    session: &Session,
+    description: &Description,
+    history: &GroupHistory,
+    evidence: &mut Evidence,
+) -> BTreeMap<Tp, PartitionEvidence> {
+    let (core, now) = (session.core(), evidence.now);
+    let mut all = BTreeMap::<Tp, PartitionEvidence>::new();
+    for (index, member) in description.members.iter().enumerate() {
+        for tp in member.held.iter() {
+            all.entry(tp).or_default().owner = Some(index);
+        }
+    }
+    for (tp, committed) in &description.offsets {
+        let partition = all.entry(*tp).or_default();
+        let progress = history
+            .progress
+            .get(tp)
+            .map(|known| known.observe(now, committed.offset));
+        let since_commit = explain::millis(core.clock.now_ms() - committed.at_ms);
+        let since_move = progress.map_or(Duration::ZERO, |known| now - known.moved_at);
+        partition.committed = Some(committed.offset);
+        partition.unchanged_for = Some(since_commit.max(since_move));
+        partition.progress = progress;
+    }
+    // Members may have left before their first commit.
+    let last = history
+        .events
+        .last()
+        .filter(|_| description.summary.state != GroupPhase::Stable);
+    for topic in last
+        .iter()
+        .flat_map(|event| &event.membership.topics)
+        .filter_map(|name| core.directory.by_name(name))
+    {
+        for partition in 0..topic.partition_count() as u32 {
+            all.entry(Tp {
+                topic: TopicId(topic.id.as_u128()),
+                partition,
+            })
+            .or_default();
+        }
+    }
+    let mut names = HashMap::new();
+    all.retain(|tp, partition| {
+        let (name, is_visible) = names.entry(tp.topic).or_insert_with(|| {
+            let name = convert::topic_name(core, tp.topic);
+            (
+                name.clone(),
+                name.is_empty() || session.may_describe_topic(&name),
+            )
+        });
+        (partition.topic, partition.number) = (name.clone(), tp.partition as i32);
+        // A deleted topic has no name.
+        *is_visible && !name.is_empty()
+    });
+    if names.values().any(|(_, is_visible)| !is_visible) {
+        evidence
+            .gaps
+            .push("Topics that you may not describe were not examined.".to_owned());
+    }
+    all
+}
+
+/// Adds the observations of all live brokers, since consumers may also read from followers.
+async fn add_activity(session: &Session, topics: BTreeSet<String>, evidence: &mut Evidence) {
+    let cluster = &session.core().cluster;
+    let request = &ConsumerActivityRequest {
+        group_id: evidence.group.clone(),
+        clients: session.node.activity.clients_of(&evidence.group),
+        topics: topics.into_iter().collect(),
+    };
+    let requests = cluster.live_brokers().into_iter().map(|broker| async move {
+        match broker == cluster.me() {
+            true => (broker, activity(session, request.clone()).await),
+            false => (
+                broker,
+                session
+                    .forward_to_broker(broker, request, ACTIVITY_TIMEOUT)
+                    .await,
+            ),
+        }
+    });
+    for (broker, response) in join_all(requests).await {
+        let all = &mut evidence.activity;
+        match response {
+            Ok(response) => {
+                all.fetches.extend(response.fetches);
+                all.denials.extend(response.denials);
+                all.throttles.extend(response.throttles);
+                all.transactions.extend(response.transactions);
+            }
+            Err(error) => evidence.gaps.push(format!(
+                "Broker {broker} did not report its clients: {}.",
+                error.message
+            )),
+        }
+    }
+}
+
+async fn add_positions(
+    session: &Session,
+    mut partitions: BTreeMap<Tp, PartitionEvidence>,
+    evidence: &mut Evidence,
+) {
+    let mut fetches = HashMap::<_, Vec<FetchActivity>>::new();
+    for fetch in std::mem::take(&mut evidence.activity.fetches) {
+        fetches
+            .entry((fetch.topic.clone(), fetch.partition))
+            .or_default()
+            .push(fetch);
+    }
+    let queries = partitions.iter_mut().map(|(tp, partition)| {
+        partition.fetches = fetches
+            .remove(&(partition.topic.clone(), partition.number))
+            .unwrap_or_default();
+        // A member without a committed offset may have chosen to start at the end.
+        let start = partition
+            .fetches
+            .iter()
+            .map(|fetch| fetch.start_offset)
+            .max();
+        PositionQuery {
+            topic: convert::uuid(tp.topic),
+            partition: partition.number,
+            age_of: Some(partition.committed.or(start).unwrap_or(0)),
+            time_ms: None,
+        }
+    });
+    let queries: Vec<_> = queries.collect();
+    let positions = fetch_positions(session.core(), &queries).await;
+    for (mut partition, position) in partitions.into_values().zip(positions) {
+        match position {
+            Ok(position) => partition.position = position,
+            Err(error) => partition.error = Some(error),
+        }
+        if partition.owner.is_some()
+            || partition.committed.is_some()
+            || !partition.fetches.is_empty()
+        {
+            evidence.partitions.push(partition);
+        }
+    }
+}
+
+/// Reports what this broker has observed of a group's clients.
+pub(in crate::session) async fn activity(
+    session: &Session,
+    request: ConsumerActivityRequest,
+) -> Result<ConsumerActivityResponse, ApiError> {
+    let (core, activity) = (session.core(), &session.node.activity);
+    let mut clients: BTreeSet<_> = request.clients.iter().copied().collect();
+    clients.extend(activity.clients_of(&request.group_id));
+    let mut response = ConsumerActivityResponse::default();
+    for topic in request
+        .topics
+        .iter()
+        .filter_map(|name| core.directory.by_name(name))
+    {
+        for partition in topic.hosted() {
+            let fetches = partition
+                .fetches
+                .report(partition.ends().high_watermark, |client| {
+                    clients.contains(&client)
+                });
+            response
+                .fetches
+                .extend(fetches.into_iter().map(|fetch| FetchActivity {
+                    topic: topic.name.clone(),
+                    partition: partition.number,
+                    ..fetch
+                }));
+        }
+    }
+    // Users, ACLs and quotas are visible only to callers who could also list them.
+    let is_admin = session.may(Operation::Describe, Resource::Cluster);
+    for quota in clients
+        .iter()
+        .filter_map(|client| activity.throttle_of(*client))
+    {
+        let quota = if is_admin {
+            &quota
+        } else {
+            "a client exceeds its quota"
+        };
+        response
+            .throttles
+            .push(format!("On broker {}, {quota}.", core.cluster.me()));
+    }
+    for denial in activity.denials() {
+        let is_known_client = clients.contains(&denial.client);
+        let is_relevant = match denial.resource {
+            AclResource::Group => denial.name == request.group_id,
+            _ if request.topics.is_empty() => {
+                is_known_client && session.may_describe_topic(&denial.name)
+            }
+            _ => is_known_client && request.topics.contains(&denial.name),
+        };
+        if is_relevant && let Some(description) = current_denial(session, &denial, is_admin) {
+            response.denials.push(AccessDenial {
+                topic: (denial.resource == AclResource::Topic).then_some(denial.name),
+                user: is_admin.then_some(denial.user),
+                description,
+                is_known_client,
+            });
+        }
+    }
+    let open = ListTransactionsRequest {
+        open_for_ms: Some(0),
+        ..ListTransactionsRequest::default()
+    };
+    response.transactions = transactions::list_locally(session, &open)
+        .await
+        .transactions;
+    response.transactions.retain(|open| {
+        open.topics
+            .iter()
+            .any(|written| request.topics.contains(&written.topic))
+    });
+    Ok(response)
+}
+
+/// Describes a denial, unless the permission has been granted since.
+fn current_denial(session: &Session, denial: &Denial, is_admin: bool) -> Option<String> {
+    let (core, host) = (session.core(), &denial.host);
+    let request = AccessRequest {
+        user: &denial.user,
+        host,
+        operation: denial.operation,
+        resource: denial.resource,
+        name: &denial.name,
+    };
+    let reason = core.access.decide(&core.metadata.acls(), &request).err()?;
+    Some(match is_admin {
+        true => format!("A client at {host} was denied access: {reason}."),
+        false => format!("A client was denied permission to {request}."),
+    })
+}
