@@ -7,6 +7,7 @@ import net from "node:net";
 import { join } from "node:path";
 
 import { Browser, until } from "./browser.mjs";
+import { recordBrowser } from "./records.mjs";
 
 const { TIMBERLINE, WORK } = process.env;
 const PICTURES = process.argv.includes("screenshots");
@@ -103,6 +104,7 @@ async function test() {
   await narrow(page, url);
   await readOnly(page);
   if (PICTURES) await pictures(page, url);
+  await recordBrowser(page, (path) => open(page, url, path), { timberline, load, ok, HOSTILE });
   await killed(page, url);
   await neverRead();
   // The next step restarts broker 1, which responds to this page's reconnects with 503 while it starts.

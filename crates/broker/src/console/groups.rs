@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
+use serde_json::{Value, json};
 use timberline_proto::error::ApiError;
-use timberline_proto::v1::{DescribeGroupRequest, GroupPartition, TopicPartitions};
+use timberline_proto::v1::{
+    DescribeGroupRequest, ExplainGroupRequest, GroupFinding, GroupPartition, TopicPartitions,
+};
 use uuid::Uuid;
 
 use super::Console;
@@ -101,6 +104,7 @@ pub(super) struct GroupPage {
     lag_ms_chart: Series<i64>,
     /// The group's recent changes, newest first.
     changes: Vec<GroupChange>,
+    explanation: Value,
 }
 
 #[derive(Serialize)]
@@ -131,6 +135,7 @@ struct PartitionRow {
     committed: Option<i64>,
     committed_at_ms: Option<i64>,
     metadata: String,
+    start: Option<i64>,
     end: Option<i64>,
     lag: Option<i64>,
     lag_ms: Option<i64>,
@@ -147,6 +152,7 @@ impl PartitionRow {
             committed: entry.committed_offset,
             committed_at_ms: entry.committed_at_ms,
             metadata: entry.metadata,
+            start: entry.log_start_offset,
             end: entry.end_offset,
             lag: entry.lag,
             lag_ms: entry.lag_ms,
@@ -171,6 +177,42 @@ fn assigned(cluster: &Overview, all: &[TopicPartitions]) -> Vec<Assigned> {
     all
 }
 
+/// The diagnosis, with the same fields as `timberline group explain -o json`.
+async fn explain(cluster: &Overview, id: &str) -> Value {
+    let finding = |finding: GroupFinding| {
+        let partitions = finding
+            .partitions
+            .iter()
+            .map(|at| json!({"topic": at.topic, "partition": at.partition, "offset": at.offset}));
+        json!({
+            "cause": finding.cause,
+            "summary": finding.summary,
+            "evidence": finding.evidence,
+            "advice": finding.advice,
+            "command": finding.command,
+            "partitions": partitions.collect::<Value>(),
+            "catch_up_ms": finding.catch_up_ms,
+        })
+    };
+    match cluster
+        .call(ExplainGroupRequest {
+            group_id: id.to_owned(),
+            max_delay_ms: 0,
+        })
+        .await
+    {
+        Ok(response) => json!({
+            "status": response.status,
+            "summary": response.summary,
+            "findings": response.findings.into_iter().map(finding).collect::<Value>(),
+            "notes": response.notes,
+        }),
+        Err(error) => {
+            json!({"status": "unknown", "summary": error.message, "findings": [], "notes": []})
+        }
+    }
+}
+
 pub(super) async fn details(
     console: &Console,
     cluster: &Overview,
@@ -180,7 +222,8 @@ pub(super) async fn details(
         group_id: id.to_owned(),
         no_lag: false,
     };
-    let group = cluster.call(request).await?;
+    let (group, explanation) = tokio::join!(cluster.call(request), explain(cluster, id));
+    let group = group?;
     let (lag, lag_ms) = lag_of(&group);
     let state = state_name(group.state());
     // Lock order: resolving topic names locks the cluster metadata, which must happen before the
@@ -208,6 +251,7 @@ pub(super) async fn details(
     let history = console.history.lock();
     let group_history = history.groups.get(id);
     Ok(GroupPage {
+        explanation,
         me: cluster.me(),
         sample_ms: SAMPLE_MS,
         id: group.group_id,

@@ -65,10 +65,12 @@ pub(super) struct TopicHistory {
     at: Option<Instant>,
     /// Records per second across all partitions.
     pub(super) rates: Series<f64>,
+    /// Total size of the leader replicas, if all leaders reported it.
+    pub(super) bytes: Option<u64>,
 }
 
 impl TopicHistory {
-    /// Number of readable records; `None` until every partition has reported its offsets.
+    /// Number of retained offsets; `None` until every partition has reported its offsets.
     pub(super) fn records(&self) -> Option<i64> {
         if self.ends.is_empty() {
             return None;
@@ -80,6 +82,10 @@ impl TopicHistory {
 
     /// Adds a sample. Partitions whose leader did not respond keep their previous offsets.
     pub(super) fn add(&mut self, now: Instant, positions: &[Option<Position>]) {
+        self.bytes = positions
+            .iter()
+            .map(|position| position.as_ref()?.size_bytes)
+            .sum();
         let mut grown = 0;
         let known = self.at.is_some();
         self.ends.resize(positions.len(), None);

@@ -43,6 +43,8 @@ struct Row {
     replication_factor: usize,
     leaderless: usize,
     under_replicated: usize,
+    compacted: bool,
+    bytes: Option<u64>,
     records: Option<i64>,
     rate: Option<f64>,
     rate_chart: Series<f64>,
@@ -113,6 +115,11 @@ pub(super) fn list(console: &Console, cluster: &Overview, filter: &str, internal
             name: topic.name.clone(),
             internal: is_internal(&topic.name),
             partitions: seen.len(),
+            compacted: topic
+                .config
+                .get("cleanup.policy")
+                .is_some_and(|policy| policy.contains("compact")),
+            bytes: sampled.and_then(|entry| entry.bytes),
             replication_factor: replicas.min().unwrap_or_default(),
             leaderless: seen.iter().filter(|entry| entry.leader.is_none()).count(),
             under_replicated: seen

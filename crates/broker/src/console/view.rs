@@ -41,7 +41,8 @@ impl View {
             ["topics", name] => {
                 let from = query.bounded("from", 0, 0, i32::MAX)?;
                 let name = (*name).to_owned();
-                (View::Topic { name, from }, &["from"])
+                // The browser opens the record at `partition` and `offset`.
+                (View::Topic { name, from }, &["from", "partition", "offset"])
             }
             ["groups"] => (View::Groups { filter: filter() }, &["q"]),
             ["groups", id] => {

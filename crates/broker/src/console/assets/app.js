@@ -80,8 +80,8 @@ const context = {
     history.replaceState(null, "", query ? `${path}?${query}` : path);
     watch();
   },
-  async get(path) {
-    return answer(await fetch(`/console/api/${path}`));
+  async get(path, signal) {
+    return answer(await fetch(`/console/api/${path}`, { signal }));
   },
   async post(path, body) {
     return answer(await fetch(`/console/api/${path}`, {

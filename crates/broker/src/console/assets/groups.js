@@ -2,6 +2,7 @@
 
 import { chart, spark } from "./chart.js";
 import { h } from "./dom.js";
+import { explanation, recordLink } from "./explain.js";
 import { clock, count, list, many, moment, span } from "./format.js";
 import { filter } from "./racks.js";
 import { lag } from "./topics.js";
@@ -43,7 +44,7 @@ export function ranges(numbers) {
   return found.map(([from, to]) => (from === to ? String(from) : `${from}–${to}`)).join(", ");
 }
 
-const shortId = (id) => (id.length > 12 ? `${id.slice(0, 8)}…` : id);
+const shortId = (id) => (id.length > 12 ? `…${id.slice(-8)}` : id);
 
 function members(data, context) {
   return h("section", null, h("h2", null, `Members`),
@@ -51,7 +52,7 @@ function members(data, context) {
       : h("table", { class: "stack" },
         h("thead", null, h("tr", null, ["member", "client", "from", "holds", "epoch"].map((name) => h("th", { scope: "col" }, name)))),
         h("tbody", null, data.members.map((one) => h("tr", { key: one.id },
-          h("th", { scope: "row" }, h("span", { title: one.id }, one.instance ?? shortId(one.id)), !one.connected && h("span", { class: "badge warn" }, "× not connected"), one.moving && h("span", { class: "badge warn" }, "changing")),
+          h("th", { scope: "row" }, h("span", { title: one.id }, one.instance ?? one.id), !one.connected && h("span", { class: "badge warn" }, "× not connected"), one.moving && h("span", { class: "badge warn" }, "changing")),
           h("td", { "data-label": "client" }, one.client), h("td", { "data-label": "from" }, one.address, one.rack !== "" && h("span", { class: "quiet" }, ` rack ${one.rack}`)),
           h("td", { "data-label": "holds" }, one.assigned.length === 0 ? h("span", { class: "quiet" }, "nothing") : one.assigned.map((part) =>
             h("div", null, h("a", { href: context.href("topics", part.topic) }, part.topic), ` ${ranges(part.partitions)}`, h("span", { class: "quiet" }, ` (${part.partitions.length})`)))),
@@ -59,14 +60,14 @@ function members(data, context) {
 }
 
 function partitions(data, context) {
-  const names = new Map(data.members.map((one) => [one.id, one.client || shortId(one.id)]));
+  const names = new Map(data.members.map((one) => [one.id, `${one.client} ${shortId(one.id)}`]));
   const most = Math.max(...data.partitions.map((one) => one.lag ?? 0), 1);
   return h("section", null, h("h2", null, "Partitions"),
     data.partitions_count > data.partitions.length && h("p", { class: "quiet" }, `The ${count(data.partitions.length)} partitions with the highest lag, out of ${count(data.partitions_count)}.`),
     h("table", { class: "stack" },
       h("thead", null, h("tr", null, ["partition", "member", "committed", "end", "lag", ""].map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.partitions.map((one) => h("tr", { key: `${one.topic}/${one.partition}` },
-        h("th", { scope: "row" }, h("a", { href: context.href("topics", one.topic) }, `${one.topic} / ${one.partition}`)),
+        h("th", { scope: "row" }, recordLink({ ...one, offset: one.lag > 0 ? Math.max(one.committed ?? 0, one.start) : null }, context)),
         h("td", { "data-label": "member" }, one.member === "" ? h("span", { class: "quiet" }, "nobody") : h("span", { title: one.member }, names.get(one.member) ?? shortId(one.member))),
         h("td", { "data-label": "committed", title: moment(one.committed_at_ms) }, count(one.committed), one.metadata !== "" && h("span", { class: "quiet" }, ` ${one.metadata.slice(0, 40)}`)),
         h("td", { "data-label": "end" }, count(one.end)),
@@ -78,6 +79,7 @@ export function renderOne(data, context) {
   const fact = (name, value) => h("div", null, h("dt", null, name), h("dd", null, value));
   return [
     h("h1", null, data.id, state(data.state)),
+    explanation(data.explanation, context),
     h("dl", { class: "facts" }, fact("lag", lag(data.lag, data.lag_ms)), fact("members", count(data.members.length)), fact("assignor", data.assignor || "–"), fact("epoch", count(data.epoch)),
       fact("coordinator", h("a", { href: context.href("brokers", String(data.coordinator)) }, `broker ${data.coordinator}`))),
     h("div", { class: "charts" }, chart("Lag in records", data.lag_chart, count, data.sample_ms, "lag"), chart("Lag in time", data.lag_ms_chart, span, data.sample_ms, "lag")),

@@ -3,7 +3,8 @@
 import { chart } from "./chart.js";
 import { h } from "./dom.js";
 import { bytes, count, many, rack, rate } from "./format.js";
-import { browser, form } from "./records.js";
+import { form } from "./produce.js";
+import { browser } from "./records.js";
 import { chip } from "./racks.js";
 import { lag } from "./topics.js";
 
@@ -31,11 +32,10 @@ function matrix(data, context) {
     h("div", { class: "wide" }, h("table", { class: "stack matrix" },
       h("thead", null, h("tr", null, h("th", { scope: "col" }, ""), data.brokers.map((one) =>
         h("th", { scope: "col" }, h("a", { href: context.href("brokers", String(one.id)) }, `broker ${one.id}`), h("span", { class: "quiet" }, ` ${rack(one.rack)}`), !one.live && h("b", { class: "bad" }, " ×"))),
-      (compacted ? ["offsets", "size", "dirty", "saved", "term"] : ["records", "offsets", "size", "term"]).map((name) => h("th", { scope: "col" }, name)))),
+      (compacted ? ["offsets", "size", "dirty", "saved", "term"] : ["offsets", "size", "term"]).map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.partitions.map((row) => h("tr", { key: row.partition },
         h("th", { scope: "row" }, row.partition),
         data.brokers.map((column) => cell(data.name, row, column, context)),
-        !compacted && h("td", { "data-label": "records" }, row.end === null ? "–" : count(row.end - row.start)),
         h("td", { "data-label": "offsets" }, row.end === null ? "–" : `${count(row.start)} to ${count(row.end)}`),
         h("td", { "data-label": "size" }, bytes(row.bytes)),
         compacted && h("td", { "data-label": "dirty" }, bytes(row.dirty_bytes)),
@@ -58,10 +58,10 @@ export function settings(entries, name) {
 
 export function render(data, context) {
   return [
-    h("h1", null, data.name, data.internal && h("span", { class: "badge quiet" }, "internal")),
+    h("h1", null, data.name, data.internal && h("span", { class: "badge quiet" }, "internal"), isCompacted(data) && h("span", { class: "badge quiet" }, "compacted")),
     h("dl", { class: "facts" },
       h("div", null, h("dt", null, "partitions"), h("dd", null, count(data.partitions_count))),
-      h("div", null, h("dt", null, isCompacted(data) ? "offsets" : "records"), h("dd", null, count(data.records))),
+      h("div", null, h("dt", null, "offsets"), h("dd", null, count(data.records))),
       h("div", null, h("dt", null, "records / s"), h("dd", null, rate(data.rate))),
       h("div", null, h("dt", null, "id"), h("dd", { class: "id" }, data.id))),
     chart("Records per second", data.rate_chart, rate, data.sample_ms),

@@ -2,7 +2,7 @@
 
 import { spark } from "./chart.js";
 import { h } from "./dom.js";
-import { count, many, rate, span } from "./format.js";
+import { bytes, count, many, rate, span } from "./format.js";
 import { filter } from "./racks.js";
 
 export const title = () => "Topics";
@@ -31,11 +31,12 @@ export function render(data, context) {
     data.topics.length < data.found && h("p", { class: "quiet" }, `${count(data.topics.length)} of ${many(data.found, "topic")} are shown; use the filter to find others.`),
     data.topics.length === 0 ? h("p", { class: "quiet" }, data.count === 0 ? "There is no topic yet: `timberline topic create NAME`." : "No topics match the filter.")
       : h("table", { class: "stack" },
-        h("thead", null, h("tr", null, ["topic", "partitions", "records", "records / s", "last minutes", "groups", "highest lag"].map((name) => h("th", { scope: "col" }, name)))),
+        h("thead", null, h("tr", null, ["topic", "partitions", "offsets", "size", "records / s", "last minutes", "groups", "highest lag"].map((name) => h("th", { scope: "col" }, name)))),
         h("tbody", null, data.topics.map((topic) => h("tr", { key: topic.name, class: topic.internal ? "quiet" : "" },
-          h("th", { scope: "row" }, h("a", { href: context.href("topics", topic.name) }, topic.name), trouble(topic)),
+          h("th", { scope: "row" }, h("a", { href: context.href("topics", topic.name) }, topic.name), topic.compacted && h("span", { class: "badge quiet" }, "compacted"), trouble(topic)),
           cell("partitions", `${count(topic.partitions)} × ${count(topic.replication_factor)}`),
-          cell("records", count(topic.records)),
+          cell("offsets", count(topic.records)),
+          cell("size", bytes(topic.bytes)),
           cell("records / s", rate(topic.rate)),
           cell("last minutes", spark(topic.rate_chart, `records per second of ${topic.name}`)),
           cell("groups", count(topic.groups)),
