@@ -54,21 +54,22 @@ async fn main() -> anyhow::Result<()> {
         }
     }
     while !consumer.assignment().is_empty() {
-        let record = consumer.recv().await?;
-        let end = usize::try_from(record.partition)
-            .ok()
-            .and_then(|at| ends.get(at))
-            .map_or(0, |end| end.offset);
-        if record.offset < end {
-            let value = record.value.as_deref().unwrap_or_default();
-            let text = String::from_utf8_lossy(value);
-            println!(
-                "{} {}/{} {text}",
-                record.timestamp_ms, record.partition, record.offset
-            );
+        let batch = consumer.recv_batch().await?;
+        let partition = batch.partition();
+        let end = ends[partition as usize].offset;
+        for record in batch.records() {
+            let record = record?;
+            if record.offset < end {
+                let text = String::from_utf8_lossy(record.value.as_deref().unwrap_or_default());
+                println!(
+                    "{} {partition}/{} {text}",
+                    record.timestamp_ms, record.offset
+                );
+            }
         }
-        if record.offset + 1 >= end {
-            consumer.unassign(&args.topic, record.partition)?;
+        // The last offset need not be a record: it may be a transaction marker or compacted.
+        if batch.next_offset() >= end {
+            consumer.unassign(&args.topic, partition)?;
         }
     }
     Ok(())

@@ -14,6 +14,7 @@ use crate::client::{Call, Client, by_name};
 use crate::connection::Connection;
 use crate::consumer::Position;
 use crate::error::{Error, Result, is_retriable};
+use crate::options::Isolation;
 use crate::types::{
     ConfigChange, ConfigEntry, NewTopic, OffsetInfo, PartitionState, TopicDescription, TopicId,
     TopicInfo, TrimOutcome,
@@ -39,6 +40,15 @@ pub struct TrimTarget {
 }
 
 impl Admin {
+    /// Returns a handle whose offset lookups use this isolation level. With
+    /// [`Isolation::ReadCommitted`], [`Position::Latest`] is the last stable offset.
+    #[must_use]
+    pub fn with_isolation(&self, isolation: Isolation) -> Admin {
+        Admin {
+            client: self.client.with_isolation(isolation),
+        }
+    }
+
     pub(crate) fn new(client: Client) -> Admin {
         Admin { client }
     }
@@ -471,10 +481,12 @@ pub(crate) fn offsets_item(
     topic: v1::TopicRef,
     partition: i32,
     at: Position,
+    isolation: Isolation,
 ) -> v1::ListOffsetsItem {
     use v1::list_offsets_item::At;
     let at = match at {
         Position::Earliest | Position::Offset(_) => At::Earliest(true),
+        Position::Latest if isolation == Isolation::ReadCommitted => At::Stable(true),
         Position::Latest => At::Latest(true),
         Position::Timestamp(ms) => At::TimestampMs(ms),
     };

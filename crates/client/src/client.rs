@@ -22,7 +22,7 @@ use crate::consumer::Consumer;
 use crate::error::{Error, Result};
 use crate::group::{GroupConsumer, GroupOptions, RebalanceListener};
 use crate::metadata::{MetadataCache, TopicView};
-use crate::options::{ClientOptions, ConsumerOptions, ProducerOptions};
+use crate::options::{ClientOptions, ConsumerOptions, Isolation, ProducerOptions};
 use crate::producer::Producer;
 use crate::types::{ClusterInfo, TopicInfo};
 
@@ -33,6 +33,8 @@ pub(crate) use offsets::OffsetLookup;
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
+    /// Decides whether the end of a partition is its high watermark or its last stable offset.
+    isolation: Isolation,
 }
 
 struct Inner {
@@ -75,6 +77,7 @@ impl Client {
     pub async fn connect(options: ClientOptions) -> Result<Client> {
         options.check()?;
         let client = Client {
+            isolation: Isolation::ReadUncommitted,
             inner: Arc::new(Inner {
                 cache: MetadataCache::new(options.rack.clone()),
                 options,
@@ -152,7 +155,17 @@ impl Client {
     /// [`Error::InvalidOption`].
     pub async fn consumer(&self, options: ConsumerOptions) -> Result<Consumer> {
         options.check()?;
-        Ok(Consumer::start(self.clone(), options))
+        Ok(Consumer::start(
+            self.with_isolation(options.isolation),
+            options,
+        ))
+    }
+
+    pub(crate) fn with_isolation(&self, isolation: Isolation) -> Client {
+        Client {
+            isolation,
+            ..self.clone()
+        }
     }
 
     /// Creates a consumer that joins a group in the background. [`GroupConsumer::recv`] returns any
@@ -164,7 +177,11 @@ impl Client {
     /// [`Error::InvalidOption`].
     pub async fn group_consumer(&self, options: GroupOptions) -> Result<GroupConsumer> {
         options.check()?;
-        Ok(GroupConsumer::start(self.clone(), options, None))
+        Ok(GroupConsumer::start(
+            self.with_isolation(options.fetch.isolation),
+            options,
+            None,
+        ))
     }
 
     /// Like [`group_consumer`](Self::group_consumer), with a listener for assignment changes.
@@ -180,7 +197,11 @@ impl Client {
     ) -> Result<GroupConsumer> {
         options.check()?;
         let listener = Arc::new(listener);
-        Ok(GroupConsumer::start(self.clone(), options, Some(listener)))
+        Ok(GroupConsumer::start(
+            self.with_isolation(options.fetch.isolation),
+            options,
+            Some(listener),
+        ))
     }
 
     /// Returns a topic's metadata, from the cache if it is fresh.

@@ -33,6 +33,7 @@
 mod admin;
 mod admin_access;
 mod admin_cluster;
+mod admin_explain;
 mod admin_groups;
 mod admin_health;
 mod admin_logs;
@@ -54,6 +55,7 @@ mod types;
 
 pub use admin::{Admin, TrimTarget};
 pub use admin_access::{AccessDecision, Acl, AclOperation, AclResource, Quota, UsageLimits};
+pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
 pub use admin_groups::{
     CommittedOffset, Coordinator, GroupDescription, GroupList, GroupMember, GroupPartition,
     GroupRepair, GroupState, GroupSummary, OffsetOutcome, ResetOutcome, ResetTarget, ResetTo,

@@ -145,9 +145,8 @@ impl Default for ClientOptions {
 impl ClientOptions {
     /// Sets how long connecting is retried while no broker responds (`connect_patience`).
     #[must_use]
-    pub fn with_connect_retry_timeout(mut self, timeout: Duration) -> Self {
-        self.connect_patience = timeout;
-        self
+    pub fn with_connect_retry_timeout(self, timeout: Duration) -> Self {
+        self.connect_patience(timeout)
     }
 
     builders! {

@@ -104,7 +104,14 @@ impl<'a, O> Runner<'a, O> {
             )));
         }
         let ledger = (shared.output.open)(member, partition, io)?;
-        let start = || offset_of(member, partition, options.start, io);
+        let start = || {
+            offset_of(
+                member,
+                partition,
+                (options.start, Isolation::ReadCommitted),
+                io,
+            )
+        };
         let task = Task::open(&shared.setup, ledger, start, io, recorder)?;
         let fetch = ConsumerOptions::default().isolation(Isolation::ReadCommitted);
         let mut consumer =
@@ -209,7 +216,7 @@ impl<'a, O> Runner<'a, O> {
         let end = offset_of(
             &self.shared.member,
             self.recorder.partition,
-            Position::Latest,
+            (Position::Latest, Isolation::ReadUncommitted),
             self.io,
         )?;
         if end <= self.task.offset() {
@@ -274,11 +281,19 @@ fn cache_share<O>(shared: &Shared<O>) -> usize {
     (shared.setup.options.cache_bytes / partitions).max(CACHE_BYTES_MIN)
 }
 
-fn offset_of(member: &Member, partition: i32, position: Position, io: &Io) -> Result<i64> {
+fn offset_of(
+    member: &Member,
+    partition: i32,
+    (position, isolation): (Position, Isolation),
+    io: &Io,
+) -> Result<i64> {
     if let Position::Offset(offset) = position {
         return Ok(offset);
     }
-    let (admin, items) = (member.client.admin(), [(partition, position)]);
+    let (admin, items) = (
+        member.client.admin().with_isolation(isolation),
+        [(partition, position)],
+    );
     let found = io
         .wait_running(admin.list_offsets(&member.topic, &items))??
         .pop();

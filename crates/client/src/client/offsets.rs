@@ -15,6 +15,7 @@ use crate::backoff::Backoff;
 use crate::consumer::Position;
 use crate::error::{Error, Result, is_not_found};
 use crate::metadata::TopicView;
+use crate::options::Isolation;
 use crate::types::OffsetInfo;
 
 /// Minimum attempts: one for the cached leader and one for its successor.
@@ -34,6 +35,7 @@ pub(crate) struct OffsetLookup<'a> {
     hints: HashMap<i32, String>,
     /// Timeout for each request to a leader.
     timeout: Duration,
+    isolation: Isolation,
 }
 
 /// An item's index and its result.
@@ -59,6 +61,7 @@ impl<'a> OffsetLookup<'a> {
             items,
             pending: (0..items.len()).map(|at| (at, None)).collect(),
             hints: HashMap::new(),
+            isolation: client.isolation,
             timeout: QUICK_CALL_TIMEOUT.min(client.options().request_timeout),
         })
     }
@@ -117,6 +120,11 @@ impl<'a> OffsetLookup<'a> {
         };
         let partition = self.items[at].0;
         let is_last = match &error {
+            // Brokers that predate transactions do not know the last stable offset.
+            Error::Api(api) if api.field.as_deref() == Some("at") => {
+                self.isolation = Isolation::ReadUncommitted;
+                false
+            }
             Error::Api(api) if is_not_found(api) => {
                 self.is_confirmed_missing(partition, known).await
             }
@@ -202,8 +210,9 @@ impl<'a> OffsetLookup<'a> {
     ) -> Result<Vec<Result<OffsetInfo>>> {
         let client = self.client;
         let items = indexes.iter().map(|&at| self.items[at]);
-        let queries =
-            items.map(|(partition, at)| offsets_item(self.topic_ref.clone(), partition, at));
+        let queries = items.map(|(partition, at)| {
+            offsets_item(self.topic_ref.clone(), partition, at, self.isolation)
+        });
         let request = v1::ListOffsetsRequest {
             items: queries.collect(),
         };

@@ -136,9 +136,15 @@ impl RecordBatch {
         self.batch.bytes().len()
     }
 
-    /// Whether this is a transaction marker, which occupies an offset but yields no record.
-    pub(crate) fn ends_transaction(&self) -> bool {
+    /// Whether the batch is a transaction marker.
+    pub fn ends_transaction(&self) -> bool {
         self.batch.header().is_control()
+    }
+
+    /// The ID of the producer whose transaction the batch belongs to or ends, if any.
+    pub fn transactional_producer(&self) -> Option<i64> {
+        let header = self.batch.header();
+        header.is_transactional().then_some(header.producer_id)
     }
 
     /// Iterates over the records in place, decompressing once per call. Transaction markers and

@@ -29,7 +29,8 @@ pub use shared::Outage;
 pub enum Position {
     /// The start of the log.
     Earliest,
-    /// The end of the log.
+    /// The end of the log. For a read-committed consumer, the start of the oldest open transaction
+    /// if there is one.
     Latest,
     /// This offset.
     Offset(i64),

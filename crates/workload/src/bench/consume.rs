@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use timberline_client::{
-    Client, ConsumedRecord, Consumer, ConsumerOptions, GroupConsumer, GroupOptions, Position,
-    RecordBatch,
+    Client, ConsumedRecord, Consumer, ConsumerOptions, GroupConsumer, GroupOptions, OffsetInfo,
+    Position, RecordBatch,
 };
 use tokio::sync::Notify;
 
@@ -63,6 +63,10 @@ impl ConsumeLoad {
 struct Goal {
     wanted: u64,
     read: AtomicU64,
+    /// The partitions not yet read to their end offsets, if those decide when to stop. `wanted` is
+    /// then an upper bound, because not every offset is a record.
+    ends: Option<tokio::sync::Mutex<Vec<OffsetInfo>>>,
+    topic: String,
     /// Stops the consumers regardless of progress.
     stopped: AtomicBool,
     /// Wakes waiting consumers when the run is complete or stopped.
@@ -107,13 +111,18 @@ async fn run_unboxed(
     progress: Arc<AtomicU64>,
 ) -> Result<BenchReport> {
     let partitions = client.metadata(&load.topic).await?.partitions.len();
-    let wanted = match load.records {
+    let (wanted, ends) = match load.records {
         Some(0) => return Err(Error::Invalid("records must be at least 1".to_owned())),
-        Some(records) => records,
-        None => available_records(client, load, partitions).await?,
+        Some(records) => (records, None),
+        None => {
+            let (offsets, ends) = available_offsets(client, load, partitions).await?;
+            (offsets, Some(ends.into()))
+        }
     };
     let goal = Arc::new(Goal {
         wanted,
+        ends,
+        topic: load.topic.clone(),
         ..Goal::default()
     });
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -184,8 +193,12 @@ async fn run_unboxed(
     ))
 }
 
-/// Counts the records between the workload's start position and the current end offsets.
-async fn available_records(client: &Client, load: &ConsumeLoad, partitions: usize) -> Result<u64> {
+/// Returns the number of offsets after the workload's start position, and the end offsets.
+async fn available_offsets(
+    client: &Client,
+    load: &ConsumeLoad,
+    partitions: usize,
+) -> Result<(u64, Vec<OffsetInfo>)> {
     let admin = client.admin();
     let at = |position| -> Vec<_> { (0..partitions as i32).map(|n| (n, position)).collect() };
     let ends = admin
@@ -201,7 +214,7 @@ async fn available_records(client: &Client, load: &ConsumeLoad, partitions: usiz
             "topic {} holds no records",
             load.topic
         ))),
-        count => Ok(count),
+        count => Ok((count, ends)),
     }
 }
 
@@ -237,11 +250,14 @@ struct Reading {
 
 /// Number of individually received records per counter update.
 const RECORDS_PER_UPDATE: u64 = 256;
+/// How long a consumer waits for a record before it checks whether it is at the end.
+const END_CHECK_AFTER: Duration = Duration::from_millis(200);
 
 impl Reading {
     async fn run(mut self, one_by_one: bool) -> Result<ConsumerStats> {
         let goal = Arc::clone(&self.goal);
         let mut outcome = Ok(());
+        let started = Instant::now();
         loop {
             let reached = goal.reached.notified();
             if goal.is_reached() {
@@ -257,6 +273,7 @@ impl Reading {
                 biased;
                 taken = taken => taken,
                 () = reached => Ok(()),
+                () = tokio::time::sleep(END_CHECK_AFTER), if goal.ends.is_some() => self.check_ends(started).await,
             };
             if taken.is_err() {
                 outcome = taken;
@@ -267,6 +284,29 @@ impl Reading {
             outcome = outcome.and(consumer.close().await.map_err(Error::from));
         }
         outcome.map(|()| self.stats)
+    }
+
+    /// Stops the run if only offsets without records were left.
+    async fn check_ends(&mut self, started: Instant) -> Result<()> {
+        let Some(ends) = &self.goal.ends else {
+            return Ok(());
+        };
+        let mut ends = ends.lock().await;
+        ends.retain(|end| {
+            Some(end.offset)
+                > match &self.source {
+                    Source::Assigned(consumer) => {
+                        consumer.position(&self.goal.topic, end.partition)
+                    }
+                    Source::Group(consumer) => consumer.position(&self.goal.topic, end.partition),
+                }
+        });
+        if ends.is_empty() {
+            self.goal.abort();
+        } else if self.stats.last.unwrap_or(started).elapsed() >= self.idle_timeout {
+            return Err(self.starved());
+        }
+        Ok(())
     }
 
     async fn take_batch(&mut self) -> Result<()> {
