@@ -13,6 +13,7 @@ use timberline_client::{
 use crate::cli::without_empty_variables;
 use crate::failure::Failure;
 use crate::output::Format;
+use crate::ports::{self, Protocol};
 use crate::values::{first_line, parse_duration};
 use crate::waiting::WARN_AFTER;
 
@@ -21,6 +22,9 @@ const DEFAULT_BOOTSTRAP: &str = "127.0.0.1:7071";
 /// Timeout for connecting to the default address. It is short because a broker that does not
 /// respond there is more likely absent than starting.
 const DEFAULT_BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long connecting may take before the protocol of the bootstrap ports is checked.
+const PORT_CHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// Flags of every client command.
 #[derive(Clone, Debug, Args)]
@@ -227,18 +231,42 @@ impl ClientArgs {
         };
         // Brokers may wait for their peers indefinitely, and their error names the missing peers.
         let options = options.awaits_cluster(false);
-        let connecting = Client::connect(options.connect_patience(timeout));
-        tokio::pin!(connecting);
-        tokio::select! {
-            connected = &mut connecting => return Ok(connected?),
-            () = tokio::time::sleep(WARN_AFTER) => {}
+        let tls = options.tls.clone();
+        let wrong_port = || {
+            let addresses = self
+                .bootstrap
+                .split(',')
+                .map(|address| address.trim().to_owned());
+            ports::check(
+                addresses.collect(),
+                tls.clone(),
+                Protocol::Grpc,
+                "--bootstrap",
+            )
+        };
+        let diagnosis = async {
+            tokio::time::sleep(PORT_CHECK_AFTER).await;
+            if let Some(failure) = wrong_port().await {
+                return failure;
+            }
+            tokio::time::sleep(WARN_AFTER - PORT_CHECK_AFTER).await;
+            let _ = writeln!(
+                io::stderr(),
+                "waiting: no broker responds at {}",
+                self.bootstrap
+            );
+            std::future::pending().await
+        };
+        let connected = tokio::select! {
+            connected = Client::connect(options.connect_patience(timeout)) => connected,
+            failure = diagnosis => return Err(failure),
+        };
+        match connected {
+            Err(error) if error.reason().is_none() => {
+                Err(wrong_port().await.unwrap_or_else(|| error.into()))
+            }
+            connected => Ok(connected?),
         }
-        let _ = writeln!(
-            io::stderr(),
-            "waiting: no broker responds at {}",
-            self.bootstrap
-        );
-        Ok(connecting.await?)
     }
 }
 

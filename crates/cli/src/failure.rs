@@ -29,6 +29,11 @@ pub(crate) const LOCAL_REASONS: &[(&str, &str, &str)] = &[
         "Start a broker with `timberline server`, or specify another address with --bootstrap HOST:PORT (TIMBERLINE_BOOTSTRAP).",
     ),
     (
+        WRONG_PORT,
+        "the address serves a different protocol than the command needs",
+        "By default, --bootstrap takes port 7071 (gRPC), --http takes 7073, and the mirror's --from takes 9092 (Kafka).",
+    ),
+    (
         TLS_REFUSED,
         "the TLS handshake between client and broker failed",
         "Check that --tls-ca (TIMBERLINE_TLS_CA), --tls-certificate and the --bootstrap host match the brokers' TLS configuration, and renew any expired certificates; see docs/security.md.",
@@ -86,6 +91,7 @@ pub(crate) const LOCAL_REASONS: &[(&str, &str, &str)] = &[
 ];
 
 pub(crate) const UNREACHABLE: &str = "UNREACHABLE";
+pub(crate) const WRONG_PORT: &str = "WRONG_PORT";
 pub(crate) const TLS_REFUSED: &str = "TLS_REFUSED";
 pub(crate) const NO_ANSWER: &str = "NO_ANSWER";
 pub(crate) const BAD_INPUT: &str = "BAD_INPUT";
@@ -234,7 +240,8 @@ impl From<ClientError> for Failure {
             }
             ClientError::Transport { address, message } => {
                 let failure = Failure::failed(format!("cannot reach {address}: {message}"));
-                if message.contains(TLS_ONLY) {
+                if message.contains("does not serve clients") { return failure.reason(WRONG_PORT); }
+if message.contains(TLS_ONLY) {
                     return failure.next(USE_TLS).reason(TLS_REFUSED);
                 }
                 failure.reason(match message.contains(TLS_FAILED) {

@@ -33,6 +33,7 @@ mod json;
 mod mirror;
 mod output;
 mod partition;
+mod ports;
 mod probe;
 mod produce;
 mod progress;

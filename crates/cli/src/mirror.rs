@@ -5,6 +5,7 @@ mod from;
 use std::io::{Write, stderr, stdout};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::json;
@@ -12,15 +13,19 @@ use timberline_mirror::{Error, Mirror, MirrorEvent, Options, Plan, Progress};
 
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::print;
+use crate::output::{Format, print};
+use crate::ports::{self, Protocol};
 use crate::signals::Signals;
 use crate::values::count;
+
+/// Interval between the progress lines of --verify.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Continuously copy topics, records and group offsets from a Kafka cluster.
 ///
 /// Prints progress whenever it changes. After a restart, the mirror resumes without duplicating
 /// records. To migrate: stop the source's producers, wait for "0 behind", stop its consumers, press
-/// Ctrl-C, and restart the clients against Timberline.
+/// Ctrl-C, check the copy with --verify, and restart the clients against Timberline.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline mirror --from kafka1:9092,kafka2:9092 --dry-run         show how the copy will differ\n  timberline mirror --from kafka1:9092,kafka2:9092\n  timberline mirror --from kafka1:9092 --topic orders --topic 'payments-*' --until-end\n  timberline mirror --from kafka1:9093 --from-tls-ca ca.pem --from-user alice --exclude 'tmp-*'"
@@ -34,7 +39,7 @@ pub(crate) struct MirrorArgs {
     /// Exclude this topic or `*` pattern; repeatable.
     #[arg(long, value_name = "TOPIC")]
     exclude: Vec<String>,
-    /// Exit once the mirror has caught up.
+    /// Exit once the mirror has caught up. Fails if a transaction stays open in the source.
     #[arg(short = 'e', long)]
     until_end: bool,
     /// Also copy user names, ACLs and quotas, and list the users that need a new password.
@@ -43,6 +48,10 @@ pub(crate) struct MirrorArgs {
     /// Show what would be copied and how the target would differ, without writing anything.
     #[arg(long)]
     dry_run: bool,
+    /// Compare the copy's records, start offsets and group offsets with the source, without writing
+    /// anything (exit code 3 if they differ).
+    #[arg(long, conflicts_with_all = ["dry_run", "with_users"])]
+    verify: bool,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -59,7 +68,21 @@ pub(crate) async fn run(args: MirrorArgs) -> Result<(), Failure> {
         access,
     };
     let stop = Arc::new(AtomicBool::new(false));
-    let mut mirror = Mirror::connect(client, options, Arc::clone(&stop)).await?;
+    let (from, tls) = (options.from.clone(), options.access.tls.clone());
+    let mut mirror = match Mirror::connect(client, options, Arc::clone(&stop)).await {
+        Err(error @ (Error::Unreachable { .. } | Error::InvalidResponse { .. })) => {
+            return Err(ports::check(from, tls, Protocol::Kafka, "--from")
+                .await
+                .unwrap_or_else(|| error.into()));
+        }
+        mirror => mirror?,
+    };
+    if args.verify {
+        return tokio::select! {
+            verified = Box::pin(verify(&mut mirror, args.common.output)) => verified,
+            name = signals.next() => Err(Failure::failed(format!("interrupted by {name}"))),
+        };
+    }
     if args.dry_run {
         let mut plan = mirror.plan().await?;
         if args.with_users {
@@ -101,6 +124,51 @@ pub(crate) async fn run(args: MirrorArgs) -> Result<(), Failure> {
     }
 }
 
+async fn verify(mirror: &mut Mirror, format: Format) -> Result<(), Failure> {
+    let mut reported_at = None::<Instant>;
+    let result = mirror.verify(|progress| {
+        if reported_at.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL) {
+            reported_at = Some(Instant::now());
+            let (partitions, records) = (
+                count(progress.partitions, "partition"),
+                count(progress.records, "record"),
+            );
+            let _ = writeln!(
+                stderr(),
+                "verifying: {} of {partitions} done, {records} read",
+                progress.partitions_done
+            );
+        }
+    });
+    let result = result.await?;
+    let value = json!({
+        "equal": result.differences.is_empty(),
+        "partitions": result.partitions,
+        "records": result.records,
+        "groups": result.groups,
+        "differences": result.differences,
+    });
+    print(format, &value, || {
+        let summary = format!(
+            "compared {} in {} and {}: {}\n",
+            count(result.records, "record"),
+            count(result.partitions, "partition"),
+            count(result.groups, "group"),
+            count(result.differences.len(), "difference")
+        );
+        [&result.differences[..], &[summary]].concat().join("\n")
+    })?;
+    match result.differences.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::unhealthy("the copy differs from the source").next("Stop the source's clients and run the mirror again. Then correct group offsets with `timberline group seek` and start offsets with `timberline topic trim`. If records still differ, delete the topic in the target and copy it again.")),
+    }
+}
+
+/// The lag, unless a lag of 0 would wrongly suggest that the copy is complete.
+fn lag(progress: &Progress) -> Option<u64> {
+    (progress.lag > 0 || progress.blockers.is_empty()).then_some(progress.lag)
+}
+
 fn note(message: &str) {
     let _ = writeln!(stderr(), "note: {message}");
 }
@@ -134,20 +202,21 @@ fn json_plan(plan: &Plan) -> serde_json::Value {
 
 fn line(progress: &Progress) -> String {
     let mut line = format!(
-        "{} in {}: {} copied, {} behind; {}",
+        "{} in {}: {} copied, {}; {}",
         count(progress.topics, "topic"),
         count(progress.partitions, "partition"),
         count(progress.copied, "record"),
-        progress.lag,
+        lag(progress).map_or("incomplete".to_owned(), |lag| format!("{lag} behind")),
         count(progress.groups, "group"),
     );
     if progress.missed > 0 {
         line += &format!("; {} were deleted before being copied", progress.missed);
     }
-    if progress.skipped > 0 {
-        line += &format!("; {} cannot be copied", progress.skipped);
+    match &progress.blockers[..] {
+        [] => line,
+        [only] => format!("{line}; {only}"),
+        [first, rest @ ..] => format!("{line}; {first} (and {} more)", rest.len()),
     }
-    line
 }
 
 fn json_line(progress: &Progress) -> String {
@@ -155,7 +224,8 @@ fn json_line(progress: &Progress) -> String {
         "topics": progress.topics,
         "partitions": progress.partitions,
         "copied": progress.copied,
-        "behind": progress.lag,
+        "behind": lag(progress),
+        "blockers": progress.blockers,
         "missed": progress.missed,
         "left_out": progress.skipped,
         "groups": progress.groups,

@@ -11,8 +11,9 @@ use clap::{Args, ValueEnum};
 use timberline_client::ClientTls;
 
 use crate::connect::TlsArgs;
-use crate::failure::{Failure, TLS_REFUSED, UNREACHABLE, USE_TLS};
+use crate::failure::{Failure, TLS_REFUSED, UNREACHABLE};
 use crate::output::print_text;
+use crate::ports::{self, Protocol};
 use crate::values::parse_duration;
 
 /// Response size limit. A broker responds with a single line.
@@ -90,15 +91,29 @@ pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
             until,
         ) {
             Ok((200, text)) => return print_text(&text),
-            Ok((400, text)) if tls.is_none() && text.contains("TLS") => {
-                let reason = format!("{} takes TLS only", args.http);
-                return Err(Failure::failed(reason).next(USE_TLS).reason(TLS_REFUSED));
-            }
+            Ok((400, text)) => reason = text.trim_end().to_owned(),
             Ok((_, text)) => return Err(Failure::unhealthy(text.trim_end())),
             Err(error) => reason = error.to_string(),
         }
     }
-    Err(unreachable(&reason))
+    let found = (Instant::now() < until)
+        .then(|| ports::detect(&args.http, tls.as_ref()))
+        .flatten();
+    let tls_failure =
+        |cause: &str| Failure::failed(format!("{} {cause}", args.http)).reason(TLS_REFUSED);
+    Err(match (found, &tls) {
+        (Some(Protocol::Tls), None) => ports::requires_tls(&args.http, Protocol::Http),
+        (Some(Protocol::Tls), Some(_)) => {
+            tls_failure(&format!("rejected an HTTPS request: {reason}"))
+                .next("Check --tls-ca, --tls-certificate if the broker requires one, and that --http is the HTTP listener, by default port 7073.")
+        }
+        (Some(Protocol::Http), Some(_)) => {
+            tls_failure("does not use TLS").next("Omit --tls and --tls-ca (TIMBERLINE_TLS_CA).")
+        }
+        _ => found
+            .and_then(|found| ports::mismatch(&args.http, found, Protocol::Http, "--http"))
+            .unwrap_or_else(|| unreachable(&reason)),
+    })
 }
 
 /// Returns the response status and body.

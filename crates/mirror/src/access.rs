@@ -37,6 +37,10 @@ impl Mirror {
         copy_quotas(&admin, limits, writes, &mut named, &mut notes).await?;
         let users = items_or_empty("users", self.source.users().await, &mut notes)?;
         let known = admin.list_users().await?;
+        notes.extend(only_in_target(
+            "users",
+            known.iter().filter(|user| !users.contains(user)).cloned(),
+        ));
         let mut new = Vec::new();
         for user in users {
             named.remove(&user);
@@ -95,6 +99,14 @@ fn items_or_empty<T>(
     }
 }
 
+/// Builds the note for entries that the source lacks, if there are any.
+fn only_in_target(kind: &str, names: impl Iterator<Item = String>) -> Option<String> {
+    let names = Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", ");
+    (!names.is_empty()).then(|| {
+        format!("kept in the target, but deleted or never present in the source: {kind} {names}")
+    })
+}
+
 async fn copy_acls(
     admin: &Admin,
     source: Vec<describe_acls::DescribeAclsResource>,
@@ -103,6 +115,15 @@ async fn copy_acls(
     notes: &mut Vec<String>,
 ) -> Result<(), Error> {
     let known = admin.list_acls().await?;
+    let in_source: Vec<Acl> = source
+        .iter()
+        .flat_map(|about| about.acls.iter().flat_map(|item| read_acl(about, item)))
+        .collect();
+    let extra = known.iter().filter(|acl| !in_source.contains(acl));
+    notes.extend(only_in_target(
+        "ACLs for",
+        extra.map(|acl| format!("{} on {:?}", acl.user, acl.name)),
+    ));
     let mut count = 0;
     for about in source {
         for item in &about.acls {
@@ -209,6 +230,19 @@ async fn copy_quotas(
     notes: &mut Vec<String>,
 ) -> Result<(), Error> {
     let known = admin.list_usage_limits().await?;
+    let in_source: Vec<_> = source
+        .iter()
+        .filter_map(|entry| Some(read_quotas(entry).0?.quota))
+        .collect();
+    let extra = known.iter().map(|limits| &limits.quota).filter(|quota| {
+        !in_source
+            .iter()
+            .any(|other| other.user == quota.user && other.client_id == quota.client_id)
+    });
+    notes.extend(only_in_target(
+        "quotas for",
+        extra.filter_map(|quota| quota.user.clone().or(quota.client_id.clone())),
+    ));
     let mut count = 0;
     for entry in source {
         let (limits, others) = read_quotas(&entry);

@@ -43,14 +43,20 @@ pub(crate) async fn from_leader(
     if stop.load(Ordering::Relaxed) {
         // When stopping, only refresh the end offsets so that the reported lag is accurate.
         for item in partitions.iter_mut().filter(|item| item.is_ready()) {
-            match offset_of(&mut leader, (&*item.topic, item.number), End::Last).await {
-                Ok(end) => item.set_end(end),
+            let position = (&*item.topic, item.number);
+            let ends = async {
+                let end = offset_of(&mut leader, position, End::HighWatermark).await?;
+                Ok((offset_of(&mut leader, position, End::Last).await?, end))
+            };
+            match ends.await {
+                Ok((stable, end)) => item.set_ends(stable, end),
                 Err(Error::Rejected { code, .. }) => item.source_error = code.map(Code::number),
                 Err(error) => return Err(error),
             }
         }
         return Ok(leader);
     }
+    let mut has_fetched = false;
     // Rotate which partition is listed first, because a fetch response may fill up before it
     // reaches the last partition.
     for first in (0..partitions.len()).cycle() {
@@ -60,9 +66,10 @@ pub(crate) async fn from_leader(
         }
         partitions.iter_mut().for_each(|item| item.check_sent());
         let is_idle = |item: &&mut Partition| {
-            !item.is_ready() || item.has_overdue_writes || item.lag() == Some(0)
+            !item.is_ready() || item.has_overdue_writes || item.has_read_stable()
         };
-        let is_at_end = ends && partitions.iter().all(is_idle);
+        // The end offsets of an earlier pass are stale.
+        let is_at_end = ends && has_fetched && partitions.iter().all(is_idle);
         if is_at_end || Instant::now() >= until || stop.load(Ordering::Relaxed) {
             break;
         }
@@ -71,6 +78,7 @@ pub(crate) async fn from_leader(
         let wanted =
             wanted.map(|item| (Arc::clone(&item.topic), item.number, item.positions.source));
         let wanted: Vec<_> = wanted.collect();
+        has_fetched = true;
         if wanted.is_empty() {
             tokio::time::sleep(BUFFER_FULL_DELAY).await;
             continue;

@@ -47,6 +47,9 @@ pub enum Error {
     /// The mirror finished, but the listed items could not be copied.
     #[error("{}", format_problems(.0))]
     Incomplete(Vec<String>),
+    /// A partition could not be read to its end.
+    #[error("{0}")]
+    Unreadable(String),
     /// The source and the target are the same cluster.
     #[error("the source and the target are the same cluster")]
     SameCluster,

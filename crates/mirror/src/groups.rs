@@ -63,7 +63,8 @@ impl Groups {
     ) -> Result<GroupSyncResult, Error> {
         let mut result = GroupSyncResult::default();
         let mut commits: Vec<(String, Vec<OffsetCommit>)> = Vec::new();
-        let mut all = source.groups().await?;
+        let (mut all, incomplete) = source.groups().await?;
+        result.problems.extend(incomplete);
         self.evict_deleted(&all);
         all.retain(|group| !self.uncopyable.contains(&group.name));
         for Group {

@@ -20,6 +20,7 @@
 
 mod access;
 mod copy;
+mod deletions;
 mod error;
 mod groups;
 mod identity;
@@ -31,6 +32,7 @@ mod settings;
 mod source;
 mod topics;
 mod uncheckpointed;
+mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,6 +48,7 @@ pub use error::Error;
 pub use options::Options;
 pub use plan::Plan;
 pub use source::{Access, Login};
+pub use verify::Verification;
 
 use partition::{BUFFER_BYTES, CODEC, Halt, Partition, Target};
 use source::{Source, SourceMetadata};
@@ -58,6 +61,10 @@ const PASS_DURATION_MIN: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum consecutive passes that may fail with a retriable error.
 const FAILURES_MAX: u32 = 60;
+/// How long a mirror that stops at the end waits for the source's open transactions.
+const TRANSACTION_WAIT: Duration = Duration::from_secs(5);
+/// Maximum number of partitions per pass whose open transaction is looked up by name.
+const NAMED_TRANSACTIONS_MAX: usize = 3;
 /// The producer's delivery timeout.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -78,6 +85,8 @@ pub struct Progress {
     pub skipped: u64,
     /// The number of groups whose offsets are mirrored.
     pub groups: usize,
+    /// What keeps the copy from being complete. It is complete if this is empty and the lag is 0.
+    pub blockers: Vec<String>,
 }
 
 /// An event reported by a running mirror.
@@ -201,6 +210,7 @@ impl Mirror {
         mut report: impl FnMut(MirrorEvent<'_>),
     ) -> Result<Progress, Error> {
         let mut failures = 0;
+        let mut caught_up_at = None;
         loop {
             // After a stop request, run one more pass without copying records, to pick up the
             // latest group commits.
@@ -212,6 +222,9 @@ impl Mirror {
                     failures = 0;
                     let is_done = self.not_started.is_empty()
                         && self.partitions.values().all(Partition::is_done);
+                    let is_done = is_done
+                        && (progress.lag == 0 && self.problems.is_empty()
+                            || caught_up_at.get_or_insert(next).elapsed() >= TRANSACTION_WAIT);
                     let is_over = stopped || self.options.until_end && is_done;
                     if is_over {
                         let unreported = self.problems.difference(&self.reported);
@@ -220,7 +233,10 @@ impl Mirror {
                     self.report_notes(&mut report);
                     report(MirrorEvent::Progress(&progress));
                     if is_over {
-                        return self.end(progress);
+                        return match progress.blockers.is_empty() {
+                            true => Ok(progress),
+                            false => Err(Error::Incomplete(progress.blockers)),
+                        };
                     }
                     if !self.stop.load(Ordering::Relaxed) {
                         tokio::time::sleep_until(next).await;
@@ -236,17 +252,40 @@ impl Mirror {
         }
     }
 
-    fn end(&self, progress: Progress) -> Result<Progress, Error> {
-        let mut problems: Vec<String> = self.abandoned.values().cloned().collect();
-        problems.dedup();
-        if progress.skipped > 0 {
-            let count = progress.skipped;
-            problems.push(format!("records that could not be copied: {count}"));
+    /// Lists everything other than plain lag that keeps the copy from being complete.
+    async fn blockers(&mut self, view: &SourceMetadata, skipped: u64) -> Vec<String> {
+        let mut blockers: Vec<String> = self
+            .abandoned
+            .values()
+            .chain(&self.problems)
+            .cloned()
+            .collect();
+        blockers.dedup();
+        if skipped > 0 {
+            blockers.push(format!("records that could not be copied: {skipped}"));
         }
-        match problems.is_empty() {
-            true => Ok(progress),
-            false => Err(Error::Incomplete(problems)),
+        for ((topic, number), partition) in &self.partitions {
+            if let Some(Halt::Temporary(reason)) = &partition.halted {
+                blockers.push(format!("{topic}/{number} is being retried: {reason}"));
+            } else if partition.awaits_transaction() {
+                let id = match blockers.len() < NAMED_TRANSACTIONS_MAX {
+                    true => {
+                        self.source
+                            .open_transaction((topic, *number), view.leader(topic, *number))
+                            .await
+                    }
+                    false => None,
+                };
+                let (id, offset) = (
+                    id.map(|id| format!(" ({id:?})")).unwrap_or_default(),
+                    partition.positions.source,
+                );
+                blockers.push(format!("{topic}/{number} is blocked at offset {offset} by an open transaction{id} in the source"));
+            } else if partition.lag().is_none() && partition.source_error.is_none() {
+                blockers.push(format!("{topic}/{number} has not been read yet"));
+            }
         }
+        blockers
     }
 
     fn report_notes(&mut self, report: &mut impl FnMut(MirrorEvent<'_>)) {
@@ -304,6 +343,7 @@ impl Mirror {
         self.note_problems(&view, groups.problems);
         let mut done = self.retired_counts;
         self.partitions.values().for_each(|one| done.add(one));
+        let blockers = self.blockers(&view, done.skipped).await;
         let all = self.partitions.values();
         let topics: BTreeSet<_> = self.partitions.keys().map(|(topic, _)| topic).collect();
         Ok(Progress {
@@ -314,6 +354,7 @@ impl Mirror {
             missed: done.missed,
             skipped: done.skipped,
             groups: groups.count,
+            blockers,
         })
     }
 

@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::Error;
 use crate::copy::commit;
+use crate::deletions::DeletionWatch;
 use crate::positions::Positions;
 use crate::settings::{MESSAGE_BYTES, largest_message};
 use crate::source::committed;
@@ -85,8 +86,9 @@ pub(crate) struct Partition {
     pub(crate) missed: u64,
     /// The number of records that were skipped and reported because they cannot be copied.
     pub(crate) skipped: u64,
-    /// The source's end offset, once known.
-    end: Option<i64>,
+    /// The source's last stable offset and high watermark, once known.
+    ends: Option<(i64, i64)>,
+    pub(crate) deletions: DeletionWatch,
     uncheckpointed: Option<UncheckpointedRecords>,
     /// The offset to trim the target to, so that its log start matches the source's.
     log_start_due: Option<i64>,
@@ -128,7 +130,8 @@ impl Partition {
             copied: 0,
             missed: 0,
             skipped: 0,
-            end: None,
+            ends: None,
+            deletions: DeletionWatch::default(),
             log_start_due: None,
             uncheckpointed: written,
             bytes_max,
@@ -142,20 +145,32 @@ impl Partition {
         }
     }
 
-    /// Records the source's end offset without a fetch.
-    pub(crate) fn set_end(&mut self, end: i64) {
-        self.end = Some(end);
+    /// Records the source's end offsets. Negative values are unknown.
+    pub(crate) fn set_ends(&mut self, stable: i64, high_watermark: i64) {
+        let stable = if stable < 0 { high_watermark } else { stable };
+        self.ends = (stable >= 0).then_some((stable, high_watermark.max(stable)));
+    }
+
+    /// Whether everything before the source's open transactions has been read.
+    pub(crate) fn has_read_stable(&self) -> bool {
+        self.ends
+            .is_some_and(|(stable, _)| self.positions.source >= stable)
+    }
+
+    /// Whether an open transaction keeps the remaining records from being read.
+    pub(crate) fn awaits_transaction(&self) -> bool {
+        self.has_read_stable() && self.lag() > Some(0)
     }
 
     /// Returns the number of offsets left to copy, or `None` if the source's end is unknown.
     pub(crate) fn lag(&self) -> Option<u64> {
-        let behind = self.end? - self.positions.source;
+        let behind = self.ends?.1 - self.positions.source;
         Some(behind.max(0) as u64)
     }
 
-    /// Whether the copy has caught up with the source.
+    /// Whether the copy has caught up with the source, as far as open transactions allow.
     pub(crate) fn is_done(&self) -> bool {
-        let is_copied = self.halted.is_none() && !self.has_overdue_writes && self.lag() == Some(0);
+        let is_copied = self.halted.is_none() && !self.has_overdue_writes && self.has_read_stable();
         is_copied && self.source_error.is_none()
     }
 
@@ -209,8 +224,10 @@ impl Partition {
         data: PartitionData,
         target: &Target<'_>,
     ) -> Result<(), Error> {
-        let end = [data.last_stable_offset, data.high_watermark];
-        let end = end.into_iter().find(|end| *end >= 0);
+        self.set_ends(data.last_stable_offset, data.high_watermark);
+        for note in self.deletions.check(&self.topic, &data, &self.positions) {
+            self.note(&note);
+        }
         if self.positions.preserves_offsets {
             // Target records beyond the source's end cannot have come from a mirror.
             if self
@@ -220,7 +237,6 @@ impl Partition {
             {
                 self.halt_on_foreign_records();
             }
-            self.end = end;
             return self.copy_at_offsets(committed(data), target).await;
         }
         for part in committed(data) {
@@ -249,7 +265,7 @@ impl Partition {
             self.positions.skip_to(next);
             self.check_sent();
         }
-        self.end = end;
+
         Ok(())
     }
 

@@ -49,8 +49,22 @@ impl Mirror {
             plan.topics += 1;
             plan.partitions += topic.leaders.len();
             let ranges = self.source.ranges(name, topic).await;
-            let lengths = ranges.iter().map(|(_, range)| range.end - range.start);
-            plan.records += lengths.map(|length| length.max(0) as u64).sum::<u64>();
+            for (number, range) in &ranges {
+                let end = self
+                    .source
+                    .high_watermark((name, *number), view.leader(name, *number))
+                    .await
+                    .unwrap_or(range.end);
+                plan.records += (end - range.start).max(0) as u64;
+                if end > range.end
+                    && let Some(id) = self
+                        .source
+                        .open_transaction((name, *number), view.leader(name, *number))
+                        .await
+                {
+                    self.notes.push(format!("{name}/{number} cannot be copied completely while transaction {id:?} is open"));
+                }
+            }
             self.compare_topic(name, topic).await?;
             let moved = ranges.iter().map(|(number, range)| (*number, range.start));
             self.note_offsets(name, &moved.collect::<Vec<_>>());
@@ -119,7 +133,9 @@ impl Mirror {
     ) -> Result<usize, Error> {
         let admin = self.client.admin();
         let mut count = 0;
-        for group in self.source.groups().await? {
+        let (groups, incomplete) = self.source.groups().await?;
+        differences.extend(incomplete);
+        for group in groups {
             if group.is_share_group {
                 differences.push(share_group_note(&group.name));
                 continue;

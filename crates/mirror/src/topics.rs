@@ -12,6 +12,7 @@ use timberline_client::{
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::copy::checkpoint;
+use crate::deletions::DeletionWatch;
 use crate::identity::Comparison;
 use crate::partition::{Halt, NOT_A_COPY, Partition, Target, truncated_message};
 use crate::positions::Positions;
@@ -44,6 +45,10 @@ impl Mirror {
             self.check_requested_topics(view)?;
             self.await_stable_ends(&self.recently_copied().await?)
                 .await?;
+            let deleted = self.deleted_topics(view).await?;
+            self.notes.extend(deleted);
+            let deleted = self.deleted_offsets(view).await?;
+            self.notes.extend(deleted);
             self.startup_checks_done = true;
         }
         self.drop_stale_partitions(view).await?;
@@ -240,6 +245,10 @@ impl Mirror {
     ) -> Result<bool, Error> {
         let topic_id = topic.id;
         let stored = self.checkpoints(&[TopicSelection::all(&**name)]).await?;
+        let stored_at: HashMap<_, _> = stored
+            .iter()
+            .map(|item| (item.partition, item.committed_at_ms))
+            .collect();
         let texts = stored
             .into_iter()
             .map(|item| (item.partition, item.metadata));
@@ -317,7 +326,13 @@ impl Mirror {
                 false => None,
             };
             let bytes_max = bytes_max.unwrap_or(usize::MAX);
-            let partition = Partition::new(key.clone(), positions, written, bytes_max);
+            let mut partition = Partition::new(key.clone(), positions, written, bytes_max);
+            let settings = self.settings.get(name).map_or(&[][..], Vec::as_slice);
+            partition.deletions = DeletionWatch::new(
+                settings,
+                stored_at.get(&state.partition).copied().flatten(),
+                state.log_start_offset,
+            );
             self.partitions.insert(key, partition);
             is_any_new = true;
         }

@@ -104,6 +104,11 @@ fn copy_with_kills(target: Broker) {
         (&0.into(), &1.into())
     );
     assert_eq!(all(&target, "t"), all(&source_broker, "t"));
+    let verified = target.run(&["mirror", "--from", &address, "--verify", "-o", "json"]);
+    assert_eq!(
+        verified.fails(0, &["verifying: "]).json()["records"],
+        18_000
+    );
     let lag = |broker: &Broker| {
         let ran = broker.run(&["group", "lag", "g", "-o", "json"]).ok().json();
         let partitions = ran.as_array().unwrap().iter();
@@ -175,7 +180,9 @@ fn mirror_resumes_after_source_deletions_and_foreign_target_writes() {
     assert!(ran.code == 0 && ran.err.contains(missed), "{ran:?}");
     let expected = (0..100).chain([7000, 7001]).chain(150..200);
     assert_eq!(values(&target), expected.collect::<Vec<_>>());
-    target.run(&mirror).ok();
+    target
+        .run(&mirror)
+        .fails(0, &["the source has deleted its records before offset 150"]);
     assert_eq!(values(&target).len(), 152);
 }
 

@@ -10,8 +10,9 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use timberline_kafka::messages::{
-    describe_acls, describe_client_quotas, describe_configs, describe_user_scram_credentials,
-    fetch, find_coordinator, list_groups, list_offsets, metadata, offset_fetch,
+    describe_acls, describe_client_quotas, describe_configs, describe_producers,
+    describe_user_scram_credentials, fetch, find_coordinator, list_groups, list_offsets,
+    list_transactions, metadata, offset_fetch,
 };
 
 use timberline_record::Record;
@@ -21,7 +22,7 @@ use crate::settings::{Origin, Setting};
 
 pub(crate) use connection::Connection;
 pub use login::{Access, Login};
-pub(crate) use records::{DecodedBatch, committed};
+pub(crate) use records::{DecodedBatch, committed, has_gaps};
 
 /// Supported API versions. Kafka has supported the lowest version in each range since release 2.1.
 mod version {
@@ -38,6 +39,8 @@ mod version {
     /// Describing quotas requires Kafka 2.6, and describing users requires Kafka 2.7.
     pub(super) const DESCRIBE_QUOTAS: RangeInclusive<i16> = 0..=1;
     pub(super) const DESCRIBE_USERS: RangeInclusive<i16> = 0..=0;
+    /// Describing producers and listing transactions requires Kafka 3.0.
+    pub(super) const TRANSACTIONS: RangeInclusive<i16> = 0..=0;
 }
 
 /// The broker ID used until the real one is known.
@@ -224,6 +227,81 @@ impl Source {
         Ok(first..last)
     }
 
+    /// Returns a partition's high watermark.
+    pub(crate) async fn high_watermark(
+        &mut self,
+        position: (&str, i32),
+        leader: i32,
+    ) -> Result<i64, Error> {
+        let mut connection = self.take_connection(leader).await?;
+        let end = offset_of(&mut connection, position, End::HighWatermark).await?;
+        self.return_connection(connection);
+        Ok(end)
+    }
+
+    /// Fetches committed batches of one partition from an offset.
+    pub(crate) async fn read(
+        &mut self,
+        leader: i32,
+        position: (Arc<str>, i32, i64),
+    ) -> Result<Vec<DecodedBatch>, Error> {
+        let mut connection = self.take_connection(leader).await?;
+        let response = fetch_from(&mut connection, vec![position]).await?;
+        self.return_connection(connection);
+        let data = response
+            .responses
+            .into_iter()
+            .flat_map(|topic| topic.partitions)
+            .next()
+            .unwrap_or_default();
+        check("the fetch request", data.error_code)?;
+        Ok(committed(data))
+    }
+
+    /// The ID of a partition's oldest open transaction, if the source reveals it.
+    pub(crate) async fn open_transaction(
+        &mut self,
+        (topic, partition): (&str, i32),
+        leader: i32,
+    ) -> Option<String> {
+        let topics = vec![describe_producers::TopicRequest {
+            name: topic.to_owned(),
+            partition_indexes: vec![partition],
+        }];
+        let mut response = self
+            .send_request(
+                leader,
+                &describe_producers::Request { topics },
+                version::TRANSACTIONS,
+            )
+            .await
+            .ok()?;
+        let producers = response
+            .topics
+            .pop()?
+            .partitions
+            .pop()?
+            .active_producers
+            .into_iter();
+        let oldest = producers
+            .filter(|producer| producer.current_txn_start_offset >= 0)
+            .min_by_key(|producer| producer.current_txn_start_offset)?;
+        let request = list_transactions::Request {
+            producer_id_filters: vec![oldest.producer_id],
+            ..Default::default()
+        };
+        for broker in self.addresses.keys().copied().collect::<Vec<_>>() {
+            let mut listed = self
+                .send_request(broker, &request, version::TRANSACTIONS)
+                .await
+                .ok()?;
+            if let Some(transaction) = listed.transaction_states.pop() {
+                return Some(transaction.transactional_id);
+            }
+        }
+        None
+    }
+
     /// The record at an offset, if there is one.
     pub(crate) async fn record(
         &mut self,
@@ -231,14 +309,10 @@ impl Source {
         position: (Arc<str>, i32, i64),
     ) -> Result<Option<Record>, Error> {
         let offset = position.2;
-        let mut connection = self.take_connection(leader).await?;
-        let response = fetch_from(&mut connection, vec![position]).await?;
-        self.return_connection(connection);
-        let mut data = response
-            .responses
-            .into_iter()
-            .flat_map(|item| item.partitions);
-        let parts = data.next().map(committed).unwrap_or_default();
+        let parts = match self.read(leader, position).await {
+            Err(Error::Rejected { .. }) => Vec::new(),
+            parts => parts?,
+        };
         let mut records = parts
             .into_iter()
             .filter_map(|part| part.records.ok())
@@ -339,8 +413,10 @@ impl Source {
         })
     }
 
-    /// Lists the consumer and share groups of all reachable brokers.
-    pub(crate) async fn groups(&mut self) -> Result<Vec<Group>, Error> {
+    /// Lists the consumer and share groups of all reachable brokers. Also returns an error if the list
+    /// is incomplete.
+    pub(crate) async fn groups(&mut self) -> Result<(Vec<Group>, Option<String>), Error> {
+        let mut incomplete = None;
         let mut groups = Vec::new();
         for broker in self.addresses.keys().copied().collect::<Vec<_>>() {
             let request = list_groups::Request::default();
@@ -350,13 +426,13 @@ impl Source {
             {
                 // An unresponsive broker's groups will be listed by their next coordinator.
                 Err(error) if error.is_retriable() => {
-                    tracing::debug!(broker, %error, "could not list groups");
+                    incomplete = Some(error);
                     continue;
                 }
                 response => response?,
             };
             if let Err(error) = check("the request to list groups", response.error_code) {
-                tracing::debug!(broker, %error, "the group listing is incomplete");
+                incomplete = Some(error);
             }
             let group = |item: list_groups::ListedGroup| {
                 // A group that only stores offsets has no protocol type.
@@ -372,7 +448,10 @@ impl Source {
             };
             groups.extend(response.groups.into_iter().filter_map(group));
         }
-        Ok(groups)
+        Ok((
+            groups,
+            incomplete.map(|error| format!("some source groups cannot be listed: {error}")),
+        ))
     }
 
     /// Fetches a group's committed offsets.
@@ -442,6 +521,8 @@ pub(crate) enum End {
     First,
     /// The last stable offset.
     Last,
+    /// The offset after the last record, including those of open transactions.
+    HighWatermark,
 }
 
 /// Requests an offset from a partition's leader.
@@ -454,13 +535,17 @@ pub(crate) async fn offset_of(
         partition_index: partition,
         timestamp: match end {
             End::First => -2,
-            End::Last => -1,
+            End::Last | End::HighWatermark => -1,
         },
         ..Default::default()
     };
     let request = list_offsets::Request {
         replica_id: -1,
-        isolation_level: READ_COMMITTED,
+        isolation_level: if end == End::HighWatermark {
+            0
+        } else {
+            READ_COMMITTED
+        },
         topics: vec![list_offsets::ListOffsetsTopic {
             name: topic.to_owned(),
             partitions: vec![query],

@@ -90,3 +90,22 @@ fn take_batch(bytes: &mut Bytes) -> Option<Bytes> {
     let end = LENGTH_END + length.get_u32() as usize;
     (bytes.len() >= end).then(|| bytes.split_to(end))
 }
+
+/// Whether compaction has removed offsets at or after `next` from the fetched batches.
+pub(crate) fn has_gaps(data: &PartitionData, mut next: i64) -> bool {
+    for mut bytes in data.records.iter().flat_map(|records| records.0.clone()) {
+        while let Some(Ok(header)) = take_batch(&mut bytes).map(|batch| BatchHeader::decode(&batch))
+        {
+            let span = header.next_offset() - header.base_offset.min(next);
+            // Timberline represents a gap at the end by a marker without a producer.
+            let is_placeholder = header.is_control() && header.producer_id < 0;
+            if header.next_offset() > next
+                && (is_placeholder || i64::from(header.record_count) < span)
+            {
+                return true;
+            }
+            next = next.max(header.next_offset());
+        }
+    }
+    false
+}

@@ -1,0 +1,173 @@
+//! Reports what the source has deleted but the copy still has. The mirror never deletes copied
+//! data, so that a mistake in the source cannot destroy both.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use timberline_kafka::messages::fetch::PartitionData;
+use timberline_record::BatchHeader;
+
+use crate::groups::{CHECKPOINT_GROUP_PREFIX, group_label};
+use crate::positions::Positions;
+use crate::settings::Setting;
+use crate::source::{SourceMetadata, has_gaps};
+use crate::{Error, Mirror};
+
+/// How long a topic keeps tombstones, or `None` if it is not compacted.
+pub(crate) fn tombstone_retention(settings: &[Setting]) -> Option<Duration> {
+    let value = |key| {
+        settings
+            .iter()
+            .find(|setting| setting.key == key)
+            .map(|setting| &setting.value)
+    };
+    let ms = value("delete.retention.ms").and_then(|ms| ms.parse().ok());
+    value("cleanup.policy")?
+        .contains("compact")
+        .then(|| Duration::from_millis(ms.unwrap_or(0)))
+}
+
+/// Watches a partition's fetches for signs of deleted records. Each kind is reported once per run.
+#[derive(Default)]
+pub(crate) struct DeletionWatch {
+    /// The source's tombstone retention, and when the copy was last up to date.
+    tombstones: Option<(Duration, SystemTime)>,
+    /// The log start offset of the copy.
+    target_start: Option<i64>,
+    /// An end offset of the source and when it was seen. Reaching it makes the copy that recent.
+    goal: Option<(i64, SystemTime)>,
+}
+
+impl DeletionWatch {
+    pub(crate) fn new(
+        settings: &[Setting],
+        checkpoint_ms: Option<i64>,
+        target_start: i64,
+    ) -> DeletionWatch {
+        let since = checkpoint_ms.map_or_else(SystemTime::now, |ms| {
+            UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs())
+        });
+        DeletionWatch {
+            tombstones: tombstone_retention(settings).map(|retention| (retention, since)),
+            target_start: Some(target_start),
+            goal: None,
+        }
+    }
+
+    /// Returns the notes for a fetch response that is about to be copied.
+    pub(crate) fn check(
+        &mut self,
+        topic: &str,
+        data: &PartitionData,
+        positions: &Positions,
+    ) -> Vec<String> {
+        let mut notes = Vec::new();
+        let is_resumed = self.goal.is_none();
+        let (goal, seen_at) = *self
+            .goal
+            .get_or_insert((data.high_watermark, SystemTime::now()));
+        let Some((_, first_copied)) = positions.sample_offsets().last() else {
+            return notes;
+        };
+        let source_start = data.log_start_offset;
+        let start = positions.target_offset_of(source_start);
+        if self
+            .target_start
+            .take_if(|kept| start > first_copied.max(*kept))
+            .is_some()
+        {
+            let (start, number) = (
+                if positions.preserves_offsets {
+                    source_start
+                } else {
+                    start
+                },
+                data.partition_index,
+            );
+            notes.push(format!("the source has deleted its records before offset {source_start}; the copy keeps them until its retention removes them, or `timberline topic trim {topic} --partition {number} --before {start}`"));
+        }
+        if let Some((retention, since)) = &mut self.tombstones {
+            // The earlier run may have stopped with a backlog.
+            let first = data
+                .records
+                .as_ref()
+                .and_then(|records| BatchHeader::decode(records.0.first()?).ok());
+            if is_resumed && let Some(first) = first {
+                *since = (*since)
+                    .min(UNIX_EPOCH + Duration::from_millis(first.max_timestamp.max(0) as u64));
+            }
+            if !is_resumed && positions.source >= goal {
+                (*since, self.goal) = (seen_at, Some((data.high_watermark, SystemTime::now())));
+            }
+            if has_gaps(data, positions.source)
+                && since.elapsed().is_ok_and(|elapsed| elapsed >= *retention)
+            {
+                self.tombstones = None;
+                notes.push("the mirror was stopped or lagging for longer than delete.retention.ms and may have missed tombstones, so the copy may have keys that the source deleted; check with --verify".to_owned());
+            }
+        }
+        notes
+    }
+}
+
+impl Mirror {
+    /// Describes the copied topics that the source no longer has.
+    pub(crate) async fn deleted_topics(
+        &self,
+        view: &SourceMetadata,
+    ) -> Result<BTreeSet<String>, Error> {
+        let topics = self
+            .checkpoints(&[])
+            .await?
+            .into_iter()
+            .map(|checkpoint| checkpoint.topic);
+        let deleted = topics.filter(|topic| {
+            !topic.is_empty()
+                && self.options.includes(topic, false)
+                && !view.topics.contains_key(&**topic)
+        });
+        Ok(deleted
+            .map(|topic| format!("{topic} was deleted in the source; its copy is kept"))
+            .collect())
+    }
+
+    /// Describes the inactive target groups with offsets that their source group lacks.
+    pub(crate) async fn deleted_offsets(
+        &mut self,
+        view: &SourceMetadata,
+    ) -> Result<Vec<String>, Error> {
+        let (admin, mut notes) = (self.client.admin(), Vec::new());
+        let (in_source, None) = self.source.groups().await? else {
+            return Ok(notes);
+        };
+        let in_source: BTreeSet<_> = in_source.into_iter().map(|group| group.name).collect();
+        for group in admin.list_groups("").await?.groups {
+            let name = &group.group;
+            if group.members > 0 || name.starts_with(CHECKPOINT_GROUP_PREFIX) {
+                continue;
+            }
+            let source = match in_source.contains(name) {
+                true => self.source.offsets(name).await,
+                false => Ok(Vec::new()),
+            };
+            // Copying and verification report groups that cannot be read.
+            let (Ok(source), Ok(target)) = (source, admin.group_offsets(name, &[]).await) else {
+                continue;
+            };
+            let source: BTreeSet<_> = source
+                .iter()
+                .map(|offset| (&*offset.topic, offset.partition))
+                .collect();
+            let mut mirrored = target.iter().filter(|offset| {
+                view.has(&offset.topic, offset.partition)
+                    && self.options.includes(&offset.topic, false)
+            });
+            if let Some(extra) =
+                mirrored.find(|offset| !source.contains(&(&offset.topic, offset.partition)))
+            {
+                notes.push(format!("{} has offsets for {} only in the target; they may have been deleted in the source", group_label(name), extra.topic));
+            }
+        }
+        Ok(notes)
+    }
+}

@@ -1,0 +1,250 @@
+//! Compares the copy with the source, without writing to either: records, start and end offsets,
+//! and group offsets.
+
+mod readers;
+mod records;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use timberline_client::{PartitionState, Reason};
+
+use self::readers::Readers;
+use crate::deletions::tombstone_retention;
+use crate::groups::{group_label, is_checkpoint_group, share_group_note};
+use crate::positions::Positions;
+use crate::source::Topic;
+use crate::{Error, Mirror};
+
+/// The progress or result of a comparison.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Verification {
+    /// The number of partitions to compare.
+    pub partitions: usize,
+    /// The number of partitions compared so far.
+    pub partitions_done: usize,
+    /// The number of source records read.
+    pub records: u64,
+    /// The number of groups compared.
+    pub groups: usize,
+    /// What differs or could not be compared: a few entries per partition, and one per group.
+    pub differences: Vec<String>,
+}
+
+/// The state of a comparison.
+struct Run<'a> {
+    result: Verification,
+    report: &'a mut dyn FnMut(&Verification),
+    /// The offset mappings of partitions whose records were renumbered.
+    renumbered: HashMap<(Arc<str>, i32), Positions>,
+}
+
+impl Mirror {
+    /// Compares both clusters, calling `report` after each fetch. Anything written meanwhile
+    /// appears as a difference.
+    ///
+    /// # Errors
+    /// A cluster cannot be reached, or a requested topic does not exist.
+    pub async fn verify(
+        &mut self,
+        mut report: impl FnMut(&Verification),
+    ) -> Result<Verification, Error> {
+        let mut view = self.source.fetch_metadata().await?;
+        self.check_requested_topics(&view)?;
+        view.topics
+            .retain(|name, topic| self.options.includes(name, topic.is_internal));
+        let renumbered = self
+            .checkpoints(&[])
+            .await?
+            .into_iter()
+            .filter_map(|checkpoint| {
+                let positions = Positions::from_text(&checkpoint.metadata)
+                    .filter(|positions| !positions.preserves_offsets)?;
+                Some(((checkpoint.topic.into(), checkpoint.partition), positions))
+            });
+        let mut run = Run {
+            result: Verification::default(),
+            report: &mut report,
+            renumbered: renumbered.collect(),
+        };
+        run.result.partitions = view.topics.values().map(|topic| topic.leaders.len()).sum();
+        for (name, topic) in &view.topics {
+            let done = run.result.partitions_done + topic.leaders.len();
+            if let Err(error) = self.verify_topic(name, topic, &mut run).await {
+                run.result
+                    .differences
+                    .push(format!("{name} could not be compared: {}", error.cause()));
+            }
+            run.result.partitions_done = done;
+        }
+        let (groups, incomplete) = self.source.groups().await?;
+        for group in groups {
+            let difference = match group.is_share_group {
+                true => Ok(Some(share_group_note(&group.name))),
+                false => {
+                    self.verify_group(
+                        &group.name,
+                        |topic| view.topics.contains_key(topic),
+                        &mut run,
+                    )
+                    .await
+                }
+            };
+            let failed = |error: Error| {
+                Some(format!(
+                    "{} could not be compared: {}",
+                    group_label(&group.name),
+                    error.cause()
+                ))
+            };
+            run.result
+                .differences
+                .extend(difference.unwrap_or_else(failed));
+        }
+        let differences = &mut run.result.differences;
+        differences.extend(incomplete);
+        differences.extend(self.deleted_topics(&view).await?);
+        differences.extend(self.deleted_offsets(&view).await?);
+        Ok(run.result)
+    }
+
+    async fn verify_topic(
+        &mut self,
+        name: &Arc<str>,
+        topic: &Topic,
+        run: &mut Run<'_>,
+    ) -> Result<(), Error> {
+        let target = match self.client.admin().describe_topic(name).await {
+            Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
+                run.result
+                    .differences
+                    .push(format!("{name} does not exist in the target"));
+                return Ok(());
+            }
+            target => target?,
+        };
+        let (in_source, in_target) = (topic.leaders.len(), target.topic.partitions.len());
+        if in_source != in_target {
+            run.result.differences.push(format!("{name}: the partition count is {in_source} in the source and {in_target} in the target"));
+        }
+        let is_compacted = tombstone_retention(&self.source.settings(name).await?).is_some();
+        for (number, &leader) in (0..in_target as i32).zip(&topic.leaders) {
+            let found = match target
+                .partitions
+                .iter()
+                .find(|state| state.partition == number)
+            {
+                Some(state) => {
+                    self.verify_partition((name, leader), state, is_compacted, run)
+                        .await
+                }
+                None => Err(Error::Unreadable(
+                    "it has no leader in the target".to_owned(),
+                )),
+            };
+            let found = found
+                .unwrap_or_else(|error| vec![format!("could not be compared: {}", error.cause())]);
+            run.result
+                .differences
+                .extend(found.iter().map(|text| format!("{name}/{number}: {text}")));
+            run.result.partitions_done += 1;
+            (run.report)(&run.result);
+        }
+        Ok(())
+    }
+
+    async fn verify_partition(
+        &mut self,
+        (topic, leader): (&Arc<str>, i32),
+        target: &PartitionState,
+        is_compacted: bool,
+        run: &mut Run<'_>,
+    ) -> Result<Vec<String>, Error> {
+        let (number, mut found) = (target.partition, Vec::new());
+        let target = target.log_start_offset..target.high_watermark;
+        let end = self.source.high_watermark((topic, number), leader).await?;
+        let source = self.source.range(topic, number, leader).await?;
+        if source.end < end {
+            found.push(format!(
+                "an open transaction in the source hides offsets {} to {}",
+                source.end,
+                end - 1
+            ));
+        }
+        let same_offsets =
+            self.preserves_offsets && !run.renumbered.contains_key(&(Arc::clone(topic), number));
+        for (name, source, target) in [
+            ("start", source.start, target.start),
+            ("end", source.end, target.end),
+        ] {
+            if same_offsets && source != target {
+                found.push(format!(
+                    "the {name} offset is {source} in the source and {target} in the target"
+                ));
+            }
+        }
+        let before = run.result.records;
+        let mut progress = |records| {
+            run.result.records = before + records;
+            (run.report)(&run.result);
+        };
+        let mut readers = Readers::new(
+            (&mut self.source, leader),
+            &self.client,
+            (topic, number),
+            (source, target),
+            &mut progress,
+        );
+        found.extend(match is_compacted {
+            true => records::compare_latest(&mut readers, same_offsets, records::KEYS_MAX).await?,
+            false => records::compare_all(&mut readers, same_offsets).await?,
+        });
+        Ok(found)
+    }
+
+    async fn verify_group(
+        &mut self,
+        group: &str,
+        is_mirrored: impl Fn(&str) -> bool,
+        run: &mut Run<'_>,
+    ) -> Result<Option<String>, Error> {
+        let mut source = self.source.offsets(group).await?;
+        source.retain(|committed| is_mirrored(&committed.topic));
+        if source.is_empty() || is_checkpoint_group(group, &source) {
+            return Ok(None);
+        }
+        run.result.groups += 1;
+        let target = match self.client.admin().group_offsets(group, &[]).await {
+            Err(error) if error.reason() == Some(Reason::UnknownGroup) => Vec::new(),
+            offsets => offsets?,
+        };
+        let target: HashMap<_, _> = target
+            .iter()
+            .filter_map(|committed| {
+                Some(((&*committed.topic, committed.partition), committed.offset?))
+            })
+            .collect();
+        let mut differences = source.iter().filter_map(|committed| {
+            let (topic, number) = (&committed.topic, committed.partition);
+            let mapping = run.renumbered.get(&(Arc::clone(topic), number));
+            let expected = mapping.map_or(committed.offset, |positions| {
+                positions.target_offset_of(committed.offset)
+            });
+            match target.get(&(topic, number)) {
+                Some(&offset) if offset == expected => None,
+                Some(offset) => Some(format!(
+                    "is at offset {offset} of {topic}/{number} in the target instead of {expected}"
+                )),
+                None => Some(format!("has no offset for {topic}/{number} in the target")),
+            }
+        });
+        Ok(differences.next().map(|first| match differences.count() {
+            0 => format!("{} {first}", group_label(group)),
+            more => format!(
+                "{} {first}; other partitions that differ: {more}",
+                group_label(group)
+            ),
+        }))
+    }
+}
