@@ -9,12 +9,13 @@ BASE=$(python3 tests/kafka/free_port.py)
 readonly WORK BASE
 export ENGINE_PORT=$((BASE + 9))    # for what an engine serves itself
 
-start_cluster() {
+# shellcheck disable=SC2120
+start_cluster() { # [FLAG…]
     export TIMBERLINE_DEV_DIR=$WORK/cluster XDG_STATE_HOME=$WORK/state
     export TIMBERLINE_BOOTSTRAP=127.0.0.1:$BASE,127.0.0.1:$((BASE + 10)),127.0.0.1:$((BASE + 20))
     export KAFKA=127.0.0.1:$((BASE + 3)),127.0.0.1:$((BASE + 13)),127.0.0.1:$((BASE + 23))
     trap 'finish $?' EXIT
-    "$TIMBERLINE" dev up --brokers 3 --racks a,b,c --base-port "$BASE" --set log.housekeeping_interval=2s --detach >/dev/null
+    "$TIMBERLINE" dev up --brokers 3 --racks a,b,c --base-port "$BASE" --set log.housekeeping_interval=2s --detach "$@" >/dev/null
 }
 finish() { # STATUS
     trap '' INT TERM

@@ -1,16 +1,19 @@
 //! `timberline group`: consumer groups, their members, offsets and lag.
 
+mod explain;
 mod repair;
 
 use std::collections::BTreeMap;
+use std::io::{Write, stderr};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
 use clap_complete::ArgValueCandidates;
+use futures::{StreamExt, stream};
 use serde_json::{Value, json};
 use timberline_client::{
-    Admin, ApiError, GroupDescription, GroupMember, GroupPartition, GroupSummary, Reason,
-    ResetOutcome, ResetTarget, ResetTo, TopicPartition, TopicSelection,
+    Admin, ApiError, GroupDescription, GroupMember, GroupPartition, GroupSummary, Isolation,
+    Position, Reason, ResetOutcome, ResetTarget, ResetTo, TopicPartition, TopicSelection,
 };
 
 use crate::complete::{groups, topics};
@@ -20,6 +23,10 @@ use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 use crate::signals::Signals;
 use crate::values::{From, count, parse_duration, parse_from, show_time};
+use crate::waiting::{open_transaction, transaction_note};
+
+/// The number of groups that a wide listing describes at a time.
+const CONCURRENT_DESCRIBES: usize = 8;
 
 /// Inspect, reset, delete and repair consumer groups.
 #[derive(Debug, Args)]
@@ -27,6 +34,7 @@ use crate::values::{From, count, parse_duration, parse_from, show_time};
 Examples:
   timberline group list
   timberline group lag billing --watch
+  timberline group explain billing
   timberline group seek billing --to -1h --dry-run
   timberline consume orders --group billing")]
 pub(crate) struct GroupArgs {
@@ -39,12 +47,13 @@ enum GroupCommand {
     List(ListArgs),
     Describe(DescribeArgs),
     Lag(LagArgs),
+    Explain(explain::ExplainArgs),
     Seek(SeekArgs),
     Delete(DeleteArgs),
     Repair(repair::RepairArgs),
 }
 
-/// List the groups.
+/// List the groups; -o wide adds their lag.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  timberline group list\n  timberline group list --prefix team-a. -o json | jq -r '.[].group'"
@@ -72,7 +81,8 @@ struct DescribeArgs {
 /// Show a group's lag per partition.
 ///
 /// LAG is the number of records from the committed offset to the end; AGE is the age of the first
-/// of those records.
+/// of those records. A large LAG may include transaction markers, aborted records and offsets that
+/// compaction removed. To find the cause of lag, use `timberline group explain`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -124,6 +134,10 @@ struct SeekArgs {
         requires = "topics"
     )]
     partitions: Vec<i32>,
+    /// With --to end: stop before any open transaction, so that read_committed consumers receive
+    /// all of it.
+    #[arg(long, conflicts_with = "by")]
+    committed: bool,
     /// Show the changes without applying them.
     #[arg(long)]
     dry_run: bool,
@@ -158,6 +172,7 @@ pub(crate) async fn run(args: GroupArgs) -> Result<(), Failure> {
         GroupCommand::List(args) => list(args).await,
         GroupCommand::Describe(args) => describe(args).await,
         GroupCommand::Lag(args) => lag(args).await,
+        GroupCommand::Explain(args) => explain::explain(args).await,
         GroupCommand::Seek(args) => seek(args).await,
         GroupCommand::Delete(args) => delete(args).await,
         GroupCommand::Repair(args) => repair::repair(args).await,
@@ -165,7 +180,18 @@ pub(crate) async fn run(args: GroupArgs) -> Result<(), Failure> {
 }
 
 async fn list(args: ListArgs) -> Result<(), Failure> {
-    let listed = args.common.admin().await?.list_groups(&args.prefix).await?;
+    let admin = args.common.admin().await?;
+    let listed = admin.list_groups(&args.prefix).await?;
+    let wide = args.common.output.is_wide();
+    let lags = listed
+        .groups
+        .iter()
+        .filter(|_| wide)
+        .map(|group| total_lag(&admin, &group.group));
+    let lags: Vec<_> = stream::iter(lags)
+        .buffered(CONCURRENT_DESCRIBES)
+        .collect()
+        .await;
     let value = |group: &GroupSummary| {
         json!({
             "group": group.group,
@@ -186,15 +212,24 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
                 group.coordinator_id.to_string(),
             ]
         };
-        let headers = ["GROUP", "STATE", "MEMBERS", "ASSIGNOR", "COORDINATOR"];
-        let rows = listed.groups.iter().map(row).collect();
-        columns(&headers, &["MEMBERS", "COORDINATOR"], rows)
+        let mut headers = vec!["GROUP", "STATE", "MEMBERS", "ASSIGNOR", "COORDINATOR"];
+        headers.extend(wide.then_some("LAG"));
+        let mut rows: Vec<_> = listed.groups.iter().map(row).collect();
+        for (row, lag) in rows.iter_mut().zip(lags) {
+            row.push(lag.map_or("-".to_owned(), |lag| lag.to_string()));
+        }
+        columns(&headers, &["MEMBERS", "COORDINATOR", "LAG"], rows)
     })?;
     match listed.errors.into_iter().next() {
         None => Ok(()),
         Some(error) => Err(Failure::from(timberline_client::Error::from(error))
             .while_doing("not all coordinators responded, so groups may be missing")),
     }
+}
+
+async fn total_lag(admin: &Admin, group: &str) -> Option<i64> {
+    let group = admin.describe_group(group, true).await.ok()?;
+    group.partitions.iter().map(|entry| entry.lag).sum()
 }
 
 fn partition_value(entry: &GroupPartition) -> Value {
@@ -282,9 +317,20 @@ async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let group = admin.describe_group(&args.group, true).await?;
     let wide = args.common.output.is_wide();
-    print(args.common.output, &group_value(&group), || {
-        group_text(&group, wide)
+    let note = transaction_note(&admin, args.common.output, |topic, number| {
+        lags_in(&group, topic, number)
     })
+    .await;
+    print(args.common.output, &group_value(&group), || {
+        group_text(&group, wide) + &note
+    })
+}
+
+fn lags_in(group: &GroupDescription, topic: &str, partition: i32) -> bool {
+    group
+        .partitions
+        .iter()
+        .any(|entry| entry.partition == partition && entry.topic == topic && entry.lag != Some(0))
 }
 
 fn group_text(group: &GroupDescription, wide: bool) -> String {
@@ -420,6 +466,10 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
         )));
     }
     let displayed: Vec<&GroupPartition> = group.partitions.iter().filter(wanted).collect();
+    let note = transaction_note(admin, args.common.output, |topic, number| {
+        lags_in(&group, topic, number)
+    })
+    .await;
     let values = displayed
         .iter()
         .map(|entry| partition_value(entry))
@@ -431,7 +481,7 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
             false => "",
         };
         format!(
-            "{}{} behind in {}, group {}\n{end}",
+            "{}{} behind in {}, group {}\n{note}{end}",
             lag_table(&displayed),
             count(lag, "record"),
             count(displayed.len(), "partition"),
@@ -450,7 +500,26 @@ async fn seek(args: SeekArgs) -> Result<(), Failure> {
         (None, Some(by)) => ResetTo::ShiftBy(by),
         (None, None) => return Err(Failure::usage("specify --to or --by")),
     };
-    let targets = targets(&admin, &args, to).await?;
+    let mut targets = targets(&admin, &args, to).await?;
+    match (to, args.committed) {
+        (ResetTo::Latest, true) => targets = stable_targets(&admin, targets).await?,
+        (_, true) => return Err(Failure::usage("--committed requires --to end")),
+        (ResetTo::Latest, false) => {
+            let is_reset = |topic: &str, number| {
+                targets.iter().any(|target| {
+                    target.topic == topic
+                        && (target.partitions.is_empty() || target.partitions.contains(&number))
+                })
+            };
+            if let Some(open) = open_transaction(&admin, is_reset).await {
+                let _ = writeln!(
+                    stderr(),
+                    "warning: {open}, and the group will skip its first records; add --committed to stop before it"
+                );
+            }
+        }
+        _ => {}
+    }
     let outcomes = admin
         .reset_group_offsets(&args.group, &targets, args.dry_run)
         .await?;
@@ -498,6 +567,36 @@ async fn seek(args: SeekArgs) -> Result<(), Failure> {
     })?;
     let failed = outcomes.into_iter().find_map(|entry| entry.result.err());
     failed.map_or(Ok(()), |error| Err(failure_of(error)))
+}
+
+/// Replaces the targets with the last stable offsets of their partitions.
+async fn stable_targets(
+    admin: &Admin,
+    targets: Vec<ResetTarget>,
+) -> Result<Vec<ResetTarget>, Failure> {
+    let (admin, mut stable) = (admin.with_isolation(Isolation::ReadCommitted), Vec::new());
+    for ResetTarget {
+        topic,
+        mut partitions,
+        ..
+    } in targets
+    {
+        if partitions.is_empty() {
+            partitions.extend(0..admin.describe_topic(&topic).await?.topic.partitions.len() as i32);
+        }
+        let items: Vec<_> = partitions
+            .into_iter()
+            .map(|number| (number, Position::Latest))
+            .collect();
+        for end in admin.list_offsets(&topic, &items).await? {
+            stable.push(ResetTarget {
+                topic: topic.clone(),
+                partitions: vec![end.partition],
+                to: ResetTo::Offset(end.offset),
+            });
+        }
+    }
+    Ok(stable)
 }
 
 fn failure_of(error: ApiError) -> Failure {

@@ -68,6 +68,11 @@ pub(crate) fn print_text(text: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Replaces control characters, so that text from other clients cannot control the terminal.
+pub(crate) fn printable(text: &str) -> String {
+    text.replace(char::is_control, "\u{fffd}")
+}
+
 fn pretty(value: &Value) -> String {
     format!("{value:#}\n")
 }

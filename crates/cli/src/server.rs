@@ -258,8 +258,12 @@ fn announce(config: &BrokerConfig, broker: &RunningBroker) {
         TlsUse::Required => "https",
         _ => "http",
     };
+    let console = match config.console.enabled {
+        true => format!("  console {scheme}://{}/console/\n", broker.http_addr()),
+        false => String::new(),
+    };
     let text = format!(
-        "timberline {} serves: broker {} of cluster {}\n  gRPC  {} (advertised as {})\n{kafka}  HTTP  {scheme}://{}/readyz /livez /metrics\n  data  {}\n",
+        "timberline {} serves: broker {} of cluster {}\n  gRPC  {} (advertised as {})\n{kafka}  HTTP  {scheme}://{}/readyz /livez /metrics\n{console}  data  {}\n",
         env!("CARGO_PKG_VERSION"),
         config.broker.id,
         broker.cluster_id(),

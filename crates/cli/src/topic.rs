@@ -16,6 +16,7 @@ use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 use crate::values::{count, parse_pair, show_size};
+use crate::waiting::transaction_note;
 
 /// Create, inspect, configure and delete topics.
 #[derive(Debug, Args)]
@@ -245,10 +246,11 @@ fn topic_value(topic: &TopicInfo) -> Value {
 async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let (topic, compaction) = admin.describe_compaction(&args.topic).await?;
+    let note = transaction_note(&admin, args.common.output, |name, _| name == args.topic).await;
     print(
         args.common.output,
         &description_value(&topic, &compaction),
-        || description_table(&topic, &compaction, args.common.output.is_wide()),
+        || description_table(&topic, &compaction, args.common.output.is_wide()) + &note,
     )
 }
 
@@ -316,7 +318,7 @@ fn description_table(
     let partitions = partitions_of(topic);
     let reported = || partitions.iter().filter_map(|(state, _)| *state);
     let size: i64 = reported().map(|state| state.size_bytes).sum();
-    let records: i64 = reported()
+    let offsets: i64 = reported()
         .map(|state| state.high_watermark - state.log_start_offset)
         .sum();
     let silent = partitions.len() - reported().count();
@@ -328,14 +330,7 @@ fn description_table(
         ("topic", topic.topic.name.clone()),
         ("id", topic.topic.topic_id.to_string()),
         ("replicas", topic.topic.replication_factor.to_string()),
-        (
-            if compaction.is_empty() {
-                "records"
-            } else {
-                "offsets"
-            },
-            sum(records.to_string()),
-        ),
+        ("offsets", sum(offsets.to_string())),
         ("size", sum(show_size(size))),
     ];
     if !compaction.is_empty() {

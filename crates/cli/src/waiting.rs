@@ -5,9 +5,11 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use timberline_client::{Client, Error, TopicInfo};
+use timberline_client::{Admin, Client, Error, Isolation, Position, TopicInfo};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+
+use crate::output::Format;
 
 /// Delay before a wait is reported; longer than a leader election takes.
 pub(crate) const WARN_AFTER: Duration = Duration::from_secs(3);
@@ -104,6 +106,98 @@ fn without_leader(topic: &TopicInfo, partitions: &[i32]) -> Option<String> {
     Some(match without.count() {
         0 => format!("{name}/{first} has no leader"),
         more => format!("{name}/{first} and {more} more have no leader"),
+    })
+}
+
+/// Describes the oldest open transaction that writes to a selected partition. Transactions that
+/// cannot be listed promptly, or that the user may not describe, are ignored.
+pub(crate) async fn open_transaction(
+    admin: &Admin,
+    is_selected: impl Fn(&str, i32) -> bool,
+) -> Option<String> {
+    let listed = timeout(
+        RESPONSE_TIMEOUT,
+        admin.list_transactions("", Some(Duration::ZERO)),
+    )
+    .await;
+    listed
+        .ok()?
+        .ok()?
+        .transactions
+        .iter()
+        .find_map(|transaction| {
+            let mut written = transaction
+                .topics
+                .iter()
+                .flat_map(|(topic, numbers)| numbers.iter().map(move |number| (topic, *number)));
+            let (topic, partition) = written.find(|(topic, number)| is_selected(topic, *number))?;
+            let (id, seconds) = (&transaction.transactional_id, transaction.age.as_secs());
+            Some(format!(
+                "transaction {id:?} has been open on {topic}/{partition} for {seconds} s"
+            ))
+        })
+}
+
+/// Like [`open_transaction`], as a paragraph to append to a table. Empty if there is none.
+pub(crate) async fn transaction_note(
+    admin: &Admin,
+    format: Format,
+    is_selected: impl Fn(&str, i32) -> bool,
+) -> String {
+    if !format.is_table() {
+        return String::new();
+    }
+    let open = open_transaction(admin, is_selected).await;
+    open.map_or_else(String::new, |open| {
+        format!("\nnote: {open}; read_committed consumers wait for it\n")
+    })
+}
+
+/// Reports once that a read-committed consumer has to wait for a long transaction.
+pub(crate) fn watch_transactions(client: &Client, topic: &str, partitions: &[i32]) -> Watch {
+    let (client, topic, partitions) = (client.clone(), topic.to_owned(), partitions.to_vec());
+    let task = tokio::spawn(async move {
+        let (mut before, mut reported) = (None, None);
+        loop {
+            let blocked = first_unstable(&client, &topic, &partitions).await;
+            if let Some((number, offset)) = blocked
+                && blocked == before
+                && blocked != reported
+            {
+                let open = open_transaction(&client.admin(), |name, partition| {
+                    name == topic && partition == number
+                })
+                .await;
+                let open =
+                    open.unwrap_or_else(|| format!("a transaction is open on {topic}/{number}"));
+                let _ = writeln!(
+                    io::stderr(),
+                    "waiting: {open}; records from offset {offset} become readable when it ends"
+                );
+                reported = blocked;
+            }
+            before = blocked;
+            tokio::time::sleep(WARN_AFTER).await;
+        }
+    });
+    Watch { task }
+}
+
+/// The first partition with an open transaction, and its last stable offset.
+async fn first_unstable(client: &Client, topic: &str, partitions: &[i32]) -> Option<(i32, i64)> {
+    let numbers = 0..client.metadata(topic).await.ok()?.partitions.len() as i32;
+    let numbers = numbers.filter(|number| partitions.is_empty() || partitions.contains(number));
+    let items: Vec<_> = numbers.map(|number| (number, Position::Latest)).collect();
+    let admin = client.admin();
+    let ends = admin.offsets_now(topic, &items).await.ok()?;
+    let stable = admin
+        .with_isolation(Isolation::ReadCommitted)
+        .offsets_now(topic, &items)
+        .await
+        .ok()?;
+    stable.into_iter().zip(ends).find_map(|(stable, end)| {
+        let stable = stable.ok()?;
+        (stable.offset < end.ok()?.offset).then_some((stable.partition, stable.offset))
     })
 }
 

@@ -18,7 +18,10 @@ const LEVELS: [(u32, &str); 4] = [
     ),
     (3, "metadata log truncation"),
     (4, "transactions"),
-    (COMPACTION_LEVEL, "compaction; mirrored records keep their source offsets"),
+    (
+        COMPACTION_LEVEL,
+        "compaction; mirrored records keep their source offsets",
+    ),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use timberline_client::{
-    Client, Error, GroupConsumer, GroupOptions, OffsetReset, Position, RecordBatch, TopicPartition,
+    Client, ConsumerOptions, Error, GroupConsumer, GroupOptions, OffsetReset, Position,
+    RecordBatch, TopicPartition,
 };
 
 use super::plan::{LeaderlessPartitions, Planner, Ranges};
@@ -97,6 +98,7 @@ impl EndOffsets {
             from: From::End,
             tail: None,
             until_end: true,
+            fetching: ConsumerOptions::default(),
         };
         let partitions = info.partitions.iter().map(|entry| entry.partition);
         let (ends, missing) = planner.plan(partitions.collect()).await?;

@@ -27,7 +27,7 @@ use crate::failure::{Failure, UNREACHABLE, cause_of};
 use crate::json::RecordJson;
 use crate::signals::{Signals, listen_while_writing};
 use crate::values::{From, Separator, parse_duration, parse_from, parse_separator};
-use crate::waiting::{WARN_AFTER, Watch, leaderless};
+use crate::waiting::{WARN_AFTER, Watch, leaderless, watch_transactions};
 use format::Template;
 use plan::{LeaderlessPartitions, Planner, Ranges};
 use tokio::sync::watch;
@@ -73,11 +73,12 @@ pub(crate) struct ConsumeArgs {
     #[arg(short = 's', long, value_name = "FROM", default_value = "beginning", value_parser = parse_from, allow_hyphen_values = true)]
     from: From,
 
-    /// Start N offsets before the end of each partition.
+    /// Start N records before the end of each partition.
     #[arg(long, value_name = "N", conflicts_with = "from")]
     tail: Option<u32>,
 
-    /// Stop at the end offsets observed when the command starts.
+    /// Stop at the end offsets observed when the command starts. With --committed and without
+    /// --group, transactions that began before those offsets are printed to their end.
     #[arg(short = 'e', long)]
     until_end: bool,
 
@@ -181,6 +182,9 @@ impl ConsumeArgs {
 
 pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
     let client = args.client.connect_in(&args.rack).await?;
+    let _transactions = args
+        .committed
+        .then(|| watch_transactions(&client, &args.topic, &args.partitions));
     if let Some(group) = &args.group {
         return group::run(&args, &client, group).await;
     }
@@ -202,6 +206,7 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
         from: args.from,
         tail: args.tail,
         until_end: args.until_end,
+        fetching: args.fetching(),
     };
     let (ranges, missing) = planner.plan(partitions).await?;
     let consumer = client.consumer(args.fetching()).await?;
@@ -213,6 +218,7 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
         received_at: Instant::now(),
         ends: HashMap::new(),
         begun: HashSet::new(),
+        unfinished: HashSet::new(),
         remaining: args.count.unwrap_or(u64::MAX),
         printer: Printer::new(&args),
         signals: listen_while_writing()?,
@@ -239,6 +245,8 @@ struct Reading<'a> {
     ends: HashMap<i32, i64>,
     /// Partitions from which records have been read.
     begun: HashSet<i32>,
+    /// With --committed: the partition and producer of each partly printed transaction.
+    unfinished: HashSet<(i32, i64)>,
     /// Number of records left to read.
     remaining: u64,
     printer: Printer<'a>,
@@ -350,6 +358,11 @@ impl Reading<'_> {
         let partition = batch.partition();
         self.begun.insert(partition);
         let end = self.ends.get(&partition).copied().unwrap_or(0);
+        let transaction = batch
+            .transactional_producer()
+            .filter(|_| self.args.committed)
+            .map(|producer| (partition, producer));
+        let is_begun = transaction.is_some_and(|key| self.unfinished.contains(&key));
         for record in batch.records() {
             let record = match record {
                 Ok(record) => record,
@@ -359,13 +372,26 @@ impl Reading<'_> {
                 }
                 Err(error) => return Err(error.into()),
             };
-            if record.offset >= end || self.remaining == 0 {
+            if record.offset >= end && !is_begun || self.remaining == 0 {
                 break;
             }
             self.printer.print(batch.topic(), partition, &record)?;
             self.remaining -= 1;
+            if !is_begun {
+                self.unfinished.extend(transaction);
+            }
         }
-        if batch.next_offset() >= end {
+        if let Some(key) = transaction
+            && batch.ends_transaction()
+        {
+            self.unfinished.remove(&key);
+        }
+        if batch.next_offset() >= end
+            && self
+                .unfinished
+                .iter()
+                .all(|(number, _)| *number != partition)
+        {
             self.finish(partition)?;
         }
         Ok(())
@@ -413,6 +439,8 @@ impl Reading<'_> {
 
     /// Resumes at `to`, or finishes the partition if that is past its range.
     async fn resume_at(&mut self, partition: i32, to: i64) -> Result<(), Failure> {
+        // The skipped range may contain markers.
+        self.unfinished.retain(|(number, _)| *number != partition);
         if self.ends.get(&partition).is_none_or(|&end| to >= end) {
             return self.finish(partition);
         }

@@ -3,10 +3,10 @@
 //! This requires the partition's leader. Leaderless partitions are resolved later and do not block
 //! the others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use timberline_client::{Client, Error, Position};
+use timberline_client::{Client, ConsumerOptions, Error, Isolation, Position};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -15,6 +15,8 @@ use crate::values::From;
 /// Initial and maximum backoff when polling for missing leaders.
 const BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Timeout for a batch while searching for the last records.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The offset range to read from one partition.
 #[derive(Clone, Copy, Debug)]
@@ -38,9 +40,10 @@ pub(super) struct Planner {
     pub(super) client: Client,
     pub(super) topic: String,
     pub(super) from: From,
-    /// Start this many offsets before the end, overriding `from`.
+    /// Start this many records before the end, overriding `from`.
     pub(super) tail: Option<u32>,
     pub(super) until_end: bool,
+    pub(super) fetching: ConsumerOptions,
 }
 
 /// Partitions without a reachable leader, with the error for each.
@@ -53,7 +56,13 @@ impl Planner {
         let partitions: Vec<i32> = partitions.into_iter().collect();
         // Fetch the end offsets first, so that records produced in the meantime lie beyond those
         // offsets.
-        let ends = self.offsets(&partitions, Position::Latest).await?;
+        let readable = self
+            .offsets_at(self.fetching.isolation, &partitions, Position::Latest)
+            .await?;
+        let ends = match self.fetching.isolation {
+            Isolation::ReadCommitted => self.offsets(&partitions, Position::Latest).await?,
+            _ => readable.clone(),
+        };
         let position = match (self.tail, self.from) {
             (Some(_), _) | (None, From::Beginning) => Position::Earliest,
             (None, From::End) => Position::Latest,
@@ -65,25 +74,74 @@ impl Planner {
             self.check_within(requested, &partitions, &ends).await?;
         }
         let (mut ranges, mut missing) = (Ranges::new(), Missing::new());
-        for ((partition, start), end) in partitions.into_iter().zip(starts).zip(ends) {
-            let (start, end) = match (start, end) {
-                (Ok(start), Ok(end)) => (start, end),
-                (Err(error), _) | (_, Err(error)) => {
+        for ((partition, start), ends) in partitions
+            .into_iter()
+            .zip(starts)
+            .zip(readable.into_iter().zip(ends))
+        {
+            let (start, readable, end) = match (start, ends) {
+                (Ok(start), (Ok(readable), Ok(end))) => (start, readable, end),
+                (Err(error), _) | (_, (Err(error), _) | (_, Err(error))) => {
                     missing.insert(partition, error);
                     continue;
                 }
             };
             let from = match (self.tail, self.from) {
-                (Some(tail), _) => start.max(end - i64::from(tail)),
+                (Some(tail), _) => {
+                    // The consumer reports any error when it reads these offsets.
+                    let found = self
+                        .tail_start(partition, start..readable, tail as usize)
+                        .await;
+                    found.unwrap_or(start.max(readable - i64::from(tail)))
+                }
                 // Reuse the first end offset, so that no record is missed between the two
                 // responses.
-                (None, From::End) => end,
+                (None, From::End) => readable,
                 (None, _) => start,
             };
-            let to = self.until_end.then_some(end);
+            let to = self
+                .until_end
+                .then_some(if self.tail.is_some() { readable } else { end });
             ranges.insert(partition, Range { from, to });
         }
         Ok((ranges, missing))
+    }
+
+    /// Finds the offset of the last `count` records. Markers, aborted records and compaction leave
+    /// offsets without a record, so this reads backwards in growing steps.
+    async fn tail_start(
+        &self,
+        partition: i32,
+        log: std::ops::Range<i64>,
+        mut count: usize,
+    ) -> Option<i64> {
+        let mut consumer = self.client.consumer(self.fetching.clone()).await.ok()?;
+        let (mut to, mut step) = (log.end, count as i64);
+        while count > 0 && to - log.start > count as i64 {
+            let from = (to - step).max(log.start);
+            consumer
+                .assign(&self.topic, partition, Position::Offset(from))
+                .await
+                .ok()?;
+            let (mut next, mut last) = (from, VecDeque::new());
+            while next < to {
+                let batch = tokio::time::timeout(READ_TIMEOUT, consumer.recv_batch())
+                    .await
+                    .ok()?
+                    .ok()?;
+                for record in batch.records() {
+                    last.extend(Some(record.ok()?.offset).filter(|offset| *offset < to));
+                }
+                last.drain(..last.len().saturating_sub(count));
+                next = batch.next_offset();
+            }
+            if last.len() == count {
+                return last.pop_front();
+            }
+            consumer.unassign(&self.topic, partition).ok()?;
+            (count, to, step) = (count - last.len(), from, step.saturating_mul(4));
+        }
+        Some(if count == 0 { to } else { log.start })
     }
 
     /// Rejects an offset past the end of every partition. Without `--until-end`, the consumer
@@ -113,9 +171,19 @@ impl Planner {
         })
     }
 
-    /// Returns an offset or a retriable error for each partition.
     async fn offsets(
         &self,
+        partitions: &[i32],
+        position: Position,
+    ) -> Result<Vec<Result<i64, Error>>, Error> {
+        self.offsets_at(Isolation::ReadUncommitted, partitions, position)
+            .await
+    }
+
+    /// Returns an offset or a retriable error for each partition.
+    async fn offsets_at(
+        &self,
+        isolation: Isolation,
         partitions: &[i32],
         position: Position,
     ) -> Result<Vec<Result<i64, Error>>, Error> {
@@ -123,7 +191,12 @@ impl Planner {
             .iter()
             .map(|&partition| (partition, position))
             .collect();
-        let found = self.client.admin().offsets_now(&self.topic, &items).await?;
+        let found = self
+            .client
+            .admin()
+            .with_isolation(isolation)
+            .offsets_now(&self.topic, &items)
+            .await?;
         let found = found.into_iter().map(|partition| match partition {
             Ok(info) => Ok(Ok(info.offset)),
             Err(error) if error.is_retriable() => Ok(Err(error)),

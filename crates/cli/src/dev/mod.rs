@@ -181,12 +181,13 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
     cluster.detach();
     let removed = prune_removed(dir, &mut state, &left)?;
     let text = format!(
-        "{removed}{} up after {} ms; logs and data are in {}\nbootstrap  {}\n{}for other commands here:  export TIMBERLINE_BOOTSTRAP={}\n{}",
+        "{removed}{} up after {} ms; logs and data are in {}\nbootstrap  {}\n{}{}for other commands here:  export TIMBERLINE_BOOTSTRAP={}\n{}",
         count_are(state.brokers.len(), "broker"),
         begun.elapsed().as_millis(),
         dir.display(),
         state.bootstrap(),
         state.kafka_line(),
+        state.console_line(),
         state.bootstrap(),
         state.login_lines(),
     );

@@ -145,6 +145,19 @@ impl LocalCluster {
         addresses.map_or_else(String::new, |all| format!("Kafka      {}\n", all.join(",")))
     }
 
+    /// Returns the output line with the address of the first broker's console.
+    pub(super) fn console_line(&self) -> String {
+        let scheme = if self.certificates.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        let line = |broker: &DevBroker| {
+            format!("console    {scheme}://{}/console/\n", broker.addresses.http)
+        };
+        self.brokers.first().map(line).unwrap_or_default()
+    }
+
     /// Whether any broker process is alive.
     pub(super) fn is_alive(&self) -> bool {
         self.brokers.iter().any(|broker| broker.alive().is_some())

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use timberline_client::{Error, ProducerRecord, Reason};
 use timberline_workload::{FailedRecord, Outcomes, Tally};
+use tokio::runtime::Handle;
 
 use super::copies::CopyPartitioner;
 use super::input::{Chunks, Ending, Lines, strip_bom};
@@ -164,8 +165,15 @@ impl FeedState {
     pub(super) fn rejected(&self, outcomes: &Outcomes, is_line_input: bool) -> Option<Failure> {
         let first = outcomes.failures.first()?;
         let unit = if is_line_input { "line" } else { "piece" };
+        // The broker rejects a batch as a whole, without naming the invalid record.
+        let is_batch_error = first.error.reason() == Some(Reason::InvalidArgument);
+        let others = if is_batch_error && outcomes.failed > 1 {
+            " or a later one in its batch"
+        } else {
+            ""
+        };
         let message = format!(
-            "{} acknowledged, {} not; {unit} {}",
+            "{} acknowledged, {} not; {unit} {}{others}",
             count(outcomes.acknowledged, "record"),
             outcomes.failed,
             first.tag,
@@ -272,6 +280,15 @@ pub(super) struct Feeder<'a> {
     pub(super) sink: Sink,
     pub(super) feeding: &'a FeedState,
     pub(super) copies: CopyPartitioner,
+    pub(super) keys: KeyUse,
+}
+
+/// What the records so far reveal about the need for keys.
+#[derive(Clone, Copy)]
+pub(super) enum KeyUse {
+    NoneYet,
+    AllHaveKeys,
+    NotChecked,
 }
 
 impl Feeder<'_> {
@@ -394,7 +411,32 @@ impl Feeder<'_> {
         Ok(record)
     }
 
+    /// Whether this is the first record without a key for a compacted topic. The broker would reject
+    /// its whole batch, including valid lines. If it is the first record, the broker's error is exact.
+    fn lacks_required_key(&mut self, record: &ProducerRecord) -> bool {
+        let before = self.keys;
+        self.keys = match (before, &record.key) {
+            (KeyUse::NotChecked, _) | (_, None) => KeyUse::NotChecked,
+            _ => KeyUse::AllHaveKeys,
+        };
+        matches!(
+            (before, self.keys),
+            (KeyUse::AllHaveKeys, KeyUse::NotChecked)
+        ) && {
+            let admin = self.copies.client.admin();
+            let described = Handle::current().block_on(admin.describe_compaction(&record.topic));
+            described.is_ok_and(|(_, compaction)| !compaction.is_empty())
+        }
+    }
+
     fn send_line(&mut self, record: ProducerRecord, number: u64, done: u64) -> Result<(), Failure> {
+        if self.lacks_required_key(&record) {
+            return Err(bad_line(
+                number,
+                number,
+                "the topic is compacted (cleanup.policy), so each record needs a key",
+            ));
+        }
         let sent = self.feeding.send(&mut self.sink, record, number, done);
         sent.map_err(|error| {
             let failure = Failure::from(error).while_doing(&format!("line {number}"));

@@ -49,7 +49,7 @@ pub(super) struct Lines<R> {
     detect_crlf: bool,
     /// The first line ended with CRLF.
     uses_crlf: bool,
-    /// The input contains carriage returns but no newline.
+    /// The first line contains carriage returns.
     cr_only: bool,
     buffer: BytesMut,
     /// No delimiter begins before this position of the buffer.
@@ -88,7 +88,7 @@ impl<R: Read> Lines<R> {
 
     /// Whether the input appears to use CR line endings. Valid once all input has been read.
     pub(super) fn may_use_cr_endings(&self) -> bool {
-        self.cr_only
+        self.cr_only && self.number == 1
     }
 
     /// Returns the next line. Calls `waiting` before each read that may block.
@@ -133,7 +133,7 @@ impl<R: Read> Lines<R> {
         }
         self.uses_crlf = self.detect_crlf && is_ended && line.ends_with(b"\r");
         let inside = &line[..line.len().saturating_sub(1)];
-        self.cr_only = self.detect_crlf && !is_ended && memchr::memchr(b'\r', inside).is_some();
+        self.cr_only = self.detect_crlf && memchr::memchr(b'\r', inside).is_some();
         let is_marked = self.is_text() && line.starts_with(UTF8_BOM);
         if !is_marked {
             return Ok(Some(self.strip_cr(line)));
@@ -180,7 +180,9 @@ impl<R: Read> Lines<R> {
                     "line {number} is longer than {LINE_BYTES_MAX} bytes"
                 ))
                 .reason(BAD_INPUT)
-                .next("Use --file for input that is not line-based."));
+                .next(match self.detect_crlf && self.buffer.contains(&b'\r') {
+true => r"If lines end with carriage returns, use --delimiter '\r'. Use --file for input that is not line-based.",
+false => "Use --file for input that is not line-based.", }));
             }
             waiting();
             let read = read_into(&mut self.source, &mut self.buffer, READ_BYTES);

@@ -35,7 +35,7 @@ use crate::values::{
 };
 use crate::waiting::{WARN_AFTER, Watch, leaderless};
 use copies::CopyPartitioner;
-use feed::{FeedState, Feeder};
+use feed::{FeedState, Feeder, KeyUse};
 use sink::{Sink, Transactions};
 
 /// Produce records from lines of standard input, JSON, or chunks of a file.
@@ -54,7 +54,7 @@ use sink::{Sink, Transactions};
 #[command(after_help = r"Examples:
   echo hello | timberline produce greetings
   printf 'k1:v1\nk2:v2\n' | timberline produce pairs -K ':'
-  timberline consume a --until-end -o jsonl | timberline produce b --format json
+  timberline consume a --committed --until-end -o jsonl | timberline produce b --format json
   timberline produce prices --transactional-id import < prices.txt
   timberline produce files --file archive.tar --chunk 64KiB")]
 pub(crate) struct ProduceArgs {
@@ -181,6 +181,7 @@ pub(crate) async fn run(args: ProduceArgs) -> Result<(), Failure> {
                 sink,
                 feeding: &feeding,
                 copies,
+                keys: KeyUse::NoneYet,
             };
             feeder.run(source)
         })
