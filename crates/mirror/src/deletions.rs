@@ -13,6 +13,10 @@ use crate::settings::Setting;
 use crate::source::{SourceMetadata, has_gaps};
 use crate::{Error, Mirror};
 
+/// The lag of a running mirror that is never reported. Without it, every gap in a topic with a very
+/// short `delete.retention.ms` would be.
+const TOLERATED_LAG: Duration = Duration::from_secs(10);
+
 /// How long a topic keeps tombstones, or `None` if it is not compacted.
 pub(crate) fn tombstone_retention(settings: &[Setting]) -> Option<Duration> {
     let value = |key| {
@@ -44,7 +48,7 @@ impl DeletionWatch {
         checkpoint_ms: Option<i64>,
         target_start: i64,
     ) -> DeletionWatch {
-        let since = checkpoint_ms.map_or_else(SystemTime::now, |ms| {
+        let since = checkpoint_ms.map_or(SystemTime::now() + TOLERATED_LAG, |ms| {
             UNIX_EPOCH + Duration::from_millis(ms.unsigned_abs())
         });
         DeletionWatch {
@@ -97,7 +101,10 @@ impl DeletionWatch {
                     .min(UNIX_EPOCH + Duration::from_millis(first.max_timestamp.max(0) as u64));
             }
             if !is_resumed && positions.source >= goal {
-                (*since, self.goal) = (seen_at, Some((data.high_watermark, SystemTime::now())));
+                (*since, self.goal) = (
+                    seen_at + TOLERATED_LAG,
+                    Some((data.high_watermark, SystemTime::now())),
+                );
             }
             if has_gaps(data, positions.source)
                 && since.elapsed().is_ok_and(|elapsed| elapsed >= *retention)
