@@ -199,7 +199,7 @@ fn start_position(query: &Query, partition: Option<i32>, limit: i32) -> Result<F
     if specified.count() > 1 {
         return Err(ApiError::invalid(
             "offset",
-            "specify only one of start, offset, time_ms and tail",
+            "specify only one of offset, time_ms and tail, and none of them with start",
         ));
     }
     if let Some(offset) = query.number::<i64>("offset")? {
