@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use timberline_storage::disk::{Disk, OpenMode};
-use timberline_storage::{EntryKind, Error, Log, LogConfig, ReplicaId};
+use timberline_storage::{EntryKind, Error, LogConfig, RaftLog, ReplicaId};
 
 use crate::regressions::Bench;
 use crate::sim::DIR;
@@ -39,7 +39,7 @@ fn fill(bench: &Bench) {
     }
 }
 
-fn command(log: &std::sync::Arc<Log>) -> Result<(), Error> {
+fn command(log: &std::sync::Arc<RaftLog>) -> Result<(), Error> {
     let payload = Bytes::from(vec![7; 900]);
     log.append(1, EntryKind::Command, payload, 1).map(drop)
 }
@@ -96,7 +96,7 @@ fn store_starts_on_a_full_disk_and_frees_space() {
     for _ in 0..2 {
         bench.checkpoint();
     }
-    assert_eq!(bench.segments().len(), deletions.segments());
+    assert_eq!(bench.segments().len(), deletions.segments().count());
 
     bench.disk.delete_outside(&ballast()).expect("it is there");
     assert!(!bench.store().is_full());

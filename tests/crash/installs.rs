@@ -11,7 +11,7 @@ use bytes::Bytes;
 use timberline_record::BatchHeader;
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{
-    EntryKind, Error, FrameHeader, HardState, Install, Log, Snapshot, Store, StoreOptions,
+    EntryKind, Error, FrameHeader, HardState, Install, RaftLog, Snapshot, Store, StoreOptions,
 };
 use uuid::Uuid;
 
@@ -50,15 +50,14 @@ impl Sim {
             boundary == Some(index),
             "r{id}: all is committed up to {index}, the boundary is {boundary:?}"
         );
-        let snapshot = log
-            .snapshot(index)
+        let snapshot = Snapshot::take(&log, index)
             .map_err(|e| format!("a snapshot: {e}"))?
             .ok_or_else(|| format!("r{id}: no snapshot up to {index}"))?;
         self.note(format!(
             "r{id} begin install of {:?}",
             snapshot.manifest().segments
         ));
-        let install = match self.log(id).begin_install(snapshot.manifest().clone()) {
+        let install = match Install::begin(&self.log(id), snapshot.manifest().clone()) {
             Ok(install) => install,
             Err(error) => return self.check_error("beginning an install", error),
         };
@@ -75,7 +74,7 @@ impl Sim {
     }
 
     /// Creates a sending store with this replica's committed entries and additional entries.
-    fn sender(&mut self, id: u64) -> Check<(Store, Arc<Log>, Vec<Node>)> {
+    fn sender(&mut self, id: u64) -> Check<(Store, Arc<RaftLog>, Vec<Node>)> {
         let fault = |context: &str, error: Error| format!("the sender, {context}: {error}");
         let options = StoreOptions {
             directory_id: Some(Uuid::from_u128(2)),
@@ -225,7 +224,7 @@ impl Sim {
         };
         let (fork, nodes) = (incoming.fork, incoming.nodes);
         let log = self.log(id);
-        if let Err(error) = log.install(incoming.install) {
+        if let Err(error) = Install::apply(&log, incoming.install) {
             return self.check_error("installing", error);
         }
         self.replica(id).adopt(fork, nodes);

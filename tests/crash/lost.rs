@@ -39,8 +39,12 @@ fn bench(alone: bool, clean: bool) -> (Bench, (u64, u64, i64)) {
     bench.append_data(3, 10);
     bench.run_pending_work();
     let log = bench.log();
-    assert!(log.segments() > 2);
-    let end = (log.last_index(), log.last_chain(), log.end_offset());
+    assert!(log.segments().count() > 2);
+    let end = (
+        log.last_index(),
+        log.last_chain(),
+        log.segments().end_offset(),
+    );
     drop(log);
     if clean {
         bench.store().close().expect("the disk is whole");
@@ -63,11 +67,15 @@ fn a_directory_opens_without_some_of_its_files() {
             assert_eq!(opened.report.ends_lost, !known, "{case}");
             assert_eq!(opened.store.poisoned(), None);
             let log = opened.logs[0].clone();
-            let found = (log.last_index(), log.last_chain(), log.end_offset());
+            let found = (
+                log.last_index(),
+                log.last_chain(),
+                log.segments().end_offset(),
+            );
             assert_eq!(found, end, "{case}: {:?}", opened.report);
             // Other replicas may have more entries.
             assert_eq!(log.broken().is_some(), !known && !alone, "{case}");
-            assert!(log.quarantined().is_empty(), "{case}");
+            assert!(log.segments().quarantined().is_empty(), "{case}");
             drop((opened, log));
             bench.stop(true);
             // The recovered state is now persistent.

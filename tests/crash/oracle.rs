@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_record::{Batch, BatchHeader, ProducerStamp};
 use timberline_storage::{
-    BATCHES_TRACKED, EntryKind, Error, FrameHeader, FramesOutcome, HardState, Log, ReplicaSpec,
+    BATCHES_TRACKED, EntryKind, Error, FrameHeader, FramesOutcome, HardState, RaftLog, ReplicaSpec,
     SequenceCheck, chain_seed, leader_epoch,
 };
 
@@ -328,7 +328,7 @@ impl Replica {
     }
 
     /// Records the recovered hard state as version 0.
-    fn record_recovered_hard_state(&mut self, log: &Log) {
+    fn record_recovered_hard_state(&mut self, log: &RaftLog) {
         let HardState { term, vote, .. } = log.hard_state();
         self.hard_versions = vec![(term, vote)];
         self.hard_acked = 0;
@@ -347,7 +347,7 @@ impl Replica {
     }
 
     /// Records the log's reported durability. Returns the number of newly durable entries.
-    pub(crate) fn record_durability(&mut self, log: &Log) -> Check<u64> {
+    pub(crate) fn record_durability(&mut self, log: &RaftLog) -> Check<u64> {
         let reported = log.durability();
         let durable = reported.index;
         ensure!(
@@ -398,7 +398,7 @@ impl Replica {
 
     /// Checks a recovered log against all guarantees (INV-1, 2, 4, 5), then updates the model to
     /// match its entries.
-    pub(crate) fn recovered(&mut self, log: &Arc<Log>, guarantee: Guarantee) -> Check {
+    pub(crate) fn recovered(&mut self, log: &Arc<RaftLog>, guarantee: Guarantee) -> Check {
         let id = self.spec.replica;
         let (last, chain, term) = (log.last_index(), log.last_chain(), log.last_term());
         let Some(&node) = self.by_chain.get(&(last, chain)) else {
@@ -468,19 +468,21 @@ impl Replica {
             log.durable_index()
         );
         ensure!(
-            log.log_start() >= self.log_start_floor || guarantee != Guarantee::All || self.damaged,
+            log.segments().log_start() >= self.log_start_floor
+                || guarantee != Guarantee::All
+                || self.damaged,
             "{id}: log start went back from {} to {}",
             self.log_start_floor,
-            log.log_start()
+            log.segments().log_start()
         );
-        self.log_start_floor = log.log_start();
+        self.log_start_floor = log.segments().log_start();
         self.must_exist = true;
         self.check_indexes_and_offsets(log)?;
         self.check_terms(log)?;
         self.check_membership(log)
     }
 
-    fn check_hard(&self, log: &Log) -> Check {
+    fn check_hard(&self, log: &RaftLog) -> Check {
         let id = self.spec.replica;
         let acked = self.hard_versions[self.hard_acked];
         let since = &self.hard_versions[self.hard_acked..];
@@ -504,15 +506,15 @@ impl Replica {
     }
 
     /// Checks the log's reported indexes and offsets.
-    pub(crate) fn check_indexes_and_offsets(&self, log: &Log) -> Check {
+    pub(crate) fn check_indexes_and_offsets(&self, log: &RaftLog) -> Check {
         let id = self.spec.replica;
         let reported = (
             log.last_index(),
             log.last_chain(),
-            log.end_offset(),
+            log.segments().end_offset(),
             log.commit_index(),
-            log.high_watermark(),
-            log.log_start(),
+            log.records().high_watermark(),
+            log.segments().log_start(),
         );
         let tip = self.tip();
         let want = (
@@ -523,7 +525,7 @@ impl Replica {
             self.high_watermark(),
             if self.damaged {
                 // The entry that advanced the log start offset may be unreadable.
-                log.log_start()
+                log.segments().log_start()
             } else {
                 self.log_start()
             },
@@ -536,7 +538,7 @@ impl Replica {
     }
 
     /// Checks that the log returns a term for every existing entry and for no other index.
-    pub(crate) fn check_terms(&self, log: &Log) -> Check {
+    pub(crate) fn check_terms(&self, log: &RaftLog) -> Check {
         let id = self.spec.replica;
         let (first, stored, last) = (
             log.first_index(),
@@ -562,7 +564,7 @@ impl Replica {
     }
 
     /// Checks that the log's memberships match the latest config entries.
-    pub(crate) fn check_membership(&self, log: &Log) -> Check {
+    pub(crate) fn check_membership(&self, log: &RaftLog) -> Check {
         if self.damaged && log.unverified().is_some() {
             return Ok(());
         }
@@ -589,7 +591,7 @@ impl Replica {
     /// would send.
     pub(crate) fn check_frames(
         &self,
-        log: &Arc<Log>,
+        log: &Arc<RaftLog>,
         from: u64,
         to: u64,
         max_bytes: usize,
@@ -642,18 +644,18 @@ impl Replica {
     /// injected, skips ranges reported as damaged and returns the skipped entries.
     pub(crate) fn check_reads(
         &self,
-        log: &Arc<Log>,
+        log: &Arc<RaftLog>,
         from: i64,
         max_bytes: usize,
     ) -> Check<Vec<u64>> {
         let id = self.spec.replica;
         let high_watermark = self.high_watermark();
         let mut due = self.data_from(from).into_iter().peekable();
-        let mut cursor = log.cursor(from);
+        let mut cursor = log.records().cursor(from);
         let mut skipped = Vec::new();
         loop {
             let at = cursor.offset();
-            match log.read_blocking(&mut cursor, max_bytes) {
+            match log.records().read_blocking(&mut cursor, max_bytes) {
                 Ok(batches) if batches.is_empty() => {
                     let next = due.peek().map(|n| n.base_offset);
                     ensure!(
@@ -687,7 +689,7 @@ impl Replica {
                         to == next || to >= high_watermark,
                         "{id}: damage {from}..{to} ends inside an entry, next {next}"
                     );
-                    cursor = log.cursor(next);
+                    cursor = log.records().cursor(next);
                 }
                 Err(error) => return Err(format!("{id}: reading at {at}: {error}")),
             }
@@ -695,13 +697,17 @@ impl Replica {
     }
 
     /// Checks the first batch returned at sampled offsets, which exercises the sparse index.
-    pub(crate) fn check_seeks(&self, log: &Arc<Log>, every: usize) -> Check {
+    pub(crate) fn check_seeks(&self, log: &Arc<RaftLog>, every: usize) -> Check {
         if self.damaged {
             return Ok(());
         }
-        for node in self.data_from(log.log_start()).into_iter().step_by(every) {
-            let mut cursor = log.cursor(node.next_offset - 1);
-            let found = log.read_blocking(&mut cursor, 1);
+        for node in self
+            .data_from(log.segments().log_start())
+            .into_iter()
+            .step_by(every)
+        {
+            let mut cursor = log.records().cursor(node.next_offset - 1);
+            let found = log.records().read_blocking(&mut cursor, 1);
             ensure!(
                 found
                     .as_ref()
@@ -724,7 +730,7 @@ impl Replica {
     }
 
     /// Checks the replay of committed entries by index, as used by replicated state machines.
-    pub(crate) fn check_replay(&self, log: &Arc<Log>, from: u64) -> Check {
+    pub(crate) fn check_replay(&self, log: &Arc<RaftLog>, from: u64) -> Check {
         let id = self.spec.replica;
         let mut next = from;
         let mut wrong = None;
@@ -766,14 +772,16 @@ impl Replica {
     }
 
     /// Checks that reads outside the readable range are rejected.
-    pub(crate) fn check_bounds(&self, log: &Arc<Log>) -> Check {
-        for offset in [log.log_start() - 1, self.high_watermark() + 1] {
-            let outcome = log.read_blocking(&mut log.cursor(offset), 1 << 20);
+    pub(crate) fn check_bounds(&self, log: &Arc<RaftLog>) -> Check {
+        for offset in [log.segments().log_start() - 1, self.high_watermark() + 1] {
+            let outcome = log
+                .records()
+                .read_blocking(&mut log.records().cursor(offset), 1 << 20);
             ensure!(
                 matches!(outcome, Err(Error::OffsetOutOfRange { .. })),
                 "{}: offset {offset} outside {}..={} is answered with {outcome:?} (INV-3)",
                 self.spec.replica,
-                log.log_start(),
+                log.segments().log_start(),
                 self.high_watermark()
             );
         }
@@ -781,8 +789,8 @@ impl Replica {
     }
 
     /// Checks the lookup of the first record at or after a timestamp.
-    pub(crate) fn check_time(&self, log: &Arc<Log>, time: i64) -> Check {
-        let start = log.log_start();
+    pub(crate) fn check_time(&self, log: &Arc<RaftLog>, time: i64) -> Check {
+        let start = log.segments().log_start();
         let records = self.data_from(start).into_iter().flat_map(|n| {
             let offsets = n.base_offset..;
             offsets.zip(n.timestamps.iter().copied())
@@ -790,7 +798,7 @@ impl Replica {
         let want = records
             .into_iter()
             .find(|&(offset, at)| offset >= start && at >= time);
-        match log.offset_for_time(time) {
+        match log.records().offset_for_time(time) {
             Ok(found) => ensure!(
                 found == want || self.damaged,
                 "{}: first offset at time {time} is {found:?}, must be {want:?}",
@@ -803,7 +811,7 @@ impl Replica {
     }
 
     /// Checks that each producer's state matches its batches in the log (INV-8).
-    pub(crate) fn check_producers(&self, log: &Log, template: &BatchHeader) -> Check {
+    pub(crate) fn check_producers(&self, log: &RaftLog, template: &BatchHeader) -> Check {
         for (&producer, (epoch, marks, before)) in &self.producers {
             for mark in marks {
                 let header = probe(template, producer, *epoch, mark.first, mark.last);

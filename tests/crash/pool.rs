@@ -10,7 +10,7 @@ use timberline_record::{BatchBuilder, Codec, TimestampType};
 use timberline_storage::bugs::Bug;
 use timberline_storage::disk::{Disk, FaultDisk, RealDisk};
 use timberline_storage::{
-    JOURNAL_BYTES_MIN, Log, LogConfig, ReplicaId, ReplicaSpec, Result, Store, StoreOptions,
+    JOURNAL_BYTES_MIN, LogConfig, RaftLog, ReplicaId, ReplicaSpec, Result, Store, StoreOptions,
 };
 use uuid::Uuid;
 
@@ -45,7 +45,7 @@ impl Pooled {
         Pooled::open(disk.clone(), Path::new(DIR), bug).unwrap()
     }
 
-    fn create(&self, topic: u128, partition: u32) -> Arc<Log> {
+    fn create(&self, topic: u128, partition: u32) -> Arc<RaftLog> {
         let spec = ReplicaSpec {
             replica: ReplicaId(100 * topic as u64 + u64::from(partition)),
             topic: Uuid::from_u128(topic),
@@ -59,7 +59,7 @@ impl Pooled {
     }
 
     /// Appends, syncs and commits 1 KiB records filled with `letter`.
-    fn write(&self, log: &Arc<Log>, letter: u8, count: u64) -> Result<()> {
+    fn write(&self, log: &Arc<RaftLog>, letter: u8, count: u64) -> Result<()> {
         for _ in 0..count {
             let mut batch = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
             batch.append(1, None, Some(&[letter; 1024]), &[]).unwrap();
@@ -68,7 +68,7 @@ impl Pooled {
         self.commit(log)
     }
 
-    fn commit(&self, log: &Arc<Log>) -> Result<()> {
+    fn commit(&self, log: &Arc<RaftLog>) -> Result<()> {
         while let Some(group_commit) = {
             let work = self.store.begin_group_commit(false);
             for direct in work.direct {
@@ -87,8 +87,8 @@ impl Pooled {
     }
 
     /// Deletes all but the last record and runs the segment pool's pending work.
-    fn trim(&self, log: &Arc<Log>) -> Result<()> {
-        log.append_log_start(1, log.end_offset() - 1, 1)?;
+    fn trim(&self, log: &Arc<RaftLog>) -> Result<()> {
+        log.append_log_start(1, log.segments().end_offset() - 1, 1)?;
         self.commit(log)?;
         (0..2).try_for_each(|_| self.store.checkpoint_now(false))?;
         while self.store.step_pool() {}
@@ -104,10 +104,10 @@ impl Pooled {
     }
 }
 
-fn batches(log: &Arc<Log>) -> Result<Vec<Bytes>> {
-    let (mut cursor, mut all) = (log.cursor(log.log_start()), Vec::new());
+fn batches(log: &Arc<RaftLog>) -> Result<Vec<Bytes>> {
+    let (mut cursor, mut all) = (log.records().cursor(log.segments().log_start()), Vec::new());
     loop {
-        match log.read_blocking(&mut cursor, 1 << 20)? {
+        match log.records().read_blocking(&mut cursor, 1 << 20)? {
             more if more.is_empty() => return Ok(all),
             more => all.extend(more),
         }
@@ -115,7 +115,7 @@ fn batches(log: &Arc<Log>) -> Result<Vec<Bytes>> {
 }
 
 /// Returns the letter that each record is filled with.
-fn letters(log: &Arc<Log>) -> Result<Vec<u8>> {
+fn letters(log: &Arc<RaftLog>) -> Result<Vec<u8>> {
     let all = batches(log)?;
     Ok(all.iter().map(|batch| batch[batch.len() / 2]).collect())
 }
@@ -306,7 +306,9 @@ fn crash_at_any_pool_step_loses_nothing() {
         assert!(log.last_index() >= durable, "after {ops}");
         log.commit_to(log.last_index());
         let letter = |offset| if offset < 2 * FULL as i64 { b'a' } else { b'b' };
-        let expected: Vec<u8> = (log.log_start()..log.end_offset()).map(letter).collect();
+        let expected: Vec<u8> = (log.segments().log_start()..log.segments().end_offset())
+            .map(letter)
+            .collect();
         assert_eq!(letters(&log).unwrap(), expected, "after {ops}");
     }
 }

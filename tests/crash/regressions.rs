@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{
-    Ages, EntryKind, Error, FIRST_FRAME, HardState, JOURNAL_BYTES_MIN, Log, LogConfig, Opened,
+    Ages, EntryKind, Error, FIRST_FRAME, HardState, JOURNAL_BYTES_MIN, LogConfig, Opened, RaftLog,
     ReplicaId, ReplicaSpec, Store, StoreOptions, frame_len,
 };
 use uuid::Uuid;
@@ -20,7 +20,7 @@ pub(crate) struct Bench {
     pub(crate) disk: FaultDisk,
     pub(crate) options: StoreOptions,
     store: Option<Store>,
-    log: Option<Arc<Log>>,
+    log: Option<Arc<RaftLog>>,
 }
 
 impl Bench {
@@ -57,7 +57,7 @@ impl Bench {
         self.store = Some(opened.store);
     }
 
-    pub(crate) fn create(&mut self, id: u64) -> Arc<Log> {
+    pub(crate) fn create(&mut self, id: u64) -> Arc<RaftLog> {
         let spec = ReplicaSpec {
             replica: ReplicaId(id),
             topic: Uuid::from_u128(u128::from(id)),
@@ -77,7 +77,7 @@ impl Bench {
         self.store.clone().expect("the store is open")
     }
 
-    pub(crate) fn log(&self) -> Arc<Log> {
+    pub(crate) fn log(&self) -> Arc<RaftLog> {
         self.log.clone().expect("there is a log")
     }
 
@@ -310,7 +310,7 @@ fn empty_segment_does_not_block_retention() {
     bench.run_pending_work();
     bench.seal_all();
     bench.checkpoint();
-    let rolled_at = bench.log().end_offset();
+    let rolled_at = bench.log().segments().end_offset();
     bench.stop(false);
     bench.open();
     bench.log().set_config(LogConfig {
@@ -337,14 +337,14 @@ fn losing_the_newer_table_loses_no_segment() {
         bench.seal_all();
         bench.checkpoint();
         bench.log().commit_to(40);
-        let target = bench.log().high_watermark();
+        let target = bench.log().records().high_watermark();
         let trimmed = bench.log().append_log_start(1, target, 100);
         trimmed.expect("there is space");
         bench.run_pending_work();
         bench.log().commit_to(41);
-        let before = bench.log().segments();
+        let before = bench.log().segments().count();
         bench.checkpoint();
-        assert!(bench.log().segments() < before);
+        assert!(bench.log().segments().count() < before);
         bench.stop(true);
         let table = format!("{DIR}/table.{slot}");
         let rotten = bench.disk.rot(Path::new(&table), 0, 1);
@@ -461,10 +461,14 @@ fn a_missing_files_damage_ends_where_the_next_file_begins() {
     let log = &opened.logs[0];
     assert_eq!(log.last_index(), 32);
     log.commit_to(32);
-    let Err(Error::Damaged { to, .. }) = log.read_blocking(&mut log.cursor(0), 1) else {
+    let Err(Error::Damaged { to, .. }) =
+        log.records().read_blocking(&mut log.records().cursor(0), 1)
+    else {
         panic!("the missing file was read");
     };
-    let after = log.read_blocking(&mut log.cursor(to), 1);
+    let after = log
+        .records()
+        .read_blocking(&mut log.records().cursor(to), 1);
     let first = after.expect("what lies behind is served").remove(0);
     let batch = timberline_record::Batch::parse(first).expect("a batch");
     assert_eq!(batch.header().base_offset, to);

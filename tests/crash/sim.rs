@@ -15,8 +15,8 @@ use timberline_record::BatchHeader;
 use timberline_storage::bugs::Bug;
 use timberline_storage::disk::{Disk, FaultDisk, fault::Fault};
 use timberline_storage::{
-    Checkpoint, CheckpointSync, DirectSync, Error, GroupCommit, JOURNAL_BYTES_MIN, Log, Opened,
-    PendingSeal, RecoveryReport, ReplicaId, Store, StoreOptions, WriteBack,
+    Checkpoint, CheckpointSync, DirectSync, Error, GroupCommit, JOURNAL_BYTES_MIN, Opened,
+    PendingSeal, RaftLog, RecoveryReport, ReplicaId, Store, StoreOptions, WriteBack,
 };
 use uuid::Uuid;
 
@@ -131,7 +131,7 @@ pub(crate) struct Sim {
     pub(crate) disk: FaultDisk,
     pub(crate) options: StoreOptions,
     store: Option<Store>,
-    pub(crate) logs: BTreeMap<u64, Arc<Log>>,
+    pub(crate) logs: BTreeMap<u64, Arc<RaftLog>>,
     pub(crate) replicas: BTreeMap<u64, Replica>,
     /// The group commit in flight, and whether it has run.
     group_commit: Option<(GroupCommit, bool)>,
@@ -279,7 +279,7 @@ impl Sim {
         self.store.clone().expect("a step runs on an open store")
     }
 
-    pub(crate) fn log(&self, id: u64) -> Arc<Log> {
+    pub(crate) fn log(&self, id: u64) -> Arc<RaftLog> {
         self.logs[&id].clone()
     }
 
@@ -461,8 +461,8 @@ impl Sim {
         let Some((group_commit, true)) = self.group_commit.take_if(|(_, ran)| *ran) else {
             return Ok(());
         };
-        let durable = |logs: &BTreeMap<u64, Arc<Log>>| -> Vec<_> {
-            let of = |(&id, log): (&u64, &Arc<Log>)| (ReplicaId(id), log.durability());
+        let durable = |logs: &BTreeMap<u64, Arc<RaftLog>>| -> Vec<_> {
+            let of = |(&id, log): (&u64, &Arc<RaftLog>)| (ReplicaId(id), log.durability());
             logs.iter().map(of).collect()
         };
         let before = durable(&self.logs);
@@ -953,7 +953,8 @@ impl Sim {
                 "r{id}: a clean stop changed (last, commit) from {before:?} to {after:?}"
             );
             ensure!(
-                replica.damaged || log.broken().is_none() && log.quarantined().is_empty(),
+                replica.damaged
+                    || log.broken().is_none() && log.segments().quarantined().is_empty(),
                 "r{id}: damage without a fault"
             );
             let config = self.log_config();
@@ -982,7 +983,7 @@ impl Sim {
             let replica = &self.replicas[&id];
             replica.check_indexes_and_offsets(&log)?;
             replica.check_seeks(&log, every)?;
-            let skipped = replica.check_reads(&log, log.log_start(), max)?;
+            let skipped = replica.check_reads(&log, log.segments().log_start(), max)?;
             replica.check_time(&log, time)?;
             replica.check_bounds(&log)?;
             replica.check_replay(&log, from)?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use timberline_record::{Batch, BatchBuilder, BatchOptions, Header, ProducerStamp};
-use timberline_storage::{AbortedOutcome, AbortedTransaction, EntryKind, Error, Log, Marker};
+use timberline_storage::{AbortedOutcome, AbortedTransaction, EntryKind, Error, Marker, RaftLog};
 
 use crate::oracle::{Check, Node, Payload, Replica, ensure};
 use crate::sim::Sim;
@@ -67,8 +67,8 @@ fn transactions<'a>(nodes: impl Iterator<Item = &'a Node>) -> (BTreeMap<i64, i64
     (open, aborted)
 }
 
-fn aborted_in(log: &Arc<Log>, from: i64, to: i64) -> Result<Vec<AbortedTransaction>, Error> {
-    match log.aborted(from, to)? {
+fn aborted_in(log: &Arc<RaftLog>, from: i64, to: i64) -> Result<Vec<AbortedTransaction>, Error> {
+    match log.records().aborted(from, to)? {
         AbortedOutcome::Known(aborted) => Ok(aborted),
         AbortedOutcome::Cold(lookup) => lookup.run(),
     }
@@ -82,7 +82,7 @@ impl Replica {
 
     /// Checks the last stable offset and the aborted transactions that a `read_committed` consumer
     /// skips.
-    pub(crate) fn check_transactions(&self, log: &Arc<Log>) -> Check {
+    pub(crate) fn check_transactions(&self, log: &Arc<RaftLog>) -> Check {
         if self.damaged {
             return Ok(());
         }
@@ -91,9 +91,9 @@ impl Replica {
         let (start, end) = (self.log_start(), self.high_watermark());
         let stable = open.values().copied().min().unwrap_or(end).max(start);
         ensure!(
-            log.stable_offset() == stable,
+            log.records().stable_offset() == stable,
             "{id}: the stable offset is {}, must be {stable}",
-            log.stable_offset()
+            log.records().stable_offset()
         );
         if start == stable {
             // No records are readable, so skip the check. If the log was trimmed past the start of
@@ -101,7 +101,7 @@ impl Replica {
             return Ok(());
         }
         for (from, to) in [(start, stable), (start.midpoint(stable), stable)] {
-            let reported = match log.may_have_aborted(from) {
+            let reported = match log.records().may_have_aborted(from) {
                 true => aborted_in(log, from, to).map_err(|error| format!("{id}: {error}"))?,
                 false => Vec::new(),
             };

@@ -339,14 +339,14 @@ impl World {
         if self.settings.compaction {
             return self.read_table(group, broker, &log.clone());
         }
-        let (start, end) = (log.log_start(), log.high_watermark());
+        let (start, end) = (log.segments().log_start(), log.records().high_watermark());
         let back = self.rng.pick(&[3, 20, 10_000]);
         let from = start.max(end - self.rng.below(back) as i64);
         let max = self.rng.pick(&[1, 2_000, 40_000]);
-        let mut cursor = log.cursor(from);
+        let mut cursor = log.records().cursor(from);
         self.stats.reads += 1;
         let batches = loop {
-            match log.read(&mut cursor, max) {
+            match log.records().read(&mut cursor, max) {
                 Ok(ReadOutcome::Batches(batches)) => break Ok(batches),
                 Ok(ReadOutcome::Cold(cold)) => {
                     self.stats.cold_reads += 1;
@@ -376,7 +376,7 @@ impl World {
         };
         let running = self.brokers[broker].running.as_ref();
         let part = running.and_then(|r| r.group(node));
-        let max = part.map_or(0, |part| part.log().high_watermark());
+        let max = part.map_or(0, |part| part.log().records().high_watermark());
         let start = self.checker.history(group).log_start();
         if max <= start {
             return Ok(());

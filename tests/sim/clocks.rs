@@ -24,7 +24,7 @@ use timberline_record::{BatchBuilder, Codec, ProducerStamp, TimestampType};
 use timberline_state::groups::core::api::Now;
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{
-    HardState, JOURNAL_BYTES_MIN, Log, LogConfig, ReplicaId, ReplicaSpec, Store, StoreOptions,
+    HardState, JOURNAL_BYTES_MIN, LogConfig, RaftLog, ReplicaId, ReplicaSpec, Store, StoreOptions,
 };
 use uuid::Uuid;
 
@@ -108,7 +108,7 @@ struct Stats {
 
 struct Running {
     store: Store,
-    log: Arc<Log>,
+    log: Arc<RaftLog>,
     clocks: Comparison,
     /// The origin of the broker's monotonic clock.
     since: i64,
@@ -239,7 +239,10 @@ impl History {
             }
         }
         for (at, broker) in self.brokers.iter_mut().enumerate() {
-            let left = broker.running.as_ref().map_or(0, |r| r.log.log_start());
+            let left = broker
+                .running
+                .as_ref()
+                .map_or(0, |r| r.log.segments().log_start());
             let old = broker
                 .written
                 .iter()
@@ -366,7 +369,9 @@ impl History {
         };
         log.set_config(log_config());
         log.commit_to(log.last_index());
-        broker.written.truncate(log.end_offset() as usize);
+        broker
+            .written
+            .truncate(log.segments().end_offset() as usize);
         let own = broker.wall(now);
         broker.running = Some(Running {
             store: opened.store,
@@ -501,7 +506,7 @@ impl History {
         let Some(target) = log.retention_target(&ages) else {
             return Ok(());
         };
-        let deleted = &broker.written[log.log_start() as usize..target as usize];
+        let deleted = &broker.written[log.segments().log_start() as usize..target as usize];
         if let Some(young) = deleted
             .iter()
             .find(|written| now - **written < retention - 2 * NEAR)
@@ -521,7 +526,7 @@ impl History {
     }
 }
 
-fn commit(log: &Arc<Log>) {
+fn commit(log: &Arc<RaftLog>) {
     let last = log.last_index();
     log.set_hard_state(HardState {
         term: 1,

@@ -4,13 +4,14 @@
 //! copies and the other injected bugs.
 
 use std::collections::BTreeMap;
-
 use std::sync::Arc;
 
 use harness::compacted::TableReader;
 use timberline_consensus::{Member, NodeId};
 use timberline_storage::bugs::Bug;
-use timberline_storage::{Ages, CompactionPolicy, Error, Log, OtherReplica, ReplicaId};
+use timberline_storage::{
+    Ages, CompactionPolicy, Error, OtherReplica, Pass, RaftLog, ReplicaId, plan_compaction,
+};
 
 use crate::checker::{Check, ensure};
 use crate::world::{self, InjectedBug, Settings, World};
@@ -43,7 +44,7 @@ impl Compaction {
 }
 
 impl World {
-    fn log_of(&self, member: Member) -> Option<Arc<Log>> {
+    fn log_of(&self, member: Member) -> Option<Arc<RaftLog>> {
         let running = self.brokers[member.broker as usize].running.as_ref()?;
         running.group(member.node).map(|group| group.log().clone())
     }
@@ -95,7 +96,8 @@ impl World {
             .map(other)
             .collect();
         let term = group.term();
-        if let Some(decision) = group.log().plan_compaction(
+        if let Some(decision) = plan_compaction(
+            &group.log(),
             &POLICY,
             self.clock(broker),
             &Ages::at(self.clock(broker)),
@@ -118,7 +120,7 @@ impl World {
             return Ok(());
         };
         for _ in 0..steps {
-            let begun = || running.store.log(ReplicaId(node))?.begin_pass();
+            let begun = || Pass::begin(&running.store.log(ReplicaId(node))?);
             let Some(mut pass) = running.passes.remove(&node).or_else(begun) else {
                 break;
             };
@@ -137,13 +139,14 @@ impl World {
     }
 
     /// Has the partition's reader continue reading from this replica.
-    pub(crate) fn read_table(&mut self, group: usize, broker: usize, log: &Arc<Log>) -> Check {
+    pub(crate) fn read_table(&mut self, group: usize, broker: usize, log: &Arc<RaftLog>) -> Check {
         let reader = self
             .compaction
             .readers
             .remove(&group)
             .filter(|reader| self.now - reader.began_ms < READ_MS_MAX);
-        let mut reader = reader.unwrap_or_else(|| TableReader::new(log.log_start(), self.now));
+        let mut reader =
+            reader.unwrap_or_else(|| TableReader::new(log.segments().log_start(), self.now));
         let Some(model) = &self.checker.history(group).compacted else {
             return Ok(());
         };

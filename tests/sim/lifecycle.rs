@@ -7,7 +7,7 @@ use std::time::Duration;
 use timberline_consensus::{ConfigEntry, Group, GroupOptions, Member, NodeId, Timing};
 use timberline_replica::{Rejection, Settings};
 use timberline_storage::disk::Disk;
-use timberline_storage::{EntryKind, Error, HardState, Log, Opened, ReplicaId, Store};
+use timberline_storage::{EntryKind, Error, HardState, Opened, RaftLog, ReplicaId, Store};
 
 use crate::broker::{DIR, Running, SHARDS, Watched};
 use crate::checker::{Check, Recovered, Terms, ensure};
@@ -85,7 +85,7 @@ impl World {
     }
 
     /// Creates a replica's log.
-    pub(crate) fn make(&mut self, broker: usize, node: NodeId) -> Check<Arc<Log>> {
+    pub(crate) fn make(&mut self, broker: usize, node: NodeId) -> Check<Arc<RaftLog>> {
         let (spec, group) = (self.spec(node), self.replicas[&node].group);
         let config = self
             .profile
@@ -267,7 +267,7 @@ impl World {
         hosted.map(|(&node, _)| node).collect()
     }
 
-    fn report_recovered(&mut self, broker: usize, node: NodeId, log: &Arc<Log>) -> Check {
+    fn report_recovered(&mut self, broker: usize, node: NodeId, log: &Arc<RaftLog>) -> Check {
         let (first, last, committed) = (log.first_index(), log.last_index(), log.commit_index());
         let from = match self.rng.chance(25) {
             true => first,
@@ -306,7 +306,7 @@ impl World {
             term: hard.term,
             vote: hard.vote,
             committed,
-            log_start: log.log_start(),
+            log_start: log.segments().log_start(),
             frames: &frames,
             terms: Terms {
                 first,

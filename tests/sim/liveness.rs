@@ -263,17 +263,18 @@ impl World {
                         .map_err(|e| format!("n{}: reading at rest: {e}", member.node))?;
                 let history = self.checker.history(group);
                 history.holds_all(member.node, &frames)?;
-                let (start, end) = (log.log_start(), log.high_watermark());
+                let (start, end) = (log.segments().log_start(), log.records().high_watermark());
                 ensure!(
                     start == history.log_start(),
                     "n{}: log start {start} at rest, {} is committed",
                     member.node,
                     history.log_start()
                 );
-                let mut cursor = log.cursor(start);
+                let mut cursor = log.records().cursor(start);
                 while cursor.offset() < end {
                     let from = cursor.offset();
                     let batches = log
+                        .records()
                         .read_blocking(&mut cursor, 64 << 10)
                         .map_err(|e| format!("n{}: reading at {from}: {e}", member.node))?;
                     ensure!(

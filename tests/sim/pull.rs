@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use timberline_consensus::NodeId;
 use timberline_replica::OfferedSnapshot;
-use timberline_storage::{Error, Install, Log, ReplicaId, SnapshotManifest};
+use timberline_storage::{Error, Install, RaftLog, ReplicaId, SnapshotManifest};
 
 use crate::checker::{Check, ensure};
 use crate::transfer::{Body, TransferMessage};
@@ -322,7 +322,7 @@ impl Pull {
     /// come from another sender, or end at a later index.
     fn adopt(
         &mut self,
-        log: &Arc<Log>,
+        log: &Arc<RaftLog>,
         request: u64,
         manifest: SnapshotManifest,
     ) -> Result<(), Error> {
@@ -333,7 +333,7 @@ impl Pull {
         }
         let install = match self.install.take() {
             Some(mut install) => install.resume(manifest).map(|()| install),
-            None => log.begin_install(manifest),
+            None => Install::begin(&log, manifest),
         };
         self.install = Some(install?);
         (self.index, self.manifest_request, self.finished) = (end, request, false);

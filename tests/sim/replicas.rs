@@ -9,7 +9,7 @@ use timberline_consensus::{
     shard_for_replica,
 };
 use timberline_replica::{Acked, Fault, Now, Rejection, TICK};
-use timberline_storage::{EntryKind, Error, FrameHeader, FramesOutcome, Log, ReplicaId};
+use timberline_storage::{EntryKind, Error, FrameHeader, FramesOutcome, RaftLog, ReplicaId};
 
 use crate::broker::{SHARDS, Shard};
 use crate::checker::{Acknowledgment, Check, Observation, Terms, ensure};
@@ -23,7 +23,7 @@ const READ_BYTES: usize = 64 << 10;
 
 /// Reads the entries `from..=to`, verifying them where necessary.
 pub(crate) fn read_frames(
-    log: &Arc<Log>,
+    log: &Arc<RaftLog>,
     from: u64,
     to: u64,
     stats: &mut Stats,
@@ -46,7 +46,7 @@ pub(crate) fn read_frames(
 
 /// A replica's state before an iteration of the shard loop.
 struct Before {
-    log: Arc<Log>,
+    log: Arc<RaftLog>,
     members: Membership,
     last: u64,
     last_term: Option<u64>,
@@ -399,8 +399,8 @@ impl World {
             caught_up: group.is_caught_up(),
             term,
             committed,
-            high_watermark: log.high_watermark(),
-            log_start: log.log_start(),
+            high_watermark: log.records().high_watermark(),
+            log_start: log.segments().log_start(),
             members: [&before.members, group.membership()],
             newly_committed: &newly_committed,
             terms: Terms { ..terms },

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use timberline_storage::bugs::Bug;
 use timberline_storage::disk::HeldSlices;
-use timberline_storage::{Log, ReplicaId, Result, Store};
+use timberline_storage::{RaftLog, ReplicaId, Result, Store};
 
 use crate::broker::DIR;
 use crate::checker::{Check, ensure};
@@ -38,10 +38,14 @@ pub(crate) struct ReuseWatch {
 pub(crate) type ReuseWatches = BTreeMap<usize, ReuseWatch>;
 
 /// Reads all of a log's entries, whether committed or not.
-fn read_through(log: &Arc<Log>) -> Result<()> {
+fn read_through(log: &Arc<RaftLog>) -> Result<()> {
     log.commit_to(log.last_index());
-    let mut cursor = log.cursor(log.log_start());
-    while !log.read_blocking(&mut cursor, 1 << 20)?.is_empty() {}
+    let mut cursor = log.records().cursor(log.segments().log_start());
+    while !log
+        .records()
+        .read_blocking(&mut cursor, 1 << 20)?
+        .is_empty()
+    {}
     Ok(())
 }
 
@@ -74,7 +78,9 @@ impl World {
             let log = &logs[self.rng.below(logs.len() as u64) as usize];
             let held = at.disk.hold_slices(|| {
                 // Ignore read errors, because other readers check for them.
-                let _ = log.read_blocking(&mut log.cursor(log.log_start()), 2_000);
+                let _ = log
+                    .records()
+                    .read_blocking(&mut log.records().cursor(log.segments().log_start()), 2_000);
             });
             watch.held.push_back((self.now, held));
         }

@@ -247,7 +247,7 @@ impl Running {
         };
         // A restarted transfer first releases the old snapshot.
         sends.remove(&key);
-        let Some(snapshot) = log.snapshot(index)? else {
+        let Some(snapshot) = Snapshot::take(&log, index)? else {
             return Ok(Body::Unavailable);
         };
         let manifest = snapshot.manifest().clone();

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_record::{Batch, BatchBuilder, Limits, Record};
 use timberline_storage::{
-    AbortedOutcome, Decision, EntryKind, Error, FrameHeader, Goal, Log, ReadOutcome, remove_aborted,
+    AbortedOutcome, Decision, EntryKind, Error, FrameHeader, Goal, RaftLog, ReadOutcome,
+    remove_aborted,
 };
 
 use crate::rng::Rng;
@@ -166,11 +167,12 @@ impl Model {
 
     /// Checks that a fully compacted log contains exactly the retained records. Returns the number
     /// removed.
-    pub fn check_fully_compacted(&self, log: &Arc<Log>) -> Result<u64, String> {
-        let (mut cursor, mut removed) = (log.cursor(log.log_start()), 0);
+    pub fn check_fully_compacted(&self, log: &Arc<RaftLog>) -> Result<u64, String> {
+        let (mut cursor, mut removed) = (log.records().cursor(log.segments().log_start()), 0);
         while cursor.offset() < self.records.len() as i64 {
             let from = cursor.offset();
             let batches = log
+                .records()
                 .read_blocking(&mut cursor, 64 << 10)
                 .map_err(|error| error.to_string())?;
             if batches.is_empty() {
@@ -226,17 +228,17 @@ impl TableReader {
     /// Returns errors from reading the log.
     pub fn read(
         &mut self,
-        log: &Arc<Log>,
+        log: &Arc<RaftLog>,
         model: &Model,
         max_bytes: usize,
     ) -> Result<Result<bool, String>, Error> {
-        let (from, stable) = (self.offset, log.stable_offset());
+        let (from, stable) = (self.offset, log.records().stable_offset());
         if from >= stable {
             return Ok(self.check(model));
         }
-        let mut cursor = log.cursor(from);
+        let mut cursor = log.records().cursor(from);
         let batches = loop {
-            match log.read_to(&mut cursor, stable, max_bytes)? {
+            match log.records().read_to(&mut cursor, stable, max_bytes)? {
                 ReadOutcome::Batches(batches) => break batches,
                 ReadOutcome::Cold(cold) => cold.run()?,
             }
@@ -246,7 +248,7 @@ impl TableReader {
                 "nothing takes a reader on from offset {from} to {stable}"
             )));
         }
-        let aborted = match log.aborted(from, cursor.offset())? {
+        let aborted = match log.records().aborted(from, cursor.offset())? {
             AbortedOutcome::Known(aborted) => aborted,
             AbortedOutcome::Cold(lookup) => lookup.run()?,
         };

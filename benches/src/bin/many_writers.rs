@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use timberline_benches::{bench_dir, compare, now_ms, random_batch, topic};
 use timberline_storage::disk::RealDisk;
-use timberline_storage::{Listener, Log, LogConfig, ReplicaId, ReplicaSpec, Store, StoreOptions};
+use timberline_storage::{
+    Listener, LogConfig, RaftLog, ReplicaId, ReplicaSpec, Store, StoreOptions,
+};
 
 const WRITERS: u64 = 1000;
 const RUN: Duration = Duration::from_secs(5);
@@ -44,7 +46,7 @@ fn run(partitions: u64) -> anyhow::Result<f64> {
     let (sender, updates) = channel();
     let running = opened.store.start(Arc::new(DurableListener(sender)))?;
     let batch = random_batch(1024, 900, 1)?;
-    let mut logs: HashMap<ReplicaId, (Arc<Log>, u64)> = HashMap::new();
+    let mut logs: HashMap<ReplicaId, (Arc<RaftLog>, u64)> = HashMap::new();
     for n in 1..=partitions {
         let spec = ReplicaSpec {
             replica: ReplicaId(n),

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use timberline_benches::{MB, bench_dir, compare, now_ms, random_batch, topic};
 use timberline_storage::disk::{Disk, OpenMode, RealDisk};
 use timberline_storage::{
-    FIRST_FRAME, FRAME_HEADER_LEN, FrameHeader, Listener, Log, LogConfig, ReplicaId, ReplicaSpec,
-    Store, StoreOptions,
+    FIRST_FRAME, FRAME_HEADER_LEN, FrameHeader, Listener, LogConfig, RaftLog, ReplicaId,
+    ReplicaSpec, Store, StoreOptions,
 };
 
 const BYTES: u64 = 1 << 30;
@@ -60,7 +60,7 @@ fn fill(dir: &Path, options: &StoreOptions) -> anyhow::Result<()> {
     };
     let log = opened.store.create_replica(spec, LogConfig::default())?;
     let batch = random_batch(16 << 10, 1000, 1)?;
-    while log.size_bytes() < BYTES {
+    while log.segments().size_bytes() < BYTES {
         for _ in 0..256 {
             log.append_batch(1, &batch, now_ms())?;
         }
@@ -71,12 +71,12 @@ fn fill(dir: &Path, options: &StoreOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn read(log: &Arc<Log>) -> anyhow::Result<f64> {
+fn read(log: &Arc<RaftLog>) -> anyhow::Result<f64> {
     let started_at = Instant::now();
-    let mut cursor = log.cursor(log.log_start());
+    let mut cursor = log.records().cursor(log.segments().log_start());
     let mut bytes = 0;
     loop {
-        let batches = log.read_blocking(&mut cursor, READ)?;
+        let batches = log.records().read_blocking(&mut cursor, READ)?;
         if batches.is_empty() {
             break;
         }

@@ -163,7 +163,6 @@ pub struct Group<S: LogStore> {
     /// The group stopped because acknowledged entries are missing from the log.
     lost_end: bool,
     stopped: Option<String>,
-    #[cfg(feature = "injected-bugs")]
     bug: Option<Bug>,
 }
 
@@ -278,7 +277,6 @@ impl<S: LogStore> Group<S> {
             withheld: false,
             lost_end: false,
             stopped: None,
-            #[cfg(feature = "injected-bugs")]
             bug,
         };
         group.update_election_timeout();
@@ -490,13 +488,7 @@ impl<S: LogStore> Group<S> {
 
     /// Whether this bug is injected.
     fn has_bug(&self, bug: Bug) -> bool {
-        #[cfg(feature = "injected-bugs")]
-        return self.bug == Some(bug);
-        #[cfg(not(feature = "injected-bugs"))]
-        {
-            let _ = bug;
-            false
-        }
+        bug.is_injected(self.bug)
     }
 
     /// Runs `work` and stops the group if it fails or panics.

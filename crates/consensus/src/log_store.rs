@@ -1,4 +1,4 @@
-//! The log interface used by consensus. Brokers use [`timberline_storage::Log`]; scripted tests use
+//! The log interface used by consensus. Brokers use [`timberline_storage::RaftLog`]; scripted tests use
 //! an in-memory log with controlled durability.
 
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use timberline_record::Batch;
 use timberline_storage::{
     Appended, ColdRead, Decision, Durability, EntryKind, Error, FramesOutcome, HardState, Install,
-    Log, MARKER_LEN_MAX, Marker,
+    MARKER_LEN_MAX, Marker, RaftLog,
 };
 
 use crate::message::{Frame, SnapshotMark};
@@ -153,46 +153,46 @@ impl Staged for Install {
     }
 }
 
-impl LogStore for Arc<Log> {
+impl LogStore for Arc<RaftLog> {
     type Staged = Install;
 
     fn first_index(&self) -> u64 {
-        Log::first_index(self)
+        RaftLog::first_index(self)
     }
 
     fn last_index(&self) -> u64 {
-        Log::last_index(self)
+        RaftLog::last_index(self)
     }
 
     fn term_at(&self, index: u64) -> Option<u64> {
-        Log::term_at(self, index)
+        RaftLog::term_at(self, index)
     }
 
     fn commit_index(&self) -> u64 {
-        Log::commit_index(self)
+        RaftLog::commit_index(self)
     }
 
     fn hard_state(&self) -> HardState {
-        Log::hard_state(self)
+        RaftLog::hard_state(self)
     }
 
     fn membership(&self) -> (u64, Bytes) {
-        Log::membership(self)
+        RaftLog::membership(self)
     }
 
     fn uncommitted_memberships(&self) -> Vec<(u64, Bytes)> {
-        Log::uncommitted_memberships(self)
+        RaftLog::uncommitted_memberships(self)
     }
 
     fn reserve(&self, bytes: u64) -> Result<(), Error> {
-        Log::reserve(self, bytes + ENTRY_OVERHEAD_BYTES)
+        RaftLog::reserve(self, bytes + ENTRY_OVERHEAD_BYTES)
     }
 
     fn append(&self, term: u64, proposal: &Proposal, now_ms: i64) -> Result<Appended, Error> {
         match proposal {
             Proposal::Batch(batch) => self.append_batch(term, batch, now_ms),
             Proposal::Command(payload) => {
-                Log::append(self, term, EntryKind::Command, payload.clone(), now_ms)
+                RaftLog::append(self, term, EntryKind::Command, payload.clone(), now_ms)
             }
             Proposal::LogStart(offset) => self.append_log_start(term, *offset, now_ms),
             Proposal::Marker(marker) => self.append_marker(term, marker, now_ms),
@@ -207,31 +207,31 @@ impl LogStore for Arc<Log> {
         payload: Bytes,
         now_ms: i64,
     ) -> Result<Appended, Error> {
-        Log::append(self, term, kind, payload, now_ms)
+        RaftLog::append(self, term, kind, payload, now_ms)
     }
 
     fn append_frame(&self, frame: &Frame) -> Result<(), Error> {
-        Log::append_frame(self, &frame.header, frame.payload.clone()).map(drop)
+        RaftLog::append_frame(self, &frame.header, frame.payload.clone()).map(drop)
     }
 
     fn truncate_after(&self, index: u64) -> Result<(), Error> {
-        Log::truncate_after(self, index)
+        RaftLog::truncate_after(self, index)
     }
 
     fn set_hard_state(&self, hard: HardState) -> u64 {
-        Log::set_hard_state(self, hard)
+        RaftLog::set_hard_state(self, hard)
     }
 
     fn durability(&self) -> Durability {
-        Log::durability(self)
+        RaftLog::durability(self)
     }
 
     fn commit_to(&self, index: u64) {
-        Log::commit_to(self, index);
+        RaftLog::commit_to(self, index);
     }
 
     fn frames(&self, from: u64, to: u64, max_bytes: usize) -> Result<Frames, Error> {
-        Ok(match Log::frames(self, from, to, max_bytes)? {
+        Ok(match RaftLog::frames(self, from, to, max_bytes)? {
             FramesOutcome::Frames(frames) => Frames::Ready(
                 frames
                     .into_iter()
@@ -243,11 +243,11 @@ impl LogStore for Arc<Log> {
     }
 
     fn sealed_bytes_from(&self, index: u64) -> u64 {
-        Log::sealed_bytes_from(self, index)
+        self.segments().sealed_bytes_from(index)
     }
 
     fn boundary(&self) -> Option<SnapshotMark> {
-        Log::boundary(self).map(|boundary| SnapshotMark {
+        RaftLog::boundary(self).map(|boundary| SnapshotMark {
             index: boundary.index,
             term: boundary.term,
             membership: boundary.membership,
@@ -255,10 +255,10 @@ impl LogStore for Arc<Log> {
     }
 
     fn bound_at_commit(&self) {
-        Log::set_boundary_at_commit(self);
+        RaftLog::set_boundary_at_commit(self);
     }
 
     fn install(&self, staged: Install) -> Result<(), Error> {
-        Log::install(self, staged)
+        Install::apply(self, staged)
     }
 }

@@ -126,11 +126,11 @@ pub(crate) fn end_unknown() -> ApiError {
 }
 
 /// `OFFSET_OUT_OF_RANGE` with the valid range.
-pub(crate) fn out_of_range(offset: i64, log: &timberline_storage::Log) -> ApiError {
+pub(crate) fn out_of_range(offset: i64, log: &timberline_storage::RaftLog) -> ApiError {
     from_storage(&timberline_storage::Error::OffsetOutOfRange {
         offset,
-        log_start: log.log_start(),
-        high_watermark: log.high_watermark(),
+        log_start: log.segments().log_start(),
+        high_watermark: log.records().high_watermark(),
     })
 }
 

@@ -19,7 +19,9 @@ use prost::Message;
 use timberline_consensus::{ConfigEntry, Member, Membership};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_storage::disk::Disk;
-use timberline_storage::{EntryKind, Listener, Log, ReplicaId, Store, StoreOptions, leader_epoch};
+use timberline_storage::{
+    EntryKind, Listener, RaftLog, ReplicaId, Store, StoreOptions, leader_epoch,
+};
 use uuid::Uuid;
 
 use crate::metadata::group::metadata_log_config;
@@ -140,7 +142,7 @@ fn rejected(reason: impl Into<String>) -> Error {
 /// possibly uncommitted entries.
 struct OpenDirectory {
     store: Store,
-    log: Arc<Log>,
+    log: Arc<RaftLog>,
     commit_index: u64,
     membership: Membership,
     table: Table,
@@ -362,7 +364,7 @@ impl OpenDirectory {
 }
 
 /// Builds the cluster metadata by replaying the whole log.
-fn replay(log: &Arc<Log>) -> Result<Table, Error> {
+fn replay(log: &Arc<RaftLog>) -> Result<Table, Error> {
     let mut table = Table::default();
     let mut failed = None;
     let replayed = log.replay(snapshots::replay_start(log)?, |entry| {

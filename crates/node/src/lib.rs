@@ -96,7 +96,7 @@ pub use metadata::simulated;
 pub use metrics::{Metrics, catalog::reference_markdown as metrics_reference};
 pub use node::{DISK_IS_FULL, Node};
 pub use pages::MetricsPage;
-pub use partition::{Acked, Ends, Outcome, Signal};
+pub use partition::{Acked, Outcome, Signal};
 pub use positions::{Position, PositionQuery};
 pub use session::{
     Call, Caller, Cold, Confirmation, EpochEnd, Epochs, Flow, Isolation, Member, MemberEvent, Next,
@@ -107,6 +107,6 @@ pub use start::{Descriptors, RunningNode, Start, listener_tls};
 pub use timberline_state::transactions::api::{
     ListFilter as ListedTransactions, State as TransactionState, View as TransactionView,
 };
-pub use timberline_storage::{AbortedTransaction, ProducerView};
+pub use timberline_storage::{AbortedTransaction, OffsetBounds, ProducerView};
 pub use transactions::TIMED_OUT;
 pub use warnings::{WarningSubject, Warnings};

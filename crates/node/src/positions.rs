@@ -210,7 +210,7 @@ fn look_up(core: &Core, item: &pb::PositionsItem) -> Result<pb::PositionsResult,
     let log = &partition.log;
     let storage = |error| api_errors::from_storage(&error);
     let age_of = |offset| {
-        let appended = log.append_time_of(offset).map_err(storage)?;
+        let appended = log.records().append_time_of(offset).map_err(storage)?;
         Ok::<_, ApiError>(appended.map(|at| (core.clock.now_ms() - at).max(0)))
     };
     let (mut unread, mut age_ms, mut open_transaction) = (None, None, None);
@@ -234,7 +234,7 @@ fn look_up(core: &Core, item: &pb::PositionsItem) -> Result<pb::PositionsResult,
     }
     let at_time = match item.timestamp_ms {
         Some(time) => {
-            let found = log.offset_for_time(time).map_err(storage)?;
+            let found = log.records().offset_for_time(time).map_err(storage)?;
             Some(found.map_or(ends.high_watermark, |(offset, _)| offset))
         }
         None => None,
@@ -246,7 +246,7 @@ fn look_up(core: &Core, item: &pb::PositionsItem) -> Result<pb::PositionsResult,
         next_record: unread.map(|unread| unread.first),
         unread: unread.map(|unread| unread.count),
         open_transaction,
-        size_bytes: Some(log.size_bytes()),
+        size_bytes: Some(log.segments().size_bytes()),
         offset_at_time: at_time,
         error: None,
     })

@@ -10,7 +10,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::table::Boot;
-use timberline_storage::{Log, ReplicaId, chain_seed};
+use timberline_storage::{RaftLog, ReplicaId, chain_seed};
 use uuid::Uuid;
 
 use crate::canary;
@@ -479,7 +479,7 @@ impl PeerHandler for Reception {
             true => self.identity.metadata().cloned(),
             false => core.store.log(ReplicaId(request.from)),
         };
-        let spec = |log: &Arc<Log>| chain_seed(log.spec().topic, log.spec().partition);
+        let spec = |log: &Arc<RaftLog>| chain_seed(log.spec().topic, log.spec().partition);
         let log = log.filter(|log| spec(log) == request.group);
         let log = log.ok_or_else(|| {
             ApiError::new(Reason::NotLeader, "the replica is no longer on this broker")

@@ -39,6 +39,7 @@ mod codec;
 mod crc;
 mod error;
 mod header;
+mod injected;
 mod limits;
 mod record;
 mod sparse;

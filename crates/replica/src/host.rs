@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use timberline_consensus::{Dropped, NodeId, NotInstalled, OpenError, SnapshotMark};
-use timberline_storage::{ColdRead, Error, Install, Log, ReplicaId};
+use timberline_storage::{ColdRead, Error, Install, RaftLog, ReplicaId};
 
 use crate::leadership::{LeaderState, Progress};
 use crate::rejection::{Acked, Rejection};
@@ -14,7 +14,7 @@ use crate::succession::{Election, Reason};
 #[derive(Debug)]
 pub struct OfferedSnapshot {
     /// The destination log.
-    pub log: Arc<Log>,
+    pub log: Arc<RaftLog>,
     /// The leader's broker.
     pub broker: i32,
     /// The leader's replica.

@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use timberline_consensus::{Group, Timing};
-use timberline_storage::{Log, ReplicaId};
+use timberline_storage::{RaftLog, ReplicaId};
 
 pub use host::{Fault, Host, OfferedSnapshot};
 pub use leadership::{Follower, LeaderState, Progress};
@@ -50,7 +50,7 @@ pub const TICK: Duration = Duration::from_millis(25);
 pub const METADATA_REPLICA: ReplicaId = ReplicaId(0);
 
 /// One replica of one partition's Raft group, on its log.
-pub type LogGroup = Group<Arc<Log>>;
+pub type LogGroup = Group<Arc<RaftLog>>;
 
 /// Settings shared by all replicas of a shard.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +63,6 @@ pub struct Settings {
     /// offers the newest snapshot.
     pub snapshot_offer_timeout: Duration,
     /// An injected bug.
-    #[cfg(feature = "injected-bugs")]
     pub bug: Option<bugs::Bug>,
 }
 
@@ -74,20 +73,13 @@ impl Settings {
             me,
             timing,
             snapshot_offer_timeout: Duration::from_secs(15),
-            #[cfg(feature = "injected-bugs")]
             bug: None,
         }
     }
 
     /// Whether this bug is injected.
     fn has_bug(&self, bug: bugs::Bug) -> bool {
-        #[cfg(feature = "injected-bugs")]
-        return self.bug == Some(bug);
-        #[cfg(not(feature = "injected-bugs"))]
-        {
-            let _ = bug;
-            false
-        }
+        bug.is_injected(self.bug)
     }
 }
 

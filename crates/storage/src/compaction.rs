@@ -17,9 +17,9 @@
 //! - A replica never serves uncompacted records from a range that all replicas have reported as
 //!   compacted (INV-13).
 //!
-//! `state` holds decisions and progress, `plan` makes the leader's decisions, `rule` selects
-//! records, and `keys` maps keys to their newest offsets. `pass` rewrites segments from `input` to
-//! `output`, `repair` rebuilds them from another replica, and `threads` schedules the passes.
+//! `plan` makes the leader's decisions, `rule` selects records, and `keys` maps keys to their newest
+//! offsets. `pass` rewrites segments from `input` to `output`, and `repair` rebuilds them from
+//! another replica. `store::compactors` schedules the passes.
 
 mod input;
 mod keys;
@@ -28,10 +28,7 @@ mod pass;
 mod plan;
 mod repair;
 mod rule;
-mod state;
-pub(crate) mod threads;
 
 pub use pass::Pass;
-pub use plan::{CompactionPolicy, OtherReplica};
+pub use plan::{CompactionPolicy, OtherReplica, plan_compaction};
 pub use repair::Repair;
-pub use state::{Cleaned, CompactionReport, CompactionState, Decision, Goal, PassResult};

@@ -1,8 +1,8 @@
 //! The [`Disk`] abstraction, through which this crate performs all storage I/O.
 //!
-//! [`RealDisk`] uses the operating system. [`FaultDisk`] is a deterministic in-memory disk that
-//! simulates power loss, a full disk, corruption and failed syncs. Both pass the same conformance
-//! suite.
+//! [`RealDisk`] uses the operating system. `FaultDisk`, which only tests compile, is a
+//! deterministic in-memory disk that simulates power loss, a full disk, corruption and failed
+//! syncs. Both pass the same conformance suite.
 //!
 //! Invariants:
 //! - *Nothing is durable before a sync.* File content and length need [`DiskFile::sync`]. Creating,
@@ -16,6 +16,7 @@
 //!
 //! Callers handle buffering, checksums and retries, and add paths to errors. All calls block.
 
+#[cfg(feature = "fault-disk")]
 pub mod fault;
 mod quota;
 mod real;
@@ -30,6 +31,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+#[cfg(feature = "fault-disk")]
 pub use fault::{FaultDisk, HeldSlices};
 pub use real::{RealDisk, is_in_memory};
 

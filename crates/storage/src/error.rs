@@ -3,9 +3,6 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::descriptors;
-use crate::frame::FrameFault;
-
 /// A storage error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -145,7 +142,7 @@ impl Error {
     pub fn is_shortage(&self) -> bool {
         match self {
             Error::StorageFull { .. } => true,
-            Error::Io { source, .. } => descriptors::are_exhausted(source),
+            Error::Io { source, .. } => is_out_of_descriptors(source),
             _ => false,
         }
     }
@@ -174,3 +171,70 @@ impl Error {
 
 /// Results of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// `StorageFull` for a full disk, otherwise the I/O error.
+pub(crate) fn full_or(
+    error: std::io::Error,
+    wanted: u64,
+    other: impl FnOnce(std::io::Error) -> Error,
+) -> Error {
+    if error.kind() == std::io::ErrorKind::StorageFull {
+        Error::StorageFull { wanted }
+    } else {
+        other(error)
+    }
+}
+
+/// Treats an unreadable sector as empty, so that it fails the checksum like any other damage.
+pub(crate) fn unreadable_is_empty(error: std::io::Error) -> std::io::Result<usize> {
+    if is_unreadable(&error) {
+        Ok(0)
+    } else {
+        Err(error)
+    }
+}
+
+pub(crate) fn is_unreadable(error: &std::io::Error) -> bool {
+    const EIO: i32 = 5;
+    error.raw_os_error() == Some(EIO)
+}
+
+/// Whether a call failed because the process or host ran out of file descriptors. Such a call had
+/// no effect.
+pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
+    let exhausted = [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE];
+    exhausted
+        .iter()
+        .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
+}
+
+/// The reason that a frame is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FrameFault {
+    /// The header checksum does not match: the header is torn, corrupt or unwritten.
+    #[error("header checksum does not match")]
+    Header,
+    /// The frame was written in a newer format version.
+    #[error("format version {0} is newer than this binary supports")]
+    Version(u8),
+    /// The entry kind is unknown because a newer version wrote the frame. Such a frame must never
+    /// be skipped.
+    #[error("unknown entry kind {0}")]
+    Kind(u8),
+    /// The header contains values that no writer produces.
+    #[error("impossible length or count")]
+    Shape,
+    /// The payload's checksum does not match.
+    #[error("payload checksum does not match")]
+    Payload,
+    /// The first 21 bytes of the batch, which its own checksum does not cover, disagree with the
+    /// frame.
+    #[error("batch header disagrees with the frame")]
+    BatchHeader,
+    /// The frame does not continue the entry before it.
+    #[error("does not continue the entry before it")]
+    Chain,
+    /// The file ends inside the frame.
+    #[error("the file ends inside the frame")]
+    Short,
+}

@@ -12,6 +12,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use crate::system::allocator;
+
 pub use crate::system::allocator::SplitAllocator;
 
 /// The interval at which each thread releases its free memory.

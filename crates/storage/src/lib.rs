@@ -2,11 +2,17 @@
 //! crash recovery that preserves every acknowledged record.
 //!
 //! ```text
-//! Store ── a data directory: open (recovery), group commits, checkpoints, threads (Running)
-//!   └─ Log ── one replica: append, truncate, commit, read, retention, compaction
-//!        └─ Segment ── one file: frames, sparse index, footer, map
-//! Disk ── all access to files: RealDisk, FaultDisk
+//! store                          a data directory: recovery, group commits, checkpoints, threads
+//! compaction, repair, snapshot   procedures that replace the files of a log
+//! raft                           RaftLog: append, truncate, commit and seal, by index
+//! records, entries               Records and EntryReader: reads by offset and by index
+//! segments                       SegmentList: the files of one replica
+//! files                          open segments, memory maps, descriptors, the pool
+//! format                         the encoding of every file
+//! disk                           all file access
 //! ```
+//!
+//! Each layer uses only the layers below it.
 //!
 //! The crate is blocking and implements neither networking nor Raft. It stores entries with their
 //! index and term, stores the hard state, and reports which entries are durable. The caller decides
@@ -20,82 +26,69 @@
 //! Background threads run them in production; seeded tests run them in any order.
 #![deny(unsafe_code)]
 
-mod age;
 pub mod bugs;
-mod checkpoint;
-mod codec;
-mod committed;
 mod compaction;
-mod descriptors;
-mod dirs;
 pub mod disk;
-mod erase;
+mod entries;
 mod error;
-mod failed_writes;
-mod file_header;
-mod footer;
-mod frame;
+mod files;
+mod format;
 pub mod free_memory;
-mod group_commit;
-mod handles;
 mod ids;
-mod index;
-mod install;
-mod journal;
-mod log;
-mod marker;
-mod membership;
 mod options;
-mod pool;
-mod position;
-mod producers;
-mod ranges;
-mod recovery;
-mod running;
-mod saved_ages;
-mod scan;
-mod segment;
-mod shared;
+mod raft;
+mod records;
+mod repair;
+mod segments;
 mod snapshot;
-mod spare;
 mod store;
 mod system;
-mod table;
-mod terms;
-mod trusted;
 mod verify;
 
-pub use checkpoint::{Checkpoint, CheckpointSync};
-pub use committed::remove_aborted;
-pub use compaction::{
-    Cleaned, CompactionPolicy, CompactionReport, CompactionState, Decision, Goal, OtherReplica,
-    Pass, PassResult, Repair,
+pub use timberline_record::Ages;
+
+pub use crate::compaction::plan_compaction;
+pub use crate::entries::FramesOutcome;
+pub use crate::entries::replay::EntryRef;
+pub use crate::error::FrameFault;
+pub use crate::files::descriptors::{next_descriptor, raise_limit};
+pub use crate::files::{Listener, SyncKind};
+pub use crate::format::decision::{
+    Cleaned, CompactionReport, CompactionState, Decision, Goal, PassResult,
 };
-pub use descriptors::{next_descriptor, raise_limit};
-pub use error::{Error, Result};
-pub use file_header::FIRST_FRAME;
-pub use frame::{
-    EntryKind, FRAME_HEADER_LEN, FrameFault, FrameHeader, PAYLOAD_LEN_MAX, chain_seed, frame_len,
-    leader_epoch,
+pub use crate::format::file_header::FIRST_FRAME;
+pub use crate::format::frame::{
+    EntryKind, FRAME_HEADER_LEN, FrameHeader, PAYLOAD_LEN_MAX, chain_seed, frame_len, leader_epoch,
 };
-pub use group_commit::{DirectSync, GroupCommit, Work, WriteBack};
-pub use ids::{FileId, ReplicaId, ReplicaSpec};
-pub use install::{Install, Missing};
-pub use log::{
-    AbortedOutcome, AbortedTransaction, Appended, Boundary, ColdLookup, ColdRead, Cursor,
-    Durability, EntryRef, FramesOutcome, Gap, Log, PendingSeal, ReadOutcome, SNAPSHOT_READ_MAX,
-    SNAPSHOTS_MAX, Snapshot,
+pub use crate::format::kind::SegmentKind;
+pub use crate::format::manifest::{
+    EntryPosition, SNAPSHOT_SEGMENTS_MAX, SegmentManifest, SnapshotManifest,
 };
-pub use marker::{MARKER_LEN_MAX, Marker};
-pub use membership::CONFIG_LEN_MAX;
-pub use options::{HardState, Identify, JOURNAL_BYTES_MIN, LogConfig, StoreOptions};
-pub use producers::{
+pub use crate::format::marker::{MARKER_LEN_MAX, Marker};
+pub use crate::format::membership::CONFIG_LEN_MAX;
+pub use crate::format::position::HardState;
+pub use crate::format::producers::{
     BATCHES_TRACKED, PRODUCERS_MAX, ProducerView, SequenceCheck, TransactionState,
 };
-pub use recovery::RecoveryReport;
-pub use running::Running;
-pub use shared::{Listener, SyncKind};
-pub use snapshot::{EntryPosition, SNAPSHOT_SEGMENTS_MAX, SegmentManifest, SnapshotManifest};
+pub use crate::raft::boundary::{Boundary, SNAPSHOTS_MAX};
+pub use crate::raft::unsynced::WriteBack;
+pub use crate::raft::{Appended, Durability, PendingSeal, RaftLog};
+pub use crate::records::aborted::{AbortedOutcome, AbortedTransaction, ColdLookup};
+pub use crate::records::committed::remove_aborted;
+pub use crate::records::read::{Cursor, ReadOutcome};
+pub use crate::records::{OffsetBounds, Records};
+pub use crate::repair::{Gap, check_file, repair_gap, verify_repaired};
+pub use crate::segments::SegmentList;
+pub use crate::segments::verify::ColdRead;
+pub use crate::snapshot::install::{Install, Missing};
+pub use crate::snapshot::send::{SNAPSHOT_READ_MAX, Snapshot};
+pub use crate::store::checkpoint::{Checkpoint, CheckpointSync};
+pub use crate::store::group_commit::{DirectSync, GroupCommit, Work};
+pub use crate::store::recovery::RecoveryReport;
+pub use crate::store::running::Running;
+pub use compaction::{CompactionPolicy, OtherReplica, Pass, Repair};
+pub use error::{Error, Result};
+pub use ids::{FileId, ReplicaId, ReplicaSpec};
+pub use options::{Identify, JOURNAL_BYTES_MIN, LogConfig, StoreOptions};
 pub use store::{Opened, Store, StoreStats};
-pub use timberline_record::Ages;
 pub use verify::{VerifiedDamage, VerifiedLog, VerifyReport, verify_directory};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::frame::EntryKind;
+use crate::format::frame::EntryKind;
 use crate::ids::ReplicaId;
 
 /// Settings of a data directory.
@@ -62,7 +62,6 @@ pub struct StoreOptions {
     /// An optional way to recover the directory ID if the files that store it are lost.
     pub identify: Option<Identify>,
     /// An injected bug, used to check that the tests detect it.
-    #[cfg(feature = "injected-bugs")]
     pub bug: Option<crate::bugs::Bug>,
 }
 
@@ -89,7 +88,6 @@ impl Default for StoreOptions {
             alone: false,
             directory_id: None,
             identify: None,
-            #[cfg(feature = "injected-bugs")]
             bug: None,
         }
     }
@@ -150,15 +148,4 @@ impl Default for LogConfig {
             reuses_files: true,
         }
     }
-}
-
-/// The Raft state that must survive a crash, in addition to the log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HardState {
-    /// Latest term seen.
-    pub term: u64,
-    /// The replica that this replica voted for in `term`, or 0 if it has not voted.
-    pub vote: u64,
-    /// Latest index known to be committed.
-    pub commit: u64,
 }

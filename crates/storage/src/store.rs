@@ -1,5 +1,14 @@
 //! A data directory: its logs, its journal, its checkpoints.
 
+pub(crate) mod checkpoint;
+pub(crate) mod compactors;
+pub(crate) mod erase;
+pub(crate) mod group_commit;
+pub(crate) mod maintenance;
+pub(crate) mod recovery;
+pub(crate) mod running;
+pub(crate) mod saved_ages;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,17 +17,18 @@ use std::sync::atomic::Ordering;
 use parking_lot::{Mutex, RwLock};
 use uuid::Uuid;
 
-use crate::checkpoint::Checkpoints;
 use crate::disk::{DirLock, Disk, OpenMode};
 use crate::error::{Error, Result};
-use crate::group_commit::{Journal, JournalCounters};
+use crate::files::Shared;
+use crate::files::spare::{Allowance, is_full};
 use crate::ids::{ReplicaId, ReplicaSpec};
-use crate::log::{Log, LogParts};
 use crate::options::{LogConfig, StoreOptions};
-use crate::recovery::format::JOURNAL;
-use crate::recovery::{self, RecoveryReport};
-use crate::shared::{Queue, Shared};
-use crate::spare::{Allowance, is_full};
+use crate::raft::scheduler::{Queue, Scheduler};
+use crate::raft::{LogParts, RaftLog};
+use crate::store::checkpoint::Checkpoints;
+use crate::store::group_commit::{Journal, JournalCounters};
+use crate::store::recovery::RecoveryReport;
+use crate::store::recovery::format::JOURNAL;
 
 /// Bytes of reserved space to release for each recovery attempt.
 const RECOVERY_SPARE_STEP: u64 = 1 << 20;
@@ -34,7 +44,8 @@ pub struct Store {
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) shared: Arc<Shared>,
-    pub(crate) logs: RwLock<BTreeMap<ReplicaId, Arc<Log>>>,
+    pub(crate) scheduler: Arc<Scheduler>,
+    pub(crate) logs: RwLock<BTreeMap<ReplicaId, Arc<RaftLog>>>,
     pub(crate) journal: Mutex<Journal>,
     pub(crate) checkpoints: Mutex<Checkpoints>,
     pub(crate) directory: Uuid,
@@ -48,7 +59,7 @@ pub(crate) struct Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         // Break the reference cycle between the queue and the logs in it.
-        *self.shared.queue.lock() = Queue::default();
+        *self.scheduler.queue.lock() = Queue::default();
     }
 }
 
@@ -58,7 +69,7 @@ pub struct Opened {
     /// The opened data directory.
     pub store: Store,
     /// The logs found, by replica ID.
-    pub logs: Vec<Arc<Log>>,
+    pub logs: Vec<Arc<RaftLog>>,
     /// The findings of recovery.
     pub report: RecoveryReport,
 }
@@ -125,10 +136,16 @@ impl Store {
                 },
                 _ => Error::io(format!("locking {}", dir.display()))(e),
             })?;
-            let shared = Shared::new(disk.clone(), dir.to_owned(), options.clone());
+            let scheduler = Arc::new(Scheduler::default());
+            let shared = Shared::new(
+                disk.clone(),
+                dir.to_owned(),
+                options.clone(),
+                scheduler.clone(),
+            );
             let shared = Arc::new(shared);
             shared.list_pool();
-            match recovery::open(shared.clone(), lock) {
+            match recovery::open(shared.clone(), scheduler, lock) {
                 // Recovery can safely restart after space is freed.
                 Err(error) if is_full(&error) && shared.free_pooled_file() => {}
                 Err(error)
@@ -163,6 +180,10 @@ impl Store {
         &self.inner.shared
     }
 
+    pub(crate) fn scheduler(&self) -> &Arc<Scheduler> {
+        &self.inner.scheduler
+    }
+
     /// The ID assigned when the directory was created. A copy of the directory has the same ID.
     pub fn directory_id(&self) -> Uuid {
         self.inner.directory
@@ -179,12 +200,12 @@ impl Store {
     }
 
     /// All logs, by replica ID.
-    pub fn logs(&self) -> Vec<Arc<Log>> {
+    pub fn logs(&self) -> Vec<Arc<RaftLog>> {
         self.inner.logs.read().values().cloned().collect()
     }
 
     /// The log of a replica, if it exists.
-    pub fn log(&self, replica: ReplicaId) -> Option<Arc<Log>> {
+    pub fn log(&self, replica: ReplicaId) -> Option<Arc<RaftLog>> {
         self.inner.logs.read().get(&replica).cloned()
     }
 
@@ -193,10 +214,11 @@ impl Store {
     ///
     /// # Errors
     /// [`Error::Refused`] if the ID exists, [`Error::Poisoned`].
-    pub fn create_replica(&self, spec: ReplicaSpec, config: LogConfig) -> Result<Arc<Log>> {
+    pub fn create_replica(&self, spec: ReplicaSpec, config: LogConfig) -> Result<Arc<RaftLog>> {
         self.shared().check_poison()?;
-        let log = Arc::new(Log::new(
-            self.shared().clone(),
+        let log = Arc::new(RaftLog::new(
+            self.shared(),
+            self.scheduler(),
             spec,
             config,
             LogParts::empty(&spec),
@@ -224,12 +246,12 @@ impl Store {
         let log = log.ok_or_else(|| Error::Refused(format!("there is no replica {replica}")))?;
         let files = log.retire();
         self.inner.checkpoints.lock().removed_segments.extend(files);
-        let mut queue = self.shared().queue.lock();
+        let mut queue = self.scheduler().queue.lock();
         queue.removed.push(replica);
         queue.checkpoint_wanted = true;
         drop((queue, logs));
-        self.shared().wake.notify_one();
-        self.shared().wake_maintenance.notify_one();
+        self.scheduler().wake.notify_one();
+        self.scheduler().wake_maintenance.notify_one();
         Ok(())
     }
 
@@ -249,7 +271,7 @@ impl Store {
     pub fn are_removals_durable(&self) -> bool {
         self.inner.journal.try_lock().is_some_and(|journal| {
             journal.removal_seq <= journal.synced_seq
-                && self.shared().queue.lock().removed.is_empty()
+                && self.scheduler().queue.lock().removed.is_empty()
         })
     }
 
@@ -269,7 +291,7 @@ impl Store {
         }
         if shared.saw_missing_file.swap(false, Ordering::AcqRel) {
             for log in self.logs() {
-                log.find_missing_files();
+                log.segments().find_missing_files();
             }
         }
     }
@@ -282,7 +304,7 @@ impl Store {
     /// Checks liveness by having the flusher run `callback` on its next iteration. The callback
     /// must not block and is dropped during shutdown. A caller should have at most one pending.
     pub fn probe_flusher(&self, callback: impl FnOnce() + Send + 'static) {
-        self.shared().probe_flusher(Box::new(callback));
+        self.scheduler().probe_flusher(Box::new(callback));
     }
 
     /// Returns current statistics without waiting for writers. Visits all logs, so avoid calling it
@@ -291,8 +313,8 @@ impl Store {
         let shared = self.shared();
         let (mut log_bytes, mut segments, mut pending_bytes) = (0, 0, 0);
         for log in self.logs() {
-            log_bytes += log.size_bytes();
-            segments += log.segments();
+            log_bytes += log.segments().size_bytes();
+            segments += log.segments().count();
             pending_bytes += log.pending_bytes();
         }
         let journal = &self.inner.counters;
@@ -308,9 +330,9 @@ impl Store {
             journal_position: journal.head.load(Ordering::Relaxed),
             direct_syncs: journal.direct_syncs.load(Ordering::Relaxed),
             checkpoints: self.inner.checkpoints.lock().done,
-            compaction_bytes: shared.compactors.bytes.load(Ordering::Relaxed),
-            compaction_passes: shared.compactors.passes.load(Ordering::Relaxed),
-            compaction_failures: shared.compactors.failures.load(Ordering::Relaxed),
+            compaction_bytes: self.scheduler().compactors.bytes.load(Ordering::Relaxed),
+            compaction_passes: self.scheduler().compactors.passes.load(Ordering::Relaxed),
+            compaction_failures: self.scheduler().compactors.failures.load(Ordering::Relaxed),
             producers_dropped: shared.producers_dropped.load(Ordering::Relaxed),
             producer_dropped_ms: Some(shared.producer_dropped_ms.load(Ordering::Relaxed))
                 .filter(|at| *at > i64::MIN),
@@ -342,4 +364,45 @@ fn create_all(disk: &dyn Disk, dir: &Path) -> Result<()> {
             .map_err(Error::io(format!("syncing {}", parent.display())))?;
     }
     Ok(())
+}
+
+impl Store {
+    /// Reassigns the log of `old` to the unused ID `new`. Handles to the old log become read-only.
+    /// The rename is durable with the new log's next entry or hard state.
+    ///
+    /// # Errors
+    /// [`Error::InUse`] while writes are in flight; retry later. [`Error::Refused`] if `new`
+    /// exists, `old` does not, or the log is unverified. [`Error::Poisoned`].
+    pub fn rename_replica(&self, old: ReplicaId, new: ReplicaId) -> Result<Arc<RaftLog>> {
+        self.shared().check_poison()?;
+        // The lock ensures that a checkpoint sees exactly one of the two IDs.
+        let mut logs = self.inner.logs.write();
+        if logs.contains_key(&new) {
+            return Err(Error::Refused(format!("replica {new} exists")));
+        }
+        let log = logs.get(&old);
+        let log = log.ok_or_else(|| Error::Refused(format!("there is no replica {old}")))?;
+        let renamed = log.transfer_to(new)?;
+        logs.remove(&old);
+        logs.insert(new, renamed.clone());
+        drop(logs);
+        renamed.with_state(|state, _| renamed.enqueue(state));
+        self.scheduler().compactors.notify();
+        Ok(renamed)
+    }
+
+    /// Returns the error of each log whose last write could not obtain a segment, ordered by
+    /// replica ID. Excludes resource shortages.
+    pub fn failed_writes(&self) -> Vec<String> {
+        let failed = &self.shared().failed_writes;
+        let mut errors = failed.errors.lock().clone();
+        errors.retain(|replica, _| {
+            let exists = self.log(*replica).is_some();
+            if !exists {
+                failed.record(*replica, None);
+            }
+            exists
+        });
+        errors.into_values().collect()
+    }
 }

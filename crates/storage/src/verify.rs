@@ -16,17 +16,17 @@ use timberline_record::BatchHeader;
 use uuid::Uuid;
 
 use crate::disk::{Disk, DiskFile, OpenMode};
-use crate::error::{Error, Result};
-use crate::file_header::{ENCODED_LEN, FIRST_FRAME, FileHeader, HeaderFault};
-use crate::footer::Footer;
-use crate::frame::{FrameFault, FrameHeader};
+use crate::error::{Error, FrameFault, Result};
+use crate::format::file_header::{ENCODED_LEN, FIRST_FRAME, FileHeader, HeaderFault};
+use crate::format::footer::Footer;
+use crate::format::frame::FrameHeader;
+use crate::format::journal::ring::{Ring, ScanOptions};
+use crate::format::position::LogPosition;
+use crate::format::scan::FrameScan;
+use crate::format::table::{Table, TableFile, TableReplica};
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
-use crate::journal::ring::{Ring, ScanOptions};
-use crate::position::LogPosition;
-use crate::recovery::files::{self, Paths};
-use crate::recovery::lost;
-use crate::scan::FrameScan;
-use crate::table::{Table, TableFile, TableReplica};
+use crate::store::recovery::files::{self, Paths};
+use crate::store::recovery::lost;
 
 /// Maximum damaged ranges to list. The rest are counted in a note.
 const DAMAGE_LISTED_MAX: usize = 10_000;
@@ -418,7 +418,7 @@ impl Verifier<'_> {
             Some(footer)
                 if footer.last.pos != file.end
                     || footer.last.index != last.index
-                    || footer.compacted != file.compacted =>
+                    || footer.kind != file.kind =>
             {
                 "the footer disagrees with the checkpoint table"
             }
@@ -648,7 +648,7 @@ mod tests {
 
     use super::*;
     use crate::disk::FaultDisk;
-    use crate::{EntryKind, HardState, Log, LogConfig, Store, StoreOptions};
+    use crate::{EntryKind, HardState, LogConfig, RaftLog, Store, StoreOptions};
 
     const DIR: &str = "/data";
 
@@ -670,7 +670,7 @@ mod tests {
     }
 
     /// Creates a store with one log of commands, and returns both.
-    fn filled(disk: &FaultDisk, entries: u64) -> (Store, Arc<Log>) {
+    fn filled(disk: &FaultDisk, entries: u64) -> (Store, Arc<RaftLog>) {
         let options = StoreOptions {
             journal_bytes: 1 << 20,
             directory_id: Some(Uuid::from_u128(1)),

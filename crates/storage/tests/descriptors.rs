@@ -9,7 +9,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use timberline_record::{BatchBuilder, Codec, TimestampType};
 use timberline_storage::disk::RealDisk;
 use timberline_storage::{
-    JOURNAL_BYTES_MIN, Listener, Log, LogConfig, ReplicaId, ReplicaSpec, Store, StoreOptions,
+    JOURNAL_BYTES_MIN, Listener, LogConfig, RaftLog, ReplicaId, ReplicaSpec, Store, StoreOptions,
 };
 use uuid::Uuid;
 
@@ -34,19 +34,19 @@ fn options(descriptors_max: usize) -> StoreOptions {
     }
 }
 
-fn write(log: &Arc<Log>) {
+fn write(log: &Arc<RaftLog>) {
     let mut builder = BatchBuilder::new(Codec::None, TimestampType::CreateTime);
     builder.append(1, None, Some(b"kept"), &[]).unwrap();
     log.append_batch(1, &builder.build(None).unwrap(), 1)
         .unwrap();
 }
 
-fn records(log: &Arc<Log>) -> i64 {
+fn records(log: &Arc<RaftLog>) -> i64 {
     log.commit_to(log.last_index());
-    let mut cursor = log.cursor(0);
+    let mut cursor = log.records().cursor(0);
     let mut read = 0;
     loop {
-        match log.read_blocking(&mut cursor, 1 << 20).unwrap() {
+        match log.records().read_blocking(&mut cursor, 1 << 20).unwrap() {
             batches if batches.is_empty() => return read,
             batches => read += batches.len() as i64,
         }

@@ -18,7 +18,8 @@ use std::sync::Arc;
 use timberline_record::Batch;
 use timberline_storage::disk::{Disk, FaultDisk, OpenMode, RealDisk};
 use timberline_storage::{
-    AbortedOutcome, EntryKind, Error, Log, Opened, ReplicaId, SequenceCheck, Store, StoreOptions,
+    AbortedOutcome, EntryKind, Error, Opened, Pass, RaftLog, ReplicaId, SequenceCheck, Store,
+    StoreOptions,
 };
 
 use dump::Tree;
@@ -41,11 +42,11 @@ fn disk_with(tree: &Tree) -> FaultDisk {
     disk
 }
 
-fn values(log: &Arc<Log>) -> Vec<String> {
-    let mut cursor = log.cursor(log.log_start());
+fn values(log: &Arc<RaftLog>) -> Vec<String> {
+    let mut cursor = log.records().cursor(log.segments().log_start());
     let mut out = Vec::new();
     loop {
-        let batches = log.read_blocking(&mut cursor, 1 << 20).unwrap();
+        let batches = log.records().read_blocking(&mut cursor, 1 << 20).unwrap();
         if batches.is_empty() {
             return out;
         }
@@ -61,7 +62,7 @@ fn values(log: &Arc<Log>) -> Vec<String> {
     }
 }
 
-fn kinds(log: &Arc<Log>) -> Vec<(u64, u64, EntryKind, i64)> {
+fn kinds(log: &Arc<RaftLog>) -> Vec<(u64, u64, EntryKind, i64)> {
     let mut out = Vec::new();
     log.replay(1, |entry| {
         out.push((entry.index, entry.term, entry.kind, entry.base_offset));
@@ -71,7 +72,7 @@ fn kinds(log: &Arc<Log>) -> Vec<(u64, u64, EntryKind, i64)> {
     out
 }
 
-fn log(opened: &Opened, replica: u64) -> Arc<Log> {
+fn log(opened: &Opened, replica: u64) -> Arc<RaftLog> {
     opened.store.log(ReplicaId(replica)).unwrap()
 }
 
@@ -111,7 +112,10 @@ fn check_contents(opened: &Opened) {
         values(&data),
         ["first", "second", "llllllll", "fourth", "afterwar"]
     );
-    assert_eq!(data.offset_for_time(1_004).unwrap(), Some((3, 1_004)));
+    assert_eq!(
+        data.records().offset_for_time(1_004).unwrap(),
+        Some((3, 1_004))
+    );
     let check = |sequence| data.check_producer(history::produced("x", 0, sequence).header());
     assert!(matches!(
         check(1),
@@ -138,7 +142,7 @@ fn check_contents(opened: &Opened) {
     );
 
     let empty = log(opened, 4);
-    assert_eq!((empty.last_index(), empty.segments()), (0, 0));
+    assert_eq!((empty.last_index(), empty.segments().count()), (0, 0));
     assert_eq!((empty.first_index(), empty.term_at(0)), (1, Some(0)));
     assert_eq!(empty.membership(), (0, Default::default()));
     if has_members {
@@ -146,7 +150,7 @@ fn check_contents(opened: &Opened) {
     }
 }
 
-fn terms(log: &Arc<Log>) -> Vec<Option<u64>> {
+fn terms(log: &Arc<RaftLog>) -> Vec<Option<u64>> {
     (0..=log.last_index() + 1).map(|i| log.term_at(i)).collect()
 }
 
@@ -199,10 +203,10 @@ fn the_bytes_are_those_of_the_fixtures() {
 
 #[test]
 fn a_compacted_log_is_read_and_compacted_further_also_without_its_tables() {
-    let offsets = |log: &Arc<Log>| -> Vec<i64> {
-        let (mut cursor, mut batches) = (log.cursor(0), Vec::new());
+    let offsets = |log: &Arc<RaftLog>| -> Vec<i64> {
+        let (mut cursor, mut batches) = (log.records().cursor(0), Vec::new());
         while cursor.offset() < 10 {
-            batches.extend(log.read_blocking(&mut cursor, 1 << 20).unwrap());
+            batches.extend(log.records().read_blocking(&mut cursor, 1 << 20).unwrap());
         }
         let records = batches.into_iter().flat_map(|bytes| {
             Batch::parse(bytes)
@@ -221,10 +225,10 @@ fn a_compacted_log_is_read_and_compacted_further_also_without_its_tables() {
         log.finish_refill();
         log.commit_to(7);
         assert_eq!(
-            (offsets(&log), log.first_index(), log.log_start()),
+            (offsets(&log), log.first_index(), log.segments().log_start()),
             (vec![2, 3], 5, 0)
         );
-        assert_eq!(log.offset_for_time(0).unwrap(), Some((2, 1_002)));
+        assert_eq!(log.records().offset_for_time(0).unwrap(), Some((2, 1_002)));
         // Kafka clients interpret an earlier end offset as a truncation.
         assert_eq!(log.end_of_term(3).unwrap(), Some((3, 3)));
         let repeated = log.check_producer(history::produced("x", 0, 0).header());
@@ -232,10 +236,10 @@ fn a_compacted_log_is_read_and_compacted_further_also_without_its_tables() {
             repeated,
             SequenceCheck::Duplicate { base_offset: 0, .. }
         ));
-        let mut pass = log.begin_pass().unwrap();
+        let mut pass = Pass::begin(&log).unwrap();
         while pass.step().unwrap().is_some() {}
         assert_eq!(
-            (offsets(&log), log.first_index(), log.segments()),
+            (offsets(&log), log.first_index(), log.segments().count()),
             (vec![3], 7, 2)
         );
     }
@@ -251,10 +255,13 @@ fn transaction_state_is_recovered() {
         log.commit_to(last);
         // A transaction that began at offset 1 is still open.
         assert_eq!(
-            (log.stable_offset(), log.high_watermark()),
+            (
+                log.records().stable_offset(),
+                log.records().high_watermark()
+            ),
             (1, last as i64)
         );
-        let aborted = match log.aborted(0, 5).unwrap() {
+        let aborted = match log.records().aborted(0, 5).unwrap() {
             AbortedOutcome::Known(aborted) => aborted,
             AbortedOutcome::Cold(lookup) => lookup.run().unwrap(),
         };
@@ -274,7 +281,7 @@ fn snapshot_install_is_replayed_and_replaced_segments_are_obsolete() {
         assert_eq!(opened.report.foreign, Vec::<String>::new());
         let log = log(&opened, 5);
         let (last, commit) = (log.last_index(), log.commit_index());
-        assert_eq!((last, commit, log.segments()), (5, 4, 3));
+        assert_eq!((last, commit, log.segments().count()), (5, 4, 3));
         assert_eq!(
             terms(&log),
             [0, 3, 3, 3, 3, 3]
@@ -306,7 +313,7 @@ fn a_rename_is_replayed_and_the_old_id_is_gone() {
         assert_eq!(opened.report.damage, Vec::<String>::new());
         assert!(opened.store.log(ReplicaId(5)).is_none());
         let log = log(&opened, 6);
-        assert_eq!((log.last_index(), log.segments()), (3, 2));
+        assert_eq!((log.last_index(), log.segments().count()), (3, 2));
         let hard = log.hard_state();
         assert_eq!((hard.term, hard.vote), (900, 0));
         log.commit_to(3);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use timberline_record::{Batch, BatchBuilder, Codec, TimestampType};
 use timberline_storage::disk::RealDisk;
 use timberline_storage::{
-    JOURNAL_BYTES_MIN, Listener, Log, LogConfig, ReplicaId, ReplicaSpec, Store, StoreOptions,
+    JOURNAL_BYTES_MIN, Listener, LogConfig, RaftLog, ReplicaId, ReplicaSpec, Store, StoreOptions,
 };
 use uuid::Uuid;
 
@@ -67,7 +67,7 @@ fn batch(bytes: usize, fill: u8) -> Batch {
 }
 
 /// Waits until all entries are durable, commits them, and reads them back.
-fn commit_and_read(log: &Arc<Log>) -> i64 {
+fn commit_and_read(log: &Arc<RaftLog>) -> i64 {
     while log.durable_index() < log.last_index() {
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -75,11 +75,11 @@ fn commit_and_read(log: &Arc<Log>) -> i64 {
     read_all(log)
 }
 
-fn read_all(log: &Arc<Log>) -> i64 {
-    let mut cursor = log.cursor(log.log_start());
+fn read_all(log: &Arc<RaftLog>) -> i64 {
+    let mut cursor = log.records().cursor(log.segments().log_start());
     let mut records = 0;
     loop {
-        let batches = log.read_blocking(&mut cursor, 64 << 10).unwrap();
+        let batches = log.records().read_blocking(&mut cursor, 64 << 10).unwrap();
         if batches.is_empty() {
             return records;
         }

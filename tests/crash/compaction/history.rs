@@ -12,7 +12,8 @@ use timberline_storage::bugs::Bug;
 use timberline_storage::disk::FaultDisk;
 use timberline_storage::{
     Ages, Appended, CompactionPolicy, EntryKind, Error, FrameHeader, FramesOutcome,
-    JOURNAL_BYTES_MIN, LogConfig, Marker, OtherReplica, StoreOptions, verify_directory,
+    JOURNAL_BYTES_MIN, LogConfig, Marker, OtherReplica, Repair, Snapshot, StoreOptions,
+    plan_compaction, verify_directory,
 };
 use uuid::Uuid;
 
@@ -130,7 +131,7 @@ pub(super) fn run(
             eprintln!(
                 "{now}: r{at} {name}: {:?} in {:?}",
                 log.compaction_report(),
-                log.file_ids()
+                log.segments().file_ids()
             );
         }
         history
@@ -332,7 +333,7 @@ impl History {
             return Ok(());
         }
         let log = &self.replicas[at].log;
-        let start = self.rng.below(log.stable_offset() as u64 + 1) as i64;
+        let start = self.rng.below(log.records().stable_offset() as u64 + 1) as i64;
         let appended = log.append_log_start(self.term(), start, self.now as i64)?;
         self.commit(at, appended)
     }
@@ -376,7 +377,7 @@ impl History {
         // Each replica measures record ages with a clock that lags by a different amount, as
         // happens after outages.
         let ages = Ages::at(now_ms - at as i64);
-        let Some(decision) = log.plan_compaction(&self.policy, now_ms, &ages, &others) else {
+        let Some(decision) = plan_compaction(&log, &self.policy, now_ms, &ages, &others) else {
             return Ok(());
         };
         let has_advanced = decision.cleaned.offset > log.compaction().decision.cleaned.offset;
@@ -440,7 +441,8 @@ impl History {
         let reader = self.readers[index]
             .take()
             .filter(|item| self.now - item.began_ms < self.policy.tombstone_ms);
-        let mut reader = reader.unwrap_or_else(|| TableReader::new(log.log_start(), self.now));
+        let mut reader =
+            reader.unwrap_or_else(|| TableReader::new(log.segments().log_start(), self.now));
         // Half of the readers pause after a few reads and catch up at the last moment.
         let (times, max_bytes) = match self.now - reader.began_ms {
             0 => (self.rng.within(1, 8), 2_000),
@@ -476,10 +478,9 @@ impl History {
                 source.log.close_active(source.log.commit_index())?;
                 source.flush().and_then(|()| source.seal())?;
             }
-            source.snapshot = source
-                .log
-                .boundary()
-                .map_or(Ok(None), |boundary| source.log.snapshot(boundary.index))?;
+            source.snapshot = source.log.boundary().map_or(Ok(None), |boundary| {
+                Snapshot::take(&source.log, boundary.index)
+            })?;
             return Ok(());
         };
         // The snapshot's segments still exist, regardless of later compaction.
@@ -500,7 +501,7 @@ impl History {
         let Some(mut repair) = replica
             .repair
             .take()
-            .or_else(|| replica.log.begin_repair(i64::MAX))
+            .or_else(|| Repair::begin(&replica.log, i64::MAX))
         else {
             return Ok(());
         };
@@ -509,7 +510,7 @@ impl History {
                 self.count("repairs");
                 return Ok(());
             };
-            let (report, frames) = source.batches_for_repair(wanted)?;
+            let (report, frames) = Repair::batches_for_repair(&source, wanted)?;
             match repair.apply_response(&report, &frames) {
                 Err(Error::Refused(_) | Error::Released { .. }) => return Ok(()),
                 taken => taken?,
@@ -546,14 +547,14 @@ impl History {
     fn corrupt_segment(&mut self, _: usize) -> Step {
         let at = self.damage_target.0;
         let replica = &self.replicas[at];
-        let mut compacted = replica.log.file_ids();
-        compacted.retain(|file| replica.log.is_compacted(*file));
+        let mut compacted = replica.log.segments().file_ids();
+        compacted.retain(|file| replica.log.segments().is_compacted(*file));
         if compacted.is_empty() {
             return Ok(());
         }
         self.damage_target.1 = true;
         if self.rng.chance(20) {
-            replica.log.quarantine_compacted();
+            Repair::quarantine_compacted(&replica.log);
             return Ok(());
         }
         let name = format!("{:016x}.seg", self.rng.pick(&compacted).0);
@@ -672,17 +673,21 @@ impl History {
             self.model.check_fully_compacted(log).map_err(|reason| {
                 format!(
                     "r{at}: {reason}; {:?}",
-                    (log.quarantined(), log.unverified(), log.compaction())
+                    (
+                        log.segments().quarantined(),
+                        log.unverified(),
+                        log.compaction()
+                    )
                 )
             })?;
             let files = disk
                 .files()
                 .into_iter()
                 .filter(|(path, _)| path.extension().is_some_and(|kind| kind == "seg"));
-            if files.clone().count() != log.segments() {
+            if files.clone().count() != log.segments().count() {
                 return Err(format!(
                     "r{at} has {:?}, and on its disk {files:?}",
-                    log.file_ids()
+                    log.segments().file_ids()
                 ));
             }
             drop(replica);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use timberline_storage::disk::FaultDisk;
 use timberline_storage::{
-    Checkpoint, Log, LogConfig, Pass, Repair, ReplicaId, ReplicaSpec, Result, Snapshot, Store,
-    StoreOptions,
+    Checkpoint, Install, LogConfig, Pass, RaftLog, Repair, ReplicaId, ReplicaSpec, Result,
+    Snapshot, Store, StoreOptions, check_file,
 };
 use uuid::Uuid;
 
@@ -21,7 +21,7 @@ pub(super) struct Replica {
     pub(super) disk: FaultDisk,
     pub(super) options: StoreOptions,
     pub(super) store: Store,
-    pub(super) log: Arc<Log>,
+    pub(super) log: Arc<RaftLog>,
     pub(super) pass: Option<Pass>,
     pub(super) repair: Option<Repair>,
     /// A snapshot held for another replica to install.
@@ -95,7 +95,7 @@ impl Replica {
     pub(super) fn compact(&mut self, steps: u64) -> Result<bool> {
         let mut has_ended = false;
         for _ in 0..steps {
-            let Some(mut pass) = self.pass.take().or_else(|| self.log.begin_pass()) else {
+            let Some(mut pass) = self.pass.take().or_else(|| Pass::begin(&self.log)) else {
                 break;
             };
             self.pass = pass.step()?.map(|_| pass);
@@ -106,14 +106,14 @@ impl Replica {
 
     /// Scans all segments and returns whether any is damaged.
     pub(super) fn is_damaged(&self) -> Result<bool> {
-        for file in self.log.file_ids() {
-            self.log.check_file(file, |_| {})?;
+        for file in self.log.segments().file_ids() {
+            check_file(&self.log, file, |_| {})?;
         }
-        Ok(!self.log.quarantined().is_empty())
+        Ok(!self.log.segments().quarantined().is_empty())
     }
 
     pub(super) fn install(&mut self, snapshot: &Snapshot) -> Result<()> {
-        let mut install = self.log.begin_install(snapshot.manifest().clone())?;
+        let mut install = Install::begin(&self.log, snapshot.manifest().clone())?;
         for missing in install.missing() {
             for range in missing.ranges {
                 let bytes = snapshot.read(
@@ -126,6 +126,6 @@ impl Replica {
         }
         install.finish()?;
         self.snapshot = None;
-        self.log.install(install)
+        Install::apply(&self.log, install)
     }
 }

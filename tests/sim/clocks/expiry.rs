@@ -14,7 +14,7 @@ use timberline_state::groups::parts::{TopicId, Tp};
 use timberline_state::groups::record::Record;
 use timberline_state::groups::topics::{TopicView, Topics};
 use timberline_state::machine::StateMachine;
-use timberline_storage::{Log, SequenceCheck};
+use timberline_storage::{RaftLog, SequenceCheck};
 
 use super::{DAY, NEAR};
 use crate::checker::{Check, ensure};
@@ -54,8 +54,9 @@ fn topics() -> Arc<Topics> {
 impl ExpiryChecker {
     /// Simulates broker startup: restores consumer groups from the coordinator's log, and stops
     /// tracking batches that the partition log lost.
-    pub(super) fn start(&mut self, log: &Log, now: Now) {
-        self.sent.retain(|sent| sent.offset < log.end_offset());
+    pub(super) fn start(&mut self, log: &RaftLog, now: Now) {
+        self.sent
+            .retain(|sent| sent.offset < log.segments().end_offset());
         let mut replay = Replay::new(Arc::new(Settings::default()));
         for record in &self.records {
             match Record::read(record) {
@@ -125,7 +126,7 @@ impl ExpiryChecker {
     }
 
     /// Checks that unexpired state still exists.
-    pub(super) fn check_expiry(&mut self, at: i64, log: &Log, now: Now) -> Check {
+    pub(super) fn check_expiry(&mut self, at: i64, log: &RaftLog, now: Now) -> Check {
         log.expire_producers(&now.ages);
         let young = |since: i64, retention: i64| at - since < retention - 2 * NEAR;
         for sent in self
@@ -172,7 +173,7 @@ impl ExpiryChecker {
     pub(super) fn check_expired(
         &mut self,
         before: i64,
-        log: &Log,
+        log: &RaftLog,
         now: Now,
     ) -> Result<u64, String> {
         let old = self.sent.iter().filter(|sent| sent.at < before);

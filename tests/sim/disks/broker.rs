@@ -9,7 +9,7 @@ use timberline_consensus::{Envelope, Timing};
 use timberline_node::simulated::{Bug, Follower, ShardRequest, metadata_log};
 use timberline_replica::{Now, Replicas, Settings};
 use timberline_storage::disk::{Disk, FaultDisk};
-use timberline_storage::{JOURNAL_BYTES_MIN, Log, LogConfig, ReplicaId, Store, StoreOptions};
+use timberline_storage::{JOURNAL_BYTES_MIN, LogConfig, RaftLog, ReplicaId, Store, StoreOptions};
 use uuid::Uuid;
 
 use super::host::SimHost;
@@ -22,7 +22,7 @@ pub(super) type PartitionKey = (Uuid, i32);
 
 pub(super) struct Running {
     pub(super) store: Store,
-    pub(super) log: Arc<Log>,
+    pub(super) log: Arc<RaftLog>,
     pub(super) follower: Follower,
     pub(super) shard: Replicas<SimHost>,
     pub(super) host: SimHost,

@@ -8,7 +8,7 @@ use timberline_consensus::{ConfigEntry, Member};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::Table;
-use timberline_storage::{EntryKind, HardState, Log};
+use timberline_storage::{EntryKind, HardState, RaftLog};
 use uuid::Uuid;
 
 use crate::checker::Check;
@@ -82,7 +82,7 @@ impl Decided {
     }
 
     /// Appends up to `count` entries to a broker's metadata log and commits them.
-    pub(super) fn replicate_to(&self, log: &Arc<Log>, count: u64) -> Check {
+    pub(super) fn replicate_to(&self, log: &Arc<RaftLog>, count: u64) -> Check {
         let until = self.last().min(log.last_index() + count);
         while log.last_index() < until {
             let at = log.last_index() as usize;

@@ -765,9 +765,9 @@ impl History {
                 |error: &dyn std::fmt::Display| format!("reading {}: {error}", leader.replica);
             let log = running.store.log(leader.replica);
             let log = log.ok_or_else(|| failed(&"it is gone"))?;
-            let mut cursor = log.cursor(log.log_start());
-            while cursor.offset() < log.high_watermark() {
-                let batches = log.read_blocking(&mut cursor, READ_BYTES);
+            let mut cursor = log.records().cursor(log.segments().log_start());
+            while cursor.offset() < log.records().high_watermark() {
+                let batches = log.records().read_blocking(&mut cursor, READ_BYTES);
                 let batches = batches.map_err(|error| failed(&error))?;
                 ensure!(!batches.is_empty(), "{}", failed(&"nothing comes"));
                 for batch in batches {

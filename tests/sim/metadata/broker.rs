@@ -9,7 +9,7 @@ use timberline_replica::LogGroup;
 use timberline_state::topic::config::{Defaults, TopicConfig};
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{
-    EntryKind, HardState, JOURNAL_BYTES_MIN, Log, LogConfig, ReplicaId, Store, StoreOptions,
+    EntryKind, HardState, JOURNAL_BYTES_MIN, LogConfig, RaftLog, ReplicaId, Store, StoreOptions,
 };
 use uuid::Uuid;
 
@@ -23,7 +23,7 @@ const METADATA_SEGMENT_BYTES: u64 = 4 << 10;
 
 pub(super) struct Running {
     pub(super) store: Store,
-    pub(super) log: Arc<Log>,
+    pub(super) log: Arc<RaftLog>,
     pub(super) follower: Follower,
     /// The active replicas.
     pub(super) parts: BTreeMap<ReplicaId, Box<LogGroup>>,
@@ -287,7 +287,7 @@ impl Broker {
                 log.commit_index(),
                 log.unverified(),
                 log.broken(),
-                log.quarantined()
+                log.segments().quarantined()
             ));
         }
         let mut wanted = vec![metadata_log().replica];
@@ -310,7 +310,7 @@ impl Broker {
     }
 }
 
-fn commit(log: &Arc<Log>) {
+fn commit(log: &Arc<RaftLog>) {
     let last = log.last_index();
     log.set_hard_state(HardState {
         term: 1,

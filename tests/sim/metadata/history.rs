@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use harness::rng::Rng;
 use timberline_node::simulated::{Bug, metadata_log};
-use timberline_storage::Log;
+use timberline_storage::RaftLog;
 
 use super::agreed::Agreed;
 use super::broker::Broker;
@@ -190,8 +190,10 @@ impl History {
         else {
             return Ok(false);
         };
-        let is_whole = |log: &Log| {
-            log.unverified().is_none() && log.broken().is_none() && log.quarantined().is_empty()
+        let is_whole = |log: &RaftLog| {
+            log.unverified().is_none()
+                && log.broken().is_none()
+                && log.segments().quarantined().is_empty()
         };
         let is_shipped =
             is_whole(&from.log) && ship((&to.store, &to.log), (&from.store, &from.log))?;
@@ -269,7 +271,7 @@ impl History {
         let running = self.brokers.iter().enumerate();
         let running = running.filter_map(|(id, broker)| Some((id, broker.running.as_ref()?)));
         let others = running.filter(|(id, _)| *id != at);
-        let others: Vec<Arc<Log>> = others
+        let others: Vec<Arc<RaftLog>> = others
             .flat_map(|(_, running)| running.store.logs())
             .collect();
         let Some(running) = &self.brokers[at].running else {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use timberline_storage::{Error, Log, Store};
+use timberline_storage::{Error, RaftLog, Store, check_file, repair_gap, verify_repaired};
 
 use crate::checker::Check;
 use crate::lifecycle::settle;
@@ -10,20 +10,20 @@ use crate::replicas::read_frames;
 use crate::stats::Stats;
 
 /// Finds a complete log of the same partition on another broker.
-pub(super) fn whole(others: &[Arc<Log>], log: &Log, all: u64) -> Option<Arc<Log>> {
-    let is_whole = |other: &&Arc<Log>| {
+pub(super) fn whole(others: &[Arc<RaftLog>], log: &RaftLog, all: u64) -> Option<Arc<RaftLog>> {
+    let is_whole = |other: &&Arc<RaftLog>| {
         let (one, two) = (other.spec(), log.spec());
         (one.topic, one.partition) == (two.topic, two.partition)
             && other.last_index() >= all
             && other.unverified().is_none()
             && other.broken().is_none()
-            && other.quarantined().is_empty()
+            && other.segments().quarantined().is_empty()
     };
     others.iter().find(is_whole).cloned()
 }
 
 /// Returns the number of missing entries, or `None` if the source has trimmed some of them.
-pub(super) fn repair(store: &Store, log: &Arc<Log>, from: &Arc<Log>) -> Check<Option<u64>> {
+pub(super) fn repair(store: &Store, log: &Arc<RaftLog>, from: &Arc<RaftLog>) -> Check<Option<u64>> {
     let failed = |error: Error| format!("mending {}: {error}", log.spec().replica);
     let first = from.first_index();
     let frames =
@@ -50,20 +50,19 @@ pub(super) fn repair(store: &Store, log: &Arc<Log>, from: &Arc<Log>) -> Check<Op
         settle(store)?;
         log.finish_refill();
     }
-    for file in log.file_ids() {
-        for mut gap in log.check_file(file, |_| {}).map_err(failed)? {
+    for file in log.segments().file_ids() {
+        for mut gap in check_file(&log, file, |_| {}).map_err(failed)? {
             if gap.from() < first {
                 return Ok(None);
             }
             missing += gap.to() + 1 - gap.from();
             let frames = frames(gap.from(), gap.to())?;
-            log.repair_gap(&mut gap, &frames, from.commit_index())
-                .map_err(failed)?;
+            repair_gap(&log, &mut gap, &frames, from.commit_index()).map_err(failed)?;
         }
         // A file check that finds no errors clears the recorded damage.
-        log.check_file(file, |_| {}).map_err(failed)?;
+        check_file(&log, file, |_| {}).map_err(failed)?;
     }
-    if log.unverified().is_some() && !log.verify_repaired().map_err(failed)? {
+    if log.unverified().is_some() && !verify_repaired(&log).map_err(failed)? {
         return Err(format!("{} can't be proven", log.spec().replica));
     }
     Ok(Some(missing))

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use timberline_storage::{Error, Log, SNAPSHOT_READ_MAX, Store};
+use timberline_storage::{Error, Install, RaftLog, SNAPSHOT_READ_MAX, Snapshot, Store};
 
 use crate::checker::{Check, ensure};
 use crate::lifecycle::settle;
 
 /// Closes and seals the active segment to create a snapshot boundary.
-fn bound(store: &Store, log: &Arc<Log>) -> Check<u64> {
+fn bound(store: &Store, log: &Arc<RaftLog>) -> Check<u64> {
     log.close_active(log.last_index())
         .map_err(|error| format!("closing a file: {error}"))?;
     settle(store)?;
@@ -21,20 +21,20 @@ fn bound(store: &Store, log: &Arc<Log>) -> Check<u64> {
 
 /// Installs a snapshot of `from`. Returns false if that log has nothing new or is damaged.
 pub(super) fn ship(
-    (store, log): (&Store, &Arc<Log>),
-    (sender, from): (&Store, &Arc<Log>),
+    (store, log): (&Store, &Arc<RaftLog>),
+    (sender, from): (&Store, &Arc<RaftLog>),
 ) -> Check<bool> {
     let end = bound(sender, from)?;
     if end <= log.commit_index() {
         return Ok(false);
     }
     let failed = |error: Error| format!("shipping the metadata: {error}");
-    let Some(snapshot) = from.snapshot(end).map_err(failed)? else {
+    let Some(snapshot) = Snapshot::take(&from, end).map_err(failed)? else {
         // The log cannot be read in full.
         return Ok(false);
     };
     let manifest = snapshot.manifest().clone();
-    let mut install = log.begin_install(manifest).map_err(failed)?;
+    let mut install = Install::begin(&log, manifest).map_err(failed)?;
     for missing in install.missing() {
         for range in missing.ranges {
             let mut at = range.start;
@@ -55,7 +55,7 @@ pub(super) fn ship(
         }
     }
     install.finish().map_err(failed)?;
-    log.install(install).map_err(failed)?;
+    Install::apply(&log, install).map_err(failed)?;
     settle(store)?;
     Ok(true)
 }

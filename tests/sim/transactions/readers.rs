@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_consensus::NodeId;
 use timberline_record::{Batch, Limits};
-use timberline_storage::{AbortedOutcome, Error, Log, ReadOutcome, remove_aborted};
+use timberline_storage::{AbortedOutcome, Error, RaftLog, ReadOutcome, remove_aborted};
 use timberline_workload::history::LiveRead;
 
 use crate::checker::{Check, ensure};
@@ -15,17 +15,20 @@ use crate::world::World;
 const READ_BYTES: usize = 4_000;
 
 /// Returns the transactional values from this offset on, and the next offset to read.
-fn read(log: &Arc<Log>, from: i64) -> Result<(Vec<u64>, i64), Error> {
-    let mut cursor = log.cursor(from);
+fn read(log: &Arc<RaftLog>, from: i64) -> Result<(Vec<u64>, i64), Error> {
+    let mut cursor = log.records().cursor(from);
     let mut batches = loop {
-        match log.read_to(&mut cursor, log.stable_offset(), READ_BYTES)? {
+        match log
+            .records()
+            .read_to(&mut cursor, log.records().stable_offset(), READ_BYTES)?
+        {
             ReadOutcome::Batches(batches) => break batches,
             ReadOutcome::Cold(cold) => cold.run()?,
         }
     };
     let to = cursor.offset();
-    if log.may_have_aborted(from) && to > from {
-        let aborted = match log.aborted(from, to)? {
+    if log.records().may_have_aborted(from) && to > from {
+        let aborted = match log.records().aborted(from, to)? {
             AbortedOutcome::Known(aborted) => aborted,
             AbortedOutcome::Cold(lookup) => lookup.run()?,
         };
@@ -64,7 +67,7 @@ impl World {
             return Ok(());
         };
         let (log, from) = (Arc::clone(part.log()), self.transactions.offsets[group]);
-        if log.stable_offset() <= from {
+        if log.records().stable_offset() <= from {
             return Ok(());
         }
         let (values, to) = match read(&log, from) {
@@ -99,14 +102,14 @@ impl World {
             };
             let log = part.log();
             ensure!(
-                log.stable_offset() == log.high_watermark(),
+                log.records().stable_offset() == log.records().high_watermark(),
                 "n{}: the stable offset is {} at rest, the high watermark {}",
                 member.node,
-                log.stable_offset(),
-                log.high_watermark()
+                log.records().stable_offset(),
+                log.records().high_watermark()
             );
-            let (mut found, mut from) = (Vec::new(), log.log_start());
-            while from < log.high_watermark() {
+            let (mut found, mut from) = (Vec::new(), log.segments().log_start());
+            while from < log.records().high_watermark() {
                 let (values, to) = read(log, from).map_err(|error| error.to_string())?;
                 ensure!(to > from, "n{}: nothing at {from}", member.node);
                 found.extend(values);

@@ -15,7 +15,7 @@ use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
 use prost::Message as _;
 use timberline_node::{
-    ActiveCall, Cold, Ends, Flow, Isolation, Next, ReadOptions, Reader, Session, Signal,
+    ActiveCall, Cold, Flow, Isolation, Next, OffsetBounds, ReadOptions, Reader, Session, Signal,
 };
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
@@ -48,7 +48,7 @@ struct Assigned {
     id: u64,
     reader: Reader,
     /// The offsets last reported to the client.
-    reported: Option<Ends>,
+    reported: Option<OffsetBounds>,
 }
 
 /// The result of checking that local state is up to date, which is done before returning a

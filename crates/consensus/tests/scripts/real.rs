@@ -10,7 +10,7 @@ use timberline_consensus::{
 use timberline_record::{Batch, BatchBuilder, Codec, TimestampType};
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{
-    EntryKind, Install, Log, LogConfig, ReplicaId, ReplicaSpec, Snapshot, Store, StoreOptions,
+    EntryKind, Install, LogConfig, RaftLog, ReplicaId, ReplicaSpec, Snapshot, Store, StoreOptions,
     chain_seed,
 };
 use uuid::Uuid;
@@ -22,8 +22,8 @@ const TOPIC: Uuid = Uuid::from_u128(5);
 struct Node {
     disk: FaultDisk,
     store: Store,
-    log: Arc<Log>,
-    group: Group<Arc<Log>>,
+    log: Arc<RaftLog>,
+    group: Group<Arc<RaftLog>>,
 }
 
 fn open_store(disk: &FaultDisk) -> Store {
@@ -44,7 +44,7 @@ fn config() -> LogConfig {
     }
 }
 
-fn open_group(node: u64, log: &Arc<Log>) -> Group<Arc<Log>> {
+fn open_group(node: u64, log: &Arc<RaftLog>) -> Group<Arc<RaftLog>> {
     let options = GroupOptions {
         node,
         tag: chain_seed(TOPIC, 0),
@@ -166,8 +166,8 @@ fn batch(n: u32) -> Batch {
     builder.build(None).unwrap()
 }
 
-fn ship(from: &Snapshot, to: &Arc<Log>) -> Install {
-    let mut install = to.begin_install(from.manifest().clone()).unwrap();
+fn ship(from: &Snapshot, to: &Arc<RaftLog>) -> Install {
+    let mut install = Install::begin(&to, from.manifest().clone()).unwrap();
     for missing in install.missing() {
         for range in missing.ranges {
             let mut pos = range.start;
@@ -198,7 +198,7 @@ fn a_learner_joins_over_segments_and_keeps_them_through_a_power_loss() {
     propose(&mut leader, 0..60);
     leader.log.close_active(1).unwrap();
     leader.run_until_idle();
-    let start = leader.log.high_watermark();
+    let start = leader.log.records().high_watermark();
     leader.group.propose(&Proposal::LogStart(start), 2).unwrap();
     leader.run_until_idle();
     for _ in 0..3 {
@@ -212,7 +212,9 @@ fn a_learner_joins_over_segments_and_keeps_them_through_a_power_loss() {
     let offers = exchange_messages(&mut leader, &mut learner);
     assert_eq!(offers.len(), 1, "a boundary was made that names it");
     let offer = &offers[0];
-    let snapshot = leader.log.snapshot(offer.mark.index).unwrap().unwrap();
+    let snapshot = Snapshot::take(&leader.log, offer.mark.index)
+        .unwrap()
+        .unwrap();
     assert_eq!(snapshot.manifest().membership, offer.mark.membership);
     let install = ship(&snapshot, &learner.log);
     learner.group.install(1, offer.term, install).unwrap();

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use timberline_storage::{Ages, Log, Store};
+use timberline_storage::{Ages, RaftLog, Store};
 
 use super::agreed::{AgreedTime, ClockReadings, JUMP_MS};
 
@@ -16,24 +16,25 @@ const READING_VALID_MS: i64 = 60_000;
 /// Clock skew above this many ms is reported to operators.
 pub(super) const SKEW_WARNING_MS: i64 = 5_000;
 
-/// An injected bug that the simulator must find.
-#[cfg_attr(not(feature = "simulation"), allow(dead_code))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
-    /// Computes the age of stored data from the local clock alone.
-    AgeByOwnClock,
-    /// Ignores the reference time for data ages that was saved before a restart.
-    ForgetAges,
+timberline_record::injected_bugs! {
+    cfg(feature = "simulation");
+    /// The bugs that the simulation must detect.
+    ALL = [
+        /// Computes the age of stored data from the local clock alone.
+        AgeByOwnClock,
+        /// Ignores the reference time for data ages that was saved before a restart.
+        ForgetAges,
+    ];
 }
 
 /// The latest append time in these logs.
-pub(super) fn newest_ms(logs: &[Arc<Log>]) -> Option<i64> {
+pub(super) fn newest_ms(logs: &[Arc<RaftLog>]) -> Option<i64> {
     let newest_ms = logs.iter().map(|log| log.last_append_time_ms()).max();
     newest_ms.filter(|newest| *newest > 0)
 }
 
 /// The reference time for the age of stored data, as of the broker's last stop.
-pub fn ages_before(store: &Store, logs: &[Arc<Log>]) -> Option<Ages> {
+pub fn ages_before(store: &Store, logs: &[Arc<RaftLog>]) -> Option<Ages> {
     store.saved_ages().or(newest_ms(logs).map(Ages::at))
 }
 
@@ -96,11 +97,9 @@ impl Comparison {
 
     /// The reference time for computing the age of stored data.
     pub fn ages(&self, steady_ms: i64) -> Ages {
-        match self.injected_bug {
-            Some(Bug::AgeByOwnClock) => {
-                Ages::at(steady_ms + self.offset_ms() + self.agreed.skew_ms())
-            }
-            _ => self.agreed.ages(steady_ms),
+        match Bug::AgeByOwnClock.is_injected(self.injected_bug) {
+            true => Ages::at(steady_ms + self.offset_ms() + self.agreed.skew_ms()),
+            false => self.agreed.ages(steady_ms),
         }
     }
 

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use timberline_storage::{Ages, Log, Store};
+use timberline_storage::{Ages, RaftLog, Store};
 
 use self::agreed::{Change, JUMP_MS, NEAR_MS};
 use self::comparison::{Comparison, SKEW_WARNING_MS};
@@ -49,7 +49,7 @@ struct ClockState {
 
 impl Clock {
     /// Starts from the host's clock and the times stored in the data directory.
-    pub(crate) fn new(store: &Store, logs: &[Arc<Log>]) -> Clock {
+    pub(crate) fn new(store: &Store, logs: &[Arc<RaftLog>]) -> Clock {
         let newest_ms = comparison::newest_ms(logs);
         let before = comparison::ages_before(store, logs);
         let started = Instant::now();

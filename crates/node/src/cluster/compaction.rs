@@ -15,7 +15,10 @@ use timberline_consensus::{ConfigEntry, Member};
 use timberline_proto::v1;
 use timberline_state::metadata::plan::COMPACTION_LEVEL;
 use timberline_state::topic::config::TopicConfig;
-use timberline_storage::{CompactionPolicy, CompactionReport, OtherReplica, PassResult, ReplicaId};
+use timberline_storage::{
+    CompactionPolicy, CompactionReport, OtherReplica, PassResult, Repair, ReplicaId,
+    plan_compaction,
+};
 
 use crate::core::Core;
 use crate::partition::{Partition, TopicHandle};
@@ -161,7 +164,7 @@ impl CompactedReplica {
             core.metrics.compaction_mismatches.inc();
         }
         if is_outvoted {
-            self.partition.log.quarantine_compacted();
+            Repair::quarantine_compacted(&self.partition.log);
             core.damage.record(self.partition.replica);
         }
         is_final
@@ -193,11 +196,13 @@ impl CompactedReplica {
             }
         };
         let others: Vec<_> = self.others.iter().map(other).collect();
-        if let Some(decision) =
-            partition
-                .log
-                .plan_compaction(&policy, core.clock.now_ms(), &core.clock.ages(), &others)
-        {
+        if let Some(decision) = plan_compaction(
+            &partition.log,
+            &policy,
+            core.clock.now_ms(),
+            &core.clock.ages(),
+            &others,
+        ) {
             let (replica, term) = (partition.replica, leadership.term);
             core.shards.submit(
                 replica,

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Mutex, RwLock};
 use timberline_consensus::{ConfigEntry, NodeId};
 use timberline_proto::internal as pb;
-use timberline_storage::Log;
+use timberline_storage::RaftLog;
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -36,7 +36,7 @@ pub(crate) struct Identity {
     /// Whether this broker and its data directory were registered in the metadata at startup.
     was_registered: AtomicBool,
     /// The metadata log. Its entries may be committed before this broker learns that they are.
-    metadata: OnceLock<Arc<Log>>,
+    metadata: OnceLock<Arc<RaftLog>>,
     /// Brokers that bootstrapped with this one or admitted it, trusted until the metadata lists
     /// them.
     trusted: RwLock<BTreeMap<i32, pb::PeerIdentity>>,
@@ -88,7 +88,7 @@ impl Identity {
         })
     }
 
-    pub(crate) fn set_metadata(&self, log: &Arc<Log>) {
+    pub(crate) fn set_metadata(&self, log: &Arc<RaftLog>) {
         let _ = self.metadata.set(Arc::clone(log));
     }
 
@@ -232,7 +232,7 @@ impl Identity {
     }
 
     /// The metadata log, once it is open.
-    pub(crate) fn metadata(&self) -> Option<&Arc<Log>> {
+    pub(crate) fn metadata(&self) -> Option<&Arc<RaftLog>> {
         self.metadata.get()
     }
 

@@ -26,17 +26,19 @@ use futures::StreamExt;
 use timberline_consensus::SnapshotMark;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
-use timberline_storage::{Error as StorageError, Gap, Log, chain_seed};
+use timberline_state::metadata::table::id_bytes;
+use timberline_storage::{
+    Error as StorageError, Gap, RaftLog, chain_seed, check_file, repair_gap, verify_repaired,
+};
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
-
-pub(crate) use frames::handle_request;
 
 use super::transfer::Pull;
 use crate::api_errors;
 use crate::core::Core;
 use crate::partition::{METADATA, metadata_node_of};
-use timberline_state::metadata::table::id_bytes;
+
+pub(crate) use frames::handle_request;
 
 /// Internal RPC that fetches the entries missing from a damaged replica.
 pub(crate) const FRAMES: &str = "internal.Frames";
@@ -81,19 +83,19 @@ pub(crate) async fn run(core: Arc<Core>) {
 }
 
 /// The local logs that need repair.
-fn damaged(core: &Core) -> Vec<Arc<Log>> {
+fn damaged(core: &Core) -> Vec<Arc<RaftLog>> {
     let mut logs = core.store.logs();
     logs.retain(|log| {
         let lacks = core.damage.has(log.spec().replica)
             || log.unverified().is_some()
-            || !log.quarantined().is_empty();
+            || !log.segments().quarantined().is_empty();
         lacks && !is_replaced(core, log)
     });
     logs
 }
 
 /// Whether the replica is marked as lost with an earlier disk and will be replaced.
-fn is_replaced(core: &Core, log: &Log) -> bool {
+fn is_replaced(core: &Core, log: &RaftLog) -> bool {
     let (topic, number) = partition_of(log);
     let table = core.metadata.table();
     let partition = table.topic(topic).and_then(|topic| topic.partition(number));
@@ -103,12 +105,12 @@ fn is_replaced(core: &Core, log: &Log) -> bool {
     })
 }
 
-fn partition_of(log: &Log) -> (Uuid, i32) {
+fn partition_of(log: &RaftLog) -> (Uuid, i32) {
     (log.spec().topic, log.spec().partition as i32)
 }
 
 /// Reports damaged replicas, so that the controller does not make them leaders.
-async fn report_damage(core: &Core, damaged: &[Arc<Log>]) {
+async fn report_damage(core: &Core, damaged: &[Arc<RaftLog>]) {
     use prost::Message;
     let replicas = damaged.iter().map(|log| {
         let (topic, partition) = partition_of(log);
@@ -132,7 +134,7 @@ async fn report_damage(core: &Core, damaged: &[Arc<Log>]) {
     }
 }
 
-async fn repair_replica(core: &Arc<Core>, log: Arc<Log>) {
+async fn repair_replica(core: &Arc<Core>, log: Arc<RaftLog>) {
     let replica = log.spec().replica;
     let others = others(core, &log);
     let has_help = log.broken().is_none() || tail_source(core, &log, &others).is_some();
@@ -151,7 +153,7 @@ async fn repair_replica(core: &Arc<Core>, log: Arc<Log>) {
 }
 
 /// The live brokers that have another replica, leader first.
-fn others(core: &Core, log: &Log) -> Vec<i32> {
+fn others(core: &Core, log: &RaftLog) -> Vec<i32> {
     let (topic, number) = partition_of(log);
     let live = core.cluster.connected_brokers();
     let mut brokers: Vec<i32> = match (topic, number) == METADATA {
@@ -172,7 +174,7 @@ fn others(core: &Core, log: &Log) -> Vec<i32> {
 }
 
 /// Transfers leadership to an undamaged replica, if there is one.
-async fn transfer_leadership(core: &Core, log: &Log) {
+async fn transfer_leadership(core: &Core, log: &RaftLog) {
     let (topic, number) = partition_of(log);
     let hosted = core.cluster.hosted(topic, number);
     let Some(hosted) = hosted.filter(|hosted| hosted.leader_state().is_local) else {
@@ -204,7 +206,7 @@ fn still_damaged(message: &str) -> ApiError {
 }
 
 /// Repairs a log and returns the number of bytes that were missing.
-async fn repair_log(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
+async fn repair_log(core: &Arc<Core>, log: &Arc<RaftLog>, others: &[i32]) -> Result<u64, ApiError> {
     let mut bytes = 0;
     if log.broken().is_some() {
         bytes += fetch_lost_tail(core, log, others).await?;
@@ -237,14 +239,15 @@ async fn repair_log(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<
         {
             let closed = Arc::clone(log);
             let is_in_active = log
+                .segments()
                 .file_ids()
                 .last()
-                .is_some_and(|file| !log.is_intact(*file));
+                .is_some_and(|file| !log.segments().is_intact(*file));
             if is_in_active {
                 blocking(move || closed.close_active(closed.last_index())).await?;
             }
             bytes += batches::repair(core, log, i64::MAX, others).await?;
-            if !log.quarantined().is_empty() {
+            if !log.segments().quarantined().is_empty() {
                 return Err(error);
             }
         }
@@ -252,7 +255,7 @@ async fn repair_log(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<
     }
     if log.unverified().is_some() {
         let proven = Arc::clone(log);
-        if !blocking(move || proven.verify_repaired()).await? {
+        if !blocking(move || verify_repaired(&proven)).await? {
             return Err(still_damaged("the log cannot be verified"));
         }
     }
@@ -260,16 +263,16 @@ async fn repair_log(core: &Arc<Core>, log: &Arc<Log>, others: &[i32]) -> Result<
 }
 
 /// Fills the gaps in damaged segments with entries from peers. Returns the number of bytes filled.
-async fn fill_segments(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
+async fn fill_segments(core: &Core, log: &Arc<RaftLog>, others: &[i32]) -> Result<u64, ApiError> {
     let mut bytes = 0;
-    let mut files = log.file_ids();
-    if files.iter().any(|file| !log.is_intact(*file)) {
-        files.retain(|file| !log.is_intact(*file));
+    let mut files = log.segments().file_ids();
+    if files.iter().any(|file| !log.segments().is_intact(*file)) {
+        files.retain(|file| !log.segments().is_intact(*file));
     }
     for file in files {
         let check = || {
             let log = Arc::clone(log);
-            blocking(move || log.check_file(file, |_| {}))
+            blocking(move || check_file(&log, file, |_| {}))
         };
         let gaps = check().await?;
         let any = !gaps.is_empty();
@@ -282,14 +285,19 @@ async fn fill_segments(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u6
                 "the segment is still damaged after its repair",
             ));
         }
-        if !log.is_intact(file) && log.is_compacted(file) {
+        if !log.segments().is_intact(file) && log.segments().is_compacted(file) {
             return Err(still_damaged("a compacted segment is waiting for repair"));
         }
     }
     Ok(bytes)
 }
 
-async fn fill(core: &Core, log: &Arc<Log>, mut gap: Gap, others: &[i32]) -> Result<(), ApiError> {
+async fn fill(
+    core: &Core,
+    log: &Arc<RaftLog>,
+    mut gap: Gap,
+    others: &[i32],
+) -> Result<(), ApiError> {
     let to = gap.to();
     let mut result = Err(still_damaged("no other replica has the missing entries"));
     for &broker in others {
@@ -306,7 +314,7 @@ async fn fill(core: &Core, log: &Arc<Log>, mut gap: Gap, others: &[i32]) -> Resu
 
 async fn fill_from(
     core: &Core,
-    log: &Arc<Log>,
+    log: &Arc<RaftLog>,
     gap: &mut Gap,
     broker: i32,
 ) -> Result<(), ApiError> {
@@ -326,7 +334,7 @@ async fn fill_from(
             waiting_bytes = 0;
             let (log, mut part) = (Arc::clone(log), gap.clone());
             let repaired = move || {
-                log.repair_gap(&mut part, &frames, fetched.commit_index)?;
+                repair_gap(&log, &mut part, &frames, fetched.commit_index)?;
                 Ok(part)
             };
             *gap = blocking(repaired).await?;
@@ -348,7 +356,7 @@ fn has_two_replicas(core: &Core, topic: Uuid, number: i32) -> bool {
 }
 
 /// The broker that can supply a log's lost tail, and the minimum term in which it must lead.
-fn tail_source(core: &Core, log: &Log, others: &[i32]) -> Option<(i32, Option<u64>)> {
+fn tail_source(core: &Core, log: &RaftLog, others: &[i32]) -> Option<(i32, Option<u64>)> {
     let (topic, number) = partition_of(log);
     let leader = core.cluster.leader_of(topic, number).map(|(_, id)| id);
     let leader = leader.filter(|broker| *broker != core.cluster.me());
@@ -362,7 +370,7 @@ fn tail_source(core: &Core, log: &Log, others: &[i32]) -> Option<(i32, Option<u6
 }
 
 /// Fetches a log's lost tail from its leader. The replica is outside its Raft group meanwhile.
-async fn fetch_lost_tail(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<u64, ApiError> {
+async fn fetch_lost_tail(core: &Core, log: &Arc<RaftLog>, others: &[i32]) -> Result<u64, ApiError> {
     let (topic, number) = partition_of(log);
     let (source, term) = tail_source(core, log, others)
         .ok_or_else(|| still_damaged("no leader is available to supply the lost entries"))?;
@@ -424,7 +432,7 @@ async fn fetch_lost_tail(core: &Core, log: &Arc<Log>, others: &[i32]) -> Result<
 
 /// Replaces a log that lost its tail with the leader's snapshot. Entries after the snapshot must
 /// still be fetched.
-async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiError> {
+async fn replace(core: &Core, log: &Arc<RaftLog>, leader: i32) -> Result<u64, ApiError> {
     let (topic, number) = partition_of(log);
     let nodes = match (topic, number) == METADATA {
         true => {
@@ -459,7 +467,7 @@ async fn replace(core: &Core, log: &Arc<Log>, leader: i32) -> Result<u64, ApiErr
     };
     pull.replace().await?;
     log.mark_tail_lost(reason);
-    Ok(log.size_bytes())
+    Ok(log.segments().size_bytes())
 }
 
 /// Scans all segments once after startup, to find damage before the data is needed.
@@ -468,12 +476,12 @@ pub(crate) async fn scan_segments(core: Arc<Core>) {
     for log in core.store.logs() {
         let replica = log.spec().replica;
         // Scan the newest segments first, because a crash is most likely to damage them.
-        for file in log.file_ids().into_iter().rev() {
+        for file in log.segments().file_ids().into_iter().rev() {
             let log = Arc::clone(&log);
             let started = Instant::now();
             let mut read = 0;
             let gaps = blocking(move || {
-                log.check_file(file, |bytes| {
+                check_file(&log, file, |bytes| {
                     read += bytes;
                     let due = Duration::from_secs_f64(read as f64 / SCAN_BYTES_PER_SECOND);
                     std::thread::sleep(due.saturating_sub(started.elapsed()));

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
-use timberline_storage::{FramesOutcome, Log, ReplicaId};
+use timberline_state::metadata::plan::SurvivingReplica;
+use timberline_state::metadata::table::{Partition, id_bytes};
+use timberline_storage::{FramesOutcome, RaftLog, ReplicaId, check_file};
 use uuid::Uuid;
 
 use crate::core::Core;
 use crate::peer::internal_request;
-use timberline_state::metadata::plan::SurvivingReplica;
-use timberline_state::metadata::table::{Partition, id_bytes};
 
 /// Internal RPC that requests the state of a surviving replica.
 pub(crate) const SURVIVOR: &str = "internal.Survivor";
@@ -62,7 +62,7 @@ pub(crate) async fn respond(
 }
 
 fn describe(
-    log: &Arc<Log>,
+    log: &Arc<RaftLog>,
     wanted: &pb::SurvivorRequest,
     unproven: Option<String>,
     leads: bool,
@@ -81,13 +81,13 @@ fn describe(
         term: log.hard_state().term.max(last_term),
         commit_index,
         commit_chain: chain_at(log, commit_index),
-        log_start: log.log_start(),
-        high_watermark: log.high_watermark(),
-        end_offset: log.end_offset(),
-        bytes: log.size_bytes(),
+        log_start: log.segments().log_start(),
+        high_watermark: log.records().high_watermark(),
+        end_offset: log.segments().end_offset(),
+        bytes: log.segments().size_bytes(),
         chain,
         unproven: unproven.unwrap_or_default(),
-        damaged_ranges: log.quarantined().len() as u32,
+        damaged_ranges: log.segments().quarantined().len() as u32,
         checked_index,
         chains: indexes.map(|index| chain_at(log, *index)).collect(),
         leads,
@@ -96,16 +96,17 @@ fn describe(
 
 /// Reads the log from the start. Returns the index of the last entry in its intact, contiguous
 /// prefix.
-fn check(log: &Arc<Log>, last: u64) -> u64 {
+fn check(log: &Arc<RaftLog>, last: u64) -> u64 {
     let started = Instant::now();
     // Compacted segments contain no Raft entries and precede all segments that do.
     for file in log
+        .segments()
         .file_ids()
         .into_iter()
-        .filter(|file| log.is_compacted(*file))
+        .filter(|file| log.segments().is_compacted(*file))
     {
-        let is_whole = |gaps: Vec<_>| gaps.is_empty() && log.is_intact(file);
-        if started.elapsed() >= CHECK_TIME || !log.check_file(file, |_| {}).is_ok_and(is_whole) {
+        let is_whole = |gaps: Vec<_>| gaps.is_empty() && log.segments().is_intact(file);
+        if started.elapsed() >= CHECK_TIME || !check_file(&log, file, |_| {}).is_ok_and(is_whole) {
             return 0;
         }
     }
@@ -126,7 +127,7 @@ fn check(log: &Arc<Log>, last: u64) -> u64 {
 }
 
 /// The hash chain value at an entry, or 0 if the entry cannot be read.
-fn chain_at(log: &Arc<Log>, index: u64) -> u64 {
+fn chain_at(log: &Arc<RaftLog>, index: u64) -> u64 {
     if index < log.first_index() || index > log.last_index() {
         return 0;
     }

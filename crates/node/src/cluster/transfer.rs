@@ -14,9 +14,10 @@ use parking_lot::Mutex;
 use timberline_consensus::{ConfigEntry, NodeId, SnapshotMark};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
+use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{
-    CompactionState, EntryPosition, Install, Log, Missing, ReplicaId, SegmentManifest, Snapshot,
-    SnapshotManifest,
+    CompactionState, EntryPosition, Install, Missing, RaftLog, ReplicaId, SegmentKind,
+    SegmentManifest, Snapshot, SnapshotManifest,
 };
 use uuid::Uuid;
 
@@ -24,7 +25,6 @@ use crate::api_errors;
 use crate::leadership::Cluster;
 use crate::metrics::Metrics;
 use crate::peer::SegmentConnection;
-use timberline_state::metadata::table::id_bytes;
 
 /// Size of a snapshot chunk in bytes.
 const CHUNK_BYTES: u64 = 256 << 10;
@@ -51,7 +51,7 @@ const OUTGOING_SNAPSHOTS_MAX: usize = 16;
 /// What a follower needs to pull a snapshot.
 pub(crate) struct Pull {
     pub(crate) cluster: Arc<Cluster>,
-    pub(crate) log: Arc<Log>,
+    pub(crate) log: Arc<RaftLog>,
     /// The leader's broker and replica.
     pub(crate) broker: i32,
     pub(crate) from: NodeId,
@@ -105,7 +105,7 @@ impl Pull {
                 "the snapshot's members do not include this replica",
             ));
         }
-        self.log.install(install).map_err(storage)
+        Install::apply(&self.log, install).map_err(storage)
     }
 
     async fn pull(&mut self) -> Result<Install, ApiError> {
@@ -123,7 +123,7 @@ impl Pull {
         })?;
         let storage = |error: timberline_storage::Error| api_errors::from_storage(&error);
         self.mark.index = manifest.last().index;
-        let install = self.log.begin_install(manifest).map_err(storage)?;
+        let install = Install::begin(&self.log, manifest).map_err(storage)?;
         let mut install = self.fetch(&segments, install).await?;
         // While enough data was written during the transfer, fetch that data as segments too.
         // Replicating it as entries costs the leader far more.
@@ -256,7 +256,7 @@ impl OutgoingSnapshots {
     /// `NOT_LEADER` if the snapshot no longer exists, `OVERLOADED`, or any read error.
     pub(crate) async fn respond(
         &self,
-        log: Arc<Log>,
+        log: Arc<RaftLog>,
         request: pb::SnapshotRequest,
     ) -> Result<pb::SnapshotResponse, ApiError> {
         let key = (request.group, request.to);
@@ -303,7 +303,7 @@ impl OutgoingSnapshots {
     async fn begin(
         &self,
         key: (u64, NodeId),
-        log: Arc<Log>,
+        log: Arc<RaftLog>,
         index: u64,
     ) -> Result<Arc<Snapshot>, ApiError> {
         {
@@ -318,7 +318,7 @@ impl OutgoingSnapshots {
             }
         }
         let replica = log.spec().replica;
-        let taken = tokio::task::spawn_blocking(move || log.snapshot(index));
+        let taken = tokio::task::spawn_blocking(move || Snapshot::take(&log, index));
         let taken = taken.await.map_err(|_| api_errors::task_ended())?;
         let snapshot = taken
             .map_err(|error| api_errors::from_storage(&error))?
@@ -373,8 +373,8 @@ impl OutgoingSnapshots {
 }
 
 /// Creates a segment boundary after `index`, if that adds enough data to the snapshot.
-async fn boundary_after(log: &Arc<Log>, index: u64) -> Option<u64> {
-    if log.bytes_from(index + 1) < CATCH_UP_THRESHOLD_BYTES {
+async fn boundary_after(log: &Arc<RaftLog>, index: u64) -> Option<u64> {
+    if log.segments().bytes_from(index + 1) < CATCH_UP_THRESHOLD_BYTES {
         return None;
     }
     latest_boundary(log)
@@ -384,7 +384,7 @@ async fn boundary_after(log: &Arc<Log>, index: u64) -> Option<u64> {
 
 /// Returns a segment boundary at the commit index if one can be created in time. Otherwise returns
 /// the latest existing boundary.
-async fn latest_boundary(log: &Arc<Log>) -> Option<u64> {
+async fn latest_boundary(log: &Arc<RaftLog>) -> Option<u64> {
     let committed = log.commit_index();
     log.close_active(committed)
         .inspect_err(|error| tracing::debug!(%error, "closing the active segment for a snapshot"))
@@ -430,7 +430,7 @@ fn encode_manifest(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
         frames_end: segment.frames_end,
         footer_length: segment.footer_len,
         footer_crc: segment.footer_crc,
-        kept: segment.compacted,
+        kept: segment.kind.chain(),
     };
     pb::SnapshotManifest {
         topic_id: id_bytes(manifest.topic),
@@ -452,7 +452,7 @@ fn decode_manifest(manifest: &pb::SnapshotManifest) -> Option<SnapshotManifest> 
             frames_end: segment.frames_end,
             footer_len: segment.footer_length,
             footer_crc: segment.footer_crc,
-            compacted: segment.kept,
+            kind: SegmentKind::from_chain(segment.kept),
         })
     };
     Some(SnapshotManifest {

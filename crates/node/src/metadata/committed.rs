@@ -123,7 +123,10 @@ impl Committed {
         if table.tombstones().contains_key(&replica.0) {
             return true;
         }
-        let Some(log) = store.log(replica).filter(|log| log.end_offset() == 0) else {
+        let Some(log) = store
+            .log(replica)
+            .filter(|log| log.segments().end_offset() == 0)
+        else {
             return false;
         };
         let topic = table.topic(log.spec().topic);

@@ -17,7 +17,7 @@ use prost::Message;
 use timberline_consensus::{ConfigEntry, Member};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
-use timberline_storage::{Log, ReplicaId, Store};
+use timberline_storage::{RaftLog, ReplicaId, Store};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use uuid::Uuid;
 
@@ -50,7 +50,7 @@ const REVISION_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Frontend {
     committed: Arc<Committed>,
     cluster: Arc<Cluster>,
-    log: Arc<Log>,
+    log: Arc<RaftLog>,
     shards: Arc<Shards>,
     directory: Arc<Directory>,
     pub(crate) bounds: Bounds,
@@ -78,7 +78,7 @@ impl Frontend {
     pub(crate) fn new(
         committed: Arc<Committed>,
         cluster: Arc<Cluster>,
-        log: Arc<Log>,
+        log: Arc<RaftLog>,
         shards: Arc<Shards>,
         directory: Arc<Directory>,
         bounds: Bounds,
@@ -216,7 +216,9 @@ impl Frontend {
             for partition in topic.hosted() {
                 hosted += 1;
                 let log = &partition.log;
-                damaged += usize::from(!log.quarantined().is_empty() || log.unverified().is_some());
+                damaged += usize::from(
+                    !log.segments().quarantined().is_empty() || log.unverified().is_some(),
+                );
             }
         }
         (hosted, damaged)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use timberline_consensus::{ConfigEntry, Group, GroupOptions, Member, Timing};
-use timberline_storage::{EntryKind, HardState, Log, LogConfig, ReplicaSpec, chain_seed};
+use timberline_storage::{EntryKind, HardState, LogConfig, RaftLog, ReplicaSpec, chain_seed};
 use uuid::Uuid;
 
 use crate::Error;
@@ -16,7 +16,7 @@ use timberline_replica::LogGroup;
 /// # Errors
 /// The append failed.
 pub(crate) fn bootstrap_group(
-    log: &Arc<Log>,
+    log: &Arc<RaftLog>,
     initial_members: Vec<Member>,
     now_ms: i64,
 ) -> Result<(), Error> {
@@ -35,7 +35,7 @@ pub(crate) fn bootstrap_group(
 }
 
 /// Accepts an unverified log as it is. Only for groups that never had other members.
-pub(super) fn trust(log: &Arc<Log>) {
+pub(super) fn trust(log: &Arc<RaftLog>) {
     if log.unverified().is_some() {
         log.commit_to(log.last_index());
         log.trust_members();
@@ -48,7 +48,7 @@ pub(super) fn trust(log: &Arc<Log>) {
 /// Fails if the log does not belong to a Raft group or its contents cannot be verified; the replica
 /// then does not participate (INV-6). The error is [`Error::Metadata`] for the metadata log and
 /// [`Error::Refused`] for a topic's log.
-pub(crate) fn open_group(log: &Arc<Log>, node: u64, timing: Timing) -> Result<LogGroup, Error> {
+pub(crate) fn open_group(log: &Arc<RaftLog>, node: u64, timing: Timing) -> Result<LogGroup, Error> {
     let spec = log.spec();
     let tag = chain_seed(spec.topic, spec.partition);
     let options = GroupOptions {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use timberline_consensus::{ConfigEntry, Member, Membership};
-use timberline_storage::{EntryKind, Error as StorageError, HardState, Log, ReplicaId, Store};
+use timberline_storage::{EntryKind, Error as StorageError, HardState, RaftLog, ReplicaId, Store};
 
 use crate::{Error, clock};
 use timberline_state::metadata::table::Recovery;
@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// # Errors
 /// Any log error, in which case the log is unchanged.
-pub(crate) fn take_over(store: &Store, recovery: &Recovery) -> Result<Arc<Log>, StorageError> {
+pub(crate) fn take_over(store: &Store, recovery: &Recovery) -> Result<Arc<RaftLog>, StorageError> {
     let deadline = Instant::now() + SYNC_TIMEOUT;
     let (old, new) = (ReplicaId(recovery.survivor), ReplicaId(recovery.replica));
     loop {
@@ -45,7 +45,7 @@ pub(crate) fn take_over(store: &Store, recovery: &Recovery) -> Result<Arc<Log>, 
 ///
 /// # Errors
 /// Any log error, or [`Error::Metadata`] if the log contains an unreadable membership.
-pub(crate) fn begin(log: &Arc<Log>, recovery: &Recovery, broker: i32) -> Result<(), Error> {
+pub(crate) fn begin(log: &Arc<RaftLog>, recovery: &Recovery, broker: i32) -> Result<(), Error> {
     let (index, payload) = log.last_membership();
     let last = match index {
         0 => ConfigEntry::bootstrap(Vec::new()),
@@ -84,7 +84,7 @@ pub(crate) fn begin(log: &Arc<Log>, recovery: &Recovery, broker: i32) -> Result<
 /// # Errors
 /// Any log error.
 pub(crate) fn append(
-    log: &Arc<Log>,
+    log: &Arc<RaftLog>,
     before: &Membership,
     sole: Member,
     revision: u64,

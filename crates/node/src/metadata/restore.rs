@@ -11,19 +11,19 @@ use timberline_proto::internal as pb;
 use timberline_record::{Batch, Limits};
 use timberline_state::groups::record::Record;
 use timberline_state::groups::topic as groups;
-use timberline_storage::{Log, ReplicaId};
+use timberline_storage::{RaftLog, ReplicaId};
 use uuid::Uuid;
 
 use timberline_state::metadata::table::{Table, id_bytes};
 
 /// The log of the newest replica of each partition of a topic.
-type Logs = BTreeMap<i32, Arc<Log>>;
+type Logs = BTreeMap<i32, Arc<RaftLog>>;
 
 /// Builds a snapshot of the cluster metadata with the missing partitions added. Returns `None` if
 /// no partitions are missing.
 pub(super) fn rebuild_snapshot(
     table: &Table,
-    on_disk: &HashMap<ReplicaId, Arc<Log>>,
+    on_disk: &HashMap<ReplicaId, Arc<RaftLog>>,
     broker: i32,
 ) -> Option<pb::MetadataImage> {
     let lost = lost(table, on_disk);
@@ -75,7 +75,7 @@ pub(super) fn rebuild_snapshot(
 }
 
 /// Logs on disk that have neither a partition nor a tombstone in the cluster metadata.
-fn lost(table: &Table, on_disk: &HashMap<ReplicaId, Arc<Log>>) -> BTreeMap<Uuid, Logs> {
+fn lost(table: &Table, on_disk: &HashMap<ReplicaId, Arc<RaftLog>>) -> BTreeMap<Uuid, Logs> {
     let mut lost: BTreeMap<Uuid, Logs> = BTreeMap::new();
     for (replica, log) in on_disk {
         let spec = log.spec();
@@ -118,15 +118,15 @@ fn topic(table: &Table, id: Uuid, logs: &Logs) -> pb::CreateTopic {
 
 /// Whether an unnamed topic's logs belong to the consumer groups topic: every non-empty log must
 /// start with a group coordinator record. Blocking.
-fn are_group_logs<'a>(logs: impl Iterator<Item = &'a Arc<Log>>) -> bool {
+fn are_group_logs<'a>(logs: impl Iterator<Item = &'a Arc<RaftLog>>) -> bool {
     let mut firsts = logs.filter_map(first_value).peekable();
     firsts.peek().is_some() && firsts.all(|value| Record::decode(&value).is_ok())
 }
 
-fn first_value(log: &Arc<Log>) -> Option<bytes::Bytes> {
-    let mut cursor = log.cursor(log.log_start());
+fn first_value(log: &Arc<RaftLog>) -> Option<bytes::Bytes> {
+    let mut cursor = log.records().cursor(log.segments().log_start());
     // Read one batch, regardless of its size.
-    let batches = log.read_blocking(&mut cursor, 1).ok()?;
+    let batches = log.records().read_blocking(&mut cursor, 1).ok()?;
     let batch = Batch::parse(batches.into_iter().next()?).ok()?;
     let record = batch.records(&Limits::default()).ok()?.next()?.ok()?;
     record.value

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use timberline_consensus::{Change, NodeId, Timing, View};
 use timberline_state::metadata::table::{Partition as Replicas, Table};
 use timberline_state::topic::config::Defaults;
-use timberline_storage::{Log, LogConfig, ReplicaId, ReplicaSpec, Store};
+use timberline_storage::{LogConfig, RaftLog, ReplicaId, ReplicaSpec, Store};
 use uuid::Uuid;
 
 use super::backend::{Backend, ReplicaHost};
@@ -90,8 +90,8 @@ impl Follower {
     pub fn start(
         broker: i32,
         store: &Store,
-        log: &Arc<Log>,
-        others: Vec<Arc<Log>>,
+        log: &Arc<RaftLog>,
+        others: Vec<Arc<RaftLog>>,
         injected_bug: Option<Bug>,
     ) -> Result<Follower, String> {
         let directory = Arc::new(Directory::default());

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use timberline_proto::internal as pb;
-use timberline_storage::{EntryKind, EntryRef, Error as StorageError, Log};
+use timberline_storage::{EntryKind, EntryRef, Error as StorageError, RaftLog};
 
 /// A snapshot is due once this many bytes of commands follow the previous snapshot.
 const INTERVAL_BYTES: u64 = 2 << 20;
@@ -72,10 +72,10 @@ impl Snapshots {
     }
 
     /// Whether a snapshot is worthwhile while idle.
-    pub(crate) fn is_worthwhile(&self, log: &Log) -> bool {
+    pub(crate) fn is_worthwhile(&self, log: &RaftLog) -> bool {
         let many =
             self.commands >= IDLE_COMMANDS && self.command_bytes >= self.bytes / IDLE_SIZE_RATIO;
-        many || self.commands > 0 && log.segments() > TRIM_THRESHOLD_SEGMENTS
+        many || self.commands > 0 && log.segments().count() > TRIM_THRESHOLD_SEGMENTS
     }
 
     /// The index before which the log may be trimmed. Two snapshots are kept in case the last is
@@ -86,8 +86,9 @@ impl Snapshots {
 }
 
 /// Whether the log is large enough to be trimmed.
-pub(crate) fn is_long(log: &Log) -> bool {
-    log.size_bytes() > TRIM_THRESHOLD_BYTES || log.segments() > TRIM_THRESHOLD_SEGMENTS
+pub(crate) fn is_long(log: &RaftLog) -> bool {
+    log.segments().size_bytes() > TRIM_THRESHOLD_BYTES
+        || log.segments().count() > TRIM_THRESHOLD_SEGMENTS
 }
 
 /// Returns the index from which to replay: that of the last committed snapshot, or 1 if there is
@@ -95,9 +96,9 @@ pub(crate) fn is_long(log: &Log) -> bool {
 ///
 /// # Errors
 /// Read errors. Damaged entries are skipped.
-pub(crate) fn replay_start(log: &Arc<Log>) -> Result<u64, StorageError> {
+pub(crate) fn replay_start(log: &Arc<RaftLog>) -> Result<u64, StorageError> {
     let mut end = log.commit_index();
-    for first in log.segment_first_indexes().into_iter().rev() {
+    for first in log.segments().segment_first_indexes().into_iter().rev() {
         let mut snapshot = 0;
         if first <= end {
             log.replay_part(first..=end, |entry: EntryRef| {
@@ -119,7 +120,7 @@ pub(crate) fn replay_start(log: &Arc<Log>) -> Result<u64, StorageError> {
 ///
 /// # Errors
 /// Any read error other than damage.
-pub(crate) fn bootstrap_entry(log: &Arc<Log>) -> Result<Option<Bytes>, StorageError> {
+pub(crate) fn bootstrap_entry(log: &Arc<RaftLog>) -> Result<Option<Bytes>, StorageError> {
     let mut bootstrap = None;
     if log.first_stored_index() == 1 && log.commit_index() > 0 {
         log.replay_part(1..=1, |entry| {

@@ -43,10 +43,18 @@ pub(super) fn detailed(pages: &Pages) -> String {
     let core = &*pages.core;
     let all = hosted(core);
     let mut text = Text::default();
-    column(&mut text, &LOG_START, &all, |p| p.log.log_start());
-    column(&mut text, &HIGH_WATERMARK, &all, |p| p.log.high_watermark());
-    column(&mut text, &PARTITION_SIZE, &all, |p| p.log.size_bytes());
-    column(&mut text, &PARTITION_SEGMENTS, &all, |p| p.log.segments());
+    column(&mut text, &LOG_START, &all, |p| {
+        p.log.segments().log_start()
+    });
+    column(&mut text, &HIGH_WATERMARK, &all, |p| {
+        p.log.records().high_watermark()
+    });
+    column(&mut text, &PARTITION_SIZE, &all, |p| {
+        p.log.segments().size_bytes()
+    });
+    column(&mut text, &PARTITION_SEGMENTS, &all, |p| {
+        p.log.segments().count()
+    });
     column(&mut text, &LEADER_EPOCH, &all, Partition::leader_epoch);
     column(&mut text, &LEADS, &all, |p| p.leader_state().is_local);
     let mut lags = text.metric(&PARTITION_LAG);

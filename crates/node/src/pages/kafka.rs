@@ -81,8 +81,8 @@ fn led(core: &Core) -> Vec<LedPartition> {
         led.push(LedPartition {
             topic: topic.name.clone(),
             number: number.to_string(),
-            oldest: hosted.log.log_start(),
-            current: hosted.log.high_watermark(),
+            oldest: hosted.log.segments().log_start(),
+            current: hosted.log.records().high_watermark(),
             preferred: partition.replicas.first().is_some_and(|r| r.broker == me),
             in_sync: whole,
             replicas: partition.replicas.len(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use timberline_storage::{Error, FramesOutcome, Log};
+use timberline_storage::{Error, FramesOutcome, RaftLog};
 
 use crate::core::Core;
 use crate::partition::{Partition, Progress};
@@ -56,7 +56,7 @@ fn lags_of(partition: &Partition, learner_gap_bytes: &mut u64) -> Vec<(i32, i64)
 
 /// The number of records that followed the given entry when the leader last checked replication
 /// progress, if known.
-fn records_after(log: &Arc<Log>, progress: &Progress, matched: u64) -> Option<i64> {
+fn records_after(log: &Arc<RaftLog>, progress: &Progress, matched: u64) -> Option<i64> {
     if matched >= progress.last_index {
         return Some(0);
     }
@@ -70,7 +70,7 @@ fn records_after(log: &Arc<Log>, progress: &Progress, matched: u64) -> Option<i6
             Ok(FramesOutcome::Cold(cold)) => cold.run().ok()?,
             // The follower needs trimmed entries, so it lacks the whole log.
             Err(Error::IndexOutOfRange { .. }) if next < log.first_index() => {
-                return Some((progress.end_offset - log.log_start()).max(0));
+                return Some((progress.end_offset - log.segments().log_start()).max(0));
             }
             Err(_) => return None,
         }

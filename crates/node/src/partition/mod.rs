@@ -16,13 +16,12 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_storage::{Log, ReplicaId};
+use timberline_storage::{RaftLog, ReplicaId};
 use uuid::Uuid;
 
 use crate::activity::Fetches;
 
 pub(crate) use directory::{Directory, TopicHandle};
-pub use ends::Ends;
 pub(crate) use metadata::{
     GENERATIONS_MAX, METADATA, cluster_id, is_node_of, metadata_node, metadata_node_of,
     metadata_tag,
@@ -38,7 +37,7 @@ pub(crate) struct Partition {
     pub(crate) topic: Uuid,
     pub(crate) number: i32,
     pub(crate) replica: ReplicaId,
-    pub(crate) log: Arc<Log>,
+    pub(crate) log: Arc<RaftLog>,
     pub(crate) fetches: Fetches,
     /// Bytes proposed and still awaiting a response.
     in_flight: AtomicU64,
@@ -70,7 +69,7 @@ impl Drop for LocalReader {
 }
 
 impl Partition {
-    pub(crate) fn new(log: Arc<Log>) -> Arc<Partition> {
+    pub(crate) fn new(log: Arc<RaftLog>) -> Arc<Partition> {
         let spec = *log.spec();
         Arc::new(Partition {
             topic: spec.topic,

@@ -33,9 +33,10 @@ impl Partition {
         to: i64,
         batches: &mut Vec<Bytes>,
     ) -> Result<(), ApiError> {
-        if self.log.may_have_aborted(from) {
+        if self.log.records().may_have_aborted(from) {
             let aborted = self
                 .log
+                .records()
                 .aborted(from, to)
                 .and_then(|outcome| match outcome {
                     AbortedOutcome::Known(aborted) => Ok(aborted),
@@ -48,7 +49,7 @@ impl Partition {
 
     /// Finds the records in `from..end`, including those of open transactions. Blocking.
     pub(crate) fn unread(&self, from: i64, end: i64) -> Result<Unread, ApiError> {
-        let mut cursor = self.log.cursor(from);
+        let mut cursor = self.log.records().cursor(from);
         let (mut first, mut count, mut bytes) = (None, 0, 0);
         loop {
             let offset = cursor.offset();
@@ -61,6 +62,7 @@ impl Partition {
                 // The first read takes a single batch, which usually settles the question.
                 let read = self
                     .log
+                    .records()
                     .read_blocking(&mut cursor, bytes.clamp(1, COUNT_BYTES_MAX));
                 batches = read.map_err(|error| from_storage(&error))?;
             }

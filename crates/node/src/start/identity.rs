@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prost::Message;
 use timberline_consensus::ConfigEntry;
 use timberline_proto::internal::{self as pb, metadata_command::Command};
-use timberline_storage::{EntryKind, Identify, Log};
+use timberline_storage::{EntryKind, Identify, RaftLog};
 use uuid::Uuid;
 
 use crate::Error;
@@ -17,7 +17,7 @@ use crate::partition::{METADATA_REPLICA, cluster_id, is_node_of};
 /// The log's cluster, if any, and the generation in which the replica got its ID. Includes the
 /// bootstrap entry unless it has been trimmed.
 pub(super) fn known_cluster(
-    log: &Arc<Log>,
+    log: &Arc<RaftLog>,
     directory: Uuid,
 ) -> Result<Option<(OwnCluster, u32)>, Error> {
     if log.last_index() == 0 {
@@ -109,7 +109,7 @@ pub(super) fn check_identity(
     me: i32,
     directory: Uuid,
     committed: &Committed,
-    log: &Arc<Log>,
+    log: &Arc<RaftLog>,
 ) -> Result<(), Error> {
     let table = committed.table.read();
     let brokers = table.brokers();
@@ -144,7 +144,7 @@ pub(super) fn check_identity(
 
 /// Whether the log records the removal of this directory's broker, which is the last change that a
 /// removed broker receives.
-fn was_removed(log: &Arc<Log>, directory: Uuid) -> Result<bool, Error> {
+fn was_removed(log: &Arc<RaftLog>, directory: Uuid) -> Result<bool, Error> {
     let is_own_directory =
         |broker: &pb::RegisterBroker| broker.directory_id == directory.as_bytes()[..];
     let mut registered_id = None;

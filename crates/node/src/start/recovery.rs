@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use timberline_consensus::{ConfigEntry, Member, Timing};
 use timberline_proto::internal::{self as pb};
 use timberline_storage::disk::Disk;
-use timberline_storage::{Log, Opened, Running, Store, StoreOptions};
+use timberline_storage::{Opened, RaftLog, Running, Store, StoreOptions};
 use timberline_tls::BrokerTls;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -265,14 +265,14 @@ impl BaseComponents {
     /// the metadata backend. `ends_lost` means that damage may have removed or truncated logs.
     async fn replay(
         &self,
-        logs: Vec<Arc<Log>>,
+        logs: Vec<Arc<RaftLog>>,
         ends_lost: bool,
-    ) -> Result<(Arc<Committed>, Arc<Log>, Thread<()>, Running), Error> {
+    ) -> Result<(Arc<Committed>, Arc<RaftLog>, Thread<()>, Running), Error> {
         let committed = Committed::new();
         if ends_lost {
             committed.mark_possibly_stale(LOGS_LOST.into());
         }
-        let (metadata_logs, others): (Vec<Arc<Log>>, Vec<Arc<Log>>) = logs
+        let (metadata_logs, others): (Vec<Arc<RaftLog>>, Vec<Arc<RaftLog>>) = logs
             .into_iter()
             .partition(|log| log.spec().replica == METADATA_REPLICA);
         let log = match metadata_logs.into_iter().next() {
@@ -355,7 +355,7 @@ impl BaseComponents {
     }
 
     /// Keeps the directory's existing cluster, or else bootstraps or joins one.
-    async fn find_cluster(&self, log: &Arc<Log>) -> Result<(), Error> {
+    async fn find_cluster(&self, log: &Arc<RaftLog>) -> Result<(), Error> {
         let directory = self.store.directory_id();
         let me = Member {
             node: metadata_node(directory),
@@ -398,7 +398,7 @@ impl BaseComponents {
     fn core(
         &self,
         committed: &Arc<Committed>,
-        log: Arc<Log>,
+        log: Arc<RaftLog>,
         started: Instant,
         metrics: &Arc<Metrics>,
         lifecycle: &Arc<Lifecycle>,

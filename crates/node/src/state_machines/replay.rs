@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use timberline_record::{Batch, Limits};
-use timberline_storage::{Error, Log};
+use timberline_storage::{Error, RaftLog};
 
 /// Bytes read from the log at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -31,19 +31,19 @@ pub(super) struct Unreadable {
 
 /// Reads all committed records into `state`. Blocking.
 pub(super) fn replay<R: Replay>(
-    log: &Arc<Log>,
+    log: &Arc<RaftLog>,
     mut state: R,
     skip_damage: bool,
 ) -> Result<R, Unreadable> {
-    let (start, end) = (log.log_start(), log.high_watermark());
-    let mut cursor = log.cursor(start);
+    let (start, end) = (log.segments().log_start(), log.records().high_watermark());
+    let mut cursor = log.records().cursor(start);
     while cursor.offset() < end {
         let offset = cursor.offset();
         let unreadable = |cause: &dyn std::fmt::Display, is_damage| Unreadable {
             message: format!("cannot read the coordinator's log at offset {offset}: {cause}"),
             is_damage,
         };
-        match log.read_blocking(&mut cursor, READ_BYTES) {
+        match log.records().read_blocking(&mut cursor, READ_BYTES) {
             Ok(batches) if batches.is_empty() => {
                 return Err(unreadable(&"committed records are missing", false));
             }
@@ -56,7 +56,7 @@ pub(super) fn replay<R: Replay>(
             }
             Err(Error::Damaged { to, .. }) if skip_damage && to > offset => {
                 state.skip("records are damaged");
-                cursor = log.cursor(to);
+                cursor = log.records().cursor(to);
             }
             Err(error) => return Err(unreadable(&error, matches!(error, Error::Damaged { .. }))),
         }

@@ -172,7 +172,7 @@ fn is_irreparable(core: &Core, partition: &Partition) -> bool {
 /// snapshot then deletes the damaged segments.
 async fn replace_damaged_segments<M: StateMachine>(driver: &mut Driver<M>) {
     let log = Arc::clone(&driver.partition.log);
-    if log.quarantined().is_empty() || !is_irreparable(&driver.core, &driver.partition) {
+    if log.segments().quarantined().is_empty() || !is_irreparable(&driver.core, &driver.partition) {
         return;
     }
     // A failure is retried at the next check.

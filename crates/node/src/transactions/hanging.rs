@@ -86,14 +86,14 @@ async fn check_periodically(
 
 impl Transactions {
     async fn check_partition(&self, partition: &Arc<Partition>, after: Duration) {
-        if partition.log.stable_offset() >= partition.log.high_watermark() {
+        if partition.log.records().stable_offset() >= partition.log.records().high_watermark() {
             return;
         }
         let before_ms = self.core.clock.now_ms() - after.as_millis() as i64;
         let log = Arc::clone(&partition.log);
         let old = tokio::task::spawn_blocking(move || {
             let started_at =
-                |one: &ProducerView| log.append_time_of(one.open_since?).ok().flatten();
+                |one: &ProducerView| log.records().append_time_of(one.open_since?).ok().flatten();
             let mut open = log.producers();
             open.retain(|one| started_at(one).is_some_and(|at| at < before_ms));
             open

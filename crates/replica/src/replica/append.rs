@@ -81,10 +81,10 @@ impl<O: Host> Replica<O> {
         let log_append_time = options.log_append_time;
         let header = *batch.header();
         let log = self.log();
-        if options.preserve_offset && header.base_offset != log.end_offset() {
+        if options.preserve_offset && header.base_offset != log.segments().end_offset() {
             return Err(Rejection::OffsetMismatch {
                 base_offset: header.base_offset,
-                end_offset: log.end_offset(),
+                end_offset: log.segments().end_offset(),
             });
         }
         let last_ms = log.last_append_time_ms();
@@ -247,7 +247,8 @@ impl<O: Host> Replica<O> {
         context: &mut BurstContext<'_, O>,
     ) {
         let log = self.log();
-        let (log_start, high_watermark) = (log.log_start(), log.high_watermark());
+        let (log_start, high_watermark) =
+            (log.segments().log_start(), log.records().high_watermark());
         let target = before.unwrap_or(high_watermark);
         let response = if !self.group.is_leader() {
             Err(self.not_leader())

@@ -155,7 +155,7 @@ impl<O: Host> Replica<O> {
         let log = self.group.log();
         let progress = Progress {
             last_index: log.last_index(),
-            end_offset: log.end_offset(),
+            end_offset: log.segments().end_offset(),
             followers,
         };
         let alone = progress.followers.is_empty();

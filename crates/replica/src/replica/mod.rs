@@ -23,7 +23,7 @@ use timberline_consensus::{
     Body, Envelope, Group, HeartbeatOutcome, Member, NodeId, Output, Proposal, ShardLiveness, Tick,
     View,
 };
-use timberline_storage::{Ages, Log, ReplicaId};
+use timberline_storage::{Ages, RaftLog, ReplicaId};
 
 pub use self::append::WriteOptions;
 
@@ -137,7 +137,7 @@ impl<O: Host> Replica<O> {
         !self.pending.is_empty()
     }
 
-    fn log(&self) -> &Arc<Log> {
+    fn log(&self) -> &Arc<RaftLog> {
         self.group.log()
     }
 
@@ -184,7 +184,7 @@ impl<O: Host> Replica<O> {
             self.leadership_changed(leadership, context);
         }
         if rose {
-            let started = self.log().log_start();
+            let started = self.log().segments().log_start();
             if self.trimming_to.is_some_and(|to| to <= started) {
                 self.trimming_to = None;
             }
@@ -388,7 +388,7 @@ impl<O: Host> Replica<O> {
         self.restart_if_writable(context.host);
         let log = self.log();
         log.expire_producers(ages);
-        if log.segments() == 0 {
+        if log.segments().count() == 0 {
             return;
         }
         if let Err(error) = log.maybe_roll(ages) {
@@ -405,7 +405,7 @@ impl<O: Host> Replica<O> {
         let Some(target) = log.retention_target(ages) else {
             return;
         };
-        if target <= log.log_start() || self.trimming_to.is_some_and(|to| to >= target) {
+        if target <= log.segments().log_start() || self.trimming_to.is_some_and(|to| to >= target) {
             return;
         }
         match self.propose(&Proposal::LogStart(target), context) {

@@ -23,7 +23,7 @@ impl<O: Host> Replica<O> {
             leader_epoch: epoch_of(self.group.term()),
             log_append_time_ms: None,
             duplicate: false,
-            log_start: self.log().log_start(),
+            log_start: self.log().segments().log_start(),
         }
     }
 
@@ -40,7 +40,7 @@ impl<O: Host> Replica<O> {
     }
 
     pub(super) fn respond_committed(&mut self, committed: u64, host: &mut O) {
-        let log_start = self.log().log_start();
+        let log_start = self.log().segments().log_start();
         let is_done = |first: &Pending<O::Waiter>| first.acked.index <= committed;
         while self.pending.front().is_some_and(is_done)
             && let Some(Pending { acked, waiter }) = self.pending.pop_front()

@@ -80,7 +80,7 @@ pub struct Settings {
 /// Whether this bug is injected.
 pub(crate) fn injected(settings: &Settings, bug: Bug) -> bool {
     #[cfg(test)]
-    return settings.bug == Some(bug);
+    return bug.is_injected(settings.bug);
     #[cfg(not(test))]
     {
         let _ = (settings, bug);

@@ -17,7 +17,6 @@ pub struct Settings {
     /// Idle time after which a transactional ID expires.
     pub expire_after_ms: i64,
     /// An injected bug.
-    #[cfg(feature = "injected-bugs")]
     pub bug: Option<Bug>,
 }
 
@@ -27,20 +26,13 @@ impl Settings {
         Settings {
             timeout_max_ms,
             expire_after_ms,
-            #[cfg(feature = "injected-bugs")]
             bug: None,
         }
     }
 
     /// Whether this bug is injected.
     pub(super) fn has_bug(&self, bug: Bug) -> bool {
-        #[cfg(feature = "injected-bugs")]
-        return self.bug == Some(bug);
-        #[cfg(not(feature = "injected-bugs"))]
-        {
-            let _ = bug;
-            false
-        }
+        bug.is_injected(self.bug)
     }
 }
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::file_header::FIRST_FRAME;
-use crate::frame::FrameHeader;
-use crate::log::Log;
-use crate::log::compacted::SegmentSpan;
-use crate::segment::Handle;
+use crate::files::segment::Handle;
+use crate::format::file_header::FIRST_FRAME;
+use crate::format::frame::FrameHeader;
+use crate::raft::RaftLog;
+use crate::segments::SegmentSpan;
 
 pub(super) struct Input {
     pub(super) file: SegmentSpan,
@@ -20,7 +20,7 @@ pub(super) struct Input {
 }
 
 impl Input {
-    pub(super) fn open(log: &Log, file: SegmentSpan) -> Result<Input> {
+    pub(super) fn open(log: &RaftLog, file: SegmentSpan) -> Result<Input> {
         let first = file.segment.first;
         let handle = match file.segment.handle(&log.shared) {
             Err(_) if file.segment.is_deleted() => Err(Error::Released {
@@ -37,14 +37,15 @@ impl Input {
     }
 
     /// Opens the segment for reading at, or shortly before, the batch that contains `offset`.
-    pub(super) fn open_at(log: &Log, file: SegmentSpan, offset: i64) -> Result<Input> {
+    pub(super) fn open_at(log: &RaftLog, file: SegmentSpan, offset: i64) -> Result<Input> {
         let mut input = Input::open(log, file)?;
         let segment = &input.file.segment;
         if offset > segment.first.next_offset {
             let index = segment
                 .index()
-                .map_or_else(|| log.load_index(segment), Ok)?;
+                .map_or_else(|| log.segments().load_index(segment), Ok)?;
             input.pos = log
+                .segments()
                 .confirmed(segment, index.by_offset(offset))?
                 .min(input.file.last.pos);
             input.before.take_if(|_| input.pos > FIRST_FRAME);
@@ -65,7 +66,7 @@ impl Input {
     /// larger. Returns their size in bytes.
     pub(super) fn read(
         &mut self,
-        log: &Log,
+        log: &RaftLog,
         mut each: impl FnMut(&FrameHeader, &[u8]) -> Result<()>,
     ) -> Result<u64> {
         let (segment, from) = (&self.file.segment, self.pos);
@@ -83,7 +84,7 @@ impl Input {
             self.before = Some((header.index, header.next_offset(), header.chain));
             self.pos += header.frame_len();
         }
-        let last_chain = segment.compacted.unwrap_or(self.file.last.chain);
+        let last_chain = segment.kind.last_chain(self.file.last.chain);
         if self.is_at_end() && self.before.is_some_and(|(_, _, chain)| chain != last_chain) {
             segment.add_damage(
                 self.file
@@ -94,9 +95,10 @@ impl Input {
         Ok(self.pos - from)
     }
 
-    fn damaged(&self, log: &Log) -> Error {
+    fn damaged(&self, log: &RaftLog) -> Error {
         let segment = &self.file.segment;
-        log.rebuild_index(segment)
+        log.segments()
+            .rebuild_index(segment)
             .err()
             .unwrap_or_else(|| Error::Damaged {
                 from: self

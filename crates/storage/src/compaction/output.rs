@@ -11,20 +11,22 @@ use timberline_record::BatchHeader;
 
 use crate::bugs::Bug;
 use crate::disk::DiskFile;
-use crate::error::{Error, Result};
-use crate::file_header::{FIRST_FRAME, FileHeader};
-use crate::footer::Footer;
-use crate::frame::{EntryKind, FrameHeader};
+use crate::error::{Error, Result, full_or};
+use crate::files::segment::{PAGE, Segment};
+use crate::format::effects::{Effects, Payload};
+use crate::format::file_header::{FIRST_FRAME, FileHeader};
+use crate::format::footer::Footer;
+use crate::format::frame::{EntryKind, FrameHeader};
+use crate::format::index::{PayloadSummary, SparseIndex};
+use crate::format::kind::SegmentKind;
+use crate::format::membership::Membership;
+use crate::format::position::LogPosition;
+use crate::format::producers::Producers;
 use crate::ids::FileId;
-use crate::index::{PayloadSummary, SparseIndex};
-use crate::install::{create, remove};
-use crate::log::Log;
-use crate::log::compacted::{Claim, SegmentSpan};
-use crate::log::effects::{Effects, Payload};
-use crate::membership::Membership;
-use crate::position::LogPosition;
-use crate::producers::Producers;
-use crate::segment::{PAGE, Segment, full_or};
+use crate::raft::RaftLog;
+use crate::raft::compacted::Claim;
+use crate::segments::SegmentSpan;
+use crate::snapshot::install::{create, remove};
 
 /// Bytes of free space reserved for producers, capped at the segment size.
 const RESERVED_FREE_BYTES: u64 = 32 << 20;
@@ -35,7 +37,7 @@ const WRITE_CHUNK_BYTES: u64 = 256 << 10;
 const SYNC_INTERVAL_BYTES: u64 = 16 << 20;
 
 pub(super) struct Output {
-    log: Arc<Log>,
+    log: Arc<RaftLog>,
     id: FileId,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
@@ -57,7 +59,7 @@ pub(super) struct Output {
 
 impl Output {
     /// Creates a segment that starts at the same log position as `begins_as`.
-    pub(super) fn create(log: &Arc<Log>, begins_as: &Segment) -> Result<Output> {
+    pub(super) fn create(log: &Arc<RaftLog>, begins_as: &Segment) -> Result<Output> {
         let id = log.shared.allocate_file();
         let path = log.shared.segment_path(log.spec(), id);
         let first = LogPosition {
@@ -74,6 +76,7 @@ impl Output {
             last: first,
             replaced_bytes: 0,
             state: log
+                .segments()
                 .segment_before(first.index)
                 .and_then(|before| footer_state(log, &before))
                 .unwrap_or_default(),
@@ -196,7 +199,9 @@ impl Output {
             producers,
             index: std::mem::take(&mut self.index),
             membership,
-            compacted: Some(self.frame.1),
+            kind: SegmentKind::Compacted {
+                chain: self.frame.1,
+            },
         };
         let header = FileHeader {
             id: self.id,
@@ -211,7 +216,7 @@ impl Output {
             shared.fatal(shared.dirs.sync(shared, dir))?;
         }
         let segment = Segment::existing(self.id, self.first, self.path.clone(), end, true, end)
-            .with_compacted(footer.compacted);
+            .with_kind(footer.kind);
         segment.set_verified(FIRST_FRAME, end);
         segment.age.set_max_timestamp(footer.index.max_timestamp);
         self.is_live = claim.swap_segments(segment, self.last.index)?;
@@ -228,7 +233,7 @@ impl Drop for Output {
 }
 
 /// Returns the producers and membership at the end of a segment, if its footer contains them.
-fn footer_state(log: &Log, file: &Arc<Segment>) -> Option<(Producers, Membership)> {
+fn footer_state(log: &RaftLog, file: &Arc<Segment>) -> Option<(Producers, Membership)> {
     let footer = Footer::read(&*file.handle(&log.shared).ok()?.file, &file.name()).ok()??;
     (footer.membership.index > 0).then_some((footer.producers, footer.membership))
 }

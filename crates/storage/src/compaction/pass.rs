@@ -10,11 +10,12 @@ use timberline_record::Retained;
 use super::input::Input;
 use super::output::Output;
 use super::rule::{AbortedRanges, RetainedSummary, Rule};
-use super::{Goal, PassResult};
 use crate::error::{Error, Result};
-use crate::frame::{FrameHeader, chain_seed};
-use crate::log::Log;
-use crate::log::compacted::{Claim, SegmentSpan};
+use crate::format::decision::{Goal, PassResult};
+use crate::format::frame::{FrameHeader, chain_seed};
+use crate::raft::RaftLog;
+use crate::raft::compacted::Claim;
+use crate::segments::SegmentSpan;
 
 /// Maximum input for one compacted segment, as a multiple of `segment.bytes`. The input's space is
 /// freed only when the output is complete.
@@ -22,7 +23,7 @@ const MERGED_SEGMENTS_MAX: u64 = 8;
 
 /// A compaction pass in progress. A log runs at most one pass or repair at a time.
 pub struct Pass {
-    log: Arc<Log>,
+    log: Arc<RaftLog>,
     rule: Rule,
     /// The goal of the leader's compaction decision. The pass reaches this goal if all keys fit in
     /// memory.
@@ -46,27 +47,27 @@ enum Phase {
     Done,
 }
 
-impl Log {
+impl Pass {
     /// Starts a pass if one is due. No pass starts while the log is damaged, the segments are
     /// unsealed, or a later decision is uncommitted. After a loss of the checkpoint tables,
     /// segments may already reflect that decision.
-    pub fn begin_pass(self: &Arc<Self>) -> Option<Pass> {
-        if !self.compaction().is_due()
-            || !self.quarantined().is_empty()
-            || self.unverified().is_some()
-            || self.broken().is_some()
-            || self.has_uncommitted_decision()
+    pub fn begin(log: &Arc<RaftLog>) -> Option<Pass> {
+        if !log.compaction().is_due()
+            || !log.segments().quarantined().is_empty()
+            || log.unverified().is_some()
+            || log.broken().is_some()
+            || log.has_uncommitted_decision()
         {
             return None;
         }
-        let (claim, state) = self.claim()?;
+        let (claim, state) = Claim::acquire(&log)?;
         let from = state.reached.goal.compact_below;
-        let options = &self.shared.options;
+        let options = &log.shared.options;
         let memory_bytes =
             options.compaction_memory_bytes / options.compaction_threads.max(1) as u64;
-        let seed = chain_seed(self.spec().topic, self.spec().partition);
+        let seed = chain_seed(log.spec().topic, log.spec().partition);
         Some(Pass {
-            log: self.clone(),
+            log: log.clone(),
             rule: Rule::new(from, state.decision.goal, memory_bytes, seed),
             decided: state.decision.goal,
             phase: Phase::CollectKeys(from),
@@ -76,9 +77,7 @@ impl Log {
             claim,
         })
     }
-}
 
-impl Pass {
     /// Processes about 1 MiB. Returns the bytes read and written, or `None` when the pass is
     /// complete. Blocking.
     ///
@@ -90,7 +89,7 @@ impl Pass {
     }
 
     /// Like [`Pass::step`], but calls `pause` every few records while holding no lock.
-    pub(super) fn step_with(&mut self, pause: &mut dyn FnMut()) -> Result<Option<u64>> {
+    pub(crate) fn step_with(&mut self, pause: &mut dyn FnMut()) -> Result<Option<u64>> {
         let done = self
             .claim
             .check()
@@ -108,7 +107,7 @@ impl Pass {
     /// Returns the segment after `index` if it starts below the goal. No list is cached, because
     /// retention may delete segments concurrently.
     fn segment_after(&self, index: u64) -> Option<SegmentSpan> {
-        let file = self.log.closed_segment_after(index);
+        let file = self.log.segments().closed_segment_after(index);
         file.filter(|file| file.segment.first.next_offset < self.rule.goal.compact_below)
     }
 
@@ -116,6 +115,7 @@ impl Pass {
         let to = file.last.next_offset.min(self.rule.goal.compact_below);
         let aborted = self
             .log
+            .records()
             .aborted_blocking(file.segment.first.next_offset, to)?;
         self.rule.aborted = AbortedRanges::of(&aborted);
         self.input = Some(Input::open_at(&self.log, file, from)?);
@@ -180,7 +180,7 @@ impl Pass {
         let takes_more =
             |after: SegmentSpan| self.should_merge(segment.end(), segment.first.time_ms, &after);
         let may_stay = !continues
-            && segment.compacted.is_some()
+            && segment.kind.is_compacted()
             && !self.segment_after(file.last.index).is_some_and(takes_more);
         self.phase = if may_stay {
             Phase::Probe(self.rule.tally)
@@ -248,7 +248,7 @@ impl Pass {
         let (goal, tally) = (self.rule.goal, self.rule.tally);
         // If the pass stopped short of the decision, segments that were repaired, or recovered
         // without checkpoint tables, may be compacted beyond the goal.
-        let is_comparable = goal == self.decided && self.log.log_start() <= goal.start;
+        let is_comparable = goal == self.decided && self.log.segments().log_start() <= goal.start;
         self.claim.set_progress(PassResult {
             goal,
             digest: is_comparable.then_some(tally.digest),

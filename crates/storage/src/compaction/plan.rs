@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{Cleaned, CompactionReport, CompactionState, Decision};
 use crate::Ages;
 use crate::bugs::Bug;
-use crate::log::Log;
+use crate::format::decision::{Cleaned, CompactionReport, CompactionState, Decision};
+use crate::raft::RaftLog;
 
 /// How long compaction waits for a live, lagging replica, in ms. After that, the replica needs a
 /// snapshot.
@@ -38,128 +38,125 @@ pub struct OtherReplica {
     pub report: Option<CompactionReport>,
 }
 
-impl Log {
-    /// Returns the decision that is due, if any. `others` lists all other members. Blocking:
-    /// enforcing `max.compaction.lag.ms` may roll the active segment and read a record's age.
-    ///
-    /// Decisions use `now_ms`, the cluster time. `ages` lags after an outage of this broker, so the
-    /// next leader would overestimate the age of a time taken from it.
-    pub fn plan_compaction(
-        self: &Arc<Self>,
-        policy: &CompactionPolicy,
-        now_ms: i64,
-        ages: &Ages,
-        others: &[OtherReplica],
-    ) -> Option<Decision> {
-        if let Some(Err(error)) = policy
-            .lag_ms_max
-            .map(|lag_ms| self.roll_within(ages, lag_ms))
-        {
-            tracing::debug!(%error, "could not roll the active segment for compaction");
-        }
-        let own = self.compaction_report();
-        let (state, last) = (own.state, own.state.decision);
-        if state.is_due() || self.has_uncommitted_decision() {
-            return None;
-        }
-        let mut next = last;
-        let reporting = others
-            .iter()
-            .filter(|_| !self.shared.has_bug(Bug::ForgetAlone));
-        let cleaned = reporting.map(|item| item.report.map_or(0, |report| report.cleaned));
-        let offset = cleaned.fold(own.cleaned, i64::min);
-        if offset > last.cleaned.offset {
-            next.cleaned = Cleaned {
-                offset,
-                since_ms: now_ms,
-            };
-        }
-        for cleaned in [&mut next.cleaned, &mut next.aging] {
-            if cleaned.since_ms > now_ms.saturating_add(AHEAD_MS_MAX) {
-                cleaned.since_ms = now_ms;
-            }
-        }
-        self.age_tombstones(&mut next, &state, policy, ages);
-        next.goal.compact_below = self
-            .compactable_end(last.goal.compact_below, policy, ages, others)
-            .unwrap_or(last.goal.compact_below);
-        if next.goal != last.goal {
-            next.goal.start = own.log_start.max(last.goal.start);
-        }
-        // A replica may have lost a committed decision to corruption.
-        let mut reports = others.iter().filter_map(|item| item.report);
-        let is_lost =
-            reports.any(|item| item.commit_index >= state.index && item.state.index < state.index);
-        (next != last || is_lost).then_some(next)
+/// Returns the decision that is due, if any. `others` lists all other members. Blocking:
+/// enforcing `max.compaction.lag.ms` may roll the active segment and read a record's age.
+///
+/// Decisions use `now_ms`, the cluster time. `ages` lags after an outage of this broker, so the
+/// next leader would overestimate the age of a time taken from it.
+pub fn plan_compaction(
+    log: &Arc<RaftLog>,
+    policy: &CompactionPolicy,
+    now_ms: i64,
+    ages: &Ages,
+    others: &[OtherReplica],
+) -> Option<Decision> {
+    if let Some(Err(error)) = policy
+        .lag_ms_max
+        .map(|lag_ms| log.roll_within(ages, lag_ms))
+    {
+        tracing::debug!(%error, "could not roll the active segment for compaction");
     }
+    let own = log.compaction_report();
+    let (state, last) = (own.state, own.state.decision);
+    if state.is_due() || log.has_uncommitted_decision() {
+        return None;
+    }
+    let mut next = last;
+    let reporting = others
+        .iter()
+        .filter(|_| !log.shared.has_bug(Bug::ForgetAlone));
+    let cleaned = reporting.map(|item| item.report.map_or(0, |report| report.cleaned));
+    let offset = cleaned.fold(own.cleaned, i64::min);
+    if offset > last.cleaned.offset {
+        next.cleaned = Cleaned {
+            offset,
+            since_ms: now_ms,
+        };
+    }
+    for cleaned in [&mut next.cleaned, &mut next.aging] {
+        if cleaned.since_ms > now_ms.saturating_add(AHEAD_MS_MAX) {
+            cleaned.since_ms = now_ms;
+        }
+    }
+    age_tombstones(log, &mut next, &state, policy, ages);
+    next.goal.compact_below = compactable_end(log, last.goal.compact_below, policy, ages, others)
+        .unwrap_or(last.goal.compact_below);
+    if next.goal != last.goal {
+        next.goal.start = own.log_start.max(last.goal.start);
+    }
+    // A replica may have lost a committed decision to corruption.
+    let mut reports = others.iter().filter_map(|item| item.report);
+    let is_lost =
+        reports.any(|item| item.commit_index >= state.index && item.state.index < state.index);
+    (next != last || is_lost).then_some(next)
+}
 
-    /// Allows removal of tombstones below the offset that all replicas had compacted
-    /// `delete.retention.ms` ago.
-    fn age_tombstones(
-        &self,
-        next: &mut Decision,
-        state: &CompactionState,
-        policy: &CompactionPolicy,
-        ages: &Ages,
-    ) {
-        let is_old = |item: &Cleaned| {
-            item.offset == 0
-                || ages.is_over(item.since_ms, policy.tombstone_ms)
-                || self.shared.has_bug(Bug::ForgetEarly)
-        };
-        if let Some(old) = [next.cleaned, next.aging].into_iter().find(is_old) {
-            // Avoid a pass that would remove no tombstones.
-            if old.offset > state.reached.first_tombstone {
-                next.goal.purge_below = next.goal.purge_below.max(old.offset);
-            }
-            next.aging = next.cleaned;
+/// Allows removal of tombstones below the offset that all replicas had compacted
+/// `delete.retention.ms` ago.
+fn age_tombstones(
+    log: &RaftLog,
+    next: &mut Decision,
+    state: &CompactionState,
+    policy: &CompactionPolicy,
+    ages: &Ages,
+) {
+    let is_old = |item: &Cleaned| {
+        item.offset == 0
+            || ages.is_over(item.since_ms, policy.tombstone_ms)
+            || log.shared.has_bug(Bug::ForgetEarly)
+    };
+    if let Some(old) = [next.cleaned, next.aging].into_iter().find(is_old) {
+        // Avoid a pass that would remove no tombstones.
+        if old.offset > state.reached.first_tombstone {
+            next.goal.purge_below = next.goal.purge_below.max(old.offset);
         }
+        next.aging = next.cleaned;
     }
+}
 
-    /// Returns the end of the last compactable segment, if the dirty ratio or the maximum lag is
-    /// exceeded.
-    fn compactable_end(
-        self: &Arc<Self>,
-        seen: i64,
-        policy: &CompactionPolicy,
-        ages: &Ages,
-        others: &[OtherReplica],
-    ) -> Option<i64> {
-        let stable = match self.shared.has_bug(Bug::SeeOpenTransaction) {
-            true => self.high_watermark(),
-            false => self.stable_offset(),
-        };
-        let all_have = others
-            .iter()
-            .filter_map(|item| item.matched)
-            .min()
-            .unwrap_or(u64::MAX);
-        let dirty_in_all = self.dirty_bytes();
-        let can_wait =
-            dirty_in_all < LAGGING_DIRTY_FACTOR * self.size_bytes().saturating_sub(dirty_in_all);
-        let (mut clean, mut dirty, mut end) = (0, 0, None);
-        for file in self.closed_segments() {
-            let last = file.last;
-            if last.next_offset <= seen {
-                clean += file.segment.end();
-                continue;
-            }
-            let is_young = policy.lag_ms_min > 0 && !ages.is_over(last.time_ms, policy.lag_ms_min);
-            let is_lacked =
-                last.index > all_have && (can_wait || !ages.is_over(last.time_ms, LAGGING_MS_MAX));
-            if last.next_offset > stable || is_young || is_lacked {
-                break;
-            }
-            dirty += file.bytes_from(seen);
-            clean += file.segment.end() - file.bytes_from(seen);
-            end = Some(last.next_offset);
+/// Returns the end of the last compactable segment, if the dirty ratio or the maximum lag is
+/// exceeded.
+fn compactable_end(
+    log: &Arc<RaftLog>,
+    seen: i64,
+    policy: &CompactionPolicy,
+    ages: &Ages,
+    others: &[OtherReplica],
+) -> Option<i64> {
+    let stable = match log.shared.has_bug(Bug::SeeOpenTransaction) {
+        true => log.records().high_watermark(),
+        false => log.records().stable_offset(),
+    };
+    let all_have = others
+        .iter()
+        .filter_map(|item| item.matched)
+        .min()
+        .unwrap_or(u64::MAX);
+    let dirty_in_all = log.dirty_bytes();
+    let can_wait = dirty_in_all
+        < LAGGING_DIRTY_FACTOR * log.segments().size_bytes().saturating_sub(dirty_in_all);
+    let (mut clean, mut dirty, mut end) = (0, 0, None);
+    for file in log.segments().closed_segments() {
+        let last = file.last;
+        if last.next_offset <= seen {
+            clean += file.segment.end();
+            continue;
         }
-        let end = end.filter(|end| *end > self.log_start())?;
-        let is_overdue = |lag_ms| {
-            let oldest = self.append_time_of(seen).ok().flatten();
-            oldest.is_some_and(|oldest| ages.is_over(oldest, lag_ms))
-        };
-        let is_dirty = dirty as f64 > policy.dirty_ratio_min * (clean + dirty) as f64;
-        (is_dirty || policy.lag_ms_max.is_some_and(is_overdue)).then_some(end)
+        let is_young = policy.lag_ms_min > 0 && !ages.is_over(last.time_ms, policy.lag_ms_min);
+        let is_lacked =
+            last.index > all_have && (can_wait || !ages.is_over(last.time_ms, LAGGING_MS_MAX));
+        if last.next_offset > stable || is_young || is_lacked {
+            break;
+        }
+        dirty += file.bytes_from(seen);
+        clean += file.segment.end() - file.bytes_from(seen);
+        end = Some(last.next_offset);
     }
+    let end = end.filter(|end| *end > log.segments().log_start())?;
+    let is_overdue = |lag_ms| {
+        let oldest = log.records().append_time_of(seen).ok().flatten();
+        oldest.is_some_and(|oldest| ages.is_over(oldest, lag_ms))
+    };
+    let is_dirty = dirty as f64 > policy.dirty_ratio_min * (clean + dirty) as f64;
+    (is_dirty || policy.lag_ms_max.is_some_and(is_overdue)).then_some(end)
 }

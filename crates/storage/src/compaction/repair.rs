@@ -13,16 +13,18 @@ use bytes::Bytes;
 
 use super::input::Input;
 use super::output::Output;
-use super::{CompactionReport, Goal, PassResult};
 use crate::bugs::Bug;
-use crate::error::{Error, Result};
-use crate::frame::{FrameFault, FrameHeader};
-use crate::log::compacted::{Claim, SegmentSpan};
-use crate::log::{Log, validate_frame};
+use crate::error::{Error, FrameFault, Result};
+use crate::format::decision::{CompactionReport, Goal, PassResult};
+use crate::format::effects::validate_frame;
+use crate::format::frame::FrameHeader;
+use crate::raft::RaftLog;
+use crate::raft::compacted::Claim;
+use crate::segments::SegmentSpan;
 
 /// A repair in progress. Each segment takes effect as soon as it is complete.
 pub struct Repair {
-    log: Arc<Log>,
+    log: Arc<RaftLog>,
     files: VecDeque<SegmentSpan>,
     /// The first segment in `files` is rebuilt up to this offset.
     next_offset: i64,
@@ -30,25 +32,25 @@ pub struct Repair {
     claim: Claim,
 }
 
-impl Log {
+impl Repair {
     /// Starts replacing damaged segments that are compacted or start below `below`. Returns `None`
     /// if there are none, the log was never compacted, or a repair cannot start now.
-    pub fn begin_repair(self: &Arc<Self>, below: i64) -> Option<Repair> {
-        let (claim, state) = self.claim()?;
+    pub fn begin(log: &Arc<RaftLog>, below: i64) -> Option<Repair> {
+        let (claim, state) = Claim::acquire(&log)?;
         let is_damaged = |file: &SegmentSpan| !file.segment.damage().is_empty();
-        let mut files = self.replaceable_segments();
+        let mut files = log.replaceable_segments();
         files.retain(|file| {
-            file.segment.compacted.is_some()
+            file.segment.kind.is_compacted()
                 || state.index > 0 && file.segment.first.next_offset < below
         });
         files.truncate(files.iter().rposition(is_damaged)? + 1);
         // An uncompacted segment must not precede a compacted one. If the source may have removed
         // tombstones, the earlier values must be removed first.
         files.retain(|file| {
-            is_damaged(file) || file.segment.compacted.is_none() || state.withheld_below() > 0
+            is_damaged(file) || file.segment.kind.has_entries() || state.withheld_below() > 0
         });
         Some(Repair {
-            log: self.clone(),
+            log: log.clone(),
             files: files.into(),
             next_offset: 0,
             output: None,
@@ -58,11 +60,12 @@ impl Log {
 
     /// Marks all compacted segments as damaged, because a majority of replicas has different
     /// records.
-    pub fn quarantine_compacted(&self) {
-        for file in self
+    pub fn quarantine_compacted(log: &RaftLog) {
+        for file in log
+            .segments()
             .closed_segments()
             .iter()
-            .filter(|file| file.segment.compacted.is_some())
+            .filter(|file| file.segment.kind.is_compacted())
         {
             file.segment.add_damage(
                 file.as_damage("most replicas have different records after compaction"),
@@ -76,12 +79,12 @@ impl Log {
     /// # Errors
     /// [`Error::Damaged`], I/O errors.
     pub fn batches_for_repair(
-        &self,
+        log: &RaftLog,
         offsets: Range<i64>,
     ) -> Result<(CompactionReport, Vec<(FrameHeader, Bytes)>)> {
-        let (before, mut frames) = (self.compaction_report(), Vec::new());
+        let (before, mut frames) = (log.compaction_report(), Vec::new());
         let overlaps = |from: i64, to: i64| from < offsets.end && to > offsets.start;
-        for file in self.committed_segments() {
+        for file in log.committed_segments() {
             if !frames.is_empty()
                 || !overlaps(file.segment.first.next_offset, file.last.next_offset)
             {
@@ -95,9 +98,9 @@ impl Log {
                     what: damage.reason,
                 });
             }
-            let mut input = Input::open_at(self, file, from)?;
+            let mut input = Input::open_at(log, file, from)?;
             while frames.is_empty() && !input.is_at_end() && !input.has_passed(offsets.end) {
-                let read = input.read(self, |header, batch| {
+                let read = input.read(log, |header, batch| {
                     if header.kind.has_records()
                         && overlaps(header.base_offset, header.next_offset())
                     {
@@ -112,28 +115,26 @@ impl Log {
             }
         }
         // A removed replica has no segments, which must not be reported as an empty range.
-        if self.with_state(|state, _| state.removed) {
+        if log.with_state(|state, _| state.removed) {
             return Err(Error::Refused("the replica was removed".into()));
         }
         // Be conservative: report the progress from before the read, and the decision and log start
         // from after it.
         let mut report = CompactionReport {
-            log_start: self.log_start(),
+            log_start: log.segments().log_start(),
             ..before
         };
-        report.state.decision = self.compaction().decision;
+        report.state.decision = log.compaction().decision;
         Ok((report, frames))
     }
-}
 
-impl Repair {
     /// The offsets to request from another replica, or `None` when the repair is complete.
     pub fn missing_offsets(&self) -> Option<Range<i64>> {
         let file = self.files.front()?;
         Some(self.next_offset.max(file.segment.first.next_offset)..file.last.next_offset)
     }
 
-    /// Applies a response from [`Log::batches_for_repair`]. Blocking.
+    /// Applies a response from [`Repair::batches_for_repair`]. Blocking.
     ///
     /// # Errors
     /// [`Error::Refused`] or [`Error::InvalidFrame`] if the source is currently unusable; try
@@ -185,8 +186,8 @@ impl Repair {
         let is_caught_up = done.covers(&own.reached.goal)
             && source_state.reached.goal.compact_below >= own.decision.cleaned.offset
             || self.log.shared.has_bug(Bug::RepairFromAny);
-        let has_all =
-            source.commit_index >= file.last.index && source.log_start <= self.log.log_start();
+        let has_all = source.commit_index >= file.last.index
+            && source.log_start <= self.log.segments().log_start();
         match is_caught_up && has_all && own.decision.goal.covers(&source_state.decision.goal) {
             true => Ok(()),
             false => Err(Error::Refused(

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use timberline_record::{Batch, BatchHeader, RecordRef, Result, Retained, Unpacked};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use super::Goal;
 use super::keys::{Hashed, KeyMap};
-use crate::bugs::{Bug, is_injected};
-use crate::index::Aborted;
+use crate::bugs::Bug;
+use crate::format::decision::Goal;
+use crate::format::index::Aborted;
 use crate::options::StoreOptions;
 
 /// The first offset of each aborted transaction, keyed by producer ID and marker offset.
@@ -94,8 +94,8 @@ impl Rule {
         let header = BatchHeader::decode(batch)?;
         let is_outside =
             header.next_offset() <= self.from || header.base_offset >= self.goal.compact_below;
-        let is_marker = header.is_control() && !is_injected(options, Bug::MarkerIsKey);
-        let is_aborted = self.aborted.has(&header) && !is_injected(options, Bug::SeeAborted);
+        let is_marker = header.is_control() && !Bug::MarkerIsKey.is_injected(options.bug);
+        let is_aborted = self.aborted.has(&header) && !Bug::SeeAborted.is_injected(options.bug);
         if is_outside || is_marker || is_aborted {
             return Ok(());
         }
@@ -107,7 +107,7 @@ impl Rule {
                 if let Some(key) = *key
                     && (self.from..self.goal.compact_below).contains(&record.offset)
                     && !self.keys.insert(key, record.offset)
-                    && !is_injected(options, Bug::TrustMappedResult)
+                    && !Bug::TrustMappedResult.is_injected(options.bug)
                 {
                     self.goal.compact_below = record.offset;
                     self.goal.purge_below = self.goal.purge_below.min(record.offset);
@@ -127,7 +127,7 @@ impl Rule {
         if header.base_offset >= self.goal.compact_below {
             return Ok(Retained::All);
         }
-        let left = match self.aborted.has(&header) && !is_injected(options, Bug::KeepAborted) {
+        let left = match self.aborted.has(&header) && !Bug::KeepAborted.is_injected(options.bug) {
             true => Retained::Nothing,
             false => {
                 let mut keys = Vec::new();
@@ -141,7 +141,7 @@ impl Rule {
             }
         };
         let is_last = header.next_offset() >= self.goal.compact_below
-            && !is_injected(options, Bug::DropLastBatch);
+            && !Bug::DropLastBatch.is_injected(options.bug);
         Ok(match left {
             Retained::Nothing if is_last && header.record_count == 0 => Retained::All,
             Retained::Nothing if is_last => Retained::Some(Batch::empty(
@@ -165,9 +165,9 @@ impl Rule {
         }
         let key = key.filter(|_| !batch.is_control());
         let newest = key.and_then(|key| self.keys.newest(key));
-        if newest
-            .is_some_and(|newest| newest > record.offset || is_injected(options, Bug::DropNewest))
-        {
+        if newest.is_some_and(|newest| {
+            newest > record.offset || Bug::DropNewest.is_injected(options.bug)
+        }) {
             return false;
         }
         if batch.is_control() || key.is_some() && !record.has_value {

@@ -5,11 +5,10 @@
 //! mapped but must not be accessed (SIGBUS).
 
 use std::fs::File;
-use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::slice;
 use std::sync::Arc;
+use std::{io, slice};
 
 use bytes::Bytes;
 use memmap2::{Advice, MmapOptions, MmapRaw};

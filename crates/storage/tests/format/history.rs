@@ -7,8 +7,8 @@ use bytes::Bytes;
 use timberline_record::{Batch, BatchBuilder, BatchOptions, Codec, ProducerStamp, TimestampType};
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{
-    Ages, Decision, EntryKind, FrameHeader, Goal, HardState, Log, LogConfig, Marker, ReplicaId,
-    ReplicaSpec, Store, StoreOptions, chain_seed,
+    Ages, Decision, EntryKind, FrameHeader, Goal, HardState, Install, LogConfig, Marker, Pass,
+    RaftLog, ReplicaId, ReplicaSpec, Snapshot, Store, StoreOptions, chain_seed,
 };
 use uuid::Uuid;
 
@@ -107,14 +107,14 @@ fn closing_mark(store: &Store) {
     store.finish_group_commit(mark);
 }
 
-fn vote(log: &Arc<Log>, term: u64, vote: u64) {
+fn vote(log: &Arc<RaftLog>, term: u64, vote: u64) {
     let commit = 0;
     log.set_hard_state(HardState { term, vote, commit });
 }
 
 /// Creates replica 5, a follower with two memberships in two terms and two segments. The second
 /// membership is uncommitted.
-fn change_members(store: &Store) -> Arc<Log> {
+fn change_members(store: &Store) -> Arc<RaftLog> {
     let log = store.create_replica(spec(5), config()).unwrap();
     let mut chain = chain_seed(spec(5).topic, spec(5).partition);
     let mut send = |kind, term, base_offset, payload: Bytes| {
@@ -253,7 +253,7 @@ pub(crate) fn write_installed() -> Tree {
     while let Some(seal) = sender.begin_seal() {
         sender.run_seal(seal).unwrap();
     }
-    let snapshot = from.snapshot(4).unwrap().unwrap();
+    let snapshot = Snapshot::take(&from, 4).unwrap().unwrap();
     assert_eq!(snapshot.manifest().segments.len(), 2);
 
     let fault = FaultDisk::new(1);
@@ -265,7 +265,7 @@ pub(crate) fn write_installed() -> Tree {
         .unwrap();
     run_pending_work(&store);
     store.checkpoint_now(false).unwrap();
-    let mut install = log.begin_install(snapshot.manifest().clone()).unwrap();
+    let mut install = Install::begin(&log, snapshot.manifest().clone()).unwrap();
     for missing in install.missing() {
         for range in missing.ranges {
             let len = (range.end - range.start) as usize;
@@ -275,7 +275,7 @@ pub(crate) fn write_installed() -> Tree {
         }
     }
     install.finish().unwrap();
-    log.install(install).unwrap();
+    Install::apply(&log, install).unwrap();
     log.append(3, EntryKind::Noop, Bytes::new(), 7_002).unwrap();
     run_pending_work(&store);
     closing_mark(&store);
@@ -400,7 +400,7 @@ pub(crate) fn write_compacted() -> Tree {
     log.append_batch(4, &batch(&["newest"], 1_003, None), 7_003)
         .unwrap();
     decide(3);
-    let mut pass = log.begin_pass().unwrap();
+    let mut pass = Pass::begin(&log).unwrap();
     while pass.step().unwrap().is_some() {}
     log.append_batch(4, &Batch::empty(4, 5, -1), 7_005).unwrap();
     decide(10);

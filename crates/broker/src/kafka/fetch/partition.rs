@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_kafka::messages::fetch;
 use timberline_kafka::{Code, Records};
-use timberline_node::{Ends, Isolation, Next, ReadOptions, Reader, Signal};
+use timberline_node::{Isolation, Next, OffsetBounds, ReadOptions, Reader, Signal};
 use timberline_proto::error::{ApiError, Reason};
 use uuid::Uuid;
 
@@ -88,7 +88,7 @@ pub(super) struct FetchPartition {
     reader: Option<Reader>,
     pending: Pending,
     /// The offsets in the last response.
-    reported: Option<Ends>,
+    reported: Option<OffsetBounds>,
 }
 
 impl FetchPartition {

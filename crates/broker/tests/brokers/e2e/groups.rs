@@ -7,7 +7,7 @@ use timberline_proto::v1::group_service_client::GroupServiceClient;
 use timberline_proto::v1::*;
 use timberline_record::{Batch, Limits};
 use timberline_storage::disk::{FaultDisk, RealDisk};
-use timberline_storage::{Error, Log, Store, StoreOptions};
+use timberline_storage::{Error, RaftLog, Store, StoreOptions};
 use tonic::transport::Channel;
 
 use super::disk::on;
@@ -39,10 +39,10 @@ async fn committed(groups: &mut GroupServiceClient<Channel>, group: &str) -> Opt
 }
 
 /// Whether a log has records of this group.
-fn contains_group(log: &Arc<Log>, group: &str) -> bool {
-    let mut cursor = log.cursor(log.log_start());
-    while cursor.offset() < log.high_watermark() {
-        for batch in log.read_blocking(&mut cursor, 1 << 20).unwrap() {
+fn contains_group(log: &Arc<RaftLog>, group: &str) -> bool {
+    let mut cursor = log.records().cursor(log.segments().log_start());
+    while cursor.offset() < log.records().high_watermark() {
+        for batch in log.records().read_blocking(&mut cursor, 1 << 20).unwrap() {
             let batch = Batch::parse(batch).unwrap();
             for record in batch.records(&Limits::stored()).unwrap() {
                 let value = record.unwrap().value.unwrap_or_default();

@@ -9,7 +9,7 @@ use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_state::metadata::table::id_bytes;
-use timberline_storage::{CompactionReport, FrameHeader, Log};
+use timberline_storage::{CompactionReport, FrameHeader, RaftLog, Repair};
 use uuid::Uuid;
 
 use super::frames::{RESPONSE_TIMEOUT, chunk_of, take_frame};
@@ -26,12 +26,12 @@ pub(crate) const BATCHES: &str = "internal.RepairBatches";
 /// Each chunk is fetched from the first broker that can supply it.
 pub(super) async fn repair(
     core: &Core,
-    log: &Arc<Log>,
+    log: &Arc<RaftLog>,
     below: i64,
     others: &[i32],
 ) -> Result<u64, ApiError> {
     let damaged = Arc::clone(log);
-    let Some(mut repair) = blocking(move || Ok(damaged.begin_repair(below))).await? else {
+    let Some(mut repair) = blocking(move || Ok(Repair::begin(&damaged, below))).await? else {
         return Ok(0);
     };
     let (mut bytes, mut consecutive_rejections) = (0, 0);
@@ -71,7 +71,7 @@ pub(super) async fn repair(
 async fn fetch(
     core: &Core,
     broker: i32,
-    log: &Log,
+    log: &RaftLog,
     offsets: Range<i64>,
 ) -> Result<(CompactionReport, Vec<(FrameHeader, Bytes)>), ApiError> {
     let malformed = |message: &str| ApiError::new(Reason::MalformedMessage, message);
@@ -124,9 +124,8 @@ pub(crate) async fn respond(
     let hosted = core.cluster.hosted(topic, wanted.partition);
     let hosted = hosted.ok_or_else(|| core.cluster.not_leader(topic, wanted.partition, None))?;
     blocking(move || {
-        let (report, frames) = hosted
-            .log
-            .batches_for_repair(wanted.from_offset..wanted.to_offset)?;
+        let (report, frames) =
+            Repair::batches_for_repair(&hosted.log, wanted.from_offset..wanted.to_offset)?;
         Ok(pb::RepairBatchesResponse {
             data: chunk_of(&frames, wanted.skip),
             report: Some(report_to(&report)),

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
-use timberline_storage::{FRAME_HEADER_LEN, FrameHeader, FramesOutcome, Log};
+use timberline_storage::{FRAME_HEADER_LEN, FrameHeader, FramesOutcome, RaftLog};
 use uuid::Uuid;
 
 use super::FRAMES;
@@ -153,7 +153,7 @@ pub(crate) async fn handle_request(
 
 /// Reads the requested frames, blocking the thread.
 fn read(
-    log: &Arc<Log>,
+    log: &Arc<RaftLog>,
     wanted: &pb::FramesRequest,
 ) -> Result<pb::FramesResponse, timberline_storage::Error> {
     let (commit_index, last_index) = (log.commit_index(), log.last_index());

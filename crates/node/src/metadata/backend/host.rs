@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use timberline_consensus::{ConfigEntry, Member};
-use timberline_storage::{Log, LogConfig, ReplicaId, ReplicaSpec};
+use timberline_storage::{LogConfig, RaftLog, ReplicaId, ReplicaSpec};
 use uuid::Uuid;
 
 use super::Backend;
@@ -21,7 +21,7 @@ use timberline_state::topic::config::TopicConfig;
 impl Backend {
     /// Opens or creates the topic's missing local replicas and removes them from `on_disk`. One
     /// failure does not affect the others.
-    pub(super) fn host(&self, topic: &Topic, on_disk: &mut HashMap<ReplicaId, Arc<Log>>) {
+    pub(super) fn host(&self, topic: &Topic, on_disk: &mut HashMap<ReplicaId, Arc<RaftLog>>) {
         let waiting = &self.committed.waiting;
         let config = self.config_of(topic);
         let handle = self.directory.by_id(topic.id).unwrap_or_else(|| {
@@ -143,7 +143,7 @@ impl Backend {
         number: i32,
         partition: &table::Partition,
         replica: u64,
-        on_disk: &mut HashMap<ReplicaId, Arc<Log>>,
+        on_disk: &mut HashMap<ReplicaId, Arc<RaftLog>>,
     ) -> Result<Option<Arc<Partition>>, Error> {
         let config = self.log_config(&self.config_of(topic));
         let spec = ReplicaSpec {
@@ -234,7 +234,7 @@ impl Backend {
     }
 
     /// Creates a missing replica.
-    fn create_replica(&self, spec: ReplicaSpec, config: LogConfig) -> Result<Arc<Log>, Error> {
+    fn create_replica(&self, spec: ReplicaSpec, config: LogConfig) -> Result<Arc<RaftLog>, Error> {
         let log = self.store.create_replica(spec, config)?;
         let possible_loss = self.possible_loss.as_ref();
         if let Some(possible_loss) =

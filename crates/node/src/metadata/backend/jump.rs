@@ -105,7 +105,7 @@ impl Backend {
 
     /// Trims the metadata log if it is too long or damaged.
     pub(super) fn trim_if_needed(&self) {
-        if is_long(&self.log) || !self.log.quarantined().is_empty() {
+        if is_long(&self.log) || !self.log.segments().quarantined().is_empty() {
             self.trim();
         }
     }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use prost::Message;
 use timberline_consensus::{NodeId, Timing};
 use timberline_proto::internal as pb;
-use timberline_storage::{EntryKind, EntryRef, Log, ReplicaId, Store};
+use timberline_storage::{EntryKind, EntryRef, RaftLog, ReplicaId, Store};
 
 use self::injected::Bug;
 use super::committed::{Committed, delete_replica};
@@ -64,7 +64,7 @@ impl ReplicaHost for Shards {
 /// The metadata backend, before it is moved to its thread.
 pub(crate) struct Backend {
     pub(crate) broker_id: i32,
-    pub(crate) log: Arc<Log>,
+    pub(crate) log: Arc<RaftLog>,
     pub(crate) store: Store,
     pub(crate) committed: Arc<Committed>,
     pub(crate) directory: Arc<Directory>,
@@ -109,7 +109,7 @@ impl Backend {
     /// [`Error::Metadata`] if the log cannot be decoded, in which case nothing is served or
     /// deleted. If damage makes the rest of the log unreadable, that part is fetched from other
     /// brokers.
-    pub(crate) fn recover(&mut self, found: Vec<Arc<Log>>) -> Result<(), Error> {
+    pub(crate) fn recover(&mut self, found: Vec<Arc<RaftLog>>) -> Result<(), Error> {
         if self.is_only_member() {
             // The only voter is a majority, so every recovered entry is committed.
             self.log.commit_to(self.log.last_index());
@@ -123,7 +123,7 @@ impl Backend {
         {
             return replayed;
         }
-        let mut on_disk: HashMap<ReplicaId, Arc<Log>> = found
+        let mut on_disk: HashMap<ReplicaId, Arc<RaftLog>> = found
             .into_iter()
             .map(|log| (log.spec().replica, log))
             .collect();
@@ -164,7 +164,7 @@ impl Backend {
     /// the metadata.
     fn restore_lost_partitions(
         &mut self,
-        on_disk: &HashMap<ReplicaId, Arc<Log>>,
+        on_disk: &HashMap<ReplicaId, Arc<RaftLog>>,
     ) -> Result<(), Error> {
         let snapshot = {
             let table = self.committed.table.read();
@@ -198,7 +198,7 @@ impl Backend {
     /// Quarantines replicas that belong to no known topic. The local metadata may be stale after a
     /// crash, so deletion and reporting wait until it is verified to be current
     /// ([`Committed::delete_obsolete`]).
-    fn quarantine_unknown(&self, on_disk: &HashMap<ReplicaId, Arc<Log>>) {
+    fn quarantine_unknown(&self, on_disk: &HashMap<ReplicaId, Arc<RaftLog>>) {
         for (replica, log) in on_disk {
             let spec = log.spec();
             tracing::debug!(%replica, topic = %spec.topic, partition = spec.partition,
@@ -276,7 +276,7 @@ impl Backend {
     }
 
     fn has(&self, bug: Bug) -> bool {
-        self.injected_bug == Some(bug)
+        bug.is_injected(self.injected_bug)
     }
 
     fn topics(&self) -> Vec<Arc<Topic>> {

@@ -11,10 +11,10 @@ use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_proto::internal::console_browse_request::From;
 use timberline_record::{Batch, BatchHeader, Header, Limits, Record};
-use timberline_storage::Log;
+use timberline_storage::{OffsetBounds, RaftLog};
 
 use crate::api_errors;
-use crate::partition::{Ends, Partition};
+use crate::partition::Partition;
 use crate::session::{Operation, Session, blocking};
 
 /// Maximum headers shown per record, and bytes per header.
@@ -53,7 +53,7 @@ struct Scan {
 }
 
 impl Scan {
-    fn run(&mut self, ends: Ends) -> Result<pb::ConsoleBrowseResponse, ApiError> {
+    fn run(&mut self, ends: OffsetBounds) -> Result<pb::ConsoleBrowseResponse, ApiError> {
         let mut from = start_offset(&self.partition.log, ends, self.request.from)?;
         let (end, limit) = (ends.high_watermark, self.request.records.max(0) as usize);
         let (mut records, next_offset) = self.read(from, end, limit, false)?;
@@ -98,10 +98,10 @@ impl Scan {
     ) -> Result<(Vec<pb::ConsoleRecord>, i64), ApiError> {
         let invalid = |error| api_errors::from_record(&error);
         let log = Arc::clone(&self.partition.log);
-        let (mut cursor, mut found) = (log.cursor(from), Vec::new());
+        let (mut cursor, mut found) = (log.records().cursor(from), Vec::new());
         while cursor.offset() < to {
             let offset = cursor.offset();
-            let batches = match log.read_blocking(&mut cursor, READ_BYTES) {
+            let batches = match log.records().read_blocking(&mut cursor, READ_BYTES) {
                 Ok(batches) if batches.is_empty() => break,
                 Ok(batches) => batches,
                 // Return the records before the damage. The next request reports the error.
@@ -176,7 +176,11 @@ impl Scan {
 }
 
 /// Resolves a listing's start offset. Blocking.
-fn start_offset(log: &Arc<Log>, ends: Ends, from: Option<From>) -> Result<i64, ApiError> {
+fn start_offset(
+    log: &Arc<RaftLog>,
+    ends: OffsetBounds,
+    from: Option<From>,
+) -> Result<i64, ApiError> {
     let (start, end) = (ends.log_start, ends.high_watermark);
     Ok(match from {
         Some(From::Offset(offset)) if offset < start || offset > end => {
@@ -185,7 +189,7 @@ fn start_offset(log: &Arc<Log>, ends: Ends, from: Option<From>) -> Result<i64, A
         Some(From::Offset(offset)) => offset,
         Some(From::TimestampMs(i64::MIN)) => start,
         Some(From::TimestampMs(time)) => {
-            let found = log.offset_for_time(time);
+            let found = log.records().offset_for_time(time);
             let found = found.map_err(|error| api_errors::from_storage(&error))?;
             found.map_or(end, |(offset, _)| offset)
         }

@@ -71,9 +71,9 @@ fn own_roles(core: &Core) -> Vec<pb::ConsoleRole> {
                 leader: leadership.leader,
                 last_index: log.last_index(),
                 commit_index: log.commit_index(),
-                log_start_offset: log.log_start(),
-                high_watermark: log.high_watermark(),
-                size_bytes: log.size_bytes(),
+                log_start_offset: log.segments().log_start(),
+                high_watermark: log.records().high_watermark(),
+                size_bytes: log.segments().size_bytes(),
             });
         }
     }
@@ -106,12 +106,12 @@ pub(super) async fn replicas(
         let log = &partition.log;
         pb::ConsoleReplica {
             partition: partition.number,
-            log_start_offset: log.log_start(),
-            high_watermark: log.high_watermark(),
-            end_offset: log.end_offset(),
-            size_bytes: log.size_bytes(),
-            segments: log.segments() as i32,
-            quarantined: log.quarantined().len() as i32,
+            log_start_offset: log.segments().log_start(),
+            high_watermark: log.records().high_watermark(),
+            end_offset: log.segments().end_offset(),
+            size_bytes: log.segments().size_bytes(),
+            segments: log.segments().count() as i32,
+            quarantined: log.segments().quarantined().len() as i32,
             compaction: session.core().compaction_status(&topic, &partition),
         }
     });

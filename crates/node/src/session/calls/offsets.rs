@@ -142,6 +142,7 @@ fn look_up(session: &Session, item: ListOffsetsItem) -> Result<ListOffsetsResult
         Some(At::Latest(true)) => (ends.high_watermark, None),
         Some(At::Stable(true)) => (ends.stable, None),
         Some(At::TimestampMs(time)) => log
+            .records()
             .offset_for_time(time)
             .map_err(|error| api_errors::from_storage(&error))?
             .map_or_else(
@@ -149,6 +150,7 @@ fn look_up(session: &Session, item: ListOffsetsItem) -> Result<ListOffsetsResult
                 |(offset, found)| (offset, Some(found)),
             ),
         Some(At::NewestTime(true)) => log
+            .records()
             .newest_time()
             .map_err(|error| api_errors::from_storage(&error))?
             .map_or_else(

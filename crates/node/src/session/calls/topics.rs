@@ -12,13 +12,14 @@ use timberline_state::metadata::plan::{self, NewTopic, PERSISTED_GENERATIONS_LEV
 use timberline_state::metadata::table::{Topic, id_bytes};
 use timberline_state::topic::config::{KEYS, Key, is_compact_policy};
 use timberline_state::topic::name::is_internal;
+use timberline_storage::OffsetBounds;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::describe::describe_topic;
 use crate::api_errors;
 use crate::core::Core;
-use crate::partition::{Ends, Outcome, TopicHandle};
+use crate::partition::{Outcome, TopicHandle};
 use crate::session::{Operation, Session};
 use crate::shard::Work;
 
@@ -274,7 +275,7 @@ type Trim = Result<Option<oneshot::Receiver<Outcome>>, ApiError>;
 /// Proposes a trim. Returns no receiver when only validating.
 fn start_trim(core: &Core, topic: &TopicHandle, item: &TrimPartition, check_only: bool) -> Trim {
     let partition = core.led_partition(topic, item.partition)?;
-    let Ends {
+    let OffsetBounds {
         log_start,
         high_watermark,
         ..
@@ -318,7 +319,7 @@ async fn finish_trim(topic: &TopicHandle, number: i32, started: Trim) -> TrimRes
         partition: number,
         log_start_offset: topic
             .local_partition(number)
-            .map_or(0, |partition| partition.log.log_start()),
+            .map_or(0, |partition| partition.log.segments().log_start()),
         error: outcome.err().map(|error| error.to_item()),
     }
 }
@@ -326,16 +327,20 @@ async fn finish_trim(topic: &TopicHandle, number: i32, started: Trim) -> TrimRes
 fn partition_states(core: &Core, handle: &TopicHandle) -> Vec<PartitionState> {
     let states = handle.hosted().into_iter().map(|partition| {
         let log = &partition.log;
-        let quarantined = log.quarantined().into_iter().map(|range| OffsetRange {
-            from: range.start,
-            to: range.end,
-        });
+        let quarantined = log
+            .segments()
+            .quarantined()
+            .into_iter()
+            .map(|range| OffsetRange {
+                from: range.start,
+                to: range.end,
+            });
         PartitionState {
             partition: partition.number,
-            log_start_offset: log.log_start(),
-            high_watermark: log.high_watermark(),
-            size_bytes: log.size_bytes() as i64,
-            segments: log.segments() as i32,
+            log_start_offset: log.segments().log_start(),
+            high_watermark: log.records().high_watermark(),
+            size_bytes: log.segments().size_bytes() as i64,
+            segments: log.segments().count() as i32,
             leader_epoch: partition.leader_epoch(),
             quarantined: quarantined.collect(),
             compaction: core.compaction_status(handle, &partition),

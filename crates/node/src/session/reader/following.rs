@@ -71,7 +71,7 @@ impl Following {
         if partition.leader_state().is_local || core.cluster.is_local_replica_in_sync(partition) {
             self.in_sync_at = now;
         }
-        self.ahead_since = match offset > partition.log.end_offset() {
+        self.ahead_since = match offset > partition.log.segments().end_offset() {
             true => self.ahead_since.or(Some(now)),
             false => None,
         };

@@ -23,7 +23,8 @@ use super::{Confirmation, Operation, Resource, Session, blocking};
 use crate::activity::Fetcher;
 use crate::api_errors;
 use crate::core::Core;
-use crate::partition::{Ends, Partition, Signal, TopicHandle};
+use crate::partition::{Partition, Signal, TopicHandle};
+use timberline_storage::OffsetBounds;
 
 /// Number of consecutive empty reads below the high watermark after which the reader fails. One can
 /// result from the log start moving during a read; repeated ones mean that data is missing.
@@ -202,7 +203,7 @@ impl Reader {
         }
         Ok(Reader {
             core: Arc::clone(core),
-            cursor: partition.log.cursor(options.offset),
+            cursor: partition.log.records().cursor(options.offset),
             partition,
             following,
             waiting: false,
@@ -238,7 +239,7 @@ impl Reader {
 
     /// Moves the reader to another offset.
     pub fn seek(&mut self, offset: i64) {
-        self.cursor = self.partition.log.cursor(offset);
+        self.cursor = self.partition.log.records().cursor(offset);
         self.end_confirmed = false;
     }
 
@@ -248,7 +249,7 @@ impl Reader {
     }
 
     /// The partition's start and end offsets.
-    pub fn ends(&self) -> Ends {
+    pub fn ends(&self) -> OffsetBounds {
         self.partition.ends()
     }
 
@@ -298,7 +299,7 @@ impl Reader {
         let log = &partition.log;
         let offset = self.cursor.offset();
         // Only a leader that has committed in its term knows the end of the log.
-        if offset > log.end_offset()
+        if offset > log.segments().end_offset()
             && !follows
             && (leadership.committed_in_term || !leadership.is_local)
         {
@@ -327,14 +328,16 @@ impl Reader {
         // Read only as far as the aborted transactions are known.
         let end = known.as_ref().map_or(i64::MAX, |known| known.to);
         let (before, end) = (self.cursor.clone(), end.min(self.end()));
-        match log.read_to(&mut self.cursor, end, max_bytes) {
+        match log.records().read_to(&mut self.cursor, end, max_bytes) {
             Ok(ReadOutcome::Batches(batches)) if batches.is_empty() => self.handle_empty_read(),
             Ok(ReadOutcome::Batches(mut batches)) => {
-                if self.isolation != Isolation::Uncommitted && log.may_have_aborted(offset) {
+                if self.isolation != Isolation::Uncommitted
+                    && log.records().may_have_aborted(offset)
+                {
                     let to = self.cursor.offset();
                     let aborted = match known {
                         Some(known) => Ok(AbortedOutcome::Known(known.found)),
-                        None => log.aborted(offset, to),
+                        None => log.records().aborted(offset, to),
                     };
                     match aborted {
                         Ok(AbortedOutcome::Known(aborted)) => {
@@ -378,7 +381,7 @@ impl Reader {
             self.partition.fetches.record(
                 fetcher,
                 (from, self.offset()),
-                (log.log_start(), log.high_watermark()),
+                (log.segments().log_start(), log.records().high_watermark()),
             );
         }
     }
@@ -397,7 +400,7 @@ impl Reader {
         let offset = self.cursor.offset();
         let log = &self.partition.log;
         if self.empty_reads < EMPTY_READS_MAX {
-            self.cursor = log.cursor(offset);
+            self.cursor = log.records().cursor(offset);
             return Ok(Next::Again);
         }
         // A deleted topic's log is empty.

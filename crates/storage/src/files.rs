@@ -1,0 +1,273 @@
+//! The files of a data directory: segments, their descriptors, the reuse pool, reserved space and
+//! the failure status. This layer knows nothing about logs.
+
+pub(crate) mod age;
+pub(crate) mod descriptors;
+pub(crate) mod dirs;
+pub(crate) mod failed_writes;
+pub(crate) mod handles;
+pub(crate) mod pool;
+pub(crate) mod segment;
+pub(crate) mod spare;
+pub(crate) mod trusted;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::bugs::Bug;
+use crate::disk::Disk;
+use crate::error::{Error, Result, full_or};
+use crate::files::dirs::Dirs;
+use crate::files::failed_writes::FailedWrites;
+use crate::files::handles::Handles;
+use crate::files::pool::Pool;
+use crate::files::spare::{Allowance, Spare};
+use crate::ids::{FileId, ReplicaId, ReplicaSpec};
+use crate::options::StoreOptions;
+
+/// Receives durability notifications on storage threads. Implementations must not block or call
+/// back into the log.
+pub trait Listener: Send + Sync {
+    /// Reports that each listed replica's entries are durable up to the given index. Also called
+    /// with an unchanged index when a hard state becomes durable; see [`RaftLog::durability`].
+    fn durable(&self, updates: &[(ReplicaId, u64)]);
+    /// Reports a fatal error. Nothing becomes durable until a restart.
+    fn poisoned(&self, reason: &str);
+    /// Reports the duration of a sync.
+    fn synced(&self, kind: SyncKind, elapsed: Duration) {
+        let _ = (kind, elapsed);
+    }
+}
+
+/// The background threads, as far as this layer needs them.
+pub(crate) trait Background: std::fmt::Debug + Send + Sync {
+    fn want_checkpoint(&self);
+    fn wake_all(&self);
+}
+
+/// The kind of a sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SyncKind {
+    /// A group commit in the journal.
+    Journal,
+    /// A direct sync of one segment, bypassing the journal.
+    Direct,
+    /// A sync of one segment during a checkpoint.
+    Checkpoint,
+    /// A sync of the checkpoint table.
+    Table,
+}
+
+/// Shared by the store, its logs and its threads.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) dir: PathBuf,
+    pub(crate) options: StoreOptions,
+    pub(crate) dirs: Dirs,
+    pub(crate) handles: Handles,
+    pub(crate) spare: Spare,
+    pub(crate) pool: Pool,
+    pub(crate) failed_writes: FailedWrites,
+    background: Arc<dyn Background>,
+    /// Held while a checkpoint captures the logs.
+    pub(crate) capturing: Mutex<()>,
+    /// The number of checkpoints started. `captured_durably` is the number of the last durable
+    /// checkpoint.
+    pub(crate) captures: AtomicU64,
+    pub(crate) captured_durably: AtomicU64,
+    /// The number of producers evicted before their expiry. `producer_dropped_ms` is the time of
+    /// the last eviction.
+    pub(crate) producers_dropped: AtomicU64,
+    /// Memory held by non-durable frames across all logs, in bytes.
+    pub(crate) held_bytes: Arc<AtomicU64>,
+    pub(crate) producer_dropped_ms: AtomicI64,
+    /// Set when a segment file was not found, until all segments have been checked.
+    pub(crate) saw_missing_file: AtomicBool,
+    next_file: AtomicU64,
+
+    poison: OnceLock<String>,
+    listener: OnceLock<ListenerHandle>,
+}
+
+/// Wraps a listener to implement `Debug`.
+struct ListenerHandle(Arc<dyn Listener>);
+
+impl std::fmt::Debug for ListenerHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Listener")
+    }
+}
+
+impl Shared {
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+        options: StoreOptions,
+        background: Arc<dyn Background>,
+    ) -> Shared {
+        Shared {
+            disk,
+            dir,
+            dirs: Dirs::default(),
+            handles: Handles::new(options.open_files_max),
+            spare: Spare::new(options.spare_bytes),
+            pool: Pool::default(),
+            failed_writes: FailedWrites::default(),
+            background,
+            saw_missing_file: AtomicBool::new(false),
+            capturing: Mutex::default(),
+            captures: AtomicU64::new(0),
+            captured_durably: AtomicU64::new(0),
+            producers_dropped: AtomicU64::new(0),
+            held_bytes: Arc::default(),
+            producer_dropped_ms: AtomicI64::new(i64::MIN),
+            options,
+            next_file: AtomicU64::new(1),
+
+            poison: OnceLock::new(),
+            listener: OnceLock::new(),
+        }
+    }
+
+    /// Returns the free bytes and path of the data directory or the logs directory, whichever has
+    /// less space.
+    pub(crate) fn least_free(&self) -> Option<(u64, PathBuf)> {
+        let free = |dir: PathBuf| Some((self.disk.free_bytes(&dir).ok()?, dir));
+        let dirs = [self.dir.clone(), self.logs_dir()];
+        dirs.into_iter().filter_map(free).min()
+    }
+
+    /// The directory that contains one segment directory per topic.
+    pub(crate) fn logs_dir(&self) -> PathBuf {
+        self.dir.join("logs")
+    }
+
+    /// A segment's path: `logs/TOPIC-ID/PARTITION-FILE.seg`.
+    pub(crate) fn segment_path(&self, spec: &ReplicaSpec, file: FileId) -> PathBuf {
+        self.logs_dir()
+            .join(spec.topic.simple().to_string())
+            .join(format!("{:05}-{:016x}.seg", spec.partition, file.0))
+    }
+
+    /// The path of the file with a snapshot installation's checkpoint row.
+    pub(crate) fn install_path(&self, spec: &ReplicaSpec, file: FileId) -> PathBuf {
+        self.segment_path(spec, file).with_extension("ins")
+    }
+
+    pub(crate) fn create_topic_dir(&self, dir: &Path) -> Result<()> {
+        self.disk
+            .create_dir(dir)
+            .map_err(|e| full_or(e, 4096, Error::io(format!("creating {}", dir.display()))))?;
+        self.dirs.changed(&self.logs_dir());
+        Ok(())
+    }
+
+    /// Refills the reserved space if the disk has room.
+    pub(crate) fn refill_spare(&self) {
+        if let Err(error) = self.spare.fill(&*self.disk, &self.dir) {
+            tracing::debug!(%error, "could not reserve spare disk space");
+        }
+    }
+
+    /// Runs `work`, and retries on a full disk after freeing pooled files and then reserved space.
+    pub(crate) fn with_spare<T>(
+        &self,
+        need: Allowance,
+        mut work: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
+        loop {
+            match work() {
+                Err(Error::StorageFull { wanted })
+                    if self.free_pooled_file()
+                        || self.spare.release(&*self.disk, &self.dir, wanted, need) => {}
+                other => return other,
+            }
+        }
+    }
+
+    /// Allocates a file ID. The caller holds the log state lock until the segment is added, so a
+    /// checkpoint that reads the counter before the logs misses no segment.
+    pub(crate) fn allocate_file(&self) -> FileId {
+        FileId(self.next_file.fetch_add(1, Ordering::AcqRel))
+    }
+
+    pub(crate) fn next_file(&self) -> u64 {
+        self.next_file.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_next_file(&self, next: u64) {
+        self.next_file.store(next, Ordering::Release);
+    }
+
+    pub(crate) fn poisoned(&self) -> Option<&str> {
+        self.poison.get().map(String::as_str)
+    }
+
+    /// Returns an error if the store is poisoned.
+    pub(crate) fn check_poison(&self) -> Result<()> {
+        match self.poisoned() {
+            None => Ok(()),
+            Some(reason) => Err(Error::Poisoned {
+                why: reason.to_owned(),
+            }),
+        }
+    }
+
+    /// Makes the directory read-only. A failed sync cannot be retried, because the page cache may
+    /// show bytes that the disk lacks.
+    pub(crate) fn poison(&self, why: String) {
+        if self.poison.set(why.clone()).is_ok() {
+            tracing::error!(dir = %self.dir.display(), %why, "writing stops until a restart");
+            if let Some(listener) = self.listener.get() {
+                listener.0.poisoned(&why);
+            }
+        }
+        self.background.wake_all();
+    }
+
+    /// Poisons the store because a file in use for writing was deleted externally.
+    pub(crate) fn poison_for_deletion(&self, path: &Path) {
+        let path = path.display();
+        self.poison(format!("{path} was deleted while the broker was running"));
+    }
+
+    /// Poisons the store if `result` is an error, and returns it.
+    pub(crate) fn fatal<T>(&self, result: Result<T>) -> Result<T> {
+        if let Err(error) = &result {
+            self.poison(error.to_string());
+        }
+        result
+    }
+
+    pub(crate) fn has_bug(&self, bug: Bug) -> bool {
+        bug.is_injected(self.options.bug)
+    }
+
+    pub(crate) fn want_checkpoint(&self) {
+        self.background.want_checkpoint();
+    }
+
+    /// Sets the listener. Fails if one is already set.
+    pub(crate) fn listen(&self, listener: Arc<dyn Listener>) -> Result<()> {
+        self.listener
+            .set(ListenerHandle(listener))
+            .map_err(|_| Error::Refused("the store is already running".into()))
+    }
+
+    pub(crate) fn report_durable(&self, updates: &[(ReplicaId, u64)]) {
+        if let Some(listener) = self.listener.get().filter(|_| !updates.is_empty()) {
+            listener.0.durable(updates);
+        }
+    }
+
+    pub(crate) fn report_sync(&self, kind: SyncKind, elapsed: Duration) {
+        if let Some(listener) = self.listener.get() {
+            listener.0.synced(kind, elapsed);
+        }
+    }
+}

@@ -1,0 +1,709 @@
+//! A segment file, its index, and its written, synced and verified positions.
+//!
+//! Invariants:
+//! - Bytes below `end` are never overwritten.
+//! - Slices cover only ranges that this process wrote or verified.
+//! - A footer does not overwrite truncated bytes while slices of them may exist.
+//! - The handle and map are opened on demand and may be evicted, but never with unsynced bytes,
+//!   because a write-back error would be lost.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::disk::{DiskFile, MappedFile, OpenMode};
+use crate::error::{Error, Result, full_or};
+use crate::files::Shared;
+use crate::files::age::SegmentAge;
+use crate::files::trusted::TrustedFrom;
+use crate::format::file_header::{FIRST_FRAME, FileHeader};
+use crate::format::index::{PayloadSummary, SparseIndex};
+use crate::format::kind::SegmentKind;
+use crate::format::position::LogPosition;
+use crate::format::ranges::Ranges;
+use crate::format::scan::FrameScan;
+use crate::ids::FileId;
+
+/// The unit of early write-back in bytes. A partial page would be written twice.
+pub(crate) const PAGE: u64 = 4096;
+/// Zeros that pad the rest of a memory page after a frame.
+static ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
+/// First extent reserved for a new segment, in bytes.
+const EXTENT_MIN: u64 = 16 << 10;
+/// The growth step of a map in bytes. Each map stays alive as long as its slices do.
+const MAP_STEP: u32 = 64 << 20;
+/// Largest extent reserved at a time, in bytes.
+const EXTENT_MAX: u64 = 32 << 20;
+
+/// A range of unreadable offsets and its byte positions in the segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DamagedRange {
+    pub(crate) pos: (u64, u64),
+    pub(crate) offsets: (i64, i64),
+    pub(crate) reason: String,
+}
+
+/// An open file and its memory map, which is created on demand.
+#[derive(Debug)]
+pub(crate) struct Handle {
+    pub(crate) file: Arc<dyn DiskFile>,
+    map: OnceLock<Arc<dyn MappedFile>>,
+}
+
+/// Tracks live maps for [`Segment::is_truncated_range_mapped`] and
+/// [`Segment::release_if_unreferenced`].
+#[derive(Debug, Default)]
+struct Maps {
+    /// Maps created since the last truncation.
+    made: Vec<Weak<dyn MappedFile>>,
+    /// Maps whose slices may include truncated bytes.
+    truncated: Vec<Weak<dyn MappedFile>>,
+}
+
+/// A segment file of a live log.
+#[derive(Debug)]
+pub(crate) struct Segment {
+    pub(crate) id: FileId,
+    /// The log position just before the segment's first entry.
+    pub(crate) first: LogPosition,
+    pub(crate) path: PathBuf,
+    /// Whether the segment is compacted.
+    pub(crate) kind: SegmentKind,
+    /// Whether the segment was replaced. Readers must then look up their offsets again.
+    replaced: AtomicBool,
+    /// The length of the memory map in bytes. The map covers all frames.
+    map_len: AtomicU64,
+    /// The position after the last frame.
+    end: AtomicU64,
+    /// The end of the reserved space. Only the writer changes it.
+    reserved: AtomicU64,
+    /// The position up to which the segment is synced.
+    synced: AtomicU64,
+    /// Write-back has been requested up to this position.
+    written_back: AtomicU64,
+    sealed: AtomicBool,
+    /// Whether the segment is recorded durably in the journal or a checkpoint table, so that its
+    /// predecessor can be sealed.
+    recorded: AtomicBool,
+    /// Set when the file is being deleted, so that work in progress on it can be abandoned.
+    deleted: AtomicBool,
+    /// Whether the file may be reused within its topic after deletion.
+    reusable: AtomicBool,
+    /// Whether the last batch was replicated from a leader.
+    follower: AtomicBool,
+    /// This process wrote all bytes from this position to `end`, and has not evicted them from the
+    /// page cache.
+    trusted_from: TrustedFrom,
+    verified: Mutex<Ranges>,
+    damaged: Mutex<Vec<DamagedRange>>,
+    index: Mutex<Option<Arc<SparseIndex>>>,
+    handle: Mutex<Option<Arc<Handle>>>,
+    maps: Mutex<Maps>,
+    /// Held while the file is synced.
+    syncing: Mutex<()>,
+    /// The age of the segment's records.
+    pub(crate) age: SegmentAge,
+    used: AtomicBool,
+    /// Whether the segment is in the registry of open handles.
+    pub(crate) listed: AtomicBool,
+}
+
+impl Segment {
+    /// Creates a segment for an existing file, with no verified ranges.
+    pub(crate) fn existing(
+        id: FileId,
+        first: LogPosition,
+        path: PathBuf,
+        end: u64,
+        sealed: bool,
+        map_len: u64,
+    ) -> Segment {
+        Segment {
+            id,
+            first,
+            path,
+            kind: SegmentKind::Uncompacted,
+            replaced: AtomicBool::new(false),
+            map_len: AtomicU64::new(map_len.max(end)),
+            end: AtomicU64::new(end),
+            reserved: AtomicU64::new(end),
+            synced: AtomicU64::new(end),
+            written_back: AtomicU64::new(0),
+            sealed: AtomicBool::new(sealed),
+            recorded: AtomicBool::new(true),
+            deleted: AtomicBool::new(false),
+            reusable: AtomicBool::new(false),
+            follower: AtomicBool::new(false),
+            trusted_from: TrustedFrom::new(end),
+            verified: Mutex::default(),
+            damaged: Mutex::default(),
+            index: Mutex::new(None),
+            handle: Mutex::new(None),
+            maps: Mutex::default(),
+            syncing: Mutex::new(()),
+            age: SegmentAge::new(false),
+            used: AtomicBool::new(true),
+            listed: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn with_kind(self, kind: SegmentKind) -> Segment {
+        Segment { kind, ..self }
+    }
+
+    /// Creates the file, reserves its first extent and writes its header, without syncing. Set
+    /// `may_reuse` to allow a pooled file when the segment is likely to fill.
+    pub(crate) fn create(
+        shared: &Shared,
+        header: &FileHeader,
+        map_len: u64,
+        may_reuse: bool,
+    ) -> Result<Segment> {
+        let path = shared.segment_path(&header.spec, header.id);
+        let context = || Error::io(format!("creating {}", path.display()));
+        let dir = path.parent().map(PathBuf::from).unwrap_or_default();
+        let reused = may_reuse.then(|| shared.take_from_pool(header, map_len));
+        let (file, reserved) = match reused.flatten() {
+            Some(file) => {
+                let len = file.len().unwrap_or(0);
+                (file, len / PAGE * PAGE)
+            }
+            None => (new_file(shared, &path, &dir)?, EXTENT_MIN),
+        };
+        let encoded = header.encode();
+        let rest = rest_of_page(shared, 0, encoded.len() as u64);
+        if let Err(e) = file.write_at(0, &[&encoded, rest]) {
+            let _ = shared.disk.remove_file(&path);
+            // No space was reserved for a file reused from the pool, so this write may find the
+            // disk full.
+            return Err(full_or(e, PAGE, context()));
+        }
+        shared.dirs.changed(&dir);
+        let segment = Segment {
+            trusted_from: TrustedFrom::new(FIRST_FRAME),
+            age: SegmentAge::new(true),
+            index: Mutex::new(Some(Arc::new(SparseIndex::new()))),
+            reserved: AtomicU64::new(reserved),
+            synced: AtomicU64::new(0),
+            recorded: AtomicBool::new(false),
+            ..Segment::existing(
+                header.id,
+                header.continues_from,
+                path.clone(),
+                FIRST_FRAME,
+                false,
+                map_len,
+            )
+        };
+        *segment.handle.lock() = Some(Arc::new(Handle {
+            file,
+            map: OnceLock::new(),
+        }));
+        Ok(segment)
+    }
+
+    pub(crate) fn name(&self) -> String {
+        self.path.display().to_string()
+    }
+
+    pub(crate) fn end(&self) -> u64 {
+        self.end.load(Ordering::Acquire)
+    }
+
+    /// Logically truncates the segment at `end`.
+    pub(crate) fn truncate_at(&self, end: u64) {
+        self.end.store(end, Ordering::Release);
+        // New slices use a new map and end before the truncation point.
+        let mut handle = self.handle.lock();
+        if let Some(open) = handle.as_ref() {
+            *handle = Some(Arc::new(Handle {
+                file: open.file.clone(),
+                map: OnceLock::new(),
+            }));
+        }
+        drop(handle);
+        let mut maps = self.maps.lock();
+        let made = std::mem::take(&mut maps.made);
+        maps.truncated.extend(made);
+        drop(maps);
+        let mut index = self.index.lock();
+        if let Some(index) = index.as_mut() {
+            Arc::make_mut(index).truncate(end);
+        }
+    }
+
+    /// Whether a reader may still hold truncated bytes.
+    pub(crate) fn is_truncated_range_mapped(&self) -> bool {
+        let mut maps = self.maps.lock();
+        maps.truncated.retain(|map| map.strong_count() > 0);
+        !maps.truncated.is_empty()
+    }
+
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.sealed.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_sealed(&self) {
+        self.sealed.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.recorded.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_recorded(&self) {
+        self.recorded.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.replaced.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_replaced(&self) {
+        self.replaced.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.deleted.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_deleted(&self) {
+        self.deleted.store(true, Ordering::Release);
+        self.synced_to(u64::MAX);
+    }
+
+    /// Whether the file can be reused. It must be sealed, because the footer records its highest
+    /// index.
+    pub(crate) fn is_reusable(&self) -> bool {
+        self.reusable.load(Ordering::Acquire) && self.is_sealed() && self.damaged.lock().is_empty()
+    }
+
+    pub(crate) fn allow_reuse(&self) {
+        self.reusable.store(true, Ordering::Release);
+    }
+
+    /// Drops the segment. Returns true if no other reference or slice remains.
+    pub(crate) fn release_if_unreferenced(self: Arc<Self>) -> bool {
+        let Some(Segment { handle, maps, .. }) = Arc::into_inner(self) else {
+            return false;
+        };
+        drop(handle);
+        let Maps {
+            made,
+            truncated: cut,
+        } = maps.into_inner();
+        made.iter().chain(&cut).all(|map| map.strong_count() == 0)
+    }
+
+    /// Scans the file up to `end`, rejecting frames from its previous use.
+    pub(crate) fn scan<'a>(
+        &self,
+        file: &'a dyn DiskFile,
+        end: u64,
+        from_device: bool,
+    ) -> FrameScan<'a> {
+        FrameScan::new(file, self.name(), end, from_device).after(self.first.index)
+    }
+
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.synced.load(Ordering::Acquire) < self.end() && !self.is_missing()
+    }
+
+    /// Takes the full dirty pages for write-back once they total `after` bytes. Leaving them to the
+    /// checkpoint would delay journal syncs. Each range is returned once.
+    pub(crate) fn take_write_back(&self, after: u64) -> Option<(u64, u64)> {
+        let to = self.end() / PAGE * PAGE;
+        let requested = self.written_back.load(Ordering::Relaxed);
+        let from = requested.max(self.synced_pos() / PAGE * PAGE);
+        let due = to.checked_sub(from).is_some_and(|bytes| bytes >= after);
+        due.then(|| {
+            self.written_back.store(to, Ordering::Relaxed);
+            (from, to)
+        })
+    }
+
+    pub(crate) fn synced_pos(&self) -> u64 {
+        self.synced.load(Ordering::Acquire)
+    }
+
+    /// Marks the whole segment as unsynced, because recovery wrote to it or relies on its content.
+    pub(crate) fn mark_unsynced(&self) {
+        self.synced.store(0, Ordering::Release);
+    }
+
+    pub(crate) fn synced_to(&self, pos: u64) {
+        self.synced.fetch_max(pos, Ordering::AcqRel);
+    }
+
+    pub(crate) fn set_follower(&self, follows: bool) {
+        self.follower.store(follows, Ordering::Relaxed);
+    }
+
+    /// Evicts the synced pages of a follower's segment unless it is being read. Later writes then
+    /// reuse those pages, which is cheaper than using fresh ones, and the cache stays available for
+    /// logs with readers.
+    pub(crate) fn drop_synced_pages(&self, shared: &Shared) {
+        let value = shared.options.follower_cache_bytes;
+        let Some(value) = value.filter(|_| self.follower.load(Ordering::Relaxed)) else {
+            return;
+        };
+        let synced = self.synced_pos().min(self.end());
+        let to = synced.saturating_sub(value) / value.max(1) * value;
+        let handle = self.handle.lock().clone();
+        if let Some(handle) = handle.filter(|_| self.trusted_from.raise(to)) {
+            handle.file.drop_cached(to);
+        }
+    }
+
+    /// Returns the file handle, opening the file if necessary.
+    pub(crate) fn handle(self: &Arc<Self>, shared: &Shared) -> Result<Arc<Handle>> {
+        self.used.store(true, Ordering::Relaxed);
+        let open = self.handle.lock().clone();
+        let handle = match open {
+            Some(handle) => handle,
+            None => {
+                // Open outside the lock, because other segments may need to be closed first.
+                let file = shared
+                    .open(&self.path, OpenMode::Existing)
+                    .inspect_err(|error| {
+                        if error.kind() == std::io::ErrorKind::NotFound && !self.is_deleted() {
+                            shared.saw_missing_file.store(true, Ordering::Release);
+                        }
+                    })
+                    .map_err(Error::io(format!("opening {}", self.name())))?;
+                let opened = Handle {
+                    file,
+                    map: OnceLock::new(),
+                };
+                let mut slot = self.handle.lock();
+                Arc::clone(slot.get_or_insert_with(|| Arc::new(opened)))
+            }
+        };
+        self.register_open(shared);
+        Ok(handle)
+    }
+
+    fn register_open(self: &Arc<Self>, shared: &Shared) {
+        if !self.listed.swap(true, Ordering::AcqRel) {
+            shared.register_open(self);
+        }
+    }
+
+    /// Syncs the file. A failure poisons the directory before another sync can start, because a
+    /// retry would succeed although the bytes are lost.
+    pub(crate) fn sync(self: &Arc<Self>, shared: &Shared) -> Result<()> {
+        let handle = self.handle(shared)?;
+        let _guard = self.syncing.lock();
+        shared.check_poison()?;
+        let synced = handle.file.sync();
+        shared.fatal(synced.map_err(|error| Error::io(format!("syncing {}", self.name()))(error)))
+    }
+
+    /// Whether the segment's file was used since the last call.
+    pub(crate) fn take_used(&self) -> bool {
+        self.used.swap(false, Ordering::Relaxed)
+    }
+
+    /// Closes the handle and map. Returns false if there are unsynced bytes.
+    pub(crate) fn close(&self) -> bool {
+        let mut handle = self.handle.lock();
+        // Check under the lock, which a writer takes after advancing the end.
+        if self.is_dirty() {
+            return false;
+        }
+        handle.take();
+        drop(handle);
+        if self.sealed.load(Ordering::Acquire) {
+            self.index.lock().take();
+        }
+        self.listed.store(false, Ordering::Release);
+        true
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.handle.lock().is_some()
+    }
+
+    pub(crate) fn is_mapped(&self) -> bool {
+        self.handle
+            .lock()
+            .as_ref()
+            .is_some_and(|h| h.map.get().is_some())
+    }
+
+    /// Returns the bytes of a range that this process wrote or verified.
+    pub(crate) fn slice(self: &Arc<Self>, shared: &Shared, from: u64, len: usize) -> Result<Bytes> {
+        let handle = self.handle(shared)?;
+        let map = match handle.map.get() {
+            Some(map) => map.clone(),
+            // Previously verified bytes are unavailable while the file is being recreated.
+            None if self.is_missing() => {
+                return Err(Error::Damaged {
+                    from: self.first.next_offset,
+                    to: self.first.next_offset,
+                    what: format!("{} is missing", self.name()),
+                });
+            }
+            None => {
+                let map = match handle.file.map(self.map_len.load(Ordering::Acquire)) {
+                    Err(error)
+                        if matches!(
+                            error.kind(),
+                            ErrorKind::OutOfMemory | ErrorKind::Unsupported
+                        ) =>
+                    {
+                        return self.copy(&*handle.file, from, len);
+                    }
+                    mapped => mapped.map_err(Error::io(format!("mapping {}", self.name())))?,
+                };
+                let map = handle.map.get_or_init(|| map).clone();
+                let mut maps = self.maps.lock();
+                maps.made.retain(|map| map.strong_count() > 0);
+                maps.made.push(Arc::downgrade(&map));
+                map
+            }
+        };
+        Ok(map.bytes(from, len))
+    }
+
+    /// The fallback for [`Segment::slice`] without a map. A concurrent truncation may shorten the
+    /// result.
+    fn copy(&self, file: &dyn DiskFile, from: u64, len: usize) -> Result<Bytes> {
+        let mut bytes = vec![0; len];
+        let read = file.read_at(from, &mut bytes);
+        bytes.truncate(read.map_err(|error| Error::io(format!("reading {}", self.name()))(error))?);
+        Ok(bytes.into())
+    }
+
+    /// Returns up to `want` bytes at `from` that this process wrote or verified, possibly none.
+    /// Excludes concurrently truncated bytes.
+    pub(crate) fn window(self: &Arc<Self>, shared: &Shared, from: u64, want: u64) -> Result<Bytes> {
+        loop {
+            let until = self.trusted_until(from).min(from.saturating_add(want));
+            let len = until.saturating_sub(from) as usize;
+            if len == 0 {
+                return Ok(Bytes::new());
+            }
+            let window = self.slice(shared, from, len)?;
+            // Either this check sees a truncation, or the truncation tracks the slice's map.
+            if self.end() >= until {
+                return Ok(window);
+            }
+        }
+    }
+
+    /// Reserves space up to `to`, plus `spare` bytes. Extents grow with use.
+    pub(crate) fn reserve(
+        self: &Arc<Self>,
+        shared: &Shared,
+        to: u64,
+        spare: u64,
+        limit: u64,
+    ) -> Result<()> {
+        let reserved = self.reserved.load(Ordering::Acquire);
+        let need = (to + spare).next_multiple_of(4096);
+        if need <= reserved {
+            return Ok(());
+        }
+        let grown = (reserved * 2)
+            .min(reserved + EXTENT_MAX)
+            .min(limit.next_multiple_of(4096));
+        let file = &self.handle(shared)?.file;
+        let target = need.max(grown);
+        let done = match file.reserve(reserved, target) {
+            Ok(()) => target,
+            Err(e) if e.kind() == std::io::ErrorKind::StorageFull && target > need => {
+                file.reserve(reserved, need).map_err(|e| {
+                    full_or(
+                        e,
+                        need - reserved,
+                        Error::io(format!("extending {}", self.name())),
+                    )
+                })?;
+                need
+            }
+            Err(e) => {
+                return Err(full_or(
+                    e,
+                    need - reserved,
+                    Error::io(format!("extending {}", self.name())),
+                ));
+            }
+        };
+        self.reserved.store(done, Ordering::Release);
+        Ok(())
+    }
+
+    /// Writes one frame at the end. The caller has reserved the space and opened the file.
+    pub(crate) fn append(
+        self: &Arc<Self>,
+        shared: &Shared,
+        handle: Arc<Handle>,
+        [head, body, padding]: [&[u8]; 3],
+        len: u64,
+    ) -> Result<()> {
+        let pos = self.end();
+        let bufs = [head, body, padding, rest_of_page(shared, pos, len)];
+        handle
+            .file
+            .write_at(pos, &bufs)
+            .map_err(|error| Error::io(format!("writing {}", self.name()))(error))?;
+        if pos + len > self.map_len.load(Ordering::Acquire) {
+            // The frame exceeds the segment size, so the next memory map must be longer. Slices of
+            // the old map stay valid.
+            self.map_len.store(
+                (pos + len).next_multiple_of(u64::from(MAP_STEP)),
+                Ordering::Release,
+            );
+            *self.handle.lock() = Some(Arc::new(Handle {
+                file: handle.file.clone(),
+                map: OnceLock::new(),
+            }));
+        }
+        self.end.store(pos + len, Ordering::Release);
+        // Restore the handle if it was closed concurrently. Unsynced bytes need the descriptor that
+        // wrote them.
+        self.handle.lock().get_or_insert(handle);
+        self.register_open(shared);
+        Ok(())
+    }
+
+    pub(crate) fn index_push(
+        &self,
+        index: u64,
+        offset: i64,
+        pos: u64,
+        chain: u64,
+        noted: PayloadSummary,
+    ) {
+        self.age.track_timestamp(noted.max_timestamp);
+        if let Some(sparse) = self.index.lock().as_mut() {
+            Arc::make_mut(sparse).push(index, offset, pos, chain, noted);
+        }
+    }
+
+    pub(crate) fn index(&self) -> Option<Arc<SparseIndex>> {
+        self.index.lock().clone()
+    }
+
+    /// Installs an index built up to `built_to`. Returns false if newer frames must be indexed
+    /// first. An index maintained by the writer is never replaced.
+    pub(crate) fn install_index(&self, index: &SparseIndex, built_to: u64) -> bool {
+        let mut slot = self.index.lock();
+        if slot.is_some() && !self.is_sealed() {
+            return true;
+        }
+        if !self.is_sealed() && self.end() != built_to {
+            return false;
+        }
+        *slot = Some(Arc::new(index.clone()));
+        true
+    }
+
+    /// Returns the end of the range from `pos` that may be served from the map.
+    pub(crate) fn trusted_until(&self, pos: u64) -> u64 {
+        let end = self.end();
+        let own_from = self.trusted_from.get();
+        if pos >= own_from {
+            return end;
+        }
+        let verified = self.verified.lock().end_at(pos);
+        if verified >= own_from {
+            end
+        } else {
+            verified.min(end)
+        }
+    }
+
+    pub(crate) fn set_verified(&self, from: u64, to: u64) {
+        self.verified.lock().add(from, to);
+    }
+
+    pub(crate) fn damage_at(&self, pos: u64) -> Option<DamagedRange> {
+        let damaged = self.damaged.lock();
+        damaged
+            .iter()
+            .find(|d| d.pos.0 <= pos && pos < d.pos.1)
+            .cloned()
+    }
+
+    /// Whether the segment's file is missing.
+    pub(crate) fn is_missing(&self) -> bool {
+        self.damage_at(0).is_some_and(|d| d.pos.1 == u64::MAX)
+    }
+
+    /// Marks the file as missing and its records up to `end_offset` as damaged.
+    pub(crate) fn set_missing(&self, end_offset: i64) {
+        self.add_damage(DamagedRange {
+            pos: (0, u64::MAX),
+            offsets: (self.first.next_offset, end_offset),
+            reason: format!("{} is missing", self.name()),
+        });
+    }
+
+    pub(crate) fn damage_of_offset(&self, offset: i64) -> Option<DamagedRange> {
+        let damaged = self.damaged.lock();
+        damaged
+            .iter()
+            .find(|d| d.offsets.0 <= offset && offset < d.offsets.1)
+            .cloned()
+    }
+
+    pub(crate) fn add_damage(&self, range: DamagedRange) {
+        let mut damaged = self.damaged.lock();
+        if !damaged.iter().any(|d| d.pos == range.pos) {
+            tracing::error!(file = %self.path.display(), from = range.offsets.0, to = range.offsets.1, what = %range.reason,
+                "damaged records are quarantined; the rest of the partition is served");
+            damaged.push(range);
+        }
+    }
+
+    /// Clears the recorded damage after the whole segment has been verified.
+    pub(crate) fn clear_damage(&self) {
+        if std::mem::take(&mut *self.damaged.lock()).is_empty() {
+            return;
+        }
+        tracing::info!(file = %self.path.display(), "damaged records have been repaired");
+        if self.trusted_from.get() > FIRST_FRAME {
+            // The index may skip the formerly damaged ranges.
+            self.index.lock().take();
+        }
+    }
+
+    pub(crate) fn damage(&self) -> Vec<DamagedRange> {
+        self.damaged.lock().clone()
+    }
+}
+
+/// Creates an empty file and reserves its first extent.
+fn new_file(shared: &Shared, path: &Path, dir: &Path) -> Result<Arc<dyn DiskFile>> {
+    let context = || Error::io(format!("creating {}", path.display()));
+    let file = match shared.open(path, OpenMode::CreateNew) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+            shared.create_topic_dir(dir)?;
+            shared.open(path, OpenMode::CreateNew)
+        }
+        other => other,
+    }
+    .map_err(|e| full_or(e, EXTENT_MIN, context()))?;
+    if let Err(e) = file.reserve(0, EXTENT_MIN) {
+        // Do not leave an empty file for each rejected append.
+        let _ = shared.disk.remove_file(path);
+        return Err(full_or(e, EXTENT_MIN, context()));
+    }
+    Ok(file)
+}
+
+/// Returns zero padding for a page that an append starts. In a reused file, a partial page write
+/// would first have to read the old page from disk.
+fn rest_of_page(shared: &Shared, pos: u64, len: u64) -> &'static [u8] {
+    let end = pos + len;
+    match shared.options.pool_bytes > 0 && pos.next_multiple_of(PAGE) < end {
+        true => &ZEROS[..(end.next_multiple_of(PAGE) - end) as usize],
+        false => &[],
+    }
+}

@@ -1,0 +1,173 @@
+//! Reads and validates frames sequentially with file I/O.
+//!
+//! Used for unverified data in recovery, cold reads, replay and verification. Also finds the next
+//! intact frame after damage.
+
+use std::io;
+
+use crate::disk::DiskFile;
+use crate::error::{Error, FrameFault, Result};
+use crate::format::frame::{FRAME_HEADER_LEN, FrameHeader};
+
+/// The size of each read, in bytes.
+const READ_AHEAD: usize = 1 << 20;
+/// The read size for files up to [`SMALL_FILE_BYTES`]. Startup reads many of them concurrently, and
+/// the allocator retains their buffer memory.
+const SMALL_READ_AHEAD: usize = 64 << 10;
+const SMALL_FILE_BYTES: u64 = 4 << 20;
+const EIO: i32 = 5;
+
+/// Reads frames of one file.
+pub(crate) struct FrameScan<'a> {
+    file: &'a dyn DiskFile,
+    name: String,
+    /// The position at which the scan stops.
+    end: u64,
+    from_device: bool,
+    /// Frames up to this index are left over from the file's previous use.
+    first_index: Option<u64>,
+    buf: Vec<u8>,
+    buf_at: u64,
+}
+
+impl<'a> FrameScan<'a> {
+    /// Creates a scan up to `end`. `from_device` bypasses the page cache.
+    pub(crate) fn new(file: &'a dyn DiskFile, name: String, end: u64, from_device: bool) -> Self {
+        FrameScan {
+            file,
+            name,
+            end,
+            from_device,
+            first_index: None,
+            buf: Vec::new(),
+            buf_at: 0,
+        }
+    }
+
+    /// Restricts the scan to frames after entry `index`.
+    pub(crate) fn after(self, index: u64) -> Self {
+        FrameScan {
+            first_index: Some(index),
+            ..self
+        }
+    }
+
+    /// Reads the frame at `pos` and verifies its payload. The inner error describes an invalid
+    /// frame.
+    pub(crate) fn frame(&mut self, pos: u64) -> Result<Result<(FrameHeader, &[u8]), FrameFault>> {
+        let header = match self.header(pos)? {
+            Ok(header) => header,
+            Err(fault) => return Ok(Err(fault)),
+        };
+        if pos + header.frame_len() > self.end {
+            return Ok(Err(FrameFault::Short));
+        }
+        let len = FRAME_HEADER_LEN + header.payload_len as usize;
+        let Some(bytes) = self.load(pos, len)? else {
+            return Ok(Err(FrameFault::Payload));
+        };
+        let payload = &bytes[FRAME_HEADER_LEN..];
+        Ok(header.check_payload(payload).map(|()| (header, payload)))
+    }
+
+    /// Whether the whole frame at `pos` is already buffered.
+    pub(crate) fn has_frame(&self, pos: u64) -> bool {
+        let rest = pos
+            .checked_sub(self.buf_at)
+            .and_then(|at| self.buf.get(at as usize..));
+        rest.is_some_and(|rest| {
+            FrameHeader::decode(rest).is_ok_and(|header| header.frame_len() <= rest.len() as u64)
+        })
+    }
+
+    /// Reads the header at `pos` without checking the payload.
+    pub(crate) fn header(&mut self, pos: u64) -> Result<Result<FrameHeader, FrameFault>> {
+        if pos + FRAME_HEADER_LEN as u64 > self.end {
+            return Ok(Err(FrameFault::Short));
+        }
+        let header = match self.load(pos, FRAME_HEADER_LEN)? {
+            Some(bytes) => FrameHeader::decode(bytes),
+            None => Err(FrameFault::Header),
+        };
+        Ok(match header {
+            Ok(header) if Some(header.index) <= self.first_index => Err(FrameFault::Chain),
+            other => other,
+        })
+    }
+
+    /// Finds the first intact frame after `pos` with a plausible index above `index`. The frame
+    /// must end the file or be continued by the next one, so that payload bytes are not mistaken
+    /// for a frame.
+    pub(crate) fn next_intact(
+        &mut self,
+        pos: u64,
+        index: u64,
+    ) -> Result<Option<(u64, FrameHeader)>> {
+        let mut at = pos + 8;
+        // The file may be shorter than expected.
+        let len = self.file.len();
+        let len = len.map_err(Error::io(format!("reading {}", self.name)))?;
+        while at + FRAME_HEADER_LEN as u64 <= self.end.min(len) {
+            if let Ok(header) = self.header(at)? {
+                let plausible = header.index > index && header.index - index <= (at - pos) / 8;
+                if plausible && self.frame(at)?.is_ok() && self.is_continued(at, &header)? {
+                    return Ok(Some((at, header)));
+                }
+            }
+            at += 8;
+        }
+        Ok(None)
+    }
+
+    fn is_continued(&mut self, at: u64, header: &FrameHeader) -> Result<bool> {
+        let next = at + header.frame_len();
+        if next >= self.end {
+            return Ok(next == self.end);
+        }
+        Ok(self.header(next)?.is_ok_and(|after| {
+            after
+                .check_follows(header.index, header.next_offset(), header.chain)
+                .is_ok()
+        }))
+    }
+
+    /// Returns `len` bytes at `pos`, or `None` if the device cannot read them.
+    fn load(&mut self, pos: u64, len: usize) -> Result<Option<&[u8]>> {
+        let have = self.buf_at..self.buf_at + self.buf.len() as u64;
+        if !(have.contains(&pos) && pos + len as u64 <= have.end) {
+            let ahead = match self.end <= SMALL_FILE_BYTES {
+                true => SMALL_READ_AHEAD,
+                false => READ_AHEAD,
+            };
+            let ahead = (self.end - pos).min(ahead.max(len) as u64) as usize;
+            if !self.fill(pos, ahead)? && !self.fill(pos, len)? {
+                self.buf.clear();
+                return Ok(None);
+            }
+        }
+        let from = (pos - self.buf_at) as usize;
+        Ok(self.buf.get(from..from + len))
+    }
+
+    fn fill(&mut self, pos: u64, len: usize) -> Result<bool> {
+        self.buf.resize(len, 0);
+        self.buf_at = pos;
+        let read = if self.from_device {
+            self.file.read_device_at(pos, &mut self.buf)
+        } else {
+            self.file.read_at(pos, &mut self.buf)
+        };
+        match read {
+            Ok(read) => {
+                self.buf.truncate(read);
+                Ok(true)
+            }
+            Err(e) if is_unreadable(&e) => Ok(false),
+            Err(e) => Err(Error::io(format!("reading {}", self.name))(e)),
+        }
+    }
+}
+
+fn is_unreadable(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(EIO)
+}

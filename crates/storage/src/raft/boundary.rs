@@ -1,0 +1,167 @@
+//! The positions at which a snapshot can end, and the pins that retain its segments.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+
+use super::{LogState, RaftLog};
+use crate::error::{Error, Result};
+use crate::files::segment::Segment;
+use crate::format::membership::Membership;
+use crate::format::position::LogPosition;
+use crate::ids::FileId;
+
+/// Maximum number of snapshots of one log that can be held at a time.
+pub const SNAPSHOTS_MAX: usize = 8;
+
+/// A log position at which a snapshot can end.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Boundary {
+    /// Index of the snapshot's last entry.
+    pub index: u64,
+    /// The term of the snapshot's last entry.
+    pub term: u64,
+    /// Index of the last config entry at or before the boundary.
+    pub membership_index: u64,
+    /// The payload of the config entry at `membership_index`.
+    pub membership: Bytes,
+}
+
+/// The end of a sealed segment whose footer contains membership and producer state.
+#[derive(Clone, Debug)]
+pub(crate) struct Sealed {
+    pub(crate) last: LogPosition,
+    pub(crate) membership: Membership,
+}
+
+/// Prevents the deletion of a log's segments.
+#[derive(Debug)]
+pub(crate) struct SegmentPin {
+    /// Set when the pin is released, for example for exceeding the size limit. Its segments may
+    /// then be deleted.
+    pub(crate) released: AtomicBool,
+    /// The sorted IDs of segments to retain even if compaction replaces them.
+    files: Vec<FileId>,
+}
+
+/// The pins on a log's segments. Each extends to the last segment, so only its start matters.
+#[derive(Debug, Default)]
+pub(crate) struct Pins {
+    pins: Vec<(u64, Weak<SegmentPin>)>,
+}
+
+impl Pins {
+    pub(crate) fn add(&mut self, held: &[Arc<Segment>]) -> Option<Arc<SegmentPin>> {
+        let first_index = held.first()?.first.index;
+        self.pins.retain(|(_, pin)| pin.strong_count() > 0);
+        if self.pins.len() >= SNAPSHOTS_MAX {
+            return None;
+        }
+        let mut files: Vec<_> = held.iter().map(|file| file.id).collect();
+        files.sort_unstable();
+        let pin = Arc::new(SegmentPin {
+            released: AtomicBool::new(false),
+            files,
+        });
+        self.pins.push((first_index, Arc::downgrade(&pin)));
+        Some(pin)
+    }
+
+    /// Whether a snapshot pins the segments starting at `first_index`.
+    pub(super) fn covers(&self, first_index: u64) -> bool {
+        let mut alive = self.pins.iter().filter(|(_, h)| h.strong_count() > 0);
+        alive.any(|(from, _)| *from <= first_index)
+    }
+
+    /// Whether a live snapshot includes this segment.
+    pub(super) fn has(&self, file: FileId) -> bool {
+        let mut alive = self.pins.iter().filter_map(|(_, pin)| pin.upgrade());
+        alive.any(|pin| {
+            !pin.released.load(Ordering::Acquire) && pin.files.binary_search(&file).is_ok()
+        })
+    }
+
+    /// Releases all pins.
+    pub(super) fn release(&mut self) {
+        for (_, pin) in self.pins.drain(..) {
+            if let Some(pin) = pin.upgrade() {
+                pin.released.store(true, Ordering::Release);
+            }
+        }
+    }
+}
+
+impl RaftLog {
+    /// The latest entry at which a snapshot can end, if any. Performs no I/O. Older boundaries are
+    /// unknown after a restart; [`RaftLog::close_active`] creates a new one.
+    pub fn boundary(&self) -> Option<Boundary> {
+        let state = self.state.lock();
+        self.newest_end(&state).map(|sealed| Boundary {
+            index: sealed.last.index,
+            term: sealed.last.term,
+            membership_index: sealed.membership.index,
+            membership: sealed.membership.payload,
+        })
+    }
+
+    /// A snapshot must include the last compaction decision, or it could lack the records that
+    /// superseded removed ones.
+    pub(crate) fn may_end_at(&self, index: u64) -> bool {
+        index >= self.compaction().index
+    }
+
+    pub(super) fn newest_sealed(&self, state: &LogState) -> Option<Sealed> {
+        let files = self.segments.read();
+        let committed = &state.committed;
+        let at_commit = files.iter().find(|f| f.id == committed.file);
+        let ends_at_commit = at_commit.is_some_and(|f| f.is_sealed() && f.end() == committed.pos);
+        if ends_at_commit && state.memberships.committed.index > 0 && state.unverified.is_none() {
+            return Some(Sealed {
+                last: *committed,
+                membership: state.memberships.committed.clone(),
+            });
+        }
+        let known = state
+            .seals
+            .sealed
+            .clone()
+            .filter(|known| self.may_end_at(known.last.index))?;
+        files
+            .iter()
+            .any(|f| f.id == known.last.file)
+            .then_some(known)
+    }
+
+    /// Rolls the active segment, unless a boundary at or after `index` exists or is pending. The
+    /// segment is sealed once its last entry is committed. Idempotent.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if `index` exceeds the last index, [`Error::StorageFull`],
+    /// [`Error::Poisoned`].
+    pub fn close_active(self: &Arc<Self>, index: u64) -> Result<()> {
+        let mut state = self.state.lock();
+        self.check_writable(&state)?;
+        if index > state.tail.index {
+            return Err(Error::Refused(format!(
+                "entry {index} is past the last entry, {}",
+                state.tail.index
+            )));
+        }
+        let exists = self.newest_sealed(&state);
+        if exists.is_some_and(|sealed| sealed.last.index >= index) {
+            return Ok(());
+        }
+        {
+            let files = self.segments.read();
+            let pending = |pair: &[Arc<Segment>]| {
+                pair[1].first.index >= index && !pair[0].is_sealed() && !pair[0].is_missing()
+            };
+            let is_empty = |f: &Arc<Segment>| f.id != state.tail.file;
+            if files.windows(2).any(pending) || files.last().is_none_or(is_empty) {
+                return Ok(());
+            }
+        }
+        self.start_next_file(&mut state)
+    }
+}

@@ -1,0 +1,176 @@
+//! Retention by time and size, and segment rolling.
+
+use std::sync::Arc;
+
+use super::{LogState, RaftLog};
+use crate::Ages;
+use crate::error::{Error, Result};
+use crate::files::segment::Segment;
+use crate::files::spare::Allowance;
+use crate::format::decision::Decision;
+use crate::format::file_header::FIRST_FRAME;
+use crate::format::frame::EntryKind;
+
+/// Minimum segment age in ms before a short retention time causes a roll. Each roll costs one or
+/// two syncs.
+const ROLL_MS_MIN: u64 = 60_000;
+
+impl RaftLog {
+    /// Declares that committed entry `index` of a state log supersedes all earlier entries. The
+    /// next checkpoint deletes segments that contain only such entries. The index itself is not
+    /// persisted.
+    pub fn discard_before(&self, index: u64) {
+        let is_deletable = {
+            let mut state = self.state.lock();
+            state.superseded_before = state
+                .superseded_before
+                .max(index.min(state.committed.index));
+            let files = self.segments.read();
+            let second = files.get(1);
+            second.is_some_and(|second| second.first.index < state.superseded_before)
+        };
+        if is_deletable {
+            self.shared.want_checkpoint();
+        }
+    }
+
+    /// Returns the log start that retention requires, or `None` if nothing has expired. The leader
+    /// proposes it with [`RaftLog::append_log_start`]. The newest segment expires only by age, and only
+    /// if it is fully committed.
+    pub fn retention_target(&self, ages: &Ages) -> Option<i64> {
+        let config = self.config();
+        let state = self.state.lock();
+        let files = self.segments.read();
+        let mut size: u64 = files.iter().map(|f| f.end()).sum();
+        if config.retention_ms.is_some() {
+            // Start ageing all future-dated segments now, instead of one after another.
+            for (segment, next) in files.iter().zip(files.iter().skip(1)) {
+                segment
+                    .age
+                    .observe(ages.now_ms, next.first.time_ms, segment.end());
+            }
+        }
+        let mut target = None;
+        for (at, segment) in files.iter().enumerate() {
+            let next = files.get(at + 1);
+            let last = next.map_or(&state.tail, |next| &next.first);
+            if last.index > state.committed.index {
+                break;
+            }
+            let too_large = next.is_some()
+                && config
+                    .retention_bytes
+                    .is_some_and(|max| size > max && size - segment.end() >= max);
+            let too_old = config.retention_ms.is_some_and(|max| {
+                let (appended_ms, end) = (last.time_ms, segment.end());
+                let too_old = segment.age.is_expired(ages, max, appended_ms, end);
+                if !too_old && segment.is_sealed() && segment.age.request_load() {
+                    self.scheduler.read_age(segment);
+                }
+                too_old
+            });
+            if !too_large && !too_old {
+                break;
+            }
+            size -= segment.end();
+            target = Some(last.next_offset);
+        }
+        target.filter(|t| *t > self.segments().log_start())
+    }
+
+    /// Rolls the active segment if its first entry is older than `segment.ms` or the retention
+    /// time.
+    ///
+    /// # Errors
+    /// The new segment cannot be created.
+    pub fn maybe_roll(self: &Arc<Self>, ages: &Ages) -> Result<()> {
+        self.roll_within(ages, u64::MAX)
+    }
+
+    /// Closes the active segment, so that a later trim can delete everything written so far.
+    ///
+    /// # Errors
+    /// The log is not writable, or there is no space for a new segment.
+    pub fn roll(self: &Arc<Self>) -> Result<()> {
+        let mut state = self.state.lock();
+        self.check_writable(&state)?;
+        let active = self.segments.read().last().map(|segment| segment.id);
+        if active == Some(state.tail.file) {
+            self.start_next_file(&mut state)?;
+            state.active_since_ms = None;
+        }
+        Ok(())
+    }
+
+    /// Like [`RaftLog::maybe_roll`], but also rolls a segment that has records and is older than
+    /// `records_ms_max`.
+    pub(crate) fn roll_within(self: &Arc<Self>, ages: &Ages, records_ms_max: u64) -> Result<()> {
+        let config = self.config();
+        let mut state = self.state.lock();
+        state.ages = *ages;
+        let active = self.segments.read().last().cloned();
+        let has_records = active
+            .as_ref()
+            .is_some_and(|f| f.first.next_offset < state.tail.next_offset);
+        let retention_ms = config.retention_ms.filter(|_| has_records);
+        let max = config
+            .segment_ms
+            .min(retention_ms.map_or(u64::MAX, |ms| ms.max(ROLL_MS_MIN)))
+            .min(if has_records {
+                records_ms_max
+            } else {
+                u64::MAX
+            });
+        // Clamp a future start time to now.
+        state.active_since_ms = state.active_since_ms.map(|since| since.min(ages.now_ms));
+        let old = state
+            .active_since_ms
+            .is_some_and(|since| ages.is_over(since, max));
+        // An empty segment is not rolled because of its age.
+        let has_entries = active.is_some_and(|f| f.id == state.tail.file);
+        if old && has_entries && self.check_writable(&state).is_ok() {
+            self.start_next_file(&mut state)?;
+            state.active_since_ms = None;
+        }
+        Ok(())
+    }
+
+    /// Returns the segment for an entry of `len` bytes. A log start that trims all records rolls
+    /// the segment, so that the old one can be deleted, unless the disk is full.
+    pub(super) fn file_for(
+        self: &Arc<Self>,
+        state: &mut LogState,
+        kind: EntryKind,
+        payload: &[u8],
+        len: u64,
+    ) -> Result<Arc<Segment>> {
+        let end = state.tail.next_offset;
+        let start = payload.first_chunk::<8>().map(|b| i64::from_le_bytes(*b));
+        let newest = self.segments.read().last().map(|f| f.first.next_offset);
+        // Segment boundaries differ between replicas, so each replica rolls the segment that has
+        // records to compact.
+        if kind == EntryKind::Decision
+            && Decision::decode(payload)
+                .zip(newest)
+                .is_some_and(|(decision, first)| first < decision.goal.compact_below)
+        {
+            return self.start_file(
+                state,
+                len,
+                self.config().segment_bytes.max(FIRST_FRAME + len),
+            );
+        }
+        let leaves_nothing = kind == EntryKind::LogStart
+            && start.is_some_and(|start| start >= end)
+            && newest.is_some_and(|first| first < end);
+        if leaves_nothing {
+            let limit = self.config().segment_bytes.max(FIRST_FRAME + len);
+            let shared = self.shared.clone();
+            match shared.with_spare(Allowance::Half, || self.start_file(state, len, limit)) {
+                Err(Error::StorageFull { .. }) => {}
+                other => return other,
+            }
+        }
+        self.writable_file(state, len, kind)
+    }
+}

@@ -1,0 +1,144 @@
+//! The work that logs queue for the background threads of their store.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Instant;
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::Ages;
+use crate::files::Background;
+use crate::files::segment::Segment;
+use crate::ids::{FileId, ReplicaId};
+use crate::raft::RaftLog;
+use crate::raft::seal::PendingSeal;
+
+/// A liveness callback that the flusher runs on its next iteration.
+pub(crate) struct Probe(Box<dyn FnOnce() + Send>);
+
+impl Probe {
+    pub(crate) fn respond(self) {
+        (self.0)();
+    }
+}
+
+impl std::fmt::Debug for Probe {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Probe")
+    }
+}
+
+/// Pending background work. Its size is bounded by the callers' limits on unacknowledged writes.
+#[derive(Debug, Default)]
+pub(crate) struct Queue {
+    /// Logs with work for the next group commit, in arrival order.
+    pub(crate) dirty: VecDeque<Arc<RaftLog>>,
+    /// Completed direct syncs that are not yet recorded in the journal.
+    pub(crate) direct_synced: Vec<(Arc<RaftLog>, FileId, u64)>,
+    /// Replicas whose removal is not in the journal yet.
+    pub(crate) removed: Vec<ReplicaId>,
+    /// Segments whose last entry is committed.
+    pub(crate) seals: VecDeque<PendingSeal>,
+    /// Seals that failed temporarily and will be retried.
+    pub(crate) deferred_seals: Vec<PendingSeal>,
+    /// Sealed segments whose newest timestamp must be loaded from the footer.
+    pub(crate) ages: VecDeque<Arc<Segment>>,
+    /// The reference time for age calculations, waiting to be saved.
+    pub(crate) save: Option<Ages>,
+    /// Whether a checkpoint has been requested.
+    pub(crate) checkpoint_wanted: bool,
+    /// Pending liveness probes for the flusher.
+    pub(crate) probes: Vec<Probe>,
+    /// Whether the background threads must stop.
+    pub(crate) stop: bool,
+}
+
+impl Queue {
+    /// Whether the next group commit has anything to write.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.dirty.is_empty() || !self.direct_synced.is_empty() || !self.removed.is_empty()
+    }
+}
+
+/// The queue and the signals of the background threads.
+#[derive(Debug, Default)]
+pub(crate) struct Scheduler {
+    pub(crate) queue: Mutex<Queue>,
+    /// Wakes the flusher.
+    pub(crate) wake: Condvar,
+    /// Wakes the maintenance thread.
+    pub(crate) wake_maintenance: Condvar,
+    pub(crate) compactors: Compactors,
+}
+
+impl Scheduler {
+    pub(crate) fn mark_dirty(&self, log: &Arc<RaftLog>) {
+        self.queue.lock().dirty.push_back(log.clone());
+        self.wake.notify_one();
+    }
+
+    /// Queues a callback for the flusher's next iteration. The callback is dropped during shutdown.
+    pub(crate) fn probe_flusher(&self, callback: Box<dyn FnOnce() + Send>) {
+        {
+            let mut queue = self.queue.lock();
+            if queue.stop {
+                return;
+            }
+            queue.probes.push(Probe(callback));
+        }
+        self.wake.notify_one();
+    }
+
+    /// Queues a sealed segment for the maintenance thread to load its newest timestamp.
+    pub(crate) fn read_age(&self, segment: &Arc<Segment>) {
+        self.queue.lock().ages.push_back(Arc::clone(segment));
+        self.wake_maintenance.notify_one();
+    }
+}
+
+impl Background for Scheduler {
+    fn want_checkpoint(&self) {
+        self.queue.lock().checkpoint_wanted = true;
+        self.wake_maintenance.notify_one();
+    }
+
+    fn wake_all(&self) {
+        self.wake.notify_all();
+        self.wake_maintenance.notify_all();
+    }
+}
+
+/// State shared by the compaction threads.
+#[derive(Debug, Default)]
+pub(crate) struct Compactors {
+    pub(crate) schedule: Mutex<Schedule>,
+    pub(crate) wake: Condvar,
+    /// Bytes read and written since startup.
+    pub(crate) bytes: AtomicU64,
+    pub(crate) passes: AtomicU64,
+    pub(crate) failures: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Schedule {
+    /// Incremented whenever the logs need to be checked again.
+    pub(crate) notifications: u64,
+    pub(crate) stop: bool,
+    /// The time at which the I/O of all completed steps no longer exceeds the rate limit.
+    pub(crate) within_rate_at: Option<Instant>,
+    pub(crate) failed: BTreeMap<ReplicaId, Instant>,
+}
+
+impl Compactors {
+    /// Signals that a compaction pass may be due.
+    pub(crate) fn notify(&self) {
+        self.schedule.lock().notifications += 1;
+        self.wake.notify_all();
+    }
+
+    pub(crate) fn stop(&self) {
+        self.schedule.lock().stop = true;
+        self.wake.notify_all();
+    }
+}

@@ -1,0 +1,300 @@
+//! Repairing damage with another replica's frames.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{batch, open, run_pending_work, spec, values};
+use crate::disk::FaultDisk;
+use crate::repair::{check_file, repair_gap, verify_repaired};
+use crate::{
+    EntryKind, Error, FrameHeader, FramesOutcome, HardState, LogConfig, RaftLog, ReadOutcome, Store,
+};
+
+/// Two replicas' disks with the same sealed, unsealed and uncommitted entries.
+fn identical_disks() -> (FaultDisk, FaultDisk) {
+    let write = |seed| {
+        let disk = FaultDisk::new(seed);
+        let store = open(&disk).store;
+        let log = store.create_replica(spec(1), LogConfig::default()).unwrap();
+        let members = Bytes::from_static(b"members");
+        log.append(1, EntryKind::Config, members, 1).unwrap();
+        for n in 0..60 {
+            let value = format!("{n}-{}", "x".repeat(700));
+            log.append_batch(1, &batch(&[&value], 1, None), 1).unwrap();
+            if n == 30 {
+                run_pending_work(&store);
+                log.commit_to(log.last_index());
+                log.close_active(log.last_index()).unwrap();
+                run_pending_work(&store);
+                while let Some(seal) = store.begin_seal() {
+                    store.run_seal(seal).unwrap();
+                }
+            }
+        }
+        let members = Bytes::from_static(b"others");
+        log.append(2, EntryKind::Config, members, 1).unwrap();
+        log.set_hard_state(HardState {
+            term: 2,
+            ..log.hard_state()
+        });
+        run_pending_work(&store);
+        store.checkpoint_now(false).unwrap();
+        disk
+    };
+    (write(1), write(2))
+}
+
+fn segments(disk: &FaultDisk) -> Vec<PathBuf> {
+    let files = disk.files().into_iter().map(|(path, _)| path);
+    let mut segments: Vec<PathBuf> = files
+        .filter(|path| path.extension().is_some_and(|end| end == "seg"))
+        .collect();
+    segments.sort();
+    segments
+}
+
+fn frames(log: &Arc<RaftLog>, from: u64, to: u64) -> Vec<(FrameHeader, Bytes)> {
+    let mut all = Vec::new();
+    let mut next = from;
+    while next <= to {
+        match log.frames(next, to, 4000).unwrap() {
+            FramesOutcome::Cold(cold) => cold.run().unwrap(),
+            FramesOutcome::Frames(frames) => {
+                next += frames.len() as u64;
+                all.extend(frames);
+            }
+        }
+    }
+    all
+}
+
+/// Repairs all damaged ranges of a log and returns their number. Committed ranges are repaired in
+/// several steps.
+fn repair_all(log: &Arc<RaftLog>, whole: &Arc<RaftLog>) -> usize {
+    let mut gaps = 0;
+    for file in log.segments().file_ids() {
+        for mut gap in check_file(&log, file, |_| {}).unwrap() {
+            gaps += 1;
+            let frames = frames(whole, gap.from(), gap.to());
+            let committed = whole.commit_index();
+            let step = match gap.to() <= committed {
+                true => 7,
+                false => frames.len(),
+            };
+            let mut filled = false;
+            for piece in frames.chunks(step) {
+                assert!(!filled);
+                filled = repair_gap(&log, &mut gap, piece, committed).unwrap();
+            }
+            assert!(filled);
+        }
+        assert_eq!(check_file(&log, file, |_| {}).unwrap(), []);
+    }
+    gaps
+}
+
+fn reopen(disk: &FaultDisk) -> (Store, Arc<RaftLog>) {
+    let store = open(disk).store;
+    let log = store.log(spec(1).replica).unwrap();
+    (store, log)
+}
+
+type InjectDamage = fn(&FaultDisk, &Path);
+
+#[test]
+fn deleting_the_journal_or_active_segment_stops_writes() {
+    let (local, _) = identical_disks();
+    let active = segments(&local).remove(1);
+    for deleted in [active, Path::new(super::DIR).join("journal")] {
+        let disk = local.fork(7);
+        disk.kill();
+        let (store, log) = reopen(&disk);
+        log.commit_to(log.last_index());
+        store.checkpoint_now(false).unwrap();
+        store.check_directory();
+        assert_eq!(store.poisoned(), None);
+        store.shared().handles.close_unused(usize::MAX);
+        disk.delete_outside(&deleted).unwrap();
+        let _ = log
+            .records()
+            .read_blocking(&mut log.records().cursor(40), 4000);
+        store.check_directory();
+        let reason = format!(
+            "{} was deleted while the broker was running",
+            deleted.display()
+        );
+        assert_eq!(store.poisoned(), Some(reason));
+    }
+}
+
+#[test]
+fn deleted_sealed_segment_is_restored_from_a_peer() {
+    let (local, other) = identical_disks();
+    let (_source_store, whole) = reopen(&other);
+    for was_read in [false, true] {
+        let disk = local.fork(7);
+        disk.kill();
+        let (store, log) = reopen(&disk);
+        log.commit_to(log.last_index());
+        let mut cursor = log.records().cursor(0);
+        if was_read {
+            // Verified bytes are served from the map without another check.
+            log.records().read_blocking(&mut cursor, 1).unwrap();
+        }
+        store.shared().handles.close_unused(usize::MAX);
+        disk.delete_outside(&segments(&disk)[0]).unwrap();
+
+        let read = log.records().read_blocking(&mut cursor, 4000);
+        assert!(
+            matches!(read, Err(Error::Damaged { to: 31, .. })),
+            "{read:?}"
+        );
+        store.check_directory();
+        assert_eq!(store.poisoned(), None);
+        assert_eq!(log.segments().quarantined().pop(), Some(0..31));
+        assert_eq!(values(&log, 31).len(), 29);
+
+        let file = log.segments().file_ids()[0];
+        let mut gap = check_file(&log, file, |_| {}).unwrap().remove(0);
+        let begin = frames(&whole, gap.from(), gap.from() + 3);
+        assert!(!repair_gap(&log, &mut gap, &begin, whole.commit_index()).unwrap());
+        let half_made = log.frames(1, 20, 1 << 20);
+        assert!(matches!(half_made, Err(Error::Damaged { .. })));
+
+        assert_eq!(repair_all(&log, &whole), 1);
+        assert_eq!(values(&log, 0).len(), 60);
+        store.checkpoint_now(false).unwrap();
+        drop((store, log));
+        let (_store, log) = reopen(&disk);
+        assert_eq!(
+            (log.unverified(), log.segments().quarantined()),
+            (None, vec![])
+        );
+    }
+}
+
+#[test]
+fn every_reader_of_a_missing_segment_gets_a_damage_error() {
+    let (local, _) = identical_disks();
+    local.kill();
+    let (store, log) = reopen(&local);
+    store.shared().handles.close_unused(usize::MAX);
+    local.delete_outside(&segments(&local)[0]).unwrap();
+    let read = || log.records().read(&mut log.records().cursor(0), 4000);
+    for outcome in [read(), read()] {
+        let Ok(ReadOutcome::Cold(cold)) = outcome else {
+            panic!("the file is not read yet");
+        };
+        cold.run().unwrap();
+    }
+    assert!(matches!(read(), Err(Error::Damaged { to: 31, .. })));
+}
+
+#[test]
+fn any_damage_is_repaired_from_a_peer() {
+    let flip: InjectDamage = |disk, path| {
+        let byte = disk.raw(path).unwrap()[9000];
+        disk.overwrite_outside(path, 9000, &[byte ^ 4]).unwrap();
+    };
+    let zero: InjectDamage = |disk, path| disk.overwrite_outside(path, 8192, &[0; 4096]).unwrap();
+    let head: InjectDamage = |disk, path| disk.overwrite_outside(path, 0, &[0; 4096]).unwrap();
+    let cut: InjectDamage = |disk, path| disk.truncate_outside(path, 10_000).unwrap();
+    let delete: InjectDamage = |disk, path| disk.delete_outside(path).unwrap();
+    let (local, other) = identical_disks();
+    let (_source_store, whole) = reopen(&other);
+    for (at, harm) in [flip, zero, head, cut, delete].into_iter().enumerate() {
+        for file in 0..2 {
+            let disk = local.fork(7);
+            disk.kill();
+            harm(&disk, &segments(&disk)[file]);
+            let (store, log) = reopen(&disk);
+            assert!(repair_all(&log, &whole) > 0, "harm {at} of file {file}");
+            if log.unverified().is_some() {
+                assert!(verify_repaired(&log,).unwrap());
+            }
+            assert_eq!(
+                (log.unverified(), log.segments().quarantined()),
+                (None, vec![])
+            );
+            // The repair survives a restart.
+            store.checkpoint_now(false).unwrap();
+            drop((store, log));
+            let (_store, log) = reopen(&disk);
+            assert_eq!(
+                (log.unverified(), log.segments().quarantined()),
+                (None, vec![])
+            );
+            assert_eq!(log.last_membership(), (62, Bytes::from_static(b"others")));
+            log.commit_to(log.last_index());
+            assert_eq!(log.last_chain(), whole.last_chain());
+            assert_eq!(values(&log, 0).len(), 60);
+        }
+    }
+}
+
+#[test]
+fn divergent_frames_are_rejected() {
+    let (local, other) = identical_disks();
+    local
+        .overwrite_outside(&segments(&local)[0], 8192, &[0; 4096])
+        .unwrap();
+    let (_store, log) = reopen(&local);
+    let (_source_store, whole) = reopen(&other);
+    let file = log.segments().file_ids()[0];
+    let mut gap = check_file(&log, file, |_| {}).unwrap().remove(0);
+    let before = segments(&local)
+        .iter()
+        .map(|path| local.raw(path).unwrap())
+        .collect::<Vec<_>>();
+    let wrong = frames(&whole, gap.from() + 1, gap.to());
+    let rejected = repair_gap(&log, &mut gap, &wrong, u64::MAX);
+    assert!(matches!(rejected, Err(Error::Diverged { .. })));
+    let mut torn = frames(&whole, gap.from(), gap.to());
+    torn[0].1 = Bytes::from(vec![7; torn[0].1.len()]);
+    let rejected = repair_gap(&log, &mut gap, &torn, u64::MAX);
+    assert!(matches!(rejected, Err(Error::InvalidFrame { .. })));
+    let after = segments(&local)
+        .iter()
+        .map(|path| local.raw(path).unwrap())
+        .collect::<Vec<_>>();
+    assert!(before == after);
+}
+
+#[test]
+fn log_with_lost_tail_accepts_only_refills() {
+    let (local, other) = identical_disks();
+    let (_source_store, whole) = reopen(&other);
+    // The last entries were appended after the last checkpoint, and the journal has no copy of
+    // them.
+    let (store, log) = reopen(&local);
+    let big = "y".repeat(100_000);
+    let large = batch(&[&big], 1, None);
+    for log in [&log, &whole] {
+        log.append_batch(2, &large, 1).unwrap();
+    }
+    run_pending_work(&store);
+    drop((store, log));
+    local.kill();
+    let last = segments(&local).pop().unwrap();
+    let bytes = local.raw(&last).unwrap();
+    let value = bytes.windows(64).position(|window| window == [b'y'; 64]);
+    // A position in the 64-byte frame header, which precedes the 61-byte batch header.
+    let header = value.unwrap() as u64 - 125;
+    local.overwrite_outside(&last, header, &[0; 4096]).unwrap();
+    let (store, log) = reopen(&local);
+    assert!(log.broken().is_some());
+    let (header, payload) = frames(&whole, 63, 63).remove(0);
+    assert!(log.append_frame(&header, payload.clone()).is_err());
+    log.refill(&header, payload).unwrap();
+    assert!(log.broken().is_some(), "not before all of it is durable");
+    run_pending_work(&store);
+    assert_eq!(log.durable_index(), 63);
+    log.finish_refill();
+    store.checkpoint_now(false).unwrap();
+    drop((store, log));
+    let (_store, log) = reopen(&local);
+    assert_eq!((log.broken(), log.unverified()), (None, None));
+    assert_eq!(log.last_chain(), whole.last_chain());
+}

@@ -1,0 +1,101 @@
+//! Truncates conflicting entries. The log then continues in a new segment.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::RaftLog;
+use crate::bugs::Bug;
+use crate::error::{Error, Result};
+use crate::format::frame::FrameHeader;
+
+impl RaftLog {
+    /// Removes all entries after `index`. Nothing is overwritten: the segment ends there, and the
+    /// next append starts a new one.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if `index` is below the commit index (Raft section 5.3) or past the last
+    /// entry.
+    pub fn truncate_after(self: &Arc<Self>, index: u64) -> Result<()> {
+        let mut state = self.state.lock();
+        let state = &mut *state;
+        self.check_writable(state)?;
+        if index < state.committed.index || index > state.tail.index {
+            return Err(Error::Refused(format!(
+                "truncation to {index} outside {}..={}",
+                state.committed.index, state.tail.index
+            )));
+        }
+        if index == state.tail.index {
+            return Ok(());
+        }
+        while state
+            .entries
+            .back()
+            .is_some_and(|e| e.position.index > index)
+        {
+            state.entries.pop_back();
+        }
+        state.tail = state.entries.back().map_or(state.committed, |e| e.position);
+        if !self.shared.has_bug(Bug::KeepTerms) {
+            state
+                .terms
+                .truncate_after(state.tail.index, state.tail.term);
+        }
+        state.memberships.truncate_after(index);
+        self.reader.hints.invalidate_after(index);
+        state.closed_at_start = false;
+        state.tail_closed = !self.shared.has_bug(Bug::RewriteInPlace);
+        let mut files = self.segments.write();
+        while files
+            .last()
+            .is_some_and(|f| f.id != state.tail.file && f.first.index >= index)
+        {
+            if let Some(dead) = files.pop() {
+                state.unsynced.new_files.retain(|f| f.id != dead.id);
+                state.dead.push(dead);
+            }
+        }
+        if let Some(last) = files.last() {
+            last.truncate_at(state.tail.pos);
+        }
+        drop(files);
+        state.unsynced.truncate_after(index, &self.shared);
+        state.producers.reapply(&state.entries);
+        self.segments.set_end(state.tail.next_offset);
+        Ok(())
+    }
+}
+
+impl RaftLog {
+    /// Appends a frame to a log that lost its last entries. Other appends are rejected until
+    /// [`RaftLog::finish_refill`].
+    ///
+    /// # Errors
+    /// As [`RaftLog::append_frame`].
+    pub fn refill(self: &Arc<Self>, header: &FrameHeader, payload: Bytes) -> Result<()> {
+        self.with_state(|state, _| state.refilling = true);
+        let appended = self.append_frame(header, payload);
+        self.with_state(|state, _| state.refilling = false);
+        appended.map(drop)
+    }
+
+    /// Truncates the uncommitted entries of a log that lost its tail, when they conflict with the
+    /// leader's.
+    ///
+    /// # Errors
+    /// As [`RaftLog::truncate_after`].
+    pub fn drop_uncommitted(self: &Arc<Self>) -> Result<()> {
+        self.with_state(|state, _| state.refilling = true);
+        let cut = self.truncate_after(self.commit_index());
+        self.with_state(|state, _| state.refilling = false);
+        cut
+    }
+
+    /// Allows appends again. Every entry that the log may have acknowledged must be restored and
+    /// durable.
+    pub fn finish_refill(&self) {
+        self.state.lock().broken = None;
+        self.shared.want_checkpoint();
+    }
+}

@@ -1,0 +1,90 @@
+//! A replica's committed records, by offset. This view never takes the writer's lock.
+//!
+//! `read` returns batches, `time` finds offsets by timestamp or term, and `aborted` lists aborted
+//! transactions, which `committed` filters out.
+
+pub(crate) mod aborted;
+pub(crate) mod committed;
+pub(crate) mod read;
+pub(crate) mod time;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use crate::format::producers::Producers;
+use crate::segments::SegmentList;
+
+/// The offsets between which a replica can be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OffsetBounds {
+    /// Offset of the first retained record.
+    pub log_start: i64,
+    /// The last stable offset: the start of the first open transaction, or else the high watermark.
+    pub stable: i64,
+    /// The offset after the last readable record.
+    pub high_watermark: i64,
+}
+
+/// The records that consumers may read: committed (INV-3), and at or after the log start.
+#[derive(Debug)]
+pub struct Records {
+    segments: Arc<SegmentList>,
+    high_watermark: AtomicI64,
+    /// The last stable offset. Written after the high watermark and read before it.
+    stable: AtomicI64,
+    /// The offset of the last committed marker that aborted records, or -1 if there is none.
+    last_abort: AtomicI64,
+    /// Records below this offset are withheld from readers (INV-13).
+    withheld_below: AtomicI64,
+}
+
+impl Records {
+    /// Creates a view in which nothing is readable until [`Records::publish`] is called.
+    pub(crate) fn new(segments: &Arc<SegmentList>) -> Records {
+        Records {
+            segments: segments.clone(),
+            high_watermark: AtomicI64::new(0),
+            stable: AtomicI64::new(0),
+            last_abort: AtomicI64::new(-1),
+            withheld_below: AtomicI64::new(0),
+        }
+    }
+
+    /// Makes the records before `end` readable, given the producer state at that offset.
+    pub(crate) fn publish(&self, end: i64, producers: &Producers) {
+        self.high_watermark.fetch_max(end, Ordering::AcqRel);
+        self.last_abort
+            .store(producers.last_abort().unwrap_or(-1), Ordering::Release);
+        self.stable
+            .store(producers.stable().unwrap_or(end), Ordering::Release);
+    }
+
+    pub(crate) fn withhold_below(&self, offset: i64) {
+        self.withheld_below.store(offset, Ordering::Release);
+    }
+
+    /// The current bounds. A follower's may lag those of the leader.
+    pub fn bounds(&self) -> OffsetBounds {
+        // Read in this order, so that the stable offset never exceeds the high watermark.
+        let stable = self.stable_offset();
+        OffsetBounds {
+            log_start: self.segments.log_start(),
+            stable,
+            high_watermark: self.high_watermark(),
+        }
+    }
+
+    /// First offset that is not readable yet.
+    pub fn high_watermark(&self) -> i64 {
+        self.high_watermark.load(Ordering::Acquire)
+    }
+
+    /// The last stable offset, below which all transactions have ended. Never exceeds the high
+    /// watermark.
+    pub fn stable_offset(&self) -> i64 {
+        let stable = self.stable.load(Ordering::Acquire);
+        stable
+            .max(self.segments.log_start())
+            .min(self.high_watermark())
+    }
+}

@@ -1,0 +1,246 @@
+//! Verifies frames and loads or rebuilds indexes, with blocking file reads. An unreadable sector
+//! would kill the process if it were first accessed through the memory map.
+
+use std::sync::Arc;
+
+use crate::error::{Error, FrameFault, Result};
+use crate::files::segment::{DamagedRange, Segment};
+use crate::format::effects::Payload;
+use crate::format::file_header::FIRST_FRAME;
+use crate::format::footer::Footer;
+use crate::format::frame::FrameHeader;
+use crate::format::index::{IndexEntry, PayloadSummary, SparseIndex};
+use crate::format::scan::FrameScan;
+use crate::segments::SegmentList;
+
+/// Bytes verified by one cold read.
+const VERIFY_BYTES: u64 = 4 << 20;
+
+/// A blocking task that verifies a range of a segment so that the range can be read.
+#[derive(Debug)]
+pub struct ColdRead {
+    segments: Arc<SegmentList>,
+    segment: Arc<Segment>,
+    task: ColdTask,
+}
+
+#[derive(Debug)]
+pub(crate) enum ColdTask {
+    LoadIndex,
+    RebuildIndex,
+    Verify { pos: u64 },
+}
+
+impl ColdRead {
+    /// Verifies the range, after which the caller retries the read. Blocking.
+    ///
+    /// # Errors
+    /// I/O errors. Damage is reported by the next read instead.
+    pub fn run(self) -> Result<()> {
+        let done = match self.task {
+            ColdTask::LoadIndex => self.segments.load_index(&self.segment).map(|_| ()),
+            ColdTask::RebuildIndex => self.segments.rebuild_index(&self.segment).map(|_| ()),
+            ColdTask::Verify { pos } => self.segments.verify(&self.segment, pos),
+        };
+        let is_missing = done.as_ref().is_err_and(Error::is_not_found);
+        if is_missing && !self.segment.is_replaced() {
+            self.segments.find_missing_files();
+        }
+        // The next read uses the replacement segment or reports the damage.
+        if self.segment.is_replaced() || is_missing && self.segment.is_missing() {
+            Ok(())
+        } else {
+            done
+        }
+    }
+}
+
+impl SegmentList {
+    pub(crate) fn cold(self: &Arc<Self>, segment: Arc<Segment>, task: ColdTask) -> ColdRead {
+        ColdRead {
+            segments: self.clone(),
+            segment,
+            task,
+        }
+    }
+
+    /// Verifies the segment's frames, starting at `pos`.
+    fn verify(&self, segment: &Arc<Segment>, pos: u64) -> Result<()> {
+        let handle = segment.handle(&self.shared)?;
+        // Read the end once, because the writer may append concurrently.
+        let end = segment.end();
+        let mut scan = segment.scan(&*handle.file, end, false);
+        let mut at = pos;
+        let mut last: Option<FrameHeader> = None;
+        while at < end && at - pos < VERIFY_BYTES {
+            let fault = match scan.frame(at)? {
+                Ok((header, _)) => {
+                    let follows = match &last {
+                        Some(last) => {
+                            header.check_follows(last.index, last.next_offset(), last.chain)
+                        }
+                        None => Ok(()),
+                    };
+                    match follows {
+                        Ok(()) => {
+                            at += header.frame_len();
+                            last = Some(header);
+                            continue;
+                        }
+                        Err(fault) => fault,
+                    }
+                }
+                Err(fault) => fault,
+            };
+            let Some(last) = last else {
+                // The fault may be in the index alone. A full scan rebuilds the index and records
+                // any damage.
+                return self.rebuild_index(segment).map(|_| ());
+            };
+            let (from, index) = (last.next_offset(), last.index);
+            segment.add_damage(self.damage_from(segment, &mut scan, at, from, index, fault)?);
+            break;
+        }
+        segment.set_verified(pos, at);
+        Ok(())
+    }
+
+    fn damage_from(
+        &self,
+        segment: &Segment,
+        scan: &mut FrameScan<'_>,
+        at: u64,
+        from: i64,
+        index: u64,
+        fault: FrameFault,
+    ) -> Result<DamagedRange> {
+        let (pos_to, to) = match scan.next_intact(at, index)? {
+            Some((pos, header)) => (pos, header.base_offset),
+            None => (segment.end(), self.offset_after(segment)),
+        };
+        Ok(DamagedRange {
+            pos: (at, pos_to),
+            offsets: (from, to.max(from)),
+            reason: format!("{} at {at}: {fault}", segment.name()),
+        })
+    }
+
+    /// Loads a segment's sparse index from its footer, or rebuilds the index by scanning the
+    /// segment.
+    pub(crate) fn load_index(&self, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
+        if segment.is_sealed() {
+            let handle = segment.handle(&self.shared)?;
+            let footer = Footer::read(&*handle.file, &segment.name())?;
+            if let Some(footer) = footer.filter(|f| f.first == segment.first) {
+                segment.install_index(&footer.index, segment.end());
+                return Ok(Arc::new(footer.index));
+            }
+        }
+        self.rebuild_index(segment)
+    }
+
+    /// Scans a whole segment to index it, verify it and record any damage.
+    pub(crate) fn rebuild_index(&self, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
+        let handle = segment.handle(&self.shared)?;
+        let mut end = segment.end();
+        let mut scan = segment.scan(&*handle.file, end, false);
+        let mut index = SparseIndex::new();
+        let (mut pos, mut good_from) = (FIRST_FRAME, FIRST_FRAME);
+        let (mut last_index, mut next_offset, mut chain) = (
+            segment.first.index,
+            segment.first.next_offset,
+            segment.first.chain,
+        );
+        loop {
+            while pos < end {
+                let checked = match scan.frame(pos)? {
+                    Ok((header, payload)) => header
+                        .check_follows(last_index, next_offset, chain)
+                        .map(|()| {
+                            (
+                                header,
+                                PayloadSummary::of(&header, pos, Payload::whole(payload)),
+                            )
+                        }),
+                    Err(fault) => Err(fault),
+                };
+                match checked {
+                    Ok((header, noted)) => {
+                        index.push(header.index, header.base_offset, pos, chain, noted);
+                        (last_index, next_offset, chain) =
+                            (header.index, header.next_offset(), header.chain);
+                        pos += header.frame_len();
+                    }
+                    Err(fault) => {
+                        segment.set_verified(good_from, pos);
+                        let damage = self.damage_from(
+                            segment,
+                            &mut scan,
+                            pos,
+                            next_offset,
+                            last_index,
+                            fault,
+                        )?;
+                        pos = damage.pos.1;
+                        good_from = pos;
+                        segment.add_damage(damage);
+                        if let Ok(header) = scan.header(pos)? {
+                            // The hash chain cannot be checked across the gap, so it restarts after
+                            // it.
+                            index.push(
+                                header.index,
+                                header.base_offset,
+                                pos,
+                                header.chain,
+                                PayloadSummary {
+                                    max_timestamp: i64::MAX,
+                                    aborted: None,
+                                },
+                            );
+                            (last_index, next_offset, chain) =
+                                (header.index, header.next_offset(), header.chain);
+                            pos += header.frame_len();
+                        }
+                    }
+                }
+            }
+            segment.set_verified(good_from, pos.min(end));
+            if segment.install_index(&index, end) || segment.end() < end {
+                return Ok(Arc::new(index));
+            }
+            // Index the frames that were appended during the scan.
+            end = segment.end();
+            scan = segment.scan(&*handle.file, end, false);
+        }
+    }
+
+    /// Returns the index entry's position if the frame there matches the entry, otherwise the
+    /// position of the segment's first frame.
+    pub(crate) fn confirmed(
+        &self,
+        segment: &Arc<Segment>,
+        entry: Option<IndexEntry>,
+    ) -> Result<u64> {
+        let Some(entry) = entry else {
+            return Ok(FIRST_FRAME);
+        };
+        let handle = segment.handle(&self.shared)?;
+        let mut scan = segment.scan(&*handle.file, segment.end(), false);
+        let confirmed = scan
+            .header(entry.pos)?
+            .is_ok_and(|h| entry.confirmed_by(&h));
+        Ok(if confirmed { entry.pos } else { FIRST_FRAME })
+    }
+}
+
+/// The error for previously verified bytes that are now corrupt.
+pub(crate) fn corrupt_after_verification(segment: &Segment, pos: u64, offset: i64) -> Error {
+    Error::Damaged {
+        from: offset,
+        to: offset + 1,
+        what: format!(
+            "{} at {pos} does not hold the frame that was verified there",
+            segment.name()
+        ),
+    }
+}

@@ -1,0 +1,255 @@
+//! Selects, pins and reads snapshots for sending.
+//!
+//! Raft requests a boundary, the end of a sealed segment, which is known in memory. The sender then
+//! takes a [`Snapshot`], which pins its segments until dropped. Data is read with file I/O and is
+//! not verified here, because the receiver verifies every frame. Segments with known damage are not
+//! offered. If the receiver rejects a segment, the sender checks it with [`Snapshot::verify`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::error::{Error, Result};
+use crate::files::segment::Segment;
+use crate::format::decision::CompactionState;
+use crate::format::file_header::FIRST_FRAME;
+use crate::format::footer::Footer;
+use crate::format::manifest::{EntryPosition, SegmentManifest, SnapshotManifest};
+use crate::raft::RaftLog;
+use crate::raft::boundary::SegmentPin;
+use crate::raft::mid_segment::MidSegmentBoundary;
+
+/// Maximum bytes returned by one snapshot read.
+pub const SNAPSHOT_READ_MAX: usize = 4 << 20;
+
+/// Sealed segments that are pinned until this value is dropped, or until the bytes retained only
+/// for snapshots exceed [`crate::StoreOptions::pinned_bytes_max`].
+#[derive(Debug)]
+pub struct Snapshot {
+    log: Arc<RaftLog>,
+    manifest: SnapshotManifest,
+    files: Vec<Arc<Segment>>,
+    /// The in-memory footer, if the snapshot ends mid-segment.
+    footer: Option<Vec<u8>>,
+    pin: Arc<SegmentPin>,
+}
+
+/// The pinned segments of a snapshot and their end positions.
+struct Pinned {
+    files: Vec<Arc<Segment>>,
+    ends: Vec<EntryPosition>,
+    mid_segment_boundary: Option<MidSegmentBoundary>,
+    compaction: CompactionState,
+    pin: Arc<SegmentPin>,
+}
+
+impl Drop for Snapshot {
+    fn drop(&mut self) {
+        self.pin.released.store(true, Ordering::Release);
+        if self.files.iter().any(|file| file.is_replaced()) {
+            self.log.shared.want_checkpoint();
+        }
+    }
+}
+
+impl Snapshot {
+    /// Returns the segments from the log start to the boundary at `index`, or `None` if there is no
+    /// such boundary or they are damaged. Blocking, because it reads footers.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if too many snapshots are held, I/O errors.
+    pub fn take(log: &Arc<RaftLog>, index: u64) -> Result<Option<Snapshot>> {
+        let Some(pinned) = pin(log, index)? else {
+            return Ok(None);
+        };
+        let (files, ends) = (pinned.files, pinned.ends);
+        let mut segments = Vec::with_capacity(files.len());
+        for (file, last) in files.iter().zip(&ends) {
+            let (footer_len, footer_crc) = match file.is_sealed() {
+                true => {
+                    let handle = file.handle(&log.shared)?;
+                    Footer::extent(&*handle.file, file.end(), &file.name())?.unwrap_or_default()
+                }
+                false => (0, 0),
+            };
+            segments.push(SegmentManifest {
+                first: EntryPosition::of(&file.first),
+                last: *last,
+                frames_end: file.end(),
+                kind: file.kind,
+                footer_len,
+                footer_crc,
+            });
+        }
+        let (Some(last), Some(segment)) = (files.last(), segments.last_mut()) else {
+            return Ok(None);
+        };
+        let mut footer = None;
+        let membership = match &pinned.mid_segment_boundary {
+            Some(mid_segment_boundary) => {
+                let bytes = mid_segment_boundary.footer(last);
+                segment.frames_end = mid_segment_boundary.end.last.pos;
+                segment.footer_len = bytes.len() as u64;
+                segment.footer_crc = Footer::crc_of(&bytes);
+                footer = Some(bytes);
+                mid_segment_boundary.end.membership.clone()
+            }
+            None => {
+                let footer = Footer::read(&*last.handle(&log.shared)?.file, &last.name())?;
+                footer.map(|f| f.membership).unwrap_or_default()
+            }
+        };
+        // A footer written after a restart contains neither membership nor producers.
+        if membership.index == 0 {
+            return Ok(None);
+        }
+        let end = ends.last().map_or(0, |last| last.next_offset);
+        let first = files.first().map_or(0, |f| f.first.next_offset);
+        Ok(Some(Snapshot {
+            manifest: SnapshotManifest {
+                topic: log.spec.topic,
+                partition: log.spec.partition,
+                log_start: log.segments().log_start().clamp(first, end),
+                membership_index: membership.index,
+                membership: membership.payload,
+                compaction: pinned.compaction,
+                segments,
+            },
+            log: log.clone(),
+            files,
+            footer,
+            pin: pinned.pin,
+        }))
+    }
+
+    /// The snapshot's manifest.
+    pub fn manifest(&self) -> &SnapshotManifest {
+        &self.manifest
+    }
+
+    /// Reads up to `len` bytes at `pos`, limited by [`SNAPSHOT_READ_MAX`] and the segment's end.
+    /// The receiver verifies the bytes. Blocking.
+    ///
+    /// # Errors
+    /// [`Error::Released`] if the segments are gone; take a new snapshot. [`Error::Refused`] for a
+    /// position outside the segment, I/O errors.
+    pub fn read(&self, segment: usize, pos: u64, len: usize) -> Result<Vec<u8>> {
+        let (file, manifest) = self.part(segment)?;
+        if pos < FIRST_FRAME || pos > manifest.end() {
+            return Err(Error::Refused(format!(
+                "position {pos} is outside the segment"
+            )));
+        }
+        let left = (manifest.end() - pos).min(SNAPSHOT_READ_MAX as u64) as usize;
+        let len = len.min(left);
+        let made = self.footer.as_deref();
+        let made = made.filter(|_| segment + 1 == self.files.len());
+        let in_file = match made {
+            Some(_) => len.min(manifest.frames_end.saturating_sub(pos) as usize),
+            None => len,
+        };
+        let mut bytes = vec![0; in_file];
+        let read = file
+            .handle(&self.log.shared)
+            .and_then(|handle| {
+                let context = Error::io(format!("reading {}", file.name()));
+                handle.file.read_at(pos, &mut bytes).map_err(context)
+            })
+            .map_err(|error| self.released(file).unwrap_or(error))?;
+        if read < bytes.len() {
+            return Err(self.released(file).unwrap_or_else(|| {
+                Error::corrupt(file.name(), "the file is shorter than its frames")
+            }));
+        }
+        let after = (pos + in_file as u64).saturating_sub(manifest.frames_end) as usize;
+        let rest = made.and_then(|footer| footer.get(after..after + len - in_file));
+        bytes.extend_from_slice(rest.unwrap_or_default());
+        Ok(bytes)
+    }
+
+    /// Scans a segment that a receiver rejected and records any damage, which blocks snapshots
+    /// until it is repaired. Blocking.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], [`Error::Released`], I/O errors.
+    pub fn verify(&self, segment: usize) -> Result<()> {
+        let (file, _) = self.part(segment)?;
+        self.log
+            .segments()
+            .rebuild_index(file)
+            .map_err(|error| self.released(file).unwrap_or(error))?;
+        match file.damage().first() {
+            None => Ok(()),
+            Some(damage) => Err(Error::Damaged {
+                from: damage.offsets.0,
+                to: damage.offsets.1,
+                what: damage.reason.clone(),
+            }),
+        }
+    }
+
+    fn part(&self, segment: usize) -> Result<(&Arc<Segment>, &SegmentManifest)> {
+        let none = || Error::Refused(format!("there is no segment {segment}"));
+        let file = self.files.get(segment).ok_or_else(none)?;
+        if let Some(released) = self.released(file) {
+            return Err(released);
+        }
+        let manifest = self.manifest.segments.get(segment).ok_or_else(none)?;
+        Ok((file, manifest))
+    }
+
+    fn released(&self, file: &Arc<Segment>) -> Option<Error> {
+        let is_released = self.pin.released.load(Ordering::Acquire) || file.is_deleted();
+        is_released.then(|| Error::Released { what: file.name() })
+    }
+}
+
+/// Pins the segments with readable data up to the boundary.
+fn pin(log: &RaftLog, index: u64) -> Result<Option<Pinned>> {
+    let mut state = log.state.lock();
+    if state.removed {
+        return Err(Error::Refused("the replica was removed".into()));
+    }
+    let files = log.segments.read();
+    let end_of = |at: usize| match files.get(at + 1) {
+        Some(next) => Some(EntryPosition::of(&next.first)),
+        None => (files[at].id == state.tail.file).then(|| EntryPosition::of(&state.tail)),
+    };
+    let mut ends: Vec<_> = (0..files.len()).filter_map(end_of).collect();
+    let sealed = ends.iter().position(|end| end.index == index);
+    let sealed = sealed.filter(|&at| index <= state.committed.index && files[at].is_sealed());
+    let mid_segment_boundary = state.seals.mid_segment_boundary.as_ref();
+    let mid_segment_boundary = mid_segment_boundary
+        .filter(|m| sealed.is_none() && m.end.last.index == index)
+        .cloned();
+    let midway_at = mid_segment_boundary
+        .as_ref()
+        .and_then(|m| files.iter().position(|f| f.id == m.end.last.file));
+    let Some(last) = sealed
+        .or(midway_at)
+        .filter(|&at| at < ends.len() && files[at].kind.has_entries() && log.may_end_at(index))
+    else {
+        return Ok(None);
+    };
+    if let Some(mid_segment_boundary) = &mid_segment_boundary {
+        ends[last] = EntryPosition::of(&mid_segment_boundary.end.last);
+    }
+    let log_start = log.segments().log_start();
+    let first = ends[..last]
+        .iter()
+        .take_while(|end| log_start > 0 && end.next_offset <= log_start)
+        .count();
+    let chosen = files[first..=last].to_vec();
+    if chosen.iter().any(|f| !f.damage().is_empty()) {
+        return Ok(None);
+    }
+    let Some(hold) = state.pins.add(&chosen) else {
+        return Err(Error::Refused("too many snapshots are held".into()));
+    };
+    Ok(Some(Pinned {
+        files: chosen,
+        ends: ends[first..=last].to_vec(),
+        compaction: log.compaction(),
+        mid_segment_boundary,
+        pin: hold,
+    }))
+}

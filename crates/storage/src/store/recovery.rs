@@ -1,0 +1,400 @@
+//! Recovers every acknowledged entry of a data directory after any kind of shutdown.
+//!
+//! ```text
+//! identity → checkpoint tables → journal replay → scan of each replica → checkpoint
+//! ```
+//!
+//! Each log has a contiguous prefix that is known to be durable: the bytes covered by the
+//! checkpoint table, by journaled frames, or by direct-sync records. Anything after the first gap
+//! was never acknowledged and is truncated. A corrupt frame within the prefix is quarantined, never
+//! truncated. Recovery ends with a checkpoint, so its result is durable before it is visible.
+//! Appends never continue in a segment that may have stray bytes after its tail.
+//!
+//! If the journal or both tables are lost, `lost` rebuilds each log from its segments, up to the
+//! last intact frame. If other replicas exist, the log stays out of service until one of them
+//! supplies the missing entries.
+//!
+//! The cost is proportional to the bytes written since the last checkpoint. Unchanged replicas are
+//! loaded from their table rows.
+
+pub(crate) mod files;
+pub(crate) mod format;
+pub(crate) mod lost;
+mod replica;
+mod walk;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::{Mutex, RwLock};
+use uuid::Uuid;
+
+use crate::bugs::Bug;
+use crate::disk::{DirLock, DiskFile, OpenMode};
+use crate::error::{Error, Result};
+use crate::files::Shared;
+use crate::files::segment::Segment;
+use crate::format::file_header::FIRST_FRAME;
+use crate::format::journal::encoding::{self, Record};
+use crate::format::journal::ring::{Ring, Scan, ScanOptions};
+use crate::format::ranges::Ranges;
+use crate::format::table::{Table, TableReplica};
+use crate::options::LogConfig;
+use crate::raft::RaftLog;
+use crate::raft::scheduler::Scheduler;
+use crate::store::checkpoint::{self, Checkpoints};
+use crate::store::erase::Erasure;
+use crate::store::group_commit::{Journal, JournalCounters};
+use crate::store::{Inner, Opened, Store};
+use files::Listing;
+use replica::Replay;
+
+/// The findings of recovery.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecoveryReport {
+    /// Whether the last shutdown was clean, so that no replay was needed.
+    pub clean: bool,
+    /// Whether the directory was newly created.
+    pub created: bool,
+    /// The number of group commits replayed.
+    pub group_commits: u64,
+    /// Frames copied from the journal into segments.
+    pub frames: u64,
+    /// Bytes of segments read and checked.
+    pub bytes_scanned: u64,
+    /// The number of logs whose segments were scanned.
+    pub logs_scanned: u64,
+    /// The number of obsolete files deleted.
+    pub files_deleted: u64,
+    /// Whether a checkpoint table was missing or corrupt.
+    pub table_lost: bool,
+    /// Whether part of the journal or both checkpoint tables were lost. Logs may then lack
+    /// acknowledged entries at their ends.
+    pub ends_lost: bool,
+    /// A one-line description of each damage found.
+    pub damage: Vec<String>,
+    /// Unrecognized files, which were left untouched.
+    pub foreign: Vec<String>,
+}
+
+/// Each startup has a range of `1 << BOOT_SHIFT` file IDs, more than a process can use.
+const BOOT_SHIFT: u32 = 32;
+
+/// The directory's checkpoint table and journal as read at startup.
+struct DirectoryState {
+    table: Table,
+    /// Whether the checkpoint table was lost and rebuilt from the segments.
+    rebuilt: bool,
+    slot: usize,
+    slots: [Arc<dyn DiskFile>; 2],
+    ring: Ring,
+    scan: Scan,
+}
+
+/// Opens a locked directory.
+pub(crate) fn open(
+    shared: Arc<Shared>,
+    scheduler: Arc<Scheduler>,
+    lock: DirLock,
+) -> Result<Opened> {
+    let mut report = RecoveryReport::default();
+    let identity = format::open_or_create(&shared, &mut report)?;
+    let listing = files::list(&shared, &mut report)?;
+    let found = read_directory_state(&shared, identity, &listing, &mut report)?;
+    if identity != Some(found.table.directory) {
+        if !lost::are_listed(&found.table, &listing) {
+            return Err(Error::corrupt(
+                shared.dir.display().to_string(),
+                "the checkpoint tables belong to another directory than the logs; nothing was changed",
+            ));
+        }
+        // The checkpoint tables match the logs, so the identity file must be wrong.
+        report.damage.push(
+            "the identity file is missing or belongs to another directory; rewriting it".into(),
+        );
+        format::write_identity(&shared, found.table.directory)?;
+    }
+    let boot = found.scan.boot + 1;
+    // Assume that a lost checkpoint table was the newer one, so stray bytes may follow the last
+    // entry of any log.
+    report.clean = found.table.clean && found.scan.commits.is_empty() && !report.table_lost;
+    let next_file = listing
+        .max_id()
+        .max(found.table.next_file.saturating_sub(1))
+        + 1;
+    // A power loss can resurrect a file whose removal was not durable, so its ID must not be
+    // reused. IDs allocated since the checkpoint are known only from the remaining files.
+    let of_this_boot = if report.clean { 0 } else { boot << BOOT_SHIFT };
+    shared.set_next_file(next_file.max(of_this_boot));
+    let mut replay = Replay::new(&shared, &found.table, report.clean, &listing);
+    replay.table_is_later = found.rebuilt;
+    for (_, bytes) in &found.scan.commits {
+        let mut replayed = Ok(());
+        let whole = encoding::for_each_record(bytes, |record| {
+            let made = match &record {
+                Record::NewFile { header } => header.id.0,
+                Record::Install { file, .. } => file.0,
+                _ => 0,
+            };
+            shared.set_next_file(shared.next_file().max(made + 1));
+            if replayed.is_ok() {
+                replayed = replay.record(&record);
+            }
+        });
+        whole.map_err(|m| Error::corrupt("the journal", m.0))?;
+        replayed?;
+    }
+    if report.ends_lost {
+        lost::reconstruct_records(&shared, &listing, &found.table, &mut replay)?;
+    }
+    report.group_commits = found
+        .scan
+        .commits
+        .iter()
+        .filter(|(c, _)| !c.closing)
+        .count() as u64;
+    let recovered = replay.finish(&mut report)?;
+    let (dead, pending_deletion) = (recovered.dead, recovered.pending_deletion);
+    let store = assemble(shared, scheduler, lock, found, boot, recovered.logs);
+    // Keep these files in case the new checkpoint table is lost and replay starts from the previous
+    // one.
+    store.inner.checkpoints.lock().removed_segments = pending_deletion;
+    conclude(&store, &mut report, dead)?;
+    let logs = store.logs();
+    for log in &logs {
+        log.seal_recovered();
+    }
+    Ok(Opened {
+        store,
+        logs,
+        report,
+    })
+}
+
+/// Rescans a log from its commit position after a repair.
+pub(crate) fn verify_row(
+    shared: &Arc<Shared>,
+    row: &TableReplica,
+    files: &[Arc<Segment>],
+    report: &mut RecoveryReport,
+) -> Result<walk::Outcome> {
+    let links: Vec<walk::Link> = row.files.iter().map(walk::Link::of_table).collect();
+    let durable = row.files.iter().map(|file| {
+        let mut ranges = Ranges::default();
+        ranges.add(FIRST_FRAME, file.end);
+        (file.id, ranges)
+    });
+    walk::walk(shared, row, &links, files, &durable.collect(), report)
+}
+
+fn read_directory_state(
+    shared: &Shared,
+    identity: Option<Uuid>,
+    listing: &Listing,
+    report: &mut RecoveryReport,
+) -> Result<DirectoryState> {
+    let from_cache = shared.has_bug(Bug::TrustCache);
+    let open = |name: &str| match shared.disk.open(&shared.dir.join(name), OpenMode::Existing) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some).map_err(Error::io(format!(
+            "opening {}",
+            shared.dir.join(name).display()
+        ))),
+    };
+    let mut tables = Vec::new();
+    for name in format::TABLES {
+        let Some(slot) = open(name)? else {
+            continue;
+        };
+        tables.extend(Table::read(&*slot, from_cache)?.map(|table| (name, table)));
+        // The checkpoint table that will be overwritten next must not be the only durable one.
+        slot.sync()
+            .map_err(Error::io("syncing the checkpoint tables"))?;
+    }
+    report.table_lost = tables.len() < format::TABLES.len() && !report.created;
+    let journal = open(format::JOURNAL)?;
+    let newest = tables.into_iter().max_by_key(|(_, table)| table.generation);
+    let rebuilt = newest.is_none();
+    let identity = match (&newest, identity) {
+        (None, None) => lost::identify(shared, listing)?,
+        _ => identity,
+    };
+    let (name, table) = match (newest, identity) {
+        (Some(newest), _) => newest,
+        (None, Some(directory)) => {
+            let what = "both checkpoint tables are damaged; rebuilding them from the logs";
+            report.damage.push(what.into());
+            report.ends_lost = true;
+            let ring = journal.clone().map(Ring::whole).transpose()?;
+            let ring = ring.filter(|ring| ring.len() > 0);
+            let bytes = format::journal_bytes(shared);
+            // An unfinished snapshot installation may have allocated higher IDs.
+            let mut table = lost::table(&*shared.disk, &listing.files, directory, ring, bytes)?;
+            table.next_file = listing.max_id() + 1;
+            (format::TABLES[0], table)
+        }
+        (None, None) => return Err(checkpoint::no_table(&shared.dir)),
+    };
+    let journal = match journal {
+        Some(journal) => journal,
+        None => open_file(
+            shared,
+            &shared.dir.join(format::JOURNAL),
+            OpenMode::CreateOrOpen,
+        )?,
+    };
+    let len = journal.len().map_err(Error::io("reading the journal"))?;
+    if len < table.journal_bytes {
+        if table.clean && !report.table_lost {
+            // After a clean shutdown, the journal has nothing to replay.
+            format::reserve_journal(shared, &*journal, table.journal_bytes)?;
+        } else {
+            // Do not restore the journal's length until the loss is checkpointed, so that another
+            // restart also detects the loss.
+            report
+                .damage
+                .push("the journal is missing or truncated".into());
+            report.ends_lost = true;
+        }
+    }
+    journal.sync().map_err(Error::io("syncing the journal"))?;
+    let slots = [
+        open_file(
+            shared,
+            &shared.dir.join(format::TABLES[0]),
+            OpenMode::CreateOrOpen,
+        )?,
+        open_file(
+            shared,
+            &shared.dir.join(format::TABLES[1]),
+            OpenMode::CreateOrOpen,
+        )?,
+    ];
+    // A missing file may have been recreated.
+    shared.dirs.changed(&shared.dir);
+    let ring = Ring::new(journal, table.journal_bytes, table.journal_from);
+    let scan_options = ScanOptions {
+        any_boot: shared.has_bug(Bug::StaleLap),
+        from_cache,
+    };
+    let scan = ring.scan(
+        table.journal_from,
+        table.journal_seq,
+        table.boot,
+        scan_options,
+    )?;
+    if let Some((_, reason)) = &scan.damaged {
+        // The lost group commits may have affected any log.
+        report
+            .damage
+            .push(format!("the journal is damaged: {reason}"));
+        report.ends_lost = true;
+    }
+    Ok(DirectoryState {
+        table,
+        rebuilt,
+        slot: usize::from(name == format::TABLES[1]),
+        slots,
+        ring,
+        scan,
+    })
+}
+
+fn open_file(shared: &Shared, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>> {
+    shared
+        .disk
+        .open(path, mode)
+        .map_err(Error::io(format!("opening {}", path.display())))
+}
+
+fn assemble(
+    shared: Arc<Shared>,
+    scheduler: Arc<Scheduler>,
+    lock: DirLock,
+    found: DirectoryState,
+    boot: u64,
+    recovered: Vec<(crate::ids::ReplicaSpec, crate::raft::LogParts)>,
+) -> Store {
+    let logs: BTreeMap<_, _> = recovered
+        .into_iter()
+        .map(|(spec, parts)| {
+            let log = RaftLog::new(&shared, &scheduler, spec, LogConfig::default(), parts);
+            (spec.replica, Arc::new(log))
+        })
+        .collect();
+    let head = found.scan.head;
+    Store {
+        inner: Arc::new(Inner {
+            scheduler,
+            logs: RwLock::new(logs),
+            recovered_group_commit: found.scan.seq,
+            counters: JournalCounters {
+                head: head.into(),
+                synced_seq: found.scan.seq.into(),
+                ..JournalCounters::default()
+            },
+            journal: Mutex::new(Journal {
+                ring: Ring::new(found.ring.file().clone(), found.ring.len(), head),
+                head,
+                tail: found.table.journal_from,
+                seq: found.scan.seq,
+                synced_seq: found.scan.seq,
+                in_flight: false,
+                removal_seq: 0,
+                closed: true,
+                direct_running: 0,
+                direct_bytes: 0,
+                prewriting: false,
+                erasure: Erasure::at_startup(head),
+                scratch: Vec::new(),
+            }),
+            checkpoints: Mutex::new(Checkpoints {
+                generation: found.table.generation,
+                slot: found.slot,
+                slots: found.slots,
+                replay_from: found.table.journal_from,
+                running: false,
+                done: 0,
+                last: (Instant::now(), Instant::now()),
+                removed_segments: Vec::new(),
+                pending_deletion: Vec::new(),
+                last_rows: Vec::new(),
+            }),
+            directory: found.table.directory,
+            boot,
+            lock,
+            shared,
+        }),
+    }
+}
+
+/// Ends recovery with a checkpoint that persists the recovered state and boot number, then deletes
+/// obsolete files.
+fn conclude(store: &Store, report: &mut RecoveryReport, dead: Vec<Arc<Segment>>) -> Result<()> {
+    let dead = match report.ends_lost {
+        // A segment that appears obsolete may contain the lost data.
+        true => store.set_aside(dead).map(|()| Vec::new())?,
+        false => dead,
+    };
+    let Some(mut checkpoint) = store.capture(false) else {
+        return Err(Error::Refused(
+            "recovery found a checkpoint in progress".into(),
+        ));
+    };
+    let syncs = checkpoint.take_syncs();
+    if !store.shared().has_bug(Bug::CountUnsynced) {
+        store.run_checkpoint_syncs(&syncs)?;
+    }
+    store.finish_checkpoint(checkpoint)?;
+    if report.ends_lost {
+        let (file, len) = {
+            let ring = &store.inner.journal.lock().ring;
+            (ring.file().clone(), ring.len())
+        };
+        format::reserve_journal(store.shared(), &*file, len)?;
+    }
+    report.files_deleted = dead.len() as u64;
+    store.delete(dead)
+}

@@ -1,0 +1,399 @@
+//! The background threads of a data directory: the flusher, sync threads, a thread for early
+//! write-back and journal prewriting, a maintenance thread (sealing, checkpoints, idle segments),
+//! the segment pool thread and compaction threads.
+//!
+//! All wait on condition variables or channels. The flusher writes one closing mark shortly after
+//! the last group commit. Otherwise idle threads wake only to release [free
+//! memory](crate::free_memory).
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::error::{Error, Result};
+use crate::files::Listener;
+use crate::free_memory::{self, RELEASE_INTERVAL};
+use crate::raft::unsynced::WriteBack;
+use crate::store::Store;
+use crate::store::checkpoint::CheckpointSync;
+use crate::store::group_commit::DirectSync;
+use crate::store::maintenance::run_segment_pool;
+
+/// How long the journal is idle before it writes a closing mark, which proves that the last group
+/// commit was synced.
+const CLOSING_MARK_DELAY: Duration = Duration::from_millis(300);
+/// Retry interval for seals that were blocked by a full disk or a reader.
+const SEAL_RETRY: Duration = Duration::from_secs(5);
+
+/// A sealed segment is closed after being unused for one to two times this duration.
+const CLOSE_IDLE_AFTER: Duration = Duration::from_secs(30);
+
+/// Maximum pause between the syncs of a non-urgent checkpoint.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// A group commit with at least this many records suggests that more are about to arrive.
+const BUSY_RECORDS_MIN: usize = 4;
+
+/// A task for the sync threads.
+enum Sync {
+    Direct(DirectSync),
+    Checkpoint(CheckpointSync, Sender<Result<()>>),
+}
+
+/// Optional background work that no caller waits for.
+enum OptionalTask {
+    /// Write-back ahead of a checkpoint.
+    WriteBack(WriteBack),
+    /// Zeroing ahead of the journal's head.
+    Prewrite,
+}
+
+/// The running threads.
+#[derive(Debug)]
+pub struct Running {
+    store: Store,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Store {
+    /// Starts the storage threads.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the store is already running; [`Error::Io`] if a thread cannot be
+    /// spawned.
+    pub fn start(&self, listener: Arc<dyn Listener>) -> Result<Running> {
+        self.shared().listen(listener)?;
+        let (work, queue) = channel();
+        let queue = Arc::new(Mutex::new(queue));
+        let mut threads = Vec::new();
+        for n in 0..self.shared().options.sync_threads.max(1) {
+            let (store, queue) = (self.clone(), queue.clone());
+            threads.push(spawn(self, format!("sync-{n}"), move || {
+                run_pool(&store, &queue)
+            })?);
+        }
+        let (store, pool) = (self.clone(), work.clone());
+        let (ahead, aheads) = channel();
+        threads.push(spawn(self, "flusher".into(), move || {
+            run_flusher(&store, &pool, &ahead);
+        })?);
+        let store = self.clone();
+        threads.push(spawn(self, "ahead".into(), move || {
+            run_optional_tasks(&store, &aheads);
+        })?);
+        let store = self.clone();
+        threads.push(spawn(self, "maintenance".into(), move || {
+            run_maintenance(&store, &work)
+        })?);
+        let store = self.clone();
+        threads.push(spawn(self, "segment-pool".into(), move || {
+            run_segment_pool(&store)
+        })?);
+        for n in 0..self.shared().options.compaction_threads.max(1) {
+            let store = self.clone();
+            threads.push(spawn(self, format!("compact-{n}"), move || {
+                crate::store::compactors::run(&store)
+            })?);
+        }
+        Ok(Running {
+            store: self.clone(),
+            threads,
+        })
+    }
+}
+
+fn spawn(
+    store: &Store,
+    name: String,
+    work: impl FnOnce() + Send + 'static,
+) -> Result<JoinHandle<()>> {
+    let store = store.clone();
+    let contained = move || {
+        if catch_unwind(AssertUnwindSafe(work)).is_err() {
+            // Poison the store so that callers waiting for this thread fail instead of hanging.
+            let thread = std::thread::current();
+            let name = thread.name().unwrap_or_default();
+            store.shared().poison(format!("the thread {name} panicked"));
+        }
+    };
+    std::thread::Builder::new()
+        .name(name)
+        .spawn(contained)
+        .map_err(Error::io("starting a thread"))
+}
+
+fn run_flusher(store: &Store, pool: &Sender<Sync>, ahead: &Sender<OptionalTask>) {
+    let shared = store.shared();
+    let mut closing = false;
+    let mut wait_for_ring = false;
+    // The earliest start of the next group commit.
+    let mut next = Instant::now();
+    loop {
+        free_memory::release_if_due();
+        {
+            let mut queue = store.scheduler().queue.lock();
+            for probe in queue.probes.drain(..) {
+                probe.respond();
+            }
+            let has_work = queue.has_work();
+            if shared.poisoned().is_some() || (queue.stop && (!has_work || wait_for_ring)) {
+                if queue.stop {
+                    return;
+                }
+                store.scheduler().wake.wait(&mut queue);
+                continue;
+            }
+            if !has_work || wait_for_ring {
+                closing = store
+                    .scheduler()
+                    .wake
+                    .wait_for(&mut queue, CLOSING_MARK_DELAY)
+                    .timed_out();
+                // Do not block on the journal while holding the queue lock; that would invert the
+                // lock order.
+                let is_closed = || {
+                    store
+                        .inner
+                        .journal
+                        .try_lock()
+                        .is_some_and(|journal| journal.closed)
+                };
+                if closing && is_closed() && !wait_for_ring {
+                    // Work that arrived between the timeout and reacquiring the lock caused no
+                    // wakeup.
+                    if !queue.has_work() && queue.probes.is_empty() && !queue.stop {
+                        store
+                            .scheduler()
+                            .wake
+                            .wait_for(&mut queue, RELEASE_INTERVAL);
+                    }
+                    closing = false;
+                }
+            }
+        }
+        std::thread::sleep(next.saturating_duration_since(Instant::now()));
+        let started = Instant::now();
+        let work = store.begin_group_commit(closing);
+        closing = false;
+        wait_for_ring = work.ring_full && work.is_empty();
+        if work.ring_full || store.should_checkpoint_early(started) {
+            shared.want_checkpoint();
+        }
+        for direct in work.direct {
+            // The send cannot fail, because the sync threads live as long as this sender.
+            let _ = pool.send(Sync::Direct(direct));
+        }
+        for piece in work.write_back {
+            let _ = ahead.send(OptionalTask::WriteBack(piece));
+        }
+        if work.prewrite {
+            let _ = ahead.send(OptionalTask::Prewrite);
+        }
+        if let Some(commit) = work.group_commit {
+            let mut is_busy = commit.records() >= BUSY_RECORDS_MIN;
+            if store.run_group_commit(&commit).is_ok() {
+                // No acknowledgement has been sent yet, so new writes indicate concurrent
+                // producers.
+                is_busy |= !store.scheduler().queue.lock().dirty.is_empty();
+                store.finish_group_commit(commit);
+            }
+            if is_busy {
+                next = started + shared.options.group_commit_interval;
+            }
+        }
+    }
+}
+
+fn run_pool(store: &Store, queue: &Mutex<Receiver<Sync>>) {
+    loop {
+        let next = queue.lock().recv();
+        match next {
+            Ok(Sync::Direct(direct)) => {
+                if store.run_direct(&direct).is_ok() {
+                    store.finish_direct(direct);
+                }
+            }
+            Ok(Sync::Checkpoint(sync, done)) => {
+                // The receiver may be gone if the store was poisoned.
+                let _ = done.send(store.run_checkpoint_sync(&sync));
+            }
+            Err(_) => return,
+        }
+    }
+}
+
+/// Runs one small task at a time, which bounds the delay for journal syncs.
+fn run_optional_tasks(store: &Store, work: &Receiver<OptionalTask>) {
+    while let Ok(next) = work.recv() {
+        match next {
+            OptionalTask::WriteBack(piece) => store.run_write_back(&piece),
+            OptionalTask::Prewrite => {
+                // The result can be ignored, because any error has already poisoned the directory.
+                let _ = store.prewrite();
+            }
+        }
+    }
+}
+
+fn run_maintenance(store: &Store, pool: &Sender<Sync>) {
+    let shared = store.shared();
+    // When to retry deferred seals.
+    let mut retry_at = None;
+    let mut closed_at = Instant::now();
+    loop {
+        if closed_at.elapsed() >= CLOSE_IDLE_AFTER {
+            shared.handles.close_idle();
+            closed_at = Instant::now();
+        }
+        free_memory::release_if_due();
+        // An error has already poisoned the directory.
+        let erase_at = store.erase_journal(Instant::now()).ok().flatten();
+        let release_at = Instant::now() + RELEASE_INTERVAL;
+        let wake_at = erase_at.map_or(release_at, |at| at.min(release_at));
+        let checkpoint = {
+            let mut queue = store.scheduler().queue.lock();
+            if queue.stop {
+                return;
+            }
+            let idle = queue.seals.is_empty()
+                && queue.ages.is_empty()
+                && queue.save.is_none()
+                && !queue.checkpoint_wanted;
+            if queue.deferred_seals.is_empty() {
+                retry_at = None;
+            }
+            if shared.poisoned().is_some() || idle && queue.deferred_seals.is_empty() {
+                store
+                    .scheduler()
+                    .wake_maintenance
+                    .wait_until(&mut queue, wake_at);
+                continue;
+            }
+            if idle {
+                let at = *retry_at.get_or_insert_with(|| Instant::now() + SEAL_RETRY);
+                store
+                    .scheduler()
+                    .wake_maintenance
+                    .wait_until(&mut queue, at.min(wake_at));
+                if Instant::now() >= at {
+                    retry_at = None;
+                    drop(queue);
+                    store.retry_seals();
+                }
+                continue;
+            }
+            std::mem::take(&mut queue.checkpoint_wanted)
+        };
+        if checkpoint {
+            // The result can be ignored, because a fatal error has already poisoned the directory.
+            let _ = run_checkpoint(store, pool);
+        }
+        if let Some(seal) = store.begin_seal() {
+            // A deferred seal is retried. Other errors concern only the log, or have poisoned the
+            // directory.
+            let _ = store.run_seal(seal);
+        }
+        store.read_next_age();
+        store.write_ages();
+    }
+}
+
+fn run_checkpoint(store: &Store, pool: &Sender<Sync>) -> Result<()> {
+    let Some(mut checkpoint) = store.begin_checkpoint() else {
+        return Ok(());
+    };
+    let mut syncs = checkpoint.take_syncs();
+    // Throttle these syncs unless space is low, because they compete with journal syncs for the
+    // disk.
+    while !store.is_journal_space_low()
+        && !store.is_full()
+        && !store.scheduler().queue.lock().stop
+        && let Some(sync) = syncs.pop()
+    {
+        let started = Instant::now();
+        store.run_checkpoint_sync(&sync)?;
+        std::thread::sleep(started.elapsed().min(PAUSE_MAX));
+    }
+    let (done, results) = channel();
+    for sync in syncs {
+        let _ = pool.send(Sync::Checkpoint(sync, done.clone()));
+    }
+    drop(done);
+    for result in results {
+        result?;
+    }
+    store.finish_checkpoint(checkpoint)
+}
+
+impl Running {
+    /// Makes all appends durable, stops the threads and writes a clean checkpoint. Blocking.
+    ///
+    /// # Errors
+    /// Errors from the final syncs. The directory is recoverable after any of them.
+    pub fn stop(mut self) -> Result<()> {
+        self.end_threads();
+        self.store.close()
+    }
+
+    fn end_threads(&mut self) {
+        let store = &self.store;
+        let shared = self.store.shared();
+        store.scheduler().queue.lock().stop = true;
+        store.scheduler().compactors.stop();
+        shared.pool.stop();
+        store.scheduler().wake.notify_all();
+        store.scheduler().wake_maintenance.notify_all();
+        for thread in self.threads.drain(..) {
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.end_threads();
+    }
+}
+
+impl Store {
+    /// Flushes pending writes and writes a clean checkpoint. The threads must not be running.
+    ///
+    /// # Errors
+    /// [`Error::Poisoned`], and sync errors.
+    pub fn close(&self) -> Result<()> {
+        self.shared().check_poison()?;
+        loop {
+            let work = self.begin_group_commit(false);
+            if work.is_empty() && !work.ring_full {
+                break;
+            }
+            for direct in work.direct {
+                self.run_direct(&direct)?;
+                self.finish_direct(direct);
+            }
+            if let Some(commit) = work.group_commit {
+                self.run_group_commit(&commit)?;
+                self.finish_group_commit(commit);
+            } else if work.ring_full {
+                self.checkpoint_now(false)?;
+            }
+        }
+        self.checkpoint_now(true)
+    }
+
+    /// Runs a checkpoint on the calling thread.
+    ///
+    /// # Errors
+    /// Sync errors.
+    pub fn checkpoint_now(&self, clean: bool) -> Result<()> {
+        let Some(mut checkpoint) = self.capture(clean) else {
+            return Ok(());
+        };
+        self.run_checkpoint_syncs(&checkpoint.take_syncs())?;
+        self.finish_checkpoint(checkpoint)
+    }
+}
