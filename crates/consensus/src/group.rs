@@ -481,11 +481,6 @@ impl<S: LogStore> Group<S> {
         &self.raw.raft.raft_log.store.log
     }
 
-    /// Closes the group and returns its log.
-    pub fn into_log(self) -> S {
-        self.raw.raft.r.raft_log.store.log
-    }
-
     /// Whether this bug is injected.
     fn has_bug(&self, bug: Bug) -> bool {
         bug.is_injected(self.bug)

@@ -71,6 +71,7 @@ pub struct DirLock {
 
 impl DirLock {
     /// Wraps a guard, which must release the lock when dropped.
+    #[cfg(feature = "fault-disk")]
     fn new(held: impl Any + Send + Sync) -> Self {
         Self::with_presence_check(held, || true)
     }

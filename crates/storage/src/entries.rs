@@ -28,7 +28,7 @@ const HINTS_MAX: usize = 8;
 /// Extra bytes read beyond the request, to cover headers and a frame that does not fit.
 const WINDOW_EXTRA_BYTES: u64 = 64 << 10;
 
-/// The result of [`RaftLog::frames`].
+/// The result of [`crate::RaftLog::frames`].
 #[derive(Debug)]
 pub enum FramesOutcome {
     /// The headers and zero-copy payloads of consecutive frames.

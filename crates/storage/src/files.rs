@@ -33,7 +33,7 @@ use crate::options::StoreOptions;
 /// back into the log.
 pub trait Listener: Send + Sync {
     /// Reports that each listed replica's entries are durable up to the given index. Also called
-    /// with an unchanged index when a hard state becomes durable; see [`RaftLog::durability`].
+    /// with an unchanged index when a hard state becomes durable; see [`crate::RaftLog::durability`].
     fn durable(&self, updates: &[(ReplicaId, u64)]);
     /// Reports a fatal error. Nothing becomes durable until a restart.
     fn poisoned(&self, reason: &str);

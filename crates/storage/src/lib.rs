@@ -17,7 +17,7 @@
 //! The crate is blocking and implements neither networking nor Raft. It stores entries with their
 //! index and term, stores the hard state, and reports which entries are durable. The caller decides
 //! what is appended and committed. See `docs/storage-format.md` for the file formats and
-//! `docs/architecture.md` for the rationale.
+//! `docs/adr` for the rationale.
 //!
 //! **Architecture invariant:** all disk access goes through [`disk::Disk`]; the only unsafe code is
 //! in `system`.
@@ -77,7 +77,7 @@ pub use crate::records::aborted::{AbortedOutcome, AbortedTransaction, ColdLookup
 pub use crate::records::committed::remove_aborted;
 pub use crate::records::read::{Cursor, ReadOutcome};
 pub use crate::records::{OffsetBounds, Records};
-pub use crate::repair::{Gap, check_file, repair_gap, verify_repaired};
+pub use crate::repair::{Gap, check_file, repair_gap};
 pub use crate::segments::SegmentList;
 pub use crate::segments::verify::ColdRead;
 pub use crate::snapshot::install::{Install, Missing};
@@ -85,6 +85,7 @@ pub use crate::snapshot::send::{SNAPSHOT_READ_MAX, Snapshot};
 pub use crate::store::checkpoint::{Checkpoint, CheckpointSync};
 pub use crate::store::group_commit::{DirectSync, GroupCommit, Work};
 pub use crate::store::recovery::RecoveryReport;
+pub use crate::store::recovery::repaired::verify_repaired;
 pub use crate::store::running::Running;
 pub use compaction::{CompactionPolicy, OtherReplica, Pass, Repair};
 pub use error::{Error, Result};

@@ -13,7 +13,7 @@
 //! - Only committed entries are published to [`Records`] (INV-3).
 //! - Segments are created on demand, so an empty partition has no files.
 //!
-//! `group_commit` schedules syncs. Replication and write permission are the caller's concern.
+//! `unsynced` tracks what needs a sync. Replication and write permission are the caller's concern.
 
 pub(crate) mod append;
 mod append_frame;

@@ -18,11 +18,9 @@ use crate::format::file_header::{FIRST_FRAME, FileHeader, HeaderFault};
 use crate::format::footer::Footer;
 use crate::format::frame::{EntryKind, FRAME_HEADER_LEN, FrameHeader};
 use crate::format::index::SparseIndex;
-use crate::format::membership::Membership;
 use crate::format::position::LogPosition;
 use crate::ids::FileId;
 use crate::raft::RaftLog;
-use crate::store::recovery::{RecoveryReport, verify_row};
 
 /// The state that the next entry must continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -398,49 +396,4 @@ fn restore_header_and_footer(
         segment.sync(&log.shared)?;
     }
     Ok(())
-}
-
-/// Rebuilds terms, membership and producer state from the repaired segments. The log must not
-/// be written concurrently. Returns false and changes nothing if verification fails. Blocking.
-///
-/// # Errors
-/// [`Error::Damaged`], I/O errors.
-pub fn verify_repaired(log: &Arc<RaftLog>) -> Result<bool> {
-    if log.broken().is_some() {
-        return Ok(false);
-    }
-    let mut members = log.with_state(|state, _| state.memberships.committed.clone());
-    log.replay(log.first_stored_index(), |entry| {
-        if entry.kind == EntryKind::Config && entry.index > members.index {
-            members = Membership {
-                index: entry.index,
-                payload: entry.payload,
-            };
-        }
-        Ok(())
-    })?;
-    let (mut row, files) = log.with_state(|state, files| {
-        let files = files.read();
-        (log.row(state, &files), files.clone())
-    });
-    row.membership = members;
-    let mut report = RecoveryReport::default();
-    let outcome = verify_row(&log.shared, &row, &files, &mut report)?;
-    let is_intact = outcome.broken.is_none()
-        && outcome.unverified.is_none()
-        && report.damage.is_empty()
-        && outcome.tail.index == row.tail.index
-        && outcome.tail.chain == row.tail.chain;
-    if !is_intact {
-        return Ok(false);
-    }
-    let mut state = log.state.lock();
-    state.producers.reapply(&outcome.entries);
-    state.entries = outcome.entries;
-    state.terms = outcome.terms;
-    state.memberships = outcome.memberships;
-    state.unverified = None;
-    drop(state);
-    log.shared.want_checkpoint();
-    Ok(true)
 }

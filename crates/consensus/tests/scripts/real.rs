@@ -167,7 +167,7 @@ fn batch(n: u32) -> Batch {
 }
 
 fn ship(from: &Snapshot, to: &Arc<RaftLog>) -> Install {
-    let mut install = Install::begin(&to, from.manifest().clone()).unwrap();
+    let mut install = Install::begin(to, from.manifest().clone()).unwrap();
     for missing in install.missing() {
         for range in missing.ranges {
             let mut pos = range.start;

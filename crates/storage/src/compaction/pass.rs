@@ -60,7 +60,7 @@ impl Pass {
         {
             return None;
         }
-        let (claim, state) = Claim::acquire(&log)?;
+        let (claim, state) = Claim::acquire(log)?;
         let from = state.reached.goal.compact_below;
         let options = &log.shared.options;
         let memory_bytes =

@@ -36,7 +36,7 @@ impl Repair {
     /// Starts replacing damaged segments that are compacted or start below `below`. Returns `None`
     /// if there are none, the log was never compacted, or a repair cannot start now.
     pub fn begin(log: &Arc<RaftLog>, below: i64) -> Option<Repair> {
-        let (claim, state) = Claim::acquire(&log)?;
+        let (claim, state) = Claim::acquire(log)?;
         let is_damaged = |file: &SegmentSpan| !file.segment.damage().is_empty();
         let mut files = log.replaceable_segments();
         files.retain(|file| {

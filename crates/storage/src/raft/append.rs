@@ -142,7 +142,7 @@ impl RaftLog {
         self.append_plain(term, EntryKind::LogStart, payload, now_ms)
     }
 
-    /// Appends a compaction decision from [`plan_compaction`]. Each replica applies the
+    /// Appends a compaction decision from [`crate::plan_compaction`]. Each replica applies the
     /// decision once it is committed.
     ///
     /// # Errors

@@ -38,7 +38,7 @@ impl RaftLog {
     }
 
     /// Estimates the bytes after entry `index`, without I/O. Overestimates by up to about
-    /// `INDEX_EVERY`, or counts the whole segment if its index is not loaded.
+    /// `INDEX_INTERVAL_BYTES`, or counts the whole segment if its index is not loaded.
     pub fn bytes_after(&self, index: u64) -> u64 {
         if index >= self.last_index() {
             return 0;

@@ -1,4 +1,4 @@
-//! A partition's transaction markers, last stable offset and aborted transactions.
+//! A partition's  aborted transactions.
 //!
 //! **Invariant.** A reader that stops at the last stable offset and filters out the result of
 //! [`Records::aborted`] sees only committed transactions.

@@ -1,7 +1,7 @@
 //! Receives a snapshot. Its segments are staged, verified, synced and then activated atomically.
 //!
 //! ```text
-//! begin ─► write … write ─► verify, seal and sync each segment ─► finish ─► RaftLog::install
+//! begin ─► write … write ─► verify, seal and sync each segment ─► finish ─► Install::apply
 //! ```
 //!
 //! Staged segments are in neither a checkpoint table nor the journal, so a restart deletes them.

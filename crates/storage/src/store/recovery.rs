@@ -20,6 +20,7 @@
 pub(crate) mod files;
 pub(crate) mod format;
 pub(crate) mod lost;
+pub(crate) mod repaired;
 mod replica;
 mod walk;
 

@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 use super::{batch, open, run_pending_work, spec, values};
 use crate::disk::FaultDisk;
-use crate::repair::{check_file, repair_gap, verify_repaired};
+use crate::repair::{check_file, repair_gap};
+use crate::store::recovery::repaired::verify_repaired;
 use crate::{
     EntryKind, Error, FrameHeader, FramesOutcome, HardState, LogConfig, RaftLog, ReadOutcome, Store,
 };
@@ -75,7 +76,7 @@ fn frames(log: &Arc<RaftLog>, from: u64, to: u64) -> Vec<(FrameHeader, Bytes)> {
 fn repair_all(log: &Arc<RaftLog>, whole: &Arc<RaftLog>) -> usize {
     let mut gaps = 0;
     for file in log.segments().file_ids() {
-        for mut gap in check_file(&log, file, |_| {}).unwrap() {
+        for mut gap in check_file(log, file, |_| {}).unwrap() {
             gaps += 1;
             let frames = frames(whole, gap.from(), gap.to());
             let committed = whole.commit_index();
@@ -86,11 +87,11 @@ fn repair_all(log: &Arc<RaftLog>, whole: &Arc<RaftLog>) -> usize {
             let mut filled = false;
             for piece in frames.chunks(step) {
                 assert!(!filled);
-                filled = repair_gap(&log, &mut gap, piece, committed).unwrap();
+                filled = repair_gap(log, &mut gap, piece, committed).unwrap();
             }
             assert!(filled);
         }
-        assert_eq!(check_file(&log, file, |_| {}).unwrap(), []);
+        assert_eq!(check_file(log, file, |_| {}).unwrap(), []);
     }
     gaps
 }

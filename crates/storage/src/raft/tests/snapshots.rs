@@ -73,7 +73,7 @@ fn leader(disk: &FaultDisk) -> (Store, Arc<RaftLog>) {
 
 fn newest(log: &Arc<RaftLog>) -> Snapshot {
     let boundary = log.boundary().unwrap();
-    Snapshot::take(&log, boundary.index).unwrap().unwrap()
+    Snapshot::take(log, boundary.index).unwrap().unwrap()
 }
 
 /// Transfers the missing data in chunks, in reverse order.

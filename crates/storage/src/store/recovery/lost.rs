@@ -153,7 +153,9 @@ pub(crate) fn table(
     let max_id = paths.last_key_value().map_or(0, |(id, _)| id.0);
     let boot = max_id >> super::BOOT_SHIFT;
     let (from, seq, boot) = oldest.unwrap_or((0, 0, boot));
-    let rows = logs.values().map(|files| with_kind(files, chain(files)));
+    let rows = logs
+        .values()
+        .map(|files| with_compacted(files, chain(files)));
     let mut replicas: Vec<_> = rows.filter_map(|files| row(&files)).collect();
     for row in &mut replicas {
         find_decision(disk, paths, row)?;
@@ -243,7 +245,10 @@ fn chain(files: &[FoundFile]) -> Vec<&FoundFile> {
 /// Prepends compacted segments, which may replace leading uncompacted ones. Segments link by index
 /// and chain hash. Replaced segments may still exist, so the sequence that reaches furthest back
 /// wins, then the newest.
-fn with_kind<'a>(files: &'a [FoundFile], uncompacted: Vec<&'a FoundFile>) -> Vec<&'a FoundFile> {
+fn with_compacted<'a>(
+    files: &'a [FoundFile],
+    uncompacted: Vec<&'a FoundFile>,
+) -> Vec<&'a FoundFile> {
     let begin = |file: &FoundFile| {
         (
             file.header.continues_from.index,
