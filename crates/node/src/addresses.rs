@@ -10,6 +10,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use timberline_state::metadata::table::KafkaAddresses;
 use timberline_tls::{dial_prepared, resolve};
 
 use crate::config::{BrokerConfig, ConfigError};
@@ -297,6 +298,15 @@ fn gateways(routes: &str) -> Vec<IpAddr> {
         Some(Ipv4Addr::from(bytes.swap_bytes()).into())
     };
     routes.lines().skip(1).filter_map(gateway).collect()
+}
+
+/// The advertised addresses.
+#[derive(Clone)]
+pub(crate) struct Addresses {
+    pub(crate) grpc: String,
+    pub(crate) peer: String,
+    pub(crate) http: String,
+    pub(crate) kafka: KafkaAddresses,
 }
 
 #[cfg(test)]

@@ -3,7 +3,9 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_storage::Store;
 
 /// Retry delay for a full disk. Neither operators nor retention free space faster.
 const RETRY_AFTER_FULL: Duration = Duration::from_secs(1);
@@ -86,9 +88,6 @@ pub(crate) fn earlier_batch_missing(rejected_locally: bool) -> ApiError {
     })
 }
 
-/// Error metadata key that marks a batch as malformed by its producer.
-pub const MALFORMED: &str = "malformed";
-
 /// Maps a batch validation error to a client error.
 pub(crate) fn from_record(error: &timberline_record::Error) -> ApiError {
     use timberline_record::Error;
@@ -101,7 +100,7 @@ pub(crate) fn from_record(error: &timberline_record::Error) -> ApiError {
     // Truncation and checksum errors can occur in transit. Other errors would recur on every retry.
     match error {
         Error::Truncated { .. } | Error::CrcMismatch { .. } => rejected,
-        _ => rejected.with(MALFORMED, true),
+        _ => rejected.with_detail(detail::MALFORMED, true),
     }
 }
 
@@ -137,7 +136,18 @@ pub(crate) fn out_of_range(offset: i64, log: &timberline_storage::RaftLog) -> Ap
 /// The error for a record without a key in a compacted topic.
 pub(crate) fn without_key() -> ApiError {
     let message = "the topic is compacted (cleanup.policy), so each record needs a key";
-    ApiError::invalid("key", message).with(MALFORMED, true)
+    ApiError::invalid("key", message).with_detail(detail::MALFORMED, true)
+}
+
+/// Replaces `NO_LEADER` with `STORAGE_POISONED` if local storage has failed, because an
+/// election would not help.
+pub(crate) fn prefer_storage_error(store: &Store, error: ApiError) -> ApiError {
+    match store.poisoned() {
+        Some(message) if error.reason == Some(Reason::NoLeader) => {
+            ApiError::new(Reason::StoragePoisoned, message)
+        }
+        _ => error,
+    }
 }
 
 #[cfg(test)]

@@ -6,16 +6,17 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use prometheus::{Counter, Histogram};
 use timberline_proto::error::{ApiError, Reason};
-use uuid::Uuid;
-
-use crate::core::Core;
-use crate::node::Node;
 use timberline_state::metadata::plan::{self, NewTopic};
 use timberline_state::metadata::table::{Broker, Table, Topic};
 use timberline_state::topic::name::CANARY;
+use uuid::Uuid;
+
+use crate::cluster::controller::Controller;
+use crate::metrics::Metrics;
+use crate::node::Node;
+use crate::peer::calls;
 
 /// The canary topic's configuration. Records are read immediately, so retention is short.
 const CONFIG: [(&str, &str); 3] = [
@@ -24,17 +25,20 @@ const CONFIG: [(&str, &str); 3] = [
     ("segment.ms", "300000"),
 ];
 
-/// Internal RPC that makes the controller create the canary topic or add partitions to it.
-pub(crate) const CREATE_CANARY: &str = "internal.MakeCanary";
-
 /// The canary's access to its topic and metrics.
 #[derive(Clone)]
-pub struct CanaryTopic(Arc<Core>);
+pub struct CanaryTopic {
+    controller: Arc<Controller>,
+    metrics: Arc<Metrics>,
+}
 
 impl CanaryTopic {
     /// Creates the handle for this broker.
     pub fn of(node: &Node) -> CanaryTopic {
-        CanaryTopic(Arc::clone(&node.core))
+        CanaryTopic {
+            controller: Arc::clone(&node.controller),
+            metrics: Arc::clone(&node.metrics),
+        }
     }
 
     /// Ensures that there is a partition for every broker.
@@ -42,22 +46,29 @@ impl CanaryTopic {
     /// # Errors
     /// The metadata change failed.
     pub async fn ensure(&self) -> Result<(), ApiError> {
-        ensure(&self.0).await
+        if is_large_enough(&self.controller.metadata.table()) {
+            return Ok(());
+        }
+        self.controller
+            .call(&calls::CREATE_CANARY, (), |()| {
+                create_or_grow(&self.controller)
+            })
+            .await
     }
 
     /// This broker's ID.
     pub fn me(&self) -> i32 {
-        self.0.cluster.me()
+        self.controller.topology.me()
     }
 
     /// The IDs of all brokers.
     pub fn brokers(&self) -> BTreeSet<i32> {
-        self.0.cluster.brokers().keys().copied().collect()
+        self.controller.topology.brokers().keys().copied().collect()
     }
 
     /// The partition whose preferred leader is `broker`, or else a deterministic fallback.
     pub fn home(&self, broker: i32) -> Option<(Uuid, i32)> {
-        home(&self.0.metadata.table(), broker)
+        home(&self.controller.metadata.table(), broker)
     }
 
     /// The gRPC address (HOST:PORT) of a partition's leader.
@@ -82,21 +93,21 @@ impl CanaryTopic {
         partition: i32,
         address: impl Fn(&Broker) -> String,
     ) -> Result<String, ApiError> {
-        let cluster = &self.0.cluster;
-        let none = || cluster.not_leader(topic, partition, None);
-        let (_, leader) = cluster.leader_of(topic, partition).ok_or_else(none)?;
-        let brokers = cluster.brokers();
+        let topology = &self.controller.topology;
+        let none = || topology.not_leader(topic, partition, None);
+        let (_, leader) = topology.leader_of(topic, partition).ok_or_else(none)?;
+        let brokers = topology.brokers();
         Ok(address(brokers.get(&leader).ok_or_else(none)?))
     }
 
     /// A broker's canary metrics: round-trip times and seconds of unavailability.
     pub fn metrics(&self, broker: i32) -> (Histogram, Counter) {
-        self.0.metrics.canary(broker)
+        self.metrics.canary(broker)
     }
 
     /// Drops the metrics of a removed broker.
     pub fn remove_metrics(&self, broker: i32) {
-        self.0.metrics.remove_canary(broker);
+        self.metrics.remove_canary(broker);
     }
 }
 
@@ -106,31 +117,16 @@ fn is_large_enough(table: &Table) -> bool {
     topic.is_some_and(|topic| topic.partitions.len() >= table.brokers().len())
 }
 
-/// Ensures that there is a partition for every broker.
-///
-/// # Errors
-/// The metadata change failed.
-async fn ensure(core: &Core) -> Result<(), ApiError> {
-    if is_large_enough(&core.metadata.table()) {
-        return Ok(());
-    }
-    if core.metadata.is_controller() {
-        return create_or_grow(core).await;
-    }
-    let made = core.to_controller(CREATE_CANARY, Bytes::new());
-    made.await.map(drop)
-}
-
 /// Creates the topic or adds partitions. Runs on the controller.
 ///
 /// # Errors
 /// The metadata change failed.
-pub(crate) async fn create_or_grow(core: &Core) -> Result<(), ApiError> {
-    let live = core.cluster.live_brokers();
+pub(crate) async fn create_or_grow(controller: &Controller) -> Result<(), ApiError> {
+    let live = controller.topology.live_brokers();
     let config = CONFIG.map(|(key, value)| (key.to_owned(), value.to_owned()));
     let config = HashMap::from(config);
     let id = Uuid::new_v4();
-    let bounds = &core.metadata.bounds;
+    let bounds = &controller.metadata.bounds;
     let plan = |table: &Table| {
         let wanted = i32::try_from(table.brokers().len()).unwrap_or(i32::MAX);
         match table.topic_named(CANARY) {
@@ -143,7 +139,7 @@ pub(crate) async fn create_or_grow(core: &Core) -> Result<(), ApiError> {
                     config: &config,
                     live: &live,
                     id,
-                    now_ms: core.clock.now_ms(),
+                    now_ms: controller.clock.now_ms(),
                 };
                 plan::create_topic(table, &new, bounds)
             }
@@ -152,8 +148,8 @@ pub(crate) async fn create_or_grow(core: &Core) -> Result<(), ApiError> {
     };
     // Another broker's canary may have just requested the same change.
     let idle = |error: &ApiError| error.reason == Some(Reason::TopicExists);
-    match core.metadata.change("", plan).await {
-        Err(error) if !idle(&error) && !is_large_enough(&core.metadata.table()) => Err(error),
+    match controller.metadata.change("", plan).await {
+        Err(error) if !idle(&error) && !is_large_enough(&controller.metadata.table()) => Err(error),
         _ => Ok(()),
     }
 }

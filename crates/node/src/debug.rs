@@ -12,9 +12,8 @@ use parking_lot::Mutex;
 
 use crate::cluster::reassign::view;
 use crate::config::BrokerConfig;
-use crate::core::Core;
-use crate::partition::METADATA;
-use crate::partition::Partition;
+use crate::partition::{METADATA, Partition};
+use crate::replicas::LocalReplicas;
 
 /// Maximum bytes of log output retained.
 const LOG_BYTES_MAX: usize = 256 << 10;
@@ -69,9 +68,9 @@ pub fn log() -> Vec<u8> {
 }
 
 /// Describes the metadata replica and each local replica without a known leader, one per line.
-pub(crate) async fn replicas(core: &Core) -> String {
-    let metadata = core.cluster.hosted(METADATA.0, METADATA.1);
-    let topics = core.directory.topics();
+pub(crate) async fn replicas(replicas: &LocalReplicas) -> String {
+    let metadata = replicas.topology.hosted(METADATA.0, METADATA.1);
+    let topics = replicas.directory.topics();
     let hosted = topics.iter().flat_map(|topic| {
         let without = |partition: &Arc<Partition>| partition.leader_state().leader.is_none();
         let partitions = topic.hosted().into_iter().filter(without);
@@ -92,7 +91,7 @@ pub(crate) async fn replicas(core: &Core) -> String {
             log.durability(),
             partition.leader_state()
         );
-        let _ = match view(core, replica).await {
+        let _ = match view(&replicas.shards, replica).await {
             Some(view) => writeln!(text, " {view:?}"),
             None => writeln!(text, " is not participating"),
         };

@@ -19,7 +19,7 @@
 //! - `explain`: diagnoses consumer groups from the observations in `activity`.
 //! - `cluster`: discovery, the controller's reconciliation, and moving, copying and repairing
 //!   replicas.
-//! - `core`: the broker's components. `metadata`: applying and changing the metadata log.
+//! - `replicas`: the local replicas. `metadata`: applying and changing the metadata log.
 //! - `shard`: threads that own the write side of partitions. `ack`: acknowledgements to producers.
 //! - `access`: authorization, based on the configuration and the metadata, and the audit trail.
 //! - `leadership`: partition leaders and broker liveness. `peer`: connections between brokers.
@@ -48,7 +48,8 @@ mod cluster;
 pub mod config;
 mod connected;
 mod coordinators;
-mod core;
+mod replicas;
+
 mod damage;
 mod debug;
 mod error;
@@ -78,7 +79,7 @@ mod warnings;
 
 pub use ack::{AckSink, BatchAck};
 pub use addresses::OwnHost;
-pub use api_errors::MALFORMED;
+
 pub use canary::CanaryTopic;
 #[cfg(feature = "simulation")]
 pub use clock::comparison as clocks;
@@ -99,14 +100,14 @@ pub use pages::MetricsPage;
 pub use partition::{Acked, Outcome, Signal};
 pub use positions::{Position, PositionQuery};
 pub use session::{
-    Call, Caller, Cold, Confirmation, EpochEnd, Epochs, Flow, Isolation, Member, MemberEvent, Next,
-    Operation, Overview, PendingScram, ProduceMode, ProducerIdentity, QueuedCommit, ReadOptions,
-    Reader, ReplyTo, Resource, Session, TransactionEnd, Via, Watch,
+    Call, Caller, EpochEnd, Epochs, Flow, Isolation, Member, MemberEvent, MetadataRetry, Next,
+    Operation, Overview, PendingScram, Prepared, ProduceMode, ProducerIdentity, QueuedCommit,
+    ReadOptions, Reader, ReplyTo, Resource, Retry, Session, TransactionEnd, Via, Watch,
 };
 pub use start::{Descriptors, RunningNode, Start, listener_tls};
 pub use timberline_state::transactions::api::{
     ListFilter as ListedTransactions, State as TransactionState, View as TransactionView,
 };
 pub use timberline_storage::{AbortedTransaction, OffsetBounds, ProducerView};
-pub use transactions::TIMED_OUT;
+
 pub use warnings::{WarningSubject, Warnings};

@@ -1,7 +1,7 @@
 //! The broker's lifecycle phase and its count of active calls.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Notify, watch};
@@ -25,6 +25,8 @@ pub enum Phase {
 
 /// The broker's lifecycle state, shared by all components that start or stop with the broker.
 pub struct Lifecycle {
+    /// Whether peers respond to this broker but none of them connects to it.
+    pub(crate) is_unreached: AtomicBool,
     phase: watch::Sender<Phase>,
     active: AtomicUsize,
     idle: Notify,
@@ -51,6 +53,7 @@ impl Lifecycle {
     /// Creates a lifecycle in the starting phase.
     pub fn new() -> Arc<Lifecycle> {
         Arc::new(Lifecycle {
+            is_unreached: AtomicBool::new(false),
             phase: watch::Sender::new(Phase::Starting),
             active: AtomicUsize::new(0),
             idle: Notify::new(),
@@ -228,3 +231,6 @@ impl Drop for StaleProducer {
         self.0.stale_producers.send_modify(|count| *count -= 1);
     }
 }
+
+/// The status message of a broker that no peer connects to.
+pub(crate) const UNREACHED: &str = "this broker reaches other brokers, but none of them connects to it: see listen.peer_advertise, and this host's firewall";

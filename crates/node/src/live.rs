@@ -20,8 +20,9 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::core::Core;
 use crate::lifecycle::Lifecycle;
+use crate::replicas::LocalReplicas;
+use crate::shard::Shards;
 
 /// Interval between checks for stalled threads.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,12 +46,14 @@ impl Liveness {
 }
 
 /// Reports stalled threads to the lifecycle until aborted.
-pub(crate) async fn watch(core: Arc<Core>) {
-    let mut loops = MonitoredThread::all(&core);
+pub(crate) async fn watch(replicas: Arc<LocalReplicas>, lifecycle: Arc<Lifecycle>) {
+    let mut loops = MonitoredThread::all(&replicas.shards);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let stuck = loops.iter_mut().filter_map(|thread| thread.check(&core));
-        core.lifecycle.set_stalled(in_one_line(stuck));
+        let stuck = loops
+            .iter_mut()
+            .filter_map(|thread| thread.check(&replicas));
+        lifecycle.set_stalled(in_one_line(stuck));
     }
 }
 
@@ -81,8 +84,8 @@ struct MonitoredThread {
 }
 
 impl MonitoredThread {
-    fn all(core: &Core) -> Vec<MonitoredThread> {
-        let shards = (0..core.shards.count()).map(Kind::Shard);
+    fn all(shards: &Shards) -> Vec<MonitoredThread> {
+        let shards = (0..shards.count()).map(Kind::Shard);
         let kinds = shards.chain([Kind::Metadata, Kind::Flusher]);
         let new = |kind| MonitoredThread {
             kind,
@@ -93,11 +96,11 @@ impl MonitoredThread {
     }
 
     /// Pings again if the thread responded. Returns a message if it is stalled.
-    fn check(&mut self, core: &Core) -> Option<String> {
+    fn check(&mut self, replicas: &LocalReplicas) -> Option<String> {
         // A dropped ping counts as a response: the thread is shutting down.
         let response = self.response.as_mut().map(oneshot::Receiver::try_recv);
         if response != Some(Err(TryRecvError::Empty)) {
-            self.ping(core);
+            self.ping(replicas);
             return None;
         }
         self.pending_for += CHECK_INTERVAL;
@@ -109,12 +112,12 @@ impl MonitoredThread {
         (self.pending_for >= limit).then(|| stall_message(&name, self.pending_for))
     }
 
-    fn ping(&mut self, core: &Core) {
+    fn ping(&mut self, replicas: &LocalReplicas) {
         let (reply, response) = oneshot::channel();
         match self.kind {
-            Kind::Shard(number) => core.shards.ping(number, reply),
-            Kind::Metadata => core.metadata.ping(reply),
-            Kind::Flusher => core.store.probe_flusher(move || {
+            Kind::Shard(number) => replicas.shards.ping(number, reply),
+            Kind::Metadata => replicas.metadata.ping(reply),
+            Kind::Flusher => replicas.store.probe_flusher(move || {
                 let _ = reply.send(());
             }),
         }

@@ -2,24 +2,62 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 
+use crate::access::AccessControl;
 use crate::activity::ClientActivity;
+use crate::addresses::Addresses;
+use crate::clock::Clock;
+use crate::cluster::controller::Controller;
+use crate::cluster::transfer::OutgoingSnapshots;
 use crate::config::BrokerConfig;
+use crate::connected::ConnectedClients;
 use crate::coordinators::Coordinators;
-use crate::core::Core;
 use crate::debug;
-use crate::lifecycle::Lifecycle;
+use crate::leadership::Topology;
+use crate::lifecycle::{Lifecycle, UNREACHED};
+use crate::metadata::frontend::Frontend;
+use crate::metrics::Metrics;
 use crate::pages::{MetricsPage, Pages};
+use crate::partition::Budget;
+use crate::partition::Directory;
+use crate::replicas::LocalReplicas;
+use crate::trace::Tracing;
 use crate::transactions::Transactions;
 
 /// The message in `/readyz` and the log when the disk is full.
 pub const DISK_IS_FULL: &str = "the disk is full: new records are rejected until there is space; consuming and deleting topics still work";
 
-/// A running broker.
+/// Maximum concurrent forwarded long polls.
+pub(crate) const FORWARDED_POLLS_MAX: usize = 64;
+
+/// A running broker. Only the entry points (`session`, `reception` and `start`) see all of it.
 pub struct Node {
-    pub(crate) core: Arc<Core>,
+    pub(crate) config: Arc<BrokerConfig>,
+    pub(crate) metadata: Arc<Frontend>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) controller: Arc<Controller>,
+    pub(crate) replicas: Arc<LocalReplicas>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) outgoing_snapshots: Arc<OutgoingSnapshots>,
+    pub(crate) addresses: Addresses,
+    /// The cluster ID, available even before it is recorded in the metadata.
+    pub(crate) cluster_id: String,
+    pub(crate) started: Instant,
+    /// The authentication, authorization and quota state.
+    pub(crate) access: AccessControl,
+    /// Permits for forwarded long polls, each of which occupies a shared peer stream.
+    pub(crate) forwarded_polls: Semaphore,
+    pub(crate) tracing: Tracing,
+    /// Connected Kafka clients.
+    pub(crate) connected: Arc<ConnectedClients>,
     pub(crate) coordinators: Arc<Coordinators>,
     pub(crate) transactions: Arc<Transactions>,
     pub(crate) pages: Arc<Pages>,
@@ -27,41 +65,29 @@ pub struct Node {
 }
 
 impl Node {
-    pub(crate) fn new(core: Arc<Core>) -> Arc<Node> {
-        let coordinators = Coordinators::new(&core);
-        let transactions = Transactions::new(&core, &coordinators);
-        Arc::new(Node {
-            activity: ClientActivity::default(),
-            pages: Pages::new(&coordinators, &transactions),
-            transactions,
-            coordinators,
-            core,
-        })
-    }
-
     /// The broker's configuration.
     pub fn config(&self) -> &BrokerConfig {
-        &self.core.config
+        &self.config
     }
 
     /// The broker's lifecycle state.
     pub fn lifecycle(&self) -> &Arc<Lifecycle> {
-        &self.core.lifecycle
+        &self.lifecycle
     }
 
     /// Whether peers respond to this broker but none has connected to it for some time.
     pub fn is_unreached(&self) -> bool {
-        self.core.is_unreached.load(Ordering::Relaxed)
+        self.lifecycle.is_unreached.load(Ordering::Relaxed)
     }
 
     /// HOST:PORT advertised to clients.
     pub fn grpc_address(&self) -> &str {
-        &self.core.grpc_address
+        &self.addresses.grpc
     }
 
     /// The cluster ID, or an empty string until it is recorded in the metadata.
     pub fn cluster_id(&self) -> String {
-        let table = self.core.metadata.table();
+        let table = self.metadata.table();
         let cluster = table.cluster();
         cluster
             .map(|cluster| cluster.id.clone())
@@ -70,12 +96,31 @@ impl Node {
 
     /// The reason, if any, why the broker is not ready.
     pub fn not_ready(&self) -> Option<String> {
-        self.core.not_ready()
+        use crate::lifecycle::Phase;
+        match self.lifecycle.phase() {
+            Phase::Starting => Some("starting".to_owned()),
+            Phase::Serving => match self.replicas.store.poisoned() {
+                Some(message) => Some(format!("read-only until a restart: {message}")),
+                None => self.not_ready_while_serving(),
+            },
+            Phase::HandingOver | Phase::Draining | Phase::Stopped => Some("draining".to_owned()),
+        }
+    }
+
+    /// The reason, if any, why a serving, writable broker is not ready.
+    pub(crate) fn not_ready_while_serving(&self) -> Option<String> {
+        match self.lifecycle.is_unreached.load(Ordering::Relaxed) {
+            true => Some(UNREACHED.to_owned()),
+            false => self
+                .lifecycle
+                .stalled()
+                .or_else(|| self.controller.missing_controller()),
+        }
     }
 
     /// Whether new records are rejected for lack of disk space ([`DISK_IS_FULL`]).
     pub fn is_full(&self) -> bool {
-        self.core.store.is_full()
+        self.replicas.store.is_full()
     }
 
     /// Returns a metrics endpoint's response, rendered after this call began. Returns `None` if the
@@ -86,6 +131,6 @@ impl Node {
 
     /// The Raft state of replicas without a known leader, one per line.
     pub async fn replicas(&self) -> String {
-        debug::replicas(&self.core).await
+        debug::replicas(&self.replicas).await
     }
 }

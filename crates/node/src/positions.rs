@@ -2,23 +2,22 @@
 //! broker.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
+use timberline_state::metadata::table::id_bytes;
 use uuid::Uuid;
 
 use crate::api_errors;
-use crate::core::Core;
-use crate::peer::internal_request;
-use timberline_state::metadata::table::id_bytes;
+use crate::cluster::terms::confirm_leadership;
+use crate::leadership::Topology;
+use crate::partition::Directory;
+use crate::peer::calls;
+use crate::replicas::LocalReplicas;
 
-/// Internal RPC that fetches the offsets and record ages of partitions that the receiver leads.
-pub(crate) const POSITIONS: &str = "internal.Positions";
 /// Maximum partitions per inter-broker request.
 const ITEMS_MAX: usize = 10_000;
 /// Timeout for another broker's response.
@@ -60,18 +59,20 @@ pub struct Position {
 
 /// Returns the results in query order.
 pub(crate) async fn fetch_positions(
-    core: &Arc<Core>,
+    replicas: &LocalReplicas,
     queries: &[PositionQuery],
 ) -> Vec<Result<Position, ApiError>> {
     let mut by_leader: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
     let mut responses: Vec<Result<Position, ApiError>> = Vec::with_capacity(queries.len());
     for (at, question) in queries.iter().enumerate() {
-        let leader = core.cluster.leader_of(question.topic, question.partition);
+        let leader = replicas
+            .topology
+            .leader_of(question.topic, question.partition);
         if let Some((_, leader)) = leader {
             by_leader.entry(leader).or_default().push(at);
         }
-        let none = core
-            .cluster
+        let none = replicas
+            .topology
             .not_leader(question.topic, question.partition, None);
         responses.push(Err(none));
     }
@@ -79,7 +80,7 @@ pub(crate) async fn fetch_positions(
         let pieces = keys.chunks(ITEMS_MAX);
         pieces.map(move |keys| async move {
             let queries: Vec<PositionQuery> = keys.iter().map(|at| queries[*at]).collect();
-            (keys, fetch_from_leader(core, leader, queries).await)
+            (keys, fetch_from_leader(replicas, leader, queries).await)
         })
     });
     for (keys, result) in join_all(calls).await {
@@ -100,7 +101,7 @@ pub(crate) async fn fetch_positions(
 }
 
 async fn fetch_from_leader(
-    core: &Arc<Core>,
+    replicas: &LocalReplicas,
     leader: i32,
     queries: Vec<PositionQuery>,
 ) -> Result<Vec<Result<Position, ApiError>>, ApiError> {
@@ -113,18 +114,15 @@ async fn fetch_from_leader(
     let request = pb::PositionsRequest {
         items: items.collect(),
     };
-    let response = if leader == core.cluster.me() {
-        respond(core, request).await?
+    let response = if leader == replicas.topology.me() {
+        respond(replicas, request).await?
     } else {
-        let peers = core.cluster.peers();
+        let peers = replicas.topology.peers();
         let peers = peers
             .ok_or_else(|| ApiError::new(Reason::UnknownBroker, "this broker has no peers"))?;
-        let request = internal_request(POSITIONS, request.encode_to_vec().into());
-        let payload = peers
-            .request_within(leader, request, RESPONSE_TIMEOUT)
-            .await?;
-        pb::PositionsResponse::decode(payload)
-            .map_err(|error| ApiError::new(Reason::MalformedMessage, error.to_string()))?
+        peers
+            .call(leader, &calls::POSITIONS, &request, RESPONSE_TIMEOUT)
+            .await?
     };
     let results = response
         .results
@@ -158,20 +156,20 @@ async fn fetch_from_leader(
 /// # Errors
 /// `INVALID_ARGUMENT` if the request lists too many partitions.
 pub(crate) async fn respond(
-    core: &Arc<Core>,
+    replicas: &LocalReplicas,
     request: pb::PositionsRequest,
 ) -> Result<pb::PositionsResponse, ApiError> {
     if request.items.len() > ITEMS_MAX {
         return Err(ApiError::invalid("items", "too many partitions"));
     }
-    let unconfirmed = unconfirmed(core, &request.items).await;
-    let core = Arc::clone(core);
+    let unconfirmed = unconfirmed(&replicas.directory, &replicas.topology, &request.items).await;
+    let replicas = replicas.clone();
     // Ages and times are read from segments.
     let results = tokio::task::spawn_blocking(move || {
         let query_item = |item: pb::PositionsItem| {
             let found = match unconfirmed.contains(&(item.topic_id.clone(), item.partition)) {
                 true => Err(api_errors::end_unknown()),
-                false => look_up(&core, &item),
+                false => look_up(&replicas, &item),
             };
             found.unwrap_or_else(|error| pb::PositionsResult {
                 error: Some(error.to_item()),
@@ -187,31 +185,38 @@ pub(crate) async fn respond(
 /// Returns the local partitions for which a majority has not confirmed this broker's leadership.
 /// Their end offsets could misdirect a seek or range check. Age queries are exempt, because lag is
 /// approximate anyway.
-async fn unconfirmed(core: &Core, items: &[pb::PositionsItem]) -> HashSet<(Bytes, i32)> {
+async fn unconfirmed(
+    directory: &Directory,
+    topology: &Topology,
+    items: &[pb::PositionsItem],
+) -> HashSet<(Bytes, i32)> {
     let led = items.iter().filter(|item| item.age_of.is_none());
     let led = led.filter_map(|item| {
-        let topic = core.directory.by_id_bytes(&item.topic_id).ok()?;
+        let topic = directory.by_id_bytes(&item.topic_id).ok()?;
         let partition = topic.local_partition(item.partition)?;
         let led = partition.leader_state().is_local.then_some(partition)?;
         Some(((item.topic_id.clone(), item.partition), led))
     });
     let (keys, partitions): (Vec<_>, Vec<_>) = led.unzip();
-    let confirmed = core.confirm_leadership(&partitions).await;
+    let confirmed = confirm_leadership(topology, &partitions).await;
     let all = keys.into_iter().zip(confirmed);
     all.filter(|(_, confirmed)| !confirmed)
         .map(|(key, _)| key)
         .collect()
 }
 
-fn look_up(core: &Core, item: &pb::PositionsItem) -> Result<pb::PositionsResult, ApiError> {
-    let topic = core.directory.by_id_bytes(&item.topic_id)?;
-    let partition = core.readable(&topic, item.partition)?;
+fn look_up(
+    replicas: &LocalReplicas,
+    item: &pb::PositionsItem,
+) -> Result<pb::PositionsResult, ApiError> {
+    let topic = replicas.directory.by_id_bytes(&item.topic_id)?;
+    let partition = replicas.readable(&topic, item.partition)?;
     let ends = partition.authoritative_ends()?;
     let log = &partition.log;
     let storage = |error| api_errors::from_storage(&error);
     let age_of = |offset| {
         let appended = log.records().append_time_of(offset).map_err(storage)?;
-        Ok::<_, ApiError>(appended.map(|at| (core.clock.now_ms() - at).max(0)))
+        Ok::<_, ApiError>(appended.map(|at| (replicas.clock.now_ms() - at).max(0)))
     };
     let (mut unread, mut age_ms, mut open_transaction) = (None, None, None);
     if let Some(offset) = item.age_of {

@@ -4,37 +4,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use prost::Message;
 use timberline_consensus::Envelope;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::internal as pb;
+use timberline_proto::{detail, internal as pb};
 use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::table::Boot;
 use timberline_storage::{RaftLog, ReplicaId, chain_seed};
 use uuid::Uuid;
 
-use crate::canary;
-use crate::clock;
 use crate::cluster::compaction::reports;
-use crate::cluster::controller::{REGISTER, register};
+use crate::cluster::controller::register;
 use crate::cluster::identity::{DirectoryHistory, Identity};
-use crate::cluster::leader_transfer::TRANSFER;
-use crate::cluster::level::{RAISE, is_unsafe_for_first_release};
-use crate::cluster::reassign::{FINISH_REASSIGN, finish_reassign};
+use crate::cluster::level::is_unsafe_for_first_release;
+use crate::cluster::reassign::finish_reassign;
 use crate::cluster::rollback::OLDER_COPY;
-use crate::cluster::{cleanup, confirm, repair, survivor, terms};
+use crate::cluster::{cleanup, membership, repair, survivor, terms};
 use crate::coordinators::GROUPS_TOPIC;
-use crate::leadership::Cluster;
+use crate::leadership::Topology;
 use crate::node::Node;
 use crate::partition::{METADATA_REPLICA, metadata_tag};
+use crate::peer::calls::Inbound;
 use crate::peer::{Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats};
-use crate::positions;
 use crate::session::{Caller, Session, calls};
 use crate::shard::{Shards, Work};
-use crate::transactions::{self, TRANSACTIONS_TOPIC, ending, hanging};
-
-/// Error metadata key for the directory that is registered to a rejected broker's ID.
-const REGISTERED_DIRECTORY: &str = "registered_directory";
+use crate::transactions::{TRANSACTIONS_TOPIC, ending};
+use crate::{canary, clock, positions};
 
 /// The broker stops reading entries from peers once this many bytes are queued for a shard or the
 /// disk.
@@ -44,7 +38,7 @@ const DISK_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The broker's handler for peer connections.
 pub(crate) struct Reception {
     identity: Arc<Identity>,
-    cluster: Arc<Cluster>,
+    topology: Arc<Topology>,
     shards: Arc<Shards>,
     /// Set once the node has started.
     node: OnceLock<Weak<Node>>,
@@ -53,12 +47,12 @@ pub(crate) struct Reception {
 impl Reception {
     pub(crate) fn new(
         identity: &Arc<Identity>,
-        cluster: &Arc<Cluster>,
+        topology: &Arc<Topology>,
         shards: &Arc<Shards>,
     ) -> Arc<Reception> {
         Arc::new(Reception {
             identity: Arc::clone(identity),
-            cluster: Arc::clone(cluster),
+            topology: Arc::clone(topology),
             shards: Arc::clone(shards),
             node: OnceLock::new(),
         })
@@ -87,145 +81,114 @@ impl Reception {
 
     fn is_unsafe_for_first_release(&self) -> bool {
         let node = self.node.get().and_then(Weak::upgrade);
-        node.is_some_and(|node| is_unsafe_for_first_release(&node.core.metadata.table()))
+        node.is_some_and(|node| is_unsafe_for_first_release(&node.metadata.table()))
     }
 
     /// Whether a data directory was abandoned.
     fn is_abandoned(&self, directory: Uuid) -> bool {
         let node = self.node.get().and_then(Weak::upgrade);
-        node.is_some_and(|node| {
-            node.core
-                .metadata
-                .table()
-                .generation()
-                .is_abandoned(directory)
-        })
+        node.is_some_and(|node| node.metadata.table().generation().is_abandoned(directory))
     }
-}
-
-fn malformed(error: prost::DecodeError) -> ApiError {
-    ApiError::new(Reason::MalformedMessage, error.to_string())
 }
 
 impl Reception {
     async fn perform(&self, request: pb::ForwardRequest) -> Result<bytes::Bytes, ApiError> {
         let node = self.node()?;
-        let core = &node.core;
-        match request.method.as_str() {
-            TRANSFER => {
-                let wanted = pb::Leadership::decode(request.payload).map_err(malformed)?;
-                core.handle_transfer(&wanted).await?;
-                Ok(bytes::Bytes::new())
+        let Some(inbound) = Inbound::decode(&request.method, request.payload.clone())? else {
+            let session = Session::new(&node, Caller::forwarded(request.caller));
+            return calls::perform(&session, &request.method, request.payload).await;
+        };
+        let throttle = |data: &[u8]| node.outgoing_snapshots.throttle(data.len() as u64);
+        match inbound {
+            Inbound::Register(identity, encode) => {
+                register(&node.metadata, &node.topology, &identity)
+                    .await
+                    .map(encode)
             }
-            RAISE => {
-                core.raise_level(PERSISTED_GENERATIONS_LEVEL).await?;
-                Ok(bytes::Bytes::new())
+            Inbound::Registered(identity, encode) => {
+                membership::handle_registered(&node.controller, &identity)
+                    .await
+                    .map(encode)
             }
-            REGISTER => {
-                let identity = pb::PeerIdentity::decode(request.payload).map_err(malformed)?;
-                register(core, &identity).await?;
-                Ok(bytes::Bytes::new())
+            Inbound::Confirm((), encode) => node
+                .controller
+                .confirm_as_controller()
+                .await
+                .map(|_| encode(())),
+            Inbound::Raise((), encode) => node
+                .controller
+                .raise_level(PERSISTED_GENERATIONS_LEVEL)
+                .await
+                .map(encode),
+            Inbound::CreateGroups((), encode) => GROUPS_TOPIC
+                .create_on_controller(&node.controller)
+                .await
+                .map(encode),
+            Inbound::CreateTransactions((), encode) => TRANSACTIONS_TOPIC
+                .create_on_controller(&node.controller)
+                .await
+                .map(encode),
+            Inbound::CreateCanary((), encode) => {
+                canary::create_or_grow(&node.controller).await.map(encode)
             }
-            name if name == GROUPS_TOPIC.create => {
-                GROUPS_TOPIC.create_on_controller(core).await?;
-                Ok(bytes::Bytes::new())
+            Inbound::RemoveTombstones(request, encode) => {
+                cleanup::remove_tombstones(&node.metadata, request)
+                    .await
+                    .map(encode)
             }
-            name if name == TRANSACTIONS_TOPIC.create => {
-                TRANSACTIONS_TOPIC.create_on_controller(core).await?;
-                Ok(bytes::Bytes::new())
+            Inbound::FinishReassign(request, encode) => {
+                finish_reassign(&node.clock, &node.metadata, request)
+                    .await
+                    .map(encode)
             }
-            transactions::REGISTER => {
-                let wanted = pb::RegisterTransactionRequest::decode(request.payload);
-                let wanted = wanted.map_err(malformed)?;
-                let number = node.transactions.register_locally(wanted).await?;
-                let response = pb::RegisterTransactionResponse { number };
-                Ok(response.encode_to_vec().into())
+            Inbound::Damaged(report, encode) => {
+                node.replicas.damage.record_report(report);
+                Ok(encode(()))
             }
-            hanging::OWNER => {
-                let wanted = pb::OwnerOfTransactionRequest::decode(request.payload);
-                let response = node
-                    .transactions
-                    .find_owner_locally(wanted.map_err(malformed)?)
-                    .await?;
-                Ok(response.encode_to_vec().into())
+            Inbound::Transfer(request, encode) => {
+                node.replicas.handle_transfer(&request).await.map(encode)
             }
-            ending::END => {
-                let wanted = pb::EndTransactionPartsRequest::decode(request.payload);
-                let response =
-                    ending::end_locally(core, &node.coordinators, wanted.map_err(malformed)?)
-                        .await?;
-                Ok(response.encode_to_vec().into())
+            Inbound::Terms(request, encode) => {
+                Ok(encode(terms::handle_terms(&self.topology, &request)))
             }
-            cleanup::REMOVE_TOMBSTONES => {
-                let buried = pb::BuryReplicas::decode(request.payload).map_err(malformed)?;
-                cleanup::remove_tombstones(core, &buried).await?;
-                Ok(bytes::Bytes::new())
+            Inbound::Positions(request, encode) => positions::respond(&node.replicas, request)
+                .await
+                .map(encode),
+            Inbound::Survivor(request, encode) => {
+                survivor::respond(&node.replicas.store, &node.topology, request)
+                    .await
+                    .map(encode)
             }
-            canary::CREATE_CANARY => {
-                canary::create_or_grow(core).await?;
-                Ok(bytes::Bytes::new())
+            Inbound::Frames(request, encode) => {
+                let response = repair::handle_request(&node.topology, request).await?;
+                throttle(&response.data).await;
+                Ok(encode(response))
             }
-            positions::POSITIONS => {
-                let wanted = pb::PositionsRequest::decode(request.payload).map_err(malformed)?;
-                let response = positions::respond(core, wanted).await?;
-                Ok(response.encode_to_vec().into())
+            Inbound::Batches(request, encode) => {
+                let response = repair::batches::respond(&node.topology, request).await?;
+                throttle(&response.data).await;
+                Ok(encode(response))
             }
-            confirm::CONFIRM => {
-                core.confirm_as_controller().await?;
-                Ok(bytes::Bytes::new())
+            Inbound::Reports(request, encode) => {
+                Ok(encode(reports::respond(&node.replicas.store, &request)))
             }
-            confirm::REGISTERED => {
-                let requester = pb::PeerIdentity::decode(request.payload).map_err(malformed)?;
-                let rejection = confirm::handle_registered(core, &requester).await?;
-                Ok(bytes::Bytes::from_static(rejection.as_bytes()))
+            Inbound::JoinTransaction(request, encode) => {
+                let number = node.transactions.register_locally(request).await?;
+                Ok(encode(pb::RegisterTransactionResponse { number }))
             }
-            terms::TERMS => {
-                let requested = pb::PartitionTerms::decode(request.payload).map_err(malformed)?;
-                Ok(terms::handle_terms(&self.cluster, &requested)
-                    .encode_to_vec()
-                    .into())
-            }
-            survivor::SURVIVOR => {
-                let wanted = pb::SurvivorRequest::decode(request.payload).map_err(malformed)?;
-                let told = survivor::respond(core, wanted).await?;
-                Ok(told.encode_to_vec().into())
-            }
-            FINISH_REASSIGN => {
-                let finish = pb::FinishReassign::decode(request.payload).map_err(malformed)?;
-                finish_reassign(core, finish).await?;
-                Ok(bytes::Bytes::new())
-            }
-            repair::FRAMES => {
-                let wanted = pb::FramesRequest::decode(request.payload).map_err(malformed)?;
-                let response = repair::handle_request(core, wanted).await?;
-                core.outgoing_snapshots
-                    .throttle(response.data.len() as u64)
-                    .await;
-                Ok(response.encode_to_vec().into())
-            }
-            repair::batches::BATCHES => {
-                let wanted =
-                    pb::RepairBatchesRequest::decode(request.payload).map_err(malformed)?;
-                let response = repair::batches::respond(core, wanted).await?;
-                core.outgoing_snapshots
-                    .throttle(response.data.len() as u64)
-                    .await;
-                Ok(response.encode_to_vec().into())
-            }
-            reports::REPORTS => {
-                let wanted =
-                    pb::CompactionReportsRequest::decode(request.payload).map_err(malformed)?;
-                Ok(reports::respond(core, &wanted).encode_to_vec().into())
-            }
-            repair::DAMAGED => {
-                let damaged = pb::DamagedReplicas::decode(request.payload).map_err(malformed)?;
-                core.damage.record_report(damaged);
-                Ok(bytes::Bytes::new())
-            }
-            name => {
-                let session = Session::new(&node, Caller::forwarded(request.caller));
-                calls::perform(&session, name, request.payload).await
-            }
+            Inbound::Owner(request, encode) => node
+                .transactions
+                .find_owner_locally(request)
+                .await
+                .map(encode),
+            Inbound::End(request, encode) => ending::end_locally(
+                &node.replicas.shards,
+                &node.topology,
+                &node.coordinators,
+                request,
+            )
+            .await
+            .map(encode),
         }
     }
 }
@@ -250,16 +213,16 @@ impl PeerHandler for Reception {
             let message = "this cluster stores data that brokers of the first release would delete: start a newer version";
             return Err(ApiError::new(Reason::UnsupportedVersion, message));
         }
-        let brokers = self.cluster.brokers();
+        let brokers = self.topology.brokers();
         let known = brokers.get(&hello.broker_id);
         if hello.boot_id > 0 && !hello.is_older {
             let start = Boot {
                 number: hello.boot,
                 id: hello.boot_id,
             };
-            self.cluster
+            self.topology
                 .check_boot(hello.broker_id, hello.directory, start)?;
-            if let Some(peers) = self.cluster.peers() {
+            if let Some(peers) = self.topology.peers() {
                 peers.journals().check(hello)?;
             }
         }
@@ -275,7 +238,7 @@ impl PeerHandler for Reception {
                     hello.broker_id
                 ),
             )
-            .with(REGISTERED_DIRECTORY, directory)),
+            .with_detail(detail::REGISTERED_DIRECTORY, directory.to_string())),
             None => Err(ApiError::new(
                 Reason::UnknownBroker,
                 format!("broker {} is not registered", hello.broker_id),
@@ -320,23 +283,23 @@ impl PeerHandler for Reception {
     }
 
     fn leaderships(&self, from: i32, leaderships: Vec<pb::Leadership>) {
-        self.cluster.receive_claims(from, leaderships);
+        self.topology.receive_claims(from, leaderships);
     }
 
     fn connections_reported(&self, from: i32, brokers: BTreeSet<i32>) {
-        self.cluster.record_connected(from, brokers);
+        self.topology.record_connected(from, brokers);
     }
 
     fn connected(&self, broker: i32) {
         tracing::info!(broker, "connected to a broker");
-        self.cluster.set_live(broker, true);
-        self.cluster.announce_all(broker);
+        self.topology.set_live(broker, true);
+        self.topology.announce_all(broker);
         self.shards.submit_all(|| Work::PeerReturned(broker));
     }
 
     fn lost(&self, broker: i32, refused: bool) {
         tracing::info!(broker, refused, "lost a broker");
-        self.cluster.set_live(broker, false);
+        self.topology.set_live(broker, false);
         if refused {
             self.shards.submit_all(|| Work::PeerLost(broker));
         } else {
@@ -356,9 +319,9 @@ impl PeerHandler for Reception {
         self.shards.ready_for_entries().await;
         // Data waiting for a slow disk must not fill memory, however many partitions there are.
         while let Ok(node) = self.node() {
-            let core = &node.core;
-            let limit = core.config.limits.broker_in_flight_bytes.0 / 2;
-            let held = core.store.held_bytes() + core.shards.queued_peer_bytes() as u64;
+            let limit = node.config.limits.broker_in_flight_bytes.0 / 2;
+            let held =
+                node.replicas.store.held_bytes() + node.replicas.shards.queued_peer_bytes() as u64;
             if held <= limit.min(HELD_BYTES_MAX) {
                 return;
             }
@@ -369,7 +332,7 @@ impl PeerHandler for Reception {
 
     fn handshake_rejected(&self, broker: i32, error: &ApiError) {
         if error.reason == Some(Reason::DirectoryIsOlder)
-            && self.cluster.peers().is_some_and(Peers::mark_rolled_back)
+            && self.topology.peers().is_some_and(Peers::mark_rolled_back)
         {
             tracing::error!(broker, why = error.message, "{OLDER_COPY}");
             let why: Arc<str> = error.message.as_str().into();
@@ -379,9 +342,9 @@ impl PeerHandler for Reception {
                 .submit_all(|| Work::RolledBack(Arc::clone(&why), true));
         }
         let is_another = error.reason == Some(Reason::DuplicateBroker)
-            && error.metadata.contains_key(REGISTERED_DIRECTORY);
+            && error.has_detail(detail::REGISTERED_DIRECTORY);
         // A broker that was never in the cluster is merely not registered yet.
-        let was_registered = |node: Arc<Node>| node.core.is_registered_directory();
+        let was_registered = |node: Arc<Node>| node.replicas.is_registered_directory();
         let is_removed =
             error.reason == Some(Reason::UnknownBroker) && self.node().is_ok_and(was_registered);
         if is_another || is_removed {
@@ -390,7 +353,7 @@ impl PeerHandler for Reception {
         if error.reason == Some(Reason::DirectoryGivenUp)
             && let Ok(node) = self.node()
         {
-            let lifecycle = &node.core.lifecycle;
+            let lifecycle = &node.lifecycle;
             lifecycle.fail(&format!("broker {broker} rejected this broker: {error}"));
         }
     }
@@ -412,7 +375,7 @@ impl PeerHandler for Reception {
         let requester =
             requester.and_then(|requester| Uuid::from_slice(&requester.directory_id).ok());
         let found = self.identity.own_cluster();
-        let peers = self.cluster.brokers();
+        let peers = self.topology.brokers();
         let peers = peers.iter().map(|(id, broker)| pb::PeerAddress {
             broker_id: *id,
             address: broker.peer.clone(),
@@ -441,22 +404,20 @@ impl PeerHandler for Reception {
             Err(error) => Outcome::Error(error.to_item()),
         };
         let node = self.node()?;
-        let core = &node.core;
         Ok(pb::ForwardResponse {
             outcome: Some(outcome),
-            revision: *core.metadata.revisions().borrow(),
+            revision: *node.metadata.revisions().borrow(),
         })
     }
 
     async fn join(&self, request: pb::JoinRequest) -> Result<pb::JoinResponse, ApiError> {
         let node = self.node()?;
-        let core = &node.core;
         let identity = request.broker.ok_or_else(|| {
             ApiError::invalid("broker", "the joining broker's identity is required")
         })?;
-        core.register_anywhere(&identity).await?;
+        node.controller.register_anywhere(&identity).await?;
         let found = self.identity.own_cluster();
-        let peers = self.cluster.brokers();
+        let peers = self.topology.brokers();
         let peers = peers.iter().map(|(id, broker)| pb::PeerAddress {
             broker_id: *id,
             address: broker.peer.clone(),
@@ -464,7 +425,7 @@ impl PeerHandler for Reception {
         });
         Ok(pb::JoinResponse {
             cluster_id: found.map(|found| found.cluster_id).unwrap_or_default(),
-            revision: *core.metadata.revisions().borrow(),
+            revision: *node.metadata.revisions().borrow(),
             peers: peers.collect(),
         })
     }
@@ -474,10 +435,9 @@ impl PeerHandler for Reception {
         request: pb::SnapshotRequest,
     ) -> Result<pb::SnapshotResponse, ApiError> {
         let node = self.node()?;
-        let core = &node.core;
         let log = match request.group == metadata_tag() {
             true => self.identity.metadata().cloned(),
-            false => core.store.log(ReplicaId(request.from)),
+            false => node.replicas.store.log(ReplicaId(request.from)),
         };
         let spec = |log: &Arc<RaftLog>| chain_seed(log.spec().topic, log.spec().partition);
         let log = log.filter(|log| spec(log) == request.group);
@@ -485,10 +445,10 @@ impl PeerHandler for Reception {
             ApiError::new(Reason::NotLeader, "the replica is no longer on this broker")
         })?;
         let (group, replica, to) = (request.group, log.spec().replica, request.to);
-        let response = core.outgoing_snapshots.respond(log, request).await?;
-        if core.outgoing_snapshots.should_notify(group, to) {
+        let response = node.outgoing_snapshots.respond(log, request).await?;
+        if node.outgoing_snapshots.should_notify(group, to) {
             let work = Work::SnapshotSendActive { replica, node: to };
-            core.shards.submit(replica, work);
+            node.replicas.shards.submit(replica, work);
         }
         Ok(response)
     }

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod codec;
+pub mod detail;
 pub mod error;
 pub mod pieces;
 

@@ -41,6 +41,7 @@ mod error;
 mod header;
 mod injected;
 mod limits;
+mod partition;
 mod record;
 mod sparse;
 mod traceparent;
@@ -57,6 +58,7 @@ pub use header::{
     NO_PRODUCER_ID, NO_SEQUENCE, ProducerStamp, TimestampType, UNCHECKED_LEN,
 };
 pub use limits::Limits;
+pub use partition::partition_of_key;
 pub use record::{Header, Record, Records};
 pub use sparse::{RECORDS_AT_ONCE, RecordRef, Retained, Unpacked};
 pub use traceparent::{NoTraceParent, TraceParent};

@@ -11,11 +11,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
 use prost::Message as _;
 use timberline_node::{
-    ActiveCall, Cold, Flow, Isolation, Next, OffsetBounds, ReadOptions, Reader, Session, Signal,
+    ActiveCall, Flow, Isolation, Next, OffsetBounds, Prepared, ReadOptions, Reader, Session, Signal,
 };
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
@@ -32,8 +33,6 @@ use super::{Requests, inbound_error};
 const REQUESTS_PER_POLL: usize = 64;
 /// The largest message size that a client may request.
 const MESSAGE_BYTES_MAX: i64 = 64 << 20;
-/// Maximum concurrent cold reads per stream.
-const COLD_READS_MAX: usize = 4;
 /// Maximum immediate read retries before yielding to other tasks.
 const RETRIES_PER_POLL: usize = 64;
 /// Interval between checks that readers may keep reading from followers.
@@ -51,19 +50,11 @@ struct Assigned {
     reported: Option<OffsetBounds>,
 }
 
-/// The result of checking that local state is up to date, which is done before returning a
-/// permanent error.
-enum Recheck {
-    /// The topic or partition is not in the local metadata.
-    Assign(FetchAssign, Result<(), ApiError>),
-    /// The offset is past the local log end. Holds the result of confirming leadership.
-    End(Key, Result<(), ApiError>),
+/// The result of work that the session layer could not finish at once.
+enum Finished {
+    Open(FetchAssign, Result<Box<Reader>, ApiError>),
+    Read(Key, Result<Prepared, ApiError>),
 }
-
-type Rechecks = FuturesUnordered<Pin<Box<dyn Future<Output = Recheck> + Send>>>;
-
-type ColdDone = (Key, Result<(), ApiError>);
-type ColdFuture = Pin<Box<dyn Future<Output = ColdDone> + Send>>;
 
 /// The response side of a fetch stream; see the module documentation.
 pub(super) struct FetchStream<I> {
@@ -81,12 +72,8 @@ pub(super) struct FetchStream<I> {
     queue: VecDeque<Key>,
     /// Assignments that have data and are waiting for credit.
     parked: Vec<Key>,
-    /// Assignments waiting to read from disk because the limit on concurrent cold reads is reached.
-    cold_queue: VecDeque<(Key, Cold)>,
-    cold: FuturesUnordered<ColdFuture>,
-    /// Pending checks for stale state: at most one per assignment and one per entry of
-    /// `unconfirmed`.
-    rechecks: Rechecks,
+    /// At most one per assignment and one per entry of `unconfirmed`.
+    slow: FuturesUnordered<BoxFuture<'static, Finished>>,
     /// Assignments waiting for a check that the local metadata is up to date, by topic and
     /// partition. Bounded by the assignment limit.
     unconfirmed: HashMap<(Bytes, i32), u64>,
@@ -123,9 +110,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             by_partition: HashMap::new(),
             queue: VecDeque::new(),
             parked: Vec::new(),
-            cold_queue: VecDeque::new(),
-            cold: FuturesUnordered::new(),
-            rechecks: FuturesUnordered::new(),
+            slow: FuturesUnordered::new(),
             unconfirmed: HashMap::new(),
             signal: Signal::new(),
             moved: Vec::new(),
@@ -142,7 +127,6 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         self.assigned.clear();
         self.queue.clear();
         self.parked.clear();
-        self.cold_queue.clear();
     }
 
     fn receive(&mut self, request: FetchRequest) {
@@ -150,7 +134,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         self.session.count_bytes(request.encoded_len(), 0);
         match (self.hello_received, request.kind) {
             (false, Some(Kind::Hello(hello))) => self.handle_hello(&hello),
-            (true, Some(Kind::Assign(assign))) => self.assign(assign, None),
+            (true, Some(Kind::Assign(assign))) => self.assign(assign),
             (true, Some(Kind::Remove(remove))) => self.remove(&remove),
             (true, Some(Kind::GrantBytes(bytes))) if bytes >= 0 => {
                 self.credit = self.credit.saturating_add(bytes);
@@ -208,57 +192,42 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             })));
     }
 
-    /// On a retry, `confirmed` is the result of confirming that the local metadata is current.
-    fn assign(&mut self, assign: FetchAssign, confirmed: Option<Result<(), ApiError>>) {
-        let topic_partition = (assign.topic_id.clone(), assign.partition);
-        let pending = self.unconfirmed.remove(&topic_partition);
-        if confirmed.is_some() && pending != Some(assign.assignment_id) {
-            // The assignment was removed or replaced in the meantime.
-            self.unconfirmed
-                .extend(pending.map(|newer| (topic_partition, newer)));
-            return;
-        }
-        let assigned = match &confirmed {
-            Some(Err(confirm_error)) => Err(confirm_error.clone()),
-            _ => self.try_assign(&assign),
-        };
-        let Err(error) = assigned else { return };
-        let max = self.session.config().limits.fetch_assignments_max;
-        let can_recheck = confirmed.is_none() && self.unconfirmed.len() < max;
-        match self
-            .session
-            .confirm_if_stale(&error)
-            .filter(|_| can_recheck)
-        {
-            Some(confirmation) => {
-                self.unconfirmed
-                    .insert(topic_partition, assign.assignment_id);
-                self.rechecks.push(Box::pin(async move {
-                    let confirmed = confirmation.await;
-                    Recheck::Assign(assign, confirmed)
-                }));
-            }
-            None => {
-                self.ready
-                    .push_back(respond(fetch_response::Kind::Failure(FetchFailure {
-                        topic_id: assign.topic_id,
-                        partition: assign.partition,
-                        assignment_id: assign.assignment_id,
-                        error: Some(error.to_item()),
-                    })));
-            }
-        }
-    }
-
-    fn try_assign(&mut self, assign: &FetchAssign) -> Result<(), ApiError> {
-        let reading = ReadOptions {
+    fn assign(&mut self, assign: FetchAssign) {
+        let (topic, partition) = (assign.topic_id.clone(), assign.partition);
+        let id = (topic.clone(), partition);
+        self.unconfirmed.remove(&id);
+        let options = ReadOptions {
             offset: assign.offset,
             any_replica: assign.any_replica,
             isolation: self.isolation,
         };
-        let reader = self
-            .session
-            .read(&assign.topic_id, assign.partition, reading)?;
+        let open = move |session: &Session| session.read(&topic, partition, options).map(Box::new);
+        let opened = open(&self.session);
+        if let Err(error) = &opened
+            && self.unconfirmed.len() < self.session.config().limits.fetch_assignments_max
+            && let Some(retry) = self.session.retry_if_stale(error, open)
+        {
+            self.unconfirmed.insert(id, assign.assignment_id);
+            return self
+                .slow
+                .push(Box::pin(async { Finished::Open(assign, retry.await) }));
+        }
+        self.opened(assign, opened);
+    }
+
+    fn opened(&mut self, assign: FetchAssign, reader: Result<Box<Reader>, ApiError>) {
+        if let Err(error) = reader.and_then(|reader| self.try_assign(&assign, *reader)) {
+            self.ready
+                .push_back(respond(fetch_response::Kind::Failure(FetchFailure {
+                    topic_id: assign.topic_id,
+                    partition: assign.partition,
+                    assignment_id: assign.assignment_id,
+                    error: Some(error.to_item()),
+                })));
+        }
+    }
+
+    fn try_assign(&mut self, assign: &FetchAssign, reader: Reader) -> Result<(), ApiError> {
         let topic_partition = (reader.topic(), assign.partition);
         if let Some(old) = self.by_partition.remove(&topic_partition) {
             self.unassign(old);
@@ -304,7 +273,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
             old.reader.unregister(&self.signal, key);
         }
         self.parked.retain(|other| *other != key);
-        self.cold_queue.retain(|(other, _)| *other != key);
+
         if self.queue.len() > 2 * self.assigned.len() + 64 {
             self.queue.retain(|key| self.assigned.contains_key(key));
         }
@@ -376,12 +345,11 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
                     again += 1;
                     self.queue.push_back(key);
                 }
-                Ok(Next::Unconfirmed(confirmed)) => self.rechecks.push(Box::pin(async move {
-                    let confirmed = confirmed.await;
-                    Recheck::End(key, confirmed)
-                })),
+                Ok(Next::Slow(work)) => self
+                    .slow
+                    .push(Box::pin(async move { Finished::Read(key, work.await) })),
                 Ok(Next::HeldBack) => self.parked.push(key),
-                Ok(Next::Cold(read)) => self.start_cold(key, read),
+
                 Err(error) => {
                     if let Some(response) = self.fail(key, error) {
                         return Some(response);
@@ -419,53 +387,30 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
         true
     }
 
-    fn start_cold(&mut self, key: Key, read: Cold) {
-        if self.cold.len() >= COLD_READS_MAX {
-            return self.cold_queue.push_back((key, read));
-        }
-        let work = tokio::task::spawn_blocking(move || read.run());
-        self.cold.push(Box::pin(async move {
-            // The task is lost only during runtime shutdown, when the result is unused.
-            (key, work.await.unwrap_or(Ok(())))
-        }));
-    }
-
-    /// Resumes assignments whose recheck has completed. Returns true if there were any.
-    fn poll_rechecks(&mut self, context: &mut Context<'_>) -> bool {
+    /// Resumes assignments whose slow work has completed. Returns true if there were any.
+    fn poll_slow(&mut self, context: &mut Context<'_>) -> bool {
         let mut any = false;
-        while let Poll::Ready(Some(recheck)) = self.rechecks.poll_next_unpin(context) {
+        while let Poll::Ready(Some(finished)) = self.slow.poll_next_unpin(context) {
             any = true;
-            match recheck {
-                Recheck::Assign(assign, confirmed) => self.assign(assign, Some(confirmed)),
-                Recheck::End(key, Ok(())) => {
+            match finished {
+                Finished::Open(assign, reader) => {
+                    // The assignment may have been removed or replaced in the meantime.
+                    let id = (assign.topic_id.clone(), assign.partition);
+                    if self.unconfirmed.get(&id) == Some(&assign.assignment_id) {
+                        self.unconfirmed.remove(&id);
+                        self.opened(assign, reader);
+                    }
+                }
+                Finished::Read(key, Ok(prepared)) => {
                     if let Some(assigned) = self.assigned.get_mut(&key) {
-                        assigned.reader.mark_end_confirmed();
+                        assigned.reader.resume(prepared);
                         self.queue.push_back(key);
                     }
                 }
-                Recheck::End(key, Err(error)) => {
+                Finished::Read(key, Err(error)) => {
                     let response = self.fail(key, error);
                     self.ready.extend(response);
                 }
-            }
-        }
-        any
-    }
-
-    /// Collects the results of disk reads. Returns true if any completed.
-    fn poll_cold(&mut self, context: &mut Context<'_>) -> bool {
-        let mut any = false;
-        while let Poll::Ready(Some((key, result))) = self.cold.poll_next_unpin(context) {
-            any = true;
-            match result {
-                Ok(()) => self.queue.push_back(key),
-                Err(error) => {
-                    let response = self.fail(key, error);
-                    self.ready.extend(response);
-                }
-            }
-            if let Some((key, read)) = self.cold_queue.pop_front() {
-                self.start_cold(key, read);
             }
         }
         any
@@ -556,21 +501,16 @@ impl<I: Requests<FetchRequest>> Stream for FetchStream<I> {
                     }
                 }
             }
-            if this.poll_cold(context)
-                || this.poll_follower_check(context)
-                || this.poll_rechecks(context)
-            {
+            if this.poll_follower_check(context) || this.poll_slow(context) {
                 continue;
             }
             if let Some(response) = this.serve(context) {
                 return this.send(response);
             }
-            if !this.rechecks.is_empty() && this.poll_rechecks(context) {
+            if !this.slow.is_empty() && this.poll_slow(context) {
                 continue;
             }
-            if !this.cold.is_empty() && this.poll_cold(context) {
-                continue;
-            }
+
             if !idle {
                 // More requests may be pending than one poll processes.
                 context.waker().wake_by_ref();

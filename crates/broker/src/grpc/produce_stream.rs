@@ -12,9 +12,7 @@ use std::time::Instant;
 
 use futures::Stream;
 use prost::Message;
-use timberline_node::{
-    AckSink, ActiveCall, BatchAck, Confirmation, Flow, ProduceMode, ReplyTo, Session,
-};
+use timberline_node::{AckSink, ActiveCall, BatchAck, Flow, ProduceMode, ReplyTo, Retry, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     GoAway, Hello, ProduceAck, ProduceBatch, ProduceFailure, ProduceHello, ProduceRequest,
@@ -42,13 +40,6 @@ enum Phase {
     Ended,
 }
 
-/// A batch waiting for a check that the local metadata is up to date.
-struct Recheck {
-    message: ProduceBatch,
-    sending: ProduceMode,
-    confirmation: Confirmation,
-}
-
 /// The response stream; see the module documentation.
 pub(super) struct ProduceStream<I> {
     session: Session,
@@ -67,7 +58,7 @@ pub(super) struct ProduceStream<I> {
     paused: Option<Pin<Box<Sleep>>>,
     /// A batch that fails permanently unless the local metadata is stale. Reading pauses until that
     /// is known.
-    recheck: Option<Recheck>,
+    recheck: Option<(ProduceBatch, Retry<()>)>,
     joining: PendingJoins,
     draining: Pin<Box<dyn Future<Output = ()> + Send>>,
     drained: bool,
@@ -167,12 +158,12 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
             self.paused = Some(Box::pin(tokio::time::sleep(pause)));
         }
         if message.transactional_id.is_empty() {
-            return self.submit(message, ProduceMode::Sequential, false);
+            return self.submit(message, ProduceMode::Sequential);
         }
         let bytes = message.batch.len() as u64;
         match self.joining.admit(&self.session, message) {
             Ok(Some((message, number))) => {
-                self.submit(message, ProduceMode::InTransaction(number), false);
+                self.submit(message, ProduceMode::InTransaction(number));
             }
             Ok(None) => {
                 self.in_flight += 1;
@@ -187,35 +178,31 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
         self.in_flight -= 1;
         self.in_flight_bytes -= message.batch.len() as u64;
         match number {
-            Ok(number) => self.submit(message, ProduceMode::InTransaction(number), false),
+            Ok(number) => self.submit(message, ProduceMode::InTransaction(number)),
             Err(error) => self.reject(message, &error),
         }
     }
 
-    /// Submits a batch. The flag is true if the metadata was verified to be up to date after the
-    /// batch arrived.
-    fn submit(&mut self, message: ProduceBatch, sending: ProduceMode, confirmed: bool) {
-        let bytes = message.batch.len() as u64;
-        let reply = ReplyTo::Stream(&self.sink, message.correlation_id);
-        let batch = message.batch.clone();
-        let taken =
-            self.session
-                .produce(&message.topic_id, message.partition, batch, sending, reply);
-        let Err(error) = taken else {
-            self.in_flight += 1;
-            self.in_flight_bytes += bytes;
-            return;
-        };
-        match self.session.confirm_if_stale(&error).filter(|_| !confirmed) {
-            Some(confirmed) => {
-                self.recheck = Some(Recheck {
-                    message,
-                    sending,
-                    confirmation: confirmed,
-                });
-            }
-            None => self.reject(message, &error),
+    fn submit(&mut self, message: ProduceBatch, mode: ProduceMode) {
+        let result = produce(&self.session, &self.sink, &message, mode);
+        let retry = result.as_ref().err().and_then(|error| {
+            let (sink, message) = (Arc::clone(&self.sink), message.clone());
+            self.session.retry_if_stale(error, move |session| {
+                produce(session, &sink, &message, mode)
+            })
+        });
+        match retry {
+            Some(retry) => self.recheck = Some((message, retry)),
+            None => self.submitted(message, result),
         }
+    }
+
+    fn submitted(&mut self, message: ProduceBatch, result: Result<(), ApiError>) {
+        if let Err(error) = result {
+            return self.reject(message, &error);
+        }
+        self.in_flight += 1;
+        self.in_flight_bytes += message.batch.len() as u64;
     }
 
     fn reject(&mut self, message: ProduceBatch, error: &ApiError) {
@@ -233,23 +220,33 @@ impl<I: Requests<ProduceRequest>> ProduceStream<I> {
     /// Retries the batch that is waiting for up-to-date metadata. Returns false while the batch is
     /// still waiting.
     fn poll_recheck(&mut self, context: &mut Context<'_>) -> bool {
-        let Some(recheck) = &mut self.recheck else {
+        let Some((_, retry)) = &mut self.recheck else {
             return true;
         };
-        let Poll::Ready(confirmed) = recheck.confirmation.as_mut().poll(context) else {
+        let Poll::Ready(result) = retry.as_mut().poll(context) else {
             return false;
         };
-        if let Some(Recheck {
-            message, sending, ..
-        }) = self.recheck.take()
-        {
-            match confirmed {
-                Ok(()) => self.submit(message, sending, true),
-                Err(error) => self.reject(message, &error),
-            }
+        if let Some((message, _)) = self.recheck.take() {
+            self.submitted(message, result);
         }
         true
     }
+}
+
+fn produce(
+    session: &Session,
+    sink: &Arc<AckSink>,
+    message: &ProduceBatch,
+    mode: ProduceMode,
+) -> Result<(), ApiError> {
+    let reply = ReplyTo::Stream(sink, message.correlation_id);
+    session.produce(
+        &message.topic_id,
+        message.partition,
+        message.batch.clone(),
+        mode,
+        reply,
+    )
 }
 
 fn respond(kind: produce_response::Kind) -> ProduceResponse {

@@ -4,11 +4,16 @@
 //! [`is_unavailable`] therefore has no single code, and each family of APIs chooses its own.
 
 use timberline_kafka::Code;
-use timberline_node::MALFORMED;
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::v1::AclResource;
 
 /// The Kafka code for an error. A reason without an equivalent maps to a code with the same retry
 /// behaviour.
+#[deny(
+    clippy::wildcard_enum_match_arm,
+    clippy::match_wildcard_for_single_variants
+)]
 pub(super) fn code(error: &ApiError) -> Code {
     let Some(reason) = error.reason else {
         return Code::UnknownServerError;
@@ -28,10 +33,10 @@ pub(super) fn code(error: &ApiError) -> Code {
         Reason::UnknownTopic | Reason::UnknownPartition => Code::UnknownTopicOrPartition,
         Reason::TopicExists => Code::TopicAlreadyExists,
         Reason::Unauthenticated => Code::SaslAuthenticationFailed,
-        Reason::PermissionDenied => match error.metadata.get("resource").map(String::as_str) {
-            Some("ACL_RESOURCE_TOPIC") => Code::TopicAuthorizationFailed,
-            Some("ACL_RESOURCE_GROUP") => Code::GroupAuthorizationFailed,
-            Some("ACL_RESOURCE_TRANSACTIONAL_ID") => Code::TransactionalIdAuthorizationFailed,
+        Reason::PermissionDenied => match error.detail(detail::RESOURCE) {
+            Some(AclResource::Topic) => Code::TopicAuthorizationFailed,
+            Some(AclResource::Group) => Code::GroupAuthorizationFailed,
+            Some(AclResource::TransactionalId) => Code::TransactionalIdAuthorizationFailed,
             _ => Code::ClusterAuthorizationFailed,
         },
         Reason::InvalidTopicName => Code::InvalidTopicException,
@@ -43,9 +48,7 @@ pub(super) fn code(error: &ApiError) -> Code {
         Reason::BrokerState | Reason::ReassignmentInProgress => Code::PolicyViolation,
         Reason::RecordTooLarge | Reason::MessageTooLarge => Code::MessageTooLarge,
         // Clients retry CORRUPT_MESSAGE for minutes, which is pointless for a malformed batch.
-        Reason::CorruptBatch | Reason::InvalidArgument
-            if error.metadata.contains_key(MALFORMED) =>
-        {
+        Reason::CorruptBatch | Reason::InvalidArgument if error.has_detail(detail::MALFORMED) => {
             Code::InvalidRecord
         }
         Reason::CorruptBatch | Reason::MalformedMessage => Code::CorruptMessage,
@@ -73,6 +76,19 @@ pub(super) fn code(error: &ApiError) -> Code {
         Reason::InvalidPattern => Code::InvalidRegularExpression,
         Reason::InvalidArgument => Code::InvalidRequest,
         Reason::NotSupported | Reason::UnsupportedVersion => Code::UnsupportedVersion,
+        Reason::BrokerIdInUse
+        | Reason::MajorityAlive
+        | Reason::NoSurvivor
+        | Reason::SurvivorsDiverge
+        | Reason::DirectoryGivenUp
+        | Reason::UnknownOperation
+        | Reason::CommitBehind
+        | Reason::HandshakeRequired
+        | Reason::WrongCluster
+        | Reason::DuplicateBroker
+        | Reason::Internal
+        | Reason::OffsetMismatch => Code::UnknownServerError,
+        // `Reason` is non-exhaustive. The lint fails if this arm covers a variant.
         _ => Code::UnknownServerError,
     }
 }
@@ -143,6 +159,8 @@ pub(super) fn code_and_message(error: &ApiError) -> (i16, Option<String>) {
 
 /// The leader ID and epoch carried by an error.
 pub(super) fn leader_in(error: &ApiError) -> Option<(i32, i32)> {
-    let number = |key: &str| error.metadata.get(key)?.parse().ok();
-    Some((number("leader_id")?, number("leader_epoch")?))
+    Some((
+        error.detail(detail::LEADER_ID)?,
+        error.detail(detail::LEADER_EPOCH)?.try_into().ok()?,
+    ))
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::produce;
-use timberline_node::{Epochs, Operation, ProducerIdentity, Resource, Session, TIMED_OUT};
+use timberline_node::{Epochs, Operation, ProducerIdentity, Resource, Session};
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::BatchHeader;
 use tokio::time::Instant;
@@ -133,7 +134,7 @@ pub(super) fn epochs(version: i16) -> Epochs {
 fn final_code(cause: &ApiError, version: i16) -> Option<Code> {
     match cause.reason? {
         // Kafka Streams recovers from this code, and shuts down on the next two.
-        _ if cause.metadata.contains_key(TIMED_OUT) => Some(Code::InvalidProducerEpoch),
+        _ if cause.has_detail(detail::TIMED_OUT) => Some(Code::InvalidProducerEpoch),
         Reason::NotInTransaction | Reason::InvalidTransactionState => {
             match version >= ABORTABLE_VERSION {
                 true => Some(Code::TransactionAbortable),

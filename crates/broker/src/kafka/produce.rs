@@ -7,7 +7,7 @@ use std::time::Duration;
 use timberline_kafka::messages::{init_producer_id, produce};
 use timberline_kafka::{Code, Head, frame};
 use timberline_node::{
-    Epochs, Flow, Operation, Outcome as Written, ProduceMode, ReplyTo, Resource,
+    Epochs, Flow, MetadataRetry, Operation, Outcome as Written, ProduceMode, ReplyTo, Resource,
 };
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::InitProducerRequest;
@@ -252,7 +252,7 @@ impl BatchTarget<'_> {
         {
             return reject(session, cause);
         }
-        let mut confirmed = false;
+        let mut retry = MetadataRetry::default();
         loop {
             let id = match self.id.is_nil() {
                 true => session.topic_id(self.name).unwrap_or_default(),
@@ -271,22 +271,15 @@ impl BatchTarget<'_> {
             let Err(cause) = taken else {
                 return Ok(written);
             };
-            match (
-                session.confirm_if_stale(&cause).filter(|_| !confirmed),
-                cause.reason,
-            ) {
-                // The error is final only once the metadata is known to be up to date.
-                (Some(confirmation), _) => {
-                    if let Err(confirm_error) = confirmation.await {
-                        return reject(session, confirm_error);
-                    }
-                    confirmed = true;
-                }
+            let Err(cause) = retry.prepare(session, cause).await else {
+                continue;
+            };
+            match cause.reason {
                 // No further requests are read from this client until the retry.
-                (None, Some(Reason::Overloaded)) if Instant::now() < deadline => {
+                Some(Reason::Overloaded) if Instant::now() < deadline => {
                     tokio::time::sleep(OVERLOADED_RETRY_DELAY).await;
                 }
-                (_, Some(Reason::UnknownTopic)) if !self.id.is_nil() => {
+                Some(Reason::UnknownTopic) if !self.id.is_nil() => {
                     return Err(Code::UnknownTopicId);
                 }
                 _ => return reject(session, cause),

@@ -4,7 +4,8 @@ use timberline_kafka::Code;
 use timberline_kafka::messages::{
     add_offsets_to_txn, add_partitions_to_txn, end_txn, init_producer_id,
 };
-use timberline_node::{ProducerIdentity, TIMED_OUT, TransactionEnd};
+use timberline_node::{ProducerIdentity, TransactionEnd};
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 
 use super::response::HandlerResult;
@@ -20,7 +21,7 @@ const EPOCH_BUMP_VERSION: i16 = 5;
 /// The code for a request to the transaction coordinator. A timeout fences the producer.
 pub(super) fn code(cause: &ApiError, knows_fenced: bool) -> Code {
     let is_fenced =
-        cause.reason == Some(Reason::ProducerFenced) || cause.metadata.contains_key(TIMED_OUT);
+        cause.reason == Some(Reason::ProducerFenced) || cause.has_detail(detail::TIMED_OUT);
     match (is_fenced, knows_fenced) {
         (true, true) => Code::ProducerFenced,
         (true, false) => Code::InvalidProducerEpoch,

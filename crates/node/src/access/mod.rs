@@ -11,15 +11,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use timberline_login::PasswordCache;
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_state::access::{AccessRequest, AclIndex, Decision};
 use tokio::sync::Semaphore;
 
-pub(crate) use self::audit::{Audit, Entry, LOGIN, Source};
-pub(crate) use self::throttle::Throttles;
 use self::tokens::Tokens;
 use crate::config::{AccessMode, BrokerConfig};
 use crate::{Error, clock};
+
+pub(crate) use self::audit::{Audit, Entry, LOGIN, Source};
+pub(crate) use self::throttle::Throttles;
 
 /// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -175,10 +177,8 @@ impl AccessControl {
             .record_denial(&Entry::new(request.user, source, action, outcome, &reason));
         match self.is_enforced() {
             false => Ok(()),
-            true => {
-                let kind = request.resource.as_str_name();
-                Err(ApiError::new(Reason::PermissionDenied, reason).with("resource", kind))
-            }
+            true => Err(ApiError::new(Reason::PermissionDenied, reason)
+                .with_detail(detail::RESOURCE, request.resource)),
         }
     }
 }

@@ -42,9 +42,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// stop reporting a stopped broker within a second.
 const DUPLICATE_GRACE: Duration = Duration::from_secs(2);
 /// Number of voters in the metadata group.
-pub(super) const VOTERS: usize = 3;
+const VOTERS: usize = 3;
 /// The number of voters in clusters with at least this many brokers.
-pub(super) const VOTERS_LARGE_CLUSTER: usize = 5;
+const VOTERS_LARGE_CLUSTER: usize = 5;
 
 /// A seed and its response. `None` on timeout or error.
 type SeedResponse<'a> = Option<(&'a str, pb::StatusResponse)>;
@@ -494,10 +494,7 @@ fn initial_membership(
 /// Chooses metadata voters round-robin across racks, so that no rack has a majority if there are
 /// enough racks.
 fn choose_voters(initial_brokers: &BTreeMap<i32, (&str, Uuid)>) -> Vec<Member> {
-    let count = match initial_brokers.len() {
-        many if many >= VOTERS_LARGE_CLUSTER => VOTERS_LARGE_CLUSTER,
-        few => few.min(VOTERS),
-    };
+    let count = voter_count(initial_brokers.len());
     let mut in_rack: BTreeMap<&str, usize> = BTreeMap::new();
     let mut ranked: Vec<(usize, i32)> = Vec::new();
     for (broker, (rack, _)) in initial_brokers {
@@ -518,6 +515,14 @@ fn choose_voters(initial_brokers: &BTreeMap<i32, (&str, Uuid)>) -> Vec<Member> {
             })
         })
         .collect()
+}
+
+/// The number of metadata voters in a cluster of this size.
+pub(super) fn voter_count(brokers: usize) -> usize {
+    match brokers {
+        VOTERS_LARGE_CLUSTER.. => VOTERS_LARGE_CLUSTER,
+        few => few.clamp(1, VOTERS),
+    }
 }
 
 #[cfg(test)]

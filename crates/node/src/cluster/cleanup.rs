@@ -6,17 +6,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_state::metadata::plan::{self, METADATA_TRIM_LEVEL};
 use timberline_state::metadata::table::Table;
 
 use super::reassign::no_longer_needed;
-use crate::core::Core;
+use crate::cluster::controller::Controller;
+use crate::metadata::frontend::Frontend;
+use crate::peer::calls;
 
-/// Internal RPC by which a broker reports the replicas that it has deleted.
-pub(crate) const REMOVE_TOMBSTONES: &str = "internal.Bury";
 /// Maximum replicas per request. The next pass reports the rest.
 const REPLICAS_PER_REQUEST: usize = 20_000;
 /// Retry interval if the controller is too old to support the request.
@@ -31,35 +30,33 @@ pub(super) struct Cleanup {
 
 impl Cleanup {
     /// Runs one cleanup pass. Called on every broker.
-    pub(super) async fn run_pass(&mut self, core: &Arc<Core>) {
+    pub(super) async fn run_pass(&mut self, controller: &Controller) {
         let waits = self.not_before.is_some_and(|at| Instant::now() < at);
-        if !waits && let Err(error) = report_deleted(core).await {
+        if !waits && let Err(error) = report_deleted(controller).await {
             tracing::debug!(%error, "could not remove the tombstones of deleted replicas yet");
             let is_unknown = error.reason == Some(Reason::NotSupported);
             self.not_before = is_unknown.then(|| Instant::now() + UNSUPPORTED_RETRY_INTERVAL);
         }
-        if core.metadata.is_controller() {
-            raise_level(core).await;
-            core.metadata.snapshot_if_idle();
+        if controller.metadata.is_controller() {
+            raise_level(controller).await;
+            controller.metadata.snapshot_if_idle();
         }
     }
 }
 
-async fn report_deleted(core: &Arc<Core>) -> Result<(), ApiError> {
-    let replica_ids = core
+async fn report_deleted(controller: &Controller) -> Result<(), ApiError> {
+    let replica_ids = controller
         .metadata
-        .deleted_replicas(&core.store, REPLICAS_PER_REQUEST);
+        .deleted_replicas(&controller.store, REPLICAS_PER_REQUEST);
     if replica_ids.is_empty() {
         return Ok(());
     }
-    let buried = pb::BuryReplicas { replica_ids };
-    match core.metadata.is_controller() {
-        true => remove_tombstones(core, &buried).await,
-        false => {
-            let result = core.to_controller(REMOVE_TOMBSTONES, buried.encode_to_vec().into());
-            result.await.map(drop)
-        }
-    }
+    let deleted = pb::BuryReplicas { replica_ids };
+    controller
+        .call(&calls::REMOVE_TOMBSTONES, deleted, |deleted| {
+            remove_tombstones(&controller.metadata, deleted)
+        })
+        .await
 }
 
 /// Removes replica tombstones. Runs on the controller.
@@ -67,13 +64,13 @@ async fn report_deleted(core: &Arc<Core>) -> Result<(), ApiError> {
 /// # Errors
 /// The metadata change failed.
 pub(crate) async fn remove_tombstones(
-    core: &Arc<Core>,
-    buried: &pb::BuryReplicas,
+    metadata: &Arc<Frontend>,
+    deleted: pb::BuryReplicas,
 ) -> Result<(), ApiError> {
     let plan = |table: &Table| {
-        plan::remove_tombstones(table, &buried.replica_ids).ok_or_else(no_longer_needed)
+        plan::remove_tombstones(table, &deleted.replica_ids).ok_or_else(no_longer_needed)
     };
-    match core.metadata.change("", plan).await {
+    match metadata.change("", plan).await {
         // A duplicate report.
         Err(error) if error.reason == no_longer_needed().reason => Ok(()),
         other => other.map(drop),
@@ -81,16 +78,16 @@ pub(crate) async fn remove_tombstones(
 }
 
 /// Raises the feature level to allow trimming a long metadata log, once all brokers support it.
-async fn raise_level(core: &Arc<Core>) {
+async fn raise_level(controller: &Controller) {
     let can_rise = {
-        let table = core.metadata.table();
+        let table = controller.metadata.table();
         table.feature_level() < METADATA_TRIM_LEVEL
             && plan::raise_feature_level(&table, METADATA_TRIM_LEVEL).is_ok()
     };
-    if !can_rise || !core.metadata.is_long() {
+    if !can_rise || !controller.metadata.is_long() {
         return;
     }
-    let raised = core.raise_level(METADATA_TRIM_LEVEL).await;
+    let raised = controller.raise_level(METADATA_TRIM_LEVEL).await;
     tracing::info!(
         level = METADATA_TRIM_LEVEL,
         ?raised,

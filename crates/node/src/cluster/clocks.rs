@@ -8,8 +8,11 @@ use timberline_proto::internal as pb;
 use timberline_storage::Ages;
 
 use crate::clock::Clock;
-use crate::core::Core;
+use crate::config::BrokerConfig;
+use crate::leadership::Topology;
+use crate::lifecycle::Lifecycle;
 use crate::peer::Peers;
+use crate::replicas::LocalReplicas;
 
 /// Interval between clock updates.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,26 +36,30 @@ pub(crate) async fn poll_seeds(clock: &Clock, peers: &Peers, seeds: &[String], m
 }
 
 /// Updates the cluster time until the broker drains.
-pub(crate) async fn run(core: Arc<Core>) {
-    let draining = core.lifecycle.reached(crate::lifecycle::Phase::Draining);
+pub(crate) async fn run(
+    replicas: Arc<LocalReplicas>,
+    config: Arc<BrokerConfig>,
+    lifecycle: Arc<Lifecycle>,
+) {
+    let draining = lifecycle.reached(crate::lifecycle::Phase::Draining);
     tokio::pin!(draining);
     let mut settled = false;
-    let housekeeping_s = core.config.log.housekeeping_interval.0 / 1000;
+    let housekeeping_s = config.log.housekeeping_interval.0 / 1000;
     let save_every = housekeeping_s.clamp(SAVE_INTERVAL_MIN, SAVE_INTERVAL_MAX) as u32;
     let mut saved = Ages::default();
     for iteration in 0u32.. {
         if !settled || iteration.is_multiple_of(UPDATES_PER_POLL) {
-            poll_peers(&core).await;
+            poll_peers(&replicas.clock, &replicas.topology).await;
         }
         // During bootstrap, brokers register one at a time.
-        let brokers = core.cluster.brokers().len();
-        settled = core
+        let brokers = replicas.topology.brokers().len();
+        settled = replicas
             .clock
-            .update(brokers.max(core.config.cluster.seeds.0.len()));
-        let ages = core.clock.ages();
+            .update(brokers.max(config.cluster.seeds.0.len()));
+        let ages = replicas.clock.ages();
         if iteration.is_multiple_of(save_every) || ages.since_ms != saved.since_ms {
             saved = ages;
-            core.store.save_ages(ages);
+            replicas.store.save_ages(ages);
         }
         tokio::select! {
             () = tokio::time::sleep(UPDATE_INTERVAL) => {}
@@ -61,15 +68,15 @@ pub(crate) async fn run(core: Arc<Core>) {
     }
 }
 
-async fn poll_peers(core: &Core) {
-    let Some(peers) = core.cluster.peers() else {
+async fn poll_peers(clock: &Clock, topology: &Topology) {
+    let Some(peers) = topology.peers() else {
         return;
     };
-    let me = core.cluster.me();
-    let others = core.cluster.connected_brokers().into_iter();
+    let me = topology.me();
+    let others = topology.connected_brokers().into_iter();
     let requests = others.filter(|id| *id != me).map(|id| {
         let status = peers.status_of(id, pb::StatusRequest::default());
-        poll_peer(&core.clock, me, status)
+        poll_peer(clock, me, status)
     });
     futures::future::join_all(requests).await;
 }

@@ -12,50 +12,18 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use timberline_consensus::{ConfigEntry, Member};
-use timberline_proto::v1;
-use timberline_state::metadata::plan::COMPACTION_LEVEL;
-use timberline_state::topic::config::TopicConfig;
 use timberline_storage::{
-    CompactionPolicy, CompactionReport, OtherReplica, PassResult, Repair, ReplicaId,
-    plan_compaction,
+    CompactionReport, OtherReplica, PassResult, Repair, ReplicaId, plan_compaction,
 };
 
-use crate::core::Core;
+use crate::damage::Damage;
+use crate::metrics::Metrics;
 use crate::partition::{Partition, TopicHandle};
+use crate::replicas::LocalReplicas;
 use crate::shard::Work;
 
 /// The compaction progress reports received in this pass, by replica.
 type Reports = HashMap<u64, CompactionReport>;
-
-impl Core {
-    /// Returns a topic's compaction policy, or `None` if the topic is not compacted or the
-    /// cluster's feature level is too low.
-    pub(crate) fn compaction_policy(&self, config: &TopicConfig) -> Option<CompactionPolicy> {
-        let settings = config.compaction?;
-        (self.metadata.table().feature_level() >= COMPACTION_LEVEL).then_some(CompactionPolicy {
-            dirty_ratio_min: settings.dirty_ratio_min,
-            lag_ms_min: settings.lag_ms_min,
-            lag_ms_max: settings.lag_ms_max,
-            tombstone_ms: settings.tombstone_ms,
-        })
-    }
-
-    /// The user-visible status of a local replica, if its topic is compacted.
-    pub(crate) fn compaction_status(
-        &self,
-        topic: &TopicHandle,
-        partition: &Partition,
-    ) -> Option<v1::CompactionStatus> {
-        self.compaction_policy(&topic.config.load())?;
-        let state = partition.log.compaction();
-        Some(v1::CompactionStatus {
-            compacted_offset: state.reached.goal.compact_below,
-            dirty_bytes: partition.log.dirty_bytes() as i64,
-            saved_bytes: state.saved_bytes as i64,
-            pending: state.is_due(),
-        })
-    }
-}
 
 /// A local replica of a compacted topic.
 struct CompactedReplica {
@@ -75,17 +43,17 @@ pub(crate) struct CompactionPasses {
 
 impl CompactionPasses {
     /// Runs one pass of compaction coordination.
-    pub(crate) async fn run(&mut self, core: &Arc<Core>) {
-        let replicas = compacted(core);
+    pub(crate) async fn run(&mut self, replicas: &LocalReplicas) {
+        let candidates = compacted(replicas);
         let before = std::mem::take(&mut self.compared);
-        if replicas.is_empty() {
+        if candidates.is_empty() {
             return;
         }
         let is_compared = |candidate: &CompactedReplica, reached: &PassResult| {
             reached.digest.is_none() || before.get(&candidate.partition.replica) == Some(reached)
         };
         let mut wanted: BTreeMap<i32, Vec<u64>> = BTreeMap::new();
-        for candidate in &replicas {
+        for candidate in &candidates {
             let state = candidate.partition.log.compaction();
             let waits = candidate.partition.leader_state().is_local
                 && state.decision.cleaned.offset < state.decision.goal.compact_below;
@@ -99,31 +67,32 @@ impl CompactionPasses {
         }
         let requests = wanted
             .iter()
-            .map(|(broker, replicas)| reports::fetch(core, *broker, replicas));
+            .map(|(broker, ids)| reports::fetch(&replicas.topology, *broker, ids));
         let reports: Reports = join_all(requests).await.into_iter().flatten().collect();
-        for candidate in &replicas {
+        for candidate in &candidates {
             let own = candidate.partition.log.compaction_report();
-            if is_compared(candidate, &own.state.reached) || candidate.compare(core, &own, &reports)
+            if is_compared(candidate, &own.state.reached)
+                || candidate.compare(&replicas.damage, &replicas.metrics, &own, &reports)
             {
                 self.compared
                     .insert(candidate.partition.replica, own.state.reached);
             }
         }
-        let core = Arc::clone(core);
+        let replicas = replicas.clone();
         let decide = move || {
-            replicas
+            candidates
                 .iter()
-                .for_each(|candidate| candidate.decide(&core, &reports))
+                .for_each(|candidate| candidate.decide(&replicas, &reports))
         };
         // The task fails only during shutdown.
         let _ = tokio::task::spawn_blocking(decide).await;
     }
 }
 
-fn compacted(core: &Core) -> Vec<CompactedReplica> {
-    let mut topics = core.directory.topics();
-    topics.retain(|topic| core.compaction_policy(&topic.config.load()).is_some());
-    let replicas = topics.iter().flat_map(|topic| {
+fn compacted(replicas: &LocalReplicas) -> Vec<CompactedReplica> {
+    let mut topics = replicas.directory.topics();
+    topics.retain(|topic| replicas.compaction_policy(&topic.config.load()).is_some());
+    let found = topics.iter().flat_map(|topic| {
         topic.hosted().into_iter().filter_map(|partition| {
             let members = ConfigEntry::decode(&partition.log.last_membership().1).ok()?;
             let mut others = members.result.members();
@@ -135,13 +104,19 @@ fn compacted(core: &Core) -> Vec<CompactedReplica> {
             })
         })
     });
-    replicas.collect()
+    found.collect()
 }
 
 impl CompactedReplica {
     /// Compares this replica's digest with those of the other replicas. A replica that differs from
     /// a majority counts as damaged. Returns false if reports are still missing.
-    fn compare(&self, core: &Core, own: &CompactionReport, reports: &Reports) -> bool {
+    fn compare(
+        &self,
+        damage: &Damage,
+        metrics: &Metrics,
+        own: &CompactionReport,
+        reports: &Reports,
+    ) -> bool {
         let has_same_progress =
             |other: &&CompactionReport| other.state.reached.goal.covers(&own.state.reached.goal);
         let reported = self
@@ -161,25 +136,25 @@ impl CompactedReplica {
         let is_final = is_outvoted || reported.count() == self.others.len();
         if is_final && differing.count() > 0 {
             tracing::error!(topic = %self.topic.name, partition = self.partition.number, repairs_itself = is_outvoted, "replicas have different records after compaction");
-            core.metrics.compaction_mismatches.inc();
+            metrics.compaction_mismatches.inc();
         }
         if is_outvoted {
             Repair::quarantine_compacted(&self.partition.log);
-            core.damage.record(self.partition.replica);
+            damage.record(self.partition.replica);
         }
         is_final
     }
 
     /// Proposes the next compaction decision, if one is due and this replica is the leader.
     /// Blocking.
-    fn decide(&self, core: &Core, reports: &Reports) {
+    fn decide(&self, replicas: &LocalReplicas, reports: &Reports) {
         let (partition, leadership) = (&self.partition, self.partition.leader_state());
-        let policy = core.compaction_policy(&self.topic.config.load());
+        let policy = replicas.compaction_policy(&self.topic.config.load());
         let Some(policy) = policy.filter(|_| leadership.is_local && leadership.committed_in_term)
         else {
             return;
         };
-        let connected = core.cluster.connected_brokers();
+        let connected = replicas.topology.connected_brokers();
         let followers = partition
             .progress()
             .map(|progress| progress.followers)
@@ -199,12 +174,12 @@ impl CompactedReplica {
         if let Some(decision) = plan_compaction(
             &partition.log,
             &policy,
-            core.clock.now_ms(),
-            &core.clock.ages(),
+            replicas.clock.now_ms(),
+            &replicas.clock.ages(),
             &others,
         ) {
             let (replica, term) = (partition.replica, leadership.term);
-            core.shards.submit(
+            replicas.shards.submit(
                 replica,
                 Work::Compact {
                     replica,

@@ -5,9 +5,9 @@
 //! confirm ─► controller: check the voters' terms ─► revision ─► wait for the local table
 //! ```
 //!
-//! - **Metadata.** [`Core::confirm`] completes when the local table has everything committed before
+//! - **Metadata.** `Controller::confirm` completes when the local table has everything committed before
 //!   the call. Destructive actions and "not found" responses require a [`Confirmed`].
-//! - **End offsets.** [`Core::confirm_leadership`] checks with the voters of partitions that this
+//! - **End offsets.** [`confirm_leadership`] checks with the voters of partitions that this
 //!   broker leads (`terms`).
 //! - **Elections.** A replica stands for election only if the local metadata was confirmed recently
 //!   (`MetadataFreshness::is_current`).
@@ -17,45 +17,80 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 
-use super::terms::{self, RESPONSE_TIMEOUT, is_unsupported};
-use crate::core::Core;
+use super::terms::{RESPONSE_TIMEOUT, confirm_leadership, is_unsupported};
+use crate::cluster::controller::Controller;
+
 use crate::leadership::Confirmed;
-use crate::partition::{METADATA, Partition};
-use crate::peer::internal_request;
-
-/// Internal RPC that requests a majority-confirmed metadata revision from the controller.
-pub(crate) const CONFIRM: &str = "internal.Confirm";
-
-/// Internal RPC that checks whether a data directory is still registered to its broker. Older
-/// brokers reject this request.
-pub(crate) const REGISTERED: &str = "internal.Registered";
+use crate::partition::METADATA;
+use crate::peer::calls;
 
 /// Interval between background checks that the local metadata is current.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the local metadata to reach the controller's revision.
 const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for peers to report this broker's registration status.
-const REGISTRATION_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Retry interval. A cluster state change triggers an earlier retry.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Core {
+/// How long a call waits for confirmation that the metadata is current. Shorter than client
+/// timeouts.
+const CALL_WAIT: Duration = Duration::from_secs(5);
+
+/// How long a call that can fall back to local metadata waits for confirmation that the metadata is
+/// current.
+const OVERVIEW_WAIT: Duration = Duration::from_millis(500);
+
+impl Controller {
+    /// Waits until the local metadata is confirmed to be current.
+    ///
+    /// # Errors
+    /// `NO_LEADER` if the confirmation fails.
+    pub(crate) async fn await_current_metadata(&self) -> Result<(), ApiError> {
+        self.confirm_for_call(CALL_WAIT).await
+    }
+
+    pub(crate) async fn confirm_for_call(&self, timeout: Duration) -> Result<(), ApiError> {
+        self.check_follows_metadata()?;
+        self.confirm(timeout).await.map(drop)
+    }
+
+    /// Fails if a stalled or failed disk keeps this broker from applying metadata, so that callers
+    /// try another broker. Never fails on a standalone broker.
+    ///
+    /// # Errors
+    /// `NO_LEADER`, with the cause.
+    pub(crate) fn check_follows_metadata(&self) -> Result<(), ApiError> {
+        let cause = |_| self.store.poisoned().or_else(|| self.lifecycle.stalled());
+        let Some(cause) = self.topology.peers().and_then(cause) else {
+            return Ok(());
+        };
+        let message = format!(
+            "broker {} does not follow the metadata: {cause}",
+            self.topology.me()
+        );
+        Err(ApiError::new(Reason::NoLeader, message).with_retry_after(OVERVIEW_WAIT))
+    }
+
+    /// Briefly tries to confirm that the metadata is current. Ignores failure, because overviews
+    /// are most useful during outages.
+    pub(crate) async fn try_confirm_metadata(&self) {
+        let _ = self.confirm_for_call(OVERVIEW_WAIT).await;
+    }
+
     /// Waits, up to the given timeout, until the local metadata has everything committed before
     /// this call.
     ///
     /// # Errors
     /// `NO_LEADER`: the metadata cannot be confirmed now.
     pub(crate) async fn confirm(&self, timeout: Duration) -> Result<Confirmed, ApiError> {
-        let mut changes = self.cluster.changes();
+        let mut changes = self.topology.changes();
         let mut cause = ApiError::new(Reason::NoLeader, "the controller has not responded yet");
         let confirmed = async {
             loop {
                 match self
-                    .cluster
+                    .topology
                     .freshness()
                     .confirm_once(self.fetch_controller_revision())
                     .await
@@ -73,7 +108,7 @@ impl Core {
     async fn fetch_controller_revision(&self) -> Result<u64, ApiError> {
         let revision = if self.metadata.is_controller() {
             self.confirm_as_controller().await?
-        } else if self.cluster.peers().is_none() && self.store.poisoned().is_some() {
+        } else if self.topology.peers().is_none() && self.store.poisoned().is_some() {
             // A standalone broker with failed storage commits nothing more, so its metadata is
             // current.
             *self.metadata.revisions().borrow()
@@ -86,8 +121,7 @@ impl Core {
             .await
         {
             true => {
-                self.verify_boot();
-                self.admit_directory();
+                self.boot.verify();
                 Ok(revision)
             }
             false => Err(ApiError::new(
@@ -98,12 +132,12 @@ impl Core {
     }
 
     async fn fetch_remote_revision(&self) -> Result<u64, ApiError> {
-        let controller = self.cluster.controller();
-        let controller = controller.filter(|broker| *broker != self.cluster.me());
-        let (Some(controller), Some(peers)) = (controller, self.cluster.peers()) else {
+        let controller = self.topology.controller();
+        let controller = controller.filter(|broker| *broker != self.topology.me());
+        let (Some(controller), Some(peers)) = (controller, self.topology.peers()) else {
             return Err(ApiError::new(Reason::NoLeader, "no controller is known"));
         };
-        let request = internal_request(CONFIRM, bytes::Bytes::new());
+        let request = calls::CONFIRM.request(&());
         let response = peers
             .forward(controller, request, 2 * RESPONSE_TIMEOUT)
             .await?;
@@ -126,14 +160,17 @@ impl Core {
     /// `NO_LEADER`, `NOT_LEADER`.
     pub(crate) async fn confirm_as_controller(&self) -> Result<u64, ApiError> {
         let (topic, number) = METADATA;
-        let metadata = self.cluster.hosted(topic, number);
+        let metadata = self.topology.hosted(topic, number);
         let metadata = metadata.filter(|_| self.metadata.is_controller());
         let metadata = metadata.ok_or_else(|| {
-            let leadership = self.cluster.metadata_leadership();
-            self.cluster.not_leader(topic, number, Some(leadership))
+            let leadership = self.topology.metadata_leadership();
+            self.topology.not_leader(topic, number, Some(leadership))
         })?;
         let revision = metadata.log.commit_index();
-        match self.confirm_leadership(&[metadata]).await.as_slice() {
+        match confirm_leadership(&self.topology, &[metadata])
+            .await
+            .as_slice()
+        {
             [true]
                 if self
                     .metadata
@@ -149,18 +186,12 @@ impl Core {
         }
     }
 
-    /// For each partition, whether a majority confirms that this broker was its leader at the time
-    /// of the call.
-    pub(crate) async fn confirm_leadership(&self, partitions: &[Arc<Partition>]) -> Vec<bool> {
-        terms::confirm_leadership(&self.cluster, partitions).await
-    }
-
     /// Periodically verifies that the local metadata is current, so that elections need not wait
     /// for that check.
     pub(crate) async fn keep_current(self: Arc<Self>) {
         loop {
             let renewed = self
-                .cluster
+                .topology
                 .freshness()
                 .confirm_once(self.fetch_controller_revision())
                 .await
@@ -173,77 +204,6 @@ impl Core {
             tokio::time::sleep(pause).await;
         }
     }
-}
-
-/// The registration status of a data directory.
-pub(crate) enum RegistrationStatus {
-    /// The directory is registered to this broker.
-    Registered,
-    /// Another directory is registered to this broker.
-    Replaced(String),
-    /// The broker was removed.
-    Removed(String),
-    /// The status cannot be checked against current metadata now.
-    Unconfirmed,
-    /// The peers do not support the request, or the local metadata lists no peers yet.
-    Unavailable,
-}
-
-const REPLACED: &str = "another data directory has taken this broker's place in the cluster";
-const REMOVED: &str = "this broker was removed from the cluster";
-
-/// Requests this data directory's status from all peers. Uses the first response that is based on
-/// metadata known to be current.
-pub(crate) async fn registration_status(core: &Core, me: &pb::PeerIdentity) -> RegistrationStatus {
-    let Some(peers) = core.cluster.peers() else {
-        return RegistrationStatus::Registered;
-    };
-    let brokers = core.cluster.brokers();
-    let others = brokers.keys().filter(|broker| **broker != me.broker_id);
-    let me: bytes::Bytes = me.encode_to_vec().into();
-    let requests: Vec<_> = others
-        .map(|broker| {
-            Box::pin(peers.request_within(
-                *broker,
-                internal_request(REGISTERED, me.clone()),
-                REGISTRATION_STATUS_TIMEOUT,
-            ))
-        })
-        .collect();
-    let result = match requests.is_empty() {
-        true => return RegistrationStatus::Unavailable,
-        false => futures::future::select_ok(requests).await,
-    };
-    let rejection = match result {
-        Ok((rejection, _)) => String::from_utf8_lossy(&rejection).into_owned(),
-        Err(error) if error.reason == Some(Reason::NotSupported) => {
-            return RegistrationStatus::Unavailable;
-        }
-        Err(_) => return RegistrationStatus::Unconfirmed,
-    };
-    match rejection.as_str() {
-        "" => RegistrationStatus::Registered,
-        REMOVED => RegistrationStatus::Removed(rejection),
-        _ => RegistrationStatus::Replaced(rejection),
-    }
-}
-
-/// Handles [`REGISTERED`] after verifying that the local metadata is current. Returns the reason
-/// for rejection, or an empty string.
-///
-/// # Errors
-/// `NO_LEADER`: the metadata cannot be verified now.
-pub(crate) async fn handle_registered(
-    core: &Core,
-    requester: &pb::PeerIdentity,
-) -> Result<&'static str, ApiError> {
-    core.confirm(RESPONSE_TIMEOUT).await?;
-    let table = core.metadata.table();
-    Ok(match table.brokers().get(&requester.broker_id) {
-        Some(known) if known.directory.as_bytes()[..] == requester.directory_id[..] => "",
-        Some(_) => REPLACED,
-        None => REMOVED,
-    })
 }
 
 fn unconfirmed_error(cause: &ApiError) -> ApiError {

@@ -1,6 +1,7 @@
 //! Sends requests from any broker to the controller, which makes all metadata changes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
@@ -8,11 +9,18 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL, Registration};
 use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
+use timberline_storage::Store;
 use uuid::Uuid;
 
-use crate::core::Core;
+use crate::api_errors::prefer_storage_error;
+use crate::clock::Clock;
+use crate::cluster::rollback::BootCheck;
+use crate::leadership::Topology;
+use crate::lifecycle::Lifecycle;
+use crate::metadata::frontend::Frontend;
 use crate::partition::METADATA;
-use crate::peer::{KAFKA_VERSION, internal_request};
+use crate::peer::KAFKA_VERSION;
+use crate::peer::calls::{self, Payload, PeerCall};
 
 /// The feature levels that this version supports.
 const FEATURES: (u32, u32) = (FEATURE_LEVEL_MIN, FEATURE_LEVEL_MAX);
@@ -20,18 +28,15 @@ const FEATURES: (u32, u32) = (FEATURE_LEVEL_MIN, FEATURE_LEVEL_MAX);
 /// its levels.
 const FEATURES_UNREPORTED: (u32, u32) = (FEATURE_LEVEL_MIN, PERSISTED_GENERATIONS_LEVEL);
 
-/// Internal RPC that registers a broker in the metadata.
-pub(crate) const REGISTER: &str = "internal.Register";
-
 /// The feature levels that a broker supports. Older brokers do not report them; the first release
 /// is recognized by its protocol version.
-fn features_of(core: &Core, identity: &pb::PeerIdentity) -> (u32, u32) {
+fn features_of(topology: &Topology, identity: &pb::PeerIdentity) -> (u32, u32) {
     if identity.feature_level_max > 0 {
         let high = identity.feature_level_max;
         return (identity.feature_level_min.clamp(1, high), high);
     }
     let id = identity.broker_id;
-    let spoken = core.cluster.peers().and_then(|peers| peers.version_of(id));
+    let spoken = topology.peers().and_then(|peers| peers.version_of(id));
     let is_of_first_release = match spoken {
         Some(version) => version < KAFKA_VERSION,
         // The first release does not report a boot number either.
@@ -62,8 +67,8 @@ fn registration(identity: &pb::PeerIdentity, features: (u32, u32)) -> Option<Reg
 }
 
 /// Whether the broker's registration in the local metadata is up to date.
-pub(crate) fn is_registered(core: &Core, identity: &pb::PeerIdentity) -> bool {
-    registration(identity, FEATURES).is_some_and(|entry| entry.is_known(&core.metadata.table()))
+pub(crate) fn is_registered(metadata: &Frontend, identity: &pb::PeerIdentity) -> bool {
+    registration(identity, FEATURES).is_some_and(|entry| entry.is_known(&metadata.table()))
 }
 
 /// Registers a broker. Runs on the controller.
@@ -71,59 +76,101 @@ pub(crate) fn is_registered(core: &Core, identity: &pb::PeerIdentity) -> bool {
 /// # Errors
 /// Planning or committing the change failed.
 pub(crate) async fn register(
-    core: &Arc<Core>,
+    metadata: &Arc<Frontend>,
+    topology: &Topology,
     identity: &pb::PeerIdentity,
 ) -> Result<(), ApiError> {
-    let registration = registration(identity, features_of(core, identity))
+    let registration = registration(identity, features_of(topology, identity))
         .ok_or_else(|| ApiError::invalid("directory_id", "a directory ID must be 16 bytes long"))?;
-    if registration.is_known(&core.metadata.table()) {
+    if registration.is_known(&metadata.table()) {
         return Ok(());
     }
     // A broker whose earlier data directory was restored may already be connected using that
     // directory.
-    let peers = core.cluster.peers();
+    let peers = topology.peers();
     let runs_on = peers.and_then(|peers| peers.directory_of(registration.id));
-    let lives = core.cluster.live_brokers().contains(&registration.id)
+    let lives = topology.live_brokers().contains(&registration.id)
         && runs_on != Some(registration.directory);
-    let change = core.metadata.change("", |table| {
+    let change = metadata.change("", |table| {
         plan::register_broker(table, &registration, lives)
     });
     change.await.map(drop)
 }
 
-impl Core {
+/// How long the creation of a topic waits for the first leaders of its partitions.
+const LEADERS_WAIT: Duration = Duration::from_secs(2);
+
+/// How long a broker remains ready without a known controller.
+const CONTROLLER_GRACE: Duration = Duration::from_secs(5);
+
+/// This broker's access to the controller, which may be the broker itself.
+pub(crate) struct Controller {
+    pub(crate) metadata: Arc<Frontend>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) store: Store,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    /// Runs whenever the metadata is confirmed to be current.
+    pub(crate) boot: BootCheck,
+    /// The time of the last attempt to raise the feature level for groups.
+    pub(crate) level_attempted_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
+}
+
+impl Controller {
+    /// Waits, up to a timeout, until this broker knows a leader for every partition of a topic.
+    pub(crate) async fn wait_for_leaders(&self, topic: Uuid) {
+        let mut changes = self.topology.changes();
+        let all = changes.wait_for(|_| {
+            let table = self.metadata.table();
+            let known = table.topic(topic);
+            known.is_none_or(|topic| {
+                let mut numbers = topic.numbered();
+                numbers.all(|(number, _)| self.topology.leader_of(topic.id, number).is_some())
+            })
+        });
+        let _ = tokio::time::timeout(LEADERS_WAIT, all).await;
+    }
+
+    /// Returns a message if this broker has been without a controller for longer than an election
+    /// takes.
+    pub(crate) fn missing_controller(&self) -> Option<String> {
+        let missed = self.topology.without_controller_for();
+        let missed = missed.filter(|span| *span >= CONTROLLER_GRACE)?;
+        Some(format!(
+            "no controller is known for {} s: the metadata group has no majority, or this broker cannot reach it",
+            missed.as_secs()
+        ))
+    }
+
+    /// Runs `local` if this broker is the controller, and otherwise sends it the request.
+    pub(crate) async fn call<Q: Message, R: Payload, F: Future<Output = Result<R, ApiError>>>(
+        &self,
+        call: &PeerCall<Q, R>,
+        request: Q,
+        local: impl FnOnce(Q) -> F,
+    ) -> Result<R, ApiError> {
+        match self.metadata.is_controller() {
+            true => local(request).await,
+            false => R::from_bytes(self.forward(call.request(&request)).await?),
+        }
+    }
+
     /// Sends a request to the controller and waits until the local metadata reflects it.
     ///
     /// # Errors
     /// `NO_LEADER` if no controller is known, `STORAGE_POISONED` if failed storage prevents an
     /// election, or the request's error.
-    pub(crate) async fn to_controller(
-        &self,
-        method: &str,
-        payload: Bytes,
-    ) -> Result<Bytes, ApiError> {
-        self.forward_to_controller(internal_request(method, payload))
-            .await
-    }
-
-    /// Like [`Core::to_controller`], for a forwarded request.
-    ///
-    /// # Errors
-    /// See [`Core::to_controller`].
-    pub(crate) async fn forward_to_controller(
-        &self,
-        request: pb::ForwardRequest,
-    ) -> Result<Bytes, ApiError> {
+    pub(crate) async fn forward(&self, request: pb::ForwardRequest) -> Result<Bytes, ApiError> {
         let (topic, number) = METADATA;
-        let leadership = self.cluster.metadata_leadership();
-        let controller = self.cluster.controller();
-        let controller = controller.filter(|broker| *broker != self.cluster.me());
-        let peers = self.cluster.peers();
+        let leadership = self.topology.metadata_leadership();
+        let controller = self.topology.controller();
+        let controller = controller.filter(|broker| *broker != self.topology.me());
+        let peers = self.topology.peers();
         let controller =
             controller.filter(|id| peers.and_then(|p| p.state(*id)).is_some_and(|s| s.priority));
         let (Some(controller), Some(peers)) = (controller, peers) else {
-            let error = self.cluster.not_leader(topic, number, Some(leadership));
-            return Err(self.prefer_storage_error(error));
+            let error = self.topology.not_leader(topic, number, Some(leadership));
+            return Err(prefer_storage_error(&self.store, error));
         };
         let (payload, revision) = tokio::select! {
             response = peers.request(controller, request) => response?,
@@ -138,11 +185,11 @@ impl Core {
 
     /// Completes when the controller changes or disconnects. A hung controller would never respond.
     async fn controller_lost(&self, controller: i32) {
-        let mut changes = self.cluster.changes();
+        let mut changes = self.topology.changes();
         let is_lost = |_: &u64| {
-            let known = self.cluster.controller();
+            let known = self.topology.controller();
             known.is_some_and(|known| known != controller)
-                || !self.cluster.connected_brokers().contains(&controller)
+                || !self.topology.connected_brokers().contains(&controller)
         };
         // The sender lives as long as the broker.
         let _ = changes.wait_for(is_lost).await;
@@ -153,14 +200,12 @@ impl Core {
     /// # Errors
     /// Any registration error.
     pub(crate) async fn register_anywhere(
-        self: &Arc<Self>,
+        &self,
         identity: &pb::PeerIdentity,
     ) -> Result<(), ApiError> {
-        if self.metadata.is_controller() {
-            return register(self, identity).await;
-        }
-        self.to_controller(REGISTER, identity.encode_to_vec().into())
-            .await
-            .map(drop)
+        self.call(&calls::REGISTER, identity.clone(), |_| {
+            register(&self.metadata, &self.topology, identity)
+        })
+        .await
     }
 }

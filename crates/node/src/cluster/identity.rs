@@ -12,7 +12,7 @@ use timberline_storage::RaftLog;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use crate::leadership::Cluster;
+use crate::leadership::Topology;
 use crate::partition::{is_node_of, metadata_node};
 use crate::peer::{BOOTS_VERSION, PeerInfo, Peers};
 use timberline_state::metadata::table::Boot;
@@ -25,7 +25,7 @@ pub(crate) struct Identity {
     boot: Boot,
     /// The Raft ID of this broker's metadata replica.
     metadata_node: AtomicU64,
-    cluster: Arc<Cluster>,
+    topology: Arc<Topology>,
     own_cluster: RwLock<Option<OwnCluster>>,
     /// Whether the data directory has belonged to a cluster. `None` until the directory has been
     /// read.
@@ -70,13 +70,13 @@ impl Identity {
         identity: pb::PeerIdentity,
         directory: Uuid,
         boot: Boot,
-        cluster: Arc<Cluster>,
+        topology: Arc<Topology>,
     ) -> Arc<Identity> {
         Arc::new(Identity {
             identity,
             boot,
             metadata_node: AtomicU64::new(metadata_node(directory)),
-            cluster,
+            topology,
             own_cluster: RwLock::default(),
             history: watch::Sender::new(None),
             is_replaced: AtomicBool::new(false),
@@ -117,7 +117,7 @@ impl Identity {
     }
 
     pub(crate) fn set_own_cluster(&self, found: OwnCluster) {
-        if let Some(peers) = self.cluster.peers() {
+        if let Some(peers) = self.topology.peers() {
             peers.set_cluster(&found.cluster_id);
         }
         *self.own_cluster.write() = Some(found);
@@ -144,7 +144,7 @@ impl Identity {
     /// Records a peer's report of whether it recognizes this broker and its data directory.
     pub(crate) fn set_replaced(&self, is_replaced: bool) {
         if self.is_replaced.swap(is_replaced, Ordering::Relaxed) != is_replaced {
-            self.cluster.changed();
+            self.topology.changed();
         }
     }
 
@@ -190,7 +190,7 @@ impl Identity {
 
     /// Whether to report the boot number. An older controller would never register it.
     pub(crate) fn reports_boot(&self) -> bool {
-        let versions = self.cluster.peers().map(Peers::versions);
+        let versions = self.topology.peers().map(Peers::versions);
         versions.is_some_and(|versions| versions.common >= BOOTS_VERSION)
     }
 
@@ -214,7 +214,7 @@ impl Identity {
         pb::PeerIdentity {
             boot: boot.number,
             boot_id: boot.id,
-            kafka: match self.cluster.supports_kafka() {
+            kafka: match self.topology.supports_kafka() {
                 true => self.identity.kafka.clone(),
                 false => None,
             },
@@ -239,7 +239,7 @@ impl Identity {
     /// Records the address advertised on an inbound connection.
     pub(crate) fn record_address(&self, broker: i32, info: PeerInfo) {
         self.advertised.lock().insert(broker, info);
-        self.cluster.changed();
+        self.topology.changed();
     }
 
     /// Records that a peer reached this broker through a seed address.

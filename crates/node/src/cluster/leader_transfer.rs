@@ -3,26 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use crate::api_errors;
-use crate::core::Core;
 use crate::leadership::leadership;
 use crate::partition::Partition;
-use crate::peer::internal_request;
+use crate::peer::calls;
+use crate::replicas::LocalReplicas;
 use crate::shard::Work;
-
-/// Internal RPC that makes a leader transfer its leadership.
-pub(crate) const TRANSFER: &str = "internal.Transfer";
 
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Core {
+impl LocalReplicas {
     /// Transfers leadership to broker `to` and waits until that broker leads. Callable on any
     /// broker.
     ///
@@ -34,36 +30,36 @@ impl Core {
         partition: i32,
         to: i32,
     ) -> Result<(), ApiError> {
-        let hosted = self.cluster.hosted(topic, partition);
+        let hosted = self.topology.hosted(topic, partition);
         if let Some(hosted) = hosted.filter(|hosted| hosted.leader_state().is_local) {
-            if to == self.cluster.me() {
+            if to == self.topology.me() {
                 return Ok(());
             }
             return self.transfer_local_leadership(hosted, to).await;
         }
-        let leader = self.cluster.leader_of(topic, partition);
-        let (Some((_, leader)), Some(peers)) = (leader, self.cluster.peers()) else {
-            return Err(self.cluster.not_leader(topic, partition, None));
+        let leader = self.topology.leader_of(topic, partition);
+        let (Some((_, leader)), Some(peers)) = (leader, self.topology.peers()) else {
+            return Err(self.topology.not_leader(topic, partition, None));
         };
         if leader == to {
             return Ok(());
         }
         let wanted = leadership((topic, partition), 0, to, Vec::new());
-        let request = internal_request(TRANSFER, wanted.encode_to_vec().into());
+        let request = calls::TRANSFER.request(&wanted);
         peers.request(leader, request).await.map(drop)
     }
 
     /// Handles another broker's request to transfer leadership.
     ///
     /// # Errors
-    /// See [`Core::transfer`].
+    /// See [`LocalReplicas::transfer`].
     pub(crate) async fn handle_transfer(&self, wanted: &pb::Leadership) -> Result<(), ApiError> {
         let topic = Uuid::from_slice(&wanted.topic_id)
             .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
-        let hosted = self.cluster.hosted(topic, wanted.partition);
+        let hosted = self.topology.hosted(topic, wanted.partition);
         let hosted = hosted.filter(|hosted| hosted.leader_state().is_local);
         let hosted =
-            hosted.ok_or_else(|| self.cluster.not_leader(topic, wanted.partition, None))?;
+            hosted.ok_or_else(|| self.topology.not_leader(topic, wanted.partition, None))?;
         self.transfer_local_leadership(hosted, wanted.broker_id)
             .await
     }
@@ -71,14 +67,14 @@ impl Core {
     /// Transfers leadership from this broker to broker `to`.
     ///
     /// # Errors
-    /// See [`Core::transfer`].
+    /// See [`LocalReplicas::transfer`].
     pub(crate) async fn transfer_local_leadership(
         &self,
         partition: Arc<Partition>,
         to: i32,
     ) -> Result<(), ApiError> {
         let term = partition.leader_state().term;
-        let mut changes = self.cluster.changes();
+        let mut changes = self.topology.changes();
         let (reply, response) = oneshot::channel();
         self.shards.submit(
             partition.replica,

@@ -12,11 +12,9 @@ use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL};
 use timberline_state::metadata::table::{Table, Topic};
 use timberline_state::topic::config::is_compact_policy;
 
-use crate::core::Core;
+use crate::cluster::controller::Controller;
+use crate::peer::calls;
 
-/// Internal RPC that makes the controller raise the feature level to
-/// [`PERSISTED_GENERATIONS_LEVEL`].
-pub(crate) const RAISE: &str = "internal.RaiseLevel";
 /// Timeout for raising the feature level.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Retry interval while some broker does not support the feature level.
@@ -40,7 +38,7 @@ pub(crate) fn at_bootstrap(table: &Table, wanted: u32) -> u32 {
     if is_new { wanted } else { 0 }
 }
 
-impl Core {
+impl Controller {
     /// Whether the feature level excludes brokers of the first release.
     pub(crate) fn excludes_first_release(&self) -> bool {
         self.metadata.table().feature_level() >= PERSISTED_GENERATIONS_LEVEL
@@ -57,7 +55,7 @@ impl Core {
         }
         let plan = |table: &Table| plan::raise_feature_level(table, level);
         let raised = match self.metadata.check_only(plan) {
-            Ok(_) if self.cluster.supports_kafka() => {
+            Ok(_) if self.topology.supports_kafka() => {
                 self.metadata.change("", plan).await.map(drop)
             }
             Ok(_) => {
@@ -87,15 +85,9 @@ impl Core {
             return;
         }
         *tried = Some(tokio::time::Instant::now());
-        let raise = async {
-            match self.metadata.is_controller() {
-                true => self.raise_level(PERSISTED_GENERATIONS_LEVEL).await,
-                false => self
-                    .to_controller(RAISE, bytes::Bytes::new())
-                    .await
-                    .map(drop),
-            }
-        };
+        let raise = self.call(&calls::RAISE, (), |()| {
+            self.raise_level(PERSISTED_GENERATIONS_LEVEL)
+        });
         if let Ok(Err(error)) = tokio::time::timeout(RAISE_TIMEOUT, raise).await {
             tracing::debug!(%error, "group generations cannot be persisted yet");
         }

@@ -15,8 +15,8 @@ use uuid::Uuid;
 
 use super::bootstrap;
 use super::identity::Identity;
-use crate::core::Core;
-use crate::leadership::Cluster;
+use crate::leadership::Topology;
+use crate::metadata::frontend::Frontend;
 use crate::peer::{PeerInfo, Peers};
 
 /// Interval between polls of the seeds.
@@ -33,13 +33,19 @@ pub(super) struct Links {
 }
 
 impl Links {
-    pub(super) fn follow(&mut self, core: &Core, node: &Identity, seeds: &[String]) {
-        let Some(peers) = core.cluster.peers() else {
+    pub(super) fn follow(
+        &mut self,
+        metadata: &Frontend,
+        topology: &Arc<Topology>,
+        node: &Identity,
+        seeds: &[String],
+    ) {
+        let Some(peers) = topology.peers() else {
             return;
         };
-        let brokers = core.cluster.brokers();
+        let brokers = topology.brokers();
         node.prune_trusted(|broker| brokers.contains_key(&broker));
-        let generation = core.metadata.table().generation().clone();
+        let generation = metadata.table().generation().clone();
         let mut known: BTreeMap<i32, PeerInfo> = brokers
             .iter()
             .filter(|(_, broker)| {
@@ -74,7 +80,7 @@ impl Links {
                 ),
             }
         }
-        let live = core.cluster.connected_brokers();
+        let live = topology.connected_brokers();
         let own_identity = node.identity();
         while let Some(response) = self.status_requests.try_join_next() {
             let response = response.ok().flatten();
@@ -101,26 +107,26 @@ impl Links {
         if is_missing && is_due && self.status_requests.is_empty() {
             self.requested_at = Some(Instant::now());
             for seed in seeds {
-                self.poll_seeds(&core.cluster, peers, seed, &own_identity);
+                self.poll_seeds(topology, peers, seed, &own_identity);
             }
         }
     }
 
     fn poll_seeds(
         &mut self,
-        cluster: &Arc<Cluster>,
+        topology: &Arc<Topology>,
         peers: &Peers,
         seed: &str,
         me: &pb::PeerIdentity,
     ) {
-        let (cluster, peers, seed) = (Arc::clone(cluster), peers.clone(), seed.to_owned());
+        let (topology, peers, seed) = (Arc::clone(topology), peers.clone(), seed.to_owned());
         let request = pb::StatusRequest {
             asker: Some(me.clone()),
             seed: seed.clone(),
         };
         self.status_requests.spawn(async move {
             let response = peers.status(&seed, request).await.ok();
-            cluster.changed();
+            topology.changed();
             response
         });
     }

@@ -2,17 +2,14 @@
 //! Runs on the controller.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use timberline_consensus::{Change, Member, NodeId, View};
-
-use super::bootstrap::{VOTERS, VOTERS_LARGE_CLUSTER};
-use super::reassign::{change_members, has, view};
-use crate::core::Core;
-use crate::partition::METADATA;
-use crate::partition::METADATA_REPLICA;
-use crate::partition::metadata_node_of;
 use timberline_state::metadata::table::{Broker, BrokerState};
+
+use super::bootstrap::voter_count;
+use super::reassign::{change_members, has, view};
+use crate::partition::{METADATA, METADATA_REPLICA, metadata_node_of};
+use crate::replicas::LocalReplicas;
 
 /// A broker as a candidate for membership in the metadata group.
 struct Candidate {
@@ -24,15 +21,15 @@ struct Candidate {
 
 /// Reconciles the membership: three or five brokers vote, and the rest are learners. Returns the
 /// brokers whose votes count, or `None` if this broker is no longer the controller.
-pub(super) async fn reconcile(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
-    let view = view(core, METADATA_REPLICA).await?;
-    let generation = core.metadata.table().generation().clone();
+pub(super) async fn reconcile(replicas: &LocalReplicas) -> Option<BTreeSet<i32>> {
+    let view = view(&replicas.shards, METADATA_REPLICA).await?;
+    let generation = replicas.metadata.table().generation().clone();
     let candidate = |broker: &Broker| Candidate {
         node: metadata_node_of(broker.directory, generation.of(broker.directory)),
         rack: broker.rack.clone(),
         is_leaving: broker.state == BrokerState::Decommissioning,
     };
-    let brokers = core.cluster.brokers();
+    let brokers = replicas.topology.brokers();
     let taking_part = brokers
         .iter()
         .filter(|(_, entry)| !generation.is_abandoned(entry.directory));
@@ -51,13 +48,13 @@ pub(super) async fn reconcile(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
         return Some(voters);
     }
     // The leader should not commit its own demotion.
-    let me = core.cluster.me();
+    let me = replicas.topology.me();
     if candidates
         .get(&me)
         .is_some_and(|candidate| candidate.is_leaving)
         && let Some(next) = successor(&view, &candidates)
     {
-        let handed = core.transfer(METADATA.0, METADATA.1, next);
+        let handed = replicas.transfer(METADATA.0, METADATA.1, next);
         let handed = handed.await;
         tracing::info!(
             next,
@@ -66,8 +63,14 @@ pub(super) async fn reconcile(core: &Arc<Core>) -> Option<BTreeSet<i32>> {
         );
         return None;
     }
-    let revision = *core.metadata.revisions().borrow();
-    let changed = change_members(core, METADATA_REPLICA, revision, changes.clone()).await;
+    let revision = *replicas.metadata.revisions().borrow();
+    let changed = change_members(
+        &replicas.shards,
+        METADATA_REPLICA,
+        revision,
+        changes.clone(),
+    )
+    .await;
     tracing::info!(
         ?changes,
         ?changed,
@@ -126,10 +129,7 @@ fn next_change(view: &View, brokers: &BTreeMap<i32, Candidate>) -> Vec<Change> {
         .values()
         .filter(|candidate| !candidate.is_leaving)
         .count();
-    let want = match staying {
-        many if many >= VOTERS_LARGE_CLUSTER => VOTERS_LARGE_CLUSTER,
-        few => few.clamp(1, VOTERS),
-    };
+    let want = voter_count(staying);
     let leaves = |member: &Member| candidate(member).is_some_and(|candidate| candidate.is_leaving);
     let (going, step) = match stale(&membership.voters) {
         Some(missing) => (Some(missing), Some(Change::Remove(missing.node))),

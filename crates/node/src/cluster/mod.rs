@@ -2,10 +2,10 @@
 //!
 //! - `bootstrap`: creating and joining a cluster. `seeds`: distinguishing this broker from other
 //!   seeds. `identity`: how the broker identifies itself. `clocks`: the cluster time.
-//! - `control`: periodic reconciliation. `controller`: requests to the controller. `members`:
-//!   metadata voters. `confirm`: whether local metadata is current. `terms`: whether this broker
-//!   still leads its partitions. `level`: feature levels. `reach`: whether peers can reach this
-//!   broker.
+//! - `control`: periodic reconciliation. `membership`: this broker's registration. `controller`:
+//!   requests to the controller. `members`: metadata voters. `confirm`: whether local metadata is
+//!   current. `terms`: whether this broker still leads its partitions. `level`: feature levels.
+//!   `reach`: whether peers can reach this broker.
 //! - `leader_transfer`: leadership transfer. `reassign`: replica reassignment. `transfer`: sending
 //!   sealed segments to followers. `repair`: repairing damaged replicas. `survivor`: recovering a
 //!   partition that lost its majority. `cleanup`: removing obsolete metadata.
@@ -22,6 +22,7 @@ pub(crate) mod leader_transfer;
 pub(crate) mod level;
 mod links;
 mod members;
+pub(crate) mod membership;
 mod reach;
 pub(crate) mod reassign;
 pub(crate) mod repair;

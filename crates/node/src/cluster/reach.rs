@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::core::{Core, UNREACHED};
+use crate::addresses::Addresses;
+use crate::leadership::Topology;
+use crate::lifecycle::{Lifecycle, UNREACHED};
 use crate::warnings::WarningSubject;
 
 /// Connected peers are expected to connect back within this time.
@@ -23,24 +25,29 @@ pub(super) struct ReachabilityCheck {
 }
 
 impl ReachabilityCheck {
-    pub(super) fn check(&mut self, core: &Core) {
-        self.check_inbound_streams(core);
-        let (me, brokers) = (core.cluster.me(), core.cluster.brokers());
-        let live = core.cluster.live_brokers();
+    pub(super) fn check(
+        &mut self,
+        lifecycle: &Lifecycle,
+        topology: &Topology,
+        addresses: &Addresses,
+    ) {
+        self.check_inbound_streams(lifecycle, topology);
+        let (me, brokers) = (topology.me(), topology.brokers());
+        let live = topology.live_brokers();
         let others = || {
             let all = brokers.iter();
             all.filter(|(id, _)| **id != me && live.contains(id))
         };
-        let warnings = &core.lifecycle.warnings;
+        let warnings = &lifecycle.warnings;
 
-        let address = &core.grpc_address;
+        let address = &addresses.grpc;
         let other = others().find(|(_, broker)| broker.grpc == *address);
         let text = other.map(|(other, _)| {
             format!("broker {other} advertises the same address, {address}; give each broker its own listen.grpc_advertise")
         });
         warnings.set(WarningSubject::GrpcAddress, text);
 
-        let own = scope(&core.kafka_addresses.main);
+        let own = scope(&addresses.kafka.main);
         let other = others().find(|(_, broker)| scope(&broker.kafka.main) > own);
         let text = other.map(|(other, _)| {
             format!("Kafka clients of broker {other} cannot reach this broker or the partitions that it leads; set listen.kafka to an address that they can reach")
@@ -48,21 +55,20 @@ impl ReachabilityCheck {
         warnings.set(WarningSubject::KafkaAddress, text);
     }
 
-    fn check_inbound_streams(&mut self, core: &Core) {
-        let has_inbound = core
-            .cluster
+    fn check_inbound_streams(&mut self, lifecycle: &Lifecycle, topology: &Topology) {
+        let has_inbound = topology
             .peers()
             .is_none_or(|peers| peers.has_inbound_streams());
-        if has_inbound || core.cluster.connected_brokers().len() == 1 {
+        if has_inbound || topology.connected_brokers().len() == 1 {
             self.unreached_at = None;
-            core.is_unreached.store(false, Ordering::Relaxed);
+            lifecycle.is_unreached.store(false, Ordering::Relaxed);
             return;
         }
         let now = Instant::now();
         let due = self.unreached_at.get_or_insert(now + UNREACHED_AFTER);
         if now >= *due {
             *due = now + LOG_INTERVAL;
-            core.is_unreached.store(true, Ordering::Relaxed);
+            lifecycle.is_unreached.store(true, Ordering::Relaxed);
             tracing::warn!("{UNREACHED}");
         }
     }

@@ -9,18 +9,19 @@ use std::sync::Arc;
 use timberline_consensus::{Change, Member, Membership, NodeId, View};
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
+use timberline_state::metadata::control::Action;
+use timberline_state::metadata::table::{Partition, Replica, Table, id_bytes};
 use timberline_storage::ReplicaId;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use crate::api_errors;
-use crate::core::Core;
-use crate::shard::Work;
-use timberline_state::metadata::control::Action;
-use timberline_state::metadata::table::{Partition, Replica, Table, id_bytes};
-
-/// Internal RPC that reports a finished reassignment.
-pub(crate) const FINISH_REASSIGN: &str = "internal.FinishReassign";
+use crate::clock::Clock;
+use crate::cluster::controller::Controller;
+use crate::metadata::frontend::Frontend;
+use crate::peer::calls;
+use crate::replicas::LocalReplicas;
+use crate::shard::{Shards, Work};
 
 /// The error for a plan that is no longer needed.
 pub(super) fn no_longer_needed() -> ApiError {
@@ -35,7 +36,8 @@ pub(super) fn no_longer_needed() -> ApiError {
 /// # Errors
 /// The metadata change failed.
 pub(crate) async fn finish_reassign(
-    core: &Arc<Core>,
+    clock: &Clock,
+    metadata: &Arc<Frontend>,
     finish: pb::FinishReassign,
 ) -> Result<(), ApiError> {
     let topic = Uuid::from_slice(&finish.topic_id)
@@ -46,37 +48,37 @@ pub(crate) async fn finish_reassign(
         voters: finish.replica_ids,
         revision: finish.revision,
     };
-    let now_ms = core.clock.now_ms();
+    let now_ms = clock.now_ms();
     let plan = |ahead: &Table| {
         // Never propose a report about an earlier or superseded reassignment.
         let change = |table: &Table| {
             let partition = table.topic(topic)?.partition(finish.partition)?;
             Some((partition.revision, partition.reassign.clone()?))
         };
-        let known = change(&core.metadata.table());
+        let known = change(&metadata.table());
         let current = known.filter(|(revision, _)| *revision == finish.revision);
         if current.map(|(_, change)| change) != change(ahead).map(|(_, change)| change) {
             return Err(no_longer_needed());
         }
         action.plan(ahead, now_ms).ok_or_else(no_longer_needed)
     };
-    core.metadata.change("", plan).await.map(drop)
+    metadata.change("", plan).await.map(drop)
 }
 
-pub(crate) async fn view(core: &Core, replica: ReplicaId) -> Option<View> {
+pub(crate) async fn view(shards: &Shards, replica: ReplicaId) -> Option<View> {
     let (reply, view) = oneshot::channel();
-    core.shards.submit(replica, Work::View { replica, reply });
+    shards.submit(replica, Work::View { replica, reply });
     view.await.ok()
 }
 
 pub(super) async fn change_members(
-    core: &Core,
+    shards: &Shards,
     replica: ReplicaId,
     revision: u64,
     changes: Vec<Change>,
 ) -> Result<u64, ApiError> {
     let (reply, changed) = oneshot::channel();
-    core.shards.submit(
+    shards.submit(
         replica,
         Work::ChangeMembers {
             replica,
@@ -89,9 +91,9 @@ pub(super) async fn change_members(
 }
 
 /// Advances by one step the reassignment of each partition that this broker leads.
-pub(super) async fn reassign_led(core: &Arc<Core>) {
+pub(super) async fn reassign_led(controller: &Controller, replicas: &LocalReplicas) {
     let due: Vec<(Uuid, i32, Partition)> = {
-        let table = core.metadata.table();
+        let table = controller.metadata.table();
         let partitions = table.partitions();
         let changing = partitions.filter(|(_, _, partition)| partition.reassign.is_some());
         changing
@@ -99,52 +101,50 @@ pub(super) async fn reassign_led(core: &Arc<Core>) {
             .collect()
     };
     for (topic, number, partition) in due {
-        let Some(hosted) = core.cluster.hosted(topic, number) else {
+        let Some(hosted) = controller.topology.hosted(topic, number) else {
             continue;
         };
         if !hosted.leader_state().committed_in_term {
             continue;
         }
-        let Some(view) = view(core, hosted.replica).await else {
+        let Some(view) = view(&replicas.shards, hosted.replica).await else {
             continue;
         };
         match next_step(&view, hosted.replica.0, &partition) {
             Step::Wait => {}
             Step::TransferLeadership(broker) => {
-                let handed = core
+                let handed = replicas
                     .transfer_local_leadership(Arc::clone(&hosted), broker)
                     .await;
                 tracing::info!(%topic, partition = number, broker, ?handed, "transferring leadership before replica removal");
             }
             Step::Change(changes) => {
                 let revision = partition.revision;
-                let changed = change_members(core, hosted.replica, revision, changes).await;
+                let changed =
+                    change_members(&replicas.shards, hosted.replica, revision, changes).await;
                 tracing::info!(%topic, partition = number, ?changed, "replicas change");
             }
             Step::Done => {
-                report_finished(core, topic, number, &partition).await;
+                report_finished(controller, topic, number, &partition).await;
             }
         }
     }
 }
 
-async fn report_finished(core: &Arc<Core>, topic: Uuid, number: i32, partition: &Partition) {
-    use prost::Message;
+async fn report_finished(controller: &Controller, topic: Uuid, number: i32, partition: &Partition) {
     let target = partition.target().iter();
     let finish = pb::FinishReassign {
         topic_id: id_bytes(topic),
         partition: number,
         replica_ids: target.map(|replica| replica.id).collect(),
-        at_ms: core.clock.now_ms(),
+        at_ms: controller.clock.now_ms(),
         revision: partition.revision,
     };
-    let result = if core.metadata.is_controller() {
-        finish_reassign(core, finish).await
-    } else {
-        core.to_controller(FINISH_REASSIGN, finish.encode_to_vec().into())
-            .await
-            .map(drop)
-    };
+    let result = controller
+        .call(&calls::FINISH_REASSIGN, finish, |finish| {
+            finish_reassign(&controller.clock, &controller.metadata, finish)
+        })
+        .await;
     if let Err(error) = result {
         tracing::debug!(%topic, partition = number, %error, "a completed replica change has not been recorded yet");
     }

@@ -28,22 +28,23 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{
-    Error as StorageError, Gap, RaftLog, chain_seed, check_file, repair_gap, verify_repaired,
+    Error as StorageError, Gap, RaftLog, Store, chain_seed, check_file, repair_gap, verify_repaired,
 };
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
 use super::transfer::Pull;
 use crate::api_errors;
-use crate::core::Core;
+use crate::cluster::controller::Controller;
+use crate::damage::Damage;
+use crate::leadership::Topology;
+use crate::metadata::frontend::Frontend;
 use crate::partition::{METADATA, metadata_node_of};
+use crate::peer::calls;
+use crate::replicas::LocalReplicas;
 
 pub(crate) use frames::handle_request;
 
-/// Internal RPC that fetches the entries missing from a damaged replica.
-pub(crate) const FRAMES: &str = "internal.Frames";
-/// Internal RPC that reports a broker's damaged replicas, which should not become leaders.
-pub(crate) const DAMAGED: &str = "internal.Damaged";
 /// Interval between checks for damaged replicas.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum concurrent repairs.
@@ -60,44 +61,44 @@ const DURABILITY_TIMEOUT: Duration = Duration::from_secs(30);
 const DURABILITY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Repairs damaged replicas until the broker stops.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(controller: Arc<Controller>, replicas: Arc<LocalReplicas>) {
     loop {
-        let damaged = damaged(&core);
+        let damaged = damaged(&replicas);
         if !damaged.is_empty() {
-            report_damage(&core, &damaged).await;
+            report_damage(&controller, &replicas.damage, &damaged).await;
             let due = damaged.into_iter().filter(|log| {
                 let replica = log.spec().replica;
-                core.damage.is_due(replica)
+                replicas.damage.is_due(replica)
             });
-            let repairs = futures::stream::iter(due.map(|log| repair_replica(&core, log)));
+            let repairs = futures::stream::iter(due.map(|log| repair_replica(&replicas, log)));
             repairs
                 .buffer_unordered(CONCURRENT_REPAIRS)
                 .collect::<()>()
                 .await;
         }
         tokio::select! {
-            () = core.damage.wait_for_damage() => {}
+            () = replicas.damage.wait_for_damage() => {}
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
 }
 
 /// The local logs that need repair.
-fn damaged(core: &Core) -> Vec<Arc<RaftLog>> {
-    let mut logs = core.store.logs();
+fn damaged(replicas: &LocalReplicas) -> Vec<Arc<RaftLog>> {
+    let mut logs = replicas.store.logs();
     logs.retain(|log| {
-        let lacks = core.damage.has(log.spec().replica)
+        let lacks = replicas.damage.has(log.spec().replica)
             || log.unverified().is_some()
             || !log.segments().quarantined().is_empty();
-        lacks && !is_replaced(core, log)
+        lacks && !is_replaced(&replicas.metadata, log)
     });
     logs
 }
 
 /// Whether the replica is marked as lost with an earlier disk and will be replaced.
-fn is_replaced(core: &Core, log: &RaftLog) -> bool {
+fn is_replaced(metadata: &Frontend, log: &RaftLog) -> bool {
     let (topic, number) = partition_of(log);
-    let table = core.metadata.table();
+    let table = metadata.table();
     let partition = table.topic(topic).and_then(|topic| topic.partition(number));
     partition.is_some_and(|partition| {
         let mut replicas = partition.all();
@@ -110,8 +111,7 @@ fn partition_of(log: &RaftLog) -> (Uuid, i32) {
 }
 
 /// Reports damaged replicas, so that the controller does not make them leaders.
-async fn report_damage(core: &Core, damaged: &[Arc<RaftLog>]) {
-    use prost::Message;
+async fn report_damage(controller: &Controller, damage: &Damage, damaged: &[Arc<RaftLog>]) {
     let replicas = damaged.iter().map(|log| {
         let (topic, partition) = partition_of(log);
         pb::DamagedReplica {
@@ -120,46 +120,48 @@ async fn report_damage(core: &Core, damaged: &[Arc<RaftLog>]) {
         }
     });
     let damaged = pb::DamagedReplicas {
-        broker_id: core.cluster.me(),
+        broker_id: controller.topology.me(),
         replicas: replicas.collect(),
     };
-    if core.metadata.is_controller() {
-        core.damage.record_report(damaged);
-    } else if let Err(error) = core
-        .to_controller(DAMAGED, damaged.encode_to_vec().into())
-        .await
-    {
+    let record = |damaged| async {
+        damage.record_report(damaged);
+        Ok(())
+    };
+    if let Err(error) = controller.call(&calls::DAMAGED, damaged, record).await {
         // Older controllers do not support this request.
         tracing::debug!(%error, "could not report damage to the controller");
     }
 }
 
-async fn repair_replica(core: &Arc<Core>, log: Arc<RaftLog>) {
+async fn repair_replica(replicas: &LocalReplicas, log: Arc<RaftLog>) {
     let replica = log.spec().replica;
-    let others = others(core, &log);
-    let has_help = log.broken().is_none() || tail_source(core, &log, &others).is_some();
+    let others = others(&replicas.metadata, &replicas.topology, &log);
+    let has_help = log.broken().is_none()
+        || tail_source(&replicas.metadata, &replicas.topology, &log, &others).is_some();
     if others.is_empty() || !has_help {
-        return core.damage.postpone(replica);
+        return replicas.damage.postpone(replica);
     }
-    transfer_leadership(core, &log).await;
+    transfer_leadership(replicas, &log).await;
     let started = Instant::now();
-    match repair_log(core, &log, &others).await {
+    match repair_log(replicas, &log, &others).await {
         Ok(bytes) => {
-            core.damage.mark_repaired(replica);
+            replicas.damage.mark_repaired(replica);
             tracing::info!(%replica, bytes, took = ?started.elapsed(), "a damaged replica was repaired");
         }
-        Err(error) => core.damage.mark_repair_failed(replica, &error.to_string()),
+        Err(error) => replicas
+            .damage
+            .mark_repair_failed(replica, &error.to_string()),
     }
 }
 
 /// The live brokers that have another replica, leader first.
-fn others(core: &Core, log: &RaftLog) -> Vec<i32> {
+fn others(metadata: &Frontend, topology: &Topology, log: &RaftLog) -> Vec<i32> {
     let (topic, number) = partition_of(log);
-    let live = core.cluster.connected_brokers();
+    let live = topology.connected_brokers();
     let mut brokers: Vec<i32> = match (topic, number) == METADATA {
         true => live.iter().copied().collect(),
         false => {
-            let table = core.metadata.table();
+            let table = metadata.table();
             let partition = table.topic(topic).and_then(|topic| topic.partition(number));
             let replicas = partition
                 .iter()
@@ -167,27 +169,27 @@ fn others(core: &Core, log: &RaftLog) -> Vec<i32> {
             replicas.map(|replica| replica.broker).collect()
         }
     };
-    brokers.retain(|broker| *broker != core.cluster.me() && live.contains(broker));
-    let leader = core.cluster.leader_of(topic, number).map(|(_, id)| id);
+    brokers.retain(|broker| *broker != topology.me() && live.contains(broker));
+    let leader = topology.leader_of(topic, number).map(|(_, id)| id);
     brokers.sort_by_key(|broker| Some(*broker) != leader);
     brokers
 }
 
 /// Transfers leadership to an undamaged replica, if there is one.
-async fn transfer_leadership(core: &Core, log: &RaftLog) {
+async fn transfer_leadership(replicas: &LocalReplicas, log: &RaftLog) {
     let (topic, number) = partition_of(log);
-    let hosted = core.cluster.hosted(topic, number);
+    let hosted = replicas.topology.hosted(topic, number);
     let Some(hosted) = hosted.filter(|hosted| hosted.leader_state().is_local) else {
         return;
     };
-    let live = core.cluster.connected_brokers();
+    let live = replicas.topology.connected_brokers();
     let is_whole = |broker: &i32| {
-        *broker != core.cluster.me()
+        *broker != replicas.topology.me()
             && live.contains(broker)
-            && !core.damage.is_reported(topic, number, *broker)
+            && !replicas.damage.is_reported(topic, number, *broker)
     };
     if let Some(to) = hosted.in_sync().into_iter().find(is_whole) {
-        let handed = core.transfer_local_leadership(hosted, to).await;
+        let handed = replicas.transfer_local_leadership(hosted, to).await;
         tracing::info!(%topic, partition = number, to, ?handed, "transferring leadership away from a damaged replica");
     }
 }
@@ -206,31 +208,40 @@ fn still_damaged(message: &str) -> ApiError {
 }
 
 /// Repairs a log and returns the number of bytes that were missing.
-async fn repair_log(core: &Arc<Core>, log: &Arc<RaftLog>, others: &[i32]) -> Result<u64, ApiError> {
+async fn repair_log(
+    replicas: &LocalReplicas,
+    log: &Arc<RaftLog>,
+    others: &[i32],
+) -> Result<u64, ApiError> {
     let mut bytes = 0;
     if log.broken().is_some() {
-        bytes += fetch_lost_tail(core, log, others).await?;
+        bytes += fetch_lost_tail(replicas, log, others).await?;
     }
     // If this fails, a replica that has not been compacted yet may still have the entries.
     let repaired = batches::repair(
-        core,
+        &replicas.topology,
         log,
         log.compaction().decision.goal.compact_below,
         others,
     )
     .await;
-    match (repaired, fill_segments(core, log, others).await) {
+    match (
+        repaired,
+        fill_segments(&replicas.topology, log, others).await,
+    ) {
         (repaired, Ok(filled)) => bytes += filled + repaired.unwrap_or(0),
         // Outside its Raft group the replica receives no compaction decisions, and its peers have
         // compacted the missing data.
         (_, Err(error))
             if error.reason == Some(Reason::OffsetOutOfRange) && log.unverified().is_some() =>
         {
-            let (leader, _) = tail_source(core, log, others).ok_or(error)?;
+            let (leader, _) =
+                tail_source(&replicas.metadata, &replicas.topology, log, others).ok_or(error)?;
             log.mark_tail_lost(
                 "the replica is being replaced: its peers have trimmed or compacted the damaged range".to_owned(),
             );
-            bytes += replace(core, log, leader).await? + fetch_lost_tail(core, log, others).await?;
+            bytes += replace(replicas, log, leader).await?
+                + fetch_lost_tail(replicas, log, others).await?;
         }
         // The peers' compacted segments extend past the compaction decision. The local segment can
         // be replaced once an entry follows it.
@@ -246,7 +257,7 @@ async fn repair_log(core: &Arc<Core>, log: &Arc<RaftLog>, others: &[i32]) -> Res
             if is_in_active {
                 blocking(move || closed.close_active(closed.last_index())).await?;
             }
-            bytes += batches::repair(core, log, i64::MAX, others).await?;
+            bytes += batches::repair(&replicas.topology, log, i64::MAX, others).await?;
             if !log.segments().quarantined().is_empty() {
                 return Err(error);
             }
@@ -263,7 +274,11 @@ async fn repair_log(core: &Arc<Core>, log: &Arc<RaftLog>, others: &[i32]) -> Res
 }
 
 /// Fills the gaps in damaged segments with entries from peers. Returns the number of bytes filled.
-async fn fill_segments(core: &Core, log: &Arc<RaftLog>, others: &[i32]) -> Result<u64, ApiError> {
+async fn fill_segments(
+    topology: &Topology,
+    log: &Arc<RaftLog>,
+    others: &[i32],
+) -> Result<u64, ApiError> {
     let mut bytes = 0;
     let mut files = log.segments().file_ids();
     if files.iter().any(|file| !log.segments().is_intact(*file)) {
@@ -278,7 +293,7 @@ async fn fill_segments(core: &Core, log: &Arc<RaftLog>, others: &[i32]) -> Resul
         let any = !gaps.is_empty();
         for gap in gaps {
             bytes += gap.bytes();
-            fill(core, log, gap, others).await?;
+            fill(topology, log, gap, others).await?;
         }
         if any && !check().await?.is_empty() {
             return Err(still_damaged(
@@ -293,7 +308,7 @@ async fn fill_segments(core: &Core, log: &Arc<RaftLog>, others: &[i32]) -> Resul
 }
 
 async fn fill(
-    core: &Core,
+    topology: &Topology,
     log: &Arc<RaftLog>,
     mut gap: Gap,
     others: &[i32],
@@ -301,7 +316,7 @@ async fn fill(
     let to = gap.to();
     let mut result = Err(still_damaged("no other replica has the missing entries"));
     for &broker in others {
-        result = fill_from(core, log, &mut gap, broker).await;
+        result = fill_from(topology, log, &mut gap, broker).await;
         match &result {
             Ok(()) => return Ok(()),
             Err(error) => {
@@ -313,12 +328,12 @@ async fn fill(
 }
 
 async fn fill_from(
-    core: &Core,
+    topology: &Topology,
     log: &Arc<RaftLog>,
     gap: &mut Gap,
     broker: i32,
 ) -> Result<(), ApiError> {
-    let mut fetcher = frames::FrameFetcher::new(core, broker, partition_of(log), None);
+    let mut fetcher = frames::FrameFetcher::new(topology, broker, partition_of(log), None);
     let (mut next, to) = (gap.from(), gap.to());
     let mut waiting = Vec::new();
     let mut waiting_bytes = 0;
@@ -348,39 +363,50 @@ async fn fill_from(
 }
 
 /// Whether a partition is known to have exactly two replicas.
-fn has_two_replicas(core: &Core, topic: Uuid, number: i32) -> bool {
-    let table = core.metadata.table();
+fn has_two_replicas(metadata: &Frontend, topology: &Topology, topic: Uuid, number: i32) -> bool {
+    let table = metadata.table();
     let partition = table.topic(topic).and_then(|topic| topic.partition(number));
     let two = partition.is_some_and(|entry| entry.replicas.len() == 2 && entry.reassign.is_none());
-    two && core.cluster.freshness().is_current()
+    two && topology.freshness().is_current()
 }
 
 /// The broker that can supply a log's lost tail, and the minimum term in which it must lead.
-fn tail_source(core: &Core, log: &RaftLog, others: &[i32]) -> Option<(i32, Option<u64>)> {
+fn tail_source(
+    metadata: &Frontend,
+    topology: &Topology,
+    log: &RaftLog,
+    others: &[i32],
+) -> Option<(i32, Option<u64>)> {
     let (topic, number) = partition_of(log);
-    let leader = core.cluster.leader_of(topic, number).map(|(_, id)| id);
-    let leader = leader.filter(|broker| *broker != core.cluster.me());
+    let leader = topology.leader_of(topic, number).map(|(_, id)| id);
+    let leader = leader.filter(|broker| *broker != topology.me());
     match (leader, others) {
         (Some(leader), _) => Some((leader, Some(log.hard_state().term))),
         // In a partition with two replicas, both have every committed entry, and no leader can be
         // elected without the local replica.
-        (None, [other]) if has_two_replicas(core, topic, number) => Some((*other, None)),
+        (None, [other]) if has_two_replicas(metadata, topology, topic, number) => {
+            Some((*other, None))
+        }
         _ => None,
     }
 }
 
 /// Fetches a log's lost tail from its leader. The replica is outside its Raft group meanwhile.
-async fn fetch_lost_tail(core: &Core, log: &Arc<RaftLog>, others: &[i32]) -> Result<u64, ApiError> {
+async fn fetch_lost_tail(
+    replicas: &LocalReplicas,
+    log: &Arc<RaftLog>,
+    others: &[i32],
+) -> Result<u64, ApiError> {
     let (topic, number) = partition_of(log);
-    let (source, term) = tail_source(core, log, others)
+    let (source, term) = tail_source(&replicas.metadata, &replicas.topology, log, others)
         .ok_or_else(|| still_damaged("no leader is available to supply the lost entries"))?;
-    let mut fetcher = frames::FrameFetcher::new(core, source, (topic, number), term);
+    let mut fetcher = frames::FrameFetcher::new(&replicas.topology, source, (topic, number), term);
     let (mut until, mut bytes, mut cut) = (None, 0, false);
     loop {
         let fetched = match fetcher.fetch(log.last_index() + 1, u64::MAX).await {
             // The leader no longer has these entries, so start from its snapshot.
             Err(error) if error.reason == Some(Reason::OffsetOutOfRange) && term.is_some() => {
-                bytes += replace(core, log, source).await?;
+                bytes += replace(replicas, log, source).await?;
                 continue;
             }
             fetched => fetched?,
@@ -432,18 +458,22 @@ async fn fetch_lost_tail(core: &Core, log: &Arc<RaftLog>, others: &[i32]) -> Res
 
 /// Replaces a log that lost its tail with the leader's snapshot. Entries after the snapshot must
 /// still be fetched.
-async fn replace(core: &Core, log: &Arc<RaftLog>, leader: i32) -> Result<u64, ApiError> {
+async fn replace(
+    replicas: &LocalReplicas,
+    log: &Arc<RaftLog>,
+    leader: i32,
+) -> Result<u64, ApiError> {
     let (topic, number) = partition_of(log);
     let nodes = match (topic, number) == METADATA {
         true => {
-            let table = core.metadata.table();
+            let table = replicas.metadata.table();
             let generation = table.generation();
             let node = |directory| metadata_node_of(directory, generation.of(directory));
             let leader = table.brokers().get(&leader);
-            leader.map(|leader| (node(leader.directory), node(core.store.directory_id())))
+            leader.map(|leader| (node(leader.directory), node(replicas.store.directory_id())))
         }
         false => {
-            let table = core.metadata.table();
+            let table = replicas.metadata.table();
             let partition = table.topic(topic).and_then(|topic| topic.partition(number));
             let mut replicas = partition.iter().flat_map(|entry| entry.replicas.iter());
             let from = replicas.find(|entry| entry.broker == leader);
@@ -453,7 +483,7 @@ async fn replace(core: &Core, log: &Arc<RaftLog>, leader: i32) -> Result<u64, Ap
     let (from, node) = nodes.ok_or_else(|| still_damaged("the partition's leader is unknown"))?;
     let reason = log.broken().unwrap_or_default();
     let pull = Pull {
-        cluster: Arc::clone(&core.cluster),
+        topology: Arc::clone(&replicas.topology),
         log: Arc::clone(log),
         broker: leader,
         from,
@@ -471,9 +501,9 @@ async fn replace(core: &Core, log: &Arc<RaftLog>, leader: i32) -> Result<u64, Ap
 }
 
 /// Scans all segments once after startup, to find damage before the data is needed.
-pub(crate) async fn scan_segments(core: Arc<Core>) {
+pub(crate) async fn scan_segments(damage: Arc<Damage>, store: Store) {
     tokio::time::sleep(SCAN_DELAY).await;
-    for log in core.store.logs() {
+    for log in store.logs() {
         let replica = log.spec().replica;
         // Scan the newest segments first, because a crash is most likely to damage them.
         for file in log.segments().file_ids().into_iter().rev() {
@@ -489,7 +519,7 @@ pub(crate) async fn scan_segments(core: Arc<Core>) {
             });
             match gaps.await {
                 Ok(gaps) if gaps.is_empty() => {}
-                Ok(_) => core.damage.record(replica),
+                Ok(_) => damage.record(replica),
                 Err(error) => tracing::debug!(%replica, %error, "a segment could not be checked"),
             }
         }

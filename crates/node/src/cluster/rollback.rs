@@ -19,13 +19,13 @@
 //! that knows the directory.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use timberline_state::metadata::table::Boot;
 
-use crate::core::Core;
 use crate::partition::METADATA_REPLICA;
 use crate::peer::Peers;
+use crate::replicas::LocalReplicas;
 use crate::shard::Work;
 
 /// The message for a rolled-back data directory. It is logged once.
@@ -35,48 +35,79 @@ pub(crate) const OLDER_COPY: &str =
 const REJECTED_BY_PEER: &str =
     "the data directory is an older copy: another broker has seen a newer state of it";
 
-impl Core {
-    /// Checks this broker start, once, against metadata that was just verified to be current.
-    pub(crate) fn verify_boot(&self) {
-        if self.boot_verified.load(Ordering::Relaxed) {
-            return;
+/// Checks this broker start against the metadata.
+pub(crate) struct BootCheck {
+    boot: Boot,
+    replicas: Arc<LocalReplicas>,
+    is_verified: AtomicBool,
+}
+
+impl BootCheck {
+    pub(crate) fn new(boot: Boot, replicas: &Arc<LocalReplicas>) -> BootCheck {
+        BootCheck {
+            boot,
+            replicas: Arc::clone(replicas),
+            is_verified: AtomicBool::new(false),
         }
+    }
+
+    pub(crate) fn is_verified(&self) -> bool {
+        self.is_verified.load(Ordering::Relaxed)
+    }
+
+    /// Checks once for a rollback, and allows replica creation if this data directory is
+    /// registered. The metadata must just have been confirmed to be current.
+    pub(crate) fn verify(&self) {
+        if !self.is_verified() {
+            self.check_for_rollback();
+        }
+        if self.replicas.is_registered_directory() {
+            self.replicas.metadata.admit();
+        }
+    }
+
+    fn check_for_rollback(&self) {
         let known = {
-            let table = self.metadata.table();
-            let me = table.brokers().get(&self.cluster.me());
-            let me = me.filter(|me| me.directory == self.store.directory_id());
+            let table = self.replicas.metadata.table();
+            let me = table.brokers().get(&self.replicas.topology.me());
+            let me = me.filter(|me| me.directory == self.replicas.store.directory_id());
             me.map_or_else(Boot::default, |me| me.boot)
         };
-        let was_refused = self.cluster.peers().is_some_and(Peers::is_rolled_back);
+        let was_refused = self
+            .replicas
+            .topology
+            .peers()
+            .is_some_and(Peers::is_rolled_back);
         let why = match self.boot.check(known) {
             Err(error) => Some(error.message),
             Ok(()) => was_refused.then(|| REJECTED_BY_PEER.to_owned()),
         };
         if let Some(why) = why {
             tracing::error!(why, "{OLDER_COPY}");
-            self.cluster.peers().map(Peers::mark_rolled_back);
+            self.replicas.topology.peers().map(Peers::mark_rolled_back);
             let why: Arc<str> = why.into();
-            self.metadata.mark_possibly_stale(&why);
+            self.replicas.metadata.mark_possibly_stale(&why);
             // Skip the metadata replica, which was just confirmed to have all committed entries.
-            let logs = self.store.logs().into_iter();
+            let logs = self.replicas.store.logs().into_iter();
             for log in logs.filter(|log| log.spec().replica != METADATA_REPLICA) {
                 log.mark_tail_lost(why.to_string());
             }
-            self.shards
+            self.replicas
+                .shards
                 .submit_all(|| Work::RolledBack(Arc::clone(&why), false));
             self.make_sole_replicas_read_only();
         }
-        self.shards.submit_all(|| Work::MayVote);
-        self.boot_verified.store(true, Ordering::Relaxed);
+        self.replicas.shards.submit_all(|| Work::MayVote);
+        self.is_verified.store(true, Ordering::Relaxed);
     }
 
     /// Makes partitions without another replica read-only, because their lost entries cannot be
     /// recovered.
     fn make_sole_replicas_read_only(&self) {
-        let table = self.metadata.table();
+        let table = self.replicas.metadata.table();
         for (topic, number, partition) in table.partitions() {
             let is_only = partition.all().count() == 1;
-            let handle = self.directory.by_id(topic.id).filter(|_| is_only);
+            let handle = self.replicas.directory.by_id(topic.id).filter(|_| is_only);
             if let Some(hosted) = handle.and_then(|handle| handle.local_partition(number)) {
                 tracing::error!(topic = topic.name, partition = number, replica = %hosted.replica,
                     "this was the only replica: its remaining records can be read, but it accepts no more writes");
@@ -86,19 +117,5 @@ impl Core {
                 hosted.advanced();
             }
         }
-    }
-
-    /// Allows replica creation if the metadata, just verified to be current, registers this data
-    /// directory to this broker.
-    pub(crate) fn admit_directory(&self) {
-        if self.is_registered_directory() {
-            self.metadata.admit();
-        }
-    }
-
-    /// Whether the local metadata lists this data directory for this broker.
-    pub(crate) fn is_registered_directory(&self) -> bool {
-        let (me, own_directory) = (self.cluster.me(), self.store.directory_id());
-        self.metadata.table().has_directory(me, own_directory)
     }
 }

@@ -4,19 +4,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_state::metadata::plan::SurvivingReplica;
 use timberline_state::metadata::table::{Partition, id_bytes};
-use timberline_storage::{FramesOutcome, RaftLog, ReplicaId, check_file};
+use timberline_storage::{FramesOutcome, RaftLog, ReplicaId, Store, check_file};
 use uuid::Uuid;
 
-use crate::core::Core;
-use crate::peer::internal_request;
+use crate::leadership::Topology;
+use crate::peer::calls;
 
-/// Internal RPC that requests the state of a surviving replica.
-pub(crate) const SURVIVOR: &str = "internal.Survivor";
 /// Time limit for verifying a log. The response reports how far the check got.
 const CHECK_TIME: Duration = Duration::from_secs(15);
 /// Response timeout.
@@ -31,12 +28,13 @@ const INDEXES_MAX: usize = 64;
 /// # Errors
 /// `NO_SURVIVOR` if there is none.
 pub(crate) async fn respond(
-    core: &Arc<Core>,
+    store: &Store,
+    topology: &Topology,
     wanted: pb::SurvivorRequest,
 ) -> Result<pb::Survivor, ApiError> {
     let topic = Uuid::from_slice(&wanted.topic_id)
         .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
-    let log = core.store.log(ReplicaId(wanted.replica_id));
+    let log = store.log(ReplicaId(wanted.replica_id));
     let log = log.filter(|log| {
         let spec = log.spec();
         (spec.topic, i64::from(spec.partition)) == (topic, i64::from(wanted.partition))
@@ -45,12 +43,11 @@ pub(crate) async fn respond(
         let message = format!("replica {} is not on this disk", wanted.replica_id);
         ApiError::new(Reason::NoSurvivor, message)
     })?;
-    let unproven = core
-        .store
+    let unproven = store
         .poisoned()
         .map(|message| format!("the broker's disk is read-only until a restart: {message}"))
         .or_else(|| log.unverified());
-    let hosted = core.cluster.hosted(topic, wanted.partition);
+    let hosted = topology.hosted(topic, wanted.partition);
     let leads = hosted.is_some_and(|hosted| {
         let leadership = hosted.leader_state();
         hosted.replica == log.spec().replica && leadership.is_local && leadership.committed_in_term
@@ -106,7 +103,7 @@ fn check(log: &Arc<RaftLog>, last: u64) -> u64 {
         .filter(|file| log.segments().is_compacted(*file))
     {
         let is_whole = |gaps: Vec<_>| gaps.is_empty() && log.segments().is_intact(file);
-        if started.elapsed() >= CHECK_TIME || !check_file(&log, file, |_| {}).is_ok_and(is_whole) {
+        if started.elapsed() >= CHECK_TIME || !check_file(log, file, |_| {}).is_ok_and(is_whole) {
             return 0;
         }
     }
@@ -147,25 +144,23 @@ fn chain_at(log: &Arc<RaftLog>, index: u64) -> u64 {
 
 /// Requests the state of a replica from a live broker.
 async fn fetch_replica_state(
-    core: &Arc<Core>,
+    store: &Store,
+    topology: &Topology,
     broker: i32,
     request: pb::SurvivorRequest,
 ) -> Result<pb::Survivor, ApiError> {
-    if broker == core.cluster.me() {
-        return respond(core, request).await;
+    if broker == topology.me() {
+        return respond(store, topology, request).await;
     }
-    let Some(peers) = core.cluster.peers() else {
+    let Some(peers) = topology.peers() else {
         return Err(ApiError::new(
             Reason::PeerUnreachable,
             "there is no other broker",
         ));
     };
-    let request = internal_request(SURVIVOR, request.encode_to_vec().into());
-    let payload = peers
-        .request_within(broker, request, RESPONSE_TIMEOUT)
-        .await?;
-    pb::Survivor::decode(payload)
-        .map_err(|error| ApiError::new(Reason::MalformedMessage, error.to_string()))
+    peers
+        .call(broker, &calls::SURVIVOR, &request, RESPONSE_TIMEOUT)
+        .await
 }
 
 /// Collects the surviving replicas from all live brokers, most up to date first.
@@ -173,12 +168,13 @@ async fn fetch_replica_state(
 /// # Errors
 /// Any request failed: that broker may have the needed data.
 pub(crate) async fn gather(
-    core: &Arc<Core>,
+    store: &Store,
+    topology: &Topology,
     topic: Uuid,
     number: i32,
     partition: &Partition,
 ) -> Result<Vec<SurvivingReplica>, ApiError> {
-    let live = core.cluster.live_brokers();
+    let live = topology.live_brokers();
     let live_replicas = partition
         .all()
         .filter(|candidate| !candidate.lost && live.contains(&candidate.broker));
@@ -192,7 +188,7 @@ pub(crate) async fn gather(
         };
         (
             candidate.broker,
-            fetch_replica_state(core, candidate.broker, request).await,
+            fetch_replica_state(store, topology, candidate.broker, request).await,
         )
     });
     let mut left = Vec::new();
@@ -215,7 +211,8 @@ pub(crate) async fn gather(
 /// # Errors
 /// Any error from the RPC.
 pub(crate) async fn chains(
-    core: &Arc<Core>,
+    store: &Store,
+    topology: &Topology,
     (topic, number): (Uuid, i32),
     (broker, replica): (i32, u64),
     indexes: Vec<u64>,
@@ -227,5 +224,7 @@ pub(crate) async fn chains(
         indexes,
         check: false,
     };
-    Ok(fetch_replica_state(core, broker, request).await?.chains)
+    Ok(fetch_replica_state(store, topology, broker, request)
+        .await?
+        .chains)
 }

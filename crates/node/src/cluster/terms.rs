@@ -10,18 +10,14 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use prost::Message;
 use timberline_consensus::{ConfigEntry, Member};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use uuid::Uuid;
 
-use crate::leadership::{Cluster, leadership};
+use crate::leadership::{Topology, leadership};
 use crate::partition::Partition;
-use crate::peer::{Peers, internal_request};
-
-/// Internal RPC that fetches the Raft terms of replicas.
-pub(crate) const TERMS: &str = "internal.Terms";
+use crate::peer::{Peers, calls};
 
 /// Timeout for one broker's response.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -31,21 +27,21 @@ const PARTITIONS_MAX: usize = 10_000;
 /// For each partition, whether a majority confirms that this broker was its leader at the time of
 /// the call.
 pub(crate) async fn confirm_leadership(
-    cluster: &Cluster,
+    topology: &Topology,
     partitions: &[Arc<Partition>],
 ) -> Vec<bool> {
     let mut requested: BTreeMap<i32, Vec<pb::Leadership>> = BTreeMap::new();
     let mut polls = Vec::with_capacity(partitions.len());
     for partition in partitions {
-        let poll = LeadershipCheck::new(cluster, partition);
+        let poll = LeadershipCheck::new(topology, partition);
         for broker in poll.iter().flat_map(LeadershipCheck::others) {
             let topic_partition = (partition.topic, partition.number);
-            let topic_partition = leadership(topic_partition, 0, cluster.me(), Vec::new());
+            let topic_partition = leadership(topic_partition, 0, topology.me(), Vec::new());
             requested.entry(broker).or_default().push(topic_partition);
         }
         polls.push(poll);
     }
-    let Some(peers) = cluster.peers() else {
+    let Some(peers) = topology.peers() else {
         return polls.iter().map(Option::is_some).collect();
     };
     let requests = requested
@@ -87,12 +83,12 @@ pub(crate) async fn confirm_leadership(
 
 /// Returns the terms of the local replicas to their leader.
 pub(crate) fn handle_terms(
-    cluster: &Cluster,
+    topology: &Topology,
     requested: &pb::PartitionTerms,
 ) -> pb::PartitionTerms {
     let known = requested.partitions.iter().filter_map(|topic_partition| {
         let topic = Uuid::from_slice(&topic_partition.topic_id).ok()?;
-        let hosted = cluster.hosted(topic, topic_partition.partition)?;
+        let hosted = topology.hosted(topic, topic_partition.partition)?;
         Some(pb::Leadership {
             term: hosted.leader_state().term,
             ..topic_partition.clone()
@@ -114,7 +110,7 @@ struct LeadershipCheck {
 impl LeadershipCheck {
     /// Returns `None` if this broker does not lead the partition or has not committed an entry in
     /// its term.
-    fn new(cluster: &Cluster, partition: &Partition) -> Option<LeadershipCheck> {
+    fn new(topology: &Topology, partition: &Partition) -> Option<LeadershipCheck> {
         let leadership = partition.leader_state();
         let (_, payload) = partition.log.last_membership();
         let membership = ConfigEntry::decode(&payload).ok()?.result;
@@ -126,7 +122,7 @@ impl LeadershipCheck {
                 .filter(|group| !group.is_empty())
                 .map(brokers)
                 .collect(),
-            me: cluster.me(),
+            me: topology.me(),
         })
     }
 
@@ -165,17 +161,16 @@ async fn terms_of(
     partitions: Vec<pb::Leadership>,
 ) -> (i32, Vec<pb::Leadership>) {
     let requested = pb::PartitionTerms { partitions };
-    let request = internal_request(TERMS, requested.encode_to_vec().into());
-    let response = peers
-        .request_within(broker, request, RESPONSE_TIMEOUT)
-        .await;
-    let reported = match response {
-        Ok(payload) => pb::PartitionTerms::decode(payload).map(|reported| reported.partitions),
+    let reported = match peers
+        .call(broker, &calls::TERMS, &requested, RESPONSE_TIMEOUT)
+        .await
+    {
+        Ok(reported) => reported.partitions,
         // Rely on heartbeat responses instead: the leader steps down without them.
-        Err(error) if is_unsupported(&error) => Ok(requested.partitions),
-        Err(_) => Ok(Vec::new()),
+        Err(error) if is_unsupported(&error) => requested.partitions,
+        Err(_) => Vec::new(),
     };
-    (broker, reported.unwrap_or_default())
+    (broker, reported)
 }
 
 /// Whether the peer is too old to support the request.

@@ -22,7 +22,7 @@ use timberline_storage::{
 use uuid::Uuid;
 
 use crate::api_errors;
-use crate::leadership::Cluster;
+use crate::leadership::Topology;
 use crate::metrics::Metrics;
 use crate::peer::SegmentConnection;
 
@@ -50,7 +50,7 @@ const OUTGOING_SNAPSHOTS_MAX: usize = 16;
 
 /// What a follower needs to pull a snapshot.
 pub(crate) struct Pull {
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) topology: Arc<Topology>,
     pub(crate) log: Arc<RaftLog>,
     /// The leader's broker and replica.
     pub(crate) broker: i32,
@@ -109,7 +109,7 @@ impl Pull {
     }
 
     async fn pull(&mut self) -> Result<Install, ApiError> {
-        let peers = self.cluster.peers().ok_or_else(api_errors::task_ended)?;
+        let peers = self.topology.peers().ok_or_else(api_errors::task_ended)?;
         let segments = peers.segments(self.broker).await?;
         let response = segments
             .request(pb::SnapshotRequest {

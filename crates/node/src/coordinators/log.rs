@@ -7,6 +7,7 @@ use timberline_state::groups::limits::Settings;
 use timberline_state::groups::record::Record;
 use timberline_state::groups::topic::{PARTITIONS, TOPIC, config};
 
+use crate::peer::calls;
 use crate::state_machines::{self, StateMachineTopic};
 
 /// The internal topic that stores groups.
@@ -14,7 +15,7 @@ pub(crate) const GROUPS_TOPIC: StateMachineTopic = StateMachineTopic {
     name: TOPIC,
     partitions: PARTITIONS,
     config,
-    create: "internal.CreateGroups",
+    create: calls::CREATE_GROUPS,
 };
 
 /// The groups of one partition while its log is being read.

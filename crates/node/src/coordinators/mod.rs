@@ -17,20 +17,22 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use timberline_proto::error::ApiError;
-use tokio::sync::oneshot;
-
-pub(crate) use self::link::{LinkReceiver, LinkSender, link};
-pub(crate) use self::log::GROUPS_TOPIC;
-use self::view::View;
-use crate::activity::Histories;
-use crate::core::Core;
-use crate::state_machines::{
-    self, Coordinator, Location, Running, StateMachineTopic, leads, moving, supervise,
-};
 use timberline_state::groups::core::Groups;
 use timberline_state::groups::core::api::GroupResponse;
 use timberline_state::groups::limits::Settings;
 use timberline_state::groups::topics::Topics;
+use tokio::sync::oneshot;
+
+use self::view::View;
+use crate::activity::Histories;
+use crate::cluster::terms::confirm_leadership;
+use crate::config::BrokerConfig;
+use crate::state_machines::{
+    self, Coordinator, Host, Location, Running, StateMachineTopic, leads, moving, supervise,
+};
+
+pub(crate) use self::link::{LinkReceiver, LinkSender, link};
+pub(crate) use self::log::GROUPS_TOPIC;
 
 /// Where the coordinator sends the result of processing an input.
 #[derive(Default)]
@@ -59,7 +61,7 @@ pub(crate) type Handle = state_machines::Handle<Groups>;
 
 /// All coordinators of this broker.
 pub(crate) struct Coordinators {
-    pub(crate) core: Arc<Core>,
+    pub(crate) host: Arc<Host>,
     settings: Arc<Settings>,
     pub(crate) running: Running<Groups>,
     view: View,
@@ -79,10 +81,10 @@ pub(crate) struct GroupProblems {
 }
 
 impl Coordinators {
-    pub(crate) fn new(core: &Arc<Core>) -> Arc<Coordinators> {
+    pub(crate) fn new(host: &Arc<Host>, config: &BrokerConfig) -> Arc<Coordinators> {
         Arc::new(Coordinators {
-            core: Arc::clone(core),
-            settings: Arc::new(core.config.group_settings()),
+            host: Arc::clone(host),
+            settings: Arc::new(config.group_settings()),
             running: Running::default(),
             view: View::default(),
             histories: Histories::default(),
@@ -115,9 +117,9 @@ impl Coordinators {
 
     /// The current topic metadata, as the group state machine sees it.
     fn topics(&self) -> Arc<Topics> {
-        let core = &self.core;
-        let table = core.metadata.table();
-        let revision = *core.metadata.revisions().borrow();
+        let host = &self.host;
+        let table = host.controller.metadata.table();
+        let revision = *host.controller.metadata.revisions().borrow();
         self.view.at(revision, &table)
     }
 
@@ -127,14 +129,16 @@ impl Coordinators {
     /// See [`Coordinators::find`].
     pub(crate) async fn partition_of(&self, group: &str) -> Result<i32, ApiError> {
         self.find(group).await?;
-        let topic = GROUPS_TOPIC.find(&self.core);
+        let topic = GROUPS_TOPIC.find(&self.host.controller.metadata);
         let (_, count) = topic.ok_or_else(moving::<Groups>)?;
         Ok(StateMachineTopic::partition_of(group, count))
     }
 
     /// The groups topic partitions that are missing from the given list.
     pub(crate) fn missing_partitions(&self, responded: &[i32]) -> Vec<i32> {
-        let count = GROUPS_TOPIC.find(&self.core).map_or(0, |(_, count)| count);
+        let count = GROUPS_TOPIC
+            .find(&self.host.controller.metadata)
+            .map_or(0, |(_, count)| count);
         (0..count)
             .filter(|number| !responded.contains(number))
             .collect()
@@ -143,12 +147,13 @@ impl Coordinators {
     /// Confirms with a majority that this broker still leads the partition in `term`, so that its
     /// coordinator's response was not stale.
     pub(crate) async fn is_confirmed(&self, number: i32, term: u64) -> bool {
-        let core = &self.core;
-        let topic = GROUPS_TOPIC.find(core);
-        let partition = topic.and_then(|(topic, _)| core.cluster.hosted(topic, number));
+        let host = &self.host;
+        let topic = GROUPS_TOPIC.find(&host.controller.metadata);
+        let partition = topic.and_then(|(topic, _)| host.controller.topology.hosted(topic, number));
         match partition {
             Some(partition) => {
-                let confirmed = core.confirm_leadership(&[Arc::clone(&partition)]).await;
+                let confirmed =
+                    confirm_leadership(&host.controller.topology, &[Arc::clone(&partition)]).await;
                 confirmed == [true] && leads(&partition, term)
             }
             None => false,
@@ -157,7 +162,7 @@ impl Coordinators {
 
     /// As [`Coordinators::is_confirmed`], for the partition of a group.
     pub(crate) async fn is_confirmed_for(&self, group: &str, term: u64) -> bool {
-        let Some((_, count)) = GROUPS_TOPIC.find(&self.core) else {
+        let Some((_, count)) = GROUPS_TOPIC.find(&self.host.controller.metadata) else {
             return false;
         };
         self.is_confirmed(StateMachineTopic::partition_of(group, count), term)
@@ -169,16 +174,21 @@ impl Coordinators {
     /// # Errors
     /// `NO_COORDINATOR` while there is none, or any error from creating the topic.
     pub(crate) async fn find(&self, group: &str) -> Result<Location<Groups>, ApiError> {
-        let core = &self.core;
-        let topic = match GROUPS_TOPIC.find(core) {
+        let host = &self.host;
+        let topic = match GROUPS_TOPIC.find(&host.controller.metadata) {
             Some(known) => known,
             None => {
                 let _guard = self.creating.lock().await;
-                let made = GROUPS_TOPIC.ensure(core).await?;
+                let made = GROUPS_TOPIC.ensure(&host.controller).await?;
                 made.ok_or_else(moving::<Groups>)?
             }
         };
-        self.running.locate_key(core, topic, group)
+        self.running.locate_key(
+            &host.replicas.store,
+            &host.controller.topology,
+            topic,
+            group,
+        )
     }
 }
 

@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 
 use super::log::GroupReplay;
 use super::{Coordinators, Envelope, GROUPS_TOPIC, Handle, LinkSender, Reply};
-use crate::core::Core;
-use crate::state_machines::{Driver, Running, Service, StateMachineTopic, now};
+use crate::metrics::Metrics;
+use crate::state_machines::{Driver, Host, Running, Service, StateMachineTopic, now};
 
 /// How often committed offsets are sampled for `group explain`, and the limits per coordinator.
 const SAMPLE_INTERVAL_MS: u64 = 2000;
@@ -21,7 +21,7 @@ const SAMPLED_GROUPS_MAX: usize = 128;
 const SAMPLED_OFFSETS_MAX: usize = 10_000;
 
 /// Logs inconsistencies found during replay. Returns whether there were any.
-fn log_inconsistencies(core: &Core, partition: i32, replay: &Replay) -> bool {
+fn log_inconsistencies(metrics: &Metrics, partition: i32, replay: &Replay) -> bool {
     let (first, count) = replay.inconsistencies();
     for inconsistency in first {
         let group = inconsistency.group.as_deref();
@@ -32,7 +32,7 @@ fn log_inconsistencies(core: &Core, partition: i32, replay: &Replay) -> bool {
             "the groups' log is inconsistent"
         );
     }
-    core.metrics.group_log_inconsistencies.inc_by(count as u64);
+    metrics.group_log_inconsistencies.inc_by(count as u64);
     count > 0
 }
 
@@ -78,8 +78,8 @@ impl Service for GroupService {
     type Replay = GroupReplay;
     const TOPIC: StateMachineTopic = GROUPS_TOPIC;
 
-    fn core(shared: &Coordinators) -> &Arc<Core> {
-        &shared.core
+    fn host(shared: &Coordinators) -> &Arc<Host> {
+        &shared.host
     }
 
     fn running(shared: &Coordinators) -> &Running<Groups> {
@@ -87,7 +87,7 @@ impl Service for GroupService {
     }
 
     fn begin_replay(shared: &Coordinators, partition: i32) -> GroupReplay {
-        let topic = GROUPS_TOPIC.find(&shared.core);
+        let topic = GROUPS_TOPIC.find(&shared.host.controller.metadata);
         let count = topic.map_or(PARTITIONS, |(_, count)| count);
         GroupReplay::new(Arc::clone(&shared.settings), partition, count)
     }
@@ -102,9 +102,10 @@ impl Service for GroupService {
         replay: GroupReplay,
         _: Handle,
     ) -> (GroupService, Runner<Groups>) {
-        let is_inconsistent = log_inconsistencies(&shared.core, partition, &replay.state);
+        let is_inconsistent =
+            log_inconsistencies(&shared.host.replicas.metrics, partition, &replay.state);
         let topics = shared.topics();
-        let groups = replay.state.finish(now(&shared.core), Arc::clone(&topics));
+        let groups = replay.state.finish(now(&shared.host), Arc::clone(&topics));
         shared.set_damaged(partition, groups.damaged());
         let mut runner = Runner::new(groups, replay.bytes, replay.snapshot_bytes);
         if is_inconsistent {
@@ -126,7 +127,7 @@ impl Service for GroupService {
     }
 
     fn refresh(&mut self, driver: &mut Driver<Groups>) {
-        let keeps_generations = driver.core.excludes_first_release();
+        let keeps_generations = driver.host.controller.excludes_first_release();
         driver
             .runner
             .machine()
@@ -153,7 +154,7 @@ impl Service for GroupService {
         if let Input::Disconnected { link } = &request.input {
             self.links.remove(link);
         }
-        let upgrades = driver.core.cluster.supports_mixed_groups();
+        let upgrades = driver.host.controller.topology.supports_mixed_groups();
         driver.runner.machine().allow_upgrades(upgrades);
         let repairs = matches!(
             request.input,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use timberline_proto::internal as pb;
 use uuid::Uuid;
 
-use super::{Cluster, leadership};
+use super::{Topology, leadership};
 use crate::partition::METADATA;
 
 /// Interval between checks of the controller and connections.
@@ -16,7 +16,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval for resending leadership updates, which include the in-sync replicas.
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(5);
 
-impl Cluster {
+impl Topology {
     pub(super) fn report_connected(&self) {
         if let Some(peers) = &self.peers {
             peers.report_connected(self.connections.read().connected());

@@ -22,18 +22,19 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
 use timberline_consensus::Envelope;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::internal as pb;
+use timberline_proto::{detail, internal as pb};
 use timberline_replica::SendCapacity;
+use timberline_state::metadata::leadership::Leadership;
+use timberline_state::metadata::table::{self, Boot, Broker, id_bytes};
 use tokio::sync::watch;
 use uuid::Uuid;
 
 use self::connections::Connections;
-pub(crate) use self::freshness::{Confirmed, MetadataFreshness};
 use crate::events::{Events, Kind};
 use crate::partition::{Directory, LeaderState, LocalReader, METADATA, Partition};
 use crate::peer::{KAFKA_VERSION, MIXED_GROUPS_VERSION, Peers, TRANSACTION_EPOCHS_VERSION};
-use timberline_state::metadata::leadership::Leadership;
-use timberline_state::metadata::table::{self, Boot, Broker, id_bytes};
+
+pub(crate) use self::freshness::{Confirmed, MetadataFreshness};
 
 /// Retry delay for clients while there is no leader. Shorter than an election.
 const RETRY_WITHOUT_LEADER: Duration = Duration::from_millis(20);
@@ -50,7 +51,7 @@ struct Claim {
 }
 
 /// This broker's view of the cluster.
-pub(crate) struct Cluster {
+pub(crate) struct Topology {
     me: i32,
     /// The registered brokers.
     brokers: ArcSwap<BTreeMap<i32, Broker>>,
@@ -60,7 +61,7 @@ pub(crate) struct Cluster {
     /// Incremented whenever a leadership claim or a broker changes.
     changes: watch::Sender<u64>,
     connections: RwLock<Connections>,
-    /// When [`Cluster::run_gossip`] first noticed that no controller is known.
+    /// When [`Topology::run_gossip`] first noticed that no controller is known.
     controller_missed_at: Mutex<Option<Instant>>,
     /// The connections to other brokers. `None` for a standalone broker.
     peers: Option<Peers>,
@@ -74,9 +75,9 @@ pub(crate) struct Cluster {
     leaving: AtomicBool,
 }
 
-impl Cluster {
-    pub(crate) fn new(me: i32, peers: Option<Peers>, directory: Arc<Directory>) -> Arc<Cluster> {
-        Arc::new(Cluster {
+impl Topology {
+    pub(crate) fn new(me: i32, peers: Option<Peers>, directory: Arc<Directory>) -> Arc<Topology> {
+        Arc::new(Topology {
             me,
             brokers: ArcSwap::default(),
             uncommitted_boots: OnceLock::new(),
@@ -449,15 +450,15 @@ impl Cluster {
                 Reason::NoLeader,
                 format!("no leader is known for partition {number} at the moment"),
             )
-            .with("leader_epoch", term)
+            .with_detail(detail::LEADER_EPOCH, term)
             .with_retry_after(RETRY_WITHOUT_LEADER);
         };
         let mut error = ApiError::new(
             Reason::NotLeader,
             format!("partition {number} is led by broker {leader}"),
         )
-        .with("leader_id", leader)
-        .with("leader_epoch", term);
+        .with_detail(detail::LEADER_ID, leader)
+        .with_detail(detail::LEADER_EPOCH, term);
         if let Some(broker) = self.brokers.load().get(&leader) {
             error = error.with("leader_address", &broker.grpc);
         }
@@ -514,7 +515,7 @@ pub(crate) fn leadership(
 }
 
 /// The queries that planning needs ([`Leadership`]).
-impl Cluster {
+impl Topology {
     /// Term and broker ID of the highest-term known leader, or `None` if no leader is currently
     /// known.
     pub(crate) fn leader_of(&self, topic: Uuid, partition: i32) -> Option<(u64, i32)> {
@@ -535,7 +536,7 @@ impl Cluster {
             .map_or_else(Vec::new, |claim| claim.in_sync.clone())
     }
 
-    /// Like [`Cluster::in_sync`], limited to replicas in the metadata, because a leader learns of a
+    /// Like [`Topology::in_sync`], limited to replicas in the metadata, because a leader learns of a
     /// removal slightly later. Without a leader, dead brokers are also excluded.
     pub(crate) fn in_sync_of(
         &self,
@@ -588,20 +589,20 @@ impl Cluster {
     }
 }
 
-impl Leadership for Cluster {
+impl Leadership for Topology {
     fn leader_of(&self, topic: Uuid, partition: i32) -> Option<(u64, i32)> {
-        Cluster::leader_of(self, topic, partition)
+        Topology::leader_of(self, topic, partition)
     }
 
     fn in_sync(&self, topic: Uuid, partition: i32) -> Vec<i32> {
-        Cluster::in_sync(self, topic, partition)
+        Topology::in_sync(self, topic, partition)
     }
 
     fn live_brokers(&self) -> BTreeSet<i32> {
-        Cluster::live_brokers(self)
+        Topology::live_brokers(self)
     }
 
     fn controller(&self) -> Option<i32> {
-        Cluster::controller(self)
+        Topology::controller(self)
     }
 }

@@ -5,29 +5,29 @@ use super::*;
 #[test]
 fn stepping_down_clears_the_leader_but_not_its_successor() {
     let topic_partition = (Uuid::from_u128(7), 0);
-    let cluster = Cluster::new(3, None, Arc::default());
-    cluster.set_live(1, true);
-    cluster.set_live(2, true);
+    let topology = Topology::new(3, None, Arc::default());
+    topology.set_live(1, true);
+    topology.set_live(2, true);
     let leads = |term, broker| leadership(topic_partition, term, broker, vec![broker]);
     let ended = pb::Leadership {
         stepped_down: true,
         ..leads(4, 1)
     };
-    cluster.receive_claims(1, vec![leads(4, 1)]);
+    topology.receive_claims(1, vec![leads(4, 1)]);
     assert_eq!(
-        cluster.leader_of(topic_partition.0, topic_partition.1),
+        topology.leader_of(topic_partition.0, topic_partition.1),
         Some((4, 1))
     );
-    cluster.receive_claims(1, vec![ended.clone()]);
+    topology.receive_claims(1, vec![ended.clone()]);
     assert_eq!(
-        cluster.leader_of(topic_partition.0, topic_partition.1),
+        topology.leader_of(topic_partition.0, topic_partition.1),
         None
     );
     // The two announcements may arrive in any order, even at a broker that interprets the first as
     // a leadership claim.
-    cluster.receive_claims(1, vec![leads(5, 2), ended, leads(4, 1)]);
+    topology.receive_claims(1, vec![leads(5, 2), ended, leads(4, 1)]);
     assert_eq!(
-        cluster.leader_of(topic_partition.0, topic_partition.1),
+        topology.leader_of(topic_partition.0, topic_partition.1),
         Some((5, 2))
     );
 }
@@ -35,10 +35,10 @@ fn stepping_down_clears_the_leader_but_not_its_successor() {
 #[test]
 fn without_a_leader_only_live_brokers_are_in_sync() {
     let topic_partition = (Uuid::from_u128(7), 0);
-    let cluster = Cluster::new(3, None, Arc::default());
-    cluster.set_live(1, true);
-    cluster.set_live(2, true);
-    cluster.receive_claims(1, vec![leadership(topic_partition, 4, 1, vec![1, 2, 3, 4])]);
+    let topology = Topology::new(3, None, Arc::default());
+    topology.set_live(1, true);
+    topology.set_live(2, true);
+    topology.receive_claims(1, vec![leadership(topic_partition, 4, 1, vec![1, 2, 3, 4])]);
     let replica = |broker| table::Replica {
         id: broker as u64,
         broker,
@@ -51,9 +51,9 @@ fn without_a_leader_only_live_brokers_are_in_sync() {
         bootstrap: false,
         recovery: None,
     };
-    let in_sync = || cluster.in_sync_of(topic_partition.0, topic_partition.1, &partition);
-    cluster.set_live(2, false);
+    let in_sync = || topology.in_sync_of(topic_partition.0, topic_partition.1, &partition);
+    topology.set_live(2, false);
     assert_eq!(in_sync(), [1, 2, 3], "a leader says so");
-    cluster.set_live(1, false);
+    topology.set_live(1, false);
     assert_eq!(in_sync(), [3]);
 }

@@ -25,7 +25,7 @@ use super::committed::Committed;
 use super::snapshots;
 use crate::api_errors;
 use crate::clock;
-use crate::leadership::Cluster;
+use crate::leadership::Topology;
 use crate::partition::Directory;
 use crate::partition::METADATA;
 use crate::partition::METADATA_REPLICA;
@@ -49,7 +49,7 @@ const REVISION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The only interface for reading and changing the metadata.
 pub(crate) struct Frontend {
     committed: Arc<Committed>,
-    cluster: Arc<Cluster>,
+    topology: Arc<Topology>,
     log: Arc<RaftLog>,
     shards: Arc<Shards>,
     directory: Arc<Directory>,
@@ -77,7 +77,7 @@ struct Pipeline {
 impl Frontend {
     pub(crate) fn new(
         committed: Arc<Committed>,
-        cluster: Arc<Cluster>,
+        topology: Arc<Topology>,
         log: Arc<RaftLog>,
         shards: Arc<Shards>,
         directory: Arc<Directory>,
@@ -87,7 +87,7 @@ impl Frontend {
         let ahead = committed.table.read().clone();
         Arc::new(Frontend {
             committed,
-            cluster,
+            topology,
             log,
             shards,
             directory,
@@ -143,7 +143,7 @@ impl Frontend {
 
     /// Whether this broker leads the metadata group and has committed in its term.
     pub(crate) fn is_controller(&self) -> bool {
-        let leadership = self.cluster.metadata_leadership();
+        let leadership = self.topology.metadata_leadership();
         leadership.is_local && leadership.committed_in_term
     }
 
@@ -162,7 +162,7 @@ impl Frontend {
 
     /// Deletes tombstoned replicas found at startup, if the metadata is confirmed to be current.
     pub(crate) async fn delete_obsolete(&self, store: &Store) {
-        let current = self.cluster.freshness().is_current();
+        let current = self.topology.freshness().is_current();
         if !current || self.committed.quarantined.lock().is_empty() {
             return;
         }
@@ -173,7 +173,7 @@ impl Frontend {
     /// Replicas on disk but not in the metadata. Empty without a controller, because the metadata
     /// may be stale.
     pub(crate) fn quarantined(&self) -> HashSet<ReplicaId> {
-        match self.cluster.metadata_leadership().leader {
+        match self.topology.metadata_leadership().leader {
             Some(_) => self.committed.quarantined.lock().clone(),
             None => HashSet::new(),
         }
@@ -182,7 +182,7 @@ impl Frontend {
     /// Up to `max` of this broker's tombstones whose replicas are durably deleted.
     pub(crate) fn deleted_replicas(&self, store: &Store, max: usize) -> Vec<u64> {
         self.committed
-            .deleted_replicas(self.cluster.me(), store, max)
+            .deleted_replicas(self.topology.me(), store, max)
     }
 
     /// Whether the metadata log is long enough to be trimmed.
@@ -266,10 +266,10 @@ impl Frontend {
     ) -> Result<Uuid, ApiError> {
         let mut plan = Some(plan);
         loop {
-            let leadership = self.cluster.metadata_leadership();
+            let leadership = self.topology.metadata_leadership();
             if !leadership.is_local || !leadership.committed_in_term {
                 let (topic, number) = METADATA;
-                return Err(self.cluster.not_leader(topic, number, Some(leadership)));
+                return Err(self.topology.not_leader(topic, number, Some(leadership)));
             }
             if self.pipeline.lock().term != leadership.term {
                 // Plans in a new term must build on everything committed in earlier terms.
@@ -345,7 +345,7 @@ impl Frontend {
     /// Takes a snapshot while the controller is idle, if it is worthwhile. Otherwise only a
     /// metadata change would trigger a snapshot, and every startup would replay the same commands.
     pub(crate) fn snapshot_if_idle(self: &Arc<Self>) {
-        let leadership = self.cluster.metadata_leadership();
+        let leadership = self.topology.metadata_leadership();
         let mut pipeline = self.pipeline.lock();
         // The first change in a term ensures that all earlier entries are applied.
         let is_idle = leadership.is_local

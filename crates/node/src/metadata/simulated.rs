@@ -14,7 +14,7 @@ use super::backend::{Backend, ReplicaHost};
 use super::committed::Committed;
 use super::group::{metadata_log_config, metadata_spec};
 use crate::cluster::reassign;
-use crate::leadership::Cluster;
+use crate::leadership::Topology;
 use crate::partition::{Directory, Partition};
 use crate::shard::{LogGroup, OnCommit};
 
@@ -101,7 +101,7 @@ impl Follower {
             log: Arc::clone(log),
             store: store.clone(),
             committed: Committed::new(),
-            cluster: Cluster::new(broker, None, Arc::clone(&directory)),
+            topology: Topology::new(broker, None, Arc::clone(&directory)),
             directory,
             shards: Arc::clone(&shards) as Arc<dyn ReplicaHost>,
             has_peers: true,

@@ -3,19 +3,19 @@
 use timberline_storage::StoreStats;
 
 use super::text::Text;
-use crate::core::Core;
 use crate::metrics::catalog::{
     COMPACTION_BYTES, COMPACTION_DIRTY, COMPACTION_FAILURES, COMPACTION_PASSES, COMPACTION_PENDING,
     COMPACTION_SAVED,
 };
+use crate::replicas::LocalReplicas;
 
-pub(super) fn write(core: &Core, stats: &StoreStats, text: &mut Text) {
+pub(super) fn write(replicas: &LocalReplicas, stats: &StoreStats, text: &mut Text) {
     let (mut dirty, mut saved, mut pending) = (0, 0, 0);
-    for topic in core.directory.topics() {
+    for topic in replicas.directory.topics() {
         for status in topic
             .hosted()
             .iter()
-            .filter_map(|partition| core.compaction_status(&topic, partition))
+            .filter_map(|partition| replicas.compaction_status(&topic, partition))
         {
             dirty += status.dirty_bytes;
             saved += status.saved_bytes;

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use super::Pages;
+use timberline_state::topic::name::is_internal;
+
 use super::groups::CurrentSample;
-use super::replicas;
 use super::text::{Number, Text};
-use crate::core::Core;
+use super::{Pages, replicas};
 use crate::metrics::catalog::{
     HIGH_WATERMARK, LEADER_EPOCH, LEADS, LOG_START, PAIR_LAG_RECORDS, PAIR_LAG_SECONDS,
     PARTITION_LAG, PARTITION_SEGMENTS, PARTITION_SIZE, Spec,
 };
+use crate::partition::Directory;
 use crate::partition::Partition;
-use timberline_state::topic::name::is_internal;
 
 /// A hosted partition and its label values.
 struct Hosted {
@@ -22,8 +22,8 @@ struct Hosted {
 }
 
 /// The hosted partitions of non-internal topics, sorted by topic name.
-fn hosted(core: &Core) -> Vec<Hosted> {
-    let mut topics = core.directory.topics();
+fn hosted(directory: &Directory) -> Vec<Hosted> {
+    let mut topics = directory.topics();
     topics.retain(|topic| !is_internal(&topic.name));
     topics.sort_by(|a, b| a.name.cmp(&b.name));
     let mut all = Vec::new();
@@ -40,8 +40,7 @@ fn hosted(core: &Core) -> Vec<Hosted> {
 
 /// Renders `/metrics/detailed`. May block to read the log when followers are lagging significantly.
 pub(super) fn detailed(pages: &Pages) -> String {
-    let core = &*pages.core;
-    let all = hosted(core);
+    let all = hosted(&pages.replicas.directory);
     let mut text = Text::default();
     column(&mut text, &LOG_START, &all, |p| {
         p.log.segments().log_start()

@@ -13,14 +13,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use timberline_state::groups::core::api::{GroupResponse, Input, Measured};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
+use crate::config::BrokerConfig;
 use crate::coordinators::Coordinators;
-use crate::core::Core;
 use crate::lifecycle::Phase;
 use crate::positions::{PositionQuery, fetch_positions};
-use timberline_state::groups::core::api::{GroupResponse, Input, Measured};
+use crate::replicas::LocalReplicas;
 
 /// How long consumer lag updates continue after the last scrape.
 const ACTIVE_AFTER_SCRAPE: Duration = Duration::from_secs(120);
@@ -132,6 +133,7 @@ impl CurrentSample {
 
 /// The background task that updates consumer lag, and its latest result.
 pub(crate) struct GroupLagMonitor {
+    config: Arc<BrokerConfig>,
     coordinators: Arc<Coordinators>,
     last: Mutex<Option<Arc<LagSample>>>,
     /// The time of the last scrape.
@@ -140,8 +142,12 @@ pub(crate) struct GroupLagMonitor {
 }
 
 impl GroupLagMonitor {
-    pub(crate) fn new(coordinators: &Arc<Coordinators>) -> Arc<GroupLagMonitor> {
+    pub(crate) fn new(
+        config: &Arc<BrokerConfig>,
+        coordinators: &Arc<Coordinators>,
+    ) -> Arc<GroupLagMonitor> {
         Arc::new(GroupLagMonitor {
+            config: Arc::clone(config),
             coordinators: Arc::clone(coordinators),
             last: Mutex::default(),
             scraped_at: Mutex::default(),
@@ -155,13 +161,7 @@ impl GroupLagMonitor {
         *self.scraped_at.lock() = Some(Instant::now());
         self.scraped.notify_one();
         let sample = self.last.lock().clone()?;
-        let interval = self
-            .coordinators
-            .core
-            .config
-            .metrics
-            .group_interval
-            .duration();
+        let interval = self.config.metrics.group_interval.duration();
         if sample.at.elapsed() > STALE_AFTER.max(interval * STALE_INTERVALS) {
             return None;
         }
@@ -183,16 +183,16 @@ impl GroupLagMonitor {
 
     /// Runs consumer lag updates until the broker stops.
     pub(crate) async fn run(self: Arc<Self>) {
-        let core = &self.coordinators.core;
-        let stopped = core.lifecycle.reached(Phase::Stopped);
+        let host = &self.coordinators.host;
+        let stopped = host.controller.lifecycle.reached(Phase::Stopped);
         let updates = async {
-            let interval = core.config.metrics.group_interval.duration();
-            let is_enabled = core.config.metrics.groups_max > 0;
+            let interval = self.config.metrics.group_interval.duration();
+            let is_enabled = self.config.metrics.groups_max > 0;
             loop {
                 while !self.is_being_scraped() {
                     self.scraped.notified().await;
                 }
-                let sample = sample_lag(&self.coordinators).await;
+                let sample = sample_lag(&self.coordinators, &self.config).await;
                 let left_out = sample.active_omitted();
                 let before = self.last.lock().replace(Arc::new(sample));
                 if is_enabled
@@ -215,9 +215,9 @@ impl GroupLagMonitor {
 }
 
 /// Computes the lag of the locally coordinated groups once.
-async fn sample_lag(served: &Coordinators) -> LagSample {
-    let core = &served.core;
-    let config = &core.config.metrics;
+async fn sample_lag(served: &Coordinators, config: &BrokerConfig) -> LagSample {
+    let host = &served.host;
+    let config = &config.metrics;
     let mut coordinators = HashMap::new();
     let mut selected = Vec::new();
     for (number, handle) in served.running.all() {
@@ -258,7 +258,7 @@ async fn sample_lag(served: &Coordinators) -> LagSample {
         }
         fits
     });
-    let figures = collect_group_metrics(core, &selected).await;
+    let figures = collect_group_metrics(&host.replicas, &selected).await;
     for ((number, _), figure) in selected.iter().zip(figures) {
         if let Some(known) = coordinators.get_mut(number) {
             known.groups.push(figure);
@@ -271,7 +271,7 @@ async fn sample_lag(served: &Coordinators) -> LagSample {
 }
 
 async fn collect_group_metrics(
-    core: &Arc<Core>,
+    replicas: &LocalReplicas,
     selected: &[(i32, Measured)],
 ) -> Vec<GroupMetrics> {
     let offsets = selected.iter().flat_map(|(_, group)| &group.offsets);
@@ -283,11 +283,11 @@ async fn collect_group_metrics(
             time_ms: None,
         })
         .collect();
-    let mut responses = fetch_positions(core, &queries).await.into_iter();
+    let mut responses = fetch_positions(replicas, &queries).await.into_iter();
     let mut names: HashMap<Uuid, Option<Arc<str>>> = HashMap::new();
     let mut name_of = |topic: Uuid| {
         let known = names.entry(topic).or_insert_with(|| {
-            let topic = core.directory.by_id(topic)?;
+            let topic = replicas.directory.by_id(topic)?;
             Some(topic.name.as_str().into())
         });
         known.clone()

@@ -5,15 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use timberline_state::topic::name::is_internal;
+
 use super::Pages;
 use super::groups::{CurrentSample, GroupMetrics};
 use super::text::{Number, Text};
-use crate::core::Core;
+use crate::config::BrokerConfig;
+use crate::leadership::Topology;
+use crate::metadata::frontend::Frontend;
 use crate::metrics::catalog::{
     K_BROKERS, K_CURRENT, K_GROUP_OFFSET, K_GROUP_OFFSET_SUM, K_IN_SYNC, K_LAG, K_LAG_SUM,
     K_LEADER, K_MEMBERS, K_OLDEST, K_PARTITIONS, K_PREFERRED, K_REPLICAS, K_UNDER, Spec,
 };
-use timberline_state::topic::name::is_internal;
+use crate::replicas::LocalReplicas;
 
 /// A partition that this broker leads.
 struct LedPartition {
@@ -29,13 +33,16 @@ struct LedPartition {
 
 /// Renders `/metrics/kafka`.
 pub(super) fn kafka(pages: &Pages) -> String {
-    let core = &*pages.core;
     let mut text = Text::default();
-    if core.metadata.is_controller() {
-        cluster(core, &mut text);
+    if pages.replicas.metadata.is_controller() {
+        cluster(
+            &pages.replicas.metadata,
+            &pages.replicas.topology,
+            &mut text,
+        );
     }
-    let led = led(core);
-    let me = core.cluster.me();
+    let led = led(&pages.replicas);
+    let me = pages.replicas.topology.me();
     column(&mut text, &K_CURRENT, &led, |entry| entry.current);
     column(&mut text, &K_OLDEST, &led, |entry| entry.oldest);
     column(&mut text, &K_LEADER, &led, |_| me);
@@ -44,14 +51,14 @@ pub(super) fn kafka(pages: &Pages) -> String {
     column(&mut text, &K_REPLICAS, &led, |entry| entry.replicas);
     column(&mut text, &K_UNDER, &led, |entry| !entry.fully_replicated);
     if let Some(found) = pages.group_lag.latest() {
-        groups(core, &mut text, &found);
+        groups(&pages.config, &pages.replicas.metadata, &mut text, &found);
     }
     text.finish()
 }
 
-fn cluster(core: &Core, text: &mut Text) {
-    let live = core.cluster.live_brokers();
-    let table = core.metadata.table();
+fn cluster(metadata: &Frontend, topology: &Topology, text: &mut Text) {
+    let live = topology.live_brokers();
+    let table = metadata.table();
     let connected = table.brokers().keys().filter(|id| live.contains(id));
     text.unlabeled(&K_BROKERS, connected.count());
     let mut samples = text.metric(&K_PARTITIONS);
@@ -60,15 +67,15 @@ fn cluster(core: &Core, text: &mut Text) {
     }
 }
 
-fn led(core: &Core) -> Vec<LedPartition> {
-    let me = core.cluster.me();
-    let table = core.metadata.table();
+fn led(replicas: &LocalReplicas) -> Vec<LedPartition> {
+    let me = replicas.topology.me();
+    let table = replicas.metadata.table();
     let mut led = Vec::new();
     for (topic, number, partition) in table.partitions() {
         if is_internal(&topic.name) {
             continue;
         }
-        let hosted = core.directory.by_id(topic.id);
+        let hosted = replicas.directory.by_id(topic.id);
         let hosted = hosted.and_then(|topic| topic.local_partition(number));
         // A leader does not know the end offset until it has committed in its term.
         let Some(hosted) = hosted.filter(|hosted| hosted.leader_state().committed_in_term) else {
@@ -104,15 +111,11 @@ fn column<N: Number>(
     }
 }
 
-fn groups(core: &Core, text: &mut Text, found: &CurrentSample) {
+fn groups(config: &BrokerConfig, metadata: &Frontend, text: &mut Text, found: &CurrentSample) {
     let groups = found.groups();
-    let partitions = partitions(core);
+    let partitions = partitions(metadata);
     let offsets: usize = groups.iter().map(|group| group.offsets.len()).sum();
-    let mut remaining = core
-        .config
-        .metrics
-        .group_partitions_max
-        .saturating_sub(offsets);
+    let mut remaining = config.metrics.group_partitions_max.saturating_sub(offsets);
     let mut samples = text.metric(&K_GROUP_OFFSET);
     for group in &groups {
         for pair in &group.offsets {
@@ -150,8 +153,8 @@ fn groups(core: &Core, text: &mut Text, found: &CurrentSample) {
 }
 
 /// How many partitions each topic has.
-fn partitions(core: &Core) -> BTreeMap<String, usize> {
-    let table = core.metadata.table();
+fn partitions(metadata: &Frontend) -> BTreeMap<String, usize> {
+    let table = metadata.table();
     let topics = table.topics();
     topics
         .map(|topic| (topic.name.clone(), topic.partitions.len()))

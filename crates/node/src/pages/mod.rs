@@ -19,11 +19,13 @@ mod text;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use timberline_tls::BrokerTls;
 
+use crate::config::BrokerConfig;
 use crate::coordinators::Coordinators;
-use crate::core::Core;
+use crate::partition::Budget;
+use crate::replicas::LocalReplicas;
 use crate::transactions::Transactions;
-
 use groups::GroupLagMonitor;
 
 /// A function that renders the response of a metrics endpoint.
@@ -40,7 +42,10 @@ struct Slot {
 
 /// A broker's metrics endpoints.
 pub(crate) struct Pages {
-    core: Arc<Core>,
+    config: Arc<BrokerConfig>,
+    replicas: Arc<LocalReplicas>,
+    budget: Arc<Budget>,
+    tls: Option<Arc<BrokerTls>>,
     coordinators: Arc<Coordinators>,
     transactions: Arc<Transactions>,
     /// Consumer group metrics.
@@ -82,14 +87,20 @@ impl MetricsPage {
 
 impl Pages {
     pub(crate) fn new(
+        config: &Arc<BrokerConfig>,
+        tls: Option<Arc<BrokerTls>>,
         coordinators: &Arc<Coordinators>,
         transactions: &Arc<Transactions>,
     ) -> Arc<Pages> {
         Arc::new(Pages {
-            core: Arc::clone(&coordinators.core),
+            config: Arc::clone(config),
+            tls,
+            replicas: Arc::clone(&coordinators.host.replicas),
+            budget: Arc::clone(&coordinators.host.budget),
+
             coordinators: Arc::clone(coordinators),
             transactions: Arc::clone(transactions),
-            group_lag: GroupLagMonitor::new(coordinators),
+            group_lag: GroupLagMonitor::new(config, coordinators),
             renderer: Renderer::default(),
         })
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use timberline_storage::{Error, FramesOutcome, RaftLog};
 
-use crate::core::Core;
+use crate::partition::Directory;
 use crate::partition::{Partition, Progress};
 
 /// Maximum number of ranges verified during one position lookup.
@@ -21,9 +21,9 @@ pub(super) struct Lags {
 }
 
 /// Computes the replication lag of each broker. Blocking.
-pub(super) fn of_brokers(core: &Core) -> Lags {
+pub(super) fn of_brokers(directory: &Directory) -> Lags {
     let mut lags = Lags::default();
-    for topic in core.directory.topics() {
+    for topic in directory.topics() {
         for partition in topic.hosted() {
             for (broker, records) in lags_of(&partition, &mut lags.learner_gap_bytes) {
                 *lags.records.entry(broker).or_default() += records;

@@ -3,14 +3,17 @@
 use std::collections::HashMap;
 
 use prometheus::TextEncoder;
+use timberline_state::metadata::leaders::rack_loss_survivable;
+use timberline_state::metadata::moves;
+use timberline_tls::BrokerTls;
 use uuid::Uuid;
 
-use super::Pages;
 use super::groups::GroupMetrics;
 use super::text::Text;
-use super::{process, replicas};
+use super::{Pages, process, replicas};
 use crate::clock::now_ms;
-use crate::core::Core;
+use crate::leadership::Topology;
+use crate::metadata::frontend::Frontend;
 use crate::metrics::catalog::{
     BROKERS, BROKERS_LIVE, BUILD_INFO, BUSY_GROUPS_LEFT_OUT, BUSY_GROUPS_OMITTED,
     CERTIFICATE_LIFETIME, CERTIFICATE_REMAINING, CLOCK_OFFSET, CONTROLLER, DISK_FREE, DISK_SIZE,
@@ -22,9 +25,10 @@ use crate::metrics::catalog::{
     REPLICATION_LAG, SEGMENTS, SEGMENTS_REUSED, TOPICS, TRANSACTION_AGE, TRANSACTIONS_OPEN,
     WRITABLE,
 };
+use crate::partition::Budget;
+use crate::partition::Directory;
 use crate::peer::PeerStats;
-use timberline_state::metadata::leaders::rack_loss_survivable;
-use timberline_state::metadata::moves;
+use crate::replicas::LocalReplicas;
 
 /// Renders `/metrics`. Blocks to read `/proc` and occasionally an index.
 pub(super) fn scrape(pages: &Pages) -> String {
@@ -37,22 +41,25 @@ pub(super) fn scrape_without_group_names(pages: &Pages) -> String {
 }
 
 fn page(pages: &Pages, names_groups: bool) -> String {
-    let core = &*pages.core;
-    let counted = TextEncoder::new().encode_to_string(&core.metrics.gathered());
+    let counted = TextEncoder::new().encode_to_string(&pages.replicas.metrics.gathered());
     let mut text = Text::appending_to(counted.unwrap_or_else(|error| {
         tracing::error!(%error, "encoding metrics");
         String::new()
     }));
-    disk(core, &mut text);
-    certificate(core, &mut text);
-    cluster(core, &mut text);
-    partitions(core, &mut text);
-    replication(core, &mut text);
+    disk(&pages.replicas, &pages.budget, &mut text);
+    certificate(pages.tls.as_deref(), &mut text);
+    cluster(&pages.replicas, &mut text);
+    partitions(
+        &pages.replicas.metadata,
+        &pages.replicas.topology,
+        &mut text,
+    );
+    replication(&pages.replicas.directory, &mut text);
     groups(pages, &mut text, names_groups);
     let (busy, oldest_seconds) = pages.transactions.unfinished_count_and_age();
     text.unlabeled(&TRANSACTIONS_OPEN, busy);
     text.unlabeled(&TRANSACTION_AGE, oldest_seconds);
-    if let Some(peers) = core.cluster.peers() {
+    if let Some(peers) = pages.replicas.topology.peers() {
         push_peers(&mut text, &peers.stats());
     }
     text.metric(&BUILD_INFO)
@@ -61,8 +68,8 @@ fn page(pages: &Pages, names_groups: bool) -> String {
     text.finish()
 }
 
-fn disk(core: &Core, text: &mut Text) {
-    let stats = core.store.stats();
+fn disk(replicas: &LocalReplicas, budget: &Budget, text: &mut Text) {
+    let stats = replicas.store.stats();
     text.unlabeled(&LOG_SIZE, stats.log_bytes);
     text.unlabeled(&SEGMENTS, stats.segments);
     text.unlabeled(&MAPPED, stats.mapped_segments);
@@ -70,64 +77,64 @@ fn disk(core: &Core, text: &mut Text) {
     text.unlabeled(&SEGMENTS_REUSED, stats.reused_segments);
     text.unlabeled(&PRODUCERS_EVICTED, stats.producers_dropped);
     text.unlabeled(&PRODUCERS_DROPPED, stats.producers_dropped);
-    super::compaction::write(core, &stats, text);
+    super::compaction::write(replicas, &stats, text);
     if let Some(bytes) = stats.disk_free_bytes {
         text.unlabeled(&DISK_FREE, bytes);
     }
     if let Some(bytes) = stats.disk_total_bytes {
         text.unlabeled(&DISK_SIZE, bytes);
     }
-    text.unlabeled(&WRITABLE, core.store.poisoned().is_none());
+    text.unlabeled(&WRITABLE, replicas.store.poisoned().is_none());
     let mut queues = text.metric(&QUEUE_BYTES);
-    queues.add(&["in_flight"], core.budget.in_flight());
+    queues.add(&["in_flight"], budget.in_flight());
     queues.add(&["unsynced"], stats.pending_bytes);
-    queues.add(&["shard_inbox"], core.shards.queued_peer_bytes());
-    if let Some(peers) = core.cluster.peers() {
+    queues.add(&["shard_inbox"], replicas.shards.queued_peer_bytes());
+    if let Some(peers) = replicas.topology.peers() {
         queues.add(&["peers"], peers.queued_bytes());
     }
     text.metric(&QUEUE_ITEMS)
-        .add(&["shard_inbox"], core.shards.queued());
+        .add(&["shard_inbox"], replicas.shards.queued());
 }
 
 /// Reports the certificate's remaining validity by the host's clock, which TLS also uses.
-fn certificate(core: &Core, text: &mut Text) {
+fn certificate(tls: Option<&BrokerTls>, text: &mut Text) {
     let now_s = now_ms() / 1000;
-    let valid = core.tls.as_ref().and_then(|tls| tls.validity_s());
+    let valid = tls.and_then(|tls| tls.validity_s());
     let valid = valid.unwrap_or(now_s..now_s);
     text.unlabeled(&CERTIFICATE_REMAINING, valid.end - now_s);
     text.unlabeled(&CERTIFICATE_LIFETIME, valid.end - valid.start);
 }
 
-fn cluster(core: &Core, text: &mut Text) {
-    let live = core.cluster.live_brokers();
+fn cluster(replicas: &LocalReplicas, text: &mut Text) {
+    let live = replicas.topology.live_brokers();
     let (brokers, connected, topics) = {
-        let table = core.metadata.table();
+        let table = replicas.metadata.table();
         let brokers = table.brokers();
         let connected = brokers.keys().filter(|id| live.contains(id)).count();
         (brokers.len(), connected, table.topic_count())
     };
     text.unlabeled(&BROKERS, brokers);
     text.unlabeled(&BROKERS_LIVE, connected);
-    text.unlabeled(&CLOCK_OFFSET, core.clock.skew_seconds());
+    text.unlabeled(&CLOCK_OFFSET, replicas.clock.skew_seconds());
     text.unlabeled(&TOPICS, topics);
-    text.unlabeled(&CONTROLLER, core.metadata.is_controller());
+    text.unlabeled(&CONTROLLER, replicas.metadata.is_controller());
 }
 
 /// Each partition is counted once per cluster: by its leader, or by the controller if it has no
 /// leader.
-fn partitions(core: &Core, text: &mut Text) {
-    let (_, damaged) = core.metadata.partition_counts();
+fn partitions(metadata: &Frontend, topology: &Topology, text: &mut Text) {
+    let (_, damaged) = metadata.partition_counts();
     let (mut led, mut leaderless, mut under_replicated, mut under_quorum) =
         (0u64, 0u64, 0u64, 0u64);
-    let controls = core.metadata.is_controller();
-    let live = core.cluster.live_brokers();
+    let controls = metadata.is_controller();
+    let live = topology.live_brokers();
     let mut in_sync_of = HashMap::new();
-    let table = core.metadata.table();
+    let table = metadata.table();
     for (topic, number, partition) in table.partitions() {
-        let leader = core.cluster.leader_of(topic.id, number);
-        let is_local_leader = leader.is_some_and(|(_, leader)| leader == core.cluster.me());
+        let leader = topology.leader_of(topic.id, number);
+        let is_local_leader = leader.is_some_and(|(_, leader)| leader == topology.me());
         if controls || is_local_leader {
-            let mut in_sync = core.cluster.in_sync(topic.id, number);
+            let mut in_sync = topology.in_sync(topic.id, number);
             // Without a leader, the in-sync list may still contain dead brokers.
             in_sync.retain(|id| live.contains(id));
             in_sync_of.insert((topic.id, number), in_sync);
@@ -153,9 +160,9 @@ fn partitions(core: &Core, text: &mut Text) {
     states.add(&["leaderless"], leaderless);
     states.add(&["under_replicated"], under_replicated);
     states.add(&["under_quorum"], under_quorum);
-    states.add(&["quarantined"], core.metadata.quarantined().len());
+    states.add(&["quarantined"], metadata.quarantined().len());
     states.add(&["damaged"], damaged);
-    states.add(&["waiting"], core.metadata.waiting());
+    states.add(&["waiting"], metadata.waiting());
     if controls {
         text.unlabeled(&RACK_VIOLATIONS, moves::violations(&table).len());
         let in_sync = |topic: Uuid, number: i32| {
@@ -167,8 +174,8 @@ fn partitions(core: &Core, text: &mut Text) {
     }
 }
 
-fn replication(core: &Core, text: &mut Text) {
-    let lags = replicas::of_brokers(core);
+fn replication(directory: &Directory, text: &mut Text) {
+    let lags = replicas::of_brokers(directory);
     let mut samples = text.metric(&REPLICATION_LAG);
     for (broker, records) in lags.records {
         samples.add(&[&broker.to_string()], records);

@@ -39,7 +39,7 @@ pub(super) fn damaged() -> ApiError {
 
 /// Converts an envelope to a wire message. Returns `None` for heartbeats, which are packed together
 /// separately.
-fn message_to_wire(envelope: Envelope) -> Option<pb::RaftMessage> {
+pub(crate) fn message_to_wire(envelope: Envelope) -> Option<pb::RaftMessage> {
     let body = match envelope.body {
         Body::PreVote(candidacy) => Wire::PreVote(candidacy_to_wire(candidacy)),
         Body::PreVoteReply(reply) => Wire::PreVoteReply(vote_to_wire(reply)),

@@ -1,11 +1,15 @@
 //! Tests encoding round trips and malformed input.
 
+use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
+use timberline_consensus::{Append, Body, Candidacy, Frame, Mismatch, VoteReply};
+use timberline_proto::internal::raft_message::Body as Wire;
 use timberline_proto::pieces::{Incoming, Outgoing};
-use timberline_storage::EntryKind;
+use timberline_storage::{EntryKind, FrameHeader};
 
 use super::*;
+use crate::peer::convert::{message_to_wire, read_batch, to_wire};
 
 fn frame(index: u64, payload: Vec<u8>) -> Frame {
     Frame {

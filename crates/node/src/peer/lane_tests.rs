@@ -1,15 +1,20 @@
 //! Tests how a send queue accepts, drops and delivers messages, without a network.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
 
 use futures::StreamExt;
 use futures::task::noop_waker;
 use prost::Message;
-use timberline_consensus::Append;
+use timberline_consensus::{Append, Body};
+use tokio::sync::oneshot;
 
 use super::*;
 use crate::peer::convert::read_batch;
-use crate::peer::limits::SEND_WINDOW_BYTES_MIN;
+use crate::peer::lane::{Bounds, LaneStream};
+use crate::peer::limits::{
+    BATCH_BYTES, BATCH_FRAMES, BATCH_MESSAGES, ENVELOPE_OVERHEAD_BYTES, SEND_WINDOW_BYTES_MIN,
+};
 
 const SMALL: Bounds = Bounds {
     items: 8,

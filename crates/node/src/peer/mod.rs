@@ -23,6 +23,7 @@
 //! This module is independent of Raft groups and metadata. The [`PeerHandler`] admits peers and
 //! interprets messages.
 
+pub(crate) mod calls;
 mod cluster_id;
 mod connection;
 mod convert;
@@ -80,7 +81,7 @@ pub(crate) use hello::{
     TRANSACTION_EPOCHS_VERSION, VERSION_MAX,
 };
 pub(crate) use limits::PEER_CONNECTIONS_MAX;
-pub(crate) use requests::internal_request;
+
 pub(crate) use stats::PeerStats;
 
 /// The send capacity reported for a broker to which there is no link.

@@ -4,28 +4,32 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 
 use super::connection::unreachable;
 use super::{PeerState, Peers};
+use crate::peer::calls::{Payload, PeerCall};
 
 /// Timeout for a change forwarded to another broker.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// Builds a request on the broker's own behalf.
-pub(crate) fn internal_request(method: &str, payload: Bytes) -> pb::ForwardRequest {
-    pb::ForwardRequest {
-        method: method.to_owned(),
-        payload,
-        caller: Some(pb::Caller {
-            is_broker: true,
-            ..pb::Caller::default()
-        }),
-    }
-}
-
 impl Peers {
+    /// Makes a call that changes no metadata. See [`Peers::request_within`].
+    pub(crate) async fn call<Q: Message, R: Payload>(
+        &self,
+        broker: i32,
+        call: &PeerCall<Q, R>,
+        request: &Q,
+        timeout: Duration,
+    ) -> Result<R, ApiError> {
+        R::from_bytes(
+            self.request_within(broker, call.request(request), timeout)
+                .await?,
+        )
+    }
+
     /// Sends a request and returns the response with the metadata revision that reflects it.
     ///
     /// # Errors

@@ -339,7 +339,10 @@ fn brokers_use_the_oldest_brokers_protocol_version_until_it_is_upgraded() {
 fn a_broker_of_another_cluster_at_a_known_address_rejects_calls() {
     let (a, b) = pair();
     b.peers.set_cluster("another");
-    let request = super::requests::internal_request("echo", bytes::Bytes::new());
+    let request = pb::ForwardRequest {
+        method: "echo".to_owned(),
+        ..Default::default()
+    };
     let forwarded = a.block_on(a.peers.forward(2, request, Duration::from_secs(10)));
     let joined = a.block_on(a.peers.join(&b.address, pb::JoinRequest::default()));
     for rejected in [forwarded.unwrap_err(), joined.unwrap_err()] {

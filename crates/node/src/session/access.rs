@@ -46,11 +46,11 @@ impl Session {
     /// `UNAUTHENTICATED`, `PERMISSION_DENIED`; `UNKNOWN_TOPIC` for the ID of a topic that the
     /// caller may not see.
     pub fn allow(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ApiError> {
-        let control = &self.core().access;
+        let control = &self.node.access;
         if control.is_off() || self.caller.is_broker {
             return Ok(());
         }
-        let acls = self.core().metadata.acls();
+        let acls = self.node.metadata.acls();
         let login = match self.caller.user() {
             None => Err("authentication is required".to_owned()),
             Some(user) => match user.expiry_reason(&acls) {
@@ -80,7 +80,7 @@ impl Session {
                 Some(topic_ref::Ref::Name(name)) => (AclResource::Topic, name.as_str()),
                 Some(topic_ref::Ref::Id(id)) => {
                     // The later lookup rejects an unknown or malformed ID.
-                    let Ok(topic) = self.core().directory.by_id_bytes(id) else {
+                    let Ok(topic) = self.node.directory.by_id_bytes(id) else {
                         return Ok(());
                     };
                     handle = topic;
@@ -119,7 +119,7 @@ impl Session {
         decision: Result<(), String>,
     ) -> Result<(), ApiError> {
         let result = self
-            .core()
+            .node
             .access
             .enforce(request, self.caller.source(), decision);
         if result.is_err() && self.is_from_client() {
@@ -161,18 +161,18 @@ impl Session {
                 self.is_allowed(operation, AclResource::TransactionalId, name)
             }
             Resource::Named(reference) => {
-                let topic = self.core().directory.resolve(reference);
+                let topic = self.node.directory.resolve(reference);
                 topic.is_ok_and(|entry| self.is_allowed(operation, AclResource::Topic, &entry.name))
             }
         }
     }
 
     fn is_allowed(&self, operation: Operation, resource: AclResource, name: &str) -> bool {
-        let control = &self.core().access;
+        let control = &self.node.access;
         if !control.is_enforced() || self.caller.is_broker {
             return true;
         }
-        let acls = self.core().metadata.acls();
+        let acls = self.node.metadata.acls();
         let Some(user) = self
             .caller
             .user()
@@ -202,24 +202,24 @@ impl Session {
     }
 
     fn is_metrics_user(&self) -> bool {
-        let core = self.core();
+        let node = &self.node;
         let user = self.caller.user();
-        let user = user.filter(|user| user.expiry_reason(&core.metadata.acls()).is_none());
-        user.is_some_and(|user| core.access.reads_metrics(&user.name))
+        let user = user.filter(|user| user.expiry_reason(&node.metadata.acls()).is_none());
+        user.is_some_and(|user| node.access.reads_metrics(&user.name))
     }
 
     /// Whether `/metrics` names groups only to callers who may see them.
     pub fn hides_groups(&self) -> bool {
-        let core = self.core();
-        let is_open = match core.config.access.open_groups {
+        let node = &self.node;
+        let is_open = match node.config.access.open_groups {
             Maybe(Some(is_open)) => is_open,
-            Maybe(None) => core
+            Maybe(None) => node
                 .metadata
                 .table()
                 .cluster()
                 .is_some_and(Cluster::opens_groups),
         };
-        !core.access.is_off() && !is_open
+        !node.access.is_off() && !is_open
     }
 
     /// Whether `/metrics` shows group names to the caller. Without enforcement, audits callers that
@@ -228,7 +228,7 @@ impl Session {
         if !self.hides_groups() {
             return true;
         }
-        if !self.core().access.is_enforced() {
+        if !self.node.access.is_enforced() {
             return self.allow_metrics().is_ok();
         }
         self.is_metrics_user() || self.may(Operation::Describe, Resource::Cluster)
@@ -242,7 +242,7 @@ impl Session {
         for topic in &wanted.topics {
             self.allow(Operation::Read, Resource::Topic(topic))?;
         }
-        let control = &self.core().access;
+        let control = &self.node.access;
         let (Some(pattern), false) = (&wanted.topic_pattern, control.is_off()) else {
             return Ok(());
         };
@@ -253,7 +253,7 @@ impl Session {
         if pattern.len() > PATTERN_LEN_MAX {
             return Ok(());
         }
-        let acls = self.core().metadata.acls();
+        let acls = self.node.metadata.acls();
         let host = self.caller.host();
         let begins: BTreeSet<String> = literal_prefixes(pattern).into_iter().collect();
         for begins in begins {
@@ -290,9 +290,9 @@ impl Session {
     /// # Errors
     /// See [`Session::allow`].
     pub(super) fn allow_producer(&self) -> Result<(), ApiError> {
-        let control = &self.core().access;
+        let control = &self.node.access;
         if let Some(user) = self.caller.user().filter(|_| !control.is_off()) {
-            let acls = self.core().metadata.acls();
+            let acls = self.node.metadata.acls();
             let host = self.caller.host();
             if acls.allows_any(&user.name, host, Operation::Write, AclResource::Topic) {
                 return Ok(());
@@ -319,7 +319,7 @@ impl Session {
         reference: Option<&TopicRef>,
     ) -> Result<Arc<TopicHandle>, ApiError> {
         self.allow(operation, Resource::Named(reference))?;
-        let topic = self.core().directory.resolve(reference)?;
+        let topic = self.node.directory.resolve(reference)?;
         check_internal(operation, &topic)?;
         Ok(topic)
     }
@@ -333,7 +333,7 @@ impl Session {
         operation: Operation,
         id: &[u8],
     ) -> Result<Arc<TopicHandle>, ApiError> {
-        let topic = self.core().directory.by_id_bytes(id)?;
+        let topic = self.node.directory.by_id_bytes(id)?;
         check_internal(operation, &topic)?;
         if let Err(rejected) = self.allow(operation, Resource::Topic(&topic.name)) {
             return Err(match self.may_describe_topic(&topic.name) {
@@ -354,7 +354,7 @@ impl Session {
             operation,
             Operation::Create | Operation::Delete | Operation::Alter | Operation::AlterConfigs
         );
-        if !changes || self.is_from_peer() || !self.core().access.audit.is_on() {
+        if !changes || self.is_from_peer() || !self.node.access.audit.is_on() {
             return None;
         }
         let what = match resource {
@@ -362,7 +362,7 @@ impl Session {
                 name.to_owned()
             }
             Resource::Named(reference) => {
-                let topic = self.core().directory.resolve(reference);
+                let topic = self.node.directory.resolve(reference);
                 topic.map_or_else(|_| String::new(), |topic| topic.name.clone())
             }
             Resource::Cluster | Resource::Visible => subject(request),
@@ -379,7 +379,7 @@ impl Session {
             Some(error) => ("failed", error.message.as_str()),
         };
         let entry = Entry::new(user, self.caller.source(), subject, outcome, reason);
-        self.core().access.audit.write(&entry);
+        self.node.access.audit.write(&entry);
     }
 }
 

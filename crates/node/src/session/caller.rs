@@ -6,12 +6,16 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwapOption;
 use timberline_proto::internal as pb;
 use timberline_tls::PeerCertificate;
+use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::access::{Source, User, Validity};
 use crate::activity::ClientKey;
 use crate::addresses::as_reached;
 use crate::listen::Origin;
+
+/// Maximum concurrent disk reads of one stream or connection.
+const DISK_READS_MAX: usize = 4;
 
 /// The identity and origin of a request.
 #[derive(Debug)]
@@ -34,6 +38,7 @@ pub struct Caller {
     pub(super) login: ArcSwapOption<User>,
     /// Whether a broker is acting on its own behalf, with all permissions.
     pub(super) is_broker: bool,
+    pub(super) disk_reads: Semaphore,
 }
 
 /// The kind of caller.
@@ -63,6 +68,7 @@ impl Caller {
             certificate_user: OnceLock::new(),
             login: ArcSwapOption::empty(),
             is_broker: false,
+            disk_reads: Semaphore::new(DISK_READS_MAX),
         }
     }
 

@@ -38,7 +38,7 @@ impl Session {
         self.allow(Operation::Read, Resource::Group(group))?;
         self.record_group(group);
         let _active = self.begin()?;
-        self.core().raise_level_for_groups().await;
+        self.node.controller.raise_level_for_groups().await;
         let handle = self.node.coordinators.find(group).await?.require_local()?;
         let group = Arc::from(group);
         let response = handle.call(|call| Input::Classic {

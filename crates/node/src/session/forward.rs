@@ -9,14 +9,13 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::internal as pb;
+use timberline_proto::{detail, internal as pb};
 use tokio::time::Instant;
 use tonic::Code;
 
 use super::{Call, Session};
+use crate::peer::calls::Payload;
 
 /// Timeout for a call forwarded to a leader, in addition to the call's own wait.
 pub(super) const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -43,22 +42,18 @@ pub(super) fn name_of(method: &str) -> &str {
     known.map_or(method, |(_, name)| name)
 }
 
-pub(super) fn decode<M: Message + Default>(payload: Bytes) -> Result<M, ApiError> {
-    M::decode(payload).map_err(|error| ApiError::new(Reason::MalformedMessage, error.to_string()))
-}
-
 /// The leader named in a `NOT_LEADER` error.
 pub(super) fn leader_in(error: &ApiError) -> Option<i32> {
-    let named = error.metadata.get("leader_id");
-    let named = named.filter(|_| error.reason == Some(Reason::NotLeader));
-    named?.parse().ok()
+    error
+        .detail(detail::LEADER_ID)
+        .filter(|_| error.reason == Some(Reason::NotLeader))
 }
 
 /// The coordinator named in a `NOT_COORDINATOR` error.
 fn coordinator_in(error: &ApiError) -> Option<i32> {
-    let named = error.metadata.get("coordinator_id");
-    let named = named.filter(|_| error.reason == Some(Reason::NotCoordinator));
-    named?.parse().ok()
+    error
+        .detail(detail::COORDINATOR_ID)
+        .filter(|_| error.reason == Some(Reason::NotCoordinator))
 }
 
 /// The deadline for finding a coordinator, starting now.
@@ -87,13 +82,9 @@ impl Session {
         request: &C,
         timeout: Duration,
     ) -> Result<C::Response, ApiError> {
-        let peers = self
-            .core()
-            .cluster
-            .peers()
-            .ok_or_else(|| redirect.clone())?;
+        let peers = self.node.topology.peers().ok_or_else(|| redirect.clone())?;
         let response = peers.request_within(leader, self.forward_request(request), timeout);
-        decode(
+        Payload::from_bytes(
             response
                 .await
                 .map_err(|error| match (error.reason, error.code) {
@@ -113,14 +104,14 @@ impl Session {
         request: &C,
         timeout: Duration,
     ) -> Result<C::Response, ApiError> {
-        let peers = self.core().cluster.peers().ok_or_else(|| {
+        let peers = self.node.topology.peers().ok_or_else(|| {
             ApiError::new(Reason::UnknownBroker, "no other brokers are available")
         })?;
         let mut forwarded = self.forward_request(request);
         if let Some((alias, _)) = ALIASES.iter().find(|(_, name)| *name == C::NAME) {
             forwarded.method = (*alias).to_owned();
         }
-        decode(peers.request_within(broker, forwarded, timeout).await?)
+        Payload::from_bytes(peers.request_within(broker, forwarded, timeout).await?)
     }
 
     /// Forwards a call to the controller and waits until its effect is visible locally. Retries
@@ -133,20 +124,17 @@ impl Session {
         &self,
         request: &C,
     ) -> Result<C::Response, ApiError> {
-        let core = self.core();
+        let node = &self.node;
         let deadline = Instant::now() + CONTROLLER_WAIT;
-        let mut changes = core.cluster.changes();
+        let mut changes = node.topology.changes();
         loop {
-            let error = match core
-                .forward_to_controller(self.forward_request(request))
-                .await
-            {
-                Ok(payload) => return decode(payload),
+            let error = match node.controller.forward(self.forward_request(request)).await {
+                Ok(payload) => return Payload::from_bytes(payload),
                 Err(error) => error,
             };
             // Only these errors guarantee that the call had no effect.
             let retry = matches!(error.reason, Some(Reason::NotLeader | Reason::NoLeader));
-            if !retry || core.metadata.is_controller() {
+            if !retry || node.metadata.is_controller() {
                 return Err(error);
             }
             let _ = tokio::time::timeout(CONTROLLER_RETRY_INTERVAL, changes.changed()).await;
@@ -207,7 +195,7 @@ impl Session {
         broker: i32,
         request: &C,
     ) -> Result<C::Response, ApiError> {
-        let peers = self.core().cluster.peers();
+        let peers = self.node.topology.peers();
         let peers = peers.ok_or_else(|| {
             ApiError::new(Reason::NoCoordinator, "no other brokers are available")
         })?;
@@ -216,6 +204,6 @@ impl Session {
             self.forward_request(request),
             COORDINATOR_RESPONSE_TIMEOUT,
         );
-        decode(response.await?)
+        Payload::from_bytes(response.await?)
     }
 }

@@ -4,21 +4,10 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::Hello;
 
 use super::Session;
-use crate::core::Core;
+use crate::config::BrokerConfig;
 
 /// The protocol version that this broker speaks.
 const PROTOCOL_VERSION: i32 = 1;
-
-impl Core {
-    /// This broker's hello message.
-    pub(super) fn hello(&self) -> Hello {
-        Hello {
-            software: concat!("timberline/", env!("CARGO_PKG_VERSION")).to_owned(),
-            protocol_version: PROTOCOL_VERSION,
-            rack: self.config.broker.rack.clone(),
-        }
-    }
-}
 
 impl Session {
     /// Responds to a client's hello.
@@ -35,6 +24,15 @@ impl Session {
                 ),
             ));
         }
-        Ok(self.core().hello())
+        Ok(broker_hello(&self.node.config))
+    }
+}
+
+/// This broker's hello message.
+pub(super) fn broker_hello(config: &BrokerConfig) -> Hello {
+    Hello {
+        software: concat!("timberline/", env!("CARGO_PKG_VERSION")).to_owned(),
+        protocol_version: PROTOCOL_VERSION,
+        rack: config.broker.rack.clone(),
     }
 }

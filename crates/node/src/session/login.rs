@@ -48,14 +48,14 @@ fn credential_of(stored: &ScramCredential) -> Option<Credential> {
 impl Session {
     /// Whether the caller must authenticate before making requests.
     pub fn must_log_in(&self) -> bool {
-        self.core().access.is_enforced() && self.caller.user().is_none()
+        self.node.access.is_enforced() && self.caller.user().is_none()
     }
 
     /// Whether the caller's user was deleted or its token has expired.
     pub fn login_has_expired(&self) -> bool {
-        let core = self.core();
-        let user = self.caller.user().filter(|_| core.access.is_enforced());
-        user.is_some_and(|user| user.expiry_reason(&core.metadata.acls()).is_some())
+        let node = &self.node;
+        let user = self.caller.user().filter(|_| node.access.is_enforced());
+        user.is_some_and(|user| user.expiry_reason(&node.metadata.acls()).is_some())
     }
 
     /// Audits a request that lacks the required authentication.
@@ -67,11 +67,11 @@ impl Session {
 
     /// Rejects and audits missing or malformed credentials.
     pub fn reject_login(&self, reason: &str) -> ApiError {
-        self.reject_now("", reason, self.core().access.is_enforced())
+        self.reject_now("", reason, self.node.access.is_enforced())
     }
 
     fn credentials(&self, user: &str) -> Vec<Credential> {
-        let rights = self.core().metadata.acls();
+        let rights = self.node.metadata.acls();
         let known = rights.access().users.get(user);
         let stored = known.into_iter().flat_map(|user| &user.credentials);
         stored.filter_map(credential_of).collect()
@@ -87,14 +87,14 @@ impl Session {
             let reason = "passwords are accepted over TLS only";
             return Err(self.reject_now(user, reason, required));
         }
-        let cache = &self.core().access.password_cache;
+        let cache = &self.node.access.password_cache;
         // Use the newest credential: Kafka's tools change the password for one mechanism only.
         let stored = self.credentials(user).into_iter().next_back();
         let knows = stored
             .as_ref()
             .is_some_and(|stored| cache.contains(stored, user, password));
         if !knows {
-            let permit = self.core().access.hash_permits.acquire().await;
+            let permit = self.node.access.hash_permits.acquire().await;
             let (tried, password_tried) = (stored.clone(), password.to_owned());
             let fits = blocking(move || match tried {
                 Some(stored) => stored.verify(&password_tried),
@@ -129,7 +129,7 @@ impl Session {
                 return Err(self.reject_after_delay("", &reason.to_string(), true).await);
             }
         };
-        let rights = self.core().metadata.acls();
+        let rights = self.node.metadata.acls();
         let stored = self.credentials(&first.user);
         let stored = stored
             .iter()
@@ -165,7 +165,7 @@ impl Session {
     /// # Errors
     /// `UNAUTHENTICATED`, after a delay.
     pub async fn log_in_by_token(&self, token: &str, required: bool) -> Result<i64, ApiError> {
-        let Some(tokens) = &self.core().access.tokens else {
+        let Some(tokens) = &self.node.access.tokens else {
             return Err(self.reject_now("", "token authentication is not configured", required));
         };
         if !self.caller.is_encrypted() {
@@ -194,7 +194,7 @@ impl Session {
         let before = self.caller.login.load_full();
         if before.is_some_and(|before| before.name != user.name) {
             let reason = "this connection belongs to another user; open a new one";
-            let required = self.core().access.is_enforced();
+            let required = self.node.access.is_enforced();
             return Err(self.reject_now(name, reason, required));
         }
         self.caller.login.store(Some(Arc::new(user)));
@@ -204,7 +204,7 @@ impl Session {
 
     /// Audits a successful login once per connection.
     pub fn audit_login_once(&self) {
-        let audit = &self.core().access.audit;
+        let audit = &self.node.access.audit;
         let Some(user) = self.caller.user().filter(|_| audit.is_on()) else {
             return;
         };
@@ -221,7 +221,7 @@ impl Session {
             outcome,
             reason,
         );
-        let audit = &self.core().access.audit;
+        let audit = &self.node.access.audit;
         match reason {
             "" => audit.write(&entry),
             _ => audit.record_denial(&entry),

@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::calls::describe::metadata;
 use super::{Operation, Resource, Session, blocking};
 use crate::api_errors;
+use crate::session::confirm::is_known;
 
 impl Session {
     /// Returns the local, possibly stale metadata, for clients that accept it while the cluster has
@@ -29,17 +30,17 @@ impl Session {
 
     /// The registered brokers.
     pub fn brokers(&self) -> Arc<BTreeMap<i32, Broker>> {
-        self.core().cluster.brokers()
+        self.node.topology.brokers()
     }
 
     /// Whether a broker is live.
     pub fn is_broker_live(&self, broker: i32) -> bool {
-        self.core().cluster.is_live(broker)
+        self.node.topology.is_live(broker)
     }
 
     /// This broker's ID and Kafka addresses, which may be newer than those in the metadata.
     pub fn local_broker(&self) -> (i32, &KafkaAddresses) {
-        (self.core().cluster.me(), &self.core().kafka_addresses)
+        (self.node.topology.me(), &self.node.addresses.kafka)
     }
 
     /// Resolves one of this broker's addresses for the caller. An unspecified host becomes the
@@ -50,23 +51,23 @@ impl Session {
 
     /// Subscribes to leader and broker changes.
     pub fn changes(&self) -> watch::Receiver<u64> {
-        self.core().cluster.changes()
+        self.node.topology.changes()
     }
 
     /// Looks up a topic's ID by name.
     pub fn topic_id(&self, name: &str) -> Option<Uuid> {
-        Some(self.core().directory.by_name(name)?.id)
+        Some(self.node.directory.by_name(name)?.id)
     }
 
     /// Looks up a topic's name by ID.
     pub fn topic_name(&self, id: Uuid) -> Option<String> {
-        Some(self.core().directory.by_id(id)?.name.clone())
+        Some(self.node.directory.by_id(id)?.name.clone())
     }
 
     /// The partition's leader epoch, if this broker leads it.
     pub fn leader_epoch(&self, topic: &str, partition: i32) -> Option<i32> {
         let partition = self
-            .core()
+            .node
             .directory
             .by_name(topic)?
             .local_partition(partition)?;
@@ -76,7 +77,7 @@ impl Session {
 
     /// Whether the topic's `cleanup.policy` is `compact` without `delete`.
     pub fn is_compact_only(&self, topic: &str) -> bool {
-        let table = self.core().metadata.table();
+        let table = self.node.metadata.table();
         table.topic_named(topic).is_some_and(|topic| {
             let mut settings = topic.config.iter();
             settings.any(|(name, value)| {
@@ -89,17 +90,17 @@ impl Session {
     pub fn preferred_read_replica(&self, topic: Uuid, partition: i32, rack: &str) -> Option<i32> {
         let brokers = self.brokers();
         let is_in_rack = |id: &i32| brokers.get(id).is_some_and(|broker| broker.rack == rack);
-        let me = self.core().cluster.me();
+        let me = self.node.topology.me();
         if rack.is_empty() || is_in_rack(&me) {
             return None;
         }
-        let cluster = &self.core().cluster;
+        let topology = &self.node.topology;
         let in_sync = {
-            let table = self.core().metadata.table();
+            let table = self.node.metadata.table();
             let known = table.topic(topic)?.partition(partition)?;
-            cluster.in_sync_of(topic, partition, known)
+            topology.in_sync_of(topic, partition, known)
         };
-        let live = cluster.live_brokers();
+        let live = topology.live_brokers();
         in_sync
             .into_iter()
             .find(|id| is_in_rack(id) && live.contains(id))
@@ -130,12 +131,12 @@ impl Session {
         let reference = TopicRef {
             r#ref: Some(topic_ref::Ref::Name(topic.to_owned())),
         };
-        let core = self.core();
-        if !core.knows(Some(&reference), Some(partition)) {
-            core.await_current_metadata().await?;
+        let node = &self.node;
+        if !is_known(&node.directory, Some(&reference), Some(partition)) {
+            node.controller.await_current_metadata().await?;
         }
         let topic = self.topic(Operation::Describe, Some(&reference))?;
-        let partition = core.readable(&topic, partition)?;
+        let partition = node.replicas.readable(&topic, partition)?;
         let Ok(term) = u64::try_from(epoch) else {
             return Ok(None);
         };

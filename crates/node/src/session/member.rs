@@ -160,12 +160,12 @@ impl Session {
     /// # Errors
     /// `NO_COORDINATOR` if the confirmation fails.
     async fn confirm_topics(&self, subscription: &Subscription) -> Result<(), ApiError> {
-        let core = self.core();
-        let known = |name: &Arc<str>| core.directory.by_name(name).is_some();
+        let node = &self.node;
+        let known = |name: &Arc<str>| node.directory.by_name(name).is_some();
         if subscription.topics.iter().all(known) {
             return Ok(());
         }
-        let confirmed = core.await_current_metadata().await;
+        let confirmed = node.controller.await_current_metadata().await;
         confirmed
             .map_err(|confirm_error| ApiError::new(Reason::NoCoordinator, confirm_error.message))
     }
@@ -179,7 +179,7 @@ impl Member {
             return MemberEvent::Last(go_away("the group's coordinator is moving"));
         };
         let last = matches!(message, Message::End(_));
-        match convert::message(self.session.core(), message, self.handle.term) {
+        match convert::message(&self.session.node, message, self.handle.term) {
             Some(kind) if last => MemberEvent::Last(kind),
             Some(kind) => MemberEvent::Next(kind),
             None => MemberEvent::End,

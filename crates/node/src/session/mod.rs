@@ -44,23 +44,22 @@ use timberline_proto::error::ApiError;
 use timberline_state::access::limit;
 use tonic::Code;
 
-use crate::api_errors;
+use crate::api_errors::{self, prefer_storage_error};
 use crate::config::BrokerConfig;
 use crate::connected::{self, ConnectedClient, CountedConnection};
-use crate::core::Core;
 use crate::lifecycle::{ActiveCall, Phase};
 use crate::node::Node;
 
 pub use access::{Operation, Resource};
 pub use caller::{Caller, Via};
 pub use calls::groups::commit::QueuedCommit;
-pub use confirm::Confirmation;
+pub use confirm::{MetadataRetry, Retry};
 pub use login::PendingScram;
 pub use lookup::EpochEnd;
 pub use member::{Member, MemberEvent};
 pub use overview::Overview;
 pub use produce::{ProduceMode, ReplyTo};
-pub use reader::{Cold, Isolation, Next, ReadOptions, Reader};
+pub use reader::{Isolation, Next, Prepared, ReadOptions, Reader};
 pub use timberline_state::access::Flow;
 pub use transactions::{Epochs, ProducerIdentity, TransactionEnd};
 pub use watch::Watch;
@@ -107,10 +106,6 @@ impl Session {
         }
     }
 
-    fn core(&self) -> &Arc<Core> {
-        &self.node.core
-    }
-
     fn is_from_client(&self) -> bool {
         self.caller.via == Via::Client
     }
@@ -127,22 +122,22 @@ impl Session {
 
     /// Lists a Kafka connection among the connected clients until the guard is dropped.
     pub fn count_client(&self, client: ConnectedClient) -> CountedConnection {
-        self.core().connected.count(client)
+        self.node.connected.count(client)
     }
 
     /// Whether a Kafka client with this client ID is connected.
     pub fn has_client(&self, client_id: &str) -> bool {
-        self.core().connected.has(client_id)
+        self.node.connected.has(client_id)
     }
 
     /// Charges usage to the caller's quota and returns the throttle time.
     pub fn charge_quota(&self, flow: Flow, client_id: &str, amount: usize) -> Duration {
-        let core = self.core();
-        let rights = core.metadata.acls();
+        let node = &self.node;
+        let rights = node.metadata.acls();
         let user = self.caller.user();
         let user = user.as_ref().map_or(ANONYMOUS, |user| &*user.name);
         let entity = (user, client_id);
-        let delay = core
+        let delay = node
             .access
             .throttles
             .take(rights.access(), entity, flow, amount);
@@ -173,7 +168,7 @@ impl Session {
     /// Maximum size of a fetch response for this caller: the number of bytes that its quota allows
     /// per second.
     pub fn fetch_bytes_max(&self, client_id: &str) -> usize {
-        let rights = self.core().metadata.acls();
+        let rights = self.node.metadata.acls();
         let quotas = &rights.access().quotas;
         if quotas.is_empty() {
             return usize::MAX;
@@ -200,7 +195,7 @@ impl Session {
     /// # Errors
     /// `DRAINING` if the broker is shutting down.
     pub fn begin(&self) -> Result<ActiveCall, ApiError> {
-        let lifecycle = &self.core().lifecycle;
+        let lifecycle = &self.node.lifecycle;
         if lifecycle.phase() >= Phase::Draining {
             return Err(api_errors::draining());
         }
@@ -240,7 +235,7 @@ impl Session {
         let code = result
             .as_ref()
             .map_or_else(|error| error.code, |_| Code::Ok);
-        self.core()
+        self.node
             .metrics
             .record_request(C::NAME, code, started.elapsed());
         if let Ok(response) = result {
@@ -255,17 +250,17 @@ impl Session {
         // Skip this check for forwarded calls: they cannot go elsewhere, and a controller can
         // commit without its own disk.
         if C::RUNS_ON_CONTROLLER && !self.is_from_peer() {
-            let follows = self.core().check_follows_metadata();
-            follows.map_err(|error| self.core().prefer_storage_error(error))?;
+            let follows = self.node.controller.check_follows_metadata();
+            follows.map_err(|error| prefer_storage_error(&self.node.replicas.store, error))?;
         }
-        if C::RUNS_ON_CONTROLLER && !self.is_from_peer() && !self.core().metadata.is_controller() {
+        if C::RUNS_ON_CONTROLLER && !self.is_from_peer() && !self.node.metadata.is_controller() {
             return self.forward_to_controller(&request).await;
         }
         match request.clone().execute(self).await {
             // The error is final only if the metadata is known to be current. The call had no
             // effect, so retry it.
             Err(error) if confirm::may_be_stale(&error) => {
-                match self.core().await_current_metadata().await {
+                match self.node.controller.await_current_metadata().await {
                     Ok(()) => request.execute(self).await,
                     Err(confirm_error) => Err(confirm_error),
                 }
@@ -276,27 +271,27 @@ impl Session {
 
     /// Resolves when the broker starts shutting down and streams should close.
     pub fn draining(&self) -> impl Future<Output = ()> + Send + 'static {
-        self.core().lifecycle.reached(Phase::Draining)
+        self.node.lifecycle.reached(Phase::Draining)
     }
 
     /// Records how long a produce stream was paused by backpressure.
     pub fn record_backpressure(&self, span: Duration) {
-        self.core().metrics.throttled_produce(span);
+        self.node.metrics.throttled_produce(span);
     }
 
     /// Counts a batch rejected before it reached a partition.
     pub fn count_rejection(&self, error: &ApiError) {
-        self.core().metrics.committed(error.code, Duration::ZERO);
+        self.node.metrics.committed(error.code, Duration::ZERO);
     }
 
     /// The broker's configuration.
     pub fn config(&self) -> &BrokerConfig {
-        &self.core().config
+        &self.node.config
     }
 
     /// Counts request and response bytes.
     pub fn count_bytes(&self, request: usize, response: usize) {
-        let metrics = &self.core().metrics;
+        let metrics = &self.node.metrics;
         metrics.request_bytes.inc_by(request as u64);
         metrics.response_bytes.inc_by(response as u64);
     }

@@ -31,43 +31,43 @@ impl Session {
 impl Overview {
     /// This broker's ID.
     pub fn me(&self) -> i32 {
-        self.0.core().cluster.me()
+        self.0.node.topology.me()
     }
 
     /// This broker's configuration.
     pub fn config(&self) -> &BrokerConfig {
-        &self.0.core().config
+        &self.0.node.config
     }
 
     /// The cluster ID.
     pub fn id(&self) -> &str {
-        &self.0.core().cluster_id
+        &self.0.node.cluster_id
     }
 
     /// This broker's gRPC and HTTP addresses, as HOST:PORT.
     pub fn addresses(&self) -> (&str, &str) {
-        let core = self.0.core();
-        (&core.grpc_address, &core.http_address)
+        let node = &self.0.node;
+        (&node.addresses.grpc, &node.addresses.http)
     }
 
     /// The cluster metadata. Hold the lock only briefly.
     pub fn table(&self) -> RwLockReadGuard<'_, Table> {
-        self.0.core().metadata.table()
+        self.0.node.metadata.table()
     }
 
     /// The registered brokers.
     pub fn brokers(&self) -> Arc<BTreeMap<i32, Broker>> {
-        self.0.core().cluster.brokers()
+        self.0.node.topology.brokers()
     }
 
     /// Brokers that are connected, this one included.
     pub fn live_brokers(&self) -> BTreeSet<i32> {
-        self.0.core().cluster.live_brokers()
+        self.0.node.topology.live_brokers()
     }
 
     /// Partition leaders and in-sync replicas.
     pub fn leadership(&self) -> &dyn Leadership {
-        &*self.0.core().cluster
+        &*self.0.node.topology
     }
 
     /// The leader of a partition.
@@ -75,7 +75,7 @@ impl Overview {
     /// # Errors
     /// `NO_LEADER`.
     pub fn leader_of(&self, topic: Uuid, partition: i32) -> Result<i32, ApiError> {
-        let cluster = &self.0.core().cluster;
+        let cluster = &self.0.node.topology;
         let leader = cluster.leader_of(topic, partition);
         let (_, broker) = leader.ok_or_else(|| cluster.not_leader(topic, partition, None))?;
         Ok(broker)
@@ -83,17 +83,17 @@ impl Overview {
 
     /// Subscribes to leader and broker changes.
     pub fn changes(&self) -> watch::Receiver<u64> {
-        self.0.core().cluster.changes()
+        self.0.node.topology.changes()
     }
 
     /// Subscribes to new events on this broker.
     pub fn events(&self) -> watch::Receiver<u64> {
-        self.0.core().cluster.events().newest()
+        self.0.node.topology.events().newest()
     }
 
     /// Fetches partitions' start and end offsets from their leaders.
     pub async fn positions(&self, queries: &[PositionQuery]) -> Vec<Result<Position, ApiError>> {
-        positions::fetch_positions(self.0.core(), queries).await
+        positions::fetch_positions(&self.0.node.replicas, queries).await
     }
 
     /// As [`Session::call`].

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_record::{Batch, TimestampType};
+use timberline_record::{Batch, Limits, TimestampType};
 use timberline_replica::WriteOptions;
 use timberline_state::topic::config::TopicConfig;
 use tokio::sync::oneshot;
@@ -12,7 +12,8 @@ use tokio::sync::oneshot;
 use super::{Operation, Session};
 use crate::ack::{AckSink, Ticket};
 use crate::api_errors;
-use crate::core::Core;
+use crate::config::BrokerConfig;
+use crate::node::Node;
 use crate::partition::{Outcome, Partition, TopicHandle};
 use crate::shard::Work;
 use crate::trace::Arrived;
@@ -65,7 +66,7 @@ impl Session {
     /// # Errors
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `OVERLOADED`; for an
     /// invalid batch, `RECORD_TOO_LARGE`, `CORRUPT_BATCH`, `INVALID_ARGUMENT` or `NOT_SUPPORTED`.
-    /// See [`Session::confirm_if_stale`].
+    /// See [`crate::MetadataRetry`].
     pub fn produce(
         &self,
         topic_id: &[u8],
@@ -74,11 +75,11 @@ impl Session {
         mode: ProduceMode,
         reply_to: ReplyTo<'_>,
     ) -> Result<(), ApiError> {
-        let core = self.core();
-        let arrived = core.tracing.arrived();
+        let node = &self.node;
+        let arrived = node.tracing.arrived();
         let topic = self.topic_by_id(Operation::Write, topic_id)?;
         let partition = match (
-            core.led_partition(&topic, partition),
+            node.replicas.led_partition(&topic, partition),
             topic.local_partition(partition),
         ) {
             // Let the shard decide: it learns of leadership first, and remembers rejected batches.
@@ -89,109 +90,8 @@ impl Session {
             }
             (led, _) => led?,
         };
-        let batch = core.check_batch(&topic.config.load(), batch, mode)?;
-        core.submit(arrived, &topic, &partition, (batch, mode), reply_to)
-    }
-}
-
-impl Core {
-    /// Submits a validated batch to its shard.
-    ///
-    /// # Errors
-    /// `OVERLOADED`.
-    pub(super) fn submit(
-        &self,
-        arrived: Arrived,
-        topic: &TopicHandle,
-        partition: &Arc<Partition>,
-        (batch, mode): (Batch, ProduceMode),
-        reply_to: ReplyTo<'_>,
-    ) -> Result<(), ApiError> {
-        let bytes = batch.bytes().len() as u64;
-        let permit = self.budget.reserve(partition, bytes)?;
-        let trace = self
-            .tracing
-            .begin(arrived, &topic.name, partition.number, &batch);
-        let records = u64::from(batch.header().record_count.unsigned_abs());
-        let ticket = match reply_to {
-            ReplyTo::Stream(sink, number) => {
-                Ticket::for_stream(sink, number, permit, bytes, records)
-            }
-            ReplyTo::Call(sender) => Ticket::for_call(sender, permit, bytes, records),
-        };
-        self.shards.submit(
-            partition.replica,
-            Work::Batch {
-                batch,
-                rules: WriteOptions {
-                    log_append_time: topic.config.load().log_append_time,
-                    pipelined: mode == ProduceMode::Pipelined || mode.transaction().is_some(),
-                    sequences_span_transactions: matches!(mode, ProduceMode::InTransactionV1(_)),
-                    preserve_offset: mode == ProduceMode::AtOriginalOffset,
-                    registered: mode.transaction(),
-                },
-                ticket: ticket.traced(trace),
-            },
-        );
-        Ok(())
-    }
-
-    /// Parses and checks a client's batch.
-    pub(super) fn check_batch(
-        &self,
-        config: &TopicConfig,
-        bytes: Bytes,
-        mode: ProduceMode,
-    ) -> Result<Batch, ApiError> {
-        let limit = config.max_message_bytes;
-        if bytes.len() > limit {
-            return Err(too_large(bytes.len(), limit));
-        }
-        let batch = Batch::parse(bytes).map_err(|error| api_errors::from_record(&error))?;
-        let header = *batch.header();
-        if header.is_control() {
-            return Err(ApiError::invalid(
-                "batch",
-                "only the broker can write control batches",
-            ));
-        }
-        if header.is_transactional() && mode.transaction().is_none() {
-            let reason = "a transactional batch requires a transactional id";
-            return Err(ApiError::invalid("batch", reason));
-        }
-        if header.timestamp_type() == TimestampType::LogAppendTime {
-            return Err(ApiError::invalid(
-                "batch",
-                "a producer's batch must use create time; log append time is a topic setting",
-            ));
-        }
-        let is_copy = mode == ProduceMode::AtOriginalOffset;
-        if is_copy && header.producer().is_some() {
-            return Err(ApiError::invalid(
-                "batch",
-                "a copied batch must have no producer id",
-            ));
-        }
-        let inspect = if is_copy {
-            Batch::inspect_sparse
-        } else {
-            Batch::inspect
-        };
-        let found = inspect(&batch, &self.batch_limits(config))
-            .map_err(|error| api_errors::from_record(&error))?;
-        // A batch copied from another log keeps all its records, even those without a key.
-        if found.null_keys > 0 && !is_copy && self.compaction_policy(config).is_some() {
-            return Err(api_errors::without_key());
-        }
-        if found.max_timestamp == header.max_timestamp {
-            return Ok(batch);
-        }
-        // Correct the maximum timestamp, as Kafka does: the time index must not trust the
-        // producer's value.
-        let corrected = batch.with_max_timestamp(found.max_timestamp);
-        batch
-            .with_header(corrected)
-            .map_err(|error| api_errors::from_record(&error))
+        let batch = check_batch(node, &topic.config.load(), batch, mode)?;
+        submit(node, arrived, &topic, &partition, (batch, mode), reply_to)
     }
 }
 
@@ -203,4 +103,110 @@ pub(super) fn too_large(bytes: usize, limit: usize) -> ApiError {
     )
     .with("max_message_bytes", limit)
     .with_field("batch")
+}
+
+/// Submits a validated batch to its shard.
+///
+/// # Errors
+/// `OVERLOADED`.
+pub(super) fn submit(
+    node: &Node,
+    arrived: Arrived,
+    topic: &TopicHandle,
+    partition: &Arc<Partition>,
+    (batch, mode): (Batch, ProduceMode),
+    reply_to: ReplyTo<'_>,
+) -> Result<(), ApiError> {
+    let bytes = batch.bytes().len() as u64;
+    let permit = node.budget.reserve(partition, bytes)?;
+    let trace = node
+        .tracing
+        .begin(arrived, &topic.name, partition.number, &batch);
+    let records = u64::from(batch.header().record_count.unsigned_abs());
+    let ticket = match reply_to {
+        ReplyTo::Stream(sink, number) => Ticket::for_stream(sink, number, permit, bytes, records),
+        ReplyTo::Call(sender) => Ticket::for_call(sender, permit, bytes, records),
+    };
+    node.replicas.shards.submit(
+        partition.replica,
+        Work::Batch {
+            batch,
+            rules: WriteOptions {
+                log_append_time: topic.config.load().log_append_time,
+                pipelined: mode == ProduceMode::Pipelined || mode.transaction().is_some(),
+                sequences_span_transactions: matches!(mode, ProduceMode::InTransactionV1(_)),
+                preserve_offset: mode == ProduceMode::AtOriginalOffset,
+                registered: mode.transaction(),
+            },
+            ticket: ticket.traced(trace),
+        },
+    );
+    Ok(())
+}
+
+/// Parses and checks a client's batch.
+pub(super) fn check_batch(
+    node: &Node,
+    config: &TopicConfig,
+    bytes: Bytes,
+    mode: ProduceMode,
+) -> Result<Batch, ApiError> {
+    let limit = config.max_message_bytes;
+    if bytes.len() > limit {
+        return Err(too_large(bytes.len(), limit));
+    }
+    let batch = Batch::parse(bytes).map_err(|error| api_errors::from_record(&error))?;
+    let header = *batch.header();
+    if header.is_control() {
+        return Err(ApiError::invalid(
+            "batch",
+            "only the broker can write control batches",
+        ));
+    }
+    if header.is_transactional() && mode.transaction().is_none() {
+        let reason = "a transactional batch requires a transactional id";
+        return Err(ApiError::invalid("batch", reason));
+    }
+    if header.timestamp_type() == TimestampType::LogAppendTime {
+        return Err(ApiError::invalid(
+            "batch",
+            "a producer's batch must use create time; log append time is a topic setting",
+        ));
+    }
+    let is_copy = mode == ProduceMode::AtOriginalOffset;
+    if is_copy && header.producer().is_some() {
+        return Err(ApiError::invalid(
+            "batch",
+            "a copied batch must have no producer id",
+        ));
+    }
+    let inspect = if is_copy {
+        Batch::inspect_sparse
+    } else {
+        Batch::inspect
+    };
+    let found = inspect(&batch, &batch_limits(&node.config, config))
+        .map_err(|error| api_errors::from_record(&error))?;
+    // A batch copied from another log keeps all its records, even those without a key.
+    if found.null_keys > 0 && !is_copy && node.replicas.compaction_policy(config).is_some() {
+        return Err(api_errors::without_key());
+    }
+    if found.max_timestamp == header.max_timestamp {
+        return Ok(batch);
+    }
+    // Correct the maximum timestamp, as Kafka does: the time index must not trust the
+    // producer's value.
+    let corrected = batch.with_max_timestamp(found.max_timestamp);
+    batch
+        .with_header(corrected)
+        .map_err(|error| api_errors::from_record(&error))
+}
+
+/// The bounds on a batch for this topic.
+pub(crate) fn batch_limits(config: &BrokerConfig, topic: &TopicConfig) -> Limits {
+    Limits {
+        max_batch_bytes: topic.max_message_bytes,
+        max_decompressed_bytes: config.limits.decompressed_bytes_max.as_usize(),
+        ..Limits::default()
+    }
 }

@@ -53,12 +53,12 @@ const COORDINATOR_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 impl Session {
     /// Whether the feature level enables transactions, which implies that all brokers support them.
     pub fn has_transactions(&self) -> bool {
-        self.core().metadata.table().feature_level() >= TRANSACTIONS_LEVEL
+        self.node.metadata.table().feature_level() >= TRANSACTIONS_LEVEL
     }
 
     /// Whether all brokers support [`Epochs::PerTransaction`].
     pub fn supports_per_transaction_epochs(&self) -> bool {
-        self.core().cluster.supports_transaction_epochs()
+        self.node.topology.supports_transaction_epochs()
     }
 
     /// The broker that coordinates a transactional ID.
@@ -119,10 +119,10 @@ impl Session {
         partitions: &[(&str, i32)],
     ) -> Result<Vec<Result<(), ApiError>>, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
-        let core = self.core();
+        let node = &self.node;
         let resolve = |(name, number): &(&str, i32)| {
             self.allow(Operation::Write, Resource::Topic(name))?;
-            let topic = core.directory.by_name(name).ok_or_else(|| {
+            let topic = node.directory.by_name(name).ok_or_else(|| {
                 ApiError::new(Reason::UnknownTopic, format!("there is no topic `{name}`"))
             })?;
             topic.check_number(*number)?;
@@ -131,7 +131,7 @@ impl Session {
         let mut found: Vec<Result<Participant, ApiError>> =
             partitions.iter().map(resolve).collect();
         let mut errors = found.iter().filter_map(|result| result.as_ref().err());
-        if let Some(confirm) = errors.find_map(|error| self.confirm_if_stale(error)) {
+        if let Some(confirm) = errors.find_map(|error| self.retry_if_stale(error, |_| Ok(()))) {
             confirm.await?;
             found = partitions.iter().map(resolve).collect();
         }
@@ -290,7 +290,7 @@ impl Session {
         let topic = self.topic_named(Operation::Read, topic)?;
         let hosted = match topic.local_partition(partition) {
             Some(hosted) => hosted,
-            None => self.core().led_partition(&topic, partition)?,
+            None => self.node.replicas.led_partition(&topic, partition)?,
         };
         Ok(hosted.log.producers())
     }
@@ -315,7 +315,7 @@ impl Session {
     ) -> Result<(), ApiError> {
         self.allow(Operation::Alter, Resource::Cluster)?;
         let topic = self.topic_named(Operation::Describe, topic)?;
-        let partition = self.core().led_partition(&topic, partition)?;
+        let partition = self.node.replicas.led_partition(&topic, partition)?;
         let mut known = partition.log.producers().into_iter();
         let is_open = |entry: &ProducerView| entry.id == producer && entry.open_since.is_some();
         let Some(open) = known.find(is_open) else {
@@ -377,7 +377,7 @@ impl Session {
             let (topic, partition) = match part {
                 Participant::Offsets(partition) => (Some(GROUPS.to_owned()), *partition),
                 Participant::Records(topic, partition) => {
-                    let topic = self.core().directory.by_id(*topic);
+                    let topic = self.node.directory.by_id(*topic);
                     let topic = topic.filter(|topic| self.may_describe_topic(&topic.name));
                     (topic.map(|topic| topic.name.to_string()), *partition)
                 }
@@ -444,7 +444,7 @@ impl Session {
         batch: &BatchHeader,
     ) -> Result<Option<i32>, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
-        let hosted = self.core().cluster.hosted(topic, partition);
+        let hosted = self.node.topology.hosted(topic, partition);
         let Some(hosted) = hosted.filter(|hosted| hosted.leader_state().is_local) else {
             // Only the partition's leader queries the coordinator.
             return Ok(Some(0));

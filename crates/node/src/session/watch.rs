@@ -33,13 +33,13 @@ impl Session {
         let active = self.begin()?;
         self.allow(Operation::Describe, Resource::Visible)?;
         check_count(&request.topics)?;
-        let mut revisions = self.core().metadata.revisions();
+        let mut revisions = self.node.metadata.revisions();
         revisions.mark_changed();
         Ok(Watch {
             session: self.clone(),
             request,
             revisions,
-            changes: self.core().cluster.changes(),
+            changes: self.node.topology.changes(),
             last_sent: None,
             _active: active,
         })
@@ -53,12 +53,12 @@ impl Watch {
     /// The response is too large, or the metadata cannot be confirmed to be current. An error ends
     /// the watch.
     pub async fn next(&mut self) -> Option<Result<WatchMetadataResponse, ApiError>> {
-        let core = self.session.core();
+        let node = &self.session.node;
         loop {
             tokio::select! {
                 changed = self.revisions.changed() => changed.ok()?,
                 changed = self.changes.changed() => changed.ok()?,
-                () = core.lifecycle.reached(Phase::Draining) => return None,
+                () = node.lifecycle.reached(Phase::Draining) => return None,
             }
             if self.last_sent.is_some() {
                 tokio::time::sleep(RESPONSE_INTERVAL_MIN).await;
@@ -66,10 +66,10 @@ impl Watch {
             let revision = *self.revisions.borrow_and_update();
             self.changes.mark_unchanged();
             let topics = &self.request.topics;
-            let known = !topics.is_empty() && describe::all_known(core, topics, 0);
+            let known = !topics.is_empty() && describe::all_known(&node.directory, topics, 0);
             let certain = match known {
                 true => Ok(()),
-                false => core.await_current_metadata().await,
+                false => node.controller.await_current_metadata().await,
             };
             let metadata =
                 match certain.and_then(|()| describe::metadata(&self.session, topics, false)) {

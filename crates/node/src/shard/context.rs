@@ -19,7 +19,7 @@ use crate::clock::Clock;
 use crate::cluster::terms::confirm_leadership;
 use crate::cluster::transfer::Pull;
 use crate::events::Kind;
-use crate::leadership::{Cluster, Confirmed};
+use crate::leadership::{Confirmed, Topology};
 use crate::metrics::Metrics;
 use crate::partition::{Outcome, Partition};
 
@@ -41,7 +41,7 @@ pub(super) enum Waiter {
 pub(super) struct ShardContext {
     pub(super) number: u16,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) cluster: Arc<Cluster>,
+    pub(super) topology: Arc<Topology>,
     pub(super) clock: Arc<Clock>,
     pub(super) inbox: Arc<Inbox>,
     /// The runtime for asynchronous and blocking work.
@@ -62,15 +62,15 @@ impl ShardContext {
     /// hung may have missed writes. The batch keeps its in-flight permit meanwhile.
     fn respond_if_leader(&self, hosted: &Hosted, waiter: Waiter, cause: Rejection) {
         let partition = Arc::clone(&hosted.partition);
-        let (cluster, metrics) = (Arc::clone(&self.cluster), Arc::clone(&self.metrics));
+        let (topology, metrics) = (Arc::clone(&self.topology), Arc::clone(&self.metrics));
         self.runtime.spawn(async move {
-            let confirmed = confirm_leadership(&cluster, std::slice::from_ref(&partition)).await;
+            let confirmed = confirm_leadership(&topology, std::slice::from_ref(&partition)).await;
             let cause = match confirmed == [true] {
                 true => cause,
                 false => Rejection::NotLeader(partition.leader_state()),
             };
             let mut wakes = Wakes::default();
-            let outcome = Err(Box::new(rejection_error(&cluster, &partition, cause)));
+            let outcome = Err(Box::new(rejection_error(&topology, &partition, cause)));
             complete(waiter, outcome, &metrics, &mut wakes);
             wakes.wake();
         });
@@ -99,7 +99,7 @@ impl Host for ShardContext {
     }
 
     fn is_current(&self) -> bool {
-        self.may_vote && self.cluster.freshness().is_current() && !self.cluster.is_leaving()
+        self.may_vote && self.topology.freshness().is_current() && !self.topology.is_leaving()
     }
 
     fn confirmed(&self) -> Option<u64> {
@@ -119,11 +119,11 @@ impl Host for ShardContext {
 
     fn respond(&mut self, hosted: &Hosted, waiter: Waiter, outcome: Result<Acked, Rejection>) {
         let outcome = match outcome {
-            Err(cause @ Rejection::Sequence(..)) if self.cluster.peers().is_some() => {
+            Err(cause @ Rejection::Sequence(..)) if self.topology.peers().is_some() => {
                 return self.respond_if_leader(hosted, waiter, cause);
             }
             Err(cause) => Err(Box::new(rejection_error(
-                &self.cluster,
+                &self.topology,
                 &hosted.partition,
                 cause,
             ))),
@@ -160,7 +160,7 @@ impl Host for ShardContext {
         // Do not record leadership for a deleted topic.
         if hosted.partition.check_open().is_ok() {
             let update = self
-                .cluster
+                .topology
                 .record_leadership(&hosted.partition, leadership);
             self.leaderships.extend(update);
         }
@@ -178,18 +178,18 @@ impl Host for ShardContext {
         let kind = match partition.replica == timberline_replica::METADATA_REPLICA {
             true => Kind::MetadataLeaderElected { election },
             false => Kind::LeaderElected {
-                topic: self.cluster.topic_name(partition.topic),
+                topic: self.topology.topic_name(partition.topic),
                 partition: partition.number,
                 election,
             },
         };
-        self.cluster.events().record(kind);
+        self.topology.events().record(kind);
     }
 
     fn pull(&mut self, offered: OfferedSnapshot) {
         let (replica, from, term) = (offered.log.spec().replica, offered.from, offered.term);
         let pull = Pull {
-            cluster: Arc::clone(&self.cluster),
+            topology: Arc::clone(&self.topology),
             log: offered.log,
             broker: offered.broker,
             from,
@@ -236,11 +236,11 @@ impl Host for ShardContext {
             Fault::Roll(error) => tracing::warn!(%replica, %error, "rolling a segment by age"),
             Fault::Reopen(error) => tracing::error!(%replica, %error, "reopening the Raft group"),
             Fault::Compact(why) => {
-                let error = rejection_error(&self.cluster, &hosted.partition, why);
+                let error = rejection_error(&self.topology, &hosted.partition, why);
                 tracing::warn!(%replica, %error, "compaction was not proposed");
             }
             Fault::Retain(why) => {
-                let error = rejection_error(&self.cluster, &hosted.partition, why);
+                let error = rejection_error(&self.topology, &hosted.partition, why);
                 tracing::warn!(%replica, %error, "retention");
             }
         }

@@ -1,5 +1,7 @@
 //! Tests the order in which an inbox delivers work.
 
+use std::time::Instant;
+
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use timberline_consensus::{Append, Body, Envelope};
@@ -7,6 +9,7 @@ use timberline_storage::Marker;
 use tokio::sync::oneshot;
 
 use super::*;
+use crate::shard::inbox::Burst;
 use crate::shard::large::{LARGE_BYTES, PORTION_BYTES};
 
 /// A test work item, identified by a number stored in its broker, node or producer ID.

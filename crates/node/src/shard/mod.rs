@@ -24,8 +24,8 @@ use tokio::sync::oneshot;
 
 use crate::ack::{Ticket, Wakes};
 use crate::clock::Clock;
-use crate::leadership::Cluster;
 use crate::leadership::Confirmed;
+use crate::leadership::Topology;
 use crate::metrics::Metrics;
 use crate::partition::Outcome;
 use crate::partition::Partition;
@@ -168,7 +168,7 @@ impl Shards {
         count: usize,
         timing: Timing,
         metrics: &Arc<Metrics>,
-        cluster: &Arc<Cluster>,
+        topology: &Arc<Topology>,
         clock: &Arc<Clock>,
         runtime: &tokio::runtime::Handle,
     ) -> std::io::Result<Arc<Shards>> {
@@ -180,7 +180,7 @@ impl Shards {
             let outside = ShardContext {
                 number: number as u16,
                 metrics: Arc::clone(metrics),
-                cluster: Arc::clone(cluster),
+                topology: Arc::clone(topology),
                 clock: Arc::clone(clock),
                 inbox,
                 runtime: runtime.clone(),
@@ -189,7 +189,7 @@ impl Shards {
                 wakes: Wakes::default(),
                 leaderships: Vec::new(),
             };
-            let settings = Settings::new(cluster.me(), timing);
+            let settings = Settings::new(topology.me(), timing);
             threads.push(
                 std::thread::Builder::new()
                     .name(format!("shard-{number}"))

@@ -7,15 +7,16 @@ use timberline_replica::{Rejection, TransactionFault};
 use timberline_storage::{Error as StorageError, SequenceCheck};
 
 use crate::api_errors;
-use crate::leadership::Cluster;
+use crate::leadership::Topology;
 use crate::partition::Partition;
 
 pub(super) fn rejection_error(
-    cluster: &Cluster,
+    topology: &Topology,
     partition: &Partition,
     cause: Rejection,
 ) -> ApiError {
-    let not_leader = |leadership| cluster.not_leader(partition.topic, partition.number, leadership);
+    let not_leader =
+        |leadership| topology.not_leader(partition.topic, partition.number, leadership);
     match cause {
         Rejection::NotLeader(leadership) => not_leader(Some(leadership)),
         Rejection::Sequence(header, check) => sequence_error(&header, check),

@@ -88,9 +88,9 @@ impl Shard {
     }
 
     fn send(&mut self) {
-        let (cluster, number) = (Arc::clone(&self.context.cluster), self.context.number);
+        let (topology, number) = (Arc::clone(&self.context.topology), self.context.number);
         for broker in self.replicas.brokers_with_backlog() {
-            cluster.send_entries(broker, number, |capacity| {
+            topology.send_entries(broker, number, |capacity| {
                 let entries = self
                     .replicas
                     .take_entries(broker, capacity, &mut self.context);
@@ -98,12 +98,12 @@ impl Shard {
             });
         }
         for (broker, messages) in self.replicas.take_messages() {
-            cluster.send(broker, messages);
+            topology.send(broker, messages);
         }
         if self.replicas.take_heartbeat() {
-            cluster.shard_heartbeat(number);
+            topology.shard_heartbeat(number);
         }
-        cluster.announce(std::mem::take(&mut self.context.leaderships));
+        topology.announce(std::mem::take(&mut self.context.leaderships));
     }
 
     /// Sends the response, unless the replica is not on this shard.
@@ -117,7 +117,7 @@ impl Shard {
         if let (Some(replica), Some(response), Some(reply)) = (replica, response, reply) {
             let partition = &replica.partition().partition;
             let response =
-                response.map_err(|cause| rejection_error(&self.context.cluster, partition, cause));
+                response.map_err(|cause| rejection_error(&self.context.topology, partition, cause));
             let _ = reply.send(response);
         }
     }

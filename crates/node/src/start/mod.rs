@@ -14,27 +14,25 @@ use std::sync::Arc;
 use std::thread::JoinHandle as Thread;
 use std::time::{Duration, Instant};
 
-pub use self::descriptors::Descriptors;
-
 use futures::future::BoxFuture;
 use timberline_state::metadata::table::KafkaAddresses;
-use timberline_storage::Running;
 use timberline_storage::disk::Disk;
+use timberline_storage::{Running, Store};
 use timberline_tls::{Accepts, BrokerTls, Purpose};
 use tokio::task::JoinHandle;
 
-use crate::Error;
-use crate::addresses::OwnHost;
+use crate::addresses::{Addresses, OwnHost};
 use crate::cluster::compaction;
 use crate::config::{BrokerConfig, TlsUse};
-use crate::core::Core;
 use crate::lifecycle::{Lifecycle, Phase};
 use crate::listen::Listener;
-use crate::live;
 use crate::metadata::committed::Committed;
 use crate::metrics::Metrics;
 use crate::node::{DISK_IS_FULL, Node};
 use crate::peer::PEER_CONNECTIONS_MAX;
+use crate::{Error, live};
+
+pub use self::descriptors::Descriptors;
 
 /// How long each retention pass waits for confirmation that the metadata is current.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
@@ -63,15 +61,6 @@ pub struct Start {
     pub metrics: Arc<Metrics>,
     /// When startup began.
     pub started: Instant,
-}
-
-/// The advertised addresses.
-#[derive(Clone)]
-struct Addresses {
-    grpc: String,
-    peer: String,
-    http: String,
-    kafka: KafkaAddresses,
 }
 
 /// A node and its threads and tasks, in shutdown order.
@@ -121,8 +110,8 @@ impl RunningNode {
             kafka: start.kafka_addresses.clone(),
         };
         let mut running = recovery::run(start, addresses, listener).await?;
-        let core = Arc::clone(&running.node.core);
-        let brokers = core.metadata.table().brokers().len();
+        let node = Arc::clone(&running.node);
+        let brokers = node.metadata.table().brokers().len();
         if !in_cluster && brokers > 1 {
             tracing::error!(
                 brokers,
@@ -130,9 +119,12 @@ impl RunningNode {
             );
         }
         running.tasks.extend([
-            tokio::spawn(housekeep(Arc::clone(&core))),
-            tokio::spawn(live::watch(Arc::clone(&core))),
-            tokio::spawn(watch_directory(core)),
+            tokio::spawn(housekeep(Arc::clone(&node))),
+            tokio::spawn(live::watch(
+                Arc::clone(&node.replicas),
+                Arc::clone(&node.lifecycle),
+            )),
+            tokio::spawn(watch_directory(node)),
         ]);
         Ok(running)
     }
@@ -158,50 +150,50 @@ pub fn listener_tls(
 }
 
 /// Periodically checks that the data directory has not been deleted, and updates the warnings.
-async fn watch_directory(core: Arc<Core>) {
-    let draining = core.lifecycle.reached(Phase::Draining);
+async fn watch_directory(node: Arc<Node>) {
+    let draining = node.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
     loop {
         tokio::select! {
             () = tokio::time::sleep(DIRECTORY_CHECK_INTERVAL) => {}
             () = &mut draining => return,
         }
-        let store = core.store.clone();
+        let store = node.replicas.store.clone();
         let _ = tokio::task::spawn_blocking(move || store.check_directory()).await;
-        warn::update(&core);
+        warn::update(&node.replicas, &node.config, &node.lifecycle);
     }
 }
 
 /// Runs housekeeping for all partitions and their shared disk on one timer. Retention and
 /// compaction depend on topic configurations, so nothing is deleted unless those are confirmed to
 /// be current.
-async fn housekeep(core: Arc<Core>) {
-    let interval = core.config.log.housekeeping_interval.duration();
+async fn housekeep(node: Arc<Node>) {
+    let interval = node.config.log.housekeeping_interval.duration();
     let mut is_full = false;
     let mut compaction = compaction::CompactionPasses::default();
-    let draining = core.lifecycle.reached(Phase::Draining);
+    let draining = node.lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
     loop {
-        is_full = check_disk(&core, is_full).await;
+        is_full = check_disk(&node.replicas.store, is_full).await;
         tokio::select! {
             () = tokio::time::sleep(interval) => {}
             () = &mut draining => return,
         }
-        let confirmed = core.confirm(CONFIRM_WAIT).await;
+        let confirmed = node.controller.confirm(CONFIRM_WAIT).await;
         if let Err(error) = &confirmed {
             tracing::warn!(%error, "retention is postponed until the metadata is confirmed");
         }
         let is_confirmed = confirmed.is_ok();
-        core.shards.housekeep(confirmed.ok());
+        node.replicas.shards.housekeep(confirmed.ok());
         if is_confirmed {
-            compaction.run(&core).await;
+            compaction.run(&node.replicas).await;
         }
     }
 }
 
 /// Returns whether the disk is full and logs any change.
-async fn check_disk(core: &Core, was_full: bool) -> bool {
-    let store = core.store.clone();
+async fn check_disk(store: &Store, was_full: bool) -> bool {
+    let store = store.clone();
     let check = move || {
         store.refill_spare();
         store.is_full()

@@ -2,33 +2,35 @@
 //! replicas.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::thread::JoinHandle as Thread;
 use std::time::{Duration, Instant};
 
 use timberline_consensus::{ConfigEntry, Member, Timing};
 use timberline_proto::internal::{self as pb};
+use timberline_state::metadata::plan::Bounds;
+use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, id_bytes};
 use timberline_storage::disk::Disk;
 use timberline_storage::{Opened, RaftLog, Running, Store, StoreOptions};
 use timberline_tls::BrokerTls;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use super::Descriptors;
 use super::identity::{check_identity, directory_of, known_cluster};
-use super::{Addresses, RunningNode, Start};
+use super::{Descriptors, RunningNode, Start};
 use crate::Error;
 use crate::access::AccessControl;
+use crate::activity::ClientActivity;
+use crate::addresses::Addresses;
 use crate::clock::Clock;
 use crate::cluster::bootstrap::{self, Discovery};
+use crate::cluster::controller::Controller;
 use crate::cluster::identity::{DirectoryHistory, Identity, OwnCluster};
+use crate::cluster::rollback::BootCheck;
 use crate::cluster::transfer::OutgoingSnapshots;
 use crate::cluster::{clocks, control, repair};
 use crate::config::BrokerConfig;
-use crate::coordinators;
-use crate::core::{Core, FORWARDED_POLLS_MAX};
-use crate::damage::Damage;
-use crate::leadership::Cluster;
+use crate::coordinators::{self, Coordinators};
+use crate::leadership::Topology;
 use crate::lifecycle::Lifecycle;
 use crate::listen::Listener;
 use crate::metadata::backend::{Backend, Joining, ReplicaHost};
@@ -36,17 +38,18 @@ use crate::metadata::committed::Committed;
 use crate::metadata::frontend::Frontend;
 use crate::metadata::group::{bootstrap_group, metadata_log_config, metadata_spec};
 use crate::metrics::Metrics;
-use crate::node::Node;
+use crate::node::{FORWARDED_POLLS_MAX, Node};
+use crate::pages::Pages;
 use crate::partition::{
     Budget, Directory, METADATA_REPLICA, Partition, cluster_id, metadata_node, metadata_node_of,
 };
 use crate::peer::{PeerHandler, PeerIdentity, Peers, VERSION_MAX};
 use crate::reception::Reception;
+use crate::replicas::LocalReplicas;
 use crate::shard::{Shards, TICK, shard_count};
+use crate::state_machines::Host;
 use crate::trace::Tracing;
-use crate::transactions;
-use timberline_state::metadata::plan::Bounds;
-use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, id_bytes};
+use crate::transactions::{self, Transactions};
 
 /// Disk space reserved so that topics can be deleted when the disk is full.
 const SPARE_BYTES: u64 = 4 << 20;
@@ -68,7 +71,7 @@ struct BaseComponents {
     addresses: Addresses,
     store: Store,
     directory: Arc<Directory>,
-    cluster: Arc<Cluster>,
+    topology: Arc<Topology>,
     identity: Arc<Identity>,
     reception: Arc<Reception>,
     shards: Arc<Shards>,
@@ -103,7 +106,7 @@ pub(super) async fn run(
         &lifecycle,
     )?;
     let mut tasks = Vec::new();
-    if let (Some(peers), Some(listener)) = (basis.cluster.peers(), peer_listener) {
+    if let (Some(peers), Some(listener)) = (basis.topology.peers(), peer_listener) {
         peers.start(Arc::clone(&basis.reception) as Arc<dyn PeerHandler>);
         let serving = peers
             .serve(listener)
@@ -122,21 +125,25 @@ pub(super) async fn run(
             return Err(error);
         }
     };
-    let core = basis.core(&committed, log, started, &metrics, &lifecycle)?;
-    let node = Node::new(Arc::clone(&core));
+    let node = basis.assemble(&committed, log, started, &metrics, &lifecycle)?;
+
     basis.reception.set_node(&node);
     let identity = Arc::clone(&basis.identity);
-    tasks.push(tokio::spawn(Arc::clone(&core.cluster).run_gossip()));
-    if let Some(peers) = core.cluster.peers() {
-        let interval = TICK * timing(&core.config).heartbeat_ticks as u32;
-        let store = core.store.clone();
+    tasks.push(tokio::spawn(Arc::clone(&node.topology).run_gossip()));
+    if let Some(peers) = node.topology.peers() {
+        let interval = TICK * timing(&node.config).heartbeat_ticks as u32;
+        let store = node.replicas.store.clone();
         let beating = peers
             .clone()
             .send_heartbeats(interval, move || store.synced_group_commit());
         tasks.push(tokio::spawn(beating));
     }
-    tasks.push(tokio::spawn(Arc::clone(&core).keep_current()));
-    tasks.push(tokio::spawn(clocks::run(Arc::clone(&core))));
+    tasks.push(tokio::spawn(Arc::clone(&node.controller).keep_current()));
+    tasks.push(tokio::spawn(clocks::run(
+        Arc::clone(&node.replicas),
+        Arc::clone(&node.config),
+        Arc::clone(&node.lifecycle),
+    )));
     tasks.push(tokio::spawn(coordinators::run(Arc::clone(
         &node.coordinators,
     ))));
@@ -147,20 +154,30 @@ pub(super) async fn run(
         &node.transactions,
     ))));
     tasks.push(tokio::spawn(Arc::clone(&node.pages.group_lag).run()));
-    tasks.push(tokio::spawn(repair::run(Arc::clone(&core))));
-    tasks.push(tokio::spawn(repair::scan_segments(Arc::clone(&core))));
+    tasks.push(tokio::spawn(repair::run(
+        Arc::clone(&node.controller),
+        Arc::clone(&node.replicas),
+    )));
+    tasks.push(tokio::spawn(repair::scan_segments(
+        Arc::clone(&node.replicas.damage),
+        node.replicas.store.clone(),
+    )));
     tasks.push(tokio::spawn(control::run(
-        Arc::clone(&core),
+        Arc::clone(&node.controller),
+        Arc::clone(&node.replicas),
         Arc::clone(&identity),
+        Arc::clone(&node.config),
+        Arc::clone(&node.outgoing_snapshots),
+        node.addresses.clone(),
     )));
     let running = RunningNode {
-        node,
+        node: Arc::clone(&node),
         committed,
         backend,
         storage,
         tasks,
     };
-    match wait_until_registered(&core, &identity).await {
+    match wait_until_registered(&node, &identity).await {
         Ok(()) => Ok(running),
         Err(error) => {
             running.abort_startup();
@@ -173,13 +190,13 @@ impl RunningNode {
     /// Shuts down the components started so far.
     fn abort_startup(self) {
         self.tasks.iter().for_each(JoinHandle::abort);
-        let core = &self.node.core;
-        if let Some(peers) = core.cluster.peers() {
+        let node = &self.node;
+        if let Some(peers) = node.topology.peers() {
             peers.close();
         }
         self.committed.stop();
         let _ = self.backend.join();
-        core.shards.stop();
+        node.replicas.shards.stop();
         let _ = self.storage.stop();
     }
 }
@@ -216,7 +233,7 @@ impl BaseComponents {
             Peers::new(identity, count as u16, tls)
         });
         let directory = Arc::new(Directory::default());
-        let cluster = Cluster::new(me, peers, Arc::clone(&directory));
+        let topology = Topology::new(me, peers, Arc::clone(&directory));
         let identity = pb::PeerIdentity {
             broker_id: me,
             rack: config.broker.rack.clone(),
@@ -231,9 +248,9 @@ impl BaseComponents {
             feature_level_max: FEATURE_LEVEL_MAX,
             ..pb::PeerIdentity::default()
         };
-        let identity = Identity::new(identity, data, boot, Arc::clone(&cluster));
+        let identity = Identity::new(identity, data, boot, Arc::clone(&topology));
         let runtime = tokio::runtime::Handle::current();
-        let shards = Shards::start(count, timing(&config), metrics, &cluster, clock, &runtime)
+        let shards = Shards::start(count, timing(&config), metrics, &topology, clock, &runtime)
             .map_err(|error| Error::System {
                 what: "starting the shard threads",
                 why: error.to_string(),
@@ -247,15 +264,15 @@ impl BaseComponents {
             addresses,
             store,
             directory,
-            reception: Reception::new(&identity, &cluster, &shards),
-            cluster,
+            reception: Reception::new(&identity, &topology, &shards),
+            topology,
             identity,
             shards,
         })
     }
 
     fn abort_startup(&self) {
-        if let Some(peers) = self.cluster.peers() {
+        if let Some(peers) = self.topology.peers() {
             peers.close();
         }
         self.shards.stop();
@@ -280,7 +297,7 @@ impl BaseComponents {
             None => {
                 let spec = metadata_spec();
                 let log = self.store.create_replica(spec, metadata_log_config())?;
-                if ends_lost && self.cluster.peers().is_some() {
+                if ends_lost && self.topology.peers().is_some() {
                     log.mark_tail_lost(LOGS_LOST.to_owned());
                 }
                 log
@@ -291,7 +308,7 @@ impl BaseComponents {
         self.identity.set_metadata(&log);
         tokio::try_join!(self.find_cluster(&log), self.compare_clocks())?;
         let partition = Partition::new(Arc::clone(&log));
-        self.cluster.set_metadata(&partition);
+        self.topology.set_metadata(&partition);
         let mut backend = Backend {
             broker_id: self.config.broker.id,
             next_index: 1,
@@ -301,8 +318,8 @@ impl BaseComponents {
             committed: Arc::clone(&committed),
             directory: Arc::clone(&self.directory),
             shards: Arc::clone(&self.shards) as Arc<dyn ReplicaHost>,
-            cluster: Arc::clone(&self.cluster),
-            has_peers: self.cluster.peers().is_some(),
+            topology: Arc::clone(&self.topology),
+            has_peers: self.topology.peers().is_some(),
             timing: self.timing,
             defaults: self.config.topic_defaults(),
             producer_expiry_ms: self.config.log.producer_expiry.0,
@@ -347,7 +364,7 @@ impl BaseComponents {
 
     /// Polls the seeds' clocks before this broker leads any partition.
     async fn compare_clocks(&self) -> Result<(), Error> {
-        if let Some(peers) = self.cluster.peers() {
+        if let Some(peers) = self.topology.peers() {
             let seeds = &self.config.cluster.seeds.0;
             clocks::poll_seeds(&self.clock, peers, seeds, self.config.broker.id).await;
         }
@@ -367,12 +384,12 @@ impl BaseComponents {
                 .set_metadata_node(metadata_node_of(directory, generation));
             self.identity.set_own_cluster(found);
             self.identity.set_history(DirectoryHistory::Known);
-            return match self.cluster.peers() {
+            return match self.topology.peers() {
                 Some(peers) => bootstrap::check_seeds(&self.identity, peers, seeds).await,
                 None => Ok(()),
             };
         }
-        let Some(peers) = self.cluster.peers() else {
+        let Some(peers) = self.topology.peers() else {
             let entry = ConfigEntry::bootstrap(vec![me]);
             self.identity.set_own_cluster(OwnCluster {
                 cluster_id: cluster_id(&entry).to_string(),
@@ -395,73 +412,96 @@ impl BaseComponents {
         }
     }
 
-    fn core(
+    /// Creates the components that depend on the metadata, each with the handles that it needs.
+    fn assemble(
         &self,
         committed: &Arc<Committed>,
         log: Arc<RaftLog>,
         started: Instant,
         metrics: &Arc<Metrics>,
         lifecycle: &Arc<Lifecycle>,
-    ) -> Result<Arc<Core>, Error> {
-        let config = self.config.clone();
-        let defaults = config.topic_defaults();
+    ) -> Result<Arc<Node>, Error> {
+        let config = Arc::new(self.config.clone());
         let bounds = Bounds {
             topic_partitions_max: config.limits.topic_partitions_max,
             partitions_max: config.limits.partitions_max,
-            defaults: defaults.clone(),
+            defaults: config.topic_defaults(),
         };
         let metadata = Frontend::new(
             Arc::clone(committed),
-            Arc::clone(&self.cluster),
+            Arc::clone(&self.topology),
             log,
             Arc::clone(&self.shards),
             Arc::clone(&self.directory),
             bounds,
             config.log.metadata_image_commands,
         );
-        let core = Arc::new(Core {
-            access: AccessControl::new(&config)?,
-            tls: self.tls.clone(),
-            budget: Budget::new(
-                config.limits.broker_in_flight_bytes.0,
-                config.limits.partition_in_flight_bytes.0,
-            ),
-            defaults,
+        let replicas = Arc::new(LocalReplicas {
+            directory: Arc::clone(&self.directory),
+            topology: Arc::clone(&self.topology),
             store: self.store.clone(),
             shards: Arc::clone(&self.shards),
             clock: Arc::clone(&self.clock),
-            cluster: Arc::clone(&self.cluster),
-            cluster_id: self.identity.identity().cluster_id,
-            directory: Arc::clone(&self.directory),
-            metadata,
-            boot: self.identity.boot(),
-            boot_verified: AtomicBool::new(false),
-            is_unreached: AtomicBool::new(false),
+            metadata: Arc::clone(&metadata),
+            damage: Arc::default(),
+            metrics: Arc::clone(metrics),
+        });
+        let controller = Arc::new(Controller {
+            topology: Arc::clone(&self.topology),
+            store: self.store.clone(),
+            clock: Arc::clone(&self.clock),
+            lifecycle: Arc::clone(&self.lifecycle),
+            metadata: Arc::clone(&metadata),
+            boot: BootCheck::new(self.identity.boot(), &replicas),
             level_attempted_at: Default::default(),
-            damage: Damage::default(),
+        });
+        let budget = Budget::new(
+            config.limits.broker_in_flight_bytes.0,
+            config.limits.partition_in_flight_bytes.0,
+        );
+        let host = Arc::new(Host {
+            controller: Arc::clone(&controller),
+            replicas: Arc::clone(&replicas),
+            budget: Arc::clone(&budget),
+            started,
+        });
+        let coordinators = Coordinators::new(&host, &config);
+        let transactions = Transactions::new(&host, &config, &coordinators);
+        let node = Arc::new(Node {
+            access: AccessControl::new(&config)?,
+            topology: Arc::clone(&self.topology),
+            directory: Arc::clone(&self.directory),
+            clock: Arc::clone(&self.clock),
+            lifecycle: Arc::clone(&self.lifecycle),
+            metrics: Arc::clone(metrics),
+            addresses: self.addresses.clone(),
+            cluster_id: self.identity.identity().cluster_id,
             forwarded_polls: Semaphore::new(FORWARDED_POLLS_MAX),
-            outgoing_snapshots: OutgoingSnapshots::new(
+            outgoing_snapshots: Arc::new(OutgoingSnapshots::new(
                 config.cluster.transfer_rate.0,
                 Arc::clone(metrics),
-            ),
-            metrics: Arc::clone(metrics),
-            lifecycle: Arc::clone(lifecycle),
-            started,
-            grpc_address: self.addresses.grpc.clone(),
-            http_address: self.addresses.http.clone(),
-            kafka_addresses: self.addresses.kafka.clone(),
+            )),
             tracing: Tracing::new(&config),
             connected: Arc::default(),
+            activity: ClientActivity::default(),
+            pages: Pages::new(&config, self.tls.clone(), &coordinators, &transactions),
             config,
+            metadata,
+            controller,
+            replicas,
+            budget,
+            coordinators,
+            transactions,
+            started,
         });
-        let weak_core = Arc::downgrade(&core);
+        let weak = Arc::downgrade(&node);
         lifecycle.set_rejection_callback(Box::new(move |listener, peer, reason| {
-            if let Some(core) = weak_core.upgrade() {
-                core.access
+            if let Some(node) = weak.upgrade() {
+                node.access
                     .audit_rejected_connection(listener, peer, reason);
             }
         }));
-        Ok(core)
+        Ok(node)
     }
 }
 
@@ -476,32 +516,32 @@ fn timing(config: &BrokerConfig) -> Timing {
 
 /// Waits until the broker is registered and its metadata is current. A standalone broker also waits
 /// until it leads its partitions.
-async fn wait_until_registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Error> {
-    if core.store.poisoned().is_some() {
+async fn wait_until_registered(node: &Arc<Node>, identity: &Arc<Identity>) -> Result<(), Error> {
+    if node.replicas.store.poisoned().is_some() {
         return Ok(());
     }
     let reporting = async {
-        let Some(peers) = core.cluster.peers() else {
+        let Some(peers) = node.topology.peers() else {
             return std::future::pending().await;
         };
-        let report = |waits_for| core.lifecycle.set_wait_reason(waits_for);
-        bootstrap::report_waiting(identity, peers, &core.config.cluster.seeds.0, report).await
+        let report = |waits_for| node.lifecycle.set_wait_reason(waits_for);
+        bootstrap::report_waiting(identity, peers, &node.config.cluster.seeds.0, report).await
     };
     let known = tokio::select! {
-        known = wait_until_listed(core, identity) => known,
+        known = wait_until_listed(node, identity) => known,
         never = Box::pin(reporting) => match never {},
     };
-    core.lifecycle.set_wait_reason(None);
+    node.lifecycle.set_wait_reason(None);
     known?;
-    if let Err(error) = core.confirm(CONFIRM_WAIT).await {
+    if let Err(error) = node.controller.confirm(CONFIRM_WAIT).await {
         tracing::warn!(%error, "serving with metadata that may be out of date; unknown resources are not reported as nonexistent");
     }
-    if core.cluster.peers().is_none() {
+    if node.topology.peers().is_none() {
         let all_elected = async {
             let leads = || {
-                let topics = core.directory.topics();
+                let topics = node.directory.topics();
                 let mut hosted = topics.iter().flat_map(|topic| topic.hosted());
-                core.metadata.is_controller()
+                node.metadata.is_controller()
                     && hosted.all(|partition| partition.leader_state().committed_in_term)
             };
             // Poll, because a leader's first commit triggers no notification.
@@ -515,12 +555,12 @@ async fn wait_until_registered(core: &Arc<Core>, identity: &Arc<Identity>) -> Re
 }
 
 /// Waits until the local metadata lists this broker and its data directory.
-async fn wait_until_listed(core: &Arc<Core>, identity: &Arc<Identity>) -> Result<(), Error> {
-    let me = core.config.broker.id;
-    let directory = core.store.directory_id();
+async fn wait_until_listed(node: &Arc<Node>, identity: &Arc<Identity>) -> Result<(), Error> {
+    let me = node.config.broker.id;
+    let directory = node.replicas.store.directory_id();
     loop {
         let known = {
-            let table = core.metadata.table();
+            let table = node.metadata.table();
             let known = table.brokers().get(&me);
             if known.is_none() && identity.was_registered() {
                 return Err(Error::Removed { broker: me });
@@ -532,7 +572,10 @@ async fn wait_until_listed(core: &Arc<Core>, identity: &Arc<Identity>) -> Result
         if known && identity.reports_boot() {
             return Ok(());
         }
-        let result = core.register_anywhere(&identity.without_boot()).await;
+        let result = node
+            .controller
+            .register_anywhere(&identity.without_boot())
+            .await;
         if known {
             return Ok(());
         }

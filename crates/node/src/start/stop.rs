@@ -23,26 +23,26 @@ impl RunningNode {
     /// Transfers all leadership and redirects clients. Does not wait for partitions without another
     /// in-sync replica.
     pub async fn resign(&self) {
-        let core = &self.node.core;
-        let broker = core.cluster.me();
-        core.cluster.events().record(Kind::Draining { broker });
-        if core.cluster.peers().is_none() || core.store.poisoned().is_some() {
+        let node = &self.node;
+        let broker = node.topology.me();
+        node.topology.events().record(Kind::Draining { broker });
+        if node.topology.peers().is_none() || node.replicas.store.poisoned().is_some() {
             return;
         }
-        core.cluster.leave();
-        core.shards.submit_all(|| Work::Resign);
-        let mut changes = core.cluster.changes();
+        node.topology.leave();
+        node.replicas.shards.submit_all(|| Work::Resign);
+        let mut changes = node.topology.changes();
         let leads_nothing = |_: &u64| {
-            let live = core.cluster.connected_brokers();
+            let live = node.topology.connected_brokers();
             let others = |in_sync: Vec<i32>| {
                 let mut brokers = in_sync.iter();
-                brokers.any(|id| *id != core.cluster.me() && live.contains(id))
+                brokers.any(|id| *id != node.topology.me() && live.contains(id))
             };
-            let topics = core.directory.topics();
+            let topics = node.directory.topics();
             let mut hosted = topics.iter().flat_map(|topic| topic.hosted());
             let (topic, number) = METADATA;
-            let metadata = core.cluster.metadata_leadership().is_local;
-            let metadata = metadata && others(core.cluster.in_sync(topic, number));
+            let metadata = node.topology.metadata_leadership().is_local;
+            let metadata = metadata && others(node.topology.in_sync(topic, number));
             let partitions = hosted
                 .any(|partition| partition.leader_state().is_local && others(partition.in_sync()));
             !(metadata || partitions)
@@ -56,7 +56,7 @@ impl RunningNode {
             );
         }
         let redirected =
-            tokio::time::timeout(REDIRECT_WAIT, core.lifecycle.all_producers_redirected()).await;
+            tokio::time::timeout(REDIRECT_WAIT, node.lifecycle.all_producers_redirected()).await;
         if redirected.is_err() {
             tracing::debug!("some producers were not redirected before shutdown");
         }
@@ -79,7 +79,7 @@ impl RunningNode {
             storage,
             tasks,
         } = self;
-        let shards = Arc::clone(&node.core.shards);
+        let shards = Arc::clone(&node.replicas.shards);
         let stopped = tokio::task::spawn_blocking(move || {
             // Allow no appends after the last checkpoint, but still acknowledge what it makes
             // durable.
@@ -91,7 +91,7 @@ impl RunningNode {
             stopped
         })
         .await;
-        if let Some(peers) = node.core.cluster.peers() {
+        if let Some(peers) = node.topology.peers() {
             peers.close();
         }
         tasks.iter().for_each(JoinHandle::abort);
@@ -107,15 +107,15 @@ impl RunningNode {
     /// which first drain their inboxes.
     pub fn crash(self) {
         self.tasks.iter().for_each(JoinHandle::abort);
-        let core = &self.node.core;
-        if let Some(peers) = core.cluster.peers() {
+        let node = &self.node;
+        if let Some(peers) = node.topology.peers() {
             peers.close();
         }
-        core.lifecycle.close_connections.notify_waiters();
-        core.lifecycle.enter(Phase::Stopped);
+        node.lifecycle.close_connections.notify_waiters();
+        node.lifecycle.enter(Phase::Stopped);
         self.committed.stop();
         let _ = self.backend.join();
-        core.shards.stop();
+        node.replicas.shards.stop();
         drop(self.storage);
     }
 }

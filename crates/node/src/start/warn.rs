@@ -4,20 +4,27 @@
 //! `broker/host`.
 
 use timberline_state::topic::config;
+use timberline_storage::Store;
 
 use crate::api_errors::PERMISSION_ADVICE;
-use crate::core::Core;
+use crate::config::BrokerConfig;
+use crate::lifecycle::Lifecycle;
+use crate::metadata::frontend::Frontend;
+use crate::replicas::LocalReplicas;
 use crate::warnings::WarningSubject;
 
 /// Raises the warnings that apply and clears the rest.
-pub(super) fn update(core: &Core) {
-    let warnings = &core.lifecycle.warnings;
-    warnings.set(WarningSubject::FailedWrites, failed_writes(core));
-    warnings.set(WarningSubject::BatchSize, batch_size(core));
+pub(super) fn update(replicas: &LocalReplicas, config: &BrokerConfig, lifecycle: &Lifecycle) {
+    let warnings = &lifecycle.warnings;
+    warnings.set(WarningSubject::FailedWrites, failed_writes(&replicas.store));
+    warnings.set(
+        WarningSubject::BatchSize,
+        batch_size(config, &replicas.metadata),
+    );
 }
 
-fn failed_writes(core: &Core) -> Option<String> {
-    let failed = core.store.failed_writes();
+fn failed_writes(store: &Store) -> Option<String> {
+    let failed = store.failed_writes();
     let (count, error) = (failed.len(), failed.first()?);
     Some(format!(
         "the last write to {count} of its replicas has failed: {error}. Each new write retries; check dmesg, and {PERMISSION_ADVICE}"
@@ -25,17 +32,17 @@ fn failed_writes(core: &Core) -> Option<String> {
 }
 
 /// Warns if a topic was configured through a broker that accepts larger batches than this one.
-fn batch_size(core: &Core) -> Option<String> {
+fn batch_size(config: &BrokerConfig, metadata: &Frontend) -> Option<String> {
     const KEY: &str = "max.message.bytes";
-    let table = core.metadata.table();
+    let table = metadata.table();
     let (topic, value) = table.topics().find_map(|topic| {
         let value = topic.config.get(KEY)?;
-        let is_too_large = config::check(KEY, value, &core.defaults).is_err();
+        let is_too_large = config::check(KEY, value, &metadata.bounds.defaults).is_err();
         is_too_large.then_some((&topic.name, value))
     })?;
     let (limit, default) = (
-        core.config.limits.message_bytes_max,
-        core.defaults.max_message_bytes,
+        config.limits.message_bytes_max,
+        metadata.bounds.defaults.max_message_bytes,
     );
     Some(format!(
         "topic {topic} has {KEY}={value}, more than this broker's limits.message_bytes_max of {limit}: as a leader, this broker rejects batches above {default} bytes. Give all brokers the same limit"

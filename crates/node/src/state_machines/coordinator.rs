@@ -6,13 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_state::machine::StateMachine;
+use timberline_storage::Store;
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
 use super::StateMachineTopic;
-use crate::core::Core;
+use crate::api_errors::prefer_storage_error;
+use crate::leadership::Topology;
 
 /// Capacity of a coordinator's inbox. Senders wait while it is full.
 const INBOX_MAX: usize = 8192;
@@ -181,7 +184,7 @@ impl OtherBroker {
     pub(crate) fn redirect<M: Coordinator>(&self) -> ApiError {
         let message = format!("{} is coordinated by broker {}", M::ENTITY_NAME, self.id);
         ApiError::new(Reason::NotCoordinator, message)
-            .with("coordinator_id", self.id)
+            .with_detail(detail::COORDINATOR_ID, self.id)
             .with("coordinator_address", &self.address)
             .with("coordinator_epoch", self.term)
     }
@@ -243,7 +246,8 @@ impl<M: Coordinator> Running<M> {
     /// `NO_COORDINATOR` while the partition has no coordinator.
     pub(crate) fn locate(
         &self,
-        core: &Core,
+        store: &Store,
+        topology: &Topology,
         topic: Uuid,
         number: i32,
     ) -> Result<Location<M>, ApiError> {
@@ -253,16 +257,12 @@ impl<M: Coordinator> Running<M> {
         if let Some(error) = self.unreadable.lock().get(&number) {
             return Err(ApiError::new(Reason::NoCoordinator, error.clone()));
         }
-        let leader = core.cluster.leader_of(topic, number);
-        let leader = leader.filter(|(_, broker)| *broker != core.cluster.me());
+        let leader = topology.leader_of(topic, number);
+        let leader = leader.filter(|(_, broker)| *broker != topology.me());
         let Some((term, id)) = leader else {
-            return Err(core.prefer_storage_error(moving::<M>()));
+            return Err(prefer_storage_error(store, moving::<M>()));
         };
-        let address = core
-            .cluster
-            .brokers()
-            .get(&id)
-            .map(|entry| entry.grpc.clone());
+        let address = topology.brokers().get(&id).map(|entry| entry.grpc.clone());
         Ok(Location::Remote(OtherBroker {
             id,
             address: address.unwrap_or_default(),
@@ -276,11 +276,17 @@ impl<M: Coordinator> Running<M> {
     /// As [`Running::locate`].
     pub(crate) fn locate_key(
         &self,
-        core: &Core,
+        store: &Store,
+        topology: &Topology,
         (topic, count): (Uuid, i32),
         key: &str,
     ) -> Result<Location<M>, ApiError> {
-        self.locate(core, topic, StateMachineTopic::partition_of(key, count))
+        self.locate(
+            store,
+            topology,
+            topic,
+            StateMachineTopic::partition_of(key, count),
+        )
     }
 }
 

@@ -15,13 +15,21 @@ mod task;
 mod topic;
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{BatchBuilder, BatchOptions, Limits};
 use timberline_replica::WriteOptions;
 use timberline_state::machine::{Now, Runner, StateMachine};
 use tokio::sync::oneshot;
+
+use crate::ack::Ticket;
+use crate::api_errors;
+use crate::cluster::controller::Controller;
+use crate::lifecycle::Phase;
+use crate::partition::{Budget, Outcome, Partition, Signal};
+use crate::replicas::LocalReplicas;
+use crate::shard::Work;
 
 pub(crate) use self::coordinator::{
     Coordinator, Envelope, Handle, Location, OtherBroker, Queued, Running, fresh_id, moving,
@@ -30,12 +38,6 @@ pub(crate) use self::replay::Replay;
 pub(crate) use self::supervisor::supervise;
 pub(crate) use self::task::Service;
 pub(crate) use self::topic::StateMachineTopic;
-use crate::ack::Ticket;
-use crate::api_errors;
-use crate::core::Core;
-use crate::lifecycle::Phase;
-use crate::partition::{Outcome, Partition, Signal};
-use crate::shard::Work;
 
 /// Maximum size of a batch, and therefore of a record.
 const BATCH_BYTES_MAX: usize = 16 << 20;
@@ -44,9 +46,18 @@ const RETRY_OVERLOADED: Duration = Duration::from_millis(20);
 /// Interval between leadership checks when no signal arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// What state machines need from their broker.
+pub(crate) struct Host {
+    pub(crate) controller: Arc<Controller>,
+    pub(crate) replicas: Arc<LocalReplicas>,
+    pub(crate) budget: Arc<Budget>,
+    /// The origin of monotonic time.
+    pub(crate) started: Instant,
+}
+
 /// Drives a partition's state machine for one leadership term.
 pub(crate) struct Driver<M: StateMachine> {
-    pub(crate) core: Arc<Core>,
+    pub(crate) host: Arc<Host>,
     pub(crate) partition: Arc<Partition>,
     term: u64,
     pub(crate) runner: Runner<M>,
@@ -56,13 +67,13 @@ pub(crate) struct Driver<M: StateMachine> {
 
 impl<M: StateMachine> Driver<M> {
     pub(crate) fn new(
-        core: &Arc<Core>,
+        host: &Arc<Host>,
         partition: Arc<Partition>,
         term: u64,
         runner: Runner<M>,
     ) -> Driver<M> {
         Driver {
-            core: Arc::clone(core),
+            host: Arc::clone(host),
             partition,
             term,
             runner,
@@ -71,12 +82,12 @@ impl<M: StateMachine> Driver<M> {
     }
 
     pub(crate) fn now(&self) -> Now {
-        now(&self.core)
+        now(&self.host)
     }
 
     /// Applies an input. [`Driver::advance`] returns its effects.
     pub(crate) fn input(&mut self, input: M::Input) {
-        self.runner.input(now(&self.core), input);
+        self.runner.input(now(&self.host), input);
     }
 
     /// Fires due timers, appends the next batch and returns the released effects.
@@ -84,7 +95,7 @@ impl<M: StateMachine> Driver<M> {
     /// # Errors
     /// The reason the state machine must stop.
     pub(crate) fn advance(&mut self) -> Result<Vec<M::Effect>, &'static str> {
-        self.runner.tick(now(&self.core));
+        self.runner.tick(now(&self.host));
         if self.in_flight.is_none()
             && let Some(batch) = self.runner.next_batch()
         {
@@ -105,11 +116,11 @@ impl<M: StateMachine> Driver<M> {
     /// Appends a batch, retrying while the broker is overloaded.
     fn submit(&self, batch: Vec<Vec<u8>>) -> oneshot::Receiver<Outcome> {
         let (sender, outcome) = oneshot::channel();
-        let core = Arc::clone(&self.core);
+        let host = Arc::clone(&self.host);
         let (partition, term) = (Arc::clone(&self.partition), self.term);
         tokio::spawn(async move {
             let outcome = loop {
-                let error = match append(&core, &partition, &batch) {
+                let error = match append(&host, &partition, &batch) {
                     Ok(outcome) => match outcome.await {
                         Ok(Err(error)) => *error,
                         Ok(done) => break done,
@@ -161,7 +172,7 @@ impl<M: StateMachine> Driver<M> {
                 before,
                 reply,
             };
-            self.core.shards.submit(replica, trim);
+            self.host.replicas.shards.submit(replica, trim);
         }
         Ok(())
     }
@@ -189,12 +200,12 @@ pub(crate) fn leads(partition: &Partition, term: u64) -> bool {
 /// leadership.
 async fn await_term_commit<T>(
     owner: &Weak<T>,
-    core: impl Fn(&T) -> &Arc<Core>,
+    host: impl Fn(&T) -> &Arc<Host>,
     partition: &Partition,
     term: u64,
 ) -> bool {
     loop {
-        let runs = |shared: Arc<T>| core(&shared).lifecycle.phase() < Phase::Stopped;
+        let runs = |shared: Arc<T>| host(&shared).controller.lifecycle.phase() < Phase::Stopped;
         if !owner.upgrade().is_some_and(runs) {
             return false;
         }
@@ -211,11 +222,11 @@ async fn await_term_commit<T>(
 }
 
 /// The current time for state machines.
-pub(crate) fn now(core: &Core) -> Now {
+pub(crate) fn now(host: &Host) -> Now {
     Now {
-        mono_ms: core.started.elapsed().as_millis() as u64,
-        wall_ms: core.clock.now_ms(),
-        ages: core.clock.ages(),
+        mono_ms: host.started.elapsed().as_millis() as u64,
+        wall_ms: host.replicas.clock.now_ms(),
+        ages: host.replicas.clock.ages(),
     }
 }
 
@@ -224,7 +235,7 @@ pub(crate) fn now(core: &Core) -> Now {
 /// # Errors
 /// `OVERLOADED`, or an error from building the batch.
 fn append(
-    core: &Core,
+    host: &Host,
     partition: &Arc<Partition>,
     records: &[Vec<u8>],
 ) -> Result<oneshot::Receiver<Outcome>, ApiError> {
@@ -236,7 +247,7 @@ fn append(
         ..BatchOptions::default()
     };
     let mut builder = BatchBuilder::with_options(options);
-    let now_ms = core.clock.now_ms();
+    let now_ms = host.replicas.clock.now_ms();
     for record in records {
         builder
             .append(now_ms, None, Some(record), &[])
@@ -246,9 +257,9 @@ fn append(
         .build(None)
         .map_err(|error| api_errors::from_record(&error))?;
     let bytes = batch.bytes().len() as u64;
-    let permit = core.budget.reserve(partition, bytes)?;
+    let permit = host.budget.reserve(partition, bytes)?;
     let (sender, outcome) = oneshot::channel();
-    core.shards.submit(
+    host.replicas.shards.submit(
         partition.replica,
         Work::Batch {
             batch,

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 
 use super::task::{Service, run};
-use crate::core::Core;
+use crate::partition::Directory;
 use crate::partition::Partition;
 
 /// Delay before restarting a task that ended while this broker still leads its partition.
@@ -23,8 +23,8 @@ type Tasks = HashMap<i32, (u64, JoinHandle<()>)>;
 /// Runs a coordinator for each partition of the service's topic that this broker leads.
 pub(crate) async fn supervise<S: Service>(owner: Arc<S::Shared>) {
     let mut tasks = Tasks::new();
-    let mut changes = S::core(&owner).cluster.changes();
-    let mut revisions = S::core(&owner).metadata.revisions();
+    let mut changes = S::host(&owner).controller.topology.changes();
+    let mut revisions = S::host(&owner).controller.metadata.revisions();
     let weak = Arc::downgrade(&owner);
     drop(owner);
     loop {
@@ -32,7 +32,12 @@ pub(crate) async fn supervise<S: Service>(owner: Arc<S::Shared>) {
             return;
         };
         let begin = |partition, term| run::<S>(Weak::clone(&weak), partition, term).boxed();
-        let ended = start_missing(S::core(&owner), S::TOPIC.name, &begin, &mut tasks);
+        let ended = start_missing(
+            &S::host(&owner).replicas.directory,
+            S::TOPIC.name,
+            &begin,
+            &mut tasks,
+        );
         drop(owner);
         // Delay restarts to avoid a tight loop.
         let again = async {
@@ -67,7 +72,7 @@ async fn first_ended(tasks: &mut Tasks) {
 
 /// Removes finished tasks and starts missing ones. Returns whether any needs a delayed restart.
 fn start_missing(
-    core: &Core,
+    directory: &Directory,
     topic: &str,
     begin: &dyn Fn(Arc<Partition>, u64) -> BoxFuture<'static, ()>,
     tasks: &mut Tasks,
@@ -75,7 +80,7 @@ fn start_missing(
     let finished: Tasks = tasks
         .extract_if(|_, (_, task)| task.is_finished())
         .collect();
-    let Some(topic) = core.directory.by_name(topic) else {
+    let Some(topic) = directory.by_name(topic) else {
         return false;
     };
     let mut ended = false;

@@ -12,9 +12,11 @@ use super::{
     Coordinator, Driver, Envelope, Handle, POLL_INTERVAL, Running, StateMachineTopic,
     await_term_commit, leads,
 };
-use crate::core::Core;
-use crate::lifecycle::Phase;
+use crate::cluster::controller::Controller;
+use crate::lifecycle::{Lifecycle, Phase};
 use crate::partition::Partition;
+use crate::replicas::LocalReplicas;
+use crate::state_machines::Host;
 
 /// Maximum number of requests applied between two batch appends.
 const BURST_MAX: usize = 1024;
@@ -38,7 +40,7 @@ pub(crate) trait Service: Sized + Send + 'static {
     type Replay: Replay;
     const TOPIC: StateMachineTopic;
 
-    fn core(shared: &Self::Shared) -> &Arc<Core>;
+    fn host(shared: &Self::Shared) -> &Arc<Host>;
 
     fn running(shared: &Self::Shared) -> &Running<Self::Machine>;
 
@@ -78,20 +80,27 @@ pub(crate) trait Service: Sized + Send + 'static {
 /// Runs the coordinator of a partition while this broker leads it in `term`.
 pub(super) async fn run<S: Service>(shared: Weak<S::Shared>, partition: Arc<Partition>, term: u64) {
     let started = Instant::now();
-    if !await_term_commit(&shared, S::core, &partition, term).await {
+    if !await_term_commit(&shared, S::host, &partition, term).await {
         return;
     }
     let Some(shared) = shared.upgrade() else {
         return;
     };
-    let (core, running) = (S::core(&shared), S::running(&shared));
+    let (host, running) = (S::host(&shared), S::running(&shared));
     let (topic, number) = (S::TOPIC.name, partition.number);
     let replayed = load::<S>(&shared, &partition, term).await;
     running.set_unreadable(number, None);
     let Some(replayed) = replayed else {
         return;
     };
-    if !await_metadata(core, &partition, term, S::required_revision(&replayed)).await {
+    if !await_metadata(
+        &host.controller,
+        &partition,
+        term,
+        S::required_revision(&replayed),
+    )
+    .await
+    {
         return;
     }
     let (handle, requests) = Handle::new(term);
@@ -105,7 +114,7 @@ pub(super) async fn run<S: Service>(shared: Weak<S::Shared>, partition: Arc<Part
         ?took,
         "coordinator started"
     );
-    let driver = Driver::new(core, Arc::clone(&partition), term, runner);
+    let driver = Driver::new(host, Arc::clone(&partition), term, runner);
     let reason = serve(service, driver, requests).await;
     drop(entered);
     tracing::info!(
@@ -120,8 +129,8 @@ pub(super) async fn run<S: Service>(shared: Weak<S::Shared>, partition: Arc<Part
     }
 }
 
-fn should_run(core: &Core, partition: &Partition, term: u64) -> bool {
-    leads(partition, term) && core.lifecycle.phase() < Phase::Stopped
+fn should_run(lifecycle: &Lifecycle, partition: &Partition, term: u64) -> bool {
+    leads(partition, term) && lifecycle.phase() < Phase::Stopped
 }
 
 /// Replays the log, retrying until it can be read. Returns `None` if leadership ends first.
@@ -130,7 +139,7 @@ async fn load<S: Service>(
     partition: &Partition,
     term: u64,
 ) -> Option<S::Replay> {
-    let (core, number) = (S::core(shared), partition.number);
+    let (host, number) = (S::host(shared), partition.number);
     let (mut skip_damage, mut backoff) = (false, REPLAY_BACKOFF);
     loop {
         let (log, state) = (Arc::clone(&partition.log), S::begin_replay(shared, number));
@@ -143,7 +152,7 @@ async fn load<S: Service>(
                 is_damage: false,
             },
         };
-        if is_damage && !skip_damage && is_irreparable(core, partition) {
+        if is_damage && !skip_damage && is_irreparable(&host.replicas, partition) {
             skip_damage = true;
             continue;
         }
@@ -154,7 +163,7 @@ async fn load<S: Service>(
         let retry_at = Instant::now() + backoff;
         backoff = (2 * backoff).min(REPLAY_BACKOFF_MAX);
         while Instant::now() < retry_at {
-            if !should_run(core, partition, term) {
+            if !should_run(&host.controller.lifecycle, partition, term) {
                 return None;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -163,16 +172,18 @@ async fn load<S: Service>(
 }
 
 /// Whether no other replica can repair damage in the partition.
-fn is_irreparable(core: &Core, partition: &Partition) -> bool {
+fn is_irreparable(replicas: &LocalReplicas, partition: &Partition) -> bool {
     let damage = ApiError::new(Reason::DataDamaged, "");
-    core.retriable_if_repairable(partition, damage).reason == Some(Reason::DataDamaged)
+    replicas.retriable_if_repairable(partition, damage).reason == Some(Reason::DataDamaged)
 }
 
 /// Writes a snapshot to a new segment if the log has irreparable damage. The trim that follows a
 /// snapshot then deletes the damaged segments.
 async fn replace_damaged_segments<M: StateMachine>(driver: &mut Driver<M>) {
     let log = Arc::clone(&driver.partition.log);
-    if log.segments().quarantined().is_empty() || !is_irreparable(&driver.core, &driver.partition) {
+    if log.segments().quarantined().is_empty()
+        || !is_irreparable(&driver.host.replicas, &driver.partition)
+    {
         return;
     }
     // A failure is retried at the next check.
@@ -182,13 +193,18 @@ async fn replace_damaged_segments<M: StateMachine>(driver: &mut Driver<M>) {
 }
 
 /// Waits until the local metadata reaches `revision`. Returns false if leadership ends first.
-async fn await_metadata(core: &Core, partition: &Partition, term: u64, revision: u64) -> bool {
-    while *core.metadata.revisions().borrow() < revision {
-        if !should_run(core, partition, term) {
+async fn await_metadata(
+    controller: &Controller,
+    partition: &Partition,
+    term: u64,
+    revision: u64,
+) -> bool {
+    while *controller.metadata.revisions().borrow() < revision {
+        if !should_run(&controller.lifecycle, partition, term) {
             return false;
         }
         // After a forced recovery, the metadata may never reach that revision.
-        if core.confirm(CONFIRM_TIMEOUT).await.is_ok() {
+        if controller.confirm(CONFIRM_TIMEOUT).await.is_ok() {
             break;
         }
     }
@@ -202,9 +218,9 @@ async fn serve<S: Service>(
     mut requests: mpsc::Receiver<Envelope<S::Machine>>,
 ) -> &'static str {
     const STOPPING: &str = "the broker is stopping";
-    let mut leaders = driver.core.cluster.changes();
-    let mut revisions = driver.core.metadata.revisions();
-    let stopped = driver.core.lifecycle.reached(Phase::Stopped);
+    let mut leaders = driver.host.controller.topology.changes();
+    let mut revisions = driver.host.controller.metadata.revisions();
+    let stopped = driver.host.controller.lifecycle.reached(Phase::Stopped);
     tokio::pin!(stopped);
     let mut burst = Vec::new();
     let mut wake_ms = u64::MAX;

@@ -7,7 +7,9 @@ use timberline_state::metadata::plan::{self, NewTopic};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::core::Core;
+use crate::cluster::controller::Controller;
+use crate::metadata::frontend::Frontend;
+use crate::peer::calls::PeerCall;
 
 /// An internal topic whose partitions are state machine logs.
 pub(crate) struct StateMachineTopic {
@@ -16,13 +18,13 @@ pub(crate) struct StateMachineTopic {
     pub(crate) partitions: i32,
     pub(crate) config: fn() -> HashMap<String, String>,
     /// The controller call that creates the topic.
-    pub(crate) create: &'static str,
+    pub(crate) create: PeerCall<(), ()>,
 }
 
 impl StateMachineTopic {
     /// The topic's ID and partition count, if it exists.
-    pub(crate) fn find(&self, core: &Core) -> Option<(Uuid, i32)> {
-        let table = core.metadata.table();
+    pub(crate) fn find(&self, metadata: &Frontend) -> Option<(Uuid, i32)> {
+        let table = metadata.table();
         let topic = table.topic_named(self.name)?;
         Some((topic.id, topic.partitions.len() as i32))
     }
@@ -36,29 +38,32 @@ impl StateMachineTopic {
     ///
     /// # Errors
     /// Any error from the metadata change.
-    pub(crate) async fn ensure(&self, core: &Core) -> Result<Option<(Uuid, i32)>, ApiError> {
-        if self.find(core).is_none() {
-            let result = if core.metadata.is_controller() {
-                self.create_on_controller(core).await
-            } else {
-                let made = core.to_controller(self.create, bytes::Bytes::new());
-                made.await.map(drop)
-            };
+    pub(crate) async fn ensure(
+        &self,
+        controller: &Controller,
+    ) -> Result<Option<(Uuid, i32)>, ApiError> {
+        if self.find(&controller.metadata).is_none() {
+            let result = controller
+                .call(&self.create, (), |()| self.create_on_controller(controller))
+                .await;
             if let Err(error) = result
                 && error.reason != Some(Reason::TopicExists)
             {
                 return Err(error);
             }
         }
-        Ok(self.find(core))
+        Ok(self.find(&controller.metadata))
     }
 
     /// Creates the topic. Runs on the controller.
     ///
     /// # Errors
     /// `TOPIC_EXISTS`, or see [`StateMachineTopic::ensure`].
-    pub(crate) async fn create_on_controller(&self, core: &Core) -> Result<(), ApiError> {
-        let live = core.cluster.live_brokers();
+    pub(crate) async fn create_on_controller(
+        &self,
+        controller: &Controller,
+    ) -> Result<(), ApiError> {
+        let live = controller.topology.live_brokers();
         let config = (self.config)();
         let new = NewTopic {
             assignments: &[],
@@ -68,14 +73,14 @@ impl StateMachineTopic {
             config: &config,
             live: &live,
             id: Uuid::new_v4(),
-            now_ms: core.clock.now_ms(),
+            now_ms: controller.clock.now_ms(),
         };
-        let bounds = &core.metadata.bounds;
-        let change = core
+        let bounds = &controller.metadata.bounds;
+        let change = controller
             .metadata
             .change("", |table| plan::create_topic(table, &new, bounds));
         let id = change.await?;
-        core.wait_for_leaders(id).await;
+        controller.wait_for_leaders(id).await;
         Ok(())
     }
 }

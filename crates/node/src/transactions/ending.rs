@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use prost::Message;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_state::groups::core::Groups;
@@ -21,13 +20,12 @@ use uuid::Uuid;
 
 use super::{CONFIRM_TIMEOUT, Handle, malformed};
 use crate::api_errors;
+use crate::cluster::controller::Controller;
 use crate::coordinators::{Coordinators, GROUPS_TOPIC};
-use crate::core::Core;
-use crate::peer::internal_request;
-use crate::state_machines::moving;
-
-/// Ends a transaction in partitions that the receiver leads.
-pub(crate) const END: &str = "internal.EndTransaction";
+use crate::leadership::Topology;
+use crate::peer::calls;
+use crate::shard::Shards;
+use crate::state_machines::{Host, moving};
 
 /// Timeout for a request to a participant's leader.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,16 +36,16 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Notifies all participants while the coordinator runs. The permit is released after the first
 /// attempt, so that a leaderless partition does not block other transactions.
 pub(super) async fn end(
-    core: Arc<Core>,
+    host: Arc<Host>,
     groups: Arc<Coordinators>,
     coordinator: Handle,
     mut ending: EndOfTransaction,
     mut permit: Option<OwnedSemaphorePermit>,
 ) {
-    let mut changes = core.cluster.changes();
+    let mut changes = host.controller.topology.changes();
     let mut pause = BACKOFF;
     loop {
-        let mut done = try_once(&core, &groups, &ending).await;
+        let mut done = try_once(&host.controller, &host.replicas.shards, &groups, &ending).await;
         drop(permit.take());
         done.sort_unstable();
         ending
@@ -77,33 +75,35 @@ pub(super) async fn end(
 
 /// Returns the participants that have committed the outcome.
 async fn try_once(
-    core: &Arc<Core>,
+    controller: &Controller,
+    shards: &Shards,
     groups: &Coordinators,
     ending: &EndOfTransaction,
 ) -> Vec<Participant> {
     let mut by_leader: BTreeMap<i32, Vec<Participant>> = BTreeMap::new();
     let mut unknown = Vec::new();
-    let is_known = |topic: Uuid| core.metadata.table().topic(topic).is_some();
+    let is_known = |topic: Uuid| controller.metadata.table().topic(topic).is_some();
     for part in &ending.participants {
         let (topic, partition) = match part {
             Participant::Records(topic, partition) => (Some(*topic), *partition),
-            Participant::Offsets(partition) => {
-                (GROUPS_TOPIC.find(core).map(|found| found.0), *partition)
-            }
+            Participant::Offsets(partition) => (
+                GROUPS_TOPIC.find(&controller.metadata).map(|found| found.0),
+                *partition,
+            ),
         };
         let Some(topic) = topic else {
             continue;
         };
         if !is_known(topic) {
             unknown.push((topic, *part));
-        } else if let Some((_, leader)) = core.cluster.leader_of(topic, partition) {
+        } else if let Some((_, leader)) = controller.topology.leader_of(topic, partition) {
             by_leader.entry(leader).or_default().push(*part);
         }
     }
     // Only metadata that is known to be current proves that a topic was deleted. A recreated topic
     // has a different ID.
     let deleted = async {
-        if unknown.is_empty() || core.confirm(CONFIRM_TIMEOUT).await.is_err() {
+        if unknown.is_empty() || controller.confirm(CONFIRM_TIMEOUT).await.is_err() {
             return Vec::new();
         }
         let missing = unknown.iter().filter(|(topic, _)| !is_known(*topic));
@@ -119,7 +119,7 @@ async fn try_once(
                 parts: participants_to(participants.iter()).parts,
             };
             (
-                send_to_leader(core, groups, leader, request).await,
+                send_to_leader(shards, &controller.topology, groups, leader, request).await,
                 participants,
             )
         });
@@ -147,18 +147,17 @@ async fn try_once(
 }
 
 async fn send_to_leader(
-    core: &Arc<Core>,
+    shards: &Shards,
+    topology: &Topology,
     groups: &Coordinators,
     leader: i32,
     request: pb::EndTransactionPartsRequest,
 ) -> Result<pb::EndTransactionPartsResponse, ApiError> {
-    if leader == core.cluster.me() {
-        return end_locally(core, groups, request).await;
+    if leader == topology.me() {
+        return end_locally(shards, topology, groups, request).await;
     }
-    let peers = core.cluster.peers().ok_or_else(api_errors::draining)?;
-    let forwarded = internal_request(END, request.encode_to_vec().into());
-    let result = peers.request_within(leader, forwarded, END_TIMEOUT).await?;
-    pb::EndTransactionPartsResponse::decode(result).map_err(|error| malformed(&error.to_string()))
+    let peers = topology.peers().ok_or_else(api_errors::draining)?;
+    peers.call(leader, &calls::END, &request, END_TIMEOUT).await
 }
 
 /// Ends a transaction in partitions that this broker leads.
@@ -166,7 +165,8 @@ async fn send_to_leader(
 /// # Errors
 /// `MALFORMED_MESSAGE`. Errors of individual participants are in the response.
 pub(crate) async fn end_locally(
-    core: &Arc<Core>,
+    shards: &Shards,
+    topology: &Topology,
     groups: &Coordinators,
     request: pb::EndTransactionPartsRequest,
 ) -> Result<pb::EndTransactionPartsResponse, ApiError> {
@@ -190,7 +190,7 @@ pub(crate) async fn end_locally(
         }
     }
     let ended = join(
-        end_in_partitions(core, &partitions, marker),
+        end_in_partitions(shards, topology, &partitions, marker),
         join_all(of_groups),
     );
     let (in_partitions, in_groups) = ended.await;
@@ -225,23 +225,24 @@ async fn end_in_groups(groups: &Coordinators, number: i32, marker: Marker) -> Re
 
 /// Writes the markers and returns one result per partition, in order.
 pub(super) async fn end_in_partitions(
-    core: &Core,
+    shards: &Shards,
+    topology: &Topology,
     partitions: &[(Uuid, i32)],
     marker: Marker,
 ) -> Vec<Result<(), ApiError>> {
     let mut ends = Vec::with_capacity(partitions.len());
     let mut outcomes = Vec::with_capacity(partitions.len());
     for &(topic, number) in partitions {
-        outcomes.push(match core.cluster.hosted(topic, number) {
+        outcomes.push(match topology.hosted(topic, number) {
             Some(partition) => {
                 let (reply, outcome) = oneshot::channel();
                 ends.push((partition.replica, reply));
                 Ok(outcome)
             }
-            None => Err(core.cluster.not_leader(topic, number, None)),
+            None => Err(topology.not_leader(topic, number, None)),
         });
     }
-    core.shards.end_transaction(marker, ends);
+    shards.end_transaction(marker, ends);
     let ended = outcomes.into_iter().map(|outcome| async {
         match outcome?.await {
             Ok(Ok(_)) => Ok(()),

@@ -7,7 +7,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use prost::Message;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_state::transactions::api::{Input, Participant, TransactionResponse};
@@ -17,14 +16,12 @@ use tokio::sync::Notify;
 
 use super::ending::end_in_partitions;
 use super::task::coordinator_of;
-use super::{CoreConfig, TRANSACTIONS_TOPIC, Transactions, malformed};
+use super::{Machine, TRANSACTIONS_TOPIC, Transactions, malformed};
 use crate::lifecycle::Phase;
 use crate::partition::Partition;
-use crate::peer::internal_request;
+use crate::peer::calls;
 use crate::state_machines::{Location, moving};
 
-/// Queries a coordinator for the transactional ID whose transaction includes a partition.
-pub(crate) const OWNER: &str = "internal.OwnerOfTransaction";
 /// The maximum transaction timeout divided by this gives the check interval, and the grace period
 /// beyond that timeout.
 const TIMEOUT_DIVISOR: u32 = 10;
@@ -37,7 +34,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn run(transactions: Arc<Transactions>) {
     let longest = Duration::from_millis(transactions.settings.timeout_max_ms.into());
     let every = (longest / TIMEOUT_DIVISOR).min(CHECK_INTERVAL_MAX);
-    let stopped = transactions.core.lifecycle.reached(Phase::Stopped);
+    let stopped = transactions
+        .host
+        .controller
+        .lifecycle
+        .reached(Phase::Stopped);
     let records_lost = Arc::clone(&transactions.records_lost);
     let transactions = Arc::downgrade(&transactions);
     tokio::select! {
@@ -71,10 +72,13 @@ async fn check_periodically(
         let Some(transactions) = transactions.upgrade() else {
             return;
         };
-        if TRANSACTIONS_TOPIC.find(&transactions.core).is_none() {
+        if TRANSACTIONS_TOPIC
+            .find(&transactions.host.controller.metadata)
+            .is_none()
+        {
             continue;
         }
-        for topic in transactions.core.directory.topics() {
+        for topic in transactions.host.replicas.directory.topics() {
             for partition in topic.hosted() {
                 if partition.leader_state().is_local && partition.leader_state().committed_in_term {
                     transactions.check_partition(&partition, after).await;
@@ -89,7 +93,7 @@ impl Transactions {
         if partition.log.records().stable_offset() >= partition.log.records().high_watermark() {
             return;
         }
-        let before_ms = self.core.clock.now_ms() - after.as_millis() as i64;
+        let before_ms = self.host.replicas.clock.now_ms() - after.as_millis() as i64;
         let log = Arc::clone(&partition.log);
         let old = tokio::task::spawn_blocking(move || {
             let started_at =
@@ -128,11 +132,17 @@ impl Transactions {
             commits: false,
         };
         let (topic, number) = (partition.topic, partition.number);
-        let ended = end_in_partitions(&self.core, &[(topic, number)], marker).await;
+        let ended = end_in_partitions(
+            &self.host.replicas.shards,
+            &self.host.controller.topology,
+            &[(topic, number)],
+            marker,
+        )
+        .await;
         ended.into_iter().collect::<Result<(), _>>()?;
-        self.core.metrics.transactions_hanging.inc();
+        self.host.replicas.metrics.transactions_hanging.inc();
         tracing::warn!(
-            topic = self.core.cluster.topic_name(topic),
+            topic = self.host.controller.topology.topic_name(topic),
             partition = number,
             producer_id = producer.id,
             "aborted a transaction that no coordinator knows of"
@@ -149,8 +159,8 @@ impl Transactions {
         producer: i64,
         part: Participant,
     ) -> Result<Option<String>, ApiError> {
-        let topic = TRANSACTIONS_TOPIC.find(&self.core);
-        let (topic, count) = topic.ok_or_else(moving::<CoreConfig>)?;
+        let topic = TRANSACTIONS_TOPIC.find(&self.host.controller.metadata);
+        let (topic, count) = topic.ok_or_else(moving::<Machine>)?;
         let Some(number) = coordinator_of(producer).filter(|number| *number < count) else {
             return Ok(None);
         };
@@ -158,16 +168,23 @@ impl Transactions {
             producer_id: producer,
             part: participants_to([part].iter()).parts.pop(),
         };
-        let response = match self.running.locate(&self.core, topic, number)? {
+        let response = match self.running.locate(
+            &self.host.replicas.store,
+            &self.host.controller.topology,
+            topic,
+            number,
+        )? {
             Location::Local(_) => self.find_owner_locally(request).await?,
             Location::Remote(broker) => {
-                let peers = self.core.cluster.peers().ok_or_else(moving::<CoreConfig>)?;
-                let query = internal_request(OWNER, request.encode_to_vec().into());
-                let response = peers
-                    .request_within(broker.id, query, RESPONSE_TIMEOUT)
-                    .await?;
-                let response = pb::OwnerOfTransactionResponse::decode(response);
-                response.map_err(|error| malformed(&error.to_string()))?
+                let peers = self
+                    .host
+                    .controller
+                    .topology
+                    .peers()
+                    .ok_or_else(moving::<Machine>)?;
+                peers
+                    .call(broker.id, &calls::OWNER, &request, RESPONSE_TIMEOUT)
+                    .await?
             }
         };
         Ok(response.transactional_id)
@@ -188,7 +205,7 @@ impl Transactions {
         let part = participants_of(&parts).map_err(malformed)?.pop();
         let part = part.ok_or_else(|| malformed("the request names no partition"))?;
         let handle = coordinator_of(producer).and_then(|number| self.running.at(number));
-        let handle = handle.ok_or_else(moving::<CoreConfig>)?;
+        let handle = handle.ok_or_else(moving::<Machine>)?;
         let input = |call| Input::Owner {
             call,
             producer,

@@ -20,25 +20,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::internal as pb;
 use timberline_proto::v1::SetFeatureLevelRequest;
+use timberline_proto::{detail, internal as pb};
 use timberline_state::groups::topic::config;
 use timberline_state::metadata::plan::TRANSACTIONS_LEVEL;
 use timberline_state::transactions::api::{
     Call, Input, ListFilter, Settings, TransactionRejection, TransactionResponse, View,
 };
 use timberline_state::transactions::{
-    PARTICIPANTS_MAX, PARTITIONS, TOPIC, Transactions as CoreConfig, record,
+    PARTICIPANTS_MAX, PARTITIONS, TOPIC, Transactions as Machine, record,
 };
 use tokio::sync::{Notify, oneshot};
 
+use crate::config::BrokerConfig;
 use crate::coordinators::Coordinators;
-use crate::core::Core;
-use crate::peer::internal_request;
+use crate::peer::calls;
 use crate::state_machines::{
-    self, Coordinator, Location, Running, StateMachineTopic, moving, supervise,
+    self, Coordinator, Host, Location, Running, StateMachineTopic, moving, supervise,
 };
 
 /// The internal topic that stores transaction state.
@@ -46,10 +45,8 @@ pub(crate) const TRANSACTIONS_TOPIC: StateMachineTopic = StateMachineTopic {
     name: TOPIC,
     partitions: PARTITIONS,
     config,
-    create: "internal.CreateTransactions",
+    create: calls::CREATE_TRANSACTIONS,
 };
-/// Requests a transaction's number from its coordinator.
-pub(crate) const REGISTER: &str = "internal.RegisterTransaction";
 
 /// Timeout for a leader's request to the coordinator. Batches wait meanwhile.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,22 +55,22 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Rate limit for invalid-timeout warnings, because stream processors restart in a loop.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-impl Coordinator for CoreConfig {
+impl Coordinator for Machine {
     type Response = TransactionResponse;
     type Reply = Option<oneshot::Sender<TransactionResponse>>;
     const ENTITY_NAME: &'static str = "the transactional ID";
 }
 
-type Envelope = state_machines::Envelope<CoreConfig>;
-type Handle = state_machines::Handle<CoreConfig>;
+type Envelope = state_machines::Envelope<Machine>;
+type Handle = state_machines::Handle<Machine>;
 
 /// All transaction coordinators of this broker.
 pub(crate) struct Transactions {
-    core: Arc<Core>,
+    host: Arc<Host>,
     /// Group coordinators, which participate in transactions that commit offsets.
     groups: Arc<Coordinators>,
     settings: Arc<Settings>,
-    running: Running<CoreConfig>,
+    running: Running<Machine>,
     /// For each partition of the transaction topic: the number of open or completing transactions,
     /// and the start time of the oldest.
     unfinished: Mutex<BTreeMap<i32, (usize, Option<i64>)>>,
@@ -85,11 +82,15 @@ pub(crate) struct Transactions {
 }
 
 impl Transactions {
-    pub(crate) fn new(core: &Arc<Core>, groups: &Arc<Coordinators>) -> Arc<Transactions> {
+    pub(crate) fn new(
+        host: &Arc<Host>,
+        config: &BrokerConfig,
+        groups: &Arc<Coordinators>,
+    ) -> Arc<Transactions> {
         Arc::new(Transactions {
-            core: Arc::clone(core),
+            host: Arc::clone(host),
             groups: Arc::clone(groups),
-            settings: Arc::new(core.config.transaction_settings()),
+            settings: Arc::new(config.transaction_settings()),
             running: Running::default(),
             unfinished: Mutex::default(),
             creating: tokio::sync::Mutex::default(),
@@ -108,7 +109,7 @@ impl Transactions {
         let (counts, start_times): (Vec<usize>, Vec<Option<i64>>) =
             local.map(|(_, entry)| *entry).unzip();
         let oldest = start_times.into_iter().flatten().min();
-        let age_ms = oldest.map_or(0, |at| (self.core.clock.now_ms() - at).max(0));
+        let age_ms = oldest.map_or(0, |at| (self.host.replicas.clock.now_ms() - at).max(0));
         (counts.iter().sum(), age_ms as f64 / 1000.0)
     }
 
@@ -121,9 +122,9 @@ impl Transactions {
     /// Raises the feature level to exclude brokers without transaction support, and creates the
     /// topic.
     async fn enable(&self) -> Result<(), ApiError> {
-        let core = &self.core;
-        let is_raised = || core.metadata.table().feature_level() >= TRANSACTIONS_LEVEL;
-        if is_raised() && TRANSACTIONS_TOPIC.find(core).is_some() {
+        let host = &self.host;
+        let is_raised = || host.controller.metadata.table().feature_level() >= TRANSACTIONS_LEVEL;
+        if is_raised() && TRANSACTIONS_TOPIC.find(&host.controller.metadata).is_some() {
             return Ok(());
         }
         let _guard = self.creating.lock().await;
@@ -132,27 +133,29 @@ impl Transactions {
                 level: TRANSACTIONS_LEVEL,
                 ..SetFeatureLevelRequest::default()
             };
-            let raised = match core.metadata.is_controller() {
-                true => core.raise_level(TRANSACTIONS_LEVEL).await,
-                false => {
-                    let payload = request.encode_to_vec().into();
-                    let raised = core.to_controller("SetFeatureLevel", payload);
-                    raised.await.map(drop)
-                }
-            };
-            match raised {
+            let raise = |_| host.controller.raise_level(TRANSACTIONS_LEVEL);
+            match host
+                .controller
+                .call(&calls::SET_FEATURE_LEVEL, request, raise)
+                .await
+            {
                 // Ignore INVALID_ARGUMENT: another broker raised the level first.
                 Err(error) if error.reason != Some(Reason::InvalidArgument) => return Err(error),
                 _ => {}
             }
         }
-        TRANSACTIONS_TOPIC.ensure(core).await.map(drop)
+        TRANSACTIONS_TOPIC.ensure(&host.controller).await.map(drop)
     }
 
-    fn find(&self, name: &str) -> Result<Location<CoreConfig>, ApiError> {
-        let topic = TRANSACTIONS_TOPIC.find(&self.core);
-        let topic = topic.ok_or_else(moving::<CoreConfig>)?;
-        self.running.locate_key(&self.core, topic, name)
+    fn find(&self, name: &str) -> Result<Location<Machine>, ApiError> {
+        let topic = TRANSACTIONS_TOPIC.find(&self.host.controller.metadata);
+        let topic = topic.ok_or_else(moving::<Machine>)?;
+        self.running.locate_key(
+            &self.host.replicas.store,
+            &self.host.controller.topology,
+            topic,
+            name,
+        )
     }
 
     /// Returns the broker that coordinates a transactional ID. Creates the internal topic if
@@ -163,7 +166,7 @@ impl Transactions {
     pub(crate) async fn coordinator(&self, name: &str) -> Result<i32, ApiError> {
         self.enable().await?;
         Ok(match self.find(name)? {
-            Location::Local(_) => self.core.cluster.me(),
+            Location::Local(_) => self.host.controller.topology.me(),
             Location::Remote(broker) => broker.id,
         })
     }
@@ -212,9 +215,13 @@ impl Transactions {
         name: &str,
         input: impl FnOnce(Call) -> Input,
     ) -> Result<TransactionResponse, ApiError> {
-        let has_begun = || TRANSACTIONS_TOPIC.find(&self.core).is_some();
+        let has_begun = || {
+            TRANSACTIONS_TOPIC
+                .find(&self.host.controller.metadata)
+                .is_some()
+        };
         if !has_begun() {
-            self.core.confirm(CONFIRM_TIMEOUT).await?;
+            self.host.controller.confirm(CONFIRM_TIMEOUT).await?;
             if !has_begun() {
                 return Err(api_error(TransactionRejection::UnknownId, &self.settings));
             }
@@ -227,7 +234,7 @@ impl Transactions {
     /// # Errors
     /// `NO_COORDINATOR` while a coordinator is loading its log; `OVERLOADED`.
     pub(crate) async fn list(&self, listed: ListFilter) -> Result<Vec<View>, ApiError> {
-        let topic = self.core.directory.by_name(TOPIC);
+        let topic = self.host.replicas.directory.by_name(TOPIC);
         let hosted = topic.map_or_else(Vec::new, |topic| topic.hosted());
         let led = hosted
             .iter()
@@ -236,7 +243,7 @@ impl Transactions {
             .map(|partition| self.running.at(partition.number))
             .collect();
         let mut all = Vec::new();
-        for handle in running.ok_or_else(moving::<CoreConfig>)? {
+        for handle in running.ok_or_else(moving::<Machine>)? {
             match handle.call(|call| Input::List { call, listed }).await? {
                 TransactionResponse::List(views) => all.extend(views),
                 _ => return Err(malformed("the response has no transactional IDs")),
@@ -258,13 +265,15 @@ impl Transactions {
             Location::Local(_) => return self.register_locally(request).await,
             Location::Remote(broker) => broker.id,
         };
-        let peers = self.core.cluster.peers().ok_or_else(moving::<CoreConfig>)?;
-        let forwarded = internal_request(REGISTER, request.encode_to_vec().into());
+        let peers = self
+            .host
+            .controller
+            .topology
+            .peers()
+            .ok_or_else(moving::<Machine>)?;
         let response = peers
-            .request_within(broker, forwarded, REGISTER_TIMEOUT)
+            .call(broker, &calls::JOIN_TRANSACTION, &request, REGISTER_TIMEOUT)
             .await?;
-        let response = pb::RegisterTransactionResponse::decode(response);
-        let response = response.map_err(|error| malformed(&error.to_string()))?;
         Ok(response.number)
     }
 
@@ -318,7 +327,8 @@ fn api_error(cause: TransactionRejection, settings: &Settings) -> ApiError {
         TransactionRejection::TimedOut => {
             let cause =
                 "the transaction was aborted: it took too long, or an administrator ended it";
-            return ApiError::new(Reason::InvalidTransactionState, cause).with(TIMED_OUT, true);
+            return ApiError::new(Reason::InvalidTransactionState, cause)
+                .with_detail(detail::TIMED_OUT, true);
         }
         TransactionRejection::NotRegistered => (
             Reason::NotInTransaction,
@@ -349,13 +359,10 @@ fn api_error(cause: TransactionRejection, settings: &Settings) -> ApiError {
             Reason::Overloaded,
             "the coordinator has too many transactional IDs",
         ),
-        TransactionRejection::NoIds => return moving::<CoreConfig>(),
+        TransactionRejection::NoIds => return moving::<Machine>(),
     };
     ApiError::new(reason, cause)
 }
-
-/// Error metadata key: the producer's transaction timed out and was aborted.
-pub const TIMED_OUT: &str = "timed_out";
 
 /// Runs a coordinator for each transactions topic partition that this broker leads.
 pub(crate) async fn run(transactions: Arc<Transactions>) {

@@ -3,18 +3,18 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use prost::Message;
 use timberline_proto::v1::{InitProducerRequest, InitProducerResponse};
 use timberline_state::machine::{Runner, StateMachine};
-use timberline_state::transactions::Transactions as CoreConfig;
+use timberline_state::transactions::Transactions as Machine;
 use timberline_state::transactions::api::{Call, Effect, Input, TransactionResponse};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::ending::end;
 use super::{Envelope, Handle, TRANSACTIONS_TOPIC, Transactions};
-use crate::core::Core;
+use crate::cluster::controller::Controller;
 use crate::log_limiter::LogLimiter;
-use crate::state_machines::{Driver, Replay, Running, Service, StateMachineTopic, now};
+use crate::peer::calls;
+use crate::state_machines::{Driver, Host, Replay, Running, Service, StateMachineTopic, now};
 
 /// Maximum number of aborts whose markers are sent concurrently. Commits are already bounded
 /// because each has a waiting request, but any number of transactions may time out together.
@@ -32,7 +32,7 @@ pub(super) fn coordinator_of(producer: i64) -> Option<i32> {
 
 /// The transactional IDs of one partition while its log is being read.
 pub(super) struct TransactionReplay {
-    state: CoreConfig,
+    state: Machine,
     bytes: u64,
     inconsistencies: u64,
     first_cause: Option<&'static str>,
@@ -70,21 +70,21 @@ pub(super) struct TransactionService {
 
 impl Service for TransactionService {
     type Shared = Transactions;
-    type Machine = CoreConfig;
+    type Machine = Machine;
     type Replay = TransactionReplay;
     const TOPIC: StateMachineTopic = TRANSACTIONS_TOPIC;
 
-    fn core(shared: &Transactions) -> &Arc<Core> {
-        &shared.core
+    fn host(shared: &Transactions) -> &Arc<Host> {
+        &shared.host
     }
 
-    fn running(shared: &Transactions) -> &Running<CoreConfig> {
+    fn running(shared: &Transactions) -> &Running<Machine> {
         &shared.running
     }
 
     fn begin_replay(shared: &Transactions, _: i32) -> TransactionReplay {
         TransactionReplay {
-            state: CoreConfig::new(Arc::clone(&shared.settings)),
+            state: Machine::new(Arc::clone(&shared.settings)),
             bytes: 0,
             inconsistencies: 0,
             first_cause: None,
@@ -96,9 +96,9 @@ impl Service for TransactionService {
         partition: i32,
         replay: TransactionReplay,
         handle: Handle,
-    ) -> (TransactionService, Runner<CoreConfig>) {
+    ) -> (TransactionService, Runner<Machine>) {
         let mut state = replay.state;
-        state.activate(now(&shared.core));
+        state.activate(now(&shared.host));
         let mut snapshot_bytes = 0;
         state.snapshot(&mut |record| snapshot_bytes += record.len() as u64);
         let mut runner = Runner::new(
@@ -114,7 +114,7 @@ impl Service for TransactionService {
                 cause,
                 "skipped records of the transaction log"
             );
-            let metrics = &shared.core.metrics;
+            let metrics = &shared.host.replicas.metrics;
             metrics.transaction_log_inconsistencies.inc_by(count);
             shared.records_lost.notify_one();
             runner.force_snapshot();
@@ -129,16 +129,16 @@ impl Service for TransactionService {
         (service, runner)
     }
 
-    fn has_timeouts(state: &CoreConfig) -> bool {
+    fn has_timeouts(state: &Machine) -> bool {
         state.busy().0 > 0
     }
 
-    fn handle(&mut self, driver: &mut Driver<CoreConfig>, Envelope { input, reply }: Envelope) {
+    fn handle(&mut self, driver: &mut Driver<Machine>, Envelope { input, reply }: Envelope) {
         self.calls.extend(reply.map(|reply| (input.call(), reply)));
         driver.input(input);
     }
 
-    fn perform(&mut self, driver: &mut Driver<CoreConfig>, effects: Vec<Effect>) {
+    fn perform(&mut self, driver: &mut Driver<Machine>, effects: Vec<Effect>) {
         let partition = driver.partition.number;
         for effect in effects {
             self.perform_one(partition, effect);
@@ -150,7 +150,7 @@ impl Service for TransactionService {
 
 impl TransactionService {
     fn perform_one(&mut self, partition: i32, effect: Effect) {
-        let (core, handle) = (Arc::clone(&self.shared.core), self.handle.clone());
+        let (host, handle) = (Arc::clone(&self.shared.host), self.handle.clone());
         match effect {
             Effect::Respond { call, response } => {
                 // The caller may have disconnected.
@@ -166,11 +166,11 @@ impl TransactionService {
                     };
                     if !handle.is_closed() {
                         // Boxed, so that a task that waits for a permit stays small.
-                        Box::pin(end(core, groups, handle, ending, permit)).await;
+                        Box::pin(end(host, groups, handle, ending, permit)).await;
                     }
                 });
             }
-            Effect::Decided { commits } => core.metrics.transaction_ended(commits),
+            Effect::Decided { commits } => host.replicas.metrics.transaction_ended(commits),
             Effect::TimedOut(id) => {
                 if let Some(suppressed) = self.timeout_log.due(Arc::clone(&id)) {
                     tracing::warn!(
@@ -182,7 +182,7 @@ impl TransactionService {
             }
             Effect::RequestIds(count) => {
                 tokio::spawn(async move {
-                    let ids = producer_ids(&core, partition, count).await;
+                    let ids = producer_ids(&host.controller, partition, count).await;
                     handle.notify(Input::Ids(ids)).await;
                 });
             }
@@ -191,24 +191,26 @@ impl TransactionService {
 }
 
 /// Allocates producer IDs. Returns fewer if the controller is unreachable.
-async fn producer_ids(core: &Core, partition: i32, count: usize) -> Vec<i64> {
+async fn producer_ids(controller: &Controller, partition: i32, count: usize) -> Vec<i64> {
     let mut ids = Vec::with_capacity(count);
     for _ in 0..count {
-        let id = match core.metadata.is_controller() {
-            true => core.metadata.next_producer_id().await,
-            false => {
-                let request = InitProducerRequest::default().encode_to_vec().into();
-                let response = core.to_controller("InitProducer", request).await;
-                response.and_then(|response| {
-                    let response = InitProducerResponse::decode(response);
-                    let response =
-                        response.map_err(|error| super::malformed(&error.to_string()))?;
-                    Ok(response.producer_id)
-                })
-            }
+        let allocate = |_| async {
+            Ok(InitProducerResponse {
+                producer_id: controller.metadata.next_producer_id().await?,
+                ..InitProducerResponse::default()
+            })
         };
-        match id {
-            Ok(id) => {
+        match controller
+            .call(
+                &calls::INIT_PRODUCER,
+                InitProducerRequest::default(),
+                allocate,
+            )
+            .await
+        {
+            Ok(InitProducerResponse {
+                producer_id: id, ..
+            }) => {
                 let coordinator = i64::from(partition) & ((1 << COORDINATOR_BITS) - 1);
                 ids.push(FIRST_PRODUCER_ID | id << COORDINATOR_BITS | coordinator);
             }

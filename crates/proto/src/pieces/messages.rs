@@ -5,8 +5,8 @@ use bytes::Bytes;
 use prost::Message;
 use prost::encoding::encoded_len_varint;
 
-use super::Gathered;
 use crate::internal::{self as pb, outgoing_peer_message, raft_message};
+use crate::pieces::gathered::Gathered;
 use crate::v1::{
     FetchRequest, FetchResponse, ProduceRequest, ProduceResponse, fetch_response, produce_request,
 };

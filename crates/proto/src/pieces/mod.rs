@@ -3,6 +3,7 @@
 //! tonic copies each message through one buffer. [`Outgoing`] instead sends a message as several
 //! buffers, and [`Incoming`] decodes it from the received frames. The wire format is unchanged.
 
+pub(crate) mod gathered;
 mod incoming;
 mod messages;
 mod outgoing;
@@ -18,9 +19,10 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::client::GrpcService;
 
+pub use crate::pieces::gathered::Gathered;
 pub use incoming::Incoming;
 pub use messages::Pieces;
-pub use outgoing::{Gathered, Outgoing};
+pub use outgoing::Outgoing;
 
 /// The content type of requests and responses.
 pub const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");

@@ -1,88 +1,19 @@
 //! Encodes outgoing messages.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use futures::Stream;
 use http::HeaderMap;
 use http_body::{Body, Frame};
-use prost::Message;
-use prost::encoding::encode_varint;
 use tonic::Status;
 
 use super::Pieces;
+use crate::pieces::gathered::Gathered;
 
-/// Fields of at least this size get their own buffer. Copying smaller ones is cheaper than another
-/// frame.
-const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// Small messages are coalesced up to this size.
 const COALESCE_BYTES: usize = 32 << 10;
-
-/// Encoded messages waiting to be sent.
-#[derive(Debug, Default)]
-pub struct Gathered {
-    ready: VecDeque<Bytes>,
-    small: BytesMut,
-    /// The running checksum during [`Gathered::checksum_of`].
-    checksum: Option<u32>,
-}
-
-impl Gathered {
-    /// Encodes a message whose large fields have been removed.
-    pub(super) fn message(&mut self, message: &impl Message) {
-        self.small.reserve(message.encoded_len());
-        self.write(|small| message.encode_raw(small));
-    }
-
-    /// CRC-32C of what `gather` adds, without the contents of a [`Gathered::field`].
-    pub(super) fn checksum_of(&mut self, gather: impl FnOnce(&mut Gathered)) -> u32 {
-        self.checksum = Some(0);
-        gather(self);
-        self.checksum.take().unwrap_or_default()
-    }
-
-    fn write(&mut self, write: impl FnOnce(&mut BytesMut)) {
-        let from = self.small.len();
-        write(&mut self.small);
-        if let Some(checksum) = &mut self.checksum {
-            *checksum = crc32c::crc32c_append(*checksum, &self.small[from..]);
-        }
-    }
-
-    /// Writes a field's number and length. The caller must write its contents next.
-    pub(super) fn begin(&mut self, number: u32, len: usize) {
-        self.write(|small| {
-            encode_varint(u64::from(number << 3 | 2), small);
-            encode_varint(len as u64, small);
-        });
-    }
-
-    /// Writes a `bytes` field.
-    pub(super) fn field(&mut self, number: u32, bytes: Bytes) {
-        self.begin(number, bytes.len());
-        if bytes.len() < ZERO_COPY_BYTES_MIN {
-            self.small.put(bytes);
-        } else {
-            self.flush();
-            self.ready.push_back(bytes);
-        }
-    }
-
-    /// Takes all buffered output.
-    #[cfg(test)]
-    pub(super) fn pieces(&mut self) -> Vec<Bytes> {
-        self.flush();
-        self.ready.drain(..).collect()
-    }
-
-    fn flush(&mut self) {
-        if !self.small.is_empty() {
-            self.ready.push_back(self.small.split().freeze());
-        }
-    }
-}
 
 /// A request or response body.
 #[derive(Debug)]

@@ -9,14 +9,13 @@ use timberline_kafka::messages::{
     list_partition_reassignments,
 };
 use timberline_node::{Operation, Resource};
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     CancelOperationRequest, ClusterInfoRequest, DescribeTopicRequest, ElectPreferredRequest,
     GetMetadataRequest, ListReassignmentsRequest, ListTopicsRequest, MovePartitionRequest,
     Reassignment,
 };
-
-use timberline_state::metadata::plan::UNCHANGED;
 
 use crate::kafka::cluster::named;
 use crate::kafka::response::HandlerResult;
@@ -238,7 +237,7 @@ async fn reassign(
         let rejection = match client.session.call(request.clone()).await {
             Ok(_) => return Ok(()),
             // Reassignment plans also list partitions that do not move.
-            Err(cause) if cause.metadata.contains_key(UNCHANGED) => return Ok(()),
+            Err(cause) if cause.has_detail(detail::UNCHANGED) => return Ok(()),
             Err(cause) if cause.reason == Some(Reason::ReassignmentInProgress) => cause,
             Err(cause) => return Err(cause),
         };

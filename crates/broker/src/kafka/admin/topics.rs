@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{create_partitions, create_topics, delete_topics};
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{
     AddPlacedPartitionsRequest, CreatePlacedTopicRequest, ReplicaAssignment,
@@ -74,9 +75,8 @@ pub(in crate::kafka) async fn create(
             Err(cause)
                 if cause.reason == Some(Reason::TopicExists)
                     && cause
-                        .metadata
-                        .get("topic")
-                        .is_some_and(|other| *other != name) =>
+                        .detail(detail::TOPIC)
+                        .is_some_and(|other| other != name) =>
             {
                 result.error_code = Code::InvalidTopicException.number();
                 result.error_message = Some(cause.message);

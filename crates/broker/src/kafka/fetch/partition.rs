@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_kafka::messages::fetch;
 use timberline_kafka::{Code, Records};
-use timberline_node::{Isolation, Next, OffsetBounds, ReadOptions, Reader, Signal};
+use timberline_node::{Isolation, MetadataRetry, OffsetBounds, ReadOptions, Reader, Signal};
 use timberline_proto::error::{ApiError, Reason};
 use uuid::Uuid;
 
@@ -105,12 +105,7 @@ impl FetchPartition {
 
     /// Opens the reader. An error that depends on the metadata is final only once the metadata is
     /// known to be up to date.
-    pub(super) async fn open(
-        &mut self,
-        client: &Client,
-        rack: &str,
-        confirmed: &mut Option<Result<(), ApiError>>,
-    ) {
+    pub(super) async fn open(&mut self, client: &Client, rack: &str, retry: &mut MetadataRetry) {
         let (session, id) = (&client.session, &self.id);
         let reading = ReadOptions {
             offset: self.params.offset,
@@ -127,19 +122,7 @@ impl FetchPartition {
             };
             session.read(topic_id.as_bytes(), id.partition, reading)
         };
-        let mut opened = try_open();
-        if let Some(confirm) = opened
-            .as_ref()
-            .err()
-            .and_then(|error| session.confirm_if_stale(error))
-        {
-            let result = match confirmed {
-                Some(result) => result,
-                None => confirmed.insert(confirm.await),
-            };
-            opened = result.clone().and_then(|()| try_open());
-        }
-        match opened {
+        match retry.run(session, try_open).await {
             Ok(reader) => {
                 if reader.leads() {
                     self.pending.preferred_replica =
@@ -234,7 +217,7 @@ impl FetchPartition {
         }
         let read = read_records(reader, bytes_allowed, self.params.version, signal, key).await;
         let aborted = reader.take_aborted();
-        let (batches, is_gap) = match read {
+        let (batches, is_gap) = match read.map_err(|error| reader.client_error(error)) {
             Ok(Read::End) => return,
             Ok(Read::Records(batches)) => (batches, false),
             Ok(Read::Gap(batch)) if is_first_read => (vec![batch], true),
@@ -320,13 +303,12 @@ async fn read_records(
     key: Key,
 ) -> Result<Read, ApiError> {
     if reader.needs_checks() {
-        let checked = reader.check(signal, key);
-        checked.map_err(|error| reader.client_error(error))?;
+        reader.check(signal, key)?;
     }
     let from = reader.offset();
     let mut gap_end = None;
     for _ in 0..EMPTY_READS_MAX {
-        let Some(mut batches) = read_stored(reader, max_bytes.max(1), signal, key).await? else {
+        let Some(mut batches) = reader.read_available(max_bytes.max(1), signal, key).await? else {
             break;
         };
         gap_end = batches.last().cloned();
@@ -340,31 +322,4 @@ async fn read_records(
     }
     let placeholder = gap_end.and_then(|batch| gaps::placeholder(from, &batch, version));
     Ok(placeholder.map_or(Read::End, Read::Gap))
-}
-
-/// Reads batches as they are stored, from disk if necessary. Returns `None` at the end of the log.
-async fn read_stored(
-    reader: &mut Reader,
-    max_bytes: usize,
-    signal: &Arc<Signal>,
-    key: Key,
-) -> Result<Option<Vec<Bytes>>, ApiError> {
-    loop {
-        let next = reader.next(max_bytes, signal, key);
-        match next.map_err(|error| reader.client_error(error))? {
-            Next::Batches(batches) => return Ok(Some(batches)),
-            Next::CaughtUp | Next::HeldBack => return Ok(None),
-            Next::Again => {}
-            Next::Cold(read) => {
-                // The task is cancelled only while the runtime shuts down.
-                let done = tokio::task::spawn_blocking(move || read.run()).await;
-                let done = done.unwrap_or(Ok(()));
-                done.map_err(|error| reader.client_error(error))?;
-            }
-            Next::Unconfirmed(confirmed) => {
-                confirmed.await?;
-                reader.mark_end_confirmed();
-            }
-        }
-    }
 }

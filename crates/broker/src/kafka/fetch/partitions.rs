@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use timberline_kafka::messages::fetch;
-use timberline_node::Signal;
+use timberline_node::{MetadataRetry, Signal};
 use timberline_proto::error::{ApiError, Reason};
 use uuid::Uuid;
 
@@ -32,9 +32,8 @@ pub(super) struct Partitions {
     /// Partitions whose reader was closed by the last response. They stay in the session, so the
     /// next request need not name them.
     closed: Vec<Key>,
-    /// The result of checking that the metadata is up to date. The check runs at most once per
-    /// request.
-    confirmed: Option<Result<(), ApiError>>,
+    /// Reset for each request.
+    retry: MetadataRetry,
     signal: Arc<Signal>,
 }
 
@@ -46,7 +45,7 @@ impl Partitions {
             keys: HashMap::new(),
             ready: VecDeque::new(),
             closed: Vec::new(),
-            confirmed: None,
+            retry: MetadataRetry::default(),
             signal: Signal::new(),
         }
     }
@@ -85,7 +84,7 @@ impl Partitions {
         let mut partition = FetchPartition::new(id.clone(), params);
         let max = client.session.config().limits.fetch_assignments_max;
         if self.all.len() < max {
-            partition.open(client, rack, &mut self.confirmed).await;
+            partition.open(client, rack, &mut self.retry).await;
         } else {
             let message = format!("a client can fetch at most {max} partitions at a time");
             partition.fail(ApiError::new(Reason::Overloaded, message));
@@ -163,7 +162,7 @@ impl Partitions {
     /// response.
     pub(super) fn take_response(&mut self, client: &Client, all: bool) -> fetch::Response {
         let mut response = fetch::Response::default();
-        self.confirmed = None;
+        self.retry = MetadataRetry::default();
         for (key, partition) in &mut self.all {
             let must_close = partition.is_urgent();
             let Some(data) = partition.take_data(all) else {

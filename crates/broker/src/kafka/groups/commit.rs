@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use timberline_kafka::messages::{offset_commit, txn_offset_commit};
 use timberline_kafka::{Code, Head, frame};
-use timberline_node::{Epochs, ProducerIdentity, TIMED_OUT};
+use timberline_node::{Epochs, ProducerIdentity};
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{CommitItem, CommitRequest, CommitResponse};
 use timberline_state::groups::core::classic::api::{ClassicRequest, MemberIdentity};
@@ -249,7 +250,7 @@ pub(in crate::kafka) async fn commit_in_transaction(
                 Some(Reason::ProducerFenced) => Code::InvalidProducerEpoch,
                 // As in Kafka, where the abort bumps the epoch. Kafka Streams recovers from this
                 // code but not from INVALID_TXN_STATE.
-                _ if cause.metadata.contains_key(TIMED_OUT) => Code::InvalidProducerEpoch,
+                _ if cause.has_detail(detail::TIMED_OUT) => Code::InvalidProducerEpoch,
                 // Some clients do not expect CONCURRENT_TRANSACTIONS from this API.
                 Some(Reason::ConcurrentTransactions) => Code::CoordinatorLoadInProgress,
                 Some(Reason::NotInTransaction) if version >= ABORTABLE_VERSION => {

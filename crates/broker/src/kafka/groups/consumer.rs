@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use timberline_kafka::Code;
-use timberline_kafka::messages::consumer_group_heartbeat as beat;
+use timberline_kafka::messages::consumer_group_heartbeat as heartbeat;
 use timberline_node::{Member, MemberEvent, Operation, Resource};
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     Hello, JoinAssignment, JoinHeartbeat, JoinHello, JoinLeave, Subscription, TopicPartitions,
@@ -30,9 +31,6 @@ const STATIC_LEAVE_EPOCH: i32 = -2;
 const FIRST_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maps Kafka's assignor names to Timberline's.
 const ASSIGNORS: [(&str, &str); 2] = [("uniform", "sticky"), ("range", "range")];
-
-/// Error metadata key: the running member keeps the instance ID and the new member is rejected.
-const INSTANCE_IN_USE: &str = "runs";
 
 /// A group ID and a member ID.
 pub(super) type MemberKey = (String, String);
@@ -116,7 +114,7 @@ fn sorted(parts: impl Iterator<Item = (bytes::Bytes, Vec<i32>)>) -> Vec<(bytes::
     parts
 }
 
-fn owned(parts: &[beat::TopicPartitions]) -> Vec<(bytes::Bytes, Vec<i32>)> {
+fn owned(parts: &[heartbeat::TopicPartitions]) -> Vec<(bytes::Bytes, Vec<i32>)> {
     let parts = parts.iter().map(|entry| {
         let id = bytes::Bytes::copy_from_slice(entry.topic_id.as_bytes());
         (id, entry.partitions.clone())
@@ -134,7 +132,7 @@ fn named(parts: &[(bytes::Bytes, Vec<i32>)]) -> Vec<TopicPartitions> {
 }
 
 /// The request's subscription, if it carries one.
-fn subscription(request: &beat::Request) -> Option<Subscription> {
+fn subscription(request: &heartbeat::Request) -> Option<Subscription> {
     if request.subscribed_topic_names.is_none() && request.subscribed_topic_regex.is_none() {
         return None;
     }
@@ -148,9 +146,9 @@ fn subscription(request: &beat::Request) -> Option<Subscription> {
 
 pub(in crate::kafka) async fn heartbeat(
     client: &Client,
-    request: beat::Request,
+    request: heartbeat::Request,
     _: i16,
-) -> HandlerResult<beat::Response> {
+) -> HandlerResult<heartbeat::Response> {
     let id = match request.member_id.as_str() {
         "" => uuid::Uuid::new_v4().to_string(),
         id => id.to_owned(),
@@ -171,7 +169,7 @@ pub(in crate::kafka) async fn heartbeat(
         }
         let code = match cause.reason {
             Some(Reason::MemberFenced) => Code::FencedMemberEpoch,
-            Some(Reason::InstanceFenced) if cause.metadata.contains_key(INSTANCE_IN_USE) => {
+            Some(Reason::InstanceFenced) if cause.has_detail(detail::INSTANCE_IN_USE) => {
                 Code::UnreleasedInstanceId
             }
             Some(Reason::InconsistentAssignor) if cause.field.is_some() => {
@@ -179,20 +177,20 @@ pub(in crate::kafka) async fn heartbeat(
             }
             _ => code(&cause),
         };
-        beat::Response {
+        heartbeat::Response {
             error_code: code.number(),
             error_message: Some(cause.message),
             member_id: Some(id),
-            ..beat::Response::default()
+            ..heartbeat::Response::default()
         }
     }))
 }
 
 async fn join(
     client: &Client,
-    request: &beat::Request,
+    request: &heartbeat::Request,
     name: &MemberKey,
-) -> Result<beat::Response, ApiError> {
+) -> Result<heartbeat::Response, ApiError> {
     client.members().remove(name);
     if let Some(instance) = &request.instance_id
         && client.members().is_instance_active(&name.0, instance)
@@ -200,7 +198,9 @@ async fn join(
         let cause = format!(
             "another member runs as `{instance}`: stop it first, or use another group.instance.id"
         );
-        return Err(ApiError::new(Reason::InstanceFenced, cause).with(INSTANCE_IN_USE, true));
+        return Err(
+            ApiError::new(Reason::InstanceFenced, cause).with_detail(detail::INSTANCE_IN_USE, true)
+        );
     }
     begin(client, request, name, (None, 0)).await?;
     let consumer = client.members().get(name).ok_or_else(unknown)?;
@@ -219,7 +219,7 @@ fn unknown() -> ApiError {
 /// 0 selects the broker's default.
 pub(super) async fn begin(
     client: &Client,
-    request: &beat::Request,
+    request: &heartbeat::Request,
     name: &MemberKey,
     (returning, session_ms): (Option<i64>, i32),
 ) -> Result<(), ApiError> {
@@ -270,7 +270,7 @@ pub(super) async fn begin(
 /// fields that changed.
 async fn resume(
     client: &Client,
-    request: &beat::Request,
+    request: &heartbeat::Request,
     name: &MemberKey,
 ) -> Result<(), ApiError> {
     let epoch = Some(request.member_epoch.into());
@@ -292,9 +292,9 @@ async fn resume(
 
 async fn continue_membership(
     client: &Client,
-    request: &beat::Request,
+    request: &heartbeat::Request,
     name: &MemberKey,
-) -> Result<beat::Response, ApiError> {
+) -> Result<heartbeat::Response, ApiError> {
     let epoch = request.member_epoch;
     let consumer = match client.members().get(name) {
         Some(consumer) => consumer,
@@ -326,9 +326,9 @@ async fn continue_membership(
 
 async fn leave(
     client: &Client,
-    request: &beat::Request,
+    request: &heartbeat::Request,
     name: &MemberKey,
-) -> Result<beat::Response, ApiError> {
+) -> Result<heartbeat::Response, ApiError> {
     let will_return = request.member_epoch == STATIC_LEAVE_EPOCH;
     match client.members().get(name) {
         Some(consumer) => consumer.lock().await.leave(will_return).await?,
@@ -339,16 +339,16 @@ async fn leave(
         }
     }
     client.members().remove(name);
-    Ok(beat::Response {
+    Ok(heartbeat::Response {
         member_id: Some(name.1.clone()),
         member_epoch: request.member_epoch,
-        ..beat::Response::default()
+        ..heartbeat::Response::default()
     })
 }
 
 impl Consumer {
     /// Creates a member without an assignment.
-    fn of(client: &Client, request: &beat::Request, member: Member) -> Consumer {
+    fn of(client: &Client, request: &heartbeat::Request, member: Member) -> Consumer {
         Consumer {
             member,
             subscription: Subscription::default(),
@@ -443,13 +443,13 @@ impl Consumer {
     }
 
     /// The newest assignment.
-    pub(super) fn latest_assignment(&self) -> beat::Assignment {
+    pub(super) fn latest_assignment(&self) -> heartbeat::Assignment {
         let partitions = self.assignment.partitions.iter();
-        let partitions = partitions.map(|entry| beat::TopicPartitions {
+        let partitions = partitions.map(|entry| heartbeat::TopicPartitions {
             topic_id: uuid(&entry.topic_id),
             partitions: entry.partitions.clone(),
         });
-        beat::Assignment {
+        heartbeat::Assignment {
             topic_partitions: partitions.collect(),
         }
     }
@@ -467,15 +467,15 @@ impl Consumer {
         sorted(assigned.map(|entry| (entry.topic_id.clone(), entry.partitions.clone())))
     }
 
-    fn response(&mut self, id: &str, again: bool) -> beat::Response {
+    fn response(&mut self, id: &str, again: bool) -> heartbeat::Response {
         let was_sent = std::mem::replace(&mut self.assignment_sent, true);
         let includes_assignment = again || !was_sent;
-        beat::Response {
+        heartbeat::Response {
             member_id: Some(id.to_owned()),
             member_epoch: self.epoch(),
             heartbeat_interval_ms: self.heartbeat_ms as i32,
             assignment: includes_assignment.then(|| self.latest_assignment()),
-            ..beat::Response::default()
+            ..heartbeat::Response::default()
         }
     }
 }

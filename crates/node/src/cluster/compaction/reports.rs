@@ -2,15 +2,11 @@
 
 use std::time::Duration;
 
-use prost::Message;
 use timberline_proto::internal as pb;
-use timberline_storage::{CompactionReport, CompactionState, ReplicaId};
+use timberline_storage::{CompactionReport, CompactionState, ReplicaId, Store};
 
-use crate::core::Core;
-use crate::peer::internal_request;
-
-/// The request's method name.
-pub(crate) const REPORTS: &str = "internal.CompactionReports";
+use crate::leadership::Topology;
+use crate::peer::calls;
 
 /// Maximum replicas per request, so that the response fits in one message.
 const REPLICAS_MAX: usize = 4096;
@@ -18,24 +14,22 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches a broker's reports for these replicas, stopping at the first failure.
 pub(super) async fn fetch(
-    core: &Core,
+    topology: &Topology,
     broker: i32,
     replicas: &[u64],
 ) -> Vec<(u64, CompactionReport)> {
     let mut reports = Vec::new();
-    let Some(peers) = core.cluster.peers() else {
+    let Some(peers) = topology.peers() else {
         return reports;
     };
     for chunk in replicas.chunks(REPLICAS_MAX) {
         let request = pb::CompactionReportsRequest {
             replicas: chunk.to_vec(),
         };
-        let response = peers.request_within(
-            broker,
-            internal_request(REPORTS, request.encode_to_vec().into()),
-            RESPONSE_TIMEOUT,
-        );
-        let Ok(Ok(response)) = response.await.map(pb::CompactionReportsResponse::decode) else {
+        let Ok(response) = peers
+            .call(broker, &calls::REPORTS, &request, RESPONSE_TIMEOUT)
+            .await
+        else {
             break;
         };
         reports.extend(
@@ -49,11 +43,11 @@ pub(super) async fn fetch(
 
 /// Handles another broker's request for compaction reports.
 pub(crate) fn respond(
-    core: &Core,
+    store: &Store,
     wanted: &pb::CompactionReportsRequest,
 ) -> pb::CompactionReportsResponse {
     let report = |replica: &u64| {
-        let log = core.store.log(ReplicaId(*replica))?;
+        let log = store.log(ReplicaId(*replica))?;
         Some((*replica, report_to(&log.compaction_report())))
     };
     pb::CompactionReportsResponse {

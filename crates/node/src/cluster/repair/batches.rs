@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use timberline_state::metadata::table::id_bytes;
@@ -16,16 +15,13 @@ use super::frames::{RESPONSE_TIMEOUT, chunk_of, take_frame};
 use super::{blocking, partition_of, still_damaged};
 use crate::api_errors;
 use crate::cluster::compaction::reports::{report_from, report_to};
-use crate::core::Core;
-use crate::peer::internal_request;
-
-/// The request's method name.
-pub(crate) const BATCHES: &str = "internal.RepairBatches";
+use crate::leadership::Topology;
+use crate::peer::calls;
 
 /// Replaces damaged segments that start below an offset, and returns the number of bytes received.
 /// Each chunk is fetched from the first broker that can supply it.
 pub(super) async fn repair(
-    core: &Core,
+    topology: &Topology,
     log: &Arc<RaftLog>,
     below: i64,
     others: &[i32],
@@ -38,7 +34,7 @@ pub(super) async fn repair(
     let mut brokers = others.iter().cycle().peekable();
     while let (Some(wanted), Some(&&broker)) = (repair.missing_offsets(), brokers.peek()) {
         let from = wanted.start;
-        let taken = match fetch(core, broker, log, wanted).await {
+        let taken = match fetch(topology, broker, log, wanted).await {
             Ok((source, frames)) => {
                 bytes += frames
                     .iter()
@@ -69,13 +65,13 @@ pub(super) async fn repair(
 
 /// Fetches at least one batch, if any exists.
 async fn fetch(
-    core: &Core,
+    topology: &Topology,
     broker: i32,
     log: &RaftLog,
     offsets: Range<i64>,
 ) -> Result<(CompactionReport, Vec<(FrameHeader, Bytes)>), ApiError> {
     let malformed = |message: &str| ApiError::new(Reason::MalformedMessage, message);
-    let peers = core.cluster.peers().ok_or_else(api_errors::task_ended)?;
+    let peers = topology.peers().ok_or_else(api_errors::task_ended)?;
     let (topic, partition) = partition_of(log);
     let (mut part, mut frames) = (BytesMut::new(), Vec::new());
     loop {
@@ -86,13 +82,9 @@ async fn fetch(
             to_offset: offsets.end,
             skip: part.len() as u64,
         };
-        let response = peers.request_within(
-            broker,
-            internal_request(BATCHES, request.encode_to_vec().into()),
-            RESPONSE_TIMEOUT,
-        );
-        let response = pb::RepairBatchesResponse::decode(response.await?)
-            .map_err(|error| malformed(&error.to_string()))?;
+        let response = peers
+            .call(broker, &calls::BATCHES, &request, RESPONSE_TIMEOUT)
+            .await?;
         let source = response
             .report
             .as_ref()
@@ -116,13 +108,13 @@ async fn fetch(
 /// # Errors
 /// `NOT_LEADER` or `NO_LEADER` if this broker does not host the replica, or any read error.
 pub(crate) async fn respond(
-    core: &Core,
+    topology: &Topology,
     wanted: pb::RepairBatchesRequest,
 ) -> Result<pb::RepairBatchesResponse, ApiError> {
     let topic = Uuid::from_slice(&wanted.topic_id)
         .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
-    let hosted = core.cluster.hosted(topic, wanted.partition);
-    let hosted = hosted.ok_or_else(|| core.cluster.not_leader(topic, wanted.partition, None))?;
+    let hosted = topology.hosted(topic, wanted.partition);
+    let hosted = hosted.ok_or_else(|| topology.not_leader(topic, wanted.partition, None))?;
     blocking(move || {
         let (report, frames) =
             Repair::batches_for_repair(&hosted.log, wanted.from_offset..wanted.to_offset)?;

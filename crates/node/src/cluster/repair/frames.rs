@@ -4,18 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
+use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{FRAME_HEADER_LEN, FrameHeader, FramesOutcome, RaftLog};
 use uuid::Uuid;
 
-use super::FRAMES;
 use super::blocking;
 use crate::api_errors;
-use crate::core::Core;
-use crate::peer::internal_request;
-use timberline_state::metadata::table::id_bytes;
+use crate::leadership::Topology;
+use crate::peer::calls;
 
 /// Maximum bytes per response.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -31,7 +29,7 @@ pub(super) struct FetchedFrames {
 
 /// Fetches a partition's frames from one broker and buffers a partially received frame.
 pub(super) struct FrameFetcher<'a> {
-    core: &'a Core,
+    topology: &'a Topology,
     broker: i32,
     partition: (Uuid, i32),
     leader_term: Option<u64>,
@@ -40,13 +38,13 @@ pub(super) struct FrameFetcher<'a> {
 
 impl<'a> FrameFetcher<'a> {
     pub(super) fn new(
-        core: &'a Core,
+        topology: &'a Topology,
         broker: i32,
         topic_partition: (Uuid, i32),
         leader_term: Option<u64>,
     ) -> FrameFetcher<'a> {
         FrameFetcher {
-            core,
+            topology,
             broker,
             partition: topic_partition,
             leader_term,
@@ -61,11 +59,7 @@ impl<'a> FrameFetcher<'a> {
     /// after `from`.
     pub(super) async fn fetch(&mut self, from: u64, to: u64) -> Result<FetchedFrames, ApiError> {
         let malformed = |message: &str| ApiError::new(Reason::MalformedMessage, message);
-        let peers = self
-            .core
-            .cluster
-            .peers()
-            .ok_or_else(api_errors::task_ended)?;
+        let peers = self.topology.peers().ok_or_else(api_errors::task_ended)?;
         self.partial_frame.clear();
         loop {
             let request = pb::FramesRequest {
@@ -76,12 +70,9 @@ impl<'a> FrameFetcher<'a> {
                 skip: self.partial_frame.len() as u64,
                 leader_term: self.leader_term,
             };
-            let request = internal_request(FRAMES, request.encode_to_vec().into());
             let response = peers
-                .request_within(self.broker, request, RESPONSE_TIMEOUT)
+                .call(self.broker, &calls::FRAMES, &request, RESPONSE_TIMEOUT)
                 .await?;
-            let response = pb::FramesResponse::decode(response)
-                .map_err(|error| malformed(&error.to_string()))?;
             if response.first_index > from {
                 let message =
                     "the missing entries were trimmed, compacted or replaced by a snapshot";
@@ -129,13 +120,13 @@ pub(super) fn take_frame(data: &mut BytesMut) -> Result<Option<(FrameHeader, Byt
 /// `NOT_LEADER` or `NO_LEADER` if this broker does not host the replica, or is not the leader when
 /// the request requires one. Also any read error.
 pub(crate) async fn handle_request(
-    core: &Core,
+    topology: &Topology,
     wanted: pb::FramesRequest,
 ) -> Result<pb::FramesResponse, ApiError> {
     let topic = Uuid::from_slice(&wanted.topic_id)
         .map_err(|_| ApiError::invalid("topic_id", "a topic ID must be 16 bytes long"))?;
-    let elsewhere = || core.cluster.not_leader(topic, wanted.partition, None);
-    let hosted = core.cluster.hosted(topic, wanted.partition);
+    let elsewhere = || topology.not_leader(topic, wanted.partition, None);
+    let hosted = topology.hosted(topic, wanted.partition);
     let hosted = hosted.ok_or_else(elsewhere)?;
     if let Some(term) = wanted.leader_term {
         let leadership = hosted.leader_state();

@@ -111,7 +111,7 @@ impl Backend {
     /// Whether this replica is the only copy of its partition.
     fn is_only_copy(&self, partition: &table::Partition, replica: u64) -> bool {
         let only = matches!(&partition.replicas[..], [only] if only.id == replica);
-        let known = only && partition.reassign.is_none() && self.cluster.freshness().is_current();
+        let known = only && partition.reassign.is_none() && self.topology.freshness().is_current();
         known || self.is_alone()
     }
 
@@ -339,7 +339,7 @@ impl Backend {
         let Some(handle) = self.directory.remove(topic.id) else {
             return;
         };
-        self.cluster.remove_topic(topic.id);
+        self.topology.remove_topic(topic.id);
         for partition in handle.hosted() {
             self.delete_when_released(partition.replica);
         }

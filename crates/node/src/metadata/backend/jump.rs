@@ -69,7 +69,7 @@ impl Backend {
             let Some(topic) = topics.get(&handle.id) else {
                 // Remove the topic first, because another topic may have reused its name.
                 self.directory.remove(handle.id);
-                self.cluster.remove_topic(handle.id);
+                self.topology.remove_topic(handle.id);
                 self.committed.waiting.remove_topic(handle.id);
                 for hosted in handle.hosted() {
                     self.delete_unlisted_replica(handle.id, hosted.number, hosted.replica);

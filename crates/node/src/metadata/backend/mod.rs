@@ -28,7 +28,7 @@ use super::snapshots;
 use super::waiting::RETRY_INTERVAL;
 use crate::Error;
 use crate::events::MetadataBaseline;
-use crate::leadership::Cluster;
+use crate::leadership::Topology;
 use crate::partition::{Directory, METADATA_REPLICA, Partition};
 use crate::shard::{LogGroup, OnCommit, Shards, Work};
 use timberline_state::access::AclIndex;
@@ -69,7 +69,7 @@ pub(crate) struct Backend {
     pub(crate) committed: Arc<Committed>,
     pub(crate) directory: Arc<Directory>,
     pub(crate) shards: Arc<dyn ReplicaHost>,
-    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) topology: Arc<Topology>,
     /// Whether the cluster has, or may have, other brokers.
     pub(crate) has_peers: bool,
     pub(crate) timing: Timing,
@@ -132,7 +132,8 @@ impl Backend {
             self.host(&topic, &mut on_disk);
         }
         self.quarantine_unknown(&on_disk);
-        self.cluster.set_uncommitted_boots(self.uncommitted_boots());
+        self.topology
+            .set_uncommitted_boots(self.uncommitted_boots());
         self.publish();
         Ok(())
     }
@@ -253,7 +254,7 @@ impl Backend {
                 true => self.next_index,
                 false => u64::MAX,
             };
-            followed.record_changes(&self.committed.table.read(), self.cluster.events());
+            followed.record_changes(&self.committed.table.read(), self.topology.events());
             self.publish();
         }
     }
@@ -333,7 +334,7 @@ impl Backend {
     pub(super) fn publish(&self) {
         let access = {
             let table = self.committed.table.read();
-            self.cluster.set_brokers(table.brokers());
+            self.topology.set_brokers(table.brokers());
             Arc::clone(table.access())
         };
         let rights = &self.committed.acls;

@@ -24,10 +24,10 @@ async fn enable_feature(
     session: &Session,
     plan: impl FnOnce(&Table) -> Result<Command, ApiError>,
 ) -> Result<(), ApiError> {
-    let metadata = &session.core().metadata;
+    let metadata = &session.node.metadata;
     // Validate first, so that an invalid request does not lock out older brokers.
     metadata.check_only(plan)?;
-    session.core().raise_level(ACCESS_LEVEL).await?;
+    session.node.controller.raise_level(ACCESS_LEVEL).await?;
     if metadata.table().access().secret.is_empty() {
         let secret = [Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes);
         let secret = secret.concat();
@@ -43,7 +43,7 @@ pub(super) async fn alter_user(
 ) -> Result<v1::AlterUserResponse, ApiError> {
     let plan = |table: &_| plan::alter_user(table, &request);
     enable_feature(session, plan).await?;
-    let metadata = &session.core().metadata;
+    let metadata = &session.node.metadata;
     metadata.change(&request.request_id, plan).await?;
     Ok(v1::AlterUserResponse {})
 }
@@ -53,7 +53,7 @@ pub(super) async fn list_users(
     _: v1::ListUsersRequest,
 ) -> Result<v1::ListUsersResponse, ApiError> {
     session.confirm_metadata().await?;
-    let acl_index = session.core().metadata.acls();
+    let acl_index = session.node.metadata.acls();
     let users = acl_index
         .access()
         .users
@@ -80,7 +80,7 @@ pub(super) async fn alter_acls(
 ) -> Result<v1::AlterAclsResponse, ApiError> {
     let plan = |table: &_| plan::alter_acls(table, &request);
     enable_feature(session, plan).await?;
-    let metadata = &session.core().metadata;
+    let metadata = &session.node.metadata;
     metadata.change(&request.request_id, plan).await?;
     Ok(v1::AlterAclsResponse {})
 }
@@ -90,7 +90,7 @@ pub(super) async fn list_acls(
     _: v1::ListAclsRequest,
 ) -> Result<v1::ListAclsResponse, ApiError> {
     session.confirm_metadata().await?;
-    let acl_index = session.core().metadata.acls();
+    let acl_index = session.node.metadata.acls();
     Ok(v1::ListAclsResponse {
         acls: acl_index.access().acls.iter().map(Acl::to_proto).collect(),
     })
@@ -102,7 +102,7 @@ pub(super) async fn alter_quota(
 ) -> Result<v1::AlterQuotaResponse, ApiError> {
     let plan = |table: &_| plan::alter_quota(table, request.quota.as_ref());
     enable_feature(session, plan).await?;
-    let metadata = &session.core().metadata;
+    let metadata = &session.node.metadata;
     metadata.change(&request.request_id, plan).await?;
     Ok(v1::AlterQuotaResponse {})
 }
@@ -112,7 +112,7 @@ pub(super) async fn list_quotas(
     _: v1::ListQuotasRequest,
 ) -> Result<v1::ListQuotasResponse, ApiError> {
     session.confirm_metadata().await?;
-    let acl_index = session.core().metadata.acls();
+    let acl_index = session.node.metadata.acls();
     let quotas = acl_index.access().quotas.iter();
     Ok(v1::ListQuotasResponse {
         quotas: quotas
@@ -136,7 +136,7 @@ pub(super) async fn explain(
         return Err(unset("user"));
     }
     session.confirm_metadata().await?;
-    let acl_index = session.core().metadata.acls();
+    let acl_index = session.node.metadata.acls();
     let access_request = AccessRequest {
         user: &request.user,
         host: &request.host,
@@ -148,14 +148,14 @@ pub(super) async fn explain(
         },
     };
     let user = &request.user;
-    if session.core().access.is_super(user) {
+    if session.node.access.is_super(user) {
         return Ok(v1::ExplainAccessResponse {
             allowed: true,
             acl: None,
             why: format!("{user} is one of access.super_users"),
         });
     }
-    let control = &session.core().access;
+    let control = &session.node.access;
     let decision = acl_index.decide(&access_request);
     let (acl, mut explanation) = match decision {
         Decision::Allowed(acl) | Decision::Denied(Some(acl)) => {

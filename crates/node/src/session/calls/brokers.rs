@@ -4,19 +4,19 @@ use std::collections::HashMap;
 
 use timberline_proto::error::ApiError;
 use timberline_proto::{internal as pb, v1};
+use timberline_state::metadata::leaders::{self, CriticalDomain};
+use timberline_state::metadata::leadership::leaders;
+use timberline_state::metadata::table::{Table, id_bytes};
+use timberline_state::metadata::{moves, plan};
 use uuid::Uuid;
 
 use super::describe::describe_cluster;
 use super::operations;
 use crate::api_errors;
-use crate::core::Core;
+use crate::node::Node;
 use crate::partition::METADATA;
 use crate::peer::Peers;
 use crate::session::Session;
-use timberline_state::metadata::leaders::{self, CriticalDomain};
-use timberline_state::metadata::leadership::leaders;
-use timberline_state::metadata::table::{Table, id_bytes};
-use timberline_state::metadata::{moves, plan};
 
 /// The metadata group's name in the list of at-risk partitions. It is not a valid topic name.
 const METADATA_NAME: &str = "(the cluster's metadata)";
@@ -32,7 +32,7 @@ pub(super) async fn quorum(
     session: &Session,
     _: pb::QuorumRequest,
 ) -> Result<pb::QuorumResponse, ApiError> {
-    let cluster = &session.core().cluster;
+    let cluster = &session.node.topology;
     let partition = cluster
         .metadata_partition()
         .ok_or_else(api_errors::task_ended)?;
@@ -60,15 +60,15 @@ pub(super) async fn cluster_info(
     session: &Session,
     _: v1::ClusterInfoRequest,
 ) -> Result<v1::ClusterInfoResponse, ApiError> {
-    let core = session.core();
-    core.try_confirm_metadata().await;
-    let table = core.metadata.table();
+    let node = &session.node;
+    node.controller.try_confirm_metadata().await;
+    let table = node.metadata.table();
     let cluster = describe_cluster(session, &table);
-    let stats = core.store.stats();
+    let stats = node.replicas.store.stats();
     let groups = session.node.coordinators.problems();
     let damaged = groups.damaged.iter().take(DAMAGED_GROUPS_MAX);
     let damaged: Vec<String> = damaged.map(ToString::to_string).collect();
-    let now_ms = core.clock.now_ms();
+    let now_ms = node.clock.now_ms();
     let last_ms = stats.producer_dropped_ms;
     let is_recent = last_ms.is_some_and(|at| now_ms.saturating_sub(at) <= EVICTION_REPORT_MS);
     let evicted = if is_recent {
@@ -79,26 +79,26 @@ pub(super) async fn cluster_info(
     let brokers = cluster
         .brokers
         .iter()
-        .filter(|broker| broker.broker_id == core.config.broker.id);
+        .filter(|broker| broker.broker_id == node.config.broker.id);
     let brokers = brokers.map(|broker| v1::BrokerStatus {
         broker: Some(broker.clone()),
         disk_free_bytes: stats.disk_free_bytes.unwrap_or(0) as i64,
         disk_total_bytes: stats.disk_total_bytes.unwrap_or(0) as i64,
         log_size_bytes: stats.log_bytes as i64,
-        uptime_ms: core.started.elapsed().as_millis() as i64,
-        writable: core.store.poisoned().is_none(),
-        damaged_partitions: Some(core.metadata.partition_counts().1 as i32),
+        uptime_ms: node.started.elapsed().as_millis() as i64,
+        writable: node.replicas.store.poisoned().is_none(),
+        damaged_partitions: Some(node.metadata.partition_counts().1 as i32),
         damaged_groups: damaged.clone(),
         unreadable_group_partitions: groups.broken.clone(),
         producers_forgotten: evicted as i64,
-        not_ready: core.not_ready_while_serving().unwrap_or_default(),
+        not_ready: node.not_ready_while_serving().unwrap_or_default(),
         warnings: [
-            core.lifecycle.warnings.all(),
+            node.lifecycle.warnings.all(),
             session.node.transactions.warnings(),
         ]
         .concat(),
     });
-    let health = health(core, &table);
+    let health = health(node, &table);
     Ok(v1::ClusterInfoResponse {
         brokers: brokers.collect(),
         topics: table.topic_count() as i32,
@@ -112,16 +112,16 @@ pub(super) async fn drain(
     session: &Session,
     request: v1::DrainBrokerRequest,
 ) -> Result<v1::DrainBrokerResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let id = request.broker_id;
     let plan = |table: &Table| {
-        let leaders = leaders(table, &*core.cluster);
+        let leaders = leaders(table, &*node.topology);
         let leads = leaders.values().filter(|leader| **leader == id).count();
-        plan::begin_drain(table, id, leads, Uuid::new_v4(), core.clock.now_ms())
+        plan::begin_drain(table, id, leads, Uuid::new_v4(), node.clock.now_ms())
     };
-    let operation = core.metadata.change(&request.request_id, plan).await?;
+    let operation = node.metadata.change(&request.request_id, plan).await?;
     Ok(v1::DrainBrokerResponse {
-        operation: operations::describe_by_id(core, operation),
+        operation: operations::describe_by_id(node, operation),
     })
 }
 
@@ -129,11 +129,11 @@ pub(super) async fn undrain(
     session: &Session,
     request: v1::UndrainBrokerRequest,
 ) -> Result<v1::UndrainBrokerResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let id = request.broker_id;
-    let plan = |table: &Table| plan::undrain(table, id, core.clock.now_ms());
-    core.metadata.change(&request.request_id, plan).await?;
-    let cluster = describe_cluster(session, &core.metadata.table());
+    let plan = |table: &Table| plan::undrain(table, id, node.clock.now_ms());
+    node.metadata.change(&request.request_id, plan).await?;
+    let cluster = describe_cluster(session, &node.metadata.table());
     let mut brokers = cluster.brokers.into_iter();
     Ok(v1::UndrainBrokerResponse {
         broker: brokers.find(|broker| broker.broker_id == id),
@@ -144,17 +144,17 @@ pub(super) async fn decommission(
     session: &Session,
     request: v1::DecommissionBrokerRequest,
 ) -> Result<v1::DecommissionBrokerResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let id = request.broker_id;
     let plan =
-        |table: &Table| plan::begin_decommission(table, id, Uuid::new_v4(), core.clock.now_ms());
+        |table: &Table| plan::begin_decommission(table, id, Uuid::new_v4(), node.clock.now_ms());
     if request.validate_only {
-        core.metadata.check_only(plan)?;
+        node.metadata.check_only(plan)?;
         return Ok(v1::DecommissionBrokerResponse::default());
     }
-    let operation = core.metadata.change(&request.request_id, plan).await?;
+    let operation = node.metadata.change(&request.request_id, plan).await?;
     Ok(v1::DecommissionBrokerResponse {
-        operation: operations::describe_by_id(core, operation),
+        operation: operations::describe_by_id(node, operation),
     })
 }
 
@@ -162,9 +162,9 @@ pub(super) async fn remove(
     session: &Session,
     request: v1::RemoveBrokerRequest,
 ) -> Result<v1::RemoveBrokerResponse, ApiError> {
-    let core = session.core();
-    let plan = |table: &Table| plan::remove_broker(table, request.broker_id, core.clock.now_ms());
-    core.metadata.change(&request.request_id, plan).await?;
+    let node = &session.node;
+    let plan = |table: &Table| plan::remove_broker(table, request.broker_id, node.clock.now_ms());
+    node.metadata.change(&request.request_id, plan).await?;
     Ok(v1::RemoveBrokerResponse {})
 }
 
@@ -172,10 +172,10 @@ pub(super) async fn set_feature_level(
     session: &Session,
     request: v1::SetFeatureLevelRequest,
 ) -> Result<v1::SetFeatureLevelResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let plan = |table: &Table| plan::raise_feature_level(table, request.level);
-    core.metadata.change(&request.request_id, plan).await?;
-    let level = core.metadata.table().feature_level();
+    node.metadata.change(&request.request_id, plan).await?;
+    let level = node.metadata.table().feature_level();
     Ok(v1::SetFeatureLevelResponse { level })
 }
 
@@ -183,14 +183,14 @@ pub(super) async fn can_stop(
     session: &Session,
     request: v1::CanStopRequest,
 ) -> Result<v1::CanStopResponse, ApiError> {
-    let core = session.core();
-    core.try_confirm_metadata().await;
-    let table = core.metadata.table();
+    let node = &session.node;
+    node.controller.try_confirm_metadata().await;
+    let table = node.metadata.table();
     plan::known_broker(&table, request.broker_id)?;
     // The leader may not have noticed yet that a broker is offline.
-    let live = core.cluster.live_brokers();
+    let live = node.topology.live_brokers();
     let in_sync = |topic, number| -> Vec<i32> {
-        let known = core.cluster.in_sync(topic, number).into_iter();
+        let known = node.topology.in_sync(topic, number).into_iter();
         known.filter(|id| live.contains(id)).collect()
     };
     let at_risk = leaders::can_stop(&table, in_sync, request.broker_id);
@@ -198,7 +198,7 @@ pub(super) async fn can_stop(
     // In a single-broker cluster, no other broker depends on the metadata quorum.
     let voters = match table.brokers().len() {
         1 => Vec::new(),
-        _ => core.metadata.voters(),
+        _ => node.metadata.voters(),
     };
     let metadata = leaders::group_at_risk(&voters, &in_sync, request.broker_id);
     let metadata = metadata.map(|(left, needed)| v1::PartitionAtRisk {
@@ -234,17 +234,17 @@ pub(super) fn name_of(table: &Table, topic: Uuid) -> String {
 }
 
 /// Computes cluster health from the cluster metadata and leadership state.
-fn health(core: &Core, table: &Table) -> v1::ClusterInfoResponse {
+fn health(node: &Node, table: &Table) -> v1::ClusterInfoResponse {
     let mut leaderless = 0;
     let mut under_replicated = 0;
     let mut in_sync = HashMap::new();
-    let live = core.cluster.live_brokers();
+    let live = node.topology.live_brokers();
     for (topic, number, partition) in table.partitions() {
         // An offline leader counts as no leader.
-        let leader = core.cluster.leader_of(topic.id, number);
-        let led = leader.is_some_and(|(_, id)| id == core.cluster.me() || live.contains(&id));
+        let leader = node.topology.leader_of(topic.id, number);
+        let led = leader.is_some_and(|(_, id)| id == node.topology.me() || live.contains(&id));
         leaderless += i32::from(!led);
-        let mut brokers = core.cluster.in_sync(topic.id, number);
+        let mut brokers = node.topology.in_sync(topic.id, number);
         // Without a leader, the in-sync list may still contain offline brokers.
         brokers.retain(|id| live.contains(id));
         let mut replicas = partition.replicas.iter();
@@ -259,8 +259,8 @@ fn health(core: &Core, table: &Table) -> v1::ClusterInfoResponse {
         broker_id: entry.broker,
         partitions: entry.partitions as i32,
     };
-    let versions = core.cluster.peers().map(Peers::versions);
-    let cut = core.cluster.disconnected_pairs().into_iter();
+    let versions = node.topology.peers().map(Peers::versions);
+    let cut = node.topology.disconnected_pairs().into_iter();
     let unconnected = |(broker_id, other_broker_id)| v1::UnconnectedBrokers {
         broker_id,
         other_broker_id,
@@ -272,7 +272,7 @@ fn health(core: &Core, table: &Table) -> v1::ClusterInfoResponse {
         rack_loss_survivable: fragile.is_empty(),
         fragile: fragile.into_iter().map(reported).collect(),
         unconnected: cut.map(unconnected).collect(),
-        clocks_off: core.clock.skewed_brokers(core.cluster.me()),
+        clocks_off: node.clock.skewed_brokers(node.topology.me()),
         protocol: versions.map_or(0, |versions| versions.common),
         protocol_newest: versions.map_or(0, |versions| versions.newest),
         ..v1::ClusterInfoResponse::default()

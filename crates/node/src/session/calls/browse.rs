@@ -32,7 +32,7 @@ pub(super) async fn browse(
     request: pb::ConsoleBrowseRequest,
 ) -> Result<pb::ConsoleBrowseResponse, ApiError> {
     let topic = session.topic_by_id(Operation::Read, &request.topic_id)?;
-    let partition = session.core().readable(&topic, request.partition)?;
+    let partition = session.node.replicas.readable(&topic, request.partition)?;
     let ends = partition.authoritative_ends()?;
     let mut scan = Scan {
         partition,

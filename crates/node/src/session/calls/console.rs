@@ -3,9 +3,9 @@
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 
-use crate::config::keys;
-use crate::core::Core;
+use crate::config::{BrokerConfig, keys};
 use crate::debug::{is_secret, without_userinfo};
+use crate::partition::Directory;
 use crate::session::{Operation, Session};
 
 /// Maximum replicas per response.
@@ -17,16 +17,16 @@ pub(super) async fn status(
     session: &Session,
     request: pb::ConsoleStatusRequest,
 ) -> Result<pb::ConsoleStatusResponse, ApiError> {
-    let core = session.core();
-    let stats = core.store.stats();
-    let totals = core.metrics.totals();
-    let syncs = core.metrics.sync_buckets().into_iter();
+    let node = &session.node;
+    let stats = node.replicas.store.stats();
+    let totals = node.metrics.totals();
+    let syncs = node.metrics.sync_buckets().into_iter();
     let mut status = pb::ConsoleStatusResponse {
         disk_free_bytes: stats.disk_free_bytes,
         disk_total_bytes: stats.disk_total_bytes,
         log_bytes: stats.log_bytes,
-        uptime_ms: core.started.elapsed().as_millis() as i64,
-        writable: core.store.poisoned().is_none(),
+        uptime_ms: node.started.elapsed().as_millis() as i64,
+        writable: node.replicas.store.poisoned().is_none(),
         bytes_in: totals.bytes_in,
         bytes_out: totals.bytes_out,
         records_in: totals.records_in,
@@ -36,12 +36,12 @@ pub(super) async fn status(
         ..pb::ConsoleStatusResponse::default()
     };
     if request.detailed {
-        let mut roles = own_roles(core);
+        let mut roles = own_roles(&node.directory);
         status.roles_count = roles.len() as i32;
         roles.truncate(ROLES_MAX);
         status.roles = roles;
-        status.settings = settings(core);
-        let (clients, count) = core.connected.first(CLIENTS_MAX);
+        status.settings = settings(&node.config);
+        let (clients, count) = node.connected.first(CLIENTS_MAX);
         status.kafka_clients_count = count as i32;
         let clients = clients.into_iter();
         let clients = clients.map(|(client, connections)| pb::ConsoleKafkaClient {
@@ -56,8 +56,8 @@ pub(super) async fn status(
     Ok(status)
 }
 
-fn own_roles(core: &Core) -> Vec<pb::ConsoleRole> {
-    let mut topics = core.directory.topics();
+fn own_roles(directory: &Directory) -> Vec<pb::ConsoleRole> {
+    let mut topics = directory.topics();
     topics.sort_by(|a, b| a.name.cmp(&b.name));
     let mut roles = Vec::new();
     for topic in topics {
@@ -81,8 +81,8 @@ fn own_roles(core: &Core) -> Vec<pb::ConsoleRole> {
 }
 
 /// The configuration, without potential secrets.
-fn settings(core: &Core) -> Vec<pb::ConsoleSetting> {
-    let pairs = keys().into_iter().zip(core.config.values());
+fn settings(config: &BrokerConfig) -> Vec<pb::ConsoleSetting> {
+    let pairs = keys().into_iter().zip(config.values());
     pairs
         .filter(|(_, (path, _))| !is_secret(path))
         .map(|(key, (_, value))| pb::ConsoleSetting {
@@ -112,7 +112,7 @@ pub(super) async fn replicas(
             size_bytes: log.segments().size_bytes(),
             segments: log.segments().count() as i32,
             quarantined: log.segments().quarantined().len() as i32,
-            compaction: session.core().compaction_status(&topic, &partition),
+            compaction: session.node.replicas.compaction_status(&topic, &partition),
         }
     });
     Ok(pb::ConsoleReplicasResponse {

@@ -7,6 +7,7 @@ use timberline_state::metadata::plan::COMPACTION_LEVEL;
 use tokio::sync::oneshot;
 
 use crate::api_errors;
+use crate::session::produce::{check_batch, submit};
 use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Session};
 
 /// Maximum batches per call.
@@ -16,7 +17,7 @@ pub(super) async fn append(
     session: &Session,
     request: AppendCopyRequest,
 ) -> Result<AppendCopyResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     session.await_quota(Flow::Produce, "").await;
     session.charge_quota(Flow::Produce, "", request.encoded_len());
     if !(1..=BATCHES_MAX).contains(&request.batches.len()) {
@@ -25,7 +26,7 @@ pub(super) async fn append(
             format!("a call must contain 1 to {BATCHES_MAX} batches"),
         ));
     }
-    let is_allowed = || core.metadata.table().feature_level() >= COMPACTION_LEVEL;
+    let is_allowed = || node.metadata.table().feature_level() >= COMPACTION_LEVEL;
     if !is_allowed() {
         session.confirm_metadata().await?;
     }
@@ -36,9 +37,15 @@ pub(super) async fn append(
         return Err(ApiError::new(Reason::NotSupported, message));
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
-    let partition = core.led_partition(&topic, request.partition)?;
-    let check =
-        |batch| core.check_batch(&topic.config.load(), batch, ProduceMode::AtOriginalOffset);
+    let partition = node.replicas.led_partition(&topic, request.partition)?;
+    let check = |batch| {
+        check_batch(
+            node,
+            &topic.config.load(),
+            batch,
+            ProduceMode::AtOriginalOffset,
+        )
+    };
     let batches = request
         .batches
         .into_iter()
@@ -56,8 +63,9 @@ pub(super) async fn append(
     for batch in batches {
         let (sender, outcome) = oneshot::channel();
         end_offset = batch.header().next_offset();
-        core.submit(
-            core.tracing.arrived(),
+        submit(
+            node,
+            node.tracing.arrived(),
             &topic,
             &partition,
             (batch, ProduceMode::AtOriginalOffset),

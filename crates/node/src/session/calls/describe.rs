@@ -11,7 +11,9 @@ use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Broker, BrokerState, Replica, Table, Topic, id_bytes};
 use timberline_state::topic::name::is_internal;
 
-use crate::core::Core;
+use crate::leadership::Topology;
+use crate::partition::Directory;
+use crate::session::confirm::is_known;
 use crate::session::{Operation, Resource, Session};
 
 /// Maximum topics per request.
@@ -23,21 +25,23 @@ pub(super) async fn get_metadata(
     session: &Session,
     request: GetMetadataRequest,
 ) -> Result<GetMetadataResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     check_count(&request.topics)?;
     match request.no_topics {
-        true => core.try_confirm_metadata().await,
+        true => node.controller.try_confirm_metadata().await,
         false if request.topics.is_empty() => session.confirm_metadata().await?,
-        false if !all_known(core, &request.topics, request.partitions) => {
-            core.await_current_metadata().await?;
+        false if !all_known(&node.directory, &request.topics, request.partitions) => {
+            node.controller.await_current_metadata().await?;
         }
         // A known topic may have gained partitions, but leader discovery must not depend on a
         // controller.
-        false if !core.cluster.freshness().is_current() => core.try_confirm_metadata().await,
+        false if !node.topology.freshness().is_current() => {
+            node.controller.try_confirm_metadata().await
+        }
         false => {}
     }
     let mut response = metadata(session, &request.topics, request.no_topics)?;
-    response.time_ms = core.clock.now_ms();
+    response.time_ms = node.clock.now_ms();
     Ok(response)
 }
 
@@ -54,11 +58,17 @@ pub(in crate::session) fn check_count(topics: &[TopicRef]) -> Result<(), ApiErro
 }
 
 /// Whether all topics are in the local metadata with at least this many partitions.
-pub(in crate::session) fn all_known(core: &Core, topics: &[TopicRef], partitions: u32) -> bool {
+pub(in crate::session) fn all_known(
+    directory: &Directory,
+    topics: &[TopicRef],
+    partitions: u32,
+) -> bool {
     let last = partitions
         .checked_sub(1)
         .map(|last| i32::try_from(last).unwrap_or(i32::MAX));
-    topics.iter().all(|topic| core.knows(Some(topic), last))
+    topics
+        .iter()
+        .all(|topic| is_known(directory, Some(topic), last))
 }
 
 /// Returns metadata for the given topics, or all if none are given, and lists unknown ones.
@@ -70,7 +80,7 @@ pub(in crate::session) fn metadata(
     topics: &[TopicRef],
     no_topics: bool,
 ) -> Result<GetMetadataResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     // Access by name is denied whether or not the topic exists.
     let hidden = |topic: &&TopicRef| match &topic.r#ref {
         Some(topic_ref::Ref::Name(name)) => session
@@ -79,7 +89,7 @@ pub(in crate::session) fn metadata(
         _ => false,
     };
     let denied: Vec<TopicRef> = topics.iter().filter(hidden).cloned().collect();
-    let table = core.metadata.table();
+    let table = node.metadata.table();
     let mut response = GetMetadataResponse {
         cluster: Some(describe_cluster(session, &table)),
         ..GetMetadataResponse::default()
@@ -90,7 +100,7 @@ pub(in crate::session) fn metadata(
     let (found, mut unknown) = plan::resolve_all(&table, topics, RESPONSE_PARTITIONS_MAX)?;
     for topic in found {
         if session.may_describe_topic(&topic.name) {
-            response.topics.push(describe_topic(core, topic));
+            response.topics.push(describe_topic(&node.topology, topic));
         } else {
             let is_same_topic = |entry: &&TopicRef| {
                 plan::resolve(&table, Some(entry)).is_ok_and(|resolved| resolved.id == topic.id)
@@ -105,8 +115,8 @@ pub(in crate::session) fn metadata(
 
 /// Describes the cluster from the cluster metadata.
 pub(super) fn describe_cluster(session: &Session, table: &Table) -> ClusterInfo {
-    let core = session.core();
-    let live = core.cluster.live_brokers();
+    let node = &session.node;
+    let live = node.topology.live_brokers();
     let mut replicas: HashMap<i32, i32> = HashMap::new();
     for (_, _, partition) in table.partitions() {
         for replica in partition.all() {
@@ -123,7 +133,7 @@ pub(super) fn describe_cluster(session: &Session, table: &Table) -> ClusterInfo 
             .cluster()
             .map(|cluster| cluster.id.clone())
             .unwrap_or_default(),
-        controller_id: core.cluster.controller(),
+        controller_id: node.topology.controller(),
         brokers: brokers.collect(),
         feature_level: table.feature_level(),
     }
@@ -131,8 +141,8 @@ pub(super) fn describe_cluster(session: &Session, table: &Table) -> ClusterInfo 
 
 /// Describes a broker from the cluster metadata, or from live values if it is the local broker.
 fn broker_info(session: &Session, id: i32, broker: &Broker) -> BrokerInfo {
-    let core = session.core();
-    let known = |local: &str, registered: &str| match id == core.config.broker.id {
+    let node = &session.node;
+    let known = |local: &str, registered: &str| match id == node.config.broker.id {
         true => session.address_for_caller(local),
         false => registered.to_owned(),
     };
@@ -145,10 +155,10 @@ fn broker_info(session: &Session, id: i32, broker: &Broker) -> BrokerInfo {
         starts: broker.boot.number,
         broker_id: id,
         rack: broker.rack.clone(),
-        address: known(&core.grpc_address, &broker.grpc),
+        address: known(&node.addresses.grpc, &broker.grpc),
         version: known(env!("CARGO_PKG_VERSION"), &broker.version),
-        http_address: known(&core.http_address, &broker.http),
-        kafka_address: known(&core.kafka_addresses.main, &broker.kafka.main),
+        http_address: known(&node.addresses.http, &broker.http),
+        kafka_address: known(&node.addresses.kafka.main, &broker.kafka.main),
         state: state.into(),
         live: false,
         replicas: 0,
@@ -156,20 +166,20 @@ fn broker_info(session: &Session, id: i32, broker: &Broker) -> BrokerInfo {
 }
 
 /// Describes a topic and its known leaders.
-pub(super) fn describe_topic(core: &Core, topic: &Topic) -> TopicInfo {
-    let live = core.cluster.live_brokers();
+pub(super) fn describe_topic(topology: &Topology, topic: &Topic) -> TopicInfo {
+    let live = topology.live_brokers();
     let brokers_of = |replicas: &mut dyn Iterator<Item = &Replica>| -> Vec<i32> {
         replicas.map(|replica| replica.broker).collect()
     };
     let partitions = topic.numbered().map(|(number, partition)| {
-        let leader = core.cluster.leader_of(topic.id, number);
+        let leader = topology.leader_of(topic.id, number);
         let offline = |entry: &&Replica| entry.lost || !live.contains(&entry.broker);
         let replicas = partition.replicas.iter();
         PartitionInfo {
             partition: number,
             leader_id: leader.map(|(_, broker)| broker),
             leader_epoch: leader.map_or(0, |(term, _)| i32::try_from(term).unwrap_or(i32::MAX)),
-            in_sync: core.cluster.in_sync_of(topic.id, number, partition),
+            in_sync: topology.in_sync_of(topic.id, number, partition),
             offline: brokers_of(&mut replicas.clone().filter(offline)),
             replicas: brokers_of(&mut replicas.clone()),
             adding: brokers_of(&mut partition.adding()),

@@ -12,20 +12,24 @@ pub(super) async fn list(
     session: &Session,
     request: v1::ListEventsRequest,
 ) -> Result<v1::ListEventsResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let max = match usize::try_from(request.max) {
         Ok(0) => EVENTS_MAX,
         Ok(max) => max.min(EVENTS_MAX),
         Err(_) => return Err(ApiError::invalid("max", "max is negative")),
     };
-    let start_id = format!("{}-{}", core.store.directory_id(), core.store.boot());
+    let start_id = format!(
+        "{}-{}",
+        node.replicas.store.directory_id(),
+        node.replicas.store.boot()
+    );
     let after = match request.start_id == start_id {
         true => request.after_seq,
         false => 0,
     };
-    let since = core.cluster.events().since(after);
+    let since = node.topology.events().since(after);
     Ok(v1::ListEventsResponse {
-        broker_id: core.cluster.me(),
+        broker_id: node.topology.me(),
         start_id,
         events: since.events.into_iter().take(max).map(event).collect(),
         oldest_seq: since.oldest,

@@ -10,8 +10,7 @@ use timberline_record::{Batch, Limits};
 use tokio::time::{Instant, timeout_at};
 
 use crate::api_errors;
-use crate::core::Core;
-use crate::lifecycle::Phase;
+use crate::lifecycle::{Lifecycle, Phase};
 use crate::partition::Signal;
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::reader::{Isolation, ReadOptions, Reader};
@@ -75,7 +74,7 @@ async fn fetch(
     session: &Session,
     request: FetchOnceRequest,
 ) -> Result<FetchOnceResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let error = match fetch_locally(session, &request).await {
         Ok(response) => return Ok(response),
         Err(error) => error,
@@ -88,13 +87,13 @@ async fn fetch(
         ..request
     };
     // If too many polls are being forwarded, redirect the caller.
-    let Ok(_permit) = core.forwarded_polls.try_acquire() else {
+    let Ok(_permit) = node.forwarded_polls.try_acquire() else {
         return Err(error);
     };
     let timeout = WAIT_MAX + LEADER_RESPONSE_TIMEOUT;
     let result = tokio::select! {
         result = session.forward_to_leader((leader, &error), &request, timeout) => result,
-        () = core.lifecycle.reached(Phase::Draining) => return Err(api_errors::draining()),
+        () = node.lifecycle.reached(Phase::Draining) => return Err(api_errors::draining()),
     };
     // If this broker cannot reach the leader, redirect the caller.
     result.map_err(|cause| match cause.reason {
@@ -107,7 +106,7 @@ async fn fetch_locally(
     session: &Session,
     request: &FetchOnceRequest,
 ) -> Result<FetchOnceResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let mut bounds = fetch_bounds(request)?;
     bounds.bytes = bounds.bytes.min(session.fetch_bytes_max(""));
     let topic = session.topic(Operation::Read, request.topic.as_ref())?;
@@ -119,15 +118,15 @@ async fn fetch_locally(
             _ => Isolation::Uncommitted,
         },
     };
-    let mut reader = Reader::new(core, &topic, request.partition, reading)?;
-    let page = read(core, &mut reader, &bounds)
+    let mut reader = Reader::new(&node.replicas, &topic, request.partition, reading)?;
+    let page = read(&node.lifecycle, &mut reader, &bounds)
         .await
         .map_err(|error| reader.client_error(error))?;
     let bytes = page
         .records
         .iter()
         .map(|record| record.encoded_len() as u64);
-    core.metrics.sent(page.records.len() as u64, bytes.sum());
+    node.metrics.sent(page.records.len() as u64, bytes.sum());
     let ends = reader.ends();
     Ok(FetchOnceResponse {
         records: page.records,
@@ -139,8 +138,12 @@ async fn fetch_locally(
 
 /// Reads records within the bounds, waiting until the deadline for the first. The first record is
 /// returned whatever its size.
-async fn read(core: &Core, reader: &mut Reader, bounds: &FetchBounds) -> Result<Page, ApiError> {
-    let draining = core.lifecycle.reached(Phase::Draining);
+async fn read(
+    lifecycle: &Lifecycle,
+    reader: &mut Reader,
+    bounds: &FetchBounds,
+) -> Result<Page, ApiError> {
+    let draining = lifecycle.reached(Phase::Draining);
     tokio::pin!(draining);
     let signal = Signal::new();
     let mut page = Page {
@@ -149,7 +152,7 @@ async fn read(core: &Core, reader: &mut Reader, bounds: &FetchBounds) -> Result<
         next_offset: bounds.offset,
     };
     loop {
-        match reader.read_available(READ_BYTES, &signal).await {
+        match reader.read_available(READ_BYTES, &signal, 0).await {
             Ok(Some(batches)) => {
                 let bounds = *bounds;
                 // Decompression must not block the network thread.

@@ -29,8 +29,9 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::{internal as pb, v1};
 
 use self::Resource::{Cluster, Group, Named, Topic, TransactionalId, Visible};
-use super::forward::{decode, name_of};
+use super::forward::name_of;
 use super::{Call, Operation, Resource, Session};
+use crate::peer::calls::Payload;
 
 /// `change` calls modify metadata on the controller. `controller` calls read state that only the
 /// controller has. Any broker accepts `local` calls.
@@ -90,7 +91,7 @@ macro_rules! calls {
 }
 
 async fn call_encoded<C: Call>(session: &Session, payload: Bytes) -> Result<Bytes, ApiError> {
-    let response = session.call(decode::<C>(payload)?).await?;
+    let response = session.call(C::from_bytes(payload)?).await?;
     Ok(response.encode_to_vec().into())
 }
 

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::v1::list_offsets_item::At;
 use timberline_proto::v1::{
     ListOffsetsItem, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsResult,
-    list_offsets_item::At,
 };
 use timberline_state::metadata::table::id_bytes;
 
 use crate::api_errors;
-use crate::session::confirm::may_be_stale;
+use crate::session::confirm::{is_known, may_be_stale};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::{Operation, Session, blocking};
 
@@ -25,18 +25,20 @@ pub(super) async fn list(
     session: &Session,
     request: ListOffsetsRequest,
 ) -> Result<ListOffsetsResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     if request.items.len() > LIST_ITEMS_MAX {
         return Err(ApiError::invalid(
             "items",
             format!("a request can contain at most {LIST_ITEMS_MAX} items"),
         ));
     }
-    let known = |item: &ListOffsetsItem| core.knows(item.topic.as_ref(), Some(item.partition));
+    let known = |item: &ListOffsetsItem| {
+        is_known(&node.directory, item.topic.as_ref(), Some(item.partition))
+    };
     // Known partitions are served even if the broker cannot confirm that its metadata is current.
     let confirm_error = match request.items.iter().all(known) {
         true => None,
-        false => core.await_current_metadata().await.err(),
+        false => node.controller.await_current_metadata().await.err(),
     };
     let unconfirmed = session.unconfirmed_ends(&request.items).await;
     let mut results = Vec::with_capacity(request.items.len());
@@ -131,7 +133,7 @@ fn list_one(
 
 fn look_up(session: &Session, item: ListOffsetsItem) -> Result<ListOffsetsResult, ApiError> {
     let topic = session.topic(Operation::Describe, item.topic.as_ref())?;
-    let partition = session.core().readable(&topic, item.partition)?;
+    let partition = session.node.replicas.readable(&topic, item.partition)?;
     let log = &partition.log;
     let ends = match item.at {
         Some(At::Earliest(true)) => partition.ends(),

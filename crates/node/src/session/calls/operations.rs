@@ -2,27 +2,28 @@
 
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
-use uuid::Uuid;
-
-use crate::core::Core;
-use crate::session::Session;
 use timberline_state::metadata::leadership::leaders;
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{
     Operation, OperationKind, OperationResult, Table, id_bytes,
 };
+use uuid::Uuid;
+
+use crate::leadership::Topology;
+use crate::node::Node;
+use crate::session::Session;
 
 pub(super) async fn get(
     session: &Session,
     request: v1::GetOperationRequest,
 ) -> Result<v1::GetOperationResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     session.confirm_metadata().await?;
     let id = parse(&request.operation_id)?;
-    let table = core.metadata.table();
+    let table = node.metadata.table();
     let operation = plan::known_operation(&table, id)?;
     Ok(v1::GetOperationResponse {
-        operation: Some(describe_operation(core, &table, operation)),
+        operation: Some(describe_operation(&node.topology, &table, operation)),
     })
 }
 
@@ -30,14 +31,14 @@ pub(super) async fn list(
     session: &Session,
     request: v1::ListOperationsRequest,
 ) -> Result<v1::ListOperationsResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     session.confirm_metadata().await?;
-    let table = core.metadata.table();
+    let table = node.metadata.table();
     let all = table.operations().iter();
     let selected = all.filter(|operation| request.include_ended || operation.ended.is_none());
     Ok(v1::ListOperationsResponse {
         operations: selected
-            .map(|operation| describe_operation(core, &table, operation))
+            .map(|operation| describe_operation(&node.topology, &table, operation))
             .collect(),
     })
 }
@@ -46,12 +47,12 @@ pub(super) async fn cancel(
     session: &Session,
     request: v1::CancelOperationRequest,
 ) -> Result<v1::CancelOperationResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let id = parse(&request.operation_id)?;
-    let plan = |table: &Table| plan::cancel(table, id, core.clock.now_ms());
-    core.metadata.change(&request.request_id, plan).await?;
+    let plan = |table: &Table| plan::cancel(table, id, node.clock.now_ms());
+    node.metadata.change(&request.request_id, plan).await?;
     Ok(v1::CancelOperationResponse {
-        operation: describe_by_id(core, id),
+        operation: describe_by_id(node, id),
     })
 }
 
@@ -61,19 +62,19 @@ fn parse(id: &str) -> Result<Uuid, ApiError> {
 }
 
 /// The API representation of the operation with this ID, if it exists.
-pub(super) fn describe_by_id(core: &Core, id: Uuid) -> Option<v1::Operation> {
-    let table = core.metadata.table();
+pub(super) fn describe_by_id(node: &Node, id: Uuid) -> Option<v1::Operation> {
+    let table = node.metadata.table();
     let operation = table.operations().get(id)?;
-    Some(describe_operation(core, &table, operation))
+    Some(describe_operation(&node.topology, &table, operation))
 }
 
-fn describe_operation(core: &Core, table: &Table, operation: &Operation) -> v1::Operation {
+fn describe_operation(topology: &Topology, table: &Table, operation: &Operation) -> v1::Operation {
     // A finished operation has no remaining work, regardless of current leadership.
     let left = if operation.ended.is_some() {
         0
     } else {
-        let leaders = leaders(table, &*core.cluster);
-        let live = core.cluster.live_brokers();
+        let leaders = leaders(table, topology);
+        let live = topology.live_brokers();
         plan::remaining(table, operation, &leaders, &live) as u64
     };
     let ended = operation.ended.as_ref();

@@ -25,7 +25,7 @@ pub(super) async fn move_partition(
     session: &Session,
     request: v1::MovePartitionRequest,
 ) -> Result<v1::MovePartitionResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let plan = |table: &Table| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
         let change = plan::MovePartition {
@@ -33,17 +33,17 @@ pub(super) async fn move_partition(
             partition: request.partition,
             brokers: &request.brokers,
             operation: Uuid::new_v4(),
-            now_ms: core.clock.now_ms(),
+            now_ms: node.clock.now_ms(),
         };
         plan::move_partition(table, &change)
     };
     if request.validate_only {
-        core.metadata.check_only(plan)?;
+        node.metadata.check_only(plan)?;
         return Ok(v1::MovePartitionResponse::default());
     }
-    let operation = core.metadata.change(&request.request_id, plan).await?;
+    let operation = node.metadata.change(&request.request_id, plan).await?;
     Ok(v1::MovePartitionResponse {
-        operation: operations::describe_by_id(core, operation),
+        operation: operations::describe_by_id(node, operation),
     })
 }
 
@@ -51,9 +51,9 @@ pub(super) async fn list_reassignments(
     session: &Session,
     request: v1::ListReassignmentsRequest,
 ) -> Result<v1::ListReassignmentsResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     session.confirm_metadata().await?;
-    let table = core.metadata.table();
+    let table = node.metadata.table();
     let only = match &request.topic {
         Some(_) => Some(plan::resolve(&table, request.topic.as_ref())?.id),
         None => None,
@@ -89,23 +89,23 @@ pub(super) async fn transfer_leader(
     session: &Session,
     request: v1::TransferLeaderRequest,
 ) -> Result<v1::TransferLeaderResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     plan::check_request_id(&request.request_id)?;
     let (topic, to) = {
-        let table = core.metadata.table();
+        let table = node.metadata.table();
         let topic = plan::resolve(&table, request.topic.as_ref())?;
         let to = plan::new_leader(&table, topic, request.partition, request.broker_id)?;
         (topic.id, to)
     };
     let number = request.partition;
-    let led = core.cluster.leader_of(topic, number);
+    let led = node.topology.leader_of(topic, number);
     // Idempotent: a retry finds that the target already leads.
     if led.is_none_or(|(_, leader)| leader != to) {
-        if !core.cluster.in_sync(topic, number).contains(&to) {
+        if !node.topology.in_sync(topic, number).contains(&to) {
             let message = format!("the replica on broker {to} is not in sync");
             return Err(ApiError::new(Reason::NotInSync, message).with("broker_id", to));
         }
-        core.transfer(topic, number, to).await?;
+        node.replicas.transfer(topic, number, to).await?;
     }
     Ok(v1::TransferLeaderResponse { leader_id: to })
 }
@@ -114,17 +114,17 @@ pub(super) async fn elect_preferred(
     session: &Session,
     request: v1::ElectPreferredRequest,
 ) -> Result<v1::ElectPreferredResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     plan::check_request_id(&request.request_id)?;
     let planned = {
-        let table = core.metadata.table();
-        let mut leaders = leaders(&table, &*core.cluster);
+        let table = node.metadata.table();
+        let mut leaders = leaders(&table, &*node.topology);
         if request.topic.is_some() {
             let only = plan::resolve(&table, request.topic.as_ref())?.id;
             leaders.retain(|(topic, _), _| *topic == only);
         }
-        let in_sync = |topic, number| core.cluster.in_sync(topic, number);
-        let live = core.cluster.live_brokers();
+        let in_sync = |topic, number| node.topology.in_sync(topic, number);
+        let live = node.topology.live_brokers();
         let planned = leaders::leader_moves(&table, &leaders, in_sync, &live);
         let named = planned
             .iter()
@@ -136,7 +136,9 @@ pub(super) async fn elect_preferred(
         let result = if request.validate_only {
             Ok(())
         } else {
-            let transfer = core.transfer(entry.topic, entry.partition, entry.to);
+            let transfer = node
+                .replicas
+                .transfer(entry.topic, entry.partition, entry.to);
             transfer.await
         };
         moves.push(v1::LeaderMove {
@@ -155,10 +157,10 @@ pub(super) async fn balance(
     session: &Session,
     request: v1::BalanceRequest,
 ) -> Result<v1::BalanceResponse, ApiError> {
-    let core = session.core();
-    let live = core.cluster.live_brokers();
+    let node = &session.node;
+    let live = node.topology.live_brokers();
     let (moves, orders) = {
-        let table = core.metadata.table();
+        let table = node.metadata.table();
         let orders = leaders::balance_preferred(&table).len();
         let planned = moves::balance(&table, &live);
         let reported = planned.iter().map(|entry| v1::ReplicaMove {
@@ -178,12 +180,12 @@ pub(super) async fn balance(
         });
     }
     let plan = |_: &Table| {
-        let now = core.clock.now_ms();
+        let now = node.clock.now_ms();
         Ok(plan::begin_balance(total, Uuid::new_v4(), now))
     };
-    let operation = core.metadata.change(&request.request_id, plan).await?;
+    let operation = node.metadata.change(&request.request_id, plan).await?;
     Ok(v1::BalanceResponse {
-        operation: operations::describe_by_id(core, operation),
+        operation: operations::describe_by_id(node, operation),
         moves,
     })
 }
@@ -192,15 +194,15 @@ pub(super) async fn force_recover(
     session: &Session,
     request: v1::ForceRecoverPartitionRequest,
 ) -> Result<v1::ForceRecoverPartitionResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     plan::check_request_id(&request.request_id)?;
     let number = request.partition;
     let topic = {
-        let table = core.metadata.table();
+        let table = node.metadata.table();
         Arc::clone(plan::resolve(&table, request.topic.as_ref())?)
     };
     let id = topic.id;
-    if core
+    if node
         .metadata
         .table()
         .applied_request(&request.request_id)
@@ -211,10 +213,12 @@ pub(super) async fn force_recover(
         return Ok(v1::ForceRecoverPartitionResponse::default());
     }
     let left = match topic.partition(number) {
-        Some(partition) => survivor::gather(core, id, number, partition).await?,
+        Some(partition) => {
+            survivor::gather(&node.replicas.store, &node.topology, id, number, partition).await?
+        }
         None => Vec::new(),
     };
-    let (claimed_term, in_sync) = core.cluster.last_claim(id, number);
+    let (claimed_term, in_sync) = node.topology.last_claim(id, number);
     let lost: BTreeSet<i32> = request.lost.iter().copied().collect();
     let change = plan::RecoverPartition {
         topic: &topic,
@@ -223,21 +227,28 @@ pub(super) async fn force_recover(
         selected_broker: request.take,
         survivors: &left,
         claimed_term,
-        now_ms: core.clock.now_ms(),
+        now_ms: node.clock.now_ms(),
     };
-    let taken = plan::select_survivor(&core.metadata.table(), &change)?;
+    let taken = plan::select_survivor(&node.metadata.table(), &change)?;
     if request.take.is_none() {
         let indexes = left.iter().map(|left| left.report.commit_index).collect();
         let of = (taken.broker, taken.survivor);
-        let chains = survivor::chains(core, (id, number), of, indexes).await?;
+        let chains = survivor::chains(
+            &node.replicas.store,
+            &node.topology,
+            (id, number),
+            of,
+            indexes,
+        )
+        .await?;
         plan::compare(&taken, &left, &chains)?;
     }
     if !request.validate_only {
         let plan = |table: &Table| taken.command(table, &change);
-        core.metadata.change(&request.request_id, plan).await?;
-        let mut changes = core.cluster.changes();
+        node.metadata.change(&request.request_id, plan).await?;
+        let mut changes = node.topology.changes();
         let led = changes.wait_for(|_| {
-            let leader = core.cluster.leader_of(id, number);
+            let leader = node.topology.leader_of(id, number);
             leader.is_some_and(|(term, _)| term >= taken.term)
         });
         // The recovery is committed even if no leader is elected in time.

@@ -12,15 +12,16 @@ use timberline_proto::v1::{
     InitProducerRequest, InitProducerResponse, ProduceOnceRequest, ProduceOnceResponse,
     ProduceOnceResult, ProduceRecord, RecordHeader,
 };
-use timberline_record::{BatchBuilder, BatchOptions, Header, ProducerStamp};
+use timberline_record::{BatchBuilder, BatchOptions, Header, ProducerStamp, partition_of_key};
 use timberline_state::topic::config::TopicConfig;
 use tokio::sync::oneshot;
 
 use crate::api_errors;
-use crate::core::Core;
+use crate::leadership::Topology;
+use crate::node::Node;
 use crate::partition::{Outcome, Partition, TopicHandle};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
-use crate::session::produce::too_large;
+use crate::session::produce::{batch_limits, submit, too_large};
 use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Session};
 
 /// Maximum records per call.
@@ -63,7 +64,7 @@ pub(super) async fn produce_once(
     session: &Session,
     mut request: ProduceOnceRequest,
 ) -> Result<ProduceOnceResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     session.await_quota(Flow::Produce, "").await;
     if !session.is_from_peer() {
         session.charge_quota(Flow::Produce, "", request.encoded_len());
@@ -75,7 +76,10 @@ pub(super) async fn produce_once(
         ));
     }
     let topic = session.topic(Operation::Write, request.topic.as_ref())?;
-    if core.compaction_policy(&topic.config.load()).is_some()
+    if node
+        .replicas
+        .compaction_policy(&topic.config.load())
+        .is_some()
         && request.records.iter().any(|record| record.key.is_none())
     {
         return Err(api_errors::without_key());
@@ -86,14 +90,14 @@ pub(super) async fn produce_once(
     for (at, record) in std::mem::take(&mut request.records).into_iter().enumerate() {
         let number = request
             .partition
-            .unwrap_or_else(|| choose_partition(core, &topic, &record));
+            .unwrap_or_else(|| choose_partition(&node.topology, &topic, &record));
         results[at].partition = number;
         by_partition.entry(number).or_default().push((at, record));
     }
     // Check before writing anything, so that a wholly rejected call is safe to retry.
     let led = by_partition
         .into_iter()
-        .map(|(number, records)| (core.led_partition(&topic, number), records));
+        .map(|(number, records)| (node.replicas.led_partition(&topic, number), records));
     let led: Vec<_> = led.collect();
     let elsewhere = |error: &ApiError| leader_in(error).filter(|_| !session.is_from_peer());
     if let Some((Err(error), _)) = led.first()
@@ -110,7 +114,7 @@ pub(super) async fn produce_once(
         match partition {
             Ok(partition) => {
                 let part = PartitionWriter {
-                    core,
+                    node,
                     topic: &topic,
                     partition: &partition,
                     stamp,
@@ -179,7 +183,7 @@ pub(super) async fn init(
     request: InitProducerRequest,
 ) -> Result<InitProducerResponse, ApiError> {
     session.allow_producer()?;
-    let metadata = &session.core().metadata;
+    let metadata = &session.node.metadata;
     let (producer_id, producer_epoch) = match (request.producer_id, request.producer_epoch) {
         (None, None) => (metadata.next_producer_id().await?, 0),
         (Some(id), Some(epoch)) => metadata.raise_epoch(id, epoch).await?,
@@ -231,49 +235,21 @@ fn stamp(request: &ProduceOnceRequest) -> Result<Option<ProducerStamp>, ApiError
 
 /// Partitions by the key's murmur2 hash, like Kafka's default partitioner. Records without a key go
 /// round-robin to partitions that have a leader.
-fn choose_partition(core: &Core, topic: &TopicHandle, record: &ProduceRecord) -> i32 {
+fn choose_partition(topology: &Topology, topic: &TopicHandle, record: &ProduceRecord) -> i32 {
     let count = topic.partition_count();
     if let Some(key) = &record.key {
-        return partition_of_key(key, count);
+        return partition_of_key(key, count) as i32;
     }
     let count = count.max(1) as u32;
     let first = ROUND_ROBIN.fetch_add(1, Ordering::Relaxed) % count;
     let mut candidates = (0..count).map(|step| ((first + step) % count) as i32);
-    let led = candidates.find(|number| core.cluster.leader_of(topic.id, *number).is_some());
+    let led = candidates.find(|number| topology.leader_of(topic.id, *number).is_some());
     led.unwrap_or(first as i32)
-}
-
-/// The partition for a key, given the partition count.
-pub(in crate::session) fn partition_of_key(key: &[u8], partitions: usize) -> i32 {
-    ((murmur2(key) & 0x7fff_ffff) % partitions.max(1) as u32) as i32
-}
-
-/// 32-bit MurmurHash2 with the seed that Kafka clients use, so that a key maps to the same
-/// partition.
-fn murmur2(key: &[u8]) -> u32 {
-    const SEED: u32 = 0x9747_b28c;
-    const M: u32 = 0x5bd1_e995;
-    let mut hash = SEED ^ key.len() as u32;
-    let mut chunks = key.chunks_exact(4);
-    for chunk in &mut chunks {
-        let mut k = u32::from_le_bytes([chunk[0], chunk[1], chunk[2], chunk[3]]).wrapping_mul(M);
-        k = (k ^ (k >> 24)).wrapping_mul(M);
-        hash = hash.wrapping_mul(M) ^ k;
-    }
-    let rest = chunks.remainder();
-    for (at, byte) in rest.iter().enumerate() {
-        hash ^= u32::from(*byte) << (8 * at);
-    }
-    if !rest.is_empty() {
-        hash = hash.wrapping_mul(M);
-    }
-    hash = (hash ^ (hash >> 13)).wrapping_mul(M);
-    hash ^ (hash >> 15)
 }
 
 /// Writes the records of a call that belong to one partition.
 struct PartitionWriter<'a> {
-    core: &'a Core,
+    node: &'a Node,
     topic: &'a TopicHandle,
     partition: &'a Arc<Partition>,
     stamp: Option<ProducerStamp>,
@@ -287,12 +263,12 @@ impl PartitionWriter<'_> {
     fn send(mut self, records: Vec<(usize, ProduceRecord)>) {
         let config = self.topic.config.load();
         let options = BatchOptions {
-            limits: self.core.batch_limits(&config),
+            limits: batch_limits(&self.node.config, &config),
             ..BatchOptions::default()
         };
         let mut builder = BatchBuilder::with_options(options);
         let mut indexes = Vec::new();
-        let now_ms = self.core.clock.now_ms();
+        let now_ms = self.node.clock.now_ms();
         for (at, record) in records {
             let headers = headers(record.headers);
             let timestamp = record.timestamp_ms.unwrap_or(now_ms);
@@ -341,15 +317,21 @@ fn fail(indexes: &[usize], error: &ApiError, results: &mut [ProduceOnceResult]) 
 impl PartitionWriter<'_> {
     fn submit(&mut self, builder: BatchBuilder, indexes: Vec<usize>) {
         let (sender, outcome) = oneshot::channel();
-        let arrived = self.core.tracing.arrived();
+        let arrived = self.node.tracing.arrived();
         let built = builder
             .build(self.stamp)
             .map_err(|error| ApiError::new(Reason::Internal, error.to_string()));
         let submitted = built.and_then(|batch| {
             let response = ReplyTo::Call(sender);
             let batch = (batch, ProduceMode::Sequential);
-            self.core
-                .submit(arrived, self.topic, self.partition, batch, response)
+            submit(
+                self.node,
+                arrived,
+                self.topic,
+                self.partition,
+                batch,
+                response,
+            )
         });
         match submitted {
             Ok(()) => self.sent.push(SubmittedBatch {
@@ -369,27 +351,4 @@ fn headers(headers: Vec<RecordHeader>) -> Vec<Header> {
         value: header.value,
     });
     headers.collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::murmur2;
-
-    /// The expected hashes come from Kafka's `UtilsTest.testMurmur2`.
-    #[test]
-    fn keys_hash_as_in_kafka() {
-        for (key, hash) in [
-            ("21", -973_932_308),
-            ("foobar", -790_332_482),
-            ("a-little-bit-long-string", -985_981_536),
-            ("a-little-bit-longer-string", -1_486_304_829),
-            (
-                "lkjh234lh9fiuh90y23oiuhsafujhadof229phr9h19h89h8",
-                -58_897_971,
-            ),
-            ("abc", 479_470_107),
-        ] {
-            assert_eq!(murmur2(key.as_bytes()) as i32, hash, "{key}");
-        }
-    }
 }

@@ -18,8 +18,11 @@ use uuid::Uuid;
 
 use super::describe::describe_topic;
 use crate::api_errors;
-use crate::core::Core;
+use crate::cluster::controller::Controller;
+use crate::metadata::frontend::Frontend;
+use crate::node::Node;
 use crate::partition::{Outcome, TopicHandle};
+use crate::replicas::LocalReplicas;
 use crate::session::{Operation, Session};
 use crate::shard::Work;
 
@@ -44,7 +47,7 @@ async fn create_at(
     request: v1::CreateTopicRequest,
     assignments: &[pb::ReplicaAssignment],
 ) -> Result<v1::CreateTopicResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     if is_internal(&request.name) {
         return Err(ApiError::new(
             Reason::InvalidTopicName,
@@ -52,8 +55,8 @@ async fn create_at(
         )
         .with_field("name"));
     }
-    let keeps = needs_retention_level(core, request.config.iter())?;
-    let live = core.cluster.live_brokers();
+    let keeps = needs_retention_level(node, request.config.iter())?;
+    let live = node.topology.live_brokers();
     let new = NewTopic {
         name: &request.name,
         partitions: request.partitions,
@@ -62,22 +65,22 @@ async fn create_at(
         assignments,
         live: &live,
         id: Uuid::new_v4(),
-        now_ms: core.clock.now_ms(),
+        now_ms: node.clock.now_ms(),
     };
-    let bounds = &core.metadata.bounds;
+    let bounds = &node.metadata.bounds;
     let plan = |table: &_| plan::create_topic(table, &new, bounds);
     if request.validate_only {
-        core.metadata.check_only(plan)?;
+        node.metadata.check_only(plan)?;
         return Ok(v1::CreateTopicResponse::default());
     }
-    if keeps && core.metadata.check_only(plan).is_ok() {
-        raise_retention_level(core).await;
+    if keeps && node.metadata.check_only(plan).is_ok() {
+        raise_retention_level(&node.controller).await;
     }
-    let change = core.metadata.change(&request.request_id, plan);
+    let change = node.metadata.change(&request.request_id, plan);
     let id = change.await?;
-    core.wait_for_leaders(id).await;
+    node.controller.wait_for_leaders(id).await;
     Ok(v1::CreateTopicResponse {
-        topic: info_by_id(core, id),
+        topic: info_by_id(node, id),
     })
 }
 
@@ -85,13 +88,13 @@ pub(super) async fn delete(
     session: &Session,
     request: v1::DeleteTopicRequest,
 ) -> Result<v1::DeleteTopicResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let plan = |table: &_| plan::delete_topic(plan::resolve(table, request.topic.as_ref())?);
     if request.validate_only {
-        core.metadata.check_only(plan)?;
+        node.metadata.check_only(plan)?;
         return Ok(v1::DeleteTopicResponse::default());
     }
-    let id = core.metadata.change(&request.request_id, plan).await?;
+    let id = node.metadata.change(&request.request_id, plan).await?;
     Ok(v1::DeleteTopicResponse {
         topic_id: id_bytes(id),
     })
@@ -118,21 +121,21 @@ async fn grow_at(
     request: v1::AddPartitionsRequest,
     assignments: &[pb::ReplicaAssignment],
 ) -> Result<v1::AddPartitionsResponse, ApiError> {
-    let core = session.core();
-    let live = core.cluster.live_brokers();
+    let node = &session.node;
+    let live = node.topology.live_brokers();
     let plan = |table: &_| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
-        let bounds = &core.metadata.bounds;
+        let bounds = &node.metadata.bounds;
         plan::add_partitions(table, topic, request.total, assignments, &live, bounds)
     };
     if request.validate_only {
-        core.metadata.check_only(plan)?;
+        node.metadata.check_only(plan)?;
         return Ok(v1::AddPartitionsResponse::default());
     }
-    let id = core.metadata.change(&request.request_id, plan).await?;
-    core.wait_for_leaders(id).await;
+    let id = node.metadata.change(&request.request_id, plan).await?;
+    node.controller.wait_for_leaders(id).await;
     Ok(v1::AddPartitionsResponse {
-        topic: info_by_id(core, id),
+        topic: info_by_id(node, id),
     })
 }
 
@@ -140,7 +143,7 @@ pub(super) async fn trim(
     session: &Session,
     request: v1::TrimTopicRequest,
 ) -> Result<v1::TrimTopicResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     plan::check_request_id(&request.request_id)?;
     let topic = session.topic(Operation::Delete, request.topic.as_ref())?;
     if request.partitions.len() > topic.partition_count() {
@@ -151,7 +154,12 @@ pub(super) async fn trim(
     }
     let mut waiting = Vec::with_capacity(request.partitions.len());
     for item in &request.partitions {
-        waiting.push(start_trim(core, &topic, item, request.validate_only));
+        waiting.push(start_trim(
+            &node.replicas,
+            &topic,
+            item,
+            request.validate_only,
+        ));
     }
     let mut results = Vec::with_capacity(waiting.len());
     for (item, started) in request.partitions.iter().zip(waiting) {
@@ -164,9 +172,9 @@ pub(super) async fn list(
     session: &Session,
     request: v1::ListTopicsRequest,
 ) -> Result<v1::ListTopicsResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     session.confirm_metadata().await?;
-    let table = core.metadata.table();
+    let table = node.metadata.table();
     let is_listed = |topic: &&Arc<Topic>| {
         (request.include_internal || !is_internal(&topic.name))
             && session.may_describe_topic(&topic.name)
@@ -174,7 +182,7 @@ pub(super) async fn list(
     let topics = table
         .topics()
         .filter(is_listed)
-        .map(|topic| describe_topic(core, topic));
+        .map(|topic| describe_topic(&node.topology, topic));
     Ok(v1::ListTopicsResponse {
         topics: topics.collect(),
     })
@@ -184,17 +192,17 @@ pub(super) async fn describe(
     session: &Session,
     request: v1::DescribeTopicRequest,
 ) -> Result<v1::DescribeTopicResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     session.confirm_metadata().await?;
-    let topic = plan::resolve(&core.metadata.table(), request.topic.as_ref())?.clone();
-    let handle = core
+    let topic = plan::resolve(&node.metadata.table(), request.topic.as_ref())?.clone();
+    let handle = node
         .directory
         .by_id(topic.id)
         .ok_or_else(|| plan::unknown_topic(topic.id))?;
     Ok(v1::DescribeTopicResponse {
-        topic: Some(describe_topic(core, &topic)),
-        partitions: partition_states(core, &handle),
-        config: config_entries(core, &topic),
+        topic: Some(describe_topic(&node.topology, &topic)),
+        partitions: partition_states(&node.replicas, &handle),
+        config: config_entries(&node.metadata, &topic),
     })
 }
 
@@ -202,11 +210,11 @@ pub(super) async fn config(
     session: &Session,
     request: v1::DescribeConfigRequest,
 ) -> Result<v1::DescribeConfigResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     session.confirm_metadata().await?;
-    let topic = plan::resolve(&core.metadata.table(), request.topic.as_ref())?.clone();
+    let topic = plan::resolve(&node.metadata.table(), request.topic.as_ref())?.clone();
     Ok(v1::DescribeConfigResponse {
-        entries: config_entries(core, &topic),
+        entries: config_entries(&node.metadata, &topic),
     })
 }
 
@@ -214,25 +222,25 @@ pub(super) async fn configure(
     session: &Session,
     request: v1::AlterConfigRequest,
 ) -> Result<v1::AlterConfigResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let set = request.changes.iter();
     let set = set.filter_map(|entry| Some((&entry.key, entry.value.as_ref()?)));
-    let keeps = needs_retention_level(core, set)?;
+    let keeps = needs_retention_level(node, set)?;
     let plan = |table: &_| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
-        plan::alter_config(topic, &request.changes, &core.metadata.bounds)
+        plan::alter_config(topic, &request.changes, &node.metadata.bounds)
     };
     if request.validate_only {
-        core.metadata.check_only(plan)?;
+        node.metadata.check_only(plan)?;
         return Ok(v1::AlterConfigResponse::default());
     }
-    if keeps && core.metadata.check_only(plan).is_ok() {
-        raise_retention_level(core).await;
+    if keeps && node.metadata.check_only(plan).is_ok() {
+        raise_retention_level(&node.controller).await;
     }
-    let id = core.metadata.change(&request.request_id, plan).await?;
-    let topic = core.metadata.table().topic(id).cloned();
+    let id = node.metadata.change(&request.request_id, plan).await?;
+    let topic = node.metadata.table().topic(id).cloned();
     let entries = topic
-        .map(|topic| config_entries(core, &topic))
+        .map(|topic| config_entries(&node.metadata, &topic))
         .unwrap_or_default();
     Ok(v1::AlterConfigResponse { entries })
 }
@@ -243,14 +251,14 @@ pub(super) async fn configure(
 /// # Errors
 /// `NOT_SUPPORTED` while such a broker is connected.
 fn needs_retention_level<'a>(
-    core: &Core,
+    node: &Node,
     mut config: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> Result<bool, ApiError> {
     let keeps = config.any(|(name, value)| is_compact_policy(name, value));
-    if !keeps || core.excludes_first_release() {
+    if !keeps || node.controller.excludes_first_release() {
         return Ok(false);
     }
-    if core.cluster.supports_kafka() {
+    if node.topology.supports_kafka() {
         return Ok(true);
     }
     let message = "cleanup.policy=compact can be set once all brokers run this version";
@@ -259,22 +267,27 @@ fn needs_retention_level<'a>(
 
 /// Raises the feature level to exclude brokers that run the first release. If such a broker is
 /// offline and prevents the change, that broker is still rejected until it is upgraded.
-async fn raise_retention_level(core: &Core) {
-    if let Err(error) = core.raise_level(PERSISTED_GENERATIONS_LEVEL).await {
+async fn raise_retention_level(controller: &Controller) {
+    if let Err(error) = controller.raise_level(PERSISTED_GENERATIONS_LEVEL).await {
         tracing::warn!(%error, "could not raise the feature level; brokers of the first release are still rejected");
     }
 }
 
-fn info_by_id(core: &Core, id: Uuid) -> Option<TopicInfo> {
-    let topic = core.metadata.table().topic(id).cloned()?;
-    Some(describe_topic(core, &topic))
+fn info_by_id(node: &Node, id: Uuid) -> Option<TopicInfo> {
+    let topic = node.metadata.table().topic(id).cloned()?;
+    Some(describe_topic(&node.topology, &topic))
 }
 
 type Trim = Result<Option<oneshot::Receiver<Outcome>>, ApiError>;
 
 /// Proposes a trim. Returns no receiver when only validating.
-fn start_trim(core: &Core, topic: &TopicHandle, item: &TrimPartition, check_only: bool) -> Trim {
-    let partition = core.led_partition(topic, item.partition)?;
+fn start_trim(
+    replicas: &LocalReplicas,
+    topic: &TopicHandle,
+    item: &TrimPartition,
+    check_only: bool,
+) -> Trim {
+    let partition = replicas.led_partition(topic, item.partition)?;
     let OffsetBounds {
         log_start,
         high_watermark,
@@ -295,7 +308,7 @@ fn start_trim(core: &Core, topic: &TopicHandle, item: &TrimPartition, check_only
         return Ok(None);
     }
     let (reply, receiver) = oneshot::channel();
-    core.shards.submit(
+    replicas.shards.submit(
         partition.replica,
         Work::Trim {
             replica: partition.replica,
@@ -324,7 +337,7 @@ async fn finish_trim(topic: &TopicHandle, number: i32, started: Trim) -> TrimRes
     }
 }
 
-fn partition_states(core: &Core, handle: &TopicHandle) -> Vec<PartitionState> {
+fn partition_states(replicas: &LocalReplicas, handle: &TopicHandle) -> Vec<PartitionState> {
     let states = handle.hosted().into_iter().map(|partition| {
         let log = &partition.log;
         let quarantined = log
@@ -343,16 +356,16 @@ fn partition_states(core: &Core, handle: &TopicHandle) -> Vec<PartitionState> {
             segments: log.segments().count() as i32,
             leader_epoch: partition.leader_epoch(),
             quarantined: quarantined.collect(),
-            compaction: core.compaction_status(handle, &partition),
+            compaction: replicas.compaction_status(handle, &partition),
         }
     });
     states.collect()
 }
 
-fn config_entries(core: &Core, topic: &Topic) -> Vec<ConfigEntry> {
+fn config_entries(metadata: &Frontend, topic: &Topic) -> Vec<ConfigEntry> {
     let is_listed = |key: &&Key| key.shows_default() || topic.config.contains_key(key.name);
     let entries = KEYS.iter().filter(is_listed).map(|key| {
-        let default_value = key.default_value(&core.defaults);
+        let default_value = key.default_value(&metadata.bounds.defaults);
         let own = topic.config.get(key.name);
         let source = if own.is_some() {
             ConfigSource::Topic

@@ -141,7 +141,7 @@ pub(super) async fn list(
 ) -> Result<ListTransactionsResponse, ApiError> {
     let mut response = list_locally(session, &request).await;
     if !session.is_from_peer() {
-        let cluster = &session.core().cluster;
+        let cluster = &session.node.topology;
         let others = cluster.live_brokers().into_iter();
         let others = others.filter(|id| *id != cluster.me());
         let requests = others.map(|id| session.forward_to_coordinator(id, &request));
@@ -197,7 +197,7 @@ pub(super) async fn list_locally(
 }
 
 fn transaction(session: &Session, view: View) -> Transaction {
-    let core = session.core();
+    let node = &session.node;
     let topics = session.topics_of(&view).into_iter();
     let topics = topics.map(|(topic, partitions)| TransactionTopic { topic, partitions });
     Transaction {
@@ -217,7 +217,7 @@ fn transaction(session: &Session, view: View) -> Transaction {
         .into(),
         timeout_ms: view.timeout_ms.into(),
         since_ms: view.since_ms,
-        age_ms: core.clock.now_ms().saturating_sub(view.since_ms).max(0),
-        coordinator_id: core.cluster.me(),
+        age_ms: node.clock.now_ms().saturating_sub(view.since_ms).max(0),
+        coordinator_id: node.topology.me(),
     }
 }

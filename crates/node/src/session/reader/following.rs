@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use timberline_proto::error::ApiError;
 
-use crate::core::Core;
+use crate::leadership::Topology;
 use crate::partition::{LocalReader, Partition, TopicHandle};
 
 /// How long a reader may use a replica not known to be in sync. Covers an election and the new
@@ -30,17 +30,16 @@ impl Following {
     /// `NOT_LEADER` or `NO_LEADER` unless the local replica is the leader or in sync;
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`.
     pub(super) fn begin(
-        core: &Core,
+        topology: &Topology,
         topic: &Arc<TopicHandle>,
         number: i32,
     ) -> Result<(Following, Arc<Partition>), ApiError> {
         topic.check_number(number)?;
-        let elsewhere = || core.cluster.not_leader(topic.id, number, None);
+        let elsewhere = || topology.not_leader(topic.id, number, None);
         let partition = topic.local_partition(number).ok_or_else(elsewhere)?;
         partition.check_open()?;
-        if !partition.leader_state().is_local && !core.cluster.is_local_replica_in_sync(&partition)
-        {
-            return Err(redirect(core, &partition));
+        if !partition.leader_state().is_local && !topology.is_local_replica_in_sync(&partition) {
+            return Err(redirect(topology, &partition));
         }
         let following = Following {
             topic: Arc::clone(topic),
@@ -57,7 +56,7 @@ impl Following {
     /// See [`Following::begin`].
     pub(super) fn check(
         &mut self,
-        core: &Core,
+        topology: &Topology,
         partition: &Arc<Partition>,
         offset: i64,
     ) -> Result<(), ApiError> {
@@ -65,10 +64,10 @@ impl Following {
         let hosted = self.topic.local_partition(partition.number);
         if hosted.is_none_or(|hosted| !Arc::ptr_eq(&hosted, partition)) {
             let (topic, number) = (partition.topic, partition.number);
-            return Err(core.cluster.not_leader(topic, number, None));
+            return Err(topology.not_leader(topic, number, None));
         }
         let now = Instant::now();
-        if partition.leader_state().is_local || core.cluster.is_local_replica_in_sync(partition) {
+        if partition.leader_state().is_local || topology.is_local_replica_in_sync(partition) {
             self.in_sync_at = now;
         }
         self.ahead_since = match offset > partition.log.segments().end_offset() {
@@ -79,15 +78,14 @@ impl Following {
         let leaves = now - self.in_sync_at > OUT_OF_SYNC_MAX
             || !partition.leader_state().is_local && ahead.is_some_and(|span| span > AHEAD_MAX);
         match leaves {
-            true => Err(redirect(core, partition)),
+            true => Err(redirect(topology, partition)),
             false => Ok(()),
         }
     }
 }
 
 /// The error that redirects a reader to the leader.
-pub(super) fn redirect(core: &Core, partition: &Partition) -> ApiError {
+pub(super) fn redirect(topology: &Topology, partition: &Partition) -> ApiError {
     let (topic, number) = (partition.topic, partition.number);
-    core.cluster
-        .not_leader(topic, number, Some(partition.leader_state()))
+    topology.not_leader(topic, number, Some(partition.leader_state()))
 }

@@ -10,21 +10,22 @@ mod following;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use futures::future::BoxFuture;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_state::access::AclIndex;
 use timberline_storage::{
-    AbortedOutcome, AbortedTransaction, ColdLookup, ColdRead, Cursor, ReadOutcome, remove_aborted,
+    AbortedOutcome, AbortedTransaction, Cursor, OffsetBounds, ReadOutcome, remove_aborted,
 };
+use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use self::following::{Following, redirect};
-use super::{Confirmation, Operation, Resource, Session, blocking};
+use super::{Operation, Resource, Session, blocking};
 use crate::activity::Fetcher;
 use crate::api_errors;
-use crate::core::Core;
+use crate::cluster::terms::confirm_leadership;
 use crate::partition::{Partition, Signal, TopicHandle};
-use timberline_storage::OffsetBounds;
+use crate::replicas::LocalReplicas;
 
 /// Number of consecutive empty reads below the high watermark after which the reader fails. One can
 /// result from the log start moving during a read; repeated ones mean that data is missing.
@@ -62,22 +63,18 @@ pub enum Next {
     CaughtUp,
     /// Data is available, but zero bytes were requested.
     HeldBack,
-    /// Run this disk read, then poll again.
-    Cold(Cold),
-    /// The offset is past the local log end. Wait for a majority to confirm leadership, call
-    /// [`Reader::mark_end_confirmed`] and poll again. An error ends the reader.
-    Unconfirmed(Confirmation),
+    /// A disk read or a leadership check must come first. Pass its result to [`Reader::resume`] and
+    /// poll again. An error ends the reader.
+    Slow(BoxFuture<'static, Result<Prepared, ApiError>>),
     /// Poll again immediately.
     Again,
 }
 
-/// A read from the disk.
-pub struct Cold(ColdWork);
-
-enum ColdWork {
-    Records(ColdRead),
-    /// Looks up aborted transactions and stores the result for the reader.
-    Aborted((i64, i64), ColdLookup, Arc<Mutex<Option<Aborted>>>),
+/// The result of [`Next::Slow`].
+#[derive(Default)]
+pub struct Prepared {
+    end_confirmed: bool,
+    aborted: Option<Aborted>,
 }
 
 /// Transactions that were aborted and have records between two offsets.
@@ -87,25 +84,9 @@ struct Aborted {
     found: Vec<AbortedTransaction>,
 }
 
-impl Cold {
-    /// Performs the read. Blocking.
-    ///
-    /// # Errors
-    /// `DATA_DAMAGED` or another storage error.
-    pub fn run(self) -> Result<(), ApiError> {
-        let done = match self.0 {
-            ColdWork::Records(read) => read.run(),
-            ColdWork::Aborted((from, to), lookup, result_slot) => lookup.run().map(|found| {
-                *result_slot.lock() = Some(Aborted { from, to, found });
-            }),
-        };
-        done.map_err(|error| api_errors::from_storage(&error))
-    }
-}
-
 /// A cursor over one partition.
 pub struct Reader {
-    core: Arc<Core>,
+    replicas: Arc<LocalReplicas>,
     partition: Arc<Partition>,
     cursor: Cursor,
     /// Follower read state; `None` if only the leader may serve this reader.
@@ -121,8 +102,10 @@ pub struct Reader {
     isolation: Isolation,
     /// Aborted transactions not yet taken, for [`Isolation::Listed`].
     aborted: Vec<AbortedTransaction>,
-    /// The result of the last [`ColdWork::Aborted`].
-    looked_up: Arc<Mutex<Option<Aborted>>>,
+    /// Aborted transactions that were looked up on disk.
+    looked_up: Option<Aborted>,
+    /// Dropping this cancels a disk read that has not started.
+    disk_read: Option<oneshot::Sender<()>>,
     /// The caller's permission, rechecked when ACLs change.
     permit: Option<Permit>,
 }
@@ -137,7 +120,7 @@ struct Permit {
 impl Permit {
     /// Reauthorizes if the ACLs have changed.
     fn check(&mut self) -> Result<(), ApiError> {
-        let acls = self.session.core().metadata.acls();
+        let acls = self.session.node.metadata.acls();
         if !Arc::ptr_eq(&acls, &self.acls) {
             let topic = Resource::Topic(&self.topic.name);
             self.session.allow(Operation::Read, topic)?;
@@ -152,7 +135,7 @@ impl Session {
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`, `UNKNOWN_PARTITION`, `NOT_LEADER`, `NO_LEADER`, `INVALID_ARGUMENT`. See
-    /// [`Session::confirm_if_stale`].
+    /// [`crate::MetadataRetry`].
     pub fn read(
         &self,
         topic_id: &[u8],
@@ -160,9 +143,9 @@ impl Session {
         options: ReadOptions,
     ) -> Result<Reader, ApiError> {
         // Capture the ACLs before authorizing, so that a concurrent change triggers a recheck.
-        let acls = self.core().metadata.acls();
+        let acls = self.node.metadata.acls();
         let topic = self.topic_by_id(Operation::Read, topic_id)?;
-        let reader = Reader::new(self.core(), &topic, partition, options)?;
+        let reader = Reader::new(&self.node.replicas, &topic, partition, options)?;
         let reader = Reader {
             fetcher: Some(Fetcher {
                 client: self.caller.key(),
@@ -183,15 +166,15 @@ impl Session {
 
 impl Reader {
     pub(super) fn new(
-        core: &Arc<Core>,
+        replicas: &Arc<LocalReplicas>,
         topic: &Arc<TopicHandle>,
         number: i32,
         options: ReadOptions,
     ) -> Result<Reader, ApiError> {
         let (following, partition) = match options.any_replica {
-            false => (None, core.readable(topic, number)?),
+            false => (None, replicas.readable(topic, number)?),
             true => {
-                let (following, partition) = Following::begin(core, topic, number)?;
+                let (following, partition) = Following::begin(&replicas.topology, topic, number)?;
                 (Some(following), partition)
             }
         };
@@ -202,7 +185,7 @@ impl Reader {
             ));
         }
         Ok(Reader {
-            core: Arc::clone(core),
+            replicas: Arc::clone(replicas),
             cursor: partition.log.records().cursor(options.offset),
             partition,
             following,
@@ -212,7 +195,8 @@ impl Reader {
             fetcher: None,
             isolation: options.isolation,
             aborted: Vec::new(),
-            looked_up: Arc::default(),
+            looked_up: None,
+            disk_read: None,
             permit: None,
         })
     }
@@ -294,7 +278,7 @@ impl Reader {
         let follows = self.following.is_some() && !leadership.is_local;
         match follows {
             true => partition.check_open()?,
-            false => self.core.check_readable(&partition)?,
+            false => self.replicas.check_readable(&partition)?,
         }
         let log = &partition.log;
         let offset = self.cursor.offset();
@@ -307,14 +291,20 @@ impl Reader {
                 return Err(api_errors::out_of_range(offset, log));
             }
             // A newer leader may have a longer log.
-            let (core, led) = (Arc::clone(&self.core), [Arc::clone(&partition)]);
+            let (topology, led) = (
+                Arc::clone(&self.replicas.topology),
+                [Arc::clone(&partition)],
+            );
             let confirmed = async move {
-                match core.confirm_leadership(&led).await == [true] {
-                    true => Ok(()),
+                match confirm_leadership(&topology, &led).await == [true] {
+                    true => Ok(Prepared {
+                        end_confirmed: true,
+                        aborted: None,
+                    }),
                     false => Err(api_errors::end_unknown()),
                 }
             };
-            return Ok(Next::Unconfirmed(Box::pin(confirmed)));
+            return Ok(Next::Slow(Box::pin(confirmed)));
         }
         // The offset is valid but not yet readable.
         if offset >= self.end() {
@@ -323,7 +313,7 @@ impl Reader {
         if max_bytes == 0 {
             return Ok(Next::HeldBack);
         }
-        let known = self.looked_up.lock().take();
+        let known = self.looked_up.take();
         let known = known.filter(|known| known.from == offset);
         // Read only as far as the aborted transactions are known.
         let end = known.as_ref().map_or(i64::MAX, |known| known.to);
@@ -345,9 +335,13 @@ impl Reader {
                         }
                         Ok(AbortedOutcome::Cold(lookup)) => {
                             self.cursor = before;
-                            let result_slot = Arc::clone(&self.looked_up);
-                            let work = ColdWork::Aborted((offset, to), lookup, result_slot);
-                            return Ok(Next::Cold(Cold(work)));
+                            return Ok(self.read_from_disk(move || {
+                                Ok(Some(Aborted {
+                                    from: offset,
+                                    to,
+                                    found: lookup.run()?,
+                                }))
+                            }));
                         }
                         Err(error) => return Err(api_errors::from_storage(&error)),
                     }
@@ -360,19 +354,45 @@ impl Reader {
                     self.record_fetch(offset);
                     let records = batches.iter().map(|batch| record_count(batch)).sum();
                     let bytes: usize = batches.iter().map(Bytes::len).sum();
-                    self.core.metrics.sent(records, bytes as u64);
+                    self.replicas.metrics.sent(records, bytes as u64);
                 }
                 Ok(Next::Batches(batches))
             }
             Ok(ReadOutcome::Cold(read)) => {
-                *self.looked_up.lock() = known;
-                Ok(Next::Cold(Cold(ColdWork::Records(read))))
+                Ok(self.read_from_disk(move || read.run().map(|()| known)))
             }
             Err(error) => {
                 self.record_fetch(offset);
                 Err(api_errors::from_storage(&error))
             }
         }
+    }
+
+    /// Schedules blocking work, within the caller's limit on concurrent disk reads.
+    fn read_from_disk(
+        &mut self,
+        read: impl FnOnce() -> timberline_storage::Result<Option<Aborted>> + Send + 'static,
+    ) -> Next {
+        let (wanted, cancelled) = oneshot::channel();
+        self.disk_read = Some(wanted);
+        let caller = self
+            .permit
+            .as_ref()
+            .map(|permit| Arc::clone(&permit.session.caller));
+        Next::Slow(Box::pin(async move {
+            let slot = async { caller.as_ref()?.disk_reads.acquire().await.ok() };
+            let _slot = tokio::select! {
+                slot = slot => slot,
+                _ = cancelled => return Ok(Prepared::default()),
+            };
+            let aborted = blocking(read)
+                .await?
+                .map_err(|error| api_errors::from_storage(&error))?;
+            Ok(Prepared {
+                end_confirmed: false,
+                aborted,
+            })
+        }))
     }
 
     fn record_fetch(&self, from: i64) {
@@ -442,10 +462,10 @@ impl Reader {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Records that a majority has confirmed leadership, so the local log end is current. See
-    /// [`Next::Unconfirmed`].
-    pub fn mark_end_confirmed(&mut self) {
-        self.end_confirmed = true;
+    /// Continues after [`Next::Slow`].
+    pub fn resume(&mut self, prepared: Prepared) {
+        self.end_confirmed |= prepared.end_confirmed;
+        self.looked_up = prepared.aborted;
     }
 
     /// Checks that the replica may still serve the reader; see [`Reader::needs_checks`]. Returns
@@ -456,8 +476,8 @@ impl Reader {
     pub fn check(&mut self, signal: &Arc<Signal>, key: u64) -> Result<bool, ApiError> {
         let offset = self.cursor.offset();
         match &mut self.following {
-            Some(following) => following.check(&self.core, &self.partition, offset)?,
-            None => self.core.check_readable(&self.partition)?,
+            Some(following) => following.check(&self.replicas.topology, &self.partition, offset)?,
+            None => self.replicas.check_readable(&self.partition)?,
         }
         // Installing a snapshot does not signal readers.
         let missed = self.waiting && offset < self.end();
@@ -477,8 +497,10 @@ impl Reader {
             Some(Reason::UnknownTopic | Reason::PermissionDenied | Reason::Unauthenticated)
         );
         match elsewhere && !final_anywhere {
-            true => redirect(&self.core, &self.partition),
-            false => self.core.retriable_if_repairable(&self.partition, error),
+            true => redirect(&self.replicas.topology, &self.partition),
+            false => self
+                .replicas
+                .retriable_if_repairable(&self.partition, error),
         }
     }
 
@@ -486,20 +508,17 @@ impl Reader {
     ///
     /// # Errors
     /// See [`Reader::next`].
-    pub(super) async fn read_available(
+    pub async fn read_available(
         &mut self,
         max_bytes: usize,
         signal: &Arc<Signal>,
+        key: u64,
     ) -> Result<Option<Vec<Bytes>>, ApiError> {
         loop {
-            match self.next(max_bytes, signal, 0)? {
+            match self.next(max_bytes, signal, key)? {
                 Next::Batches(batches) => return Ok(Some(batches)),
                 Next::CaughtUp | Next::HeldBack => return Ok(None),
-                Next::Cold(read) => blocking(move || read.run()).await??,
-                Next::Unconfirmed(confirmed) => {
-                    confirmed.await?;
-                    self.end_confirmed = true;
-                }
+                Next::Slow(work) => self.resume(work.await?),
                 Next::Again => {}
             }
         }

@@ -10,8 +10,10 @@ mod recover;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::internal::{self as pb, ReplicaAssignment, metadata_command::Command};
+use timberline_proto::internal::metadata_command::Command;
+use timberline_proto::internal::{self as pb, ReplicaAssignment};
 use timberline_proto::v1::{ConfigChange, TopicRef, topic_ref};
 use uuid::Uuid;
 
@@ -36,8 +38,8 @@ pub use brokers::{
 };
 pub use operations::{cancel, finish_completed, known_operation, remaining};
 pub use partitions::{
-    MovePartition, UNCHANGED, begin_balance, finish_reassign, grow, move_partition, new_leader,
-    prefer, remove_tombstones, replace, roll_back,
+    MovePartition, begin_balance, finish_reassign, grow, move_partition, new_leader, prefer,
+    remove_tombstones, replace, roll_back,
 };
 
 #[cfg(test)]
@@ -337,7 +339,7 @@ pub fn create_topic(
         let rejected = ApiError::new(Reason::TopicExists, how);
         return Err(rejected
             .with("topic_id", other.id)
-            .with("topic", &other.name)
+            .with_detail(detail::TOPIC, other.name.clone())
             .with_field("name"));
     }
     let assigned = new.assignments.first().map(|first| first.brokers.len());

@@ -2,8 +2,10 @@
 
 use std::collections::HashSet;
 
+use timberline_proto::detail;
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::internal::{self as pb, metadata_command::Command};
+use timberline_proto::internal::metadata_command::Command;
+use timberline_proto::internal::{self as pb};
 use uuid::Uuid;
 
 use super::known_broker;
@@ -14,9 +16,6 @@ use crate::metadata::table::{
     Broker, Operation, OperationKind, Partition, Replica, Table, Topic, id_bytes, operation_to,
 };
 use crate::topic::name;
-
-/// The error metadata key for a request that would change nothing.
-pub const UNCHANGED: &str = "unchanged";
 
 /// A request to reassign a partition.
 pub struct MovePartition<'a> {
@@ -111,7 +110,7 @@ pub fn move_partition(table: &Table, request: &MovePartition<'_>) -> Result<Comm
     }
     if target[..] == partition.replicas[..] {
         let message = "the partition's replicas are already on those brokers";
-        return Err(ApiError::invalid("brokers", message).with(UNCHANGED, true));
+        return Err(ApiError::invalid("brokers", message).with_detail(detail::UNCHANGED, true));
     }
     let started = Operation {
         id: request.operation,

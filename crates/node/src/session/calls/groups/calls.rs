@@ -14,16 +14,17 @@ use timberline_proto::v1::{
     ListGroupsResponse, RepairGroupRequest, RepairGroupResponse, ResetOffsetsRequest,
     ResetOffsetsResponse,
 };
-
-use super::{convert, lag};
-use crate::coordinators::Handle;
-use crate::core::Core;
-use crate::session::{Operation, Resource, Session};
 use timberline_state::groups::core::api::{Description, GroupResponse, Input};
 use timberline_state::groups::limits::ITEMS_MAX;
 use timberline_state::groups::parts::Tp;
 use timberline_state::groups::record::Committed;
 use timberline_state::metadata::table::id_bytes;
+
+use super::{convert, lag};
+use crate::coordinators::Handle;
+use crate::partition::Directory;
+use crate::session::confirm::is_known;
+use crate::session::{Operation, Resource, Session};
 
 /// The retry delay suggested while a group has offsets pending in a transaction.
 const PENDING_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -74,8 +75,8 @@ pub(super) async fn fetch_offsets(
     handle: &Handle,
     request: &FetchOffsetsRequest,
 ) -> Result<FetchOffsetsResponse, ApiError> {
-    let core = session.core();
-    let selection = convert::selection(core, &request.topics)?;
+    let node = &session.node;
+    let selection = convert::selection(&node.directory, &request.topics)?;
     let group: Arc<str> = Arc::from(request.group_id.as_str());
     let pending = match request.settled {
         // Check for pending offsets before reading the committed ones. A transaction that ends in
@@ -101,7 +102,7 @@ pub(super) async fn fetch_offsets(
     let offsets = offsets.into_iter().map(|(tp, committed)| {
         let name = names
             .entry(tp.topic)
-            .or_insert_with(|| convert::topic_name(core, tp.topic));
+            .or_insert_with(|| convert::topic_name(&node.directory, tp.topic));
         let mut offset = CommittedOffset {
             topic_id: id_bytes(convert::uuid(tp.topic)),
             topic: name.clone(),
@@ -128,14 +129,14 @@ pub(super) async fn reset_offsets(
     handle: &Handle,
     request: &ResetOffsetsRequest,
 ) -> Result<ResetOffsetsResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     check_count(request.items.len())?;
     let known = |item: &v1::ResetOffsetsItem| {
         let mut numbers = item.partitions.iter().copied().map(Some).chain([None]);
-        numbers.all(|number| core.knows(item.topic.as_ref(), number))
+        numbers.all(|number| is_known(&node.directory, item.topic.as_ref(), number))
     };
     if !request.items.iter().all(known) {
-        core.await_current_metadata().await?;
+        node.controller.await_current_metadata().await?;
     }
     for item in &request.items {
         session.allow(Operation::Read, Resource::Named(item.topic.as_ref()))?;
@@ -152,7 +153,7 @@ pub(super) async fn reset_offsets(
         Err(error) if error.reason == Some(Reason::UnknownGroup) => HashMap::new(),
         Err(error) => return Err(error),
     };
-    let mut results = lag::resolve_reset(core, &request.items, &before).await?;
+    let mut results = lag::resolve_reset(node, &request.items, &before).await?;
     if request.validate_only {
         return Ok(ResetOffsetsResponse {
             results: results.into_iter().map(|(_, result)| result).collect(),
@@ -195,10 +196,10 @@ pub(super) async fn list_cluster_wide(
     session: &Session,
     request: &ListGroupsRequest,
 ) -> Result<ListGroupsResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let mut response = list_locally(session, request).await?;
-    let others = core.cluster.live_brokers();
-    let others = others.into_iter().filter(|id| *id != core.cluster.me());
+    let others = node.topology.live_brokers();
+    let others = others.into_iter().filter(|id| *id != node.topology.me());
     let requests = others.map(|id| session.forward_to_coordinator(id, request));
     for reply in join_all(requests).await {
         match reply {
@@ -223,7 +224,7 @@ pub(super) async fn list_locally(
     session: &Session,
     request: &ListGroupsRequest,
 ) -> Result<ListGroupsResponse, ApiError> {
-    let (core, coordinators) = (session.core(), &session.node.coordinators);
+    let (node, coordinators) = (&session.node, &session.node.coordinators);
     let active = coordinators.running.all();
     let requests = active.iter().map(async |(number, handle)| {
         let prefix = request.prefix.clone();
@@ -240,7 +241,9 @@ pub(super) async fn list_locally(
             Ok(GroupResponse::Groups(_)) if !coordinators.is_confirmed(number, term).await => {}
             Ok(GroupResponse::Groups(groups)) => {
                 response.coordinators.push(number);
-                let groups = groups.iter().map(|entry| convert::summary(core, entry));
+                let groups = groups
+                    .iter()
+                    .map(|entry| convert::summary(&node.topology, entry));
                 let groups = groups.filter(|entry| session.may_describe_group(&entry.group_id));
                 response.groups.extend(groups);
             }
@@ -264,10 +267,10 @@ pub(super) async fn describe_group(
     handle: &Handle,
     request: &DescribeGroupRequest,
 ) -> Result<DescribeGroupResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     let description = describe(handle, &request.group_id).await?;
     let members = description.members.iter();
-    let summary = convert::summary(core, &description.summary);
+    let summary = convert::summary(&node.topology, &description.summary);
     let mut response = DescribeGroupResponse {
         group_id: summary.group_id,
         state: summary.state,
@@ -275,20 +278,22 @@ pub(super) async fn describe_group(
         classic_kind: summary.classic_kind,
         group_epoch: description.epoch,
         coordinator_id: summary.coordinator_id,
-        members: members.map(|entry| convert::member(core, entry)).collect(),
-        partitions: partitions(core, &description),
+        members: members
+            .map(|entry| convert::member(&node.directory, entry))
+            .collect(),
+        partitions: partitions(&node.directory, &description),
     };
     response
         .partitions
         .retain(|entry| session.may_describe_topic(&entry.topic));
     if !request.no_lag {
-        lag::add(core, &mut response.partitions).await;
+        lag::add(&node.replicas, &mut response.partitions).await;
     }
     Ok(response)
 }
 
 /// Every partition that is assigned or has a committed offset.
-fn partitions(core: &Core, description: &Description) -> Vec<GroupPartition> {
+fn partitions(directory: &Directory, description: &Description) -> Vec<GroupPartition> {
     let mut all: std::collections::BTreeMap<Tp, (Option<&str>, Option<&Committed>)> =
         std::collections::BTreeMap::new();
     for member in &description.members {
@@ -304,7 +309,7 @@ fn partitions(core: &Core, description: &Description) -> Vec<GroupPartition> {
         .map(|(tp, (member, committed))| {
             let name = names
                 .entry(tp.topic)
-                .or_insert_with(|| convert::topic_name(core, tp.topic));
+                .or_insert_with(|| convert::topic_name(directory, tp.topic));
             GroupPartition {
                 topic_id: id_bytes(convert::uuid(tp.topic)),
                 topic: name.clone(),
@@ -366,12 +371,12 @@ pub(super) async fn delete_offsets(
     handle: &Handle,
     request: &DeleteOffsetsRequest,
 ) -> Result<DeleteOffsetsResponse, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     check_count(request.topics.len())?;
     for entry in &request.topics {
         session.allow(Operation::Read, Resource::Named(entry.topic.as_ref()))?;
     }
-    let selection = convert::selection(core, &request.topics)?;
+    let selection = convert::selection(&node.directory, &request.topics)?;
     let group = Arc::from(request.group_id.as_str());
     let reply = handle.call(|call| Input::DeleteOffsets {
         call,

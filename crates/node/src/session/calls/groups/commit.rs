@@ -17,6 +17,7 @@ use timberline_state::groups::parts::Tp;
 use super::calls::{check_count, unexpected};
 use super::{convert, lag};
 use crate::coordinators::Handle;
+use crate::session::confirm::is_known;
 use crate::session::{Call, Operation, Resource, Session};
 use crate::state_machines::{Location, Queued};
 
@@ -124,7 +125,7 @@ async fn queue(
     request: &CommitRequest,
     of: Option<InTransaction>,
 ) -> Result<Committing, ApiError> {
-    let core = session.core();
+    let node = &session.node;
     check_count(request.items.len())?;
     let member = match (&request.member_id, request.member_epoch) {
         (None, None) => None,
@@ -136,9 +137,11 @@ async fn queue(
             ));
         }
     };
-    let known = |item: &v1::CommitItem| core.knows(item.topic.as_ref(), Some(item.partition));
+    let known = |item: &v1::CommitItem| {
+        is_known(&node.directory, item.topic.as_ref(), Some(item.partition))
+    };
     if !request.items.iter().all(known) {
-        core.await_current_metadata().await?;
+        node.controller.await_current_metadata().await?;
     }
     // Reject invalid and unauthorized items now; the coordinator handles the rest.
     let mut results = vec![CommitResult::default(); request.items.len()];
@@ -148,7 +151,7 @@ async fn queue(
     for (at, item) in request.items.iter().enumerate() {
         let named = session
             .allow(Operation::Read, Resource::Named(item.topic.as_ref()))
-            .and_then(|()| convert::topic(core, item.topic.as_ref()))
+            .and_then(|()| convert::topic(&node.directory, item.topic.as_ref()))
             .and_then(|topic| Ok((topic, convert::partition(item.partition)?)));
         match named {
             Ok((topic, partition)) => {
@@ -179,7 +182,7 @@ async fn queue(
             queued: None,
         });
     }
-    lag::reject_beyond_end(core, &mut items, &anywhere).await;
+    lag::reject_beyond_end(node, &mut items, &anywhere).await;
     let group = Arc::from(request.group_id.as_str());
     let queued = handle.queue(|call| match of {
         Some(of) => Input::CommitInTransaction {

@@ -7,9 +7,6 @@ use timberline_proto::v1::{
     self, CommitResult, FetchOffsetsTopic, GroupMember, GroupState, GroupSummary, JoinAssignment,
     JoinFailure, JoinHello, StartPosition, TopicPartitions, TopicRef, join_response,
 };
-use uuid::Uuid;
-
-use crate::core::Core;
 use timberline_state::groups::assign::Assignor;
 use timberline_state::groups::core::api::{
     GroupPhase, Join, MemberView, Message, OffsetSelection, Start, Summary,
@@ -20,6 +17,12 @@ use timberline_state::groups::parts::{PartitionSet, TopicId, Tp};
 use timberline_state::groups::subscription::Subscription;
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{id_bytes, topic_id};
+use uuid::Uuid;
+
+use crate::leadership::Topology;
+use crate::node::Node;
+use crate::partition::Directory;
+use crate::session::hello::broker_hello;
 
 /// Converts a state machine error to an API error.
 pub(in crate::session) fn error(error: &Error) -> ApiError {
@@ -77,8 +80,8 @@ fn bytes(topic: TopicId) -> bytes::Bytes {
     id_bytes(uuid(topic))
 }
 
-pub(in crate::session) fn topic_name(core: &Core, topic: TopicId) -> String {
-    let topic = core.directory.by_id(uuid(topic));
+pub(in crate::session) fn topic_name(directory: &Directory, topic: TopicId) -> String {
+    let topic = directory.by_id(uuid(topic));
     topic.map_or_else(String::new, |topic| topic.name.clone())
 }
 
@@ -87,10 +90,10 @@ pub(in crate::session) fn topic_name(core: &Core, topic: TopicId) -> String {
 /// # Errors
 /// `UNKNOWN_TOPIC`, `INVALID_ARGUMENT`.
 pub(in crate::session) fn topic(
-    core: &Core,
+    directory: &Directory,
     reference: Option<&TopicRef>,
 ) -> Result<TopicId, ApiError> {
-    let topic = core.directory.resolve(reference)?;
+    let topic = directory.resolve(reference)?;
     Ok(TopicId(topic.id.as_u128()))
 }
 
@@ -177,12 +180,12 @@ pub(in crate::session) fn parts(topics: &[TopicPartitions]) -> Result<PartitionS
 }
 
 pub(in crate::session) fn topic_partitions(
-    core: &Core,
+    directory: &Directory,
     parts: &PartitionSet,
 ) -> Vec<TopicPartitions> {
     let topics = parts.topics().map(|(topic, numbers)| TopicPartitions {
         topic_id: bytes(topic),
-        topic: topic_name(core, topic),
+        topic: topic_name(directory, topic),
         partitions: numbers.iter().map(|number| *number as i32).collect(),
     });
     topics.collect()
@@ -199,7 +202,7 @@ fn start(start: Start) -> StartPosition {
 
 /// Converts a message for a member. `Left` ends the stream without a message.
 pub(in crate::session) fn message(
-    core: &Core,
+    node: &Node,
     message: Message,
     coordinator_epoch: u64,
 ) -> Option<join_response::Kind> {
@@ -211,7 +214,7 @@ pub(in crate::session) fn message(
             rebalance_ms,
             poll_ms,
         } => join_response::Kind::Hello(v1::JoinHelloAck {
-            hello: Some(core.hello()),
+            hello: Some(broker_hello(&node.config)),
             member_id: member.to_string(),
             assignor: assignor.name().to_owned(),
             heartbeat_interval_ms: (session_ms / 4).clamp(100, 5_000),
@@ -227,7 +230,7 @@ pub(in crate::session) fn message(
             starts,
         } => join_response::Kind::Assignment(JoinAssignment {
             member_epoch: epoch,
-            partitions: topic_partitions(core, &parts),
+            partitions: topic_partitions(&node.directory, &parts),
             starts: starts.into_iter().map(start).collect(),
         }),
         Message::End(cause) => failure(&error(&cause)),
@@ -245,7 +248,7 @@ pub(in crate::session) fn failure(error: &ApiError) -> join_response::Kind {
 /// # Errors
 /// `UNKNOWN_TOPIC`, `INVALID_ARGUMENT`.
 pub(in crate::session) fn selection(
-    core: &Core,
+    directory: &Directory,
     topics: &[FetchOffsetsTopic],
 ) -> Result<OffsetSelection, ApiError> {
     if topics.is_empty() {
@@ -261,7 +264,7 @@ pub(in crate::session) fn selection(
     }
     let mut selected = Vec::with_capacity(topics.len());
     for wanted in topics {
-        let topic = topic(core, wanted.topic.as_ref())?;
+        let topic = topic(directory, wanted.topic.as_ref())?;
         let numbers = wanted.partitions.iter().map(|number| partition(*number));
         let numbers: Vec<u32> = numbers.collect::<Result<_, _>>()?;
         selected.push((topic, (!numbers.is_empty()).then_some(numbers)));
@@ -292,7 +295,7 @@ fn state(state: GroupPhase) -> i32 {
     state.into()
 }
 
-pub(in crate::session) fn summary(core: &Core, summary: &Summary) -> GroupSummary {
+pub(in crate::session) fn summary(topology: &Topology, summary: &Summary) -> GroupSummary {
     let classic = summary.classic.as_ref();
     let assignor = classic.map_or(summary.assignor.name(), |(_, protocol)| protocol);
     GroupSummary {
@@ -301,11 +304,11 @@ pub(in crate::session) fn summary(core: &Core, summary: &Summary) -> GroupSummar
         classic_kind: classic.map(|(kind, _)| kind.to_string()),
         assignor: assignor.to_owned(),
         members: summary.members as i32,
-        coordinator_id: core.cluster.me(),
+        coordinator_id: topology.me(),
     }
 }
 
-pub(in crate::session) fn member(core: &Core, member: &MemberView) -> GroupMember {
+pub(in crate::session) fn member(directory: &Directory, member: &MemberView) -> GroupMember {
     let topics = member.subscription.topics.iter();
     let pattern = member.subscription.pattern.as_deref();
     GroupMember {
@@ -320,8 +323,8 @@ pub(in crate::session) fn member(core: &Core, member: &MemberView) -> GroupMembe
             topic_pattern: pattern.map(str::to_owned),
             wait_for_topics: false,
         }),
-        assigned: topic_partitions(core, &member.held),
-        target: topic_partitions(core, &member.target),
+        assigned: topic_partitions(directory, &member.held),
+        target: topic_partitions(directory, &member.target),
         connected: member.connected,
         session_timeout_ms: member.session_ms,
         classic_metadata: member

@@ -72,7 +72,7 @@ pub(super) async fn explain_group(
     topics.retain(|topic| session.may_describe_topic(topic));
     let missing = topics
         .iter()
-        .filter(|topic| session.core().directory.by_name(topic).is_none());
+        .filter(|topic| session.node.directory.by_name(topic).is_none());
     evidence.gaps.extend(
         missing
             .take(1)
@@ -94,7 +94,7 @@ fn partitions(
     history: &GroupHistory,
     evidence: &mut Evidence,
 ) -> BTreeMap<Tp, PartitionEvidence> {
-    let (core, now) = (session.core(), evidence.now);
+    let (node, now) = (&session.node, evidence.now);
     let mut all = BTreeMap::<Tp, PartitionEvidence>::new();
     for (index, member) in description.members.iter().enumerate() {
         for tp in member.held.iter() {
@@ -107,7 +107,7 @@ fn partitions(
             .progress
             .get(tp)
             .map(|known| known.observe(now, committed.offset));
-        let since_commit = explain::millis(core.clock.now_ms() - committed.at_ms);
+        let since_commit = explain::millis(node.clock.now_ms() - committed.at_ms);
         let since_move = progress.map_or(Duration::ZERO, |known| now - known.moved_at);
         partition.committed = Some(committed.offset);
         partition.unchanged_for = Some(since_commit.max(since_move));
@@ -121,7 +121,7 @@ fn partitions(
     for topic in last
         .iter()
         .flat_map(|event| &event.membership.topics)
-        .filter_map(|name| core.directory.by_name(name))
+        .filter_map(|name| node.directory.by_name(name))
     {
         for partition in 0..topic.partition_count() as u32 {
             all.entry(Tp {
@@ -134,7 +134,7 @@ fn partitions(
     let mut names = HashMap::new();
     all.retain(|tp, partition| {
         let (name, is_visible) = names.entry(tp.topic).or_insert_with(|| {
-            let name = convert::topic_name(core, tp.topic);
+            let name = convert::topic_name(&node.directory, tp.topic);
             (
                 name.clone(),
                 name.is_empty() || session.may_describe_topic(&name),
@@ -154,7 +154,7 @@ fn partitions(
 
 /// Adds the observations of all live brokers, since consumers may also read from followers.
 async fn add_activity(session: &Session, topics: BTreeSet<String>, evidence: &mut Evidence) {
-    let cluster = &session.core().cluster;
+    let cluster = &session.node.topology;
     let request = &ConsumerActivityRequest {
         group_id: evidence.group.clone(),
         clients: session.node.activity.clients_of(&evidence.group),
@@ -218,7 +218,7 @@ async fn add_positions(
         }
     });
     let queries: Vec<_> = queries.collect();
-    let positions = fetch_positions(session.core(), &queries).await;
+    let positions = fetch_positions(&session.node.replicas, &queries).await;
     for (mut partition, position) in partitions.into_values().zip(positions) {
         match position {
             Ok(position) => partition.position = position,
@@ -238,14 +238,14 @@ pub(in crate::session) async fn activity(
     session: &Session,
     request: ConsumerActivityRequest,
 ) -> Result<ConsumerActivityResponse, ApiError> {
-    let (core, activity) = (session.core(), &session.node.activity);
+    let (node, activity) = (&session.node, &session.node.activity);
     let mut clients: BTreeSet<_> = request.clients.iter().copied().collect();
     clients.extend(activity.clients_of(&request.group_id));
     let mut response = ConsumerActivityResponse::default();
     for topic in request
         .topics
         .iter()
-        .filter_map(|name| core.directory.by_name(name))
+        .filter_map(|name| node.directory.by_name(name))
     {
         for partition in topic.hosted() {
             let fetches = partition
@@ -275,7 +275,7 @@ pub(in crate::session) async fn activity(
         };
         response
             .throttles
-            .push(format!("On broker {}, {quota}.", core.cluster.me()));
+            .push(format!("On broker {}, {quota}.", node.topology.me()));
     }
     for denial in activity.denials() {
         let is_known_client = clients.contains(&denial.client);
@@ -312,7 +312,7 @@ pub(in crate::session) async fn activity(
 
 /// Describes a denial, unless the permission has been granted since.
 fn current_denial(session: &Session, denial: &Denial, is_admin: bool) -> Option<String> {
-    let (core, host) = (session.core(), &denial.host);
+    let (node, host) = (&session.node, &denial.host);
     let request = AccessRequest {
         user: &denial.user,
         host,
@@ -320,7 +320,7 @@ fn current_denial(session: &Session, denial: &Denial, is_admin: bool) -> Option<
         resource: denial.resource,
         name: &denial.name,
     };
-    let reason = core.access.decide(&core.metadata.acls(), &request).err()?;
+    let reason = node.access.decide(&node.metadata.acls(), &request).err()?;
     Some(match is_admin {
         true => format!("A client at {host} was denied access: {reason}."),
         false => format!("A client was denied permission to {request}."),

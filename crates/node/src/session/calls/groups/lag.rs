@@ -5,26 +5,27 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1::{
-    GroupPartition, ResetOffsetsItem, ResetOffsetsResult, reset_offsets_item::To,
-};
-use uuid::Uuid;
-
-use super::convert;
-use crate::core::Core;
-use crate::positions::{Position, PositionQuery, fetch_positions};
+use timberline_proto::v1::reset_offsets_item::To;
+use timberline_proto::v1::{GroupPartition, ResetOffsetsItem, ResetOffsetsResult};
 use timberline_state::groups::core::api::CommitItem;
 use timberline_state::groups::error::Error;
 use timberline_state::groups::limits::ITEMS_MAX;
 use timberline_state::groups::parts::{TopicId, Tp};
 use timberline_state::groups::record::Committed;
 use timberline_state::metadata::table::{id_bytes, topic_id};
+use uuid::Uuid;
+
+use super::convert;
+use crate::node::Node;
+use crate::partition::Directory;
+use crate::positions::{Position, PositionQuery, fetch_positions};
+use crate::replicas::LocalReplicas;
 
 /// Rejects items whose offset is past the partition's end. Queries the leader only if no local
 /// replica has reached the offset. Accepts the item if the leader is unreachable: the client may
 /// have read records that only the failed leader knew to be committed.
 pub(super) async fn reject_beyond_end(
-    core: &Arc<Core>,
+    node: &Arc<Node>,
     items: &mut [CommitItem],
     anywhere: &[bool],
 ) {
@@ -34,7 +35,7 @@ pub(super) async fn reject_beyond_end(
     for (at, (item, _)) in requested.filter(|(_, (_, anywhere))| !**anywhere) {
         let topic = convert::uuid(item.tp.topic);
         let number = item.tp.partition as i32;
-        let local_topic = core.directory.by_id(topic);
+        let local_topic = node.directory.by_id(topic);
         let local_topic = local_topic.and_then(|topic| topic.local_partition(number));
         let known = local_topic.map_or(0, |partition| partition.ends().high_watermark);
         if item.offset > known {
@@ -47,7 +48,7 @@ pub(super) async fn reject_beyond_end(
     }
     for (at, response) in beyond_local_end
         .into_iter()
-        .zip(fetch_positions(core, &queries).await)
+        .zip(fetch_positions(&node.replicas, &queries).await)
     {
         let item = &mut items[at];
         if let Ok(Position { end, .. }) = response
@@ -69,7 +70,7 @@ fn position_query(topic: Uuid, partition: i32) -> PositionQuery {
 }
 
 /// Fills in end offsets and lag.
-pub(super) async fn add(core: &Arc<Core>, partitions: &mut [GroupPartition]) {
+pub(super) async fn add(replicas: &LocalReplicas, partitions: &mut [GroupPartition]) {
     let queries: Vec<PositionQuery> = partitions
         .iter()
         .map(|entry| PositionQuery {
@@ -83,7 +84,7 @@ pub(super) async fn add(core: &Arc<Core>, partitions: &mut [GroupPartition]) {
         .collect();
     for (entry, response) in partitions
         .iter_mut()
-        .zip(fetch_positions(core, &queries).await)
+        .zip(fetch_positions(replicas, &queries).await)
     {
         match response {
             Ok(position) => {
@@ -107,14 +108,14 @@ pub(super) async fn add(core: &Arc<Core>, partitions: &mut [GroupPartition]) {
 /// # Errors
 /// `INVALID_ARGUMENT` for too many partitions.
 pub(super) async fn resolve_reset(
-    core: &Arc<Core>,
+    node: &Arc<Node>,
     items: &[ResetOffsetsItem],
     before: &HashMap<Tp, Committed>,
 ) -> Result<Vec<(Option<Tp>, ResetOffsetsResult)>, ApiError> {
     let mut results = Vec::new();
     let mut requested: Vec<(usize, To, PositionQuery)> = Vec::new();
     for item in items {
-        match targets(core, item) {
+        match targets(&node.directory, item) {
             Err(error) => {
                 let result = ResetOffsetsResult {
                     partition: item.partitions.first().copied().unwrap_or(0),
@@ -158,7 +159,7 @@ pub(super) async fn resolve_reset(
         }
     }
     let queries: Vec<PositionQuery> = requested.iter().map(|(.., query)| *query).collect();
-    let responses = fetch_positions(core, &queries).await;
+    let responses = fetch_positions(&node.replicas, &queries).await;
     for ((at, to, _), response) in requested.into_iter().zip(responses) {
         let result = &mut results[at].1;
         let target =
@@ -173,8 +174,8 @@ pub(super) async fn resolve_reset(
 
 type Targets = (Uuid, String, To, Vec<u32>);
 
-fn targets(core: &Core, item: &ResetOffsetsItem) -> Result<Targets, ApiError> {
-    let topic = core.directory.resolve(item.topic.as_ref())?;
+fn targets(directory: &Directory, item: &ResetOffsetsItem) -> Result<Targets, ApiError> {
+    let topic = directory.resolve(item.topic.as_ref())?;
     let Some(to) = item
         .to
         .filter(|to| !matches!(to, To::Earliest(false) | To::Latest(false)))

@@ -81,11 +81,11 @@ pub(super) async fn find_coordinator(
 ) -> Result<FindCoordinatorResponse, ApiError> {
     check_group_id(&request.group_id).map_err(|error| convert::error(&error))?;
     session.record_group(&request.group_id);
-    let core = session.core();
+    let node = &session.node;
     let broker = match session.node.coordinators.find(&request.group_id).await? {
         Location::Local(handle) => OtherBroker {
-            id: core.cluster.me(),
-            address: session.address_for_caller(&core.grpc_address),
+            id: node.topology.me(),
+            address: session.address_for_caller(&node.addresses.grpc),
             term: handle.term,
         },
         Location::Remote(broker) => broker,
@@ -100,7 +100,7 @@ pub(super) async fn find_coordinator(
 impl Session {
     /// Whether the list includes every partition of the groups topic that this broker leads.
     pub fn includes_all_local_coordinators(&self, responded: &[i32]) -> bool {
-        let topic = self.core().directory.by_name(TOPIC);
+        let topic = self.node.directory.by_name(TOPIC);
         let hosted = topic.map_or_else(Vec::new, |topic| topic.hosted());
         let mut led = hosted
             .iter()
@@ -130,8 +130,8 @@ pub(super) async fn list(
             response.errors.clear();
             return Ok(response);
         }
-        let core = session.core();
-        let is_electable = |number: &i32| core.can_elect_leader(TOPIC, *number);
+        let node = &session.node;
+        let is_electable = |number: &i32| node.replicas.can_elect_leader(TOPIC, *number);
         if Instant::now() >= deadline || !missing.iter().any(is_electable) {
             let message = format!("no coordinator responds for partitions {missing:?} of {TOPIC}");
             let error = ApiError::new(Reason::NoCoordinator, message);
