@@ -1,8 +1,8 @@
 //! The command tree.
 
-use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::failure::Failure;
+use crate::connect::without_empty_variables;
 use crate::{
     acl, bench, broker, cluster, complete, consume, debug, demo, dev, drill, explain, generate,
     group, mirror, partition, probe, produce, quota, server, topic, transaction, user, verify,
@@ -39,21 +39,6 @@ impl Cli {
     }
 }
 
-/// Treats empty environment variables as unset, because container manifests may declare them
-/// without a value.
-pub(crate) fn without_empty_variables(command: clap::Command) -> clap::Command {
-    let heed = |argument: Arg| {
-        let value = argument.get_env().and_then(std::env::var_os);
-        match value.is_some_and(|value| value.is_empty()) {
-            true => argument.env(None::<&'static str>),
-            false => argument,
-        }
-    };
-    command
-        .mut_args(heed)
-        .mut_subcommands(without_empty_variables)
-}
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Server(server::ServerArgs),
@@ -81,32 +66,6 @@ pub(crate) enum Command {
     Completions(complete::CompletionsArgs),
 }
 
-/// Reserved commands that are not implemented.
-const UNIMPLEMENTED: &[&[&str]] = &[
-    &["profile"],
-    &["man"],
-    &["verify", "replicas"],
-    &["bench", "failover"],
-    &["cluster", "config"],
-];
-
-/// Rejects unimplemented commands with a different error than misspelt ones.
-pub(crate) fn reject_unimplemented(
-    arguments: impl IntoIterator<Item = String>,
-) -> Result<(), Failure> {
-    let words: Vec<String> = arguments.into_iter().skip(1).take(2).collect();
-    let found = UNIMPLEMENTED.iter().find(|path| {
-        path.len() <= words.len() && path.iter().zip(&words).all(|(known, word)| known == word)
-    });
-    match found {
-        None => Ok(()),
-        Some(path) => Err(Failure::not_built(format!(
-            "`timberline {}` is not implemented",
-            path.join(" ")
-        ))),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -114,16 +73,6 @@ mod tests {
     #[test]
     fn command_tree_is_valid() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn only_unimplemented_commands_are_rejected() {
-        let check = |line: &str| reject_unimplemented(line.split(' ').map(str::to_owned)).is_err();
-        assert!(check("timberline verify replicas"));
-        assert!(!check("timberline verify log"));
-        assert!(!check("timberline"));
-        assert!(!check("timberline drill group-join"));
-        assert!(!check("timberline produce group"));
     }
 
     /// Checks that the command and its flags exist, ignoring placeholders.

@@ -4,12 +4,11 @@
 
 use std::time::Duration;
 
-use clap::{Args, CommandFactory, ValueEnum};
+use clap::{Args, ValueEnum};
 use clap_complete::CompletionCandidate;
 use clap_complete::env::Shells;
 use timberline_client::{Admin, Client, ClientOptions};
 
-use crate::cli::Cli;
 use crate::connect::{TlsArgs, variable};
 use crate::failure::Failure;
 use crate::output::print_text;
@@ -52,10 +51,10 @@ pub(crate) fn run(args: &CompletionsArgs) -> Result<(), Failure> {
     let Some(shell) = shells.completer(name) else {
         return Err(Failure::failed(format!("no completions for {name}")));
     };
-    let program = Cli::command().get_name().to_owned();
+    let program = env!("CARGO_BIN_NAME");
     let mut script = Vec::new();
     shell
-        .write_registration(VARIABLE, &program, &program, &program, &mut script)
+        .write_registration(VARIABLE, program, program, program, &mut script)
         .map_err(|error| Failure::failed(format!("writing the completions: {error}")))?;
     print_text(&String::from_utf8_lossy(&script))
 }

@@ -4,13 +4,12 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, CommandFactory, FromArgMatches, Parser};
+use clap::{Arg, Args, CommandFactory, FromArgMatches, Parser};
 use timberline_broker::config::nearest;
 use timberline_client::{
     Admin, ApiError, Client, ClientOptions, ClientTls, Error, Login, Reason, TopicInfo,
 };
 
-use crate::cli::without_empty_variables;
 use crate::failure::Failure;
 use crate::output::Format;
 use crate::ports::{self, Protocol};
@@ -284,4 +283,19 @@ pub(crate) async fn fetch_topic(client: &Client, name: &str) -> Result<TopicInfo
             Err(Error::from(ApiError::new(Reason::UnknownTopic, message)).into())
         }
     }
+}
+
+/// Treats empty environment variables as unset, because container manifests may declare them
+/// without a value.
+pub(crate) fn without_empty_variables(command: clap::Command) -> clap::Command {
+    let heed = |argument: Arg| {
+        let value = argument.get_env().and_then(std::env::var_os);
+        match value.is_some_and(|value| value.is_empty()) {
+            true => argument.env(None::<&'static str>),
+            false => argument,
+        }
+    };
+    command
+        .mut_args(heed)
+        .mut_subcommands(without_empty_variables)
 }

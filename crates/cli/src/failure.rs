@@ -162,10 +162,6 @@ impl Failure {
         )
     }
 
-    pub(crate) fn not_built(cause: impl Into<String>) -> Failure {
-        Failure::usage(cause).reason(NOT_BUILT)
-    }
-
     /// Sets the reason code. Also sets that reason's default advice, unless advice is already set.
     pub(crate) fn reason(mut self, reason: &'static str) -> Failure {
         self.reason = Some(reason);

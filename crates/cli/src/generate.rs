@@ -6,10 +6,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use clap::{Args, CommandFactory, ValueEnum};
+use clap::{Args, ValueEnum};
 
 use crate::certificates::{self, CertificateSpec, Existing};
-use crate::cli::Cli;
+
 use crate::failure::Failure;
 use crate::output::print_text;
 
@@ -153,23 +153,23 @@ impl Target {
 }
 
 /// Writes all manual pages, overwriting existing ones.
-fn manual(dir: &Path) -> Result<String, Failure> {
+fn manual(dir: &Path, command: clap::Command) -> Result<String, Failure> {
     let failed = |error: std::io::Error| Failure::failed(format!("{}: {error}", dir.display()));
     fs::create_dir_all(dir).map_err(failed)?;
-    let command = Cli::command().disable_help_subcommand(true);
+    let command = command.disable_help_subcommand(true);
     clap_mangen::generate_to(command, dir).map_err(failed)?;
     let pages = fs::read_dir(dir).map_err(failed)?.count();
     Ok(format!("{pages} pages in {}\n", dir.display()))
 }
 
-pub(crate) fn run(args: &GenerateArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: &GenerateArgs, command: fn() -> clap::Command) -> Result<(), Failure> {
     if let Target::Manual = args.what {
         let dir = args.output.as_ref();
         let dir = dir.ok_or_else(|| {
             Failure::usage("the manual consists of several files")
                 .next("Specify a directory with --output.")
         })?;
-        return print_text(&manual(dir)?);
+        return print_text(&manual(dir, command())?);
     }
     if let Target::Certificates = args.what {
         let dir = args.output.as_ref();

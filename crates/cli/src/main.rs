@@ -61,9 +61,7 @@ fn main() -> ExitCode {
     clap_complete::CompleteEnv::with_factory(cli::Cli::command)
         .var(complete::VARIABLE)
         .complete();
-    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-    let outcome = cli::reject_unimplemented(words).and_then(|()| run(cli::Cli::read().command));
-    match outcome {
+    match run(cli::Cli::read().command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
@@ -76,7 +74,7 @@ fn run(command: cli::Command) -> Result<(), Failure> {
         Command::Completions(args) => complete::run(&args),
         Command::Verify(args) => verify::run(&args),
         Command::Probe(args) => probe::run(&args),
-        Command::Generate(args) => generate::run(&args),
+        Command::Generate(args) => generate::run(&args, cli::Cli::command),
         Command::Server(args) => server::run(&args),
         Command::Demo(args) => runtime::run(Box::pin(demo::run(args))),
         Command::Dev(args) => runtime::run(Box::pin(dev::run(args))),

@@ -1,14 +1,8 @@
 //! `timberline probe`: health checks for environments without an HTTP client.
-//!
-//! Sends one HTTP/1.1 request without starting a runtime.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-
-use timberline_client::ClientTls;
 
 use crate::connect::TlsArgs;
 use crate::failure::{Failure, TLS_REFUSED, UNREACHABLE};
@@ -17,7 +11,7 @@ use crate::ports::{self, Protocol};
 use crate::values::parse_duration;
 
 /// Response size limit. A broker responds with a single line.
-const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// Check a broker's liveness, readiness or startup (exit code 3 on failure, 1 if unreachable).
 #[derive(Debug, Args)]
@@ -77,28 +71,30 @@ pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
             .next("Start the broker, or specify its HTTP listener with --http HOST:PORT.")
     };
     let tls = args.tls.load()?;
-    let until = Instant::now() + args.timeout;
-    let addresses = args
-        .http
-        .to_socket_addrs()
+    let response = timberline_tls::http::get(
+        &args.http,
+        args.probe.path(),
+        tls.as_ref(),
+        None,
+        RESPONSE_BYTES_MAX,
+    );
+    // No worker threads: a health check must also work at the container's PID limit.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
         .map_err(|error| unreachable(&error.to_string()))?;
-    let mut reason = "the hostname does not resolve to an address".to_owned();
-    for address in addresses {
-        match request(
-            address,
-            (&args.http, tls.as_ref()),
-            args.probe.path(),
-            until,
-        ) {
-            Ok((200, text)) => return print_text(&text),
-            Ok((400, text)) => reason = text.trim_end().to_owned(),
-            Ok((_, text)) => return Err(Failure::unhealthy(text.trim_end())),
-            Err(error) => reason = error.to_string(),
-        }
-    }
-    let found = (Instant::now() < until)
-        .then(|| ports::detect(&args.http, tls.as_ref()))
-        .flatten();
+    let response = runtime.block_on(async { tokio::time::timeout(args.timeout, response).await });
+    runtime.shutdown_background();
+    let reason = match response {
+        Ok(Ok((status, body))) => match (status.as_u16(), String::from_utf8_lossy(&body)) {
+            (200, text) => return print_text(&text),
+            (400, text) => text.trim_end().to_owned(),
+            (_, text) => return Err(Failure::unhealthy(text.trim_end())),
+        },
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => return Err(unreachable("the request timed out")),
+    };
+    let found = ports::detect(&args.http, tls.as_ref());
     let tls_failure =
         |cause: &str| Failure::failed(format!("{} {cause}", args.http)).reason(TLS_REFUSED);
     Err(match (found, &tls) {
@@ -114,69 +110,4 @@ pub(crate) fn run(args: &ProbeArgs) -> Result<(), Failure> {
             .and_then(|found| ports::mismatch(&args.http, found, Protocol::Http, "--http"))
             .unwrap_or_else(|| unreachable(&reason)),
     })
-}
-
-/// Returns the response status and body.
-fn request(
-    address: SocketAddr,
-    (host, tls): (&str, Option<&ClientTls>),
-    path: &str,
-    until: Instant,
-) -> std::io::Result<(u16, String)> {
-    // Sockets reject a zero timeout.
-    let left = || {
-        until
-            .saturating_duration_since(Instant::now())
-            .max(Duration::from_millis(1))
-    };
-    let stream = TcpStream::connect_timeout(&address, left())?;
-    stream.set_write_timeout(Some(left()))?;
-    stream.set_read_timeout(Some(left()))?;
-    match tls {
-        None => exchange(stream, host, path),
-        Some(tls) => exchange(tls.wrap(host, stream)?, host, path),
-    }
-}
-
-fn exchange(
-    mut stream: impl Read + Write,
-    host: &str,
-    path: &str,
-) -> std::io::Result<(u16, String)> {
-    write!(
-        stream,
-        "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
-    )?;
-    let mut response = Vec::new();
-    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response)?;
-    parse(&String::from_utf8_lossy(&response)).ok_or_else(|| std::io::ErrorKind::InvalidData.into())
-}
-
-fn parse(response: &str) -> Option<(u16, String)> {
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    let status = head
-        .strip_prefix("HTTP/1.1 ")?
-        .get(..3)?
-        .parse::<u16>()
-        .ok()?;
-    Some((status, body.to_owned()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn responses_are_parsed() {
-        let response = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 9\r\n\r\ndraining\n";
-        assert_eq!(parse(response), Some((503, "draining\n".to_owned())));
-        for wrong in [
-            "",
-            "HTTP/1.1 200 OK\r\n",
-            "SSH-2.0-x\r\n\r\n",
-            "HTTP/1.1 2\r\n\r\n",
-        ] {
-            assert_eq!(parse(wrong), None, "{wrong}");
-        }
-    }
 }

@@ -94,9 +94,9 @@ impl Spans {
     pub(crate) fn start(config: &BrokerConfig) -> Result<Spans, Failure> {
         match config.telemetry.otlp_endpoint.as_str() {
             "" => Ok(Spans {}),
-            _ => Err(Failure::not_built(
+            _ => Err(Failure::usage(
                 "telemetry.otlp_endpoint: this binary was built without OTLP support",
-            )
+            ).reason(crate::failure::NOT_BUILT)
             .next("Rebuild with `cargo build --release --bin timberline --features otlp`, or leave the key empty.")),
         }
     }

@@ -3,9 +3,9 @@
 //! **Invariants.** The key determines the algorithm, never the token. Issuer and audience are
 //! always checked.
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::signature;
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyAlgorithm, PublicKeyUse};
+use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde::Deserialize;
 
 /// Maximum token size.
@@ -35,105 +35,70 @@ pub enum BadToken {
 
 #[derive(Deserialize)]
 struct JwkSet {
-    keys: Vec<Jwk>,
-}
-
-#[derive(Deserialize)]
-struct Jwk {
-    kty: String,
-    kid: Option<String>,
-    #[serde(rename = "use")]
-    purpose: Option<String>,
-    alg: Option<String>,
-    crv: Option<String>,
-    n: Option<String>,
-    e: Option<String>,
-    x: Option<String>,
-    y: Option<String>,
-}
-
-enum Kind {
-    Rsa { n: Vec<u8>, e: Vec<u8> },
-    P256(Vec<u8>),
+    keys: Vec<serde_json::Value>,
 }
 
 struct Key {
     id: Option<String>,
-    kind: Kind,
+    algorithm: Algorithm,
+    key: DecodingKey,
 }
 
 /// The issuer's public keys.
 pub struct TokenKeys(Vec<Key>);
 
-fn decode(text: &str) -> Option<Vec<u8>> {
-    URL_SAFE_NO_PAD.decode(text).ok()
-}
-
-impl Jwk {
+impl Key {
     /// Returns `None` for unsupported and non-signing keys.
-    fn read(self) -> Option<Key> {
-        if self.purpose.is_some_and(|purpose| purpose != "sig") {
-            return None;
-        }
-        let kind = match (self.kty.as_str(), self.alg.as_deref()) {
-            ("RSA", None | Some("RS256")) => Kind::Rsa {
-                n: decode(&self.n?)?,
-                e: decode(&self.e?)?,
-            },
-            ("EC", None | Some("ES256")) if self.crv.as_deref() == Some("P-256") => {
-                // Encode the key as an uncompressed elliptic curve point.
-                Kind::P256([vec![4], decode(&self.x?)?, decode(&self.y?)?].concat())
+    fn read(mut jwk: serde_json::Value) -> Option<Key> {
+        // The format of unused members must not matter.
+        jwk.as_object_mut()?
+            .retain(|name, _| name != "key_ops" && !name.starts_with("x5"));
+        let jwk: Jwk = serde_json::from_value(jwk).ok()?;
+        let algorithm = match (&jwk.algorithm, jwk.common.key_algorithm.as_ref()) {
+            (AlgorithmParameters::RSA(_), None | Some(KeyAlgorithm::RS256)) => Algorithm::RS256,
+            (AlgorithmParameters::EllipticCurve(key), None | Some(KeyAlgorithm::ES256))
+                if key.curve == EllipticCurve::P256 =>
+            {
+                Algorithm::ES256
             }
             _ => return None,
         };
-        Some(Key { id: self.kid, kind })
+        let key = DecodingKey::from_jwk(&jwk).ok()?;
+        matches!(
+            jwk.common.public_key_use,
+            None | Some(PublicKeyUse::Signature)
+        )
+        .then_some(Key {
+            id: jwk.common.key_id,
+            algorithm,
+            key,
+        })
     }
-}
 
-impl Key {
-    /// The key's `alg` value.
-    fn algorithm(&self) -> &'static str {
-        match self.kind {
-            Kind::Rsa { .. } => "RS256",
-            Kind::P256(_) => "ES256",
+    fn decode(&self, token: &str, expected: &Expected) -> Result<Claims, BadToken> {
+        let mut validation = Validation::new(self.algorithm);
+        validation.set_required_spec_claims(&["iss", "aud"]);
+        validation.set_issuer(&[&expected.issuer]);
+        validation.set_audience(&[&expected.audience]);
+        // The library would use the system clock instead of the caller's time.
+        validation.validate_exp = false;
+        match jsonwebtoken::decode(token, &self.key, &validation).map_err(|error| error.into_kind())
+        {
+            Ok(token) => Ok(token.claims),
+            Err(ErrorKind::InvalidSignature) => Err(BadToken::Signature),
+            Err(ErrorKind::InvalidIssuer | ErrorKind::InvalidAudience) => {
+                Err(BadToken::WrongIssuerOrAudience)
+            }
+            Err(_) => Err(BadToken::Malformed),
         }
     }
-
-    fn has_signed(&self, text: &[u8], by: &[u8]) -> bool {
-        let checked = match &self.kind {
-            Kind::Rsa { n, e } => signature::RsaPublicKeyComponents { n, e }.verify(
-                &signature::RSA_PKCS1_2048_8192_SHA256,
-                text,
-                by,
-            ),
-            Kind::P256(point) => {
-                signature::UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, point)
-                    .verify(text, by)
-            }
-        };
-        checked.is_ok()
-    }
-}
-
-#[derive(Deserialize)]
-struct Header {
-    alg: String,
-    kid: Option<String>,
-    /// Critical extensions, none of which are supported.
-    crit: Option<serde_json::Value>,
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Audience {
-    One(String),
-    Some(Vec<String>),
 }
 
 #[derive(Deserialize)]
 struct Claims {
-    iss: String,
-    aud: Audience,
+    /// The library would also accept a list.
+    #[serde(rename = "iss")]
+    _issuer: String,
     exp: f64,
     nbf: Option<f64>,
     sub: String,
@@ -163,8 +128,9 @@ impl TokenKeys {
     /// # Errors
     /// Fails if the set is malformed or has no usable key.
     pub fn read(text: &str) -> Result<TokenKeys, String> {
+        crate::token_crypto::install();
         let set: JwkSet = serde_json::from_str(text).map_err(|error| error.to_string())?;
-        let keys: Vec<Key> = set.keys.into_iter().filter_map(Jwk::read).collect();
+        let keys: Vec<Key> = set.keys.into_iter().filter_map(Key::read).collect();
         match keys.is_empty() {
             true => Err("no RS256 or ES256 key found".to_owned()),
             false => Ok(TokenKeys(keys)),
@@ -176,43 +142,31 @@ impl TokenKeys {
     /// # Errors
     /// [`BadToken`].
     pub fn check(&self, token: &str, expected: &Expected, now_s: i64) -> Result<Bearer, BadToken> {
-        let mut parts = token.split('.');
-        let (Some(head), Some(body), Some(signed), None) =
-            (parts.next(), parts.next(), parts.next(), parts.next())
-        else {
-            return Err(BadToken::Malformed);
-        };
-        let part = |text: &str| decode(text).ok_or(BadToken::Malformed);
         if token.len() > TOKEN_BYTES_MAX {
             return Err(BadToken::Malformed);
         }
-        let header: Header =
-            serde_json::from_slice(&part(head)?).map_err(|_| BadToken::Malformed)?;
-        if header.crit.is_some() {
-            return Err(BadToken::UnknownKey);
-        }
-        let named = |key: &&Key| {
-            key.algorithm() == header.alg
+        let header = jsonwebtoken::decode_header(token).map_err(|error| match error.kind() {
+            // The header is JSON, but the library does not know its algorithm or extension.
+            ErrorKind::Json(error) if error.is_data() => BadToken::UnknownKey,
+            ErrorKind::Json(_) | ErrorKind::InvalidToken | ErrorKind::Base64(_) => {
+                BadToken::Malformed
+            }
+            _ => BadToken::UnknownKey,
+        })?;
+        // No critical extension is supported.
+        let is_named = |key: &&Key| {
+            header.crit.is_none()
+                && key.algorithm == header.alg
                 && (header.kid.is_none() || key.id.is_none() || key.id == header.kid)
         };
-        let text = &token.as_bytes()[..head.len() + 1 + body.len()];
-        let by = part(signed)?;
-        let mut candidates = self.0.iter().filter(named).peekable();
-        if candidates.peek().is_none() {
-            return Err(BadToken::UnknownKey);
-        }
-        if !candidates.any(|key| key.has_signed(text, &by)) {
-            return Err(BadToken::Signature);
-        }
-        let claims: Claims =
-            serde_json::from_slice(&part(body)?).map_err(|_| BadToken::Malformed)?;
-        let audience_matches = match &claims.aud {
-            Audience::One(value) => *value == expected.audience,
-            Audience::Some(all) => all.contains(&expected.audience),
-        };
-        if claims.iss != expected.issuer || !audience_matches {
-            return Err(BadToken::WrongIssuerOrAudience);
-        }
+        let results = self
+            .0
+            .iter()
+            .filter(is_named)
+            .map(|key| key.decode(token, expected));
+        let claims = results
+            .min_by_key(|result| matches!(result, Err(BadToken::Signature)))
+            .ok_or(BadToken::UnknownKey)??;
         let until_s = claims.exp as i64;
         let begins = claims.nbf.unwrap_or_default() as i64;
         if until_s <= now_s - LEEWAY_S || begins > now_s + LEEWAY_S {
@@ -230,6 +184,8 @@ impl TokenKeys {
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     use ring::rand::SystemRandom;
     use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 

@@ -10,6 +10,7 @@ use rustls::{ClientConfig, ClientConnection, ConfigBuilder, RootCertStore, Strea
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
+use crate::explain::explained;
 use crate::{Error, Outgoing, files, provider};
 
 /// A client's TLS configuration. Cloning is cheap.
@@ -59,6 +60,14 @@ impl ClientTls {
         }
     }
 
+    pub(crate) fn for_http1(&self) -> ClientTls {
+        let mut config = ClientConfig::clone(&self.config);
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        ClientTls {
+            config: Arc::new(config),
+        }
+    }
+
     /// A blocking variant of [`ClientTls::shake_hands`] for one HTTP/1.1 request. The first write
     /// performs the handshake.
     ///
@@ -69,9 +78,7 @@ impl ClientTls {
         address: &str,
         stream: std::net::TcpStream,
     ) -> io::Result<StreamOwned<ClientConnection, std::net::TcpStream>> {
-        let mut config = ClientConfig::clone(&self.config);
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        let connection = ClientConnection::new(Arc::new(config), name_of(address)?);
+        let connection = ClientConnection::new(self.for_http1().config, name_of(address)?);
         let connection = connection.map_err(io::Error::other)?;
         Ok(StreamOwned::new(connection, stream))
     }
@@ -91,47 +98,6 @@ impl ClientTls {
             Ok(stream) => Ok(Outgoing::Tls(Box::new(stream))),
             Err(error) => Err(explained(&error)),
         }
-    }
-}
-
-/// The prefix of handshake error messages.
-pub const TLS_FAILED: &str = "TLS: ";
-/// The error message for a plaintext connection to a TLS-only listener.
-pub const TLS_ONLY: &str = "TLS: the server requires TLS, but this connection is plaintext";
-
-fn explained(error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{TLS_FAILED}{}", cause(error)))
-}
-
-/// Adds an explanation to an error that occurs after the handshake. In TLS 1.3, the server's
-/// rejection of a client certificate may arrive that late.
-pub(crate) fn after_handshake(error: io::Error) -> io::Error {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    match inner {
-        Some(rustls::Error::AlertReceived(_)) => explained(&error),
-        _ => error,
-    }
-}
-
-/// A readable description of a handshake failure.
-fn cause(error: &io::Error) -> String {
-    use rustls::{AlertDescription, CertificateError, Error};
-
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    match inner {
-        Some(Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        )) => "the server's certificate is not signed by a trusted CA".to_owned(),
-        Some(Error::InvalidMessage(_)) => "the server does not use TLS".to_owned(),
-        Some(Error::AlertReceived(AlertDescription::CertificateRequired)) => {
-            "the server requires a client certificate".to_owned()
-        }
-        Some(Error::AlertReceived(alert)) => {
-            format!(
-                "the server rejected the connection, possibly because of the client certificate ({alert:?})"
-            )
-        }
-        _ => error.to_string(),
     }
 }
 

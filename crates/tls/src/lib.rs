@@ -2,7 +2,7 @@
 //!
 //! - `files`: PEM files. `broker`, `client`: TLS configurations.
 //! - `incoming`, `outgoing`: plaintext or TLS connections. `dial`: address selection.
-//! - `optional_auth`: optional client certificates on the HTTP listener.
+//! - `optional_auth`: optional client certificates on the HTTP listener. `http`: a GET client.
 //!
 //! **Invariants.** Verifying a server's certificate always includes its name. World-readable keys
 //! are rejected.
@@ -11,15 +11,19 @@
 mod broker;
 mod client;
 mod dial;
+mod explain;
 mod files;
+pub mod http;
 mod incoming;
 mod optional_auth;
 mod outgoing;
 
 use std::path::PathBuf;
 
+pub use crate::explain::TLS_FAILED;
+pub use crate::explain::TLS_ONLY;
 pub use broker::{BrokerFiles, BrokerTls, ClientAuth, Purpose};
-pub use client::{ClientTls, TLS_FAILED, TLS_ONLY};
+pub use client::ClientTls;
 pub use dial::{dial, dial_prepared, is_this_host, resolve};
 pub use incoming::{Accepts, Incoming, PeerCertificate, asks_for_tls};
 pub use outgoing::Outgoing;

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::client::TlsStream;
 
-use crate::client::after_handshake;
+use crate::explain::after_handshake;
 
 /// An outgoing plaintext or TLS connection.
 #[derive(Debug)]

@@ -1,5 +1,6 @@
 //! This crate's error type.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -108,7 +109,7 @@ impl Error {
         Error::Process {
             what,
             log: log.to_owned(),
-            tail: crate::process::tail_of(log),
+            tail: tail_of(log),
         }
     }
 
@@ -117,3 +118,26 @@ impl Error {
         move |source| Error::Io { what, source }
     }
 }
+
+/// The last lines of a log.
+pub(crate) fn tail_of(log: &Path) -> String {
+    use std::io::{Read, Seek, SeekFrom};
+    let mut bytes = Vec::new();
+    let read = File::open(log).and_then(|mut file| {
+        let end = file.seek(SeekFrom::End(0))?;
+        file.seek(SeekFrom::Start(end.saturating_sub(TAIL_BYTES)))?;
+        file.take(TAIL_BYTES).read_to_end(&mut bytes)
+    });
+    if read.is_err() {
+        return String::new();
+    }
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<_> = text.lines().collect();
+    lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
+}
+
+/// Number of broker log lines included in an error.
+const TAIL_LINES: usize = 12;
+
+/// Number of bytes read from the end of the log to find its last lines.
+const TAIL_BYTES: u64 = 16 << 10;

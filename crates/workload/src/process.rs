@@ -13,10 +13,6 @@ use crate::error::{Error, Result};
 use crate::identity::{ProcessIdentity, ProcessState};
 use crate::ports::BrokerAddresses;
 
-/// Number of broker log lines included in an error.
-const TAIL_LINES: usize = 12;
-/// Number of bytes read from the end of the log to find its last lines.
-const TAIL_BYTES: u64 = 16 << 10;
 /// Interval between readiness and exit checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -293,23 +289,6 @@ pub fn administrator(certificates: &Path) -> Result<ClientTls> {
     let (certificate, key) = (file("admin.pem"), file("admin.key"));
     let tls = ClientTls::new(Some(&file("ca.pem")), Some((&certificate, &key)));
     tls.map_err(|error| Error::Invalid(error.to_string()))
-}
-
-/// The last lines of a log.
-pub(crate) fn tail_of(log: &Path) -> String {
-    use std::io::{Read, Seek, SeekFrom};
-    let mut bytes = Vec::new();
-    let read = File::open(log).and_then(|mut file| {
-        let end = file.seek(SeekFrom::End(0))?;
-        file.seek(SeekFrom::Start(end.saturating_sub(TAIL_BYTES)))?;
-        file.take(TAIL_BYTES).read_to_end(&mut bytes)
-    });
-    if read.is_err() {
-        return String::new();
-    }
-    let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<_> = text.lines().collect();
-    lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
 }
 
 pub(crate) fn open_log(path: &Path) -> Result<File> {

@@ -3,27 +3,18 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-
 /// Timeout for a scrape.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size in bytes.
-const RESPONSE_BYTES_MAX: u64 = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the value of a series, or `None` if it is unavailable. `series` must match the broker's
 /// format exactly: `name{label="value"}`.
 pub(crate) async fn metric(http: SocketAddr, series: &str) -> Option<f64> {
-    let ask = async {
-        let mut stream = TcpStream::connect(http).await.ok()?;
-        let request = format!("GET /metrics HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.ok()?;
-        let mut response = String::new();
-        let mut stream = stream.take(RESPONSE_BYTES_MAX);
-        stream.read_to_string(&mut response).await.ok()?;
-        value_of(&response, series)
-    };
-    tokio::time::timeout(TIMEOUT, ask).await.ok().flatten()
+    let address = http.to_string();
+    let response = timberline_tls::http::get(&address, "/metrics", None, None, RESPONSE_BYTES_MAX);
+    let (_, body) = tokio::time::timeout(TIMEOUT, response).await.ok()?.ok()?;
+    value_of(&String::from_utf8_lossy(&body), series)
 }
 
 fn value_of(response: &str, series: &str) -> Option<f64> {

@@ -1,21 +1,14 @@
-//! A minimal HTTP/1.0 GET client for broker listeners. It limits the response size; the caller sets
-//! the timeout.
+//! Fetches a broker's pages for the bundle. The caller sets the timeout.
 
-use std::io::{self, Read, Write};
-use std::time::Duration;
+use std::io::{self};
 
-use timberline_client::{ClientOptions, ClientTls, Login};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use timberline_client::{ClientOptions, Login};
 
 use super::archive::FILE_BYTES_MAX;
 
 /// Maximum response size in bytes. It exceeds the bundle's file size limit so that truncation can
 /// be reported.
-const BYTES_MAX: u64 = 4 * FILE_BYTES_MAX as u64;
-
-/// Socket read timeout.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
+const BYTES_MAX: usize = 4 * FILE_BYTES_MAX;
 
 /// Fetches `path` and returns the response body, prefixed with the status if that is not 200.
 ///
@@ -26,68 +19,24 @@ pub(super) async fn get(
     path: &str,
     options: &ClientOptions,
 ) -> Result<Vec<u8>, String> {
-    let response = fetch(address, path, options).await;
-    let response = response.map_err(|error| format!("http://{address}{path}: {error}"))?;
-    let none = || format!("http://{address}{path}: the response is not HTTP");
-    let end = find(&response, b"\r\n\r\n").ok_or_else(none)?;
-    let head = std::str::from_utf8(&response[..end]).map_err(|_| none())?;
-    let status = head.lines().next().and_then(|line| line.split_once(' '));
-    let (_, status) = status.ok_or_else(none)?;
-    let body = &response[end + 4..];
-    if status.starts_with("200") {
-        return Ok(body.to_vec());
+    let login = options.login.as_ref().map(Login::authorization);
+    let get = |tls| timberline_tls::http::get(address, path, tls, login.as_deref(), BYTES_MAX);
+    let response = match get(options.tls.as_ref()).await {
+        // This listener may use plaintext even if the others use TLS.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => get(None).await,
+        response => response,
+    };
+    match response {
+        Ok((status, body)) if status == 200 => Ok(body),
+        Ok((status, _)) if status == 404 => Err(format!("http://{address}{path}: {status}")),
+        Ok((status, body)) => Ok([format!("{status}\n").into_bytes(), body].concat()),
+        Err(error) => Err(format!("http://{address}{path}: {error}")),
     }
-    if status.starts_with("404") {
-        return Err(format!("http://{address}{path}: {status}"));
-    }
-    Ok([status.as_bytes(), b"\n", body].concat())
-}
-
-async fn fetch(address: &str, path: &str, options: &ClientOptions) -> io::Result<Vec<u8>> {
-    if let Some(tls) = options.tls.clone() {
-        let request = (address.to_owned(), path.to_owned(), options.login.clone());
-        let task = tokio::task::spawn_blocking(move || fetch_tls(&tls, &request));
-        match task.await.map_err(io::Error::other)? {
-            // This listener may use plaintext even if the others use TLS.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
-            response => return response,
-        }
-    }
-    let mut stream = TcpStream::connect(address).await?;
-    let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = Vec::new();
-    stream.take(BYTES_MAX).read_to_end(&mut response).await?;
-    Ok(response)
-}
-
-/// Sends the request over TLS with credentials, which are never sent in plaintext.
-fn fetch_tls(
-    tls: &ClientTls,
-    (address, path, login): &(String, String, Option<Login>),
-) -> io::Result<Vec<u8>> {
-    let stream = std::net::TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(READ_TIMEOUT))?;
-    let mut stream = tls.wrap(address, stream)?;
-    let login = login.as_ref().map_or_else(String::new, |login| {
-        format!("Authorization: {}\r\n", login.authorization())
-    });
-    let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n{login}\r\n");
-    stream.write_all(request.as_bytes())?;
-    let mut response = Vec::new();
-    match stream.take(BYTES_MAX).read_to_end(&mut response) {
-        // Some servers close the connection without a TLS close notification.
-        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
-        _ => Ok(response),
-    }
-}
-
-fn find(bytes: &[u8], needle: &[u8]) -> Option<usize> {
-    memchr::memmem::find(bytes, needle)
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     use super::*;

@@ -5,7 +5,8 @@ use timberline_workload::drill::metadata::{
     self, MetadataDrillEvent, MetadataDrillOptions, MetadataDrillReport, TOPICS_MAX,
 };
 
-use super::{CommonArgs, DrillDir, latencies, print_progress, show};
+use super::{CommonArgs, DrillDir, print_progress, show};
+use crate::drill::report::latencies;
 use crate::failure::Failure;
 use crate::output::key_values;
 use crate::signals::until_signal;

@@ -6,7 +6,8 @@ use clap::Args;
 use timberline_workload::LinkShape;
 use timberline_workload::drill::slow_link::{self, SlowLinkEvent, SlowLinkOptions, SlowLinkReport};
 
-use super::{CommonArgs, DrillDir, latencies, print_progress, show};
+use super::{CommonArgs, DrillDir, print_progress, show};
+use crate::drill::report::latencies;
 use crate::failure::Failure;
 use crate::output::key_values;
 use crate::signals::until_signal;

@@ -7,7 +7,8 @@ use timberline_workload::drill::transactions::{
     self, TransactionsEvent, TransactionsOptions, TransactionsReport,
 };
 
-use super::{CommonArgs, DrillDir, latencies, print_progress, show};
+use super::{CommonArgs, DrillDir, print_progress, show};
+use crate::drill::report::latencies;
 use crate::failure::Failure;
 use crate::output::key_values;
 use crate::signals::until_signal;

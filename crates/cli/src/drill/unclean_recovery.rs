@@ -7,7 +7,8 @@ use timberline_workload::drill::unclean_recovery::{
     self, UncleanRecoveryEvent, UncleanRecoveryOptions, UncleanRecoveryReport, UncleanRecoveryScope,
 };
 
-use super::{CommonArgs, DrillDir, failure_counts, listed, print_progress, show};
+use super::{CommonArgs, DrillDir, print_progress, show};
+use crate::drill::report::{failure_counts, listed};
 use crate::failure::Failure;
 use crate::output::key_values;
 use crate::signals::until_signal;

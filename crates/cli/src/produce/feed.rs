@@ -15,8 +15,9 @@ use super::input::{Chunks, Ending, Lines, strip_bom};
 use super::records::Records;
 use super::sink::{Abort, Sink};
 use super::{InputFormat, ProduceArgs};
-use crate::failure::{BAD_INPUT, Failure};
+use crate::failure::Failure;
 use crate::json::RecordJson;
+use crate::produce::records::{bad_line, with_resume_hint};
 use crate::values::{Separator, count};
 
 /// How long to wait for in-flight records after a signal.
@@ -234,22 +235,6 @@ fn is_record_error(error: &Error) -> bool {
         error.reason(),
         Some(Reason::RecordTooLarge | Reason::MessageTooLarge | Reason::InvalidArgument)
     )
-}
-
-/// The error for an invalid line in the record that starts at line `from`. Earlier records were
-/// sent.
-pub(super) fn bad_line(number: u64, from: u64, reason: &str) -> Failure {
-    let failure = Failure::failed(format!("line {number}: {reason}")).reason(BAD_INPUT);
-    with_resume_hint(failure, from)
-}
-
-fn with_resume_hint(failure: Failure, number: u64) -> Failure {
-    match number {
-        1 => failure,
-        _ => failure.also(&format!(
-            "The lines before it are stored: resume with `--from-line {number}`."
-        )),
-    }
 }
 
 /// Fields shared by all records of this run.

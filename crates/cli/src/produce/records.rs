@@ -3,9 +3,8 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::feed::bad_line;
 use super::input::strip_bom;
-use crate::failure::Failure;
+use crate::failure::{BAD_INPUT, Failure};
 use crate::json::{ParseError, RecordJson};
 
 /// Maximum size of a record's JSON text in bytes, including base64 and escapes.
@@ -105,6 +104,22 @@ impl Records {
     fn skip(&mut self, bytes: usize) {
         self.first += memchr::memchr_iter(b'\n', &self.rest[..bytes]).count() as u64;
         self.rest.advance(bytes);
+    }
+}
+
+/// The error for an invalid line in the record that starts at line `from`. Earlier records were
+/// sent.
+pub(super) fn bad_line(number: u64, from: u64, reason: &str) -> Failure {
+    let failure = Failure::failed(format!("line {number}: {reason}")).reason(BAD_INPUT);
+    with_resume_hint(failure, from)
+}
+
+pub(crate) fn with_resume_hint(failure: Failure, number: u64) -> Failure {
+    match number {
+        1 => failure,
+        _ => failure.also(&format!(
+            "The lines before it are stored: resume with `--from-line {number}`."
+        )),
     }
 }
 

@@ -27,13 +27,13 @@ fn an_unreachable_broker() {
 }
 
 #[test]
-fn unimplemented_commands_exit_with_code_2() {
+fn unknown_commands_exit_with_code_2() {
     for words in [
         &["verify", "replicas"][..],
         &["bench", "failover"],
         &["profile"],
     ] {
-        run_without_broker(words).fails(2, &["not implemented", "timberline --help"]);
+        run_without_broker(words).fails(2, &["unrecognized subcommand"]);
     }
 }
 

@@ -9,10 +9,10 @@ use timberline_client::{Client, Position};
 use super::{PARTITIONS, PERMANENT_TOPIC, SINGLE_BATCH_TOPIC, SoakOptions};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::drill::{CATCH_UP_TIMEOUT, START_TIMEOUT};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, tail_of};
 use crate::identity::ProcessIdentity;
 use crate::observer::POLL_INTERVAL;
-use crate::process::{open_log, tail_of};
+use crate::process::open_log;
 use crate::usage::memory_bytes;
 
 /// A `timberline mirror` process and its target cluster. Both are killed on drop.
