@@ -38,16 +38,13 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     ("client", &["record", "proto", "tls", "login"]),
     ("worker", &["client"]),
-    ("workload", &["client", "kafka", "record"]),
+    ("workload", &["client", "kafka", "record", "tls"]),
     ("mirror", &["client", "kafka", "record", "login", "tls"]),
     (
         "cli",
-        &["storage", "broker", "client", "workload", "mirror"],
+        &["storage", "broker", "client", "workload", "mirror", "tls"],
     ),
 ];
-
-/// Crates that are checked for module cycles.
-const ACYCLIC_CRATES: &[&str] = &["replica", "state", "node", "broker"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -165,7 +162,7 @@ fn modules(dir: &Path, module: &[String], all: &mut BTreeMap<ModulePath, Referen
             let mut names = References::default();
             names.visit_file(&file);
             let at = match name.as_str() {
-                "lib" | "mod" => module.to_vec(),
+                "lib" | "main" | "mod" => module.to_vec(),
                 _ => below,
             };
             all.insert(at, names);
@@ -235,10 +232,10 @@ fn transitive_dependencies<'a>(
 
 #[test]
 fn modules_have_no_cycles() {
-    for name in ACYCLIC_CRATES {
+    for (name, _) in CRATES {
         let mut all = BTreeMap::new();
         modules(&root().join("crates").join(name).join("src"), &[], &mut all);
-        assert!(all.len() > 5, "{name}: only {} modules", all.len());
+        assert!(all.len() > 2, "{name}: only {} modules", all.len());
         let to = |from: &ModulePath, names: &References| -> BTreeSet<ModulePath> {
             let paths = names.paths.iter().map(|path| resolve(&all, from, path, 5));
             paths.filter(|to| !to.is_empty() && to != from).collect()

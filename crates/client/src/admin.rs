@@ -8,16 +8,16 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 use tokio::time::Instant;
 
-use crate::admin_logs::CompactionStatus;
 use crate::backoff::Backoff;
-use crate::client::{Call, Client, by_name};
+use crate::client::{Call, Client};
 use crate::connection::Connection;
 use crate::consumer::Position;
 use crate::error::{Error, Result, is_retriable};
+use crate::ids::{TopicId, by_name};
 use crate::options::Isolation;
 use crate::types::{
-    ConfigChange, ConfigEntry, NewTopic, OffsetInfo, PartitionState, TopicDescription, TopicId,
-    TopicInfo, TrimOutcome,
+    CompactionStatus, ConfigChange, ConfigEntry, NewTopic, OffsetInfo, PartitionState,
+    TopicDescription, TopicInfo, TrimOutcome,
 };
 
 /// Manages topics, configuration and offsets. Clones share state.

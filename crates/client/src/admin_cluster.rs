@@ -4,8 +4,8 @@ use futures::future::BoxFuture;
 use timberline_proto::v1;
 
 use crate::admin::{Admin, request_id};
-use crate::client::by_name;
 use crate::error::{Error, Result};
+use crate::ids::by_name;
 use crate::operations::{
     CanStop, ForcedRecovery, LeaderMove, Operation, Reassignment, ReplicaMove,
 };

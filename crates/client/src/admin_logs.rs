@@ -8,40 +8,12 @@ use tokio::time::Instant;
 
 use crate::admin::Admin;
 use crate::backoff::Backoff;
-use crate::client::by_name;
 use crate::connection::Connection;
 use crate::error::Result;
+use crate::ids::by_name;
 
 /// The feature level required for compaction and offset-preserving copies.
 pub const COMPACTION_LEVEL: u32 = 5;
-
-/// A partition's compaction progress on its leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CompactionStatus {
-    /// The partition's number.
-    pub partition: i32,
-    /// Below this offset each key has one record at most.
-    pub compacted_offset: i64,
-    /// The number of bytes at or after `compacted_offset`.
-    pub dirty_bytes: i64,
-    /// Total bytes removed by compaction.
-    pub saved_bytes: i64,
-    /// Whether a compaction has been scheduled but has not finished.
-    pub pending: bool,
-}
-
-impl CompactionStatus {
-    pub(crate) fn of(state: &v1::PartitionState) -> Option<CompactionStatus> {
-        state.compaction.map(|status| CompactionStatus {
-            partition: state.partition,
-            compacted_offset: status.compacted_offset,
-            dirty_bytes: status.dirty_bytes,
-            saved_bytes: status.saved_bytes,
-            pending: status.pending,
-        })
-    }
-}
 
 impl Admin {
     /// Appends encoded batches at their own offsets and returns the new log end offset. The batches

@@ -15,15 +15,12 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 use timberline_tls::TLS_FAILED;
 
-use crate::admin::Admin;
 use crate::backoff::Backoff;
 use crate::connection::Connection;
-use crate::consumer::Consumer;
 use crate::error::{Error, Result};
-use crate::group::{GroupConsumer, GroupOptions, RebalanceListener};
+use crate::ids::{by_name, unknown_partition};
 use crate::metadata::{MetadataCache, TopicView};
-use crate::options::{ClientOptions, ConsumerOptions, Isolation, ProducerOptions};
-use crate::producer::Producer;
+use crate::options::{ClientOptions, Isolation};
 use crate::types::{ClusterInfo, TopicInfo};
 
 pub(crate) use calls::Call;
@@ -131,77 +128,11 @@ impl Client {
         }
     }
 
-    /// Returns the admin client.
-    pub fn admin(&self) -> Admin {
-        Admin::new(self.clone())
-    }
-
-    /// Creates a producer with its own connections, buffer and producer ID.
-    ///
-    /// Cancel-safe: dropping the future has no side effects.
-    ///
-    /// # Errors
-    /// [`Error::InvalidOption`].
-    pub async fn producer(&self, options: ProducerOptions) -> Result<Producer> {
-        options.check()?;
-        Ok(Producer::start(self.clone(), options))
-    }
-
-    /// Creates a consumer with its own connections and no assigned partitions.
-    ///
-    /// Cancel-safe: dropping the future has no side effects.
-    ///
-    /// # Errors
-    /// [`Error::InvalidOption`].
-    pub async fn consumer(&self, options: ConsumerOptions) -> Result<Consumer> {
-        options.check()?;
-        Ok(Consumer::start(
-            self.with_isolation(options.isolation),
-            options,
-        ))
-    }
-
     pub(crate) fn with_isolation(&self, isolation: Isolation) -> Client {
         Client {
             isolation,
             ..self.clone()
         }
-    }
-
-    /// Creates a consumer that joins a group in the background. [`GroupConsumer::recv`] returns any
-    /// join error.
-    ///
-    /// Cancel-safe.
-    ///
-    /// # Errors
-    /// [`Error::InvalidOption`].
-    pub async fn group_consumer(&self, options: GroupOptions) -> Result<GroupConsumer> {
-        options.check()?;
-        Ok(GroupConsumer::start(
-            self.with_isolation(options.fetch.isolation),
-            options,
-            None,
-        ))
-    }
-
-    /// Like [`group_consumer`](Self::group_consumer), with a listener for assignment changes.
-    ///
-    /// Cancel-safe.
-    ///
-    /// # Errors
-    /// [`Error::InvalidOption`].
-    pub async fn group_consumer_with(
-        &self,
-        options: GroupOptions,
-        listener: impl RebalanceListener,
-    ) -> Result<GroupConsumer> {
-        options.check()?;
-        let listener = Arc::new(listener);
-        Ok(GroupConsumer::start(
-            self.with_isolation(options.fetch.isolation),
-            options,
-            Some(listener),
-        ))
     }
 
     /// Returns a topic's metadata, from the cache if it is fresh.
@@ -597,24 +528,6 @@ fn appears_isolated(response: &v1::GetMetadataResponse) -> bool {
         .as_ref()
         .and_then(|item| item.controller_id);
     controller.is_none() && partitions.any(|item| item.leader_id.is_none())
-}
-
-pub(crate) fn unknown_partition(topic: &str, count: usize, partition: i32) -> ApiError {
-    let last = count.saturating_sub(1);
-    let message = format!("{topic} has partitions 0 to {last}, not {partition}");
-    ApiError::new(Reason::UnknownPartition, message)
-}
-
-pub(crate) fn by_name(name: &str) -> v1::TopicRef {
-    v1::TopicRef {
-        r#ref: Some(v1::topic_ref::Ref::Name(name.to_owned())),
-    }
-}
-
-pub(crate) fn by_id(topic_id: [u8; 16]) -> v1::TopicRef {
-    v1::TopicRef {
-        r#ref: Some(v1::topic_ref::Ref::Id(topic_id.to_vec().into())),
-    }
 }
 
 fn timed_out(operation: &str, after: Duration) -> Error {

@@ -39,11 +39,13 @@ mod admin_health;
 mod admin_logs;
 mod admin_transactions;
 mod backoff;
+mod builders;
 mod client;
 mod connection;
 mod consumer;
 mod error;
 mod group;
+mod ids;
 mod keepalive;
 mod metadata;
 mod operations;
@@ -53,16 +55,27 @@ mod rejection;
 mod transaction;
 mod types;
 
+pub use crate::admin_groups::types::CommittedOffset;
+pub use crate::admin_groups::types::Coordinator;
+pub use crate::admin_groups::types::GroupDescription;
+pub use crate::admin_groups::types::GroupList;
+pub use crate::admin_groups::types::GroupMember;
+pub use crate::admin_groups::types::GroupPartition;
+pub use crate::admin_groups::types::GroupRepair;
+pub use crate::admin_groups::types::GroupState;
+pub use crate::admin_groups::types::GroupSummary;
+pub use crate::admin_groups::types::OffsetOutcome;
+pub use crate::admin_groups::types::ResetOutcome;
+pub use crate::admin_groups::types::ResetTarget;
+pub use crate::admin_groups::types::ResetTo;
+pub use crate::admin_groups::types::TopicSelection;
+pub use crate::ids::TopicId;
+pub use crate::types::CompactionStatus;
 pub use admin::{Admin, TrimTarget};
 pub use admin_access::{AccessDecision, Acl, AclOperation, AclResource, Quota, UsageLimits};
 pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
-pub use admin_groups::{
-    CommittedOffset, Coordinator, GroupDescription, GroupList, GroupMember, GroupPartition,
-    GroupRepair, GroupState, GroupSummary, OffsetOutcome, ResetOutcome, ResetTarget, ResetTo,
-    TopicSelection,
-};
 pub use admin_health::ClusterHealth;
-pub use admin_logs::{COMPACTION_LEVEL, CompactionStatus};
+pub use admin_logs::COMPACTION_LEVEL;
 pub use admin_transactions::{TransactionList, TransactionPhase, TransactionSummary};
 pub use client::Client;
 pub use consumer::{BatchRecord, ConsumedRecord, Consumer, Outage, Position, RecordBatch};
@@ -86,11 +99,21 @@ pub use timberline_proto::error::{ApiError, Reason};
 pub use timberline_record::{NoTraceParent, TraceParent};
 pub use timberline_tls::{ClientTls, Error as TlsError, TLS_FAILED, TLS_ONLY};
 pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};
-pub use types::{
-    BrokerInfo, BrokerStatus, ClusterInfo, ClusterStatus, ConfigChange, ConfigEntry, ConfigSource,
-    NewTopic, OffsetInfo, OffsetRange, PartitionInfo, PartitionState, TopicDescription, TopicId,
-    TopicInfo, TrimOutcome,
-};
+pub use types::BrokerInfo;
+pub use types::BrokerStatus;
+pub use types::ClusterInfo;
+pub use types::ClusterStatus;
+pub use types::ConfigChange;
+pub use types::ConfigEntry;
+pub use types::ConfigSource;
+pub use types::NewTopic;
+pub use types::OffsetInfo;
+pub use types::OffsetRange;
+pub use types::PartitionInfo;
+pub use types::PartitionState;
+pub use types::TopicDescription;
+pub use types::TopicInfo;
+pub use types::TrimOutcome;
 
 /// Checks that the code in `docs/clients.md` compiles.
 #[cfg(doctest)]

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 
-use crate::client::{by_name, unknown_partition};
-use crate::types::{ClusterInfo, PartitionInfo, TopicId, TopicInfo};
+use crate::ids::{TopicId, by_name, unknown_partition};
+use crate::types::{ClusterInfo, PartitionInfo, TopicInfo};
 
 /// The cache is cleared when it reaches this many topics.
 const MAX_TOPICS: usize = 10_000;

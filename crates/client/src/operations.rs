@@ -3,7 +3,7 @@
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
-use crate::types::TopicId;
+use crate::ids::TopicId;
 
 /// Mirrors a protocol enum with readable names. Values from newer brokers map to `Unknown`.
 macro_rules! named {

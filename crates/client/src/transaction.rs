@@ -14,9 +14,10 @@ use std::time::Duration;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 
-use crate::client::{Client, by_name};
+use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::group::{GroupConsumer, MemberState, OffsetCommit};
+use crate::ids::by_name;
 use crate::options::{ProducerOptions, builders, ensure};
 use crate::producer::core::Epoch;
 use crate::producer::{Producer, ProducerRecord};

@@ -1,36 +1,13 @@
 //! Plain data types of the public API, which hide the generated protobuf types.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::time::Duration;
 
 use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
+use crate::ids::TopicId;
 use crate::operations::{BrokerState, FragileRack};
-
-/// A topic's unique ID. A recreated topic gets a new ID.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct TopicId(pub [u8; 16]);
-
-impl fmt::Display for TopicId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        uuid::Uuid::from_bytes(self.0).fmt(f)
-    }
-}
-
-impl fmt::Debug for TopicId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl TopicId {
-    /// Returns `None` unless `bytes` is 16 bytes long.
-    pub(crate) fn from_wire(bytes: &[u8]) -> Option<TopicId> {
-        bytes.try_into().ok().map(TopicId)
-    }
-}
 
 /// The cluster and its brokers, as clients see them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -463,5 +440,33 @@ impl From<v1::ConfigEntry> for ConfigEntry {
             default_value: entry.default_value,
             documentation: entry.documentation,
         }
+    }
+}
+
+/// A partition's compaction progress on its leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CompactionStatus {
+    /// The partition's number.
+    pub partition: i32,
+    /// Below this offset each key has one record at most.
+    pub compacted_offset: i64,
+    /// The number of bytes at or after `compacted_offset`.
+    pub dirty_bytes: i64,
+    /// Total bytes removed by compaction.
+    pub saved_bytes: i64,
+    /// Whether a compaction has been scheduled but has not finished.
+    pub pending: bool,
+}
+
+impl CompactionStatus {
+    pub(crate) fn of(state: &v1::PartitionState) -> Option<CompactionStatus> {
+        state.compaction.map(|status| CompactionStatus {
+            partition: state.partition,
+            compacted_offset: status.compacted_offset,
+            dirty_bytes: status.dirty_bytes,
+            saved_bytes: status.saved_bytes,
+            pending: status.pending,
+        })
     }
 }

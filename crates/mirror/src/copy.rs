@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use timberline_client::{Admin, ApiError, OffsetCommit};
 use timberline_kafka::Code;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::Error;
+use crate::commit::commit_each;
 use crate::partition::{ACK_TIMEOUT, Halt, Partition, Target};
 use crate::source::{Connection, End, fetch_from, offset_of};
 
@@ -17,8 +17,6 @@ use crate::source::{Connection, End, fetch_from, offset_of};
 const NOT_READY_DELAY: Duration = Duration::from_millis(200);
 /// Delay while the send buffer is full.
 const BUFFER_FULL_DELAY: Duration = Duration::from_millis(10);
-/// Timeout for committing offsets.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of checkpoints per request. Each checkpoint may be several kilobytes.
 const CHECKPOINTS_PER_REQUEST: usize = 256;
 
@@ -153,34 +151,4 @@ pub(crate) async fn checkpoint(
         }
     }
     Ok(())
-}
-
-/// Commits a group's offsets with a short timeout, and returns the per-offset errors.
-///
-/// # Errors
-/// The whole request fails.
-pub(crate) async fn commit(
-    admin: &Admin,
-    group: &str,
-    commits: &[OffsetCommit],
-) -> Result<Vec<ApiError>, timberline_client::Error> {
-    let response = commit_each(admin, group, commits).await?;
-    Ok(response.into_iter().flatten().collect())
-}
-
-/// Like [`commit`], with one outcome per offset.
-async fn commit_each(
-    admin: &Admin,
-    group: &str,
-    commits: &[OffsetCommit],
-) -> Result<Vec<Option<ApiError>>, timberline_client::Error> {
-    let stored = admin.commit_group_offsets(group, commits);
-    let response = timeout(COMMIT_TIMEOUT, stored).await;
-    let response = response.unwrap_or_else(|_| {
-        Err(timberline_client::Error::Timeout {
-            what: format!("committing offsets of group {group}"),
-            after: COMMIT_TIMEOUT,
-        })
-    })?;
-    Ok(response.into_iter().map(|item| item.error).collect())
 }

@@ -8,7 +8,7 @@ use futures::StreamExt;
 use timberline_client::{Admin, Error as ClientError, OffsetCommit, Reason, TopicSelection};
 
 use crate::Error;
-use crate::copy::commit;
+use crate::commit::commit;
 use crate::partition::{Partition, RECOMMIT_INTERVAL};
 use crate::positions::Positions;
 use crate::source::{Committed, Group, Source};

@@ -19,7 +19,9 @@
 #![forbid(unsafe_code)]
 
 mod access;
+mod commit;
 mod copy;
+mod deletion_watch;
 mod deletions;
 mod error;
 mod groups;

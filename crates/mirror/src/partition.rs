@@ -21,8 +21,8 @@ use timberline_record::{BatchBuilder, BatchOptions, Codec, Limits, Record};
 use tokio::time::{Instant, timeout_at};
 
 use crate::Error;
-use crate::copy::commit;
-use crate::deletions::DeletionWatch;
+use crate::commit::commit;
+use crate::deletion_watch::DeletionWatch;
 use crate::positions::Positions;
 use crate::settings::{MESSAGE_BYTES, largest_message};
 use crate::source::committed;

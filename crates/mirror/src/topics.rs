@@ -12,7 +12,7 @@ use timberline_client::{
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::copy::checkpoint;
-use crate::deletions::DeletionWatch;
+use crate::deletion_watch::DeletionWatch;
 use crate::identity::Comparison;
 use crate::partition::{Halt, NOT_A_COPY, Partition, Target, truncated_message};
 use crate::positions::Positions;

@@ -1,5 +1,5 @@
 //! The load generator and jobs that produce the figures in `docs/worker.md`. Run by
-//! `tests/worker/measure`.
+//! `tests/integrations/worker/measure`.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::path::PathBuf;

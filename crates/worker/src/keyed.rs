@@ -1,7 +1,7 @@
 //! Per-key access to state, timers and output.
 
 use crate::error::Result;
-use crate::job::{Event, Operator};
+use crate::event::{Event, Operator};
 use crate::scope::Scope;
 use crate::value::State;
 

@@ -25,6 +25,7 @@
 
 mod entry;
 mod error;
+mod event;
 mod io;
 mod job;
 mod keyed;
@@ -43,8 +44,10 @@ mod watermark;
 mod window;
 mod worker;
 
+pub use crate::event::Event;
 pub use error::{BoxError, Error, Result};
-pub use job::{Event, Job, Source};
+pub use job::Job;
+pub use job::Source;
 pub use keyed::Keyed;
 pub use metrics::{Metrics, PartitionMetrics};
 pub use object_store;

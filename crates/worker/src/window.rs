@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::error::{Result, ensure};
-use crate::job::{Event, Operator, TIME_MS_MAX};
+use crate::event::{Event, Operator, TIME_MS_MAX};
 use crate::scope::Scope;
 use crate::value::State;
 use crate::watermark::millis;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use timberline_record::{Batch, Header, Limits, Record, Records, TraceParent};
 
 use crate::error::{Error, Result};
-use crate::types::TopicId;
+use crate::ids::TopicId;
 
 /// A record that was read. Key, value and header values share the memory of their batch.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,14 +14,17 @@ mod stream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub use batch::{BatchRecord, ConsumedRecord, RecordBatch};
 use tokio::sync::watch;
 
-use crate::client::{Client, by_id};
+use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::ids::by_id;
 use crate::options::ConsumerOptions;
 use driver::UnknownTopicPolicy;
 use reader::{PartitionStart, Reader, Slot};
+
+pub use batch::{BatchRecord, ConsumedRecord, RecordBatch};
+
 pub use shared::Outage;
 
 /// Where to read from.

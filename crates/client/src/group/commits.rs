@@ -9,10 +9,10 @@ use std::time::Instant;
 
 use timberline_proto::error::{ApiError, Reason};
 
-use super::committer::Reply;
 use super::core::TopicIdPartition;
 use crate::backoff::Backoff;
 use crate::error::Error;
+use crate::group::shared::Reply;
 
 /// The offset and metadata to commit for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -267,7 +267,7 @@ mod tests {
 
     use super::*;
     use crate::error::Result;
-    use crate::types::TopicId;
+    use crate::ids::TopicId;
 
     fn tp(partition: i32) -> TopicIdPartition {
         TopicIdPartition {

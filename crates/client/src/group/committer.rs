@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use super::shared::{Command, Commands};
 use super::types::OffsetCommit;
 use crate::error::{Error, Result};
+use crate::group::shared::Reply;
 
 /// Maximum number of pending commits per member.
 const PENDING_MAX: usize = 10_000;
@@ -92,34 +93,5 @@ impl Future for PendingCommit {
             }
             CommitState::Failed(error) => Poll::Ready(Err(error.clone())),
         }
-    }
-}
-
-/// The sender of a commit's result. The commit counts as pending until this is dropped.
-#[derive(Debug)]
-pub(crate) struct Reply {
-    sender: Option<oneshot::Sender<Result<()>>>,
-    pending: Arc<AtomicUsize>,
-}
-
-impl Reply {
-    /// The caller must already have incremented `pending`.
-    pub(crate) fn new(pending: Arc<AtomicUsize>) -> (Reply, oneshot::Receiver<Result<()>>) {
-        let (sender, result) = oneshot::channel();
-        let sender = Some(sender);
-        (Reply { sender, pending }, result)
-    }
-
-    pub(crate) fn send(mut self, result: Result<()>) {
-        if let Some(sender) = self.sender.take() {
-            // The caller may have dropped the receiver.
-            let _ = sender.send(result);
-        }
-    }
-}
-
-impl Drop for Reply {
-    fn drop(&mut self) {
-        self.pending.fetch_sub(1, Ordering::Relaxed);
     }
 }

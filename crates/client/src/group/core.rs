@@ -30,7 +30,7 @@ use timberline_proto::error::{ApiError, Reason};
 
 use crate::backoff::Backoff;
 use crate::error::{Error, is_retriable};
-use crate::types::TopicId;
+use crate::ids::TopicId;
 
 /// A partition identified by topic ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::types::{AssignedPartition, RebalanceListener, Revocation, TopicPartition};
+use super::types::{AssignedPartition, TopicPartition};
+use crate::group::rebalance::{RebalanceListener, Revocation};
 
 /// Timeout for the `assigned` and `lost` callbacks. `revoked` is bounded by the rebalance timeout.
 pub(super) const LISTENER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,14 +10,15 @@ mod commits;
 mod committer;
 pub(crate) mod core;
 mod driver;
-mod listener;
-mod options;
-mod shared;
+pub(crate) mod listener;
+pub(crate) mod options;
+pub(crate) mod rebalance;
+pub(crate) mod shared;
 #[cfg(test)]
 mod simulation;
 mod starts;
 mod stream;
-mod types;
+pub(crate) mod types;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -28,21 +29,25 @@ use timberline_proto::error::Reason;
 use timberline_proto::v1;
 use tokio::sync::{oneshot, watch};
 
-pub use committer::{Committer, PendingCommit};
-pub use options::{Assignor, GroupOptions};
-pub use types::{
-    AssignedPartition, ListenerFuture, OffsetCommit, RebalanceListener, Revocation, TopicPartition,
-};
-
-use crate::client::{Client, by_id};
+use crate::client::Client;
 use crate::consumer::driver::UnknownTopicPolicy;
 use crate::consumer::reader::{PartitionStart, Reader, Slot};
 use crate::consumer::{ConsumedRecord, Outage, Position, RecordBatch, not_assigned};
 use crate::error::{Error, Result};
+use crate::ids::by_id;
 use core::TopicIdPartition;
 use listener::ListenerHandle;
 use options::check_subscription;
 use shared::{Command, Commands, Mailbox, Start};
+
+pub use crate::group::rebalance::ListenerFuture;
+pub use crate::group::rebalance::RebalanceListener;
+pub use crate::group::rebalance::Revocation;
+pub use committer::{Committer, PendingCommit};
+pub use options::{Assignor, GroupOptions};
+pub use types::AssignedPartition;
+pub use types::OffsetCommit;
+pub use types::TopicPartition;
 
 /// A member's view of its group membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,12 +5,12 @@
 //! acknowledged.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::committer::Reply;
 use super::core::TopicIdPartition;
 use super::types::{OffsetCommit, TopicPartition};
 use crate::consumer::reader::PartitionStart;
@@ -128,5 +128,34 @@ pub(crate) struct Waiting<'a>(&'a Polls);
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         self.0.waiting.store(false, Ordering::Relaxed);
+    }
+}
+
+/// The sender of a commit's result. The commit counts as pending until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Reply {
+    sender: Option<oneshot::Sender<Result<()>>>,
+    pending: Arc<AtomicUsize>,
+}
+
+impl Reply {
+    /// The caller must already have incremented `pending`.
+    pub(crate) fn new(pending: Arc<AtomicUsize>) -> (Reply, oneshot::Receiver<Result<()>>) {
+        let (sender, result) = oneshot::channel();
+        let sender = Some(sender);
+        (Reply { sender, pending }, result)
+    }
+
+    pub(crate) fn send(mut self, result: Result<()>) {
+        if let Some(sender) = self.sender.take() {
+            // The caller may have dropped the receiver.
+            let _ = sender.send(result);
+        }
+    }
+}
+
+impl Drop for Reply {
+    fn drop(&mut self) {
+        self.pending.fetch_sub(1, Ordering::Relaxed);
     }
 }

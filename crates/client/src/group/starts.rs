@@ -17,11 +17,11 @@ use super::core::{Committed, TopicIdPartition};
 use super::listener::{LISTENER_TIMEOUT, ListenerHandle};
 use super::types::{AssignedPartition, TopicPartition};
 use crate::backoff::Backoff;
-use crate::client::{Client, OffsetLookup, by_id};
+use crate::client::{Client, OffsetLookup};
 use crate::consumer::Position;
 use crate::error::{Error, Result, is_not_found};
+use crate::ids::{TopicId, by_id};
 use crate::options::OffsetReset;
-use crate::types::TopicId;
 
 /// Delay between attempts once the client's own retries are exhausted.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -14,7 +14,7 @@ use super::core::{CoordinatorMessage, TopicIdPartition, Welcome};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
-use crate::types::TopicId;
+use crate::ids::TopicId;
 
 /// Capacity of the outgoing queue. It mostly holds heartbeats, of which few are outstanding.
 pub(crate) const OUTGOING_MAX: usize = 64;

@@ -1,6 +1,8 @@
 //! Accumulates records into batches. The sending task encodes each record directly into its
 //! partition's open batch, and the driver collects the batches.
 
+pub(crate) mod batch;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,7 +14,7 @@ use timberline_record::{BatchBuilder, BatchOptions, Codec, Header, Limits, Times
 
 use crate::error::{Error, Result};
 use crate::options::ProducerOptions;
-use crate::producer::batch::ClosedBatch;
+use crate::producer::accumulator::batch::ClosedBatch;
 use crate::producer::core::SlotId;
 use crate::producer::delivery::{Completion, Delivery};
 use crate::producer::partitioner;

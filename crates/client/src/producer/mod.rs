@@ -10,7 +10,6 @@
 //! not block it.
 
 mod accumulator;
-mod batch;
 pub(crate) mod core;
 mod delivery;
 mod driver;

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use timberline_record::partition_of_key;
+
 use super::record::ProducerRecord;
 
 /// Chooses partitions for records that do not specify one.
@@ -37,13 +39,16 @@ impl Partitioning {
     /// Returns the partition that [`by_key`](Self::by_key) chooses for `key`, or 0 if `partitions`
     /// is 0.
     pub fn of_key(key: &[u8], partitions: usize) -> usize {
-        for_key(key, partitions.max(1))
+        partition_of_key(key, partitions)
     }
 
     pub(crate) fn choose(&self, record: &ProducerRecord, partitions: usize) -> Option<usize> {
         match &self.0 {
             Some(own) => own.partition(record, partitions),
-            None => record.key.as_ref().map(|key| for_key(key, partitions)),
+            None => record
+                .key
+                .as_ref()
+                .map(|key| partition_of_key(key, partitions)),
         }
     }
 }
@@ -55,41 +60,6 @@ impl fmt::Debug for Partitioning {
             None => "by key",
         })
     }
-}
-
-/// Kafka's `Utils.murmur2`: MurmurHash2 by Austin Appleby, 32 bits, seed 0x9747b28c.
-pub(crate) fn murmur2(data: &[u8]) -> u32 {
-    const SEED: u32 = 0x9747_b28c;
-    const M: u32 = 0x5bd1_e995;
-    const R: u32 = 24;
-    let mut hash = SEED ^ data.len() as u32;
-    let mut words = data.chunks_exact(4);
-    for word in words.by_ref() {
-        let mut k = word
-            .iter()
-            .rev()
-            .fold(0_u32, |k, &byte| k << 8 | u32::from(byte));
-        k = k.wrapping_mul(M);
-        k ^= k >> R;
-        k = k.wrapping_mul(M);
-        hash = hash.wrapping_mul(M) ^ k;
-    }
-    let rest = words.remainder();
-    if !rest.is_empty() {
-        hash ^= rest
-            .iter()
-            .rev()
-            .fold(0_u32, |k, &byte| k << 8 | u32::from(byte));
-        hash = hash.wrapping_mul(M);
-    }
-    hash ^= hash >> 13;
-    hash = hash.wrapping_mul(M);
-    hash ^ hash >> 15
-}
-
-/// The partition of a key, as Kafka's default partitioner chooses it. `partitions` is not 0.
-pub(crate) fn for_key(key: &[u8], partitions: usize) -> usize {
-    (murmur2(key) & 0x7fff_ffff) as usize % partitions
 }
 
 /// Returns the partition with the lowest `cost`, other than `current`. Ties go to the first one
@@ -106,30 +76,6 @@ pub(crate) fn next_sticky<C: Ord>(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// The values of Kafka's own `UtilsTest.testMurmur2`.
-    #[test]
-    fn hashes_as_kafka_does() {
-        let cases: [(&[u8], i32); 7] = [
-            (b"21", -973_932_308),
-            (b"foobar", -790_332_482),
-            (b"a-little-bit-long-string", -985_981_536),
-            (b"a-little-bit-longer-string", -1_486_304_829),
-            (
-                b"lkjh234lh9fiuh90y23oiuhsafujhadof229phr9h19h89h8",
-                -58_897_971,
-            ),
-            (b"abc", 479_470_107),
-            (b"", 275_646_681),
-        ];
-        for (key, hash) in cases {
-            assert_eq!(murmur2(key) as i32, hash, "{key:?}");
-        }
-        assert_eq!(
-            for_key(b"21", 10),
-            (-973_932_308_i32 & 0x7fff_ffff) as usize % 10
-        );
-    }
 
     #[test]
     fn sticky_partition_switches_to_the_least_loaded() {

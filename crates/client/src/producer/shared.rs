@@ -11,14 +11,14 @@ use parking_lot::{Mutex, RwLock};
 use timberline_record::Header;
 use tokio::sync::{Notify, Semaphore, TryAcquireError, mpsc, oneshot};
 
-use crate::client::{Client, unknown_partition};
+use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::ids::unknown_partition;
 use crate::metadata::TopicView;
 use crate::options::ProducerOptions;
 use crate::producer::accumulator::{Appended, Encodable, MAX_BATCH_BYTES, Partition, Topic};
 use crate::producer::core::{Epoch, SlotId};
 use crate::producer::delivery::{Completion, Delivery};
-use crate::producer::driver::Command;
 use crate::producer::record::ProducerRecord;
 
 /// Per-record overhead for lengths, deltas and bookkeeping.
@@ -397,4 +397,18 @@ impl Shared {
 fn now_ms() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| since.as_millis() as i64)
+}
+
+/// A message to the driver from a producer handle or a background task.
+pub(crate) enum Command {
+    /// A sender fetched a topic's metadata.
+    MetadataFetched(Arc<TopicView>),
+    /// A metadata lookup requested by the driver has completed.
+    Located(Arc<str>, Result<Arc<TopicView>>),
+    /// The result of `InitProducer`.
+    Initialized(Option<Epoch>, Result<Epoch>),
+    /// Close all batches and reply with their pending completions.
+    Flush(oneshot::Sender<Vec<Arc<Completion>>>),
+    /// Abandon all unfinished batches and switch to this epoch.
+    BeginTransaction(Epoch, oneshot::Sender<()>),
 }

@@ -1,9 +1,8 @@
 //! A minimal Kafka client for the source cluster.
 
 mod connection;
-mod legacy;
 mod login;
-mod records;
+pub(crate) mod records;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Range, RangeInclusive};
@@ -22,7 +21,7 @@ use crate::settings::{Origin, Setting};
 
 pub(crate) use connection::Connection;
 pub use login::{Access, Login};
-pub(crate) use records::{DecodedBatch, committed, has_gaps};
+pub(crate) use records::{DecodedBatch, committed};
 
 /// Supported API versions. Kafka has supported the lowest version in each range since release 2.1.
 mod version {

@@ -1,12 +1,12 @@
 //! Decodes fetched records, dropping aborted transactions and transaction markers.
 
+pub(crate) mod legacy;
+
 use std::collections::HashSet;
 
 use bytes::{Buf, Bytes};
 use timberline_kafka::messages::fetch::PartitionData;
 use timberline_record::{Batch, BatchHeader, Limits, Record};
-
-use super::legacy;
 
 /// Where a batch's length field ends.
 const LENGTH_END: usize = 12;

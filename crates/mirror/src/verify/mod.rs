@@ -10,7 +10,7 @@ use std::sync::Arc;
 use timberline_client::{PartitionState, Reason};
 
 use self::readers::Readers;
-use crate::deletions::tombstone_retention;
+use crate::deletion_watch::tombstone_retention;
 use crate::groups::{group_label, is_checkpoint_group, share_group_note};
 use crate::positions::Positions;
 use crate::source::Topic;

@@ -19,11 +19,12 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use crate::backoff::Backoff;
-use crate::client::{Client, by_id};
+use crate::client::Client;
 use crate::consumer::Position;
 use crate::consumer::shared::{Credit, Item, Outage, RequestedPartition, Shared};
 use crate::consumer::stream::{StreamEvent, StreamId};
 use crate::error::{Error, Result};
+use crate::ids::by_id;
 use crate::metadata::TopicView;
 use crate::options::ConsumerOptions;
 

@@ -8,13 +8,12 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1;
 
 use super::{Driver, TaskResult};
-use crate::client::by_id;
 use crate::error::{Error, Result};
 use crate::group::commits::Entry;
-use crate::group::committer::Reply;
 use crate::group::core::TopicIdPartition;
+use crate::group::shared::Reply;
 use crate::group::types::OffsetCommit;
-use crate::types::TopicId;
+use crate::ids::{TopicId, by_id};
 
 impl Driver {
     /// Queues commits for processed offsets that differ from the committed ones.

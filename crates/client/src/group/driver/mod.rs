@@ -36,8 +36,8 @@ use crate::client::Client;
 use crate::connection::hello;
 use crate::consumer::shared::Progress;
 use crate::error::{Error, Result};
+use crate::ids::TopicId;
 use crate::options::OffsetReset;
-use crate::types::TopicId;
 
 /// Capacity of the driver's event queues.
 const QUEUE_CAPACITY: usize = 256;

@@ -11,9 +11,10 @@ use crate::consumer::reader::PartitionStart;
 use crate::error::Error;
 use crate::group::commits::Entry;
 use crate::group::core::{Committed, TopicIdPartition};
+use crate::group::rebalance::Revocation;
 use crate::group::shared::Start;
 use crate::group::starts::{ResolvedStart, Resolver};
-use crate::group::types::{Revocation, TopicPartition};
+use crate::group::types::TopicPartition;
 
 impl Driver {
     pub(super) fn start(&mut self, parts: Vec<(TopicIdPartition, Committed)>) {

@@ -20,7 +20,7 @@ use super::core::{
 };
 use crate::backoff::Backoff;
 use crate::error::Error;
-use crate::types::TopicId;
+use crate::ids::TopicId;
 use coordinator::{Coordinator, PARTITIONS, REBALANCE};
 
 const MEMBERS: usize = 4;

@@ -5,9 +5,10 @@ use std::time::Duration;
 use timberline_proto::error::Reason;
 use timberline_proto::v1;
 
-use super::{Command, Driver};
+use super::Driver;
 use crate::error::{Error, Result};
 use crate::producer::core::Epoch;
+use crate::producer::shared::Command;
 
 /// The highest epoch that the record format supports.
 const MAX_EPOCH: i16 = i16::MAX;

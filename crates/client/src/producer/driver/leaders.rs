@@ -5,12 +5,13 @@ use std::time::Instant;
 
 use timberline_proto::error::{ApiError, Reason};
 
-use super::{Command, Driver, Lookup};
+use super::{Driver, Lookup};
 use crate::backoff::Backoff;
 use crate::client::LeaderHint;
 use crate::error::{Error, Result};
 use crate::metadata::TopicView;
 use crate::producer::core::{RouteId, SlotId};
+use crate::producer::shared::Command;
 
 impl Driver {
     /// Schedules a metadata lookup with backoff, unless one is in flight.

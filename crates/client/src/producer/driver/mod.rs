@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use timberline_proto::v1;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use self::throughput::Throughput;
@@ -22,11 +22,11 @@ use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::error::Result;
 use crate::keepalive::ProgressMonitor;
-use crate::metadata::TopicView;
 use crate::producer::accumulator::Partition;
-use crate::producer::batch::ClosedBatch;
-use crate::producer::core::{Action, Core, CoreConfig, Epoch, Payload, RouteId, SlotId};
-use crate::producer::delivery::{BatchAck, Completion};
+use crate::producer::accumulator::batch::ClosedBatch;
+use crate::producer::core::{Action, Core, CoreConfig, Payload, RouteId, SlotId};
+use crate::producer::delivery::BatchAck;
+use crate::producer::shared::Command;
 use crate::producer::shared::Shared;
 use crate::producer::stream::StreamEvent;
 
@@ -39,20 +39,6 @@ const EVENTS_PER_ITERATION: usize = 64;
 /// Minimum linger while a response is outstanding. A single-record batch costs the broker about as
 /// much as a full one.
 const PIPELINED_LINGER_MIN: Duration = Duration::from_millis(10);
-
-/// A message to the driver from a producer handle or a background task.
-pub(crate) enum Command {
-    /// A sender fetched a topic's metadata.
-    MetadataFetched(Arc<TopicView>),
-    /// A metadata lookup requested by the driver has completed.
-    Located(Arc<str>, Result<Arc<TopicView>>),
-    /// The result of `InitProducer`.
-    Initialized(Option<Epoch>, Result<Epoch>),
-    /// Close all batches and reply with their pending completions.
-    Flush(oneshot::Sender<Vec<Arc<Completion>>>),
-    /// Abandon all unfinished batches and switch to this epoch.
-    BeginTransaction(Epoch, oneshot::Sender<()>),
-}
 
 pub(crate) fn commands() -> (mpsc::Sender<Command>, mpsc::Receiver<Command>) {
     mpsc::channel(QUEUE_CAPACITY)

@@ -14,7 +14,7 @@ use crate::backoff::Backoff;
 use crate::client::{is_misdirected, leader_hint};
 use crate::error::Error;
 use crate::keepalive::ProgressMonitor;
-use crate::producer::batch::Wire;
+use crate::producer::accumulator::batch::Wire;
 use crate::producer::core::{Action, RouteId, SlotId};
 use crate::producer::delivery::BatchAck;
 use crate::producer::stream::{self, EventKind, StreamEvent};

@@ -14,7 +14,7 @@ use snap::raw::{Decoder, decompress_len};
 use timberline_record::{Codec, Limits, Record};
 use xxhash_rust::xxh32::xxh32;
 
-use super::records::DecodedBatch;
+use crate::source::records::DecodedBatch;
 
 /// Where the offset and length fields end, and where the checksummed bytes start.
 const LENGTH_END: usize = 12;

@@ -1,0 +1,383 @@
+//! Descriptions of groups and offsets, and their conversion from the wire.
+
+use std::time::Duration;
+
+use timberline_proto::error::ApiError;
+use timberline_proto::v1;
+
+use crate::group::types::TopicPartition;
+use crate::ids::TopicId;
+
+/// The state of a consumer group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GroupState {
+    /// A state this client does not know.
+    #[default]
+    Unknown,
+    /// The group has no members. Its offsets are retained until they expire.
+    Empty,
+    /// The group has members and is waiting for a new assignment.
+    Assigning,
+    /// Partitions are moving between members.
+    Reconciling,
+    /// Every member owns its target assignment.
+    Stable,
+    /// The group's log has unreadable records and needs [`Admin::repair_group`].
+    Damaged,
+}
+
+impl GroupState {
+    /// The lowercase name.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            GroupState::Unknown => "unknown",
+            GroupState::Empty => "empty",
+            GroupState::Assigning => "assigning",
+            GroupState::Reconciling => "reconciling",
+            GroupState::Stable => "stable",
+            GroupState::Damaged => "damaged",
+        }
+    }
+}
+
+impl From<v1::GroupState> for GroupState {
+    fn from(state: v1::GroupState) -> Self {
+        match state {
+            v1::GroupState::Unspecified => GroupState::Unknown,
+            v1::GroupState::Empty => GroupState::Empty,
+            v1::GroupState::Assigning => GroupState::Assigning,
+            v1::GroupState::Reconciling => GroupState::Reconciling,
+            v1::GroupState::Stable => GroupState::Stable,
+            v1::GroupState::Damaged => GroupState::Damaged,
+        }
+    }
+}
+
+/// An entry in a group listing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupSummary {
+    /// The group ID.
+    pub group: String,
+    /// The group's state.
+    pub state: GroupState,
+    /// The assignment strategy: `sticky`, `range` or `rack-aware`.
+    pub assignor: String,
+    /// The number of members.
+    pub members: i32,
+    /// The coordinator's broker ID.
+    pub coordinator_id: i32,
+}
+
+impl From<v1::GroupSummary> for GroupSummary {
+    fn from(group: v1::GroupSummary) -> Self {
+        GroupSummary {
+            state: group.state().into(),
+            group: group.group_id,
+            assignor: group.assignor,
+            members: group.members,
+            coordinator_id: group.coordinator_id,
+        }
+    }
+}
+
+/// The result of a group repair or its dry run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupRepair {
+    /// The number of unreadable records, whose contents are lost. Zero if the group is not damaged.
+    pub unread_records: i32,
+    /// The number of committed offsets.
+    pub offsets: i32,
+}
+
+/// The groups of all coordinators that responded.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct GroupList {
+    /// The groups, sorted by ID.
+    pub groups: Vec<GroupSummary>,
+    /// Errors for coordinators that did not respond. Their groups are missing from the list.
+    pub errors: Vec<ApiError>,
+}
+
+/// The broker that coordinates a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coordinator {
+    /// The broker ID.
+    pub broker_id: i32,
+    /// HOST:PORT of the broker's client listener.
+    pub address: String,
+    /// The coordinator epoch, which increases whenever the coordinator changes.
+    pub epoch: i64,
+}
+
+/// A group with its members, its offsets and its lag.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct GroupDescription {
+    /// The group ID.
+    pub group: String,
+    /// The group's state.
+    pub state: GroupState,
+    /// The assignment strategy: `sticky`, `range` or `rack-aware`.
+    pub assignor: String,
+    /// The group epoch, which increases whenever the group changes.
+    pub epoch: i64,
+    /// The coordinator's broker ID.
+    pub coordinator_id: i32,
+    /// The current members.
+    pub members: Vec<GroupMember>,
+    /// Every partition that is assigned or has a committed offset.
+    pub partitions: Vec<GroupPartition>,
+}
+
+impl From<v1::DescribeGroupResponse> for GroupDescription {
+    fn from(received: v1::DescribeGroupResponse) -> Self {
+        GroupDescription {
+            state: received.state().into(),
+            group: received.group_id,
+            assignor: received.assignor,
+            epoch: received.group_epoch,
+            coordinator_id: received.coordinator_id,
+            members: received
+                .members
+                .into_iter()
+                .map(GroupMember::from)
+                .collect(),
+            partitions: received
+                .partitions
+                .into_iter()
+                .map(GroupPartition::from)
+                .collect(),
+        }
+    }
+}
+
+/// A member of a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupMember {
+    /// The ID assigned by the coordinator.
+    pub member_id: String,
+    /// The instance ID of a static member.
+    pub instance_id: Option<String>,
+    /// The client ID.
+    pub client_id: String,
+    /// The client's address; empty while disconnected.
+    pub client_address: String,
+    /// The member's rack, if configured.
+    pub rack: Option<String>,
+    /// The epoch of the member's assignment.
+    pub epoch: i64,
+    /// Topics subscribed to by name.
+    pub topics: Vec<String>,
+    /// The subscribed topic pattern.
+    pub topic_pattern: Option<String>,
+    /// The current assignment.
+    pub assigned: Vec<TopicPartition>,
+    /// The target assignment.
+    pub target: Vec<TopicPartition>,
+    /// Whether the member is connected to the coordinator.
+    pub connected: bool,
+    /// How long the member may go without a heartbeat.
+    pub session_timeout: Duration,
+}
+
+impl From<v1::GroupMember> for GroupMember {
+    fn from(member: v1::GroupMember) -> Self {
+        let subscription = member.subscription.unwrap_or_default();
+        GroupMember {
+            member_id: member.member_id,
+            instance_id: member.instance_id,
+            client_id: member.client_id,
+            client_address: member.client_address,
+            rack: non_empty(member.rack),
+            epoch: member.member_epoch,
+            topics: subscription.topics,
+            topic_pattern: subscription.topic_pattern,
+            assigned: flat(member.assigned),
+            target: flat(member.target),
+            connected: member.connected,
+            session_timeout: duration_from_ms(member.session_timeout_ms),
+        }
+    }
+}
+
+/// A group's committed offset and lag in one partition.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct GroupPartition {
+    /// The topic name, or empty if the topic was deleted.
+    pub topic: String,
+    /// The topic ID.
+    pub topic_id: TopicId,
+    /// The partition.
+    pub partition: i32,
+    /// The member that owns the partition.
+    pub member_id: Option<String>,
+    /// The committed offset: the next record to read.
+    pub committed: Option<i64>,
+    /// The commit time in milliseconds since the Unix epoch.
+    pub committed_at_ms: Option<i64>,
+    /// Metadata stored with the commit.
+    pub metadata: String,
+    /// The log start offset.
+    pub log_start: Option<i64>,
+    /// The last readable offset plus one.
+    pub end: Option<i64>,
+    /// The number of records from the committed offset to the end. Counted from the log start if no
+    /// offset is committed.
+    pub lag: Option<i64>,
+    /// Time since the oldest unconsumed record was appended; zero without lag.
+    pub lag_time: Option<Duration>,
+    /// The reason that `end` and `lag` are unavailable.
+    pub error: Option<ApiError>,
+}
+
+impl From<v1::GroupPartition> for GroupPartition {
+    fn from(entry: v1::GroupPartition) -> Self {
+        GroupPartition {
+            topic: entry.topic,
+            topic_id: TopicId::from_wire(&entry.topic_id).unwrap_or_default(),
+            partition: entry.partition,
+            member_id: non_empty(entry.member_id),
+            committed: entry.committed_offset,
+            committed_at_ms: entry.committed_at_ms,
+            metadata: entry.metadata,
+            log_start: entry.log_start_offset,
+            end: entry.end_offset,
+            lag: entry.lag,
+            lag_time: entry.lag_ms.map(duration_from_ms),
+            error: entry.error.as_ref().map(ApiError::from_item),
+        }
+    }
+}
+
+/// Some partitions of a topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicSelection {
+    /// The topic's name.
+    pub topic: String,
+    /// The partitions. If empty, all partitions with a committed offset.
+    pub partitions: Vec<i32>,
+}
+
+impl TopicSelection {
+    /// All partitions of a topic that have a committed offset.
+    pub fn all(topic: impl Into<String>) -> TopicSelection {
+        TopicSelection {
+            topic: topic.into(),
+            partitions: Vec::new(),
+        }
+    }
+}
+
+/// A group's committed offset in one partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CommittedOffset {
+    /// The topic name, or empty if the topic was deleted.
+    pub topic: String,
+    /// The topic ID.
+    pub topic_id: TopicId,
+    /// The partition.
+    pub partition: i32,
+    /// The offset of the next record for the group to read, or `None` if no offset is committed.
+    pub offset: Option<i64>,
+    /// Metadata stored with the commit.
+    pub metadata: String,
+    /// The commit time on the coordinator's clock, in milliseconds since the Unix epoch.
+    pub committed_at_ms: Option<i64>,
+}
+
+impl From<v1::CommittedOffset> for CommittedOffset {
+    fn from(entry: v1::CommittedOffset) -> Self {
+        CommittedOffset {
+            topic: entry.topic,
+            topic_id: TopicId::from_wire(&entry.topic_id).unwrap_or_default(),
+            partition: entry.partition,
+            offset: entry.offset,
+            metadata: entry.metadata,
+            committed_at_ms: entry.committed_at_ms,
+        }
+    }
+}
+
+/// The position to reset a group's offsets to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResetTo {
+    /// The start of the log.
+    Earliest,
+    /// The end of the log.
+    Latest,
+    /// The first record at or after this timestamp, in milliseconds since the Unix epoch.
+    Timestamp(i64),
+    /// The given offset, which must be within the log.
+    Offset(i64),
+    /// Shifts the offset by this amount (backward if negative), clamped to the log.
+    ShiftBy(i64),
+}
+
+/// The partitions of a topic to reset, and their new position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResetTarget {
+    /// The topic's name.
+    pub topic: String,
+    /// The partitions. If empty, all partitions.
+    pub partitions: Vec<i32>,
+    /// The new position.
+    pub to: ResetTo,
+}
+
+/// The result of an offset reset or its dry run for one partition.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ResetOutcome {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition.
+    pub partition: i32,
+    /// The committed offset before the reset.
+    pub before: Option<i64>,
+    /// The new offset, or the error.
+    pub result: Result<i64, ApiError>,
+}
+
+impl From<v1::ResetOffsetsResult> for ResetOutcome {
+    fn from(entry: v1::ResetOffsetsResult) -> Self {
+        ResetOutcome {
+            topic: entry.topic,
+            partition: entry.partition,
+            before: entry.offset_before,
+            result: match &entry.error {
+                Some(error) => Err(ApiError::from_item(error)),
+                None => Ok(entry.offset),
+            },
+        }
+    }
+}
+
+/// The result of committing or deleting one partition's offset.
+#[derive(Clone, Debug, PartialEq)]
+pub struct OffsetOutcome {
+    /// The topic ID.
+    pub topic_id: TopicId,
+    /// The partition.
+    pub partition: i32,
+    /// The error that prevented the change.
+    pub error: Option<ApiError>,
+}
+
+fn flat(topics: Vec<v1::TopicPartitions>) -> Vec<TopicPartition> {
+    let of_topic = |entry: v1::TopicPartitions| {
+        let name: std::sync::Arc<str> = entry.topic.into();
+        let parts = entry.partitions.into_iter();
+        parts
+            .map(|partition| TopicPartition::new(name.clone(), partition))
+            .collect::<Vec<_>>()
+    };
+    topics.into_iter().flat_map(of_topic).collect()
+}
+
+fn non_empty(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+fn duration_from_ms(ms: i64) -> Duration {
+    Duration::from_millis(ms.max(0) as u64)
+}
