@@ -467,14 +467,31 @@ fn explain_knows_reasons_and_keys() {
 fn invalid_brokers_for_a_partition_are_rejected_immediately() {
     let broker = Broker::start();
     broker.run(&["topic", "create", "t"]).ok();
-    let begun = std::time::Instant::now();
+    // Retrying for this long would exceed the timeout of the test.
     broker
-        .run(&["partition", "transfer-leader", "t", "0", "--to", "9"])
+        .run(&[
+            "partition",
+            "transfer-leader",
+            "t",
+            "0",
+            "--to",
+            "9",
+            "--request-timeout",
+            "1h",
+        ])
         .fails(1, &["broker 9 has no replica", "brokers with a replica: 1"]);
     broker
-        .run(&["partition", "move", "t", "0", "--to", "1,2"])
+        .run(&[
+            "partition",
+            "move",
+            "t",
+            "0",
+            "--to",
+            "1,2",
+            "--request-timeout",
+            "1h",
+        ])
         .fails(1, &["broker 2"]);
-    assert!(begun.elapsed().as_secs() < 20, "it was tried again");
     let listed = broker.run(&["broker", "list"]).ok().out;
     assert_eq!(listed, broker.run(&["cluster", "brokers"]).ok().out);
 }

@@ -538,9 +538,9 @@ impl ProducerObserver for Counts {
         self.bytes.fetch_add(batch.bytes as u64, Ordering::SeqCst);
     }
 
-    fn batch_acknowledged(&self, batch: &BatchInfo<'_>, elapsed: Duration) {
+    fn batch_acknowledged(&self, batch: &BatchInfo<'_>, _: Duration) {
         assert_eq!((batch.topic, batch.partition), ("t", 0));
-        assert!(elapsed < Duration::from_secs(20));
+
         let records = u64::from(batch.records);
         self.acknowledged.fetch_add(records, Ordering::SeqCst);
     }

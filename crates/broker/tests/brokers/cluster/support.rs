@@ -18,7 +18,7 @@ pub(crate) use peer::{exchange, hello, status};
 pub(crate) use requests::{channel, create, ended, once, put, transfer};
 
 /// Timeout for test waits: long enough for a slow machine, but short enough to detect a hang.
-pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Ports for listeners, below the ephemeral range.

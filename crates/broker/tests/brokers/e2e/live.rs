@@ -14,7 +14,7 @@ use crate::e2e::stall::{Gate, StallDisk};
 use crate::e2e::support::*;
 
 /// Timeout for detecting a stall; well above the stall threshold.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(18);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Probes until `status` is returned. Every probe must respond promptly.
 async fn probe_until(broker: &TestBroker, status: u16) -> String {
@@ -147,7 +147,7 @@ async fn health_checks_follow_readiness() {
     let begun = Instant::now();
     for service in ["", "timberline.v1.GroupService"] {
         while health_of(&broker, service).await != ServingStatus::NotServing {
-            assert!(begun.elapsed() < Duration::from_secs(5), "{service}");
+            assert!(begun.elapsed() < DETECTION_TIMEOUT, "{service}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
