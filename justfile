@@ -62,12 +62,12 @@ soak DAYS="365":
 churn MIB="1024":
     cargo build --release --bin timberline
     cargo build --release -p timberline-client --example sink_sqlite
-    bash tests/churn/run {{MIB}}
+    bash tests/operations/churn/run {{MIB}}
 
 # Tests Flink, Kafka Streams, Spark and Connect while brokers and workers are killed, for example `just engines flink s3`.
 engines *ARGS:
     cargo build --bin timberline
-    bash tests/engines/run {{ARGS}}
+    bash tests/integrations/engines/run {{ARGS}}
 
 # Runs a benchmark binary, for example `just bench disk_sync`.
 bench NAME *ARGS:

@@ -8,9 +8,9 @@ missing() { # WHY
     exit 77
 }
 
-# need_jars TEST PROFILE: the jars of a profile of tests/TEST/pom.xml, in TARGET/TEST/PROFILE.
+# need_jars [GROUP/]TEST PROFILE: installs the jars of a profile of the test's pom.xml in TARGET/TEST/PROFILE.
 need_jars() {
-    local pom=tests/$1/pom.xml home=$TARGET/$1/$2 said
+    local pom=tests/$1/pom.xml home=$TARGET/${1##*/}/$2 said
     command -v javac >/dev/null || missing "no JDK"
     ! cmp -s "$pom" "$home/installed" || return 0
     command -v mvn >/dev/null || missing "no Maven"

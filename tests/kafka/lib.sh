@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Shared by tests/kafka and tests/engines: starts three brokers, injects broker failures and counts records.
+# Shared by tests/kafka and tests/integrations/engines: starts three brokers, injects broker failures and counts records.
 # Source this file from the repository root, with TIMBERLINE set.
 
 readonly PAUSE_S=5              # how long a paused broker does not answer

@@ -97,7 +97,7 @@ impl World {
             .collect();
         let term = group.term();
         if let Some(decision) = plan_compaction(
-            &group.log(),
+            group.log(),
             &POLICY,
             self.clock(broker),
             &Ages::at(self.clock(broker)),

@@ -333,7 +333,7 @@ impl Pull {
         }
         let install = match self.install.take() {
             Some(mut install) => install.resume(manifest).map(|()| install),
-            None => Install::begin(&log, manifest),
+            None => Install::begin(log, manifest),
         };
         self.install = Some(install?);
         (self.index, self.manifest_request, self.finished) = (end, request, false);

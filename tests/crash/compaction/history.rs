@@ -377,7 +377,7 @@ impl History {
         // Each replica measures record ages with a clock that lags by a different amount, as
         // happens after outages.
         let ages = Ages::at(now_ms - at as i64);
-        let Some(decision) = plan_compaction(&log, &self.policy, now_ms, &ages, &others) else {
+        let Some(decision) = plan_compaction(log, &self.policy, now_ms, &ages, &others) else {
             return Ok(());
         };
         let has_advanced = decision.cleaned.offset > log.compaction().decision.cleaned.offset;

@@ -51,18 +51,18 @@ pub(super) fn repair(store: &Store, log: &Arc<RaftLog>, from: &Arc<RaftLog>) -> 
         log.finish_refill();
     }
     for file in log.segments().file_ids() {
-        for mut gap in check_file(&log, file, |_| {}).map_err(failed)? {
+        for mut gap in check_file(log, file, |_| {}).map_err(failed)? {
             if gap.from() < first {
                 return Ok(None);
             }
             missing += gap.to() + 1 - gap.from();
             let frames = frames(gap.from(), gap.to())?;
-            repair_gap(&log, &mut gap, &frames, from.commit_index()).map_err(failed)?;
+            repair_gap(log, &mut gap, &frames, from.commit_index()).map_err(failed)?;
         }
         // A file check that finds no errors clears the recorded damage.
-        check_file(&log, file, |_| {}).map_err(failed)?;
+        check_file(log, file, |_| {}).map_err(failed)?;
     }
-    if log.unverified().is_some() && !verify_repaired(&log).map_err(failed)? {
+    if log.unverified().is_some() && !verify_repaired(log).map_err(failed)? {
         return Err(format!("{} can't be proven", log.spec().replica));
     }
     Ok(Some(missing))

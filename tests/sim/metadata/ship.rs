@@ -29,12 +29,12 @@ pub(super) fn ship(
         return Ok(false);
     }
     let failed = |error: Error| format!("shipping the metadata: {error}");
-    let Some(snapshot) = Snapshot::take(&from, end).map_err(failed)? else {
+    let Some(snapshot) = Snapshot::take(from, end).map_err(failed)? else {
         // The log cannot be read in full.
         return Ok(false);
     };
     let manifest = snapshot.manifest().clone();
-    let mut install = Install::begin(&log, manifest).map_err(failed)?;
+    let mut install = Install::begin(log, manifest).map_err(failed)?;
     for missing in install.missing() {
         for range in missing.ranges {
             let mut at = range.start;
@@ -55,7 +55,7 @@ pub(super) fn ship(
         }
     }
     install.finish().map_err(failed)?;
-    Install::apply(&log, install).map_err(failed)?;
+    Install::apply(log, install).map_err(failed)?;
     settle(store)?;
     Ok(true)
 }
