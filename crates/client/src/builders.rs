@@ -23,7 +23,7 @@ impl Client {
     /// Cancel-safe: dropping the future has no side effects.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`].
+    /// [`Error::InvalidOption`](crate::Error::InvalidOption).
     pub async fn producer(&self, options: ProducerOptions) -> Result<Producer> {
         options.check()?;
         Ok(Producer::start(self.clone(), options))
@@ -34,7 +34,7 @@ impl Client {
     /// Cancel-safe: dropping the future has no side effects.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`].
+    /// [`Error::InvalidOption`](crate::Error::InvalidOption).
     pub async fn consumer(&self, options: ConsumerOptions) -> Result<Consumer> {
         options.check()?;
         Ok(Consumer::start(
@@ -49,7 +49,7 @@ impl Client {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`].
+    /// [`Error::InvalidOption`](crate::Error::InvalidOption).
     pub async fn group_consumer(&self, options: GroupOptions) -> Result<GroupConsumer> {
         options.check()?;
         Ok(GroupConsumer::start(
@@ -64,7 +64,7 @@ impl Client {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// [`Error::InvalidOption`].
+    /// [`Error::InvalidOption`](crate::Error::InvalidOption).
     pub async fn group_consumer_with(
         &self,
         options: GroupOptions,

@@ -23,7 +23,7 @@ pub enum GroupState {
     Reconciling,
     /// Every member owns its target assignment.
     Stable,
-    /// The group's log has unreadable records and needs [`Admin::repair_group`].
+    /// The group's log has unreadable records and needs [`Admin::repair_group`](crate::Admin::repair_group).
     Damaged,
 }
 

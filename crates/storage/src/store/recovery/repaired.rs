@@ -12,7 +12,7 @@ use crate::raft::RaftLog;
 /// be written concurrently. Returns false and changes nothing if verification fails. Blocking.
 ///
 /// # Errors
-/// [`Error::Damaged`], I/O errors.
+/// [`Error::Damaged`](crate::Error::Damaged), I/O errors.
 pub fn verify_repaired(log: &Arc<RaftLog>) -> Result<bool> {
     if log.broken().is_some() {
         return Ok(false);
