@@ -3,6 +3,8 @@
 //! **Invariants.** The key determines the algorithm, never the token. Issuer and audience are
 //! always checked.
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyAlgorithm, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
@@ -122,6 +124,12 @@ pub struct Bearer {
     pub until_s: i64,
 }
 
+fn algorithm_name(token: &str) -> Option<String> {
+    let header = URL_SAFE_NO_PAD.decode(token.split('.').next()?).ok()?;
+    let header: serde_json::Value = serde_json::from_slice(&header).ok()?;
+    header.get("alg")?.as_str().map(str::to_owned)
+}
+
 impl TokenKeys {
     /// Parses a JWK set, skipping unsupported keys.
     ///
@@ -146,8 +154,8 @@ impl TokenKeys {
             return Err(BadToken::Malformed);
         }
         let header = jsonwebtoken::decode_header(token).map_err(|error| match error.kind() {
-            // The header is JSON, but the library does not know its algorithm or extension.
-            ErrorKind::Json(error) if error.is_data() => BadToken::UnknownKey,
+            // The library cannot parse the name of an algorithm that it lacks, such as `none`.
+            ErrorKind::Json(_) if algorithm_name(token).is_some() => BadToken::UnknownKey,
             ErrorKind::Json(_) | ErrorKind::InvalidToken | ErrorKind::Base64(_) => {
                 BadToken::Malformed
             }
@@ -184,8 +192,6 @@ impl TokenKeys {
 
 #[cfg(test)]
 mod tests {
-    use base64::Engine;
-    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     use ring::rand::SystemRandom;
     use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
 
