@@ -196,7 +196,9 @@ fn resolve(
     {
         (at, rest) = (below, &rest[1..]);
     }
-    let passed_on = rest.first().and_then(|name| all[&at].reexports.get(name));
+    let passed_on = rest
+        .first()
+        .and_then(|name| all.get(&at)?.reexports.get(name));
     match passed_on {
         Some(path) if depth > 0 && is_local(&path[0]) => resolve(all, &at, path, depth - 1),
         Some(path) if depth > 0 => {
