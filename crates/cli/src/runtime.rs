@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use mimalloc::MiMalloc;
-use timberline_storage::free_memory::{self, SplitAllocator, Trimmer};
+use timberline_storage::free_memory;
 
 use crate::failure::Failure;
 
-/// mimalloc is faster than the system allocator for many short-lived allocations, but retains more
-/// memory for medium-sized ones.
+/// mimalloc is faster than the system allocator for many short-lived allocations (ADR 0039).
 #[global_allocator]
-static ALLOCATOR: SplitAllocator<MiMalloc> = SplitAllocator(MiMalloc);
+static ALLOCATOR: MiMalloc = MiMalloc;
 
 /// Idle timeout of blocking threads, which release memory only on exit. Jobs rotate among threads,
 /// so with a longer timeout an idle broker's periodic jobs would keep a dozen threads alive.
@@ -23,7 +22,6 @@ const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(500);
 pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
     // A forced collection would also release memory that a busy process is about to reuse.
     free_memory::set_release_hook(|| mimalloc::collect(false));
-    let mut trimmer = Trimmer::before_threads();
     let no_thread = |error| {
         Failure::failed(format!("cannot start a thread: {error}"))
             .next("Raise the process limits (`ulimit -u`, or the container's pids limit) or the memory limit.")
@@ -47,7 +45,6 @@ pub(crate) fn run(mut work: LocalBoxFuture<'_, Result<(), Failure>>) -> Result<(
                 return outcome;
             }
             free_memory::release_if_due();
-            trimmer.trim_if_due();
             // Spawning a task wakes parked runtime threads.
             tokio::spawn(async {});
         }

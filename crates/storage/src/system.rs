@@ -2,5 +2,4 @@
 //! code.
 #![allow(unsafe_code)]
 
-pub(crate) mod allocator;
 pub(crate) mod mapping;

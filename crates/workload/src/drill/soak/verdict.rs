@@ -75,6 +75,8 @@ enum Limit {
     /// for noise.
     Times(f64, f64),
     AtMost(f64),
+    /// Memory must stay below [`MEMORY_MB`], and its growth must halve in the second half.
+    LevelsOff,
 }
 
 struct Check {
@@ -106,15 +108,14 @@ const fn time(name: &'static str, of: fn(&SoakFigures) -> f64) -> Check {
 /// this small cluster's snapshot size.
 const METADATA_LOG_MB: f64 = 33.6;
 
+/// The memory limit of an idle process, 64 MiB.
+const MEMORY_MB: f64 = 67.1;
+
 /// The default of `storage.pool_bytes`.
 const POOL_MB: f64 = 4_295.0;
 
 const CHECKS: [Check; 11] = [
-    size(
-        "memory at rest, MB",
-        |all| all.memory_mb,
-        Limit::Times(1.3, 10.0),
-    ),
+    size("memory at rest, MB", |all| all.memory_mb, Limit::LevelsOff),
     size(
         "memory after a restart, MB",
         |all| all.restarted_memory_mb,
@@ -123,7 +124,7 @@ const CHECKS: [Check; 11] = [
     size(
         "memory of a mirror, MB",
         |all| all.mirror_memory_mb,
-        Limit::Times(1.3, 10.0),
+        Limit::LevelsOff,
     ),
     size("open files", |all| all.open_files, Limit::Times(1.2, 20.0)),
     size(
@@ -164,6 +165,11 @@ pub(super) fn evaluate(
             Limit::Times(factor, _) if with_times => values[0] * factor,
             Limit::Times(factor, chance) => values[0] * factor + chance,
             Limit::AtMost(maximum) => maximum,
+            Limit::LevelsOff => {
+                let [first, middle, _] = values;
+                let noise = if with_times { middle / 10.0 } else { 10.0 };
+                MEMORY_MB.min(middle + noise.max((middle - first) / 2.0))
+            }
         };
         SoakRow::new(check.name, values, limit, with_times || !check.is_time)
     };
@@ -208,6 +214,20 @@ mod tests {
     #[test]
     fn unchanged_measurements_pass() {
         assert!(failed_checks(&figures(), 0, true).is_empty());
+    }
+
+    #[test]
+    fn memory_may_grow_if_it_levels_off_below_the_limit() {
+        let holds = |memory: [f64; 3]| {
+            let all = memory.map(|memory_mb| SoakFigures {
+                memory_mb,
+                ..figures()
+            });
+            evaluate(all.each_ref(), Some(&figures()), 0)[0].holds
+        };
+        assert!(holds([15.0, 30.0, 32.0]));
+        assert!(!holds([14.0, 17.4, 20.8]));
+        assert!(!holds([70.0, 70.0, 70.0]));
     }
 
     #[test]
