@@ -118,7 +118,7 @@ impl Batch {
     /// # Errors
     /// [`Error::CrcMismatch`].
     pub fn verify_crc(&self) -> Result<()> {
-        let computed = crc32c::crc32c(&self.bytes[UNCHECKED_LEN..]);
+        let computed = crate::crc32c(&self.bytes[UNCHECKED_LEN..]);
         if computed == self.header.crc {
             Ok(())
         } else {

@@ -344,7 +344,7 @@ impl BatchBuilder {
 /// Writes `header` and the checksum into the space reserved at the start of `bytes`.
 pub(crate) fn finish(mut header: BatchHeader, bytes: &mut [u8]) -> BatchHeader {
     bytes[..BATCH_HEADER_LEN].copy_from_slice(&header.encode());
-    header.crc = crc32c::crc32c(&bytes[UNCHECKED_LEN..]);
+    header.crc = crate::crc32c(&bytes[UNCHECKED_LEN..]);
     bytes[..BATCH_HEADER_LEN].copy_from_slice(&header.encode());
     header
 }

@@ -1,4 +1,4 @@
-//! CRC-32C of a batch whose header changed, without reading its body again.
+//! CRC-32C, and its update for a changed batch header without reading the body again.
 //!
 //! A CRC is linear: for a head A and a body B of n bytes, crc(AB) = crc(A)·x^8n ⊕ crc(B) in the
 //! polynomials over GF(2) modulo Castagnoli's. Replacing A by A′ thus changes the whole by
@@ -10,6 +10,11 @@ const POLYNOMIAL: u32 = 0x82F6_3B78;
 const ONE: u32 = 1 << 31;
 /// `POWERS[k]` is x^(2^k) modulo the polynomial.
 const POWERS: [u32; 64] = powers();
+
+/// Computes the checksum of batches and frames.
+pub fn crc32c(bytes: &[u8]) -> u32 {
+    crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
+}
 
 const fn powers() -> [u32; 64] {
     let mut table = [0; 64];
@@ -52,13 +57,23 @@ fn shift(len: usize) -> u32 {
 /// by `body_len` bytes. An incorrect checksum stays incorrect.
 pub(crate) fn replace_head(whole: u32, old_head: &[u8], new_head: &[u8], body_len: usize) -> u32 {
     debug_assert_eq!(old_head.len(), new_head.len());
-    let difference = crc32c::crc32c(old_head) ^ crc32c::crc32c(new_head);
+    let difference = crc32c(old_head) ^ crc32c(new_head);
     whole ^ multiply(shift(body_len), difference)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_checksum_matches_another_implementation_at_every_alignment() {
+        let bytes: Vec<u8> = (0..70_100u32).map(|i| ((i * 31) >> 3) as u8).collect();
+        for len in (0..1100).chain([4096, 16_385, 70_000]) {
+            for part in bytes.windows(len + 1).take(64).map(|window| &window[1..]) {
+                assert_eq!(crc32c(part), crc32c::crc32c(part), "{len}");
+            }
+        }
+    }
 
     #[test]
     fn head_replaced_equals_recomputed() {

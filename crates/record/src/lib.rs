@@ -52,6 +52,7 @@ pub use ages::Ages;
 pub use batch::{Batch, Inspection};
 pub use builder::{BatchBuilder, BatchOptions};
 pub use codec::Codec;
+pub use crc::crc32c;
 pub use error::{Error, RecordFlaw, Result};
 pub use header::{
     BATCH_HEADER_LEN, BatchHeader, CURRENT_MAGIC, LENGTH_PREFIX_LEN, NO_PRODUCER_EPOCH,

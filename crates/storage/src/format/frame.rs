@@ -217,7 +217,7 @@ impl FrameHeader {
             return Err(FrameFault::Short);
         }
         if !self.kind.has_records() {
-            let matches = crc32c::crc32c(payload) == self.payload_crc;
+            let matches = timberline_record::crc32c(payload) == self.payload_crc;
             return if matches {
                 Ok(())
             } else {
@@ -233,8 +233,8 @@ impl FrameHeader {
         if !agrees {
             return Err(FrameFault::BatchHeader);
         }
-        let matches =
-            crc32c::crc32c(&payload[timberline_record::UNCHECKED_LEN..]) == self.payload_crc;
+        let matches = timberline_record::crc32c(&payload[timberline_record::UNCHECKED_LEN..])
+            == self.payload_crc;
         if matches {
             Ok(())
         } else {

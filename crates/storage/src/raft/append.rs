@@ -177,7 +177,7 @@ impl RaftLog {
             now_ms,
             record_count: 0,
             payload_len: payload.len(),
-            payload_crc: crc32c::crc32c(&payload),
+            payload_crc: timberline_record::crc32c(&payload),
             batch: None,
             body: payload,
         })
