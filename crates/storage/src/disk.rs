@@ -146,6 +146,13 @@ pub trait DiskFile: Send + Sync + Debug {
     /// any part of the range may have been written.
     fn write_at(&self, pos: u64, bufs: &[&[u8]]) -> io::Result<()>;
 
+    /// Like [`DiskFile::write_at`], but bypasses the page cache if the range consists of whole pages
+    /// and the file system allows it. A sync is still required. Must not run concurrently with other
+    /// writes.
+    fn write_device_at(&self, pos: u64, buf: &[u8]) -> io::Result<()> {
+        self.write_at(pos, &[buf])
+    }
+
     /// Reads through the page cache. Fills `buf` unless the file ends; returns the bytes read.
     fn read_at(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize>;
 

@@ -9,10 +9,11 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustix::fs::{Advice, AtFlags, FallocateFlags, FlockOperation, OFlags, StatxFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
@@ -23,10 +24,10 @@ use crate::system::mapping::{self, Mapping};
 
 /// Maximum number of buffers per `pwritev` call (Linux's IOV_MAX).
 const MAX_IOV: usize = 1024;
-/// The buffer and file offset alignment for direct reads. One memory page is a multiple of every
+/// The buffer and file offset alignment for direct I/O. One memory page is a multiple of every
 /// block size in use.
 const DIRECT_ALIGN: usize = 4096;
-/// Maximum size of one direct read in bytes, which also limits the size of the aligned buffer.
+/// Maximum size of one direct read or write in bytes, which also limits the aligned buffer.
 const DIRECT_CHUNK: usize = 1 << 20;
 /// Files contain user data, so they are not world-accessible.
 const FILE_MODE: u32 = 0o640;
@@ -73,6 +74,10 @@ impl Disk for RealDisk {
         }
         Ok(Arc::new(RealFile {
             file,
+            direct_writer: match mode {
+                OpenMode::ReadOnly => OnceLock::from(None),
+                _ => OnceLock::new(),
+            },
             direct_unsupported: Arc::clone(&self.direct_unsupported),
             quota: Arc::clone(&self.quota),
         }))
@@ -181,18 +186,47 @@ pub fn is_in_memory(path: &Path) -> bool {
 #[derive(Debug)]
 struct RealFile {
     file: File,
+    /// Opened by the first direct write. `None` if that failed.
+    direct_writer: OnceLock<Option<Box<Mutex<DirectWriter>>>>,
     direct_unsupported: Arc<AtomicBool>,
     quota: Arc<Quota>,
 }
 
+/// A descriptor with `O_DIRECT`, and the aligned buffer that it requires.
+#[derive(Debug)]
+struct DirectWriter {
+    file: File,
+    buffer: AlignedBuf,
+}
+
+impl DirectWriter {
+    fn write(&mut self, mut pos: u64, bytes: &[u8]) -> io::Result<()> {
+        // Allocators usually align large blocks.
+        if bytes.as_ptr().addr().is_multiple_of(DIRECT_ALIGN) {
+            return self.file.write_all_at(bytes, pos);
+        }
+        for chunk in bytes.chunks(DIRECT_CHUNK) {
+            if self.buffer.first(chunk.len()).len() < chunk.len() {
+                self.buffer = AlignedBuf::new(chunk.len().next_power_of_two());
+            }
+            let aligned = self.buffer.first(chunk.len());
+            aligned.copy_from_slice(chunk);
+            self.file.write_all_at(aligned, pos)?;
+            pos += chunk.len() as u64;
+        }
+        Ok(())
+    }
+}
+
 impl RealFile {
     /// Reopens the file with `O_DIRECT` through its descriptor, because it may have been renamed.
-    fn open_direct(&self) -> io::Result<File> {
+    fn open_direct(&self, write: bool) -> io::Result<File> {
         if !self.has_direct_reads() {
             return Err(Errno::INVAL.into());
         }
         OpenOptions::new()
             .read(true)
+            .write(write)
             .custom_flags(OFlags::DIRECT.bits() as i32)
             .open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))
     }
@@ -210,7 +244,7 @@ impl RealFile {
     }
 
     fn read_direct(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
-        let direct = self.open_direct()?;
+        let direct = self.open_direct(false)?;
         let align = DIRECT_ALIGN as u64;
         let mut bounce = AlignedBuf::new(buf.len());
         let mut done = 0;
@@ -273,6 +307,19 @@ impl DiskFile for RealFile {
             IoSlice::advance_slices(&mut rest, written);
         }
         Ok(())
+    }
+
+    fn write_device_at(&self, pos: u64, buf: &[u8]) -> io::Result<()> {
+        let writer = self.direct_writer.get_or_init(|| {
+            let (file, buffer) = (self.open_direct(true).ok()?, AlignedBuf::new(0));
+            Some(Box::new(Mutex::new(DirectWriter { file, buffer })))
+        });
+        let is_aligned = (pos | buf.len() as u64).is_multiple_of(DIRECT_ALIGN as u64);
+        let writer = writer.as_ref().filter(|_| is_aligned);
+        match writer.map(|writer| writer.lock().write(pos, buf)) {
+            Some(written) if !written.as_ref().is_err_and(is_direct_unsupported) => written,
+            _ => self.write_at(pos, &[buf]),
+        }
     }
 
     fn read_at(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
@@ -391,7 +438,8 @@ impl MappedFile for Mapping {
     }
 }
 
-/// A buffer for direct reads: the part of a vector that starts at an aligned address.
+/// A buffer for direct I/O: the part of a vector that starts at an aligned address.
+#[derive(Debug)]
 struct AlignedBuf {
     bytes: Vec<u8>,
     start: usize,
@@ -417,7 +465,7 @@ impl AlignedBuf {
     }
 }
 
-/// Whether a direct open or read failed because the file system has no direct reads.
+/// Whether a direct open, read or write failed because the file system has no direct I/O.
 fn is_direct_unsupported(error: &io::Error) -> bool {
     [Errno::INVAL, Errno::OPNOTSUPP]
         .iter()

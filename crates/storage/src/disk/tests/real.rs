@@ -135,3 +135,36 @@ fn direct_reads_are_used_where_the_file_system_has_them() {
     assert!(buf[..4400].iter().all(|b| *b == 7));
     assert_eq!(disk.direct_reads_refused(), !supports_direct_reads);
 }
+
+#[test]
+fn direct_and_cached_writes_see_each_other() {
+    use rand::{Rng, SeedableRng};
+    let dir = tempfile::tempdir().unwrap();
+    let file = RealDisk::new()
+        .open(&dir.path().join("f"), OpenMode::CreateNew)
+        .unwrap();
+    let mut rng = rand::rngs::SmallRng::seed_from_u64(1);
+    let mut expected = vec![0; 3 << 20];
+    file.reserve(0, expected.len() as u64).unwrap();
+    let (mut source, mut found) = (expected.clone(), expected.clone());
+    rng.fill(&mut source[..]);
+    let page_start = source.as_ptr().align_offset(4096);
+    for round in 0..40 {
+        let unit = if round % 5 == 0 { 4001 } else { 4096 };
+        let (at, len) = (
+            unit * rng.random_range(0..200),
+            unit * rng.random_range(1..500),
+        );
+        let bytes = &source[page_start + round % 2..][..len];
+        match round % 3 {
+            0 => file.write_at(at as u64, &[bytes]).unwrap(),
+            _ => file.write_device_at(at as u64, bytes).unwrap(),
+        }
+        expected[at..at + len].copy_from_slice(bytes);
+        file.read_at(0, &mut found).unwrap();
+        assert!(found == expected, "round {round}");
+    }
+    file.sync().unwrap();
+    file.read_device_at(0, &mut found).unwrap();
+    assert!(found == expected);
+}

@@ -115,20 +115,29 @@ impl Ring {
 
     /// Writes a padded group commit at an absolute position, without syncing.
     pub(crate) fn write(&mut self, at: u64, bytes: &[u8]) -> Result<()> {
+        self.write_with(at, bytes, Ring::put_direct)
+    }
+
+    fn write_with(
+        &mut self,
+        at: u64,
+        bytes: &[u8],
+        put: fn(&Ring, u64, &[u8]) -> Result<()>,
+    ) -> Result<()> {
         let end = at + bytes.len() as u64;
         self.prewritten = self.prewritten.max(end.min(self.len));
         let at = at % self.len;
         let until_wrap = (self.len - at) as usize;
         if bytes.len() <= until_wrap {
-            return self.put(at, bytes);
+            return put(self, at, bytes);
         }
-        self.put(at, &bytes[..until_wrap])?;
-        self.put(0, &bytes[until_wrap..])
+        put(self, at, &bytes[..until_wrap])?;
+        put(self, 0, &bytes[until_wrap..])
     }
 
     /// Overwrites at most 64 KiB at an absolute position with zeros, without syncing.
     pub(crate) fn erase(&mut self, at: u64, len: u64) -> Result<()> {
-        self.write(at, &ZEROS[..len as usize])
+        self.write_with(at, &ZEROS[..len as usize], Ring::put)
     }
 
     /// Whether zeros should be written ahead of this head.
@@ -148,6 +157,13 @@ impl Ring {
         self.put(from, piece)?;
         self.prewritten = from + piece.len() as u64;
         Ok(true)
+    }
+
+    /// A group commit is synced immediately and is rarely read, so caching it only costs CPU time.
+    fn put_direct(&self, at: u64, bytes: &[u8]) -> Result<()> {
+        self.file
+            .write_device_at(at, bytes)
+            .map_err(Error::io("writing the journal"))
     }
 
     fn put(&self, at: u64, bytes: &[u8]) -> Result<()> {
