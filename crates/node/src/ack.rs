@@ -57,17 +57,22 @@ impl AckSink {
     }
 }
 
-/// Streams to wake at the end of the current iteration of the shard loop. Each stream appears at
-/// most once.
+/// Streams and calls to wake at the end of the current iteration of the shard loop. Each stream
+/// appears at most once.
 #[derive(Default)]
 pub(crate) struct Wakes {
     sinks: Vec<Arc<AckSink>>,
+    calls: Vec<(oneshot::Sender<Outcome>, Outcome)>,
 }
 
 impl Wakes {
     pub(crate) fn wake(&mut self) {
         for sink in self.sinks.drain(..) {
             sink.waker.wake();
+        }
+        // A connection waits for its oldest batch first, and then finds the others completed.
+        for (sender, outcome) in self.calls.drain(..).rev() {
+            let _ = sender.send(outcome);
         }
     }
 }
@@ -174,19 +179,17 @@ impl Ticket {
             };
             metrics.committed(code, self.started.elapsed());
         }
-        if let Some(sink) = self.deliver(outcome) {
-            wakes.sinks.push(sink);
-        }
+        self.deliver(outcome, wakes);
     }
 
     /// Responds immediately, from outside a shard.
     pub(crate) fn complete_now(self, outcome: Outcome) {
-        if let Some(sink) = self.deliver(outcome) {
-            sink.waker.wake();
-        }
+        let mut wakes = Wakes::default();
+        self.deliver(outcome, &mut wakes);
+        wakes.wake();
     }
 
-    fn deliver(self, outcome: Outcome) -> Option<Arc<AckSink>> {
+    fn deliver(self, outcome: Outcome, wakes: &mut Wakes) {
         let (topic, partition) = (self.partition().topic, self.partition().number);
         self.trace.acknowledged(&outcome);
         match self.to {
@@ -201,12 +204,9 @@ impl Ticket {
                     bytes: self.bytes,
                     outcome,
                 };
-                sink.push(response).then_some(sink)
+                wakes.sinks.extend(sink.push(response).then_some(sink));
             }
-            Recipient::Call(sender) => {
-                let _ = sender.send(outcome);
-                None
-            }
+            Recipient::Call(sender) => wakes.calls.push((sender, outcome)),
         }
     }
 }

@@ -108,6 +108,6 @@ pub use start::{Descriptors, RunningNode, Start, listener_tls};
 pub use timberline_state::transactions::api::{
     ListFilter as ListedTransactions, State as TransactionState, View as TransactionView,
 };
-pub use timberline_storage::{AbortedTransaction, OffsetBounds, ProducerView};
+pub use timberline_storage::{AbortedTransaction, OffsetBounds, ProducerView, wakeups};
 
 pub use warnings::{WarningSubject, Warnings};

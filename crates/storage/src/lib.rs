@@ -44,6 +44,7 @@ mod snapshot;
 mod store;
 mod system;
 mod verify;
+pub mod wakeups;
 
 pub use timberline_record::Ages;
 

@@ -40,7 +40,7 @@ pub(super) const REJECTION_GRACE: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// A duplicate of this broker counts as running if the seeds report it for this long. The seeds
 /// stop reporting a stopped broker within a second.
-const DUPLICATE_GRACE: Duration = Duration::from_secs(2);
+const DUPLICATE_GRACE: Duration = Duration::from_secs(5);
 /// Number of voters in the metadata group.
 const VOTERS: usize = 3;
 /// The number of voters in clusters with at least this many brokers.

@@ -66,6 +66,8 @@ struct Queue {
     envelopes: VecDeque<Envelope>,
     gossip: VecDeque<pb::Leadership>,
     shard_heartbeats: ShardHeartbeats,
+    /// Whether a Raft message was offered since [`Lane::take_activity`].
+    was_active: bool,
     /// The list of brokers that this broker is connected to, waiting to be sent.
     connected: Vec<i32>,
     bytes: usize,
@@ -121,6 +123,7 @@ impl Lane {
             gossip: VecDeque::new(),
             shard_heartbeats: ShardHeartbeats::default(),
             connected: Vec::new(),
+            was_active: false,
             bytes: 0,
             window: SendWindow::new(),
             down: false,
@@ -167,6 +170,11 @@ impl Lane {
         }
     }
 
+    /// Whether a Raft message was offered since the last call.
+    pub(super) fn take_activity(&self) -> bool {
+        std::mem::take(&mut self.queue.lock().was_active)
+    }
+
     /// Number of queued bytes.
     pub(super) fn queued_bytes(&self) -> usize {
         self.queue.lock().bytes
@@ -178,6 +186,7 @@ impl Lane {
         let mut is_first_drop = false;
         let mut queue = self.queue.lock();
         for message in messages {
+            queue.was_active = true;
             let cost = Cost::of(&message);
             let fits = match &self.kind {
                 Kind::Bulk(_) => true,
@@ -270,6 +279,8 @@ impl Lane {
     pub(super) fn up(&self) -> bool {
         let mut queue = self.queue.lock();
         queue.down = false;
+        // The peer may have restarted, and lost the last heartbeat.
+        queue.was_active = true;
         let dropped = std::mem::take(&mut queue.dropping);
         let capacity_available = queue.window.on_reconnect();
         drop(queue);

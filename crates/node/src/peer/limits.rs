@@ -80,8 +80,11 @@ pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const PRIORITY_KEEPALIVE: Duration = Duration::from_secs(1);
 /// Timeout for the response to a keepalive ping on a priority connection.
 pub(super) const PRIORITY_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Like [`PRIORITY_KEEPALIVE`], for other outgoing connections and all incoming ones.
+/// Like [`PRIORITY_KEEPALIVE`], for other outgoing connections.
 pub(super) const BULK_KEEPALIVE: Duration = Duration::from_secs(5);
+/// Like [`BULK_KEEPALIVE`], for incoming connections. It is longer, so that both ends do not ping
+/// at the same rate.
+pub(super) const INCOMING_KEEPALIVE: Duration = Duration::from_secs(20);
 /// Like [`PRIORITY_KEEPALIVE_TIMEOUT`], but longer, because pings may be queued after megabytes of
 /// entries. The priority connection detects dead peers and then closes the bulk connection too.
 pub(super) const BULK_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(60);

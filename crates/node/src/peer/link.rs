@@ -20,6 +20,7 @@ use super::connection::{Connection, ConnectionKind, Failure, PacketSize, unreach
 use super::hello::{LaneId, NO_CLUSTER_YET, VERSION_MIN};
 use super::lane::{Bounds, Lane};
 use super::limits::{BACKOFF_MAX, BACKOFF_MIN, HELLO_TIMEOUT, RESPONSE_BYTES_MAX, STABLE_AFTER};
+use super::liveness::HeartbeatPace;
 use crate::log_limiter::LogLimiter;
 
 const EXCHANGE: &str = "/timberline.internal.v1.PeerService/Exchange";
@@ -33,6 +34,7 @@ pub(super) struct Link {
     pub(super) address: String,
     pub(super) priority: Arc<LinkConnection>,
     pub(super) bulk: Arc<LinkConnection>,
+    pub(super) pace: Mutex<HeartbeatPace>,
     tasks: [AbortHandle; 2],
 }
 
@@ -86,6 +88,7 @@ impl Link {
         Link {
             address: address.to_owned(),
             priority: prompt,
+            pace: Mutex::new(HeartbeatPace::new(Instant::now())),
             bulk,
             tasks,
         }

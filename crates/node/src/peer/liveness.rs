@@ -45,9 +45,62 @@ impl ShardLiveness {
     }
 }
 
+/// Longest time between heartbeats to any broker. `sessions` suspects a stream after 3 s.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Decides which heartbeats one broker receives (ADR 0019).
+pub(super) struct HeartbeatPace {
+    /// Until when a Raft group on that broker may depend on heartbeats.
+    needed_until: Instant,
+    due_at: Instant,
+    synced_group_commit: u64,
+}
+
+impl HeartbeatPace {
+    pub(super) fn new(now: Instant) -> HeartbeatPace {
+        HeartbeatPace {
+            needed_until: now,
+            due_at: now,
+            synced_group_commit: 0,
+        }
+    }
+
+    pub(super) fn need_until(&mut self, until: Instant) {
+        self.needed_until = until;
+    }
+
+    /// Whether to send the heartbeat of the interval that starts `now`. A new journal position is
+    /// always sent, because peers use it to detect a rollback.
+    pub(super) fn should_send(
+        &mut self,
+        now: Instant,
+        interval: Duration,
+        synced_group_commit: u64,
+    ) -> bool {
+        let sends = now <= self.needed_until
+            || now + interval > self.due_at
+            || synced_group_commit != self.synced_group_commit;
+        if sends {
+            (self.due_at, self.synced_group_commit) = (now + IDLE_INTERVAL, synced_group_commit);
+        }
+        sends
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_unneeded_heartbeats_are_skipped() {
+        let (start, interval) = (Instant::now(), Duration::from_millis(100));
+        let mut pace = HeartbeatPace::new(start);
+        pace.need_until(start + 3 * interval);
+        let sent: Vec<u32> = (0..50)
+            .filter(|n| pace.should_send(start + *n * interval, interval, u64::from(*n >= 26)))
+            .collect();
+        assert_eq!(sent, [0, 1, 2, 3, 23, 26, 46]);
+    }
 
     #[test]
     fn a_shard_is_alive_while_its_heartbeat_is_recent() {

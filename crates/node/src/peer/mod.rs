@@ -47,7 +47,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
@@ -363,16 +363,18 @@ impl Peers {
     }
 
     /// Periodically sends shard heartbeats on the priority connections, skipping brokers known to
-    /// be down.
+    /// be down. A broker gets every heartbeat for `quiescence` after a Raft message was sent to it,
+    /// which must be the longest time that a group stays quiescent without one.
     pub(crate) async fn send_heartbeats(
         self,
         interval: Duration,
+        quiescence: Duration,
         synced_group_commit: impl Fn() -> u64,
     ) {
         let mut ticker = tokio::time::interval(interval);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticker.tick().await;
+            let now = ticker.tick().await.into_std();
             // Shards have their own timers, so a heartbeat may just miss an interval.
             let mut alive = self.shared.shard_liveness.within(interval * 3 / 2);
             alive.synced_group_commit = synced_group_commit();
@@ -380,7 +382,13 @@ impl Peers {
                 continue;
             }
             for link in self.shared.links.load().values() {
-                link.priority_lane().offer_shard_heartbeats(alive);
+                let (lane, mut pace) = (link.priority_lane(), link.pace.lock());
+                if lane.take_activity() {
+                    pace.need_until(Instant::now() + quiescence);
+                }
+                if pace.should_send(now, interval, alive.synced_group_commit) {
+                    lane.offer_shard_heartbeats(alive);
+                }
             }
         }
     }

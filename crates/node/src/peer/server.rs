@@ -21,8 +21,8 @@ use super::convert::{self, malformed};
 use super::hello::{Hello, LaneId, NO_CLUSTER_YET};
 use super::lengths::WithCheckedLengths;
 use super::limits::{
-    BULK_KEEPALIVE, BULK_KEEPALIVE_TIMEOUT, CALL_BYTES_MAX, CONNECTION_STREAMS_MAX,
-    CONNECTION_WINDOW_BYTES, FRAME_BYTES, HANDSHAKES_MAX, HEADER_BYTES_MAX, HELLO_TIMEOUT,
+    BULK_KEEPALIVE_TIMEOUT, CALL_BYTES_MAX, CONNECTION_STREAMS_MAX, CONNECTION_WINDOW_BYTES,
+    FRAME_BYTES, HANDSHAKES_MAX, HEADER_BYTES_MAX, HELLO_TIMEOUT, INCOMING_KEEPALIVE,
     MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES,
 };
 use super::sessions::{Session, Sessions};
@@ -58,7 +58,7 @@ pub(super) fn serve(
         .http2_max_header_list_size(HEADER_BYTES_MAX)
         // The listener cannot distinguish priority from bulk connections. The dialing broker
         // monitors both.
-        .http2_keepalive_interval(Some(BULK_KEEPALIVE))
+        .http2_keepalive_interval(Some(INCOMING_KEEPALIVE))
         .http2_keepalive_timeout(Some(BULK_KEEPALIVE_TIMEOUT))
         .add_service(WithCheckedLengths(
             PeerServiceServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
@@ -165,7 +165,9 @@ impl PeerService for Service {
             session,
             responses,
         };
-        tokio::spawn(receiver.run(inbound));
+        tokio::spawn(timberline_storage::wakeups::combine_per_poll(
+            receiver.run(inbound),
+        ));
         Ok(Response::new(ReceiverStream::new(out)))
     }
 }

@@ -16,9 +16,7 @@ use uuid::Uuid;
 
 use super::hello::{Hello, LaneId};
 
-/// A broker that sent a message this recently is running. Brokers that share partitions send
-/// several per second.
-const ACTIVE_WITHIN: Duration = Duration::from_secs(1);
+/// A running broker sends a heartbeat at least every 2 s.
 /// Streams idle for this long may be dead, although their connections time out only after a minute.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 
@@ -94,7 +92,7 @@ impl Sessions {
                 let received_at = *incarnation.last_received.lock();
                 incarnation.directory.as_bytes() == &*requester.directory_id
                     && incarnation.boot_id != requester.boot_id
-                    && received_at.is_some_and(|received_at| received_at.elapsed() < ACTIVE_WITHIN)
+                    && received_at.is_some_and(|received_at| received_at.elapsed() < IDLE_AFTER)
             })
     }
 

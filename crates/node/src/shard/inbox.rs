@@ -5,11 +5,12 @@
 //! writes](super::large).
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 use timberline_proto::error::{ApiError, Reason};
-use timberline_storage::ReplicaId;
+use timberline_storage::{ReplicaId, wakeups};
 use tokio::sync::Notify;
 
 use super::Work;
@@ -28,6 +29,8 @@ const PEER_BYTES_PAUSE_THRESHOLD: usize = 16 << 20;
 const PEER_BYTES_MAX: usize = 64 << 20;
 /// Maximum queued peer heartbeats, about 100 MiB. Further ones are dropped and resent after 100 ms.
 const HEARTBEATS_MAX: usize = 1 << 20;
+/// A shard is woken for this many items even if their sender is still adding more.
+const COMBINED_ITEMS_MAX: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Inbox {
@@ -135,7 +138,7 @@ impl Burst {
 impl Inbox {
     /// Queues work, or returns it if the inbox is full or stopped. Only client work counts against
     /// the limit.
-    pub(super) fn push(&self, work: Work) -> Result<(), Box<RejectedWork>> {
+    pub(super) fn push(self: &Arc<Self>, work: Work) -> Result<(), Box<RejectedWork>> {
         let mut state = self.state.lock();
         if state.stopped {
             return Err(Box::new(RejectedWork {
@@ -172,7 +175,12 @@ impl Inbox {
         state.peer_bytes += bytes.unwrap_or(0);
         state.burst.heartbeats += heartbeats;
         state.add(work);
-        self.wake(state);
+        if state.sleeping && state.large.is_empty() && state.len() < COMBINED_ITEMS_MAX {
+            drop(state);
+            wakeups::wake(Arc::clone(self).into());
+        } else {
+            self.notify(state);
+        }
         Ok(())
     }
 
@@ -183,7 +191,7 @@ impl Inbox {
             *known = index.max(*known);
         }
         if !state.burst.durable.is_empty() {
-            self.wake(state);
+            self.notify(state);
         }
     }
 
@@ -199,7 +207,7 @@ impl Inbox {
     pub(super) fn notify_capacity(&self) {
         let mut state = self.state.lock();
         state.burst.has_capacity = true;
-        self.wake(state);
+        self.notify(state);
     }
 
     /// Waits until the backlog of peer entries is small. This applies backpressure to their
@@ -219,7 +227,7 @@ impl Inbox {
     pub(super) fn poison(&self, reason: &str) {
         let mut state = self.state.lock();
         state.burst.poisoned = Some(reason.to_owned());
-        self.wake(state);
+        self.notify(state);
     }
 
     /// Queues `last` and rejects all later work.
@@ -228,7 +236,7 @@ impl Inbox {
         if !state.stopped {
             state.stopped = true;
             state.add(last);
-            self.wake(state);
+            self.notify(state);
         }
     }
 
@@ -237,7 +245,7 @@ impl Inbox {
         state.stopped = true;
         state.release_large(usize::MAX);
         state.burst.stop = true;
-        self.wake(state);
+        self.notify(state);
     }
 
     /// Bytes of entries from peers that are queued or being processed.
@@ -250,7 +258,7 @@ impl Inbox {
         self.state.lock().len()
     }
 
-    fn wake(&self, mut state: parking_lot::MutexGuard<'_, Queue>) {
+    fn notify(&self, mut state: parking_lot::MutexGuard<'_, Queue>) {
         if std::mem::take(&mut state.sleeping) {
             drop(state);
             self.filled.notify_one();
@@ -276,6 +284,12 @@ impl Inbox {
         std::mem::swap(&mut state.burst, empty);
         state.taken_bytes = empty.peer_bytes();
         state.peer_bytes -= state.taken_bytes;
+    }
+}
+
+impl std::task::Wake for Inbox {
+    fn wake(self: Arc<Self>) {
+        self.notify(self.state.lock());
     }
 }
 

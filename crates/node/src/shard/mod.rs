@@ -203,7 +203,7 @@ impl Shards {
         }))
     }
 
-    fn inbox(&self, replica: ReplicaId) -> &Inbox {
+    fn inbox(&self, replica: ReplicaId) -> &Arc<Inbox> {
         &self.inboxes[self.shard_index(replica)]
     }
 

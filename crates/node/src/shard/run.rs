@@ -1,11 +1,12 @@
 //! A shard's event loop.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use timberline_replica::{Now, Rejection, Replicas, Settings};
-use timberline_storage::ReplicaId;
+use timberline_replica::{Now, Rejection, Replicas, Settings, TICK};
 use timberline_storage::free_memory::{self, RELEASE_INTERVAL};
+use timberline_storage::{ReplicaId, wakeups};
 
 use super::context::{Hosted, ShardContext, Waiter};
 use super::inbox::Burst;
@@ -18,6 +19,10 @@ const REUSED_BURST_MAX: usize = 4096;
 pub(super) struct Shard {
     replicas: Replicas<ShardContext>,
     context: ShardContext,
+    /// When each broker last sent a Raft message to this shard.
+    last_messages: BTreeMap<i32, Instant>,
+    /// The longest time that a group stays quiescent without a Raft message.
+    quiescence_expiry: Duration,
 }
 
 impl Shard {
@@ -29,6 +34,8 @@ impl Shard {
             ms: context.clock.now_ms(),
         };
         Shard {
+            last_messages: BTreeMap::new(),
+            quiescence_expiry: TICK * settings.timing.quiescence_expiry_ticks as u32,
             replicas: Replicas::new(settings, now),
             context,
         }
@@ -54,22 +61,22 @@ impl Shard {
                 self.replicas.touch(replica);
             }
             for (broker, received) in std::mem::take(&mut burst.alive) {
+                // A broker that shares no group sends heartbeats rarely. Each one would time out and
+                // cause a search of all replicas.
+                let last = self.last_messages.get(&broker);
+                if last.is_none_or(|last| at - *last > self.quiescence_expiry) {
+                    continue;
+                }
                 for (heartbeats, at) in received {
                     let alive: Vec<usize> = heartbeats.alive().collect();
                     self.replicas
                         .receive_shard_heartbeats(broker, heartbeats.shards(), alive, at);
                 }
             }
-            for work in burst.work.drain(..) {
-                self.perform(work);
-            }
+            // The flusher starts after the last append, so that one sync covers them all.
+            wakeups::combine(|| self.process(&mut burst.work, at));
             burst.heartbeats = 0;
             burst.has_capacity = false;
-            // Tick only after processing the inbox, which may have held a heartbeat.
-            self.replicas.tick(Instant::now(), &mut self.context);
-            while let Some(replica) = self.replicas.next_scheduled() {
-                self.replicas.run_iteration(replica, &mut self.context);
-            }
             if let Some(cause) = burst.poisoned.take() {
                 self.replicas.step_down(&cause, &mut self.context);
             }
@@ -84,6 +91,20 @@ impl Shard {
             if burst.work.capacity() > REUSED_BURST_MAX {
                 burst.work = Vec::new();
             }
+        }
+    }
+
+    fn process(&mut self, work: &mut Vec<Work>, now: Instant) {
+        for work in work.drain(..) {
+            if let Work::Messages { from, .. } | Work::Heartbeats { from, .. } = &work {
+                self.last_messages.insert(*from, now);
+            }
+            self.perform(work);
+        }
+        // Tick only after processing the inbox, which may have held a heartbeat.
+        self.replicas.tick(Instant::now(), &mut self.context);
+        while let Some(replica) = self.replicas.next_scheduled() {
+            self.replicas.run_iteration(replica, &mut self.context);
         }
     }
 

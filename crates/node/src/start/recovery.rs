@@ -132,10 +132,11 @@ pub(super) async fn run(
     tasks.push(tokio::spawn(Arc::clone(&node.topology).run_gossip()));
     if let Some(peers) = node.topology.peers() {
         let interval = TICK * timing(&node.config).heartbeat_ticks as u32;
+        let quiescence = TICK * timing(&node.config).quiescence_expiry_ticks as u32;
         let store = node.replicas.store.clone();
         let beating = peers
             .clone()
-            .send_heartbeats(interval, move || store.synced_group_commit());
+            .send_heartbeats(interval, quiescence, move || store.synced_group_commit());
         tasks.push(tokio::spawn(beating));
     }
     tasks.push(tokio::spawn(Arc::clone(&node.controller).keep_current()));

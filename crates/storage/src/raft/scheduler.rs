@@ -73,9 +73,9 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    pub(crate) fn mark_dirty(&self, log: &Arc<RaftLog>) {
+    pub(crate) fn mark_dirty(self: &Arc<Self>, log: &Arc<RaftLog>) {
         self.queue.lock().dirty.push_back(log.clone());
-        self.wake.notify_one();
+        crate::wakeups::wake(Arc::clone(self).into());
     }
 
     /// Queues a callback for the flusher's next iteration. The callback is dropped during shutdown.
@@ -94,6 +94,13 @@ impl Scheduler {
     pub(crate) fn read_age(&self, segment: &Arc<Segment>) {
         self.queue.lock().ages.push_back(Arc::clone(segment));
         self.wake_maintenance.notify_one();
+    }
+}
+
+/// Wakes the flusher.
+impl std::task::Wake for Scheduler {
+    fn wake(self: Arc<Self>) {
+        self.wake.notify_one();
     }
 }
 
