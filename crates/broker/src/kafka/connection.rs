@@ -1,18 +1,22 @@
 //! A client connection: reads requests and writes responses in the same order.
 //!
 //! Produce requests are pipelined: batches are submitted while earlier ones await commit. Other
-//! requests start after the preceding responses are sent, except that consecutive offset commits
+//! requests start after the preceding ones complete, except that consecutive offset commits
 //! start together. Reading and writing share one task. An idle connection holds a 1 KiB buffer.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
+use std::task::Poll;
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
+use futures::FutureExt;
 use timberline_kafka::Head;
-use timberline_node::{Caller, Connection, Flow, LogLimiter, Session};
+use timberline_kafka::messages::produce;
+use timberline_node::{Caller, Connection, Flow, LogLimiter, Session, wakeups};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
@@ -29,8 +33,8 @@ const PENDING_MAX: usize = 64;
 const READ_AHEAD_BYTES: usize = 1024;
 /// Requests larger than this count against the shared memory budget for receiving requests.
 const SMALL_REQUEST_BYTES: usize = 64 << 10;
-/// Upper bound on the buffer allocated before a request's body arrives.
-const INITIAL_BUFFER_BYTES: usize = 1 << 20;
+/// Responses of this total size are sent without checking for further ones.
+const COMBINED_BYTES_MAX: usize = 4 << 10;
 
 /// A large request's share of the receive budget.
 type ReceivePermit = Option<OwnedSemaphorePermit>;
@@ -87,10 +91,11 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
     let both = async {
         tokio::select! {
             why = reading => tracing::debug!(%peer, why, "connection closed"),
-            () = write(pending, output) => {}
+            _ = write(pending, output) => {}
         }
     };
-    client.busy.measure(both).await;
+    let both = pin!(both);
+    wakeups::combine_per_poll(client.busy.measure(both)).await;
 }
 
 /// Reads requests until the connection ends.
@@ -131,6 +136,11 @@ async fn read(
             }
             continue;
         }
+        // Other requests may leave slices in a group's state, which would pin the pooled buffer.
+        let frame = match permit.is_some() && !frame.starts_with(&produce::API.key.to_be_bytes()) {
+            true => Bytes::copy_from_slice(&frame),
+            false => frame,
+        };
         let (head, message) = Head::read(frame, calls::api_by_key).map_err(|error| {
             tracing::debug!(%error, "invalid request header");
             "invalid request header"
@@ -162,6 +172,14 @@ struct ResponseQueue {
 }
 
 impl ResponseQueue {
+    /// Completes the next request.
+    async fn next_outcome(&mut self) -> Outcome {
+        match self.next().await {
+            Some((response, _permit)) => response.await,
+            None => Outcome::Close,
+        }
+    }
+
     /// Returns the next response to await. An offset commit also starts the commits directly after
     /// it.
     async fn next(&mut self) -> Option<(ResponseFuture, ReceivePermit)> {
@@ -189,38 +207,45 @@ impl ResponseQueue {
 async fn write(
     pending: mpsc::Receiver<(Pending, ReceivePermit)>,
     mut output: WriteHalf<Connection>,
-) {
+) -> io::Result<()> {
     let begun = VecDeque::new();
     let mut queue = ResponseQueue { pending, begun };
-    while let Some((response, permit)) = queue.next().await {
-        let pieces = match response.await {
-            Outcome::Send(pieces) => pieces,
+    let mut unsent = ResponseBuffers::default();
+    loop {
+        let mut next = pin!(queue.next_outcome());
+        // Responses that are already complete share one write.
+        let outcome = match futures::poll!(&mut next) {
+            Poll::Ready(outcome) => outcome,
+            // The request keeps running, because it may hold a lock that others wait for.
+            Poll::Pending => tokio::try_join!(unsent.send(&mut output), next.map(Ok))?.1,
+        };
+        match outcome {
+            Outcome::Send(pieces) => unsent.0.extend(pieces),
             Outcome::SendAndClose(pieces) => {
-                let _ = output
-                    .write_all_buf(&mut ResponseBuffers(pieces.into()))
-                    .await;
-                let _ = output.shutdown().await;
-                return;
+                unsent.0.extend(pieces);
+                unsent.send(&mut output).await?;
+                return output.shutdown().await;
             }
-            Outcome::NoResponse => continue,
-            Outcome::Close => return,
-        };
-        drop(permit);
-        let sent = async {
-            output
-                .write_all_buf(&mut ResponseBuffers(pieces.into()))
-                .await?;
-            // TLS may have buffered data.
-            output.flush().await
-        };
-        if sent.await.is_err() {
-            return;
+            Outcome::NoResponse => {}
+            Outcome::Close => return unsent.send(&mut output).await,
+        }
+        if unsent.remaining() >= COMBINED_BYTES_MAX {
+            unsent.send(&mut output).await?;
         }
     }
 }
 
-/// A response's buffers, for a vectored write.
+/// The buffers of responses, for a vectored write.
+#[derive(Default)]
 struct ResponseBuffers(VecDeque<Bytes>);
+
+impl ResponseBuffers {
+    async fn send(&mut self, output: &mut WriteHalf<Connection>) -> io::Result<()> {
+        output.write_all_buf(&mut std::mem::take(self)).await?;
+        // TLS may have buffered data.
+        output.flush().await
+    }
+}
 
 impl Buf for ResponseBuffers {
     fn remaining(&self) -> usize {
@@ -296,15 +321,21 @@ impl Frames {
         if is_short || length > self.largest {
             return Err(other_protocol(first));
         }
-        let permit = match length > SMALL_REQUEST_BYTES {
-            // A request larger than the whole budget reserves all of it.
-            true => {
-                let bytes = length.min(self.server.receive_max);
-                Some(reserve(Arc::clone(&self.server.receive_budget), bytes).await?)
-            }
-            false => None,
-        };
-        let mut frame = BytesMut::with_capacity(length.min(INITIAL_BUFFER_BYTES));
+        if length <= SMALL_REQUEST_BYTES {
+            let mut frame = Vec::with_capacity(length);
+            self.read_body(&mut frame, length).await?;
+            return Ok((frame.into(), None));
+        }
+        // A request larger than the whole budget reserves all of it.
+        let bytes = length.next_power_of_two().min(self.server.receive_max);
+        let permit = reserve(Arc::clone(&self.server.receive_budget), bytes).await?;
+        let mut frame = self.server.buffers.take(length);
+        self.read_body(&mut frame.bytes, length).await?;
+        Ok((Bytes::from_owner(frame), Some(permit)))
+    }
+
+    /// Reads the `length` bytes after the length prefix into a buffer with room for them.
+    async fn read_body(&mut self, frame: &mut Vec<u8>, length: usize) -> Result<(), End> {
         let available = (self.buffered - LENGTH_PREFIX_BYTES).min(length);
         frame.extend_from_slice(
             &self.read_ahead[LENGTH_PREFIX_BYTES..LENGTH_PREFIX_BYTES + available],
@@ -315,10 +346,9 @@ impl Frames {
         while frame.len() < length {
             let missing = length - frame.len();
             let mut rest = (&mut self.input).take(missing as u64);
-            frame.reserve(missing.min(frame.len().max(SMALL_REQUEST_BYTES)));
-            bytes_read(timeout(self.stall_timeout, rest.read_buf(&mut frame)).await)?;
+            bytes_read(timeout(self.stall_timeout, rest.read_buf(frame)).await)?;
         }
-        Ok((frame.freeze(), permit))
+        Ok(())
     }
 }
 

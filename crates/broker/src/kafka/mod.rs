@@ -4,7 +4,7 @@
 //!  connection ── frames in order ──► calls ──► produce, fetch, cluster, groups, admin ──► Session
 //! ```
 //!
-//! - `connection`: framing and response ordering. `response`: request outcomes.
+//! - `connection`: framing and response ordering. `buffers`: their memory. `response`: outcomes.
 //! - `calls`: the table of supported APIs. `error`: Kafka error codes.
 //! - `produce`, `fetch`: zero-copy record transfer. `offsets`: offset lookups.
 //! - `joining`: adds partitions to transactions. `cluster`: metadata.
@@ -16,6 +16,7 @@
 //! received.
 
 mod admin;
+mod buffers;
 mod calls;
 mod cluster;
 mod connection;
@@ -144,6 +145,7 @@ struct Server {
     /// Remaining memory budget for large requests, out of `receive_max` bytes.
     receive_budget: Arc<Semaphore>,
     receive_max: usize,
+    buffers: Arc<buffers::BufferPool>,
     members: groups::consumer::Members,
     /// When an unsupported request was last logged.
     unsupported_logged_at: parking_lot::Mutex<Option<Instant>>,
@@ -164,6 +166,7 @@ pub(crate) fn serve(
         node: Arc::clone(node),
         receive_budget: Arc::new(Semaphore::new(receive_max)),
         receive_max,
+        buffers: buffers::BufferPool::start(receive_max / 2),
         members: groups::consumer::Members::default(),
         unsupported_logged_at: parking_lot::Mutex::default(),
     });
