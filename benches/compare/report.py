@@ -1,0 +1,48 @@
+"""Formats the results as Markdown tables and as a chart."""
+
+from html import escape
+from statistics import median
+
+# The samples of each measure, workload and system.
+Results = dict[str, dict[str, dict[str, list[float]]]]
+
+THROUGHPUT = "Throughput, MB/s"
+COLORS = {"Timberline": "#1b7f5c", "Kafka, not synced": "#6b7280", "Kafka, synced": "#c3c8d0"}
+
+
+def number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
+
+
+def cell(samples: list[float]) -> str:
+    return f"{number(median(samples))} ({number(min(samples))}–{number(max(samples))})" if samples else ""
+
+
+def tables(results: Results, systems: list[str]) -> str:
+    lines = []
+    for measure, workloads in results.items():
+        lines += [f"| {measure} | {' | '.join(systems)} |", "|---" * (len(systems) + 1) + "|"]
+        lines += [f"| {name} | {' | '.join(cell(row.get(system, [])) for system in systems)} |" for name, row in workloads.items()]
+        lines.append("")
+    return "\n".join(lines)
+
+
+def chart(results: Results) -> str:
+    """Draws the median throughput of one broker as SVG."""
+    rows = {name: row for name, row in results[THROUGHPUT].items() if row.keys() >= COLORS.keys() and "brokers" not in name}
+    scale = 500 / max((median(row[system]) for row in rows.values() for system in COLORS), default=1)
+    parts = ['<rect width="100%" height="100%" fill="white"/>', '<text x="12" y="24" font-weight="bold">One broker, MB/s</text>']
+    for index, (system, color) in enumerate(COLORS.items()):
+        x = 170 + 170 * index
+        parts.append(f'<rect x="{x}" y="13" width="12" height="12" fill="{color}"/><text x="{x + 18}" y="24">{system}</text>')
+    y = 42
+    for name, row in rows.items():
+        parts.append(f'<text x="160" y="{y + 24}" text-anchor="end">{escape(name)}</text>')
+        for system, color in COLORS.items():
+            value = median(row[system])
+            parts.append(f'<rect x="170" y="{y}" width="{value * scale:.0f}" height="12" fill="{color}"/>')
+            parts.append(f'<text x="{175 + value * scale:.0f}" y="{y + 10}" font-size="11">{number(value)}</text>')
+            y += 13
+        y += 11
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" width="720" height="{y}" font-family="sans-serif" font-size="13">'
+    return "\n".join([head, *parts, "</svg>\n"])
