@@ -97,7 +97,7 @@ mod tests {
         assert!(std::panic::catch_unwind(panics).is_err());
         assert_eq!(take(), 1);
 
-        wake(waker);
+        wake(waker.clone());
         assert_eq!(take(), 1);
     }
 }

@@ -87,7 +87,7 @@ fn work(item: Item, number: usize) -> Work {
 
 #[derive(Default)]
 struct Filled {
-    inbox: Inbox,
+    inbox: Arc<Inbox>,
     items: Vec<Item>,
 }
 
