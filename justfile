@@ -54,6 +54,10 @@ strikes:
     cargo run --release --bin timberline -- drill damage --times 300 --size 1GiB
     cargo run --release --bin timberline -- drill damage --times 100 --brokers 1
 
+# Kills one rack at a time in a cluster of 30 brokers.
+thirty:
+    cargo run --release --bin timberline -- drill rack-loss --times 3 --brokers 30 --racks a,b,c --partitions 60 --rate 1000
+
 # Runs the soak test, which checks for leaks over a simulated year of use (about an hour).
 soak DAYS="365":
     cargo run --release --bin timberline -- drill soak --days {{DAYS}}

@@ -39,7 +39,7 @@ pub(super) const REJECTION_GRACE: Duration = Duration::from_secs(5);
 /// Timeout for the seeds to report their cluster ID at startup.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// A duplicate of this broker counts as running if the seeds report it for this long. The seeds
-/// stop reporting a stopped broker within a second.
+/// stop reporting a stopped broker within three seconds.
 const DUPLICATE_GRACE: Duration = Duration::from_secs(5);
 /// Number of voters in the metadata group.
 const VOTERS: usize = 3;
