@@ -13,6 +13,8 @@ mod identity;
 mod manifest;
 mod merge;
 mod run;
+#[cfg(feature = "s3")]
+mod s3;
 mod store;
 
 pub(crate) use chain::{SnapshotChain, newest_files};

@@ -40,7 +40,8 @@ impl SnapshotStore {
     /// feature `hdfs`.
     ///
     /// S3 is configured by the `AWS_…` variables that `object_store` reads, HDFS by the files in
-    /// `HADOOP_CONF_DIR`.
+    /// `HADOOP_CONF_DIR`. Without keys, S3 credentials come from the instance metadata service,
+    /// unless `AWS_EC2_METADATA_DISABLED` is `true`.
     ///
     /// # Errors
     /// [`Error::InvalidOption`] for another scheme, a missing feature, or a directory that cannot
@@ -84,14 +85,7 @@ fn remote(scheme: &str, authority: &str) -> Result<Arc<dyn ObjectStore>, BoxErro
     match scheme {
         _ if authority.is_empty() => Err("the bucket or host is missing".into()),
         #[cfg(feature = "s3")]
-        "s3" => {
-            // The HTTP client uses the process-wide crypto provider. Keep one that the application
-            // has installed.
-            #[allow(deprecated, reason = "ring, as in timberline-tls")]
-            let _ = rustls::crypto::ring::default_provider().install_default();
-            let builder = object_store::aws::AmazonS3Builder::from_env();
-            Ok(Arc::new(builder.with_bucket_name(authority).build()?))
-        }
+        "s3" => Ok(Arc::new(super::s3::open(authority)?)),
         #[cfg(feature = "hdfs")]
         "hdfs" => {
             let builder = hdfs_native_object_store::HdfsObjectStoreBuilder::new();
