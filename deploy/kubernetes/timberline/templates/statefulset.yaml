@@ -111,7 +111,7 @@ spec:
             - {name: TIMBERLINE_LOGGING__FORMAT, value: json}
             - {name: TIMBERLINE_SHUTDOWN__DRAIN_TIMEOUT, value: {{ .Values.drainTimeout | quote }}}
             {{- range $key, $value := .Values.config }}
-            - {name: TIMBERLINE_{{ $key | replace "." "__" | upper }}, value: {{ $value | toString | quote }}}
+            - {name: TIMBERLINE_{{ $key | replace "." "__" | upper }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
             {{- end }}
           ports:
             - {name: grpc, containerPort: 7071}
