@@ -17,6 +17,8 @@ contents:
   - {src: reference.toml, dst: /usr/share/doc/timberline/timberline.toml, file_info: {mode: 0644}}
   - {src: docs/*.md, dst: /usr/share/doc/timberline/, file_info: {mode: 0644}}
   - {src: docs/runbook/*.md, dst: /usr/share/doc/timberline/runbook/, file_info: {mode: 0644}}
+  - {src: docs/adr/*.md, dst: /usr/share/doc/timberline/adr/, file_info: {mode: 0644}}
+  - {src: docs/img/*, dst: /usr/share/doc/timberline/img/, file_info: {mode: 0644}}
   - {src: LICENSE, dst: /usr/share/doc/timberline/copyright, file_info: {mode: 0644}}
   - {src: man/*.1.gz, dst: /usr/share/man/man1/, file_info: {mode: 0644}}
   - {src: timberline.bash, dst: /usr/share/bash-completion/completions/timberline, file_info: {mode: 0644}}
@@ -33,4 +35,4 @@ overrides:
   deb:
     depends: [passwd]
   rpm:
-    depends: [shadow-utils]
+    depends: [/usr/sbin/groupadd, /usr/sbin/useradd] # Their package is shadow-utils on Fedora, but shadow on SUSE.

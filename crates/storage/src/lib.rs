@@ -93,4 +93,5 @@ pub use error::{Error, Result};
 pub use ids::{FileId, ReplicaId, ReplicaSpec};
 pub use options::{Identify, JOURNAL_BYTES_MIN, LogConfig, StoreOptions};
 pub use store::{Opened, Store, StoreStats};
+pub use system::resolver::use_builtin_resolver;
 pub use verify::{VerifiedDamage, VerifiedLog, VerifyReport, verify_directory};
