@@ -18,6 +18,9 @@ COPY --from=build --chown=65532:65532 /image/data /data
 COPY --from=build --chown=65532:65532 /image/data /certificates
 USER 65532:65532
 ENV TIMBERLINE_STORAGE__DATA_DIR=/data
+ENV TIMBERLINE_KAFKA_ENVIRONMENT=true
+# For `server --ephemeral`: there is no /tmp.
+ENV TMPDIR=/data
 VOLUME /data
 EXPOSE 7071 7072 7073 9092
 HEALTHCHECK --interval=5s --timeout=3s --start-period=60s CMD ["/timberline", "probe", "readyz"]

@@ -157,7 +157,7 @@ impl Broker {
         http_slot.store(Some(Arc::clone(&node)));
         lifecycle.enter(Phase::Serving);
         health.update().await;
-        tracing::info!(%grpc_addr, %http_addr, ?kafka_addr, took = ?started_at.elapsed(), "serving");
+        tracing::info!(%grpc_addr, %http_addr, kafka_addr = kafka_addr.map(tracing::field::display), took = ?started_at.elapsed(), "serving");
         let mut tasks = vec![
             tokio::spawn(health.clone().update_periodically()),
             tokio::spawn(canary::run(Arc::clone(&node), tls.clone())),

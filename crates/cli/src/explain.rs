@@ -16,6 +16,7 @@ use crate::runbook;
 Examples:
   timberline explain OUT_OF_ORDER_SEQUENCE
   timberline explain storage.journal_bytes
+  timberline explain advertised.listeners       the equivalent of a Kafka broker setting
   timberline explain TimberlineLeaderless       what to do about the alert
   timberline explain                            list all names")]
 pub(crate) struct ExplainArgs {
@@ -76,6 +77,7 @@ fn explain(name: &str) -> Option<String> {
     }
     config::explain(name)
         .or_else(|| topic_key(name))
+        .or_else(|| crate::kafka_settings::explain(name))
         .or_else(|| runbook::page(name).map(str::to_owned))
 }
 

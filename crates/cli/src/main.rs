@@ -30,6 +30,7 @@ mod failure;
 mod generate;
 mod group;
 mod json;
+mod kafka_settings;
 mod mirror;
 mod output;
 mod partition;
@@ -58,6 +59,9 @@ use clap::CommandFactory;
 use failure::Failure;
 
 fn main() -> ExitCode {
+    if cfg!(target_feature = "crt-static") {
+        timberline_storage::use_builtin_resolver();
+    }
     clap_complete::CompleteEnv::with_factory(cli::Cli::command)
         .var(complete::VARIABLE)
         .complete();

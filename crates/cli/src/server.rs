@@ -1,5 +1,10 @@
 //! `timberline server`.
 
+mod ephemeral;
+mod kafka_environment;
+mod scratch;
+mod supervisor;
+
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,6 +17,7 @@ use timberline_broker::config::{
 use timberline_broker::{Broker, BrokerConfig, Error, RunningBroker};
 use timberline_storage::Error as StorageError;
 
+use self::scratch::Scratch;
 use crate::failure::{
     ADDRESS_IN_USE, ADDRESS_UNUSABLE, CONFIG_INVALID, DATA_DIR_DAMAGED, DATA_DIR_IN_USE,
     DATA_DIR_UNUSABLE, Failure,
@@ -36,12 +42,35 @@ const NO_THREADS: &str = "Raise the process limit (TasksMax=, ulimit -u, or the 
 #[command(after_help = "\
 Examples:
   timberline server
+  timberline server --ephemeral                  for a test; see docs/test-broker.md
   timberline server --data-dir /var/lib/timberline --config /etc/timberline.toml
   timberline server --grpc-listen 0.0.0.0:7071 --grpc-advertise broker1:7071 --set listen.insecure=true
   TIMBERLINE_LOG__RETENTION_TIME=1d timberline server --log-format json
 
 Probes and metrics: http://127.0.0.1:7073/livez, /readyz, /metrics. Configuration keys: `timberline explain`.")]
 pub(crate) struct ServerArgs {
+    /// Run a broker for a test, with free ports and a temporary directory. Prints its addresses as
+    /// one line of JSON, and deletes its data when it is stopped or its parent process exits.
+    #[arg(long, conflicts_with = "data_dir")]
+    ephemeral: bool,
+
+    /// Run 1 or 3 ephemeral brokers as child processes, and read the commands `kill ID` and
+    /// `restart ID` from standard input.
+    #[arg(long, value_name = "N", requires = "ephemeral", value_parser = parse_brokers, conflicts_with_all = [
+        "broker_id", "rack", "seeds", "grpc_listen", "grpc_advertise", "peer_listen", "peer_advertise",
+        "http_listen", "http_advertise", "kafka_listen", "kafka_advertise", "config", "data_dir",
+    ])]
+    brokers: Option<usize>,
+
+    /// Exit when this parent process does.
+    #[arg(long, hide = true)]
+    supervisor: Option<u32>,
+
+    /// Translate the KAFKA_* variables of Kafka's container images. On by default in Timberline's
+    /// image.
+    #[arg(long, env = "TIMBERLINE_KAFKA_ENVIRONMENT", value_parser = clap::builder::FalseyValueParser::new())]
+    kafka_environment: bool,
+
     /// Data directory [default: ./timberline-data].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -124,6 +153,13 @@ fn parse_rack(text: &str) -> Result<String, String> {
     }
 }
 
+fn parse_brokers(text: &str) -> Result<usize, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|count| matches!(count, 1 | 3))
+        .ok_or("expected 1 or 3")
+}
+
 fn parse_address(text: &str) -> Result<SocketAddr, String> {
     let text = match text.strip_prefix("localhost:") {
         Some(port) => format!("127.0.0.1:{port}"),
@@ -145,6 +181,10 @@ fn environment() -> Result<Vec<(String, String)>, Failure> {
                 let cause = format!("environment variable {name}: {value:?} is not UTF-8");
                 return Err(Failure::usage(cause).reason(CONFIG_INVALID));
             }
+            // A password must be noticed whatever its encoding.
+            Err(value) if name.starts_with("KAFKA_") => {
+                variables.push((name, value.to_string_lossy().into_owned()))
+            }
             Err(_) => {}
         }
     }
@@ -152,6 +192,116 @@ fn environment() -> Result<Vec<(String, String)>, Failure> {
 }
 
 pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
+    let parent = std::os::unix::process::parent_id();
+    let mut environment = environment()?;
+    let has_own_listener = args.config.is_some()
+        || args.ephemeral
+        || args.kafka_listen.is_some()
+        || args.set.iter().any(|(key, _)| key == "listen.kafka")
+        || environment
+            .iter()
+            .any(|(name, value)| name == "TIMBERLINE_LISTEN__KAFKA" && !value.is_empty());
+    let kafka = match args.kafka_environment {
+        true => kafka_environment::translate(&environment, !has_own_listener)
+            .map_err(|cause| Failure::usage(cause).reason(CONFIG_INVALID))?,
+        false => kafka_environment::Translation::default(),
+    };
+    // These go first, so that the user's own variables and flags override them.
+    let free_ports = ephemeral::LISTENERS.map(|key| (key, "127.0.0.1:0"));
+    let presets = ephemeral::SETTINGS
+        .into_iter()
+        .chain(free_ports)
+        .filter(|_| args.ephemeral);
+    let presets = presets.chain(
+        kafka
+            .settings
+            .iter()
+            .map(|(key, value)| (*key, value.as_str())),
+    );
+    let variable = |key: &str| format!("TIMBERLINE_{}", key.replace('.', "__").to_uppercase());
+    environment.splice(
+        ..0,
+        presets.map(|(key, value)| (variable(key), value.to_owned())),
+    );
+    let config = configure(args, &environment)?;
+    telemetry::start_logging(&config)?;
+    for (name, suggestion) in misspelt_variables(environment.iter().map(|(name, _)| name.clone())) {
+        tracing::warn!("the environment variable {name} has no effect; did you mean {suggestion}?");
+    }
+    let is_ignored = |name: &str| {
+        !args.kafka_environment && name.starts_with("KAFKA_") && name.ends_with("_LISTENERS")
+    };
+    if environment.iter().any(|(name, _)| is_ignored(name)) {
+        tracing::warn!("KAFKA_* variables have no effect without --kafka-environment");
+    }
+    let needs_kafka = !kafka.settings.is_empty();
+    if needs_kafka {
+        tracing::info!(settings = ?kafka.settings, "translated Kafka's variables");
+    }
+    kafka
+        .warnings
+        .iter()
+        .for_each(|warning| tracing::warn!("{warning}"));
+    let outcome = crate::runtime::run(match (args.ephemeral, args.supervisor) {
+        (true, _) => Box::pin(ephemeral::until_stopped(
+            parent,
+            serve_ephemeral(args, &environment, config),
+        )),
+        (false, Some(parent)) => Box::pin(ephemeral::until_stopped(parent, serve(config, true))),
+        (false, None) => Box::pin(serve(config, needs_kafka)),
+    });
+    telemetry::finish_logging();
+    outcome
+}
+
+async fn serve_ephemeral(
+    args: &ServerArgs,
+    environment: &[(String, String)],
+    mut config: BrokerConfig,
+) -> Result<(), Failure> {
+    let is_chosen = |key: &str| {
+        key == "storage.data_dir" || args.brokers.is_some() && supervisor::controls(key)
+    };
+    if let Some((key, _)) = args.set.iter().find(|(key, _)| is_chosen(key)) {
+        return Err(Failure::usage(format!(
+            "`{key}` cannot be set for ephemeral brokers"
+        )));
+    }
+    if args.brokers.is_none() && !config.cluster.seeds.0.is_empty() {
+        return Err(Failure::usage(
+            "an ephemeral broker deletes its replicas, so it cannot join `cluster.seeds`",
+        ));
+    }
+    let tmp = std::env::temp_dir();
+    let scratch = Scratch::create(&tmp).map_err(|error| {
+        Failure::failed(format!(
+            "creating a directory in {}: {error}",
+            tmp.display()
+        ))
+        .reason(DATA_DIR_UNUSABLE)
+        .next("Set TMPDIR to a writable directory.")
+    })?;
+    config.storage.data_dir = scratch.path.join("data");
+    let Some(count) = args.brokers else {
+        return ephemeral::serve(config).await;
+    };
+    // Child processes do not inherit Timberline's variables.
+    let inherited = environment.iter().filter_map(|(name, value)| {
+        let (section, key) = name.strip_prefix("TIMBERLINE_")?.split_once("__")?;
+        let key = format!("{section}.{key}").to_lowercase();
+        (!value.is_empty() && !is_chosen(&key)).then(|| (key, value.clone()))
+    });
+    let mut flags: Vec<String> = inherited
+        .chain(args.set.iter().cloned())
+        .map(|(key, value)| format!("--set={key}={value}"))
+        .collect();
+    flags.push(format!("--log-filter={}", config.logging.filter));
+    flags
+        .extend((config.logging.format == LogFormat::Json).then(|| "--log-format=json".to_owned()));
+    supervisor::run(count, flags, config).await
+}
+
+fn configure(args: &ServerArgs, environment: &[(String, String)]) -> Result<BrokerConfig, Failure> {
     let overrides = Overrides {
         data_dir: args.data_dir.clone(),
         broker_id: args.broker_id,
@@ -163,13 +313,15 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
         seeds: args.seeds.clone(),
         http_listen: args.http_listen,
         http_advertise: args.http_advertise.clone(),
-        kafka_listen: args.kafka_listen.clone(),
+        kafka_listen: args
+            .kafka_listen
+            .clone()
+            .map(|text| parse_address(&text).map_or(text, |address| address.to_string())),
         kafka_advertise: args.kafka_advertise.clone(),
         set: args.set.clone(),
     };
-    let environment = environment()?;
     let mut config =
-        load(args.config.as_deref(), environment.clone(), &overrides).map_err(config_failure)?;
+        load(args.config.as_deref(), environment.to_vec(), &overrides).map_err(config_failure)?;
     if let Some(filter) = args
         .log_filter
         .clone()
@@ -182,21 +334,15 @@ pub(crate) fn run(args: &ServerArgs) -> Result<(), Failure> {
         Some(LogFormatArg::Json) => config.logging.format = LogFormat::Json,
         None => {}
     }
-    telemetry::start_logging(&config)?;
-    for (name, suggestion) in misspelt_variables(environment.into_iter().map(|(name, _)| name)) {
-        tracing::warn!("the environment variable {name} has no effect; did you mean {suggestion}?");
-    }
-    let outcome = crate::runtime::run(Box::pin(serve(config)));
-    telemetry::finish_logging();
-    outcome
+    Ok(config)
 }
 
-async fn serve(config: BrokerConfig) -> Result<(), Failure> {
+async fn serve(config: BrokerConfig, needs_kafka: bool) -> Result<(), Failure> {
     let _held = crate::runtime::hold_blocking_thread();
     let mut signals = Signals::listen()?;
     ignore_sighup()?;
     let spans = Spans::start(&config)?;
-    while let Stopped::ForNewAddress = serve_once(&config, &mut signals).await? {}
+    while let Stopped::ForNewAddress = serve_once(&config, needs_kafka, &mut signals).await? {}
     spans.stop().await;
     tracing::info!("stopped");
     Ok(())
@@ -209,7 +355,11 @@ enum Stopped {
     ForNewAddress,
 }
 
-async fn serve_once(config: &BrokerConfig, signals: &mut Signals) -> Result<Stopped, Failure> {
+async fn serve_once(
+    config: &BrokerConfig,
+    needs_kafka: bool,
+    signals: &mut Signals,
+) -> Result<Stopped, Failure> {
     let broker = tokio::select! {
         started = Box::pin(Broker::start(config.clone())) => started.map_err(start_failure)?,
         name = signals.next() => {
@@ -217,6 +367,9 @@ async fn serve_once(config: &BrokerConfig, signals: &mut Signals) -> Result<Stop
             return Err(Failure::failed(format!("received {name} before the broker was ready")));
         }
     };
+    if needs_kafka {
+        require_kafka_listener(config, &broker)?;
+    }
     announce(config, &broker);
     tokio::select! {
         name = signals.next() => tracing::info!(signal = name, "stopping; a second signal exits immediately"),
@@ -237,6 +390,17 @@ async fn serve_once(config: &BrokerConfig, signals: &mut Signals) -> Result<Stop
             telemetry::finish_logging();
             std::process::exit(1)
         }
+    }
+}
+
+/// Fails if the broker started without its Kafka listener because the default port is in use.
+/// Clients would otherwise reach another broker.
+fn require_kafka_listener(config: &BrokerConfig, broker: &RunningBroker) -> Result<(), Failure> {
+    match (config.listen.kafka.0, broker.kafka_addr()) {
+        (Some(address), None) => {
+            Err(Failure::failed(format!("cannot listen on {address}")).reason(ADDRESS_IN_USE))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -276,7 +440,14 @@ fn announce(config: &BrokerConfig, broker: &RunningBroker) {
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
-fn config_failure(error: ConfigError) -> Failure {
+fn config_failure(mut error: ConfigError) -> Failure {
+    if let ConfigError::UnknownKey {
+        key, suggestion, ..
+    } = &mut error
+        && let Some(own) = crate::kafka_settings::key_for(key.trim_end_matches('.'))
+    {
+        *suggestion = Some(own.to_owned());
+    }
     Failure::usage(error.to_string()).reason(CONFIG_INVALID)
 }
 

@@ -84,7 +84,7 @@ pub(crate) fn ignore_sighup() -> Result<(), Failure> {
     Ok(())
 }
 
-fn listen(kind: SignalKind) -> Result<Signal, Failure> {
+pub(crate) fn listen(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::failed(format!("listening for signals: {error}")))
 }
 

@@ -75,7 +75,12 @@ impl ClusterOptions {
                 .collect::<Result<Vec<_>>>()?,
             None => BrokerAddresses::free_for(self.brokers)?,
         };
-        Ok(plan(&self.dir, &addresses, &self.racks, &self.flags))
+        Ok(self.plan_at(&addresses))
+    }
+
+    /// Like [`plan`](Self::plan), with one broker for each of these addresses.
+    pub fn plan_at(&self, addresses: &[BrokerAddresses]) -> Vec<BrokerSpec> {
+        plan(&self.dir, addresses, &self.racks, &self.flags)
     }
 }
 

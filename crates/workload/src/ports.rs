@@ -91,11 +91,17 @@ impl BrokerAddresses {
     /// # Errors
     /// [`Error::Invalid`] if a port would exceed 65535.
     pub fn from_base(base: u16, at: usize) -> Result<BrokerAddresses> {
+        if base == 0 {
+            return Err(Error::Invalid(
+                "the base port cannot be 0; for free ports, use `timberline server --ephemeral`"
+                    .to_owned(),
+            ));
+        }
         let first = u16::try_from(at)
             .ok()
             .and_then(|at| at.checked_mul(STEP))
             .and_then(|step| base.checked_add(step))
-            .filter(|first| *first > 0 && first.checked_add(3).is_some());
+            .filter(|first| first.checked_add(3).is_some());
         let Some(first) = first else {
             return Err(Error::Invalid(format!(
                 "with base port {base} the ports of broker {} are beyond 65535",

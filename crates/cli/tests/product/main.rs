@@ -21,6 +21,7 @@ mod debug;
 mod deploy;
 mod dev;
 mod drills;
+mod ephemeral;
 mod errors;
 mod gaps;
 mod group;
