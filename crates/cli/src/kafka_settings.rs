@@ -77,7 +77,13 @@ const UNNEEDED: &[(&[&str], &str)] = &[
         "Topics get three replicas by default, or one per broker in a smaller cluster.",
     ),
     (
-        &[".min.isr", "log.flush.", "replica.lag.", "unclean.leader."],
+        &[
+            ".min.isr",
+            "min.insync.replicas",
+            "log.flush.",
+            "replica.lag.",
+            "unclean.leader.",
+        ],
         "A record is acknowledged once a majority of its replicas has synced it.",
     ),
     (
