@@ -80,7 +80,7 @@ fn only_the_directory_of_a_killed_broker_is_deleted_by_the_next_one() {
     assert!(!exists(&of_killed) && exists(&of_running));
     for (child, how) in [(running, Signal::TERM), (next, Signal::HUP)] {
         signal(child.id(), how);
-        finish(child).ok();
+        assert_eq!(finish(child).code, 0);
     }
     assert!(is_empty(&tmp));
 }
@@ -117,7 +117,7 @@ fn records_survive_kill_and_restart_commands() {
     }
     assert_eq!(client(&ready, "consume t --until-end", ""), b"a\nb\n");
     signal(cluster.id(), Signal::TERM);
-    finish(cluster).ok();
+    assert_eq!(finish(cluster).code, 0);
 }
 
 #[test]
