@@ -157,6 +157,8 @@ fn modules(dir: &Path, module: &[String], all: &mut BTreeMap<ModulePath, Referen
         let below = [module, std::slice::from_ref(&name)].concat();
         if path.is_dir() {
             modules(&path, &below, all);
+            // A folder of generated code has no module file.
+            all.entry(below).or_default();
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let file = syn::parse_file(&std::fs::read_to_string(&path).unwrap()).unwrap();
             let mut names = References::default();
@@ -196,9 +198,7 @@ fn resolve(
     {
         (at, rest) = (below, &rest[1..]);
     }
-    let passed_on = rest
-        .first()
-        .and_then(|name| all.get(&at)?.reexports.get(name));
+    let passed_on = rest.first().and_then(|name| all[&at].reexports.get(name));
     match passed_on {
         Some(path) if depth > 0 && is_local(&path[0]) => resolve(all, &at, path, depth - 1),
         Some(path) if depth > 0 => {
