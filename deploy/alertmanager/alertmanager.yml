@@ -18,6 +18,10 @@ inhibit_rules:
   - source_matchers: ['alertname=~"TimberlineBrokerDown|TimberlineBrokerMissing"']
     target_matchers: ['alertname=~"TimberlineUnderReplicated|TimberlineRackNotSurvivable"']
     equal: [cluster]
+  # A broker cannot upload while the remote store is unavailable.
+  - source_matchers: ['alertname="TimberlineTierUnavailable"']
+    target_matchers: ['alertname="TimberlineTierUploadLag"']
+    equal: [cluster, instance]
   # Send only one lag alert per group.
   - source_matchers: ['alertname="TimberlineLagSeconds"']
     target_matchers: ['alertname="TimberlineLagGrowing"']

@@ -208,6 +208,62 @@ groups:
             {{ $value }} replicas are waiting for compaction. Their logs keep growing and tombstones are not removed.
           runbook_url: docs/runbook/CompactionStuck.md
 
+  # These series exist only if tier.url is set.
+  - name: timberline-tier
+    rules:
+      - alert: TimberlineTierUnavailable
+        expr: timberline_tier_available == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} cannot access the remote store'
+          description: >-
+            Health probes from {{ $labels.instance }} to the remote store have failed for two minutes. Consumers cannot read remote
+            records through this broker, and segments accumulate on local disks.
+          runbook_url: docs/runbook/TierUnavailable.md
+
+      - alert: TimberlineTierUploadLag
+        # The first condition detects stalled uploads, and the second detects uploads that are slower than producers. A single
+        # increase of the backlog, as when tiering is enabled for a large topic, satisfies the second for only 15 minutes.
+        expr: >-
+          timberline_tier_upload_lag_seconds > 600
+          or min_over_time(timberline_tier_upload_lag_bytes[15m])
+          - min_over_time(timberline_tier_upload_lag_bytes[15m] offset 15m) > 1000000000
+        for: 20m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Uploads from {{ $labels.instance }} are stalled or too slow'
+          description: >-
+            A partition led by {{ $labels.instance }} has made no upload progress for 30 minutes, or the broker's upload backlog
+            keeps growing. Segments stay on local disks until they are uploaded.
+          runbook_url: docs/runbook/TierUploadLag.md
+
+      - alert: TimberlineTierDamaged
+        expr: timberline_tier_damaged_partitions > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $value }} partitions have missing or corrupt remote objects'
+          description: >-
+            {{ $value }} partitions led by {{ $labels.instance }} have had missing or corrupt objects in the remote store for five
+            minutes. Consumers stop at the affected offsets.
+          runbook_url: docs/runbook/TierDamaged.md
+
+      - alert: TimberlineTierConflict
+        expr: timberline_tier_conflict > 0
+        for: 0s
+        labels:
+          severity: critical
+        annotations:
+          summary: 'A copy of the cluster is using the same remote store'
+          description: >-
+            Another broker with the same cluster ID and broker ID as {{ $labels.instance }} is writing to the same tier.url.
+            Deletion of remote objects is suspended. Stop the copy before restarting any broker.
+          runbook_url: docs/runbook/TierConflict.md
+
   - name: timberline-service
     rules:
       - alert: TimberlineProduceP99

@@ -23,18 +23,20 @@ def mutants(rule: str):
     span = int(number) * SECONDS[unit]
     for other in [span // 2, span * 2] if span else [60]:
         yield f"for: {other}s", re.sub(r"\n        for: \S+\n", f"\n        for: {other}s\n", rule)
-    compared = re.search(r"(==|>|<=) ([\d.]+)\n        for:", rule)
-    if not compared:
+    # The comparison that ends the expression, and each one that precedes an `or`.
+    comparisons = list(re.finditer(r"(==|>|<=) ([\d.]+)(?=\n +(?:for:|or ))", rule))
+    if not comparisons:
         return
-    sign, bound = compared.groups()
-    value = float(bound)
-    changed = {
-        "==": [f"== {1 - value:g}", f">= {bound}"],
-        "<=": ["<= 3e10", "<= -3e10"],
-        ">": [f"> {value * 3 if value else 10:g}", f"> {value / 2 if value else -1:g}"],
-    }
-    for other in changed[sign]:
-        yield other, rule.replace(f"{sign} {bound}\n        for:", f"{other}\n        for:")
+    for compared in comparisons:
+        sign, bound = compared.groups()
+        value = float(bound)
+        changed = {
+            "==": [f"== {1 - value:g}", f">= {bound}"],
+            "<=": ["<= 3e10", "<= -3e10"],
+            ">": [f"> {value * 3 if value else 10:g}", f"> {value / 2 if value else -1:g}"],
+        }
+        for other in changed[sign]:
+            yield other, rule[: compared.start()] + other + rule[compared.end() :]
     for label in re.findall(r"\w+=~?\"[^\"]+\"", rule.split("for:")[0]):
         yield f"without {label}", rule.replace(label, 'nothing=""', 1)
 
