@@ -45,6 +45,39 @@ security:
   # Additional host names for the broker certificate.
   hosts: []
 
+# Tiered storage (docs/tiered-storage.md). Set other `tier.*` keys, such as tier.upload_rate, through `config`.
+tier:
+  # s3://BUCKET/PREFIX, hdfs://HOST:PORT/PATH, or the mount path for `claim`, such as /tier. Empty disables tiered storage.
+  url: ""
+  # Size of each broker's read cache. The cache is on the data volume, so include it in storage.size.
+  cache: 4GiB
+
+  # S3: URL of an S3-compatible store. Empty selects AWS.
+  endpoint: ""
+  region: us-east-1
+  # ConfigMap with additional CA certificates in PEM format, for an endpoint with a private CA.
+  caConfigMap: ""
+  # Source of the S3 credentials:
+  #   environment   the Secret named by `secret`
+  #   web-identity  the role `roleArn`, assumed with a service account token
+  #   instance      the node's instance metadata service
+  credentials: environment
+  # Existing Secret with the keys AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and, optionally, AWS_SESSION_TOKEN.
+  # Restart the pods after changing it.
+  secret: ""
+  roleArn: ""
+  # Existing service account for web-identity. If empty, the chart creates one with the StatefulSet's name.
+  serviceAccount: ""
+  # Audience of the service account token.
+  audience: sts.amazonaws.com
+
+  # HDFS: the user name, and a ConfigMap with core-site.xml and hdfs-site.xml, which a high-availability name service requires.
+  hadoopUser: timberline
+  hadoopConfigMap: ""
+
+  # Directory: existing ReadWriteMany PersistentVolumeClaim that user 65532 can write to. Every broker mounts it at `url`.
+  claim: ""
+
 # Additional broker settings, passed as TIMBERLINE_SECTION__KEY variables. Example: {"log.retention_time": "3d"}.
 config: {}
 

@@ -189,6 +189,59 @@ def variants():
     check("a label of one's own", path["fieldRef"]["fieldPath"] == "metadata.labels['example.com/zone']")
 
 
+def tier():
+    """Only renders: no broker is started with these values."""
+
+    def rendered(values: dict, *more: str):
+        objects = render(f"tier={json.dumps(values)}", *more)
+        pod = objects["StatefulSet", "log-timberline"]["spec"]["template"]["spec"]
+        (container,) = pod["containers"]
+        volumes = {one["name"]: one for one in pod.get("volumes", [])}
+        mounts = {one["mountPath"]: one | volumes[one["name"]] for one in container["volumeMounts"] if one["name"] != "data"}
+        check("every volume is mounted", len(mounts) == len(volumes))
+        check("no variable is set twice", len(environment(container)) == len(container["env"]))
+        check("no token for the Kubernetes API", pod["automountServiceAccountToken"] is False)
+        accounts = [name for kind, name in objects if kind == "ServiceAccount"]
+        return environment(container), mounts, pod.get("serviceAccountName"), accounts
+
+    def aws(names: dict) -> set:
+        return {name for name in names if name.startswith("AWS_")}
+
+    disabled = rendered({})
+    check("tiered storage is disabled by default", not any("TIER" in name for name in disabled[0]) and disabled[1:] == ({}, None, []))
+    check("other values have no effect without a URL", rendered({"credentials": "web-identity", "claim": "c", "caConfigMap": "c"}) == disabled)
+
+    s3 = {"url": "s3://logs/main", "endpoint": "https://s3.example:9000", "region": "eu-west-1", "cache": "20GiB"}
+    names, *rest = rendered(s3 | {"secret": "123"})
+    check("the S3 settings", all(names[f"TIMBERLINE_TIER__{key.upper()}"] == value for key, value in s3.items()))
+    check("a Secret needs no volume or service account", names["TIMBERLINE_TIER__CREDENTIALS"] == "environment" and rest == [{}, None, []])
+    for key, optional in (("AWS_ACCESS_KEY_ID", False), ("AWS_SECRET_ACCESS_KEY", False), ("AWS_SESSION_TOKEN", True)):
+        check(f"{key} comes from the Secret", names[key] == {"secretKeyRef": {"name": "123", "key": key, "optional": optional}})
+
+    identity = {"url": "s3://logs", "credentials": "web-identity", "roleArn": "arn:aws:iam::123456789012:role/logs"}
+    names, mounts, account, created = rendered(identity)
+    check("web identity sets the role and no keys", names["TIMBERLINE_TIER__CREDENTIALS"] == "web-identity" and
+          names["AWS_ROLE_ARN"] == identity["roleArn"] and aws(names) == {"AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE"})
+    check("AWS needs no endpoint", "TIMBERLINE_TIER__ENDPOINT" not in names)
+    folder, file = os.path.split(names["AWS_WEB_IDENTITY_TOKEN_FILE"])
+    check("the token is mounted, and valid only for STS",
+          mounts[folder]["projected"]["sources"] == [{"serviceAccountToken": {"path": file, "audience": "sts.amazonaws.com"}}])
+    check("the chart creates the service account", account == "log-timberline" and created == [account])
+    names, mounts, account, created = rendered(identity | {"serviceAccount": "mine", "caConfigMap": "ca"}, 'security={"enabled": true}')
+    check("an existing service account", account == "mine" and not created)
+    public, private = names["SSL_CERT_DIR"].split(":")
+    check("a private CA is added to the public ones", public == "/etc/ssl/certs" and mounts[private]["configMap"] == {"name": "ca"})
+    check("tiered storage combines with security", len(mounts) == 3 and all(one["readOnly"] for one in mounts.values()))
+
+    names, mounts, _, _ = rendered({"url": "hdfs://cluster/logs", "hadoopUser": "logs", "hadoopConfigMap": "hadoop"})
+    check("HDFS", names["TIMBERLINE_TIER__URL"] == "hdfs://cluster/logs" and names["HADOOP_USER_NAME"] == "logs" and
+          mounts[names["HADOOP_CONF_DIR"]]["configMap"] == {"name": "hadoop"} and not aws(names))
+    for url in ("/tier", "file:///tier/"):
+        names, mounts, _, _ = rendered({"url": url, "claim": "shared"})
+        check("a shared directory is mounted for writing", names["TIMBERLINE_TIER__URL"] == url and
+              mounts["/tier"]["persistentVolumeClaim"] == {"claimName": "shared"} and not mounts["/tier"].get("readOnly"))
+
+
 def monitoring():
     objects = render('monitoring={"enabled": true, "labels": {"release": "prom"}}', 'clusterName="orders"')
     watch = objects["ServiceMonitor", "log-timberline"]
@@ -249,6 +302,19 @@ REFUSED = {
     'service={"type": "ExternalName"}': "type",
     "racks=3": "racks",
     'monitoring={"enabled": "yes"}': "enabled",
+    'tier={"url": "gs://logs"}': "url",
+    'tier={"url": "s3://"}': "url",
+    'tier={"url": "logs"}': "url",
+    'tier={"url": "s3://logs"}': "tier.secret must name a Secret",
+    'tier={"url": "s3://logs", "credentials": "web-identity"}': "tier.roleArn is required",
+    'tier={"url": "/tier"}': "tier.claim must name",
+    'tier={"url": "file:///data/tier", "claim": "shared"}': "overlaps",
+    'tier={"url": "/", "claim": "shared"}': "overlaps",
+    'tier={"endpoint": "minio:9000"}': "endpoint",
+    'tier={"credentials": "file"}': "credentials",
+    'tier={"roleArn": "logs"}': "roleArn",
+    'tier={"cache": "4Gi"}': "cache",
+    'tier={"secretAccessKey": "inline"}': "secretAccessKey",
 }
 
 
@@ -269,7 +335,7 @@ def schema():
     check("every value has a schema", values.keys() == known.keys() - {"global"})
 
 
-for part in (schema, promises, secured, variants, monitoring, consumers, refusals):
+for part in (schema, promises, secured, variants, tier, monitoring, consumers, refusals):
     before = checks
     part()
     print(f"ok: {part.__name__}, {checks - before} checks")

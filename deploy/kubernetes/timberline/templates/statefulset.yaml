@@ -1,4 +1,6 @@
 {{- include "timberline.check" . -}}
+{{- include "timberline.tierCheck" . -}}
+{{- $tierVolumes := include "timberline.tierVolumes" . | fromYamlArray -}}
 {{- $name := include "timberline.name" . -}}
 {{- $domain := include "timberline.domain" . -}}
 {{- $seeds := list -}}
@@ -32,6 +34,9 @@ spec:
     spec:
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       automountServiceAccountToken: false
+      {{- if eq (include "timberline.tierCredentials" .) "web-identity" }}
+      serviceAccountName: {{ .Values.tier.serviceAccount | default $name | quote }}
+      {{- end }}
       enableServiceLinks: false
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets: {{- range . }}
@@ -110,6 +115,7 @@ spec:
             {{- end }}
             - {name: TIMBERLINE_LOGGING__FORMAT, value: json}
             - {name: TIMBERLINE_SHUTDOWN__DRAIN_TIMEOUT, value: {{ .Values.drainTimeout | quote }}}
+            {{- with include "timberline.tierEnv" . }}{{ trim . | nindent 12 }}{{ end }}
             {{- range $key, $value := .Values.config }}
             - {name: TIMBERLINE_{{ $key | replace "." "__" | upper }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
             {{- end }}
@@ -148,8 +154,16 @@ spec:
             {{- if .Values.security.enabled }}
             - {name: certificates, mountPath: /certificates, readOnly: true}
             {{- end }}
-      {{- if .Values.security.enabled }}
+            {{- range $tierVolumes }}
+            - {{ set .mount "name" .name | toJson }}
+            {{- end }}
+      {{- if or .Values.security.enabled $tierVolumes }}
       volumes:
+      {{- end }}
+      {{- range $tierVolumes }}
+        - {{ set .source "name" .name | toJson }}
+      {{- end }}
+      {{- if .Values.security.enabled }}
         - name: certificates
           secret:
             secretName: {{ include "timberline.secretName" . }}
