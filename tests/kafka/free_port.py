@@ -9,4 +9,4 @@ def is_free(port: int) -> bool:
         return one.connect_ex(("127.0.0.1", port)) != 0
 
 
-print(next(base for base in random.sample(range(15000, 30000, 50), 200) if all(is_free(base + at) for at in range(24))))
+print(next(base for base in random.sample(range(15000, 30000, 50), 200) if all(is_free(base + at) for at in range(32))))

@@ -1,7 +1,9 @@
 """Starts the brokers. Each one advertises a proxy that counts the fetch requests of every consumer."""
 
 import asyncio
+import json
 import os
+import shutil
 import signal
 import struct
 import subprocess
@@ -10,13 +12,15 @@ from collections import defaultdict
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from wire import FETCH, Endpoint, attempts, read_frame
+from wire import FETCH, TIMEOUT_S, Endpoint, attempts, read_frame
 
 LAUNCHER = Path(__file__).parent.parent / "reference" / "kafka"
 JVM_OPTIONS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 # A fetch that takes this long counts as a long poll; consumers allow at least 1 s. A slow machine can hide a busy loop but cannot fake one.
 LONG_POLL_S = 0.8
+ENVIRONMENT = {key: value for key, value in os.environ.items() if not key.startswith("TIMBERLINE_")}
 
 
 @dataclass
@@ -33,11 +37,10 @@ class Processes(AsyncExitStack):
         self.directory = directory
 
     async def start(self, name: str, *command: object, piped: bool = False) -> asyncio.subprocess.Process:
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("TIMBERLINE_")}
         with self.log(name).open("ab") as log:
             stdin, stdout = (subprocess.PIPE, subprocess.PIPE) if piped else (subprocess.DEVNULL, log)
             process = await asyncio.create_subprocess_exec(
-                *map(str, command), stdin=stdin, stdout=stdout, stderr=log, env=environment, start_new_session=True
+                *map(str, command), stdin=stdin, stdout=stdout, stderr=log, env=ENVIRONMENT, start_new_session=True
             )
         self.push_async_callback(process.wait)
         self.callback(self.kill, process)
@@ -111,16 +114,25 @@ class Kafka(Broker):
 
 
 class Timberline(Broker):
+    def __init__(self, name: str, port: int, processes: Processes, tiered: bool = False) -> None:
+        super().__init__(name, port, processes)
+        self.data = processes.directory / name
+        self.store = processes.directory / f"{name}-store" if tiered else None
+        self.http_address = f"127.0.0.1:{port + 3}"
+
     @property
     def grpc_address(self) -> str:
         return f"127.0.0.1:{self.port + 1}"
 
     async def start(self, binary: str) -> None:
         self.binary = binary
-        options = ["--data-dir", self.processes.directory / self.name, "--grpc-listen", self.grpc_address]
-        options += ["--peer-listen", f"127.0.0.1:{self.port + 2}", "--http-listen", "127.0.0.1:0"]
+        options = ["--data-dir", self.data, "--grpc-listen", self.grpc_address]
+        options += ["--peer-listen", f"127.0.0.1:{self.port + 2}", "--http-listen", self.http_address]
         options += ["--kafka-listen", f"127.0.0.1:{self.port}", "--set", f"listen.kafka_advertise={self.address}"]
         options += ["--set", "kafka.first_rebalance_delay=0ms", "--set", "log.housekeeping_interval=300ms"]
+        if self.store:
+            self.store.mkdir(exist_ok=True)
+            options += ["--set", f"tier.url={self.store}"]
         self.process = await self.processes.start(self.name, binary, "server", *options)
         async for _ in attempts("Timberline to start"):
             if self.process.returncode is not None:
@@ -130,11 +142,26 @@ class Timberline(Broker):
                 return
 
     async def restart(self, binary: str) -> None:
+        """Restarts the broker with an empty cache of remote segments."""
         self.process.terminate()
         async for _ in attempts("Timberline to stop"):
             if self.process.returncode is not None:
                 break
+        shutil.rmtree(self.data / "tier-cache", ignore_errors=True)
         await self.start(binary)
+
+    async def cli(self, *arguments: object) -> Any:
+        """Runs a command against this broker and returns its JSON output."""
+        command = [self.binary, *map(str, arguments), "--bootstrap", self.grpc_address, "--output", "json"]
+        result = await asyncio.to_thread(
+            subprocess.run, command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=ENVIRONMENT, timeout=TIMEOUT_S
+        )
+        if result.returncode:
+            raise RuntimeError(f"{self.name}: {' '.join(command)} exited with {result.returncode}: {result.stderr}")
+        return json.loads(result.stdout)
+
+    async def describe(self, topic: str) -> list[dict[str, Any]]:
+        return (await self.cli("topic", "describe", topic))["partitions"]
 
     async def mirror(self, source: Kafka, topic: str) -> asyncio.subprocess.Process:
         options = ["--from", source.address, "--bootstrap", self.grpc_address, "--topic", topic]

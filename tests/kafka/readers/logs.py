@@ -34,6 +34,8 @@ class Producer:
 
 
 class Log:
+    batch_interval_ms = 0  # minimum difference between the timestamps of consecutive batches
+
     def __init__(self, topic: str, kafka: Kafka, timberlines: list[Timberline]) -> None:
         self.topic, self.kafka, self.timberlines = topic, kafka, timberlines
         self.start = 0
@@ -71,7 +73,7 @@ class Log:
                 assert offset == len(log), f"{self.topic}: {broker.name} wrote at offset {offset} instead of {len(log)}"
             entries = [Entry(record.partition("=")[0], tombstone="=" not in record, open=bool(by)) for record in records.split()]
             log += entries
-            self.timestamp += len(entries)
+            self.timestamp += max(len(entries), self.batch_interval_ms)
             if producer:
                 producer.sequences[partition] += len(entries)
                 producer.pending[partition] += entries

@@ -11,6 +11,9 @@ offsets, in both isolation levels, with default and with small fetch limits. Eve
 Kafka never compacts its active segment, and the mirror omits aborted records and markers. The expected result is therefore the
 client's result on Kafka without exactly those records, which logs.py derives from the history. kafka-go delivers transaction markers
 as records. It must receive the markers that remain, and no others.
+
+A tiered shape is tiered on Timberline only, so the expected results are those of an untiered log. Before the clients read it,
+tiered.py checks that its records were evicted, and twin.py compares lookups and tools with an untiered Timberline broker.
 """
 
 import asyncio
@@ -24,11 +27,14 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from brokers import Broker, Kafka, Processes, Timberline
 from clients import CLIENTS, REFERENCE, RUST, Case, Client, Program, Read, Record
 from logs import Log
 from shapes import SHAPES, Shape
+from tiered import TieredLog
+from twin import Queries, differences
 from wire import TIMEOUT_S
 
 STATES = ("running", "restarted")
@@ -67,6 +73,7 @@ class Matrix:
         self.reference_clients = list(dict.fromkeys(REFERENCE if client.native else client for client in clients))
         self.programs: dict[Client, Program] = {}
         self.on_kafka: dict[tuple[Log, Client, Case], Read] = {}
+        self.on_twin: dict[Log, dict[str, Any]] = {}
         self.slots = asyncio.Semaphore(CONCURRENT_SHAPES)
         self.counts: Counter[str] = Counter()
 
@@ -156,6 +163,20 @@ class Matrix:
             self.processes.kill(program.process)
         return list(reads)
 
+    async def compare_with_twin(self, log: TieredLog, broker: Timberline) -> None:
+        async with self.slots:
+            if log not in self.on_twin:
+                self.on_twin[log] = await Queries(log, log.twin).run()
+            results = await Queries(log, broker).run()
+        count, failures = len(results), differences(self.on_twin[log], results)
+        self.counts.update({"failed": len(failures)})
+        with self.processes.log("failures").open("a") as file:
+            file.writelines(f"{log.topic}, {broker.name}: {failure}\n" for failure in failures)
+        if failures:
+            print(f"FAILED: {log.topic}, {broker.name}: {failures[0]} ({len(failures)} of {count} queries differ)", flush=True)
+        else:
+            print(f"ok: {log.topic}, {broker.name}: {count} queries, as on the untiered twin", flush=True)
+
     async def test(self, shape: Shape, log: Log, broker: Broker) -> None:
         is_kafka = isinstance(broker, Kafka)
         async with self.slots:
@@ -180,19 +201,35 @@ async def run(directory: Path, clients: list[Client], shapes: list[Shape], state
     port, binary = int(os.environ["BASE_PORT"]), os.environ["TIMBERLINE"]
     async with Processes(directory) as processes:
         kafka = Kafka("kafka", port, processes)
-        timberlines = [Timberline(state, port + 8 * index, processes) for index, state in enumerate(states, 1)]
-        for broker in kafka, *timberlines:
+        tiered = any(shape.tiered for shape in shapes)
+        timberlines = [Timberline(state, port + 8 * index, processes, tiered) for index, state in enumerate(states, 1)]
+        twin = Timberline("twin", port + 8 * (len(STATES) + 1), processes)
+        writers = [*timberlines, twin] if tiered else timberlines
+        for broker in kafka, *writers:
             await broker.start_proxy()
         matrix = Matrix(clients, processes, short)
         writer = os.environ.get("WRITTEN_BY") or binary
-        await asyncio.gather(kafka.start(), matrix.launch(), *(broker.start(writer) for broker in timberlines))
-        logs = [(shape, Log(shape.name, kafka, timberlines)) for shape in shapes]
-        await asyncio.gather(*(shape.build(log) for shape, log in logs))
+        await asyncio.gather(kafka.start(), matrix.launch(), *(broker.start(writer) for broker in writers))
+        logs = [
+            (shape, TieredLog(shape.name, kafka, timberlines, twin) if shape.tiered else Log(shape.name, kafka, timberlines))
+            for shape in shapes
+        ]
+        tiered_logs = [log for _, log in logs if isinstance(log, TieredLog)]
+        for shape, log in logs:
+            if shape.restarts:
+                await shape.build(log)
+        await asyncio.gather(*(shape.build(log) for shape, log in logs if not shape.restarts))
         await asyncio.gather(*(log.stop_mirrors() for _, log in logs))
         print(f"wrote {len(logs)} shapes; reading them from Kafka first", flush=True)
         for broker in kafka, *timberlines:
             if broker.name == "restarted":
                 await broker.restart(binary)
+            if tiered_logs and isinstance(broker, Timberline):
+                await asyncio.gather(*(log.check_evicted(broker) for log in tiered_logs))
+                if not short or broker is timberlines[0]:
+                    await asyncio.gather(*(matrix.compare_with_twin(log, broker) for log in tiered_logs))
+                    if broker.name == "restarted":
+                        await broker.restart(binary)  # the comparison has filled the cache
             await asyncio.gather(*(matrix.test(shape, log, broker) for shape, log in logs))
         return matrix.counts
 
@@ -205,6 +242,8 @@ def main(words: list[str]) -> int:
             print(f"unknown client or shape {prefix}; the shapes are", *(shape.name for shape in SHAPES), file=sys.stderr)
             return 2
     shapes = [shape for shape in SHAPES if (shape.name.startswith(prefixes) if prefixes else shape.short or not short)]
+    if os.environ.get("WRITTEN_BY"):
+        shapes = [shape for shape in shapes if not shape.tiered]
     states = ["restarted"] if os.environ.get("WRITTEN_BY") else [state for state in STATES if state in words] or list(STATES)
     clients = [client for client in CLIENTS if client.name in words] or list(CLIENTS)
     if RUST in clients and not Path(os.environ["RUST_READER"]).exists():

@@ -1,11 +1,13 @@
-"""The log shapes. To add one, write a function that builds it with the operations in logs.py."""
+"""The log shapes. To add one, write a function that builds it with the operations in logs.py and tiered.py."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from typing import Any
 
 from logs import Log
+from tiered import TieredLog
 
-Builder = Callable[[Log], Awaitable[None]]
+Builder = Callable[[Any], Awaitable[None]]  # takes a Log, or a TieredLog if its name starts with `tiered`
 
 
 @dataclass
@@ -15,18 +17,23 @@ class Shape:
     offsets: tuple[int, ...]
     limit: int
     short: bool
+    restarts: bool
+
+    @property
+    def tiered(self) -> bool:
+        return self.name.startswith("tiered")
 
 
 SHAPES: list[Shape] = []
 
 
-def shape(*offsets: int, limit: int = 1, short: bool = False) -> Callable[[Builder], None]:
+def shape(*offsets: int, limit: int = 1, short: bool = False, restarts: bool = False) -> Callable[[Builder], None]:
     """Registers a shape. Consumers start at the log start offset, at `offsets`, at the last offset and at the end.
 
     `limit` is the small fetch limit in bytes. `short` includes the shape in the short run, which only starts at the log start offset
-    and at the first of `offsets`.
+    and at the first of `offsets`. `restarts` marks a shape that restarts the brokers, which is built before the others.
     """
-    return lambda build: SHAPES.append(Shape(build.__name__.replace("_", "-"), build, offsets, limit, short))
+    return lambda build: SHAPES.append(Shape(build.__name__.replace("_", "-"), build, offsets, limit, short, restarts))
 
 
 @shape(1, limit=120)  # inside a batch; the limit falls inside the second batch
@@ -227,3 +234,129 @@ async def trimmed_to_end(log: Log) -> None:
     await log.create()
     await log.write("a=1 b=1")
     await log.trim(2)
+
+
+@shape(4, 5, 7, limit=120)  # at the end of the remote tier, in the segment that is in both tiers, in the local segment
+async def tiered_enabled_later(log: TieredLog) -> None:
+    await log.create(enabled=False)
+    await log.write("a=1 b=1 c=1")
+    await log.roll()
+    await log.write("d=1 a", codec="gzip")
+    await log.roll()
+    await log.evict()
+    await log.write("e=1 f=1")
+    await log.roll()
+    await log.upload()
+    await log.write("g=1 h=1")
+
+
+@shape(4, 7, 11, short=True)  # in the second and third segment of the first aborted transaction, at the first local offset
+async def tiered_aborts_across_segments(log: TieredLog) -> None:
+    await log.create()
+    await log.write("a=1 b=1", by="p")
+    await log.write("c=1", by="q")
+    await log.roll()
+    await log.write("d=1 e=1", by="p")  # this segment has no marker
+    await log.write("f=1")
+    await log.roll()
+    await log.commit(by="q")
+    await log.abort("g=1", by="p")
+    await log.write("h=1", by="p")
+    await log.write("i=1", by="q")
+    await log.roll()
+    await log.abort("j=1", by="q")  # both transactions begin in the remote tier and end in the local one
+    await log.commit("k=1", by="p")
+    await log.evict()
+
+
+@shape(3, 5)  # in the aborted transaction, on its marker
+async def tiered_completely(log: TieredLog) -> None:
+    await log.create()
+    await log.commit("a=1")
+    await log.write("b=1 c=1", by="p")
+    await log.roll()
+    await log.abort("d=1")
+    await log.roll()
+    await log.evict()
+
+
+@shape(3, 5)  # on the last evicted offset, at the last stable offset
+async def tiered_open_transaction(log: TieredLog) -> None:
+    await log.create()
+    await log.commit("a=1")
+    await log.abort("b=1")
+    await log.roll()
+    await log.write("c=1")
+    await log.write("d=1", by="open")
+    await log.roll()  # this segment must stay local
+    await log.abort("e=1")
+    await log.evict()
+
+
+@shape(7, 6)  # on the marker of the aborted transaction in which the log starts, at the first local offset
+async def tiered_trimmed_inside_transaction(log: TieredLog) -> None:
+    await log.create()
+    await log.write("a=1")
+    await log.write("b=1", by="p")
+    await log.roll()
+    await log.write("c=1 d=1 e=1", by="p")
+    await log.write("f=1")
+    await log.roll()
+    await log.abort("g=1")
+    await log.commit("h=1")
+    await log.evict()
+    await log.trim(3)
+
+
+@shape(3)  # inside the last evicted batch
+async def tiered_trimmed_to_segment(log: TieredLog) -> None:
+    await log.create()
+    await log.write("a=1 b=1")
+    await log.roll()
+    await log.write("c=1 d=1")
+    await log.roll()
+    await log.evict()
+    await log.trim(2)
+    await log.write("e=1")
+
+
+@shape(1, 3, limit=5000)  # on abort markers; one large batch fits into a response
+async def tiered_several_partitions(log: TieredLog) -> None:
+    await log.create(partitions=3)
+    for _ in range(2):
+        for partition in range(3):
+            await log.write("aborted=" + "x" * 3000, by="p", partition=partition)
+        await log.roll()
+        await log.abort()
+    for partition in range(3):
+        await log.write("a=1", partition=partition)
+    await log.evict()
+
+
+@shape(2)
+async def tiered_unordered_timestamps(log: TieredLog) -> None:
+    """The highest timestamp is trimmed, and the highest remaining one is in the middle of the remote tier."""
+    await log.create()
+    for segment in (9, 2), (1, 7, 3), (5, 4), (6, 0):
+        if log.partitions[0]:
+            await log.roll()
+        for minute in segment:
+            log.timestamp = log.first_timestamp + minute * log.batch_interval_ms
+            await log.write(f"a{minute}=1 b{minute}=1")
+    await log.evict()
+    await log.trim(2)
+
+
+@shape(2, 4, restarts=True)  # at the start of the second and the third epoch
+async def tiered_leader_epochs(log: TieredLog) -> None:
+    await log.create()
+    await log.write("a=1 b=1")
+    await log.new_epoch()
+    await log.write("c=1 d=1", by="p")
+    await log.roll()
+    await log.new_epoch()
+    await log.abort("e=1")
+    await log.roll()
+    await log.evict()
+    await log.new_epoch()
+    await log.write("f=1")

@@ -15,11 +15,11 @@ TIMEOUT_S = int(os.environ.get("TIMEOUT_S", "90"))
 REQUEST_TIMEOUT_MS = 60_000
 TRANSACTION_TIMEOUT_MS = 900_000
 PRODUCE, FETCH, LIST_OFFSETS, FIND_COORDINATOR, CREATE_TOPICS, DELETE_RECORDS = 0, 1, 2, 10, 19, 21
-INIT_PRODUCER_ID, ADD_PARTITIONS_TO_TXN, END_TXN, ALTER_CONFIGS = 22, 24, 26, 33
+INIT_PRODUCER_ID, OFFSET_FOR_LEADER_EPOCH, ADD_PARTITIONS_TO_TXN, END_TXN, ALTER_CONFIGS = 22, 23, 24, 26, 33
 # The topic, its leader or the coordinator is not ready, or the previous transaction is still ending.
 RETRIABLE = {3, 5, 6, 14, 15, 16, 51}
 TOPIC_RESOURCE = 2
-LATEST, EARLIEST = -1, -2
+LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
 
 
 async def attempts(goal: str) -> AsyncIterator[None]:
@@ -113,6 +113,20 @@ class Endpoint:
             response = await self.call(LIST_OFFSETS, 2, pack("ib", -1, 0) + target + pack("q", which), 4 + len(target))
             if struct.unpack(">qq", response)[1] == offset:
                 return
+
+    async def list_offset(self, topic: str, timestamp: int, committed: bool) -> tuple[int, int]:
+        """Returns the timestamp and offset for partition 0.
+
+        MAX_TIMESTAMP needs version 7, in which lengths are one byte and are incremented, and structures end with a count of tagged fields.
+        """
+        target = pack("bb", 2, len(topic) + 1) + topic.encode() + pack("bi", 2, 0)
+        body = pack("bi?", 0, -1, committed) + target + pack("iqbbb", -1, timestamp, 0, 0, 0)
+        return struct.unpack_from(">qq", await self.call(LIST_OFFSETS, 7, body, 5 + len(target)))
+
+    async def epoch_end(self, topic: str, epoch: int) -> tuple[int, int]:
+        """Returns the leader epoch and the end offset for partition 0."""
+        body = one_partition(topic, 0) + pack("ii", -1, epoch)
+        return struct.unpack(">4xiq", await self.call(OFFSET_FOR_LEADER_EPOCH, 2, body, 14 + len(topic)))
 
     async def batches(self, topic: str, partition: int, offset: int) -> AsyncIterator[DefaultRecordBatch]:
         target = one_partition(topic, partition)
