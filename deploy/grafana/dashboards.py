@@ -87,6 +87,26 @@ OVERVIEW = [
     graph("Request error rate", "percentunit",
           ('sum by (code) (rate(timberline_request_duration_seconds_count{$S, code!="OK"}[$__rate_interval])) '
            "/ ignoring (code) group_left sum(rate(timberline_request_duration_seconds_count{$S}[$__rate_interval]))", "{{code}}")),
+    row("Tiered storage"),
+    stat("Remote store available", "short", "min(timberline_tier_available{$S})", words=YES_NO, steps=BAD_AT_0,
+         about="Whether the last health probe of every broker succeeded. This row has data only if tier.url is set."),
+    stat("Remote size", "bytes", "sum(timberline_tier_bytes{$S})"),
+    stat("Remote segments", "short", "sum(timberline_tier_segments{$S})"),
+    stat("Read cache size", "bytes", "sum(timberline_tier_cache_bytes{$S})", about="Sum over all brokers. tier.cache limits each broker."),
+    stat("Partitions with damaged objects", "short", "sum(timberline_tier_damaged_partitions{$S})", steps=BAD_ABOVE_0,
+         about="Partitions in which a read or `timberline verify tier` found a missing or corrupt object."),
+    stat("Brokers with a prefix conflict", "short", "sum(timberline_tier_conflict{$S})", steps=BAD_ABOVE_0,
+         about="Brokers that have detected a copy of this cluster using the same tier.url."),
+    graph("Remote throughput", "Bps",
+          (rate("timberline_tier_uploaded_bytes_total"), "uploaded"), (rate("timberline_tier_downloaded_bytes_total"), "downloaded")),
+    graph("Upload backlog", "bytes", ("timberline_tier_upload_lag_bytes{$S}", "{{instance}}"), stack=True,
+          about="Closed segments that are not yet uploaded, by leader."),
+    graph("Time without upload progress", "s", ("timberline_tier_upload_lag_seconds{$S}", "{{instance}}"),
+          about="The longest wait among the partitions that have a closed segment to upload, by leader."),
+    graph("Remote requests", "reqps", (rate("timberline_tier_requests_total", "operation"), "{{operation}}")),
+    graph("Remote request errors", "reqps", (rate("timberline_tier_request_errors_total", "operation"), "{{operation}}")),
+    graph("Read cache lookups", "ops",
+          (rate("timberline_tier_cache_hits_total"), "hits"), (rate("timberline_tier_cache_misses_total"), "misses"), stack=True),
 ]
 
 CURRENT = "timberline_partition_high_watermark{$S, topic=~\"$topic\"}"

@@ -2,6 +2,7 @@
 
     panels.py check                       the files alone
     panels.py query URL BEGIN END         asks the Prometheus at URL for everything between two times, seconds since the epoch
+    panels.py query URL BEGIN END untiered    the same, except for the panels of tiered storage
     panels.py value URL EXPR              one number, of an expression at this moment; nothing if there is none
 
 Grafana itself is not run: `check` is as strict as its loader is forgiving, and says what Grafana would only draw empty.
@@ -30,6 +31,10 @@ MORE_THAN_ZERO = {
     "Consumer lag, records", "Elections won", "Leader changes", "Messages between brokers", "Messages dropped", "Sync, p99",
     "Syncs", "Free space", "Log size", "Segments", "Records per batch", "Requests, p99", "Connections", "CPU", "Memory", "File descriptors", "Threads",
     "Uptime", "Version", "Writable", "Connected brokers",
+}
+# The same for a cluster that uploads segments and serves remote reads.
+MORE_THAN_ZERO_TIERED = {
+    "Remote store available", "Remote size", "Remote segments", "Read cache size", "Remote throughput", "Remote requests", "Read cache lookups",
 }
 
 
@@ -123,10 +128,11 @@ def numbers(series):
     return [value for value in values if not math.isnan(value)]
 
 
-def query(url, begin, end):
+def query(url, begin, end, tiered):
     empty = []
     count = 0
-    zero = set(MORE_THAN_ZERO)
+    positive = MORE_THAN_ZERO | (MORE_THAN_ZERO_TIERED if tiered else set())
+    zero = set(positive)
     for path in FILES:
         board = sound(path)
         chosen = {}
@@ -148,6 +154,8 @@ def query(url, begin, end):
         asked = [(one["title"], target["expr"]) for one in panels(board) for target in one.get("targets", [])]
         asked += [(one["name"], one["expr"]) for one in board["annotations"]["list"]]
         for title, expr in asked:
+            if "timberline_tier_" in expr and not tiered:
+                continue
             count += 1
             values = numbers(ask(url, "query_range", query=filled(expr), start=begin, end=end, step=1)["result"])
             if not values:
@@ -161,7 +169,7 @@ def query(url, begin, end):
                 empty.append(f"{rule['name']}: {rule.get('lastError') or rule['health']}")
     if empty or zero:
         fail("\n".join(empty + [f"never more than zero: {title}" for title in sorted(zero)]))
-    print(f"ok: {count} expressions of dashboards and alerts, all with data, {len(MORE_THAN_ZERO)} titles with more than zero")
+    print(f"ok: {count} expressions of dashboards and alerts, all with data, {len(positive)} titles with more than zero")
 
 
 def main():
@@ -174,7 +182,7 @@ def main():
             fail("uids of dashboards")
         print(f"ok: {len(FILES)} dashboards, {sum(len(board['panels']) for board in boards)} panels, rows included")
     elif command == "query":
-        query(arguments[0], float(arguments[1]), float(arguments[2]))
+        query(arguments[0], float(arguments[1]), float(arguments[2]), tiered=arguments[3:] != ["untiered"])
     else:
         values = numbers(ask(arguments[0], "query", query=arguments[1])["result"])
         print(*(f"{one:g}" for one in values[:1]))
