@@ -2,8 +2,8 @@
 #
 #   docker build -t timberline:local -f deploy/docker/Dockerfile .
 #
-# It holds one static binary and an empty directory for the data. Dockerfile.binary makes the same from a binary that
-# is there already.
+# It holds one static binary, CA certificates and an empty directory for the data. Dockerfile.binary builds the same image
+# from an existing binary.
 ARG RUST_IMAGE=rust:1-bookworm
 FROM ${RUST_IMAGE} AS build
 WORKDIR /source
@@ -13,6 +13,8 @@ RUN binary=$(bash deploy/package/static) && mkdir -p /image/data && cp "$binary"
 
 FROM scratch
 COPY --from=build /image/timberline /timberline
+# For HTTPS to S3.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # A new volume takes its owner from here. Nobody in the image is root.
 COPY --from=build --chown=65532:65532 /image/data /data
 COPY --from=build --chown=65532:65532 /image/data /certificates
@@ -21,6 +23,8 @@ ENV TIMBERLINE_STORAGE__DATA_DIR=/data
 ENV TIMBERLINE_KAFKA_ENVIRONMENT=true
 # For `server --ephemeral`: there is no /tmp.
 ENV TMPDIR=/data
+# For HDFS: there is no /etc/passwd.
+ENV HADOOP_USER_NAME=timberline
 VOLUME /data
 EXPOSE 7071 7072 7073 9092
 HEALTHCHECK --interval=5s --timeout=3s --start-period=60s CMD ["/timberline", "probe", "readyz"]

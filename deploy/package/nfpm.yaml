@@ -31,6 +31,8 @@ scripts:
   postinstall: postinstall
   preremove: preremove
   postremove: postremove
+# The S3 client of tiered storage loads the system's CA certificates.
+recommends: [ca-certificates]
 overrides:
   deb:
     depends: [passwd]
