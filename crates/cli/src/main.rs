@@ -76,7 +76,7 @@ fn run(command: cli::Command) -> Result<(), Failure> {
     match command {
         Command::Explain(args) => explain::run(&args),
         Command::Completions(args) => complete::run(&args),
-        Command::Verify(args) => verify::run(&args),
+        Command::Verify(args) => verify::run(args),
         Command::Probe(args) => probe::run(&args),
         Command::Generate(args) => generate::run(&args, cli::Cli::command),
         Command::Server(args) => server::run(&args),

@@ -21,11 +21,15 @@ const LINES_MAX: usize = 4096;
 static WRITER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
 pub(crate) fn start_logging(config: &BrokerConfig) -> Result<(), Failure> {
-    let filter =
-        EnvFilter::try_new(with_legacy_targets(&config.logging.filter)).map_err(|error| {
-            Failure::usage(format!("log filter `{}`: {error}", config.logging.filter))
-                .next("Use a filter such as `info` or `info,timberline=debug`.")
-        })?;
+    // The S3 client logs every retry. The broker reports failed requests itself, at a limited rate.
+    let filter = format!(
+        "object_store=off,{}",
+        with_legacy_targets(&config.logging.filter)
+    );
+    let filter = EnvFilter::try_new(filter).map_err(|error| {
+        Failure::usage(format!("log filter `{}`: {error}", config.logging.filter))
+            .next("Use a filter such as `info` or `info,timberline=debug`.")
+    })?;
     for (directive, level) in misspelt_levels(&config.logging.filter) {
         let message =
             format!("log filter: `{directive}` is not a log level; did you mean `{level}`?");

@@ -1,5 +1,7 @@
 //! `timberline topic`.
 
+mod tier;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand};
@@ -7,7 +9,7 @@ use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
 use timberline_client::{
     CompactionStatus, ConfigChange, ConfigEntry, ConfigSource, NewTopic, PartitionInfo,
-    PartitionState, TopicDescription, TopicInfo, TrimTarget,
+    PartitionState, TopicDescription, TopicInfo, TopicStorage, TrimTarget,
 };
 
 use crate::complete::topics;
@@ -245,13 +247,11 @@ fn topic_value(topic: &TopicInfo) -> Value {
 
 async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let (topic, compaction) = admin.describe_compaction(&args.topic).await?;
+    let storage = admin.describe_storage(&args.topic).await?;
     let note = transaction_note(&admin, args.common.output, |name, _| name == args.topic).await;
-    print(
-        args.common.output,
-        &description_value(&topic, &compaction),
-        || description_table(&topic, &compaction, args.common.output.is_wide()) + &note,
-    )
+    print(args.common.output, &description_value(&storage), || {
+        description_table(&storage, args.common.output.is_wide()) + &note
+    })
 }
 
 /// All partitions, with their state if the leader reported it.
@@ -264,7 +264,8 @@ fn partitions_of(topic: &TopicDescription) -> Vec<(Option<&PartitionState>, &Par
     infos.map(|info| (state(info.partition), info)).collect()
 }
 
-fn description_value(topic: &TopicDescription, compaction: &[CompactionStatus]) -> Value {
+fn description_value(storage: &TopicStorage) -> Value {
+    let (topic, compaction) = (&storage.description, &storage.compaction);
     let partitions: Vec<_> = partitions_of(topic)
         .into_iter()
         .map(|(state, info)| {
@@ -285,6 +286,7 @@ fn description_value(topic: &TopicDescription, compaction: &[CompactionStatus]) 
                 "size_bytes": state.map(|state| state.size_bytes),
                 "segments": state.map(|state| state.segments),
                 "quarantined": state.map(quarantined),
+                "tier": storage.tier.iter().find(|status| status.partition == info.partition).map(tier::value),
             });
             if let Some(status) = compaction
                 .iter()
@@ -310,11 +312,8 @@ fn description_value(topic: &TopicDescription, compaction: &[CompactionStatus]) 
     })
 }
 
-fn description_table(
-    topic: &TopicDescription,
-    compaction: &[CompactionStatus],
-    wide: bool,
-) -> String {
+fn description_table(storage: &TopicStorage, wide: bool) -> String {
+    let (topic, compaction) = (&storage.description, &storage.compaction);
     let partitions = partitions_of(topic);
     let reported = || partitions.iter().filter_map(|(state, _)| *state);
     let size: i64 = reported().map(|state| state.size_bytes).sum();
@@ -335,6 +334,9 @@ fn description_table(
     ];
     if !compaction.is_empty() {
         head.push(("compaction", compaction_text(compaction, size)));
+    }
+    if !storage.tier.is_empty() {
+        head.push(("tiered", tier::summary(&storage.tier)));
     }
     let head = key_values(&head);
     let rows = partitions
@@ -371,6 +373,9 @@ fn description_table(
         "DAMAGED",
     ];
     let mut text = format!("{head}\n{}", columns(&headers, &headers, rows));
+    if !storage.tier.is_empty() {
+        text += &tier::table(&storage.tier);
+    }
     let unreported = partitions.iter().filter(|(state, _)| state.is_none());
     let leaders: BTreeSet<i32> = unreported.filter_map(|(_, info)| info.leader_id).collect();
     for id in leaders {

@@ -1,5 +1,7 @@
 //! `timberline verify`.
 
+mod tier;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -22,6 +24,7 @@ pub(crate) struct VerifyArgs {
 #[derive(Debug, Subcommand)]
 enum VerifyCommand {
     Log(LogArgs),
+    Tier(Box<tier::TierArgs>),
 }
 
 /// Verify every frame, checksum, hash chain and footer in a stopped broker's data directory (exit
@@ -45,8 +48,14 @@ struct LogArgs {
     output: Format,
 }
 
-pub(crate) fn run(args: &VerifyArgs) -> Result<(), Failure> {
-    let VerifyCommand::Log(args) = &args.command;
+pub(crate) fn run(args: VerifyArgs) -> Result<(), Failure> {
+    match args.command {
+        VerifyCommand::Log(args) => log(&args),
+        VerifyCommand::Tier(args) => crate::runtime::run(Box::pin(tier::run(*args))),
+    }
+}
+
+fn log(args: &LogArgs) -> Result<(), Failure> {
     let dir = args.dir.clone().or(args.data_dir.clone());
     let dir = dir.unwrap_or_else(|| PathBuf::from("./timberline-data"));
     let report = verify_directory(Arc::new(RealDisk::new()), &dir).map_err(|error| {

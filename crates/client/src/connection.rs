@@ -18,6 +18,7 @@ use timberline_proto::v1::copy_service_client::CopyServiceClient;
 use timberline_proto::v1::group_service_client::GroupServiceClient;
 use timberline_proto::v1::metadata_service_client::MetadataServiceClient;
 use timberline_proto::v1::producer_service_client::ProducerServiceClient;
+use timberline_proto::v1::tier_service_client::TierServiceClient;
 use timberline_proto::v1::transaction_service_client::TransactionServiceClient;
 use timberline_proto::{pieces, v1};
 use timberline_tls::{Outgoing, dial};
@@ -199,6 +200,10 @@ impl Connection {
 
     pub(crate) fn copy(&self) -> CopyServiceClient<Connection> {
         CopyServiceClient::with_origin(self.clone(), self.origin.clone())
+    }
+
+    pub(crate) fn tier(&self) -> TierServiceClient<Connection> {
+        TierServiceClient::with_origin(self.clone(), self.origin.clone())
     }
 
     pub(crate) fn admin(&self) -> AdminServiceClient<Connection> {

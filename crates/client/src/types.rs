@@ -470,3 +470,40 @@ impl CompactionStatus {
         })
     }
 }
+
+/// Where a partition's records are stored, according to its leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TierStatus {
+    /// The partition's number.
+    pub partition: i32,
+    /// The first offset on the leader's disk. Earlier records are only in the store.
+    pub local_start_offset: i64,
+    /// The first retained offset that is not in the store.
+    pub uploaded_offset: i64,
+    /// The total size of the segment objects.
+    pub remote_bytes: i64,
+    /// The number of segment objects.
+    pub remote_segments: i64,
+    /// Bytes of closed segments that wait for upload.
+    pub pending_bytes: i64,
+    /// How long closed segments have waited without progress.
+    pub pending_for: std::time::Duration,
+    /// Known damage, or why the leader's last attempt failed.
+    pub error: Option<String>,
+}
+
+impl TierStatus {
+    pub(crate) fn of(state: &v1::PartitionState) -> Option<TierStatus> {
+        state.tier.as_ref().map(|status| TierStatus {
+            partition: state.partition,
+            local_start_offset: status.local_start_offset,
+            uploaded_offset: status.uploaded_offset,
+            remote_bytes: status.remote_bytes,
+            remote_segments: status.remote_segments,
+            pending_bytes: status.pending_bytes,
+            pending_for: std::time::Duration::from_millis(status.pending_ms.max(0) as u64),
+            error: Some(status.error.clone()).filter(|error| !error.is_empty()),
+        })
+    }
+}

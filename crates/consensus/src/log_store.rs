@@ -7,7 +7,7 @@ use bytes::Bytes;
 use timberline_record::Batch;
 use timberline_storage::{
     Appended, ColdRead, Decision, Durability, EntryKind, Error, FramesOutcome, HardState, Install,
-    MARKER_LEN_MAX, Marker, RaftLog,
+    MARKER_LEN_MAX, Marker, RaftLog, TierPointer, TierUpdate,
 };
 
 use crate::message::{Frame, SnapshotMark};
@@ -28,6 +28,8 @@ pub enum Proposal {
     Marker(Marker),
     /// A compaction decision for all replicas.
     Decision(Decision),
+    /// A new pointer to the records in object storage.
+    Tier(Box<TierUpdate>),
 }
 
 impl Proposal {
@@ -39,6 +41,7 @@ impl Proposal {
             Proposal::LogStart(_) => 8,
             Proposal::Marker(_) => MARKER_LEN_MAX,
             Proposal::Decision(_) => Decision::LEN,
+            Proposal::Tier(_) => TierPointer::LEN,
         }
     }
 
@@ -197,6 +200,7 @@ impl LogStore for Arc<RaftLog> {
             Proposal::LogStart(offset) => self.append_log_start(term, *offset, now_ms),
             Proposal::Marker(marker) => self.append_marker(term, marker, now_ms),
             Proposal::Decision(decision) => self.append_decision(term, decision, now_ms),
+            Proposal::Tier(update) => self.append_tier(term, update, now_ms),
         }
     }
 

@@ -17,6 +17,9 @@ const RETRY_AFTER_TRANSFER: Duration = Duration::from_millis(10);
 /// resending a batch after a connection failure.
 const RETRY_MISSING: Duration = Duration::from_millis(100);
 
+/// Retry delay after a failure of tiered storage.
+const RETRY_TIER: Duration = Duration::from_millis(500);
+
 /// Maps a storage error to a client error.
 pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
     use timberline_storage::Error;
@@ -39,6 +42,7 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
         Error::Uncleaned { .. } => {
             ApiError::new(Reason::NoLeader, error.to_string()).with_retry_after(RETRY_AFTER_FULL)
         }
+        Error::Evicted { .. } => ApiError::new(Reason::TierUnavailable, error.to_string()),
         _ if error.is_shortage() => {
             ApiError::new(Reason::Overloaded, error.to_string()).with_retry_after(RETRY_AFTER_FULL)
         }
@@ -48,6 +52,18 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
             tracing::error!(%error, "storage");
             ApiError::new(Reason::Internal, error.to_string())
         }
+    }
+}
+
+/// Maps a tiered storage error to a client error.
+pub(crate) fn from_tier(error: &timberline_tier::Error) -> ApiError {
+    use timberline_tier::Error;
+    match error {
+        Error::Local(error) => from_storage(error),
+        Error::Damaged { from, to, .. } => ApiError::new(Reason::DataDamaged, error.to_string())
+            .with("damaged_from", from)
+            .with("damaged_to", to),
+        _ => ApiError::new(Reason::TierUnavailable, error.to_string()).with_retry_after(RETRY_TIER),
     }
 }
 

@@ -17,9 +17,10 @@
 //!   transactions. `state_machines`: the replicated state machines that both use. `canary`: the
 //!   canary topic. `positions`: end offsets, fetched from partition leaders.
 //! - `explain`: diagnoses consumer groups from the observations in `activity`.
-//! - `cluster`: discovery, the controller's reconciliation, and moving, copying and repairing
-//!   replicas.
-//! - `replicas`: the local replicas. `metadata`: applying and changing the metadata log.
+//! - `cluster`: discovery, the controller's reconciliation, and moving, copying, repairing and
+//!   tiering replicas.
+//! - `replicas`: the local replicas. `tier`: their tiered storage.
+//!   `metadata`: applying and changing the metadata log.
 //! - `shard`: threads that own the write side of partitions. `ack`: acknowledgements to producers.
 //! - `access`: authorization, based on the configuration and the metadata, and the audit trail.
 //! - `leadership`: partition leaders and broker liveness. `peer`: connections between brokers.
@@ -73,6 +74,7 @@ mod session;
 mod shard;
 mod start;
 mod state_machines;
+mod tier;
 mod trace;
 mod transactions;
 mod warnings;

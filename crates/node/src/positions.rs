@@ -14,9 +14,10 @@ use uuid::Uuid;
 use crate::api_errors;
 use crate::cluster::terms::confirm_leadership;
 use crate::leadership::Topology;
-use crate::partition::Directory;
+use crate::partition::{self, Directory};
 use crate::peer::calls;
 use crate::replicas::LocalReplicas;
+use crate::tier::Lookups;
 
 /// Maximum partitions per inter-broker request.
 const ITEMS_MAX: usize = 10_000;
@@ -163,13 +164,13 @@ pub(crate) async fn respond(
         return Err(ApiError::invalid("items", "too many partitions"));
     }
     let unconfirmed = unconfirmed(&replicas.directory, &replicas.topology, &request.items).await;
-    let replicas = replicas.clone();
+    let (replicas, lookups) = (replicas.clone(), replicas.tier.lookups());
     // Ages and times are read from segments.
     let results = tokio::task::spawn_blocking(move || {
         let query_item = |item: pb::PositionsItem| {
             let found = match unconfirmed.contains(&(item.topic_id.clone(), item.partition)) {
                 true => Err(api_errors::end_unknown()),
-                false => look_up(&replicas, &item),
+                false => look_up(&replicas, &lookups, &item),
             };
             found.unwrap_or_else(|error| pb::PositionsResult {
                 error: Some(error.to_item()),
@@ -207,23 +208,30 @@ async fn unconfirmed(
 
 fn look_up(
     replicas: &LocalReplicas,
+    lookups: &Lookups,
     item: &pb::PositionsItem,
 ) -> Result<pb::PositionsResult, ApiError> {
     let topic = replicas.directory.by_id_bytes(&item.topic_id)?;
     let partition = replicas.readable(&topic, item.partition)?;
     let ends = partition.authoritative_ends()?;
-    let log = &partition.log;
-    let storage = |error| api_errors::from_storage(&error);
+    let (log, history) = (&partition.log, lookups.history(&partition));
+    let storage = |error| api_errors::from_tier(&error);
     let age_of = |offset| {
-        let appended = log.records().append_time_of(offset).map_err(storage)?;
+        let appended = match history.append_time_of(offset) {
+            Err(error @ timberline_tier::Error::Local(_)) => return Err(storage(error)),
+            // Lag is still reported while tiered storage fails, with a lower bound on its age.
+            Err(_) => history
+                .append_time_of(log.segments().local_start())
+                .ok()
+                .flatten(),
+            Ok(appended) => appended,
+        };
         Ok::<_, ApiError>(appended.map(|at| (replicas.clock.now_ms() - at).max(0)))
     };
     let (mut unread, mut age_ms, mut open_transaction) = (None, None, None);
     if let Some(offset) = item.age_of {
         // If the log cannot be read, the requester counts offsets instead.
-        unread = partition
-            .unread(offset.max(ends.log_start), ends.high_watermark)
-            .ok();
+        unread = partition::unread(&history, offset.max(ends.log_start), ends.high_watermark).ok();
         age_ms = age_of(unread.map_or(offset, |unread| unread.first))?;
         if ends.stable < ends.high_watermark {
             let producers = log.producers().into_iter();
@@ -239,7 +247,7 @@ fn look_up(
     }
     let at_time = match item.timestamp_ms {
         Some(time) => {
-            let found = log.records().offset_for_time(time).map_err(storage)?;
+            let found = history.offset_for_time(time).map_err(storage)?;
             Some(found.map_or(ends.high_watermark, |(offset, _)| offset))
         }
         None => None,

@@ -18,6 +18,7 @@ use crate::metrics::Metrics;
 use crate::partition::Partition;
 use crate::partition::{Directory, TopicHandle};
 use crate::shard::Shards;
+use crate::tier::Tier;
 
 /// Retry delay for a read of damaged data, to allow for a leader change or repair.
 const RETRY_DAMAGED: Duration = Duration::from_millis(100);
@@ -33,6 +34,7 @@ pub(crate) struct LocalReplicas {
     pub(crate) clock: Arc<Clock>,
     pub(crate) damage: Arc<Damage>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) tier: Arc<Tier>,
 }
 
 impl LocalReplicas {

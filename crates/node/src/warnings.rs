@@ -22,6 +22,12 @@ pub enum WarningSubject {
     FailedWrites,
     /// A topic that allows larger batches than this broker accepts.
     BatchSize,
+    /// A store for tiered storage that cannot be used.
+    TierStore,
+    /// A copy of this cluster that uses the same objects.
+    TierCopy,
+    /// Another cluster that uses the same `tier.url`.
+    TierShared,
     /// The memory limit.
     Memory,
     /// The address space limit.

@@ -69,7 +69,9 @@ reasons! {
     /// restarts.
     StoragePoisoned = "STORAGE_POISONED", Unavailable, true, "Check the disk, and restart the broker if `timberline cluster health` recommends it. Reads are still served.";
     /// The requested records are damaged on this replica, and no other copy exists.
-    DataDamaged = "DATA_DAMAGED", DataLoss, false, "Resume reading after the damaged range given in the error metadata. `timberline verify log` lists all damage.";
+    DataDamaged = "DATA_DAMAGED", DataLoss, false, "Resume reading after the damaged range given in the error metadata. `timberline verify log` and `timberline verify tier` list all damage.";
+    /// The records are in tiered storage, and the store has failed or not responded.
+    TierUnavailable = "TIER_UNAVAILABLE", Unavailable, true, "Clients retry automatically. If the error persists, see `timberline explain TierUnavailable`.";
     /// No topic has this name or ID.
     UnknownTopic = "UNKNOWN_TOPIC", NotFound, false, "List topics with `timberline topic list`, or create it with `timberline topic create`.";
     /// The topic has no such partition.

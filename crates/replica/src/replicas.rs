@@ -5,9 +5,9 @@ use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::time::Instant;
 
 use bytes::Bytes;
-use timberline_consensus::{Change, Envelope, NodeId, ShardLiveness, Tick, View};
+use timberline_consensus::{Change, Envelope, NodeId, Proposal, ShardLiveness, Tick, View};
 use timberline_record::Batch;
-use timberline_storage::{Ages, Decision, Install, Marker, ReplicaId};
+use timberline_storage::{Ages, Decision, Install, Marker, ReplicaId, TierUpdate};
 
 use crate::bugs::Bug;
 use crate::heartbeats::ShardHeartbeats;
@@ -213,7 +213,7 @@ impl<O: Host> Replicas<O> {
         host: &mut O,
     ) {
         self.with(replica, host, |replica, context| {
-            replica.command(term, payload, waiter, context);
+            replica.propose_in_term(term, &Proposal::Command(payload), waiter, context);
         });
     }
 
@@ -221,6 +221,21 @@ impl<O: Host> Replicas<O> {
     pub fn compact(&mut self, replica: ReplicaId, term: u64, decision: Decision, host: &mut O) {
         self.with(replica, host, |replica, context| {
             replica.compact(term, decision, context)
+        });
+    }
+
+    /// Proposes a tier pointer that was prepared in `term`. Drops the waiter if the replica is not
+    /// hosted.
+    pub fn update_tier(
+        &mut self,
+        replica: ReplicaId,
+        term: u64,
+        update: Box<TierUpdate>,
+        waiter: O::Waiter,
+        host: &mut O,
+    ) {
+        self.with(replica, host, |replica, context| {
+            replica.propose_in_term(term, &Proposal::Tier(update), waiter, context);
         });
     }
 

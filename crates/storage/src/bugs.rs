@@ -32,6 +32,15 @@ timberline_record::injected_bugs! {
         /// A repair takes batches from a replica that has compacted less.
         RepairFromAny,
     ];
+    /// The bugs that affect tiered storage.
+    TIER_BUGS = [
+        /// A leader appends a tier pointer that was derived from an outdated one.
+        AcceptStalePointer,
+        /// The tier pointer is not part of the checkpoint.
+        ForgetTierPointer,
+        /// A snapshot raises the log start to its first segment.
+        SnapshotHidesRemote,
+    ];
     /// The other bugs that a single store can expose. [`Bug::DropUntrimmed`] requires two replicas.
     ALL = [
         /// A group commit counts as durable without being synced.

@@ -50,6 +50,12 @@ pub enum Error {
         /// First offset that is not readable yet.
         high_watermark: i64,
     },
+    /// The record is not stored locally and must be read from object storage.
+    #[error("offset {offset} is only in tiered storage")]
+    Evicted {
+        /// The requested offset.
+        offset: i64,
+    },
     /// This replica has not compacted a range that all replicas had reported as compacted (INV-13).
     /// Retry later or use another replica.
     #[error("this replica cannot serve offsets below {below} until it has compacted them")]

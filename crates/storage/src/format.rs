@@ -18,3 +18,4 @@ pub(crate) mod ranges;
 pub(crate) mod scan;
 pub(crate) mod table;
 pub(crate) mod terms;
+pub(crate) mod tier;

@@ -52,6 +52,7 @@ pub use crate::compaction::plan_compaction;
 pub use crate::entries::FramesOutcome;
 pub use crate::entries::replay::EntryRef;
 pub use crate::error::FrameFault;
+pub use crate::files::age::is_expired;
 pub use crate::files::descriptors::{next_descriptor, raise_limit};
 pub use crate::files::{Listener, SyncKind};
 pub use crate::format::decision::{
@@ -71,11 +72,13 @@ pub use crate::format::position::HardState;
 pub use crate::format::producers::{
     BATCHES_TRACKED, PRODUCERS_MAX, ProducerView, SequenceCheck, TransactionState,
 };
+pub use crate::format::tier::{ObjectId, TierPointer, TierState, TierUpdate};
 pub use crate::raft::boundary::{Boundary, SNAPSHOTS_MAX};
 pub use crate::raft::unsynced::WriteBack;
-pub use crate::raft::{Appended, Durability, PendingSeal, RaftLog};
+pub use crate::raft::{Appended, Durability, PendingSeal, ROLL_MS_MIN, RaftLog};
 pub use crate::records::aborted::{AbortedOutcome, AbortedTransaction, ColdLookup};
 pub use crate::records::committed::remove_aborted;
+pub use crate::records::export::{AbortedRange, Export};
 pub use crate::records::read::{Cursor, ReadOutcome};
 pub use crate::records::{OffsetBounds, Records};
 pub use crate::repair::{Gap, check_file, repair_gap};

@@ -57,6 +57,9 @@ pub struct StoreOptions {
     /// Whether the logs have no other replicas. Recovery then accepts a log with a lost tail as it
     /// is.
     pub alone: bool,
+    /// Whether logs may be tiered. If both checkpoint tables are lost, recovery then searches the
+    /// segments for tier entries.
+    pub tiered: bool,
     /// The ID for a new directory, or `None` for a random one. Deterministic tests set it.
     pub directory_id: Option<uuid::Uuid>,
     /// An optional way to recover the directory ID if the files that store it are lost.
@@ -86,6 +89,7 @@ impl Default for StoreOptions {
             pool_step_bytes: 2 << 20,
             spare_bytes: 0,
             alone: false,
+            tiered: false,
             directory_id: None,
             identify: None,
             bug: None,

@@ -35,6 +35,7 @@ mod summary;
 mod tail;
 #[cfg(test)]
 mod tests;
+mod tier;
 mod truncate;
 pub(crate) mod unsynced;
 
@@ -54,6 +55,7 @@ use crate::format::frame;
 use crate::format::membership::{Membership, Memberships};
 use crate::format::position::{HardState, LogPosition};
 use crate::format::terms::TermRuns;
+use crate::format::tier::TierState;
 use crate::ids::ReplicaSpec;
 use crate::options::LogConfig;
 use crate::raft::boundary::Pins;
@@ -69,6 +71,7 @@ pub use crate::raft::metadata::Durability;
 pub(crate) use crate::raft::unsynced::CommitBudget;
 pub(crate) use crate::raft::unsynced::CommitContribution;
 pub use append::Appended;
+pub use retention::ROLL_MS_MIN;
 pub use seal::PendingSeal;
 pub(crate) use tail::{Entry, Pending, PendingSync, PendingSyncKind};
 
@@ -84,6 +87,7 @@ pub struct RaftLog {
     pub(crate) records: Arc<Records>,
     reader: EntryReader,
     compaction: Mutex<compacted::Compaction>,
+    tier: Mutex<tier::Tier>,
     /// Whether a snapshot is being received.
     pub(crate) staging: AtomicBool,
 }
@@ -147,6 +151,7 @@ pub(crate) struct LogParts {
     pub(crate) unverified: Option<String>,
     pub(crate) files: Vec<Arc<Segment>>,
     pub(crate) compaction: CompactionState,
+    pub(crate) tier: TierState,
     pub(crate) dead: Vec<Arc<Segment>>,
     pub(crate) broken: Option<String>,
 }
@@ -173,6 +178,7 @@ impl LogParts {
             unverified: None,
             files: Vec::new(),
             compaction: CompactionState::default(),
+            tier: TierState::default(),
             dead: Vec::new(),
             broken: None,
         }
@@ -201,7 +207,7 @@ impl RaftLog {
         let records = Arc::new(Records::new(&segments));
         records.publish(parts.committed.next_offset, parts.producers.committed());
         records.withhold_below(parts.compaction.withheld_below());
-        RaftLog {
+        let log = RaftLog {
             spec,
             shared: shared.clone(),
             scheduler: scheduler.clone(),
@@ -210,6 +216,7 @@ impl RaftLog {
             segments,
             records,
             compaction: Mutex::new(compacted::Compaction::recovered(parts.compaction)),
+            tier: Mutex::default(),
             staging: AtomicBool::new(false),
             state: SummarizedState::new(LogState {
                 hard: parts.hard,
@@ -241,7 +248,9 @@ impl RaftLog {
                 refilling: false,
                 removed: false,
             }),
-        }
+        };
+        log.change_tier(|tier| *tier = parts.tier);
+        log
     }
 
     /// The replica's identity and partition.

@@ -1,10 +1,12 @@
 //! A replica's committed records, by offset. This view never takes the writer's lock.
 //!
 //! `read` returns batches, `time` finds offsets by timestamp or term, and `aborted` lists aborted
-//! transactions, which `committed` filters out.
+//! transactions, which `committed` filters out. `export` reads segments for upload. Lookups cover
+//! only local segments.
 
 pub(crate) mod aborted;
 pub(crate) mod committed;
+pub(crate) mod export;
 pub(crate) mod read;
 pub(crate) mod time;
 

@@ -27,6 +27,8 @@ pub struct SegmentList {
     files: RwLock<Vec<Arc<Segment>>>,
     log_start: AtomicI64,
     end_offset: AtomicI64,
+    /// The first offset that is not in object storage.
+    uploaded: AtomicI64,
     /// Includes replaced segments until a checkpoint drops them.
     size_bytes: AtomicU64,
 }
@@ -39,6 +41,7 @@ impl SegmentList {
             files: RwLock::new(files),
             log_start: AtomicI64::new(offsets.start),
             end_offset: AtomicI64::new(offsets.end),
+            uploaded: AtomicI64::new(0),
         }
     }
 
@@ -59,6 +62,10 @@ impl SegmentList {
         self.end_offset.store(offset, Ordering::Release);
     }
 
+    pub(crate) fn set_uploaded(&self, offset: i64) {
+        self.uploaded.store(offset, Ordering::Release);
+    }
+
     pub(crate) fn grow(&self, bytes: u64) {
         self.size_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -71,6 +78,22 @@ impl SegmentList {
     /// The log start offset.
     pub fn log_start(&self) -> i64 {
         self.log_start.load(Ordering::Acquire)
+    }
+
+    /// The first offset that is stored locally. Records between the log start and this offset exist
+    /// only in object storage.
+    pub fn local_start(&self) -> i64 {
+        let log_start = self.log_start();
+        match self.uploaded.load(Ordering::Acquire) > log_start {
+            true => self.evicted_below(&self.files.read()).max(log_start),
+            false => log_start,
+        }
+    }
+
+    /// The offset below which object storage has the records that precede `files`.
+    pub(crate) fn evicted_below(&self, files: &[Arc<Segment>]) -> i64 {
+        let first = files.first().map_or(0, |file| file.first.next_offset);
+        first.min(self.uploaded.load(Ordering::Acquire))
     }
 
     /// Offset of the next record appended.

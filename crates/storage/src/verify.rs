@@ -202,7 +202,7 @@ impl Verifier<'_> {
             self.damaged(metadata_file_damage(self.dir.join(TABLES[0]), what));
             let directory = self.identity()?.unwrap_or_default();
             self.report.directory = directory;
-            return lost::table(self.disk, present, directory, None, 0);
+            return lost::table(self.disk, present, directory, None, 0, false);
         };
         self.report.directory = table.directory;
         if self.identity()? != Some(table.directory) {

@@ -199,6 +199,34 @@ fn the_bytes_are_those_of_the_fixtures() {
     running.compare(TRANSACTIONS_RUNNING);
     closed.compare(TRANSACTIONS_CLOSED);
     history::write_compacted().compare(history::COMPACTED);
+    history::write_tiered().compare(history::TIERED);
+}
+
+#[test]
+fn a_tiered_log_keeps_its_evicted_records_also_without_its_tables() {
+    for lost in [&[][..], &["table.0", "table.1"]] {
+        let mut tree = Tree::load(history::TIERED);
+        lost.iter()
+            .for_each(|name| assert_eq!(tree.remove_matching(name), 1));
+        let options = StoreOptions {
+            tiered: true,
+            ..StoreOptions::default()
+        };
+        let opened = Store::open(Arc::new(disk_with(&tree)), Path::new(DIR), options).unwrap();
+        let log = log(&opened, 9);
+        assert_eq!(log.tier().pointer, history::POINTER);
+        assert_eq!(
+            (log.segments().log_start(), log.segments().local_start()),
+            (1, 3)
+        );
+        let read = |offset| {
+            log.records()
+                .read_blocking(&mut log.records().cursor(offset), 1)
+        };
+        assert!(matches!(read(0), Err(Error::OffsetOutOfRange { .. })));
+        assert!(matches!(read(2), Err(Error::Evicted { offset: 2 })));
+        assert_eq!(read(3).unwrap().len(), 1);
+    }
 }
 
 #[test]
@@ -440,7 +468,7 @@ fn corrupt_version_in_one_table_loses_no_data() {
 fn newer_versions_are_rejected_and_left_unchanged() {
     // Change the low byte of the format version, first in the identity file and then in both
     // checkpoint tables.
-    for (files, supported_version) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 4)] {
+    for (files, supported_version) in [(&["identity"][..], 1), (&["table.0", "table.1"][..], 5)] {
         let disk = disk_with(&Tree::load(CLOSED));
         for name in files {
             let path = Path::new(DIR).join(name);

@@ -181,7 +181,17 @@ struct PartitionRow {
     /// Bytes awaiting compaction. Set only for compacted topics.
     dirty_bytes: Option<i64>,
     saved_bytes: Option<i64>,
+    /// Set only for tiered topics.
+    tier: Option<TierCell>,
     replicas: Vec<ReplicaCell>,
+}
+
+#[derive(Serialize)]
+struct TierCell {
+    local_start: i64,
+    remote_bytes: i64,
+    pending_bytes: i64,
+    error: String,
 }
 
 #[derive(Serialize)]
@@ -351,6 +361,14 @@ fn row(number: i32, seen: &PartitionView, reported: &ReplicaReports) -> Partitio
         segments: leader.map(|entry| entry.segments),
         dirty_bytes: leader.and_then(|entry| Some(entry.compaction?.dirty_bytes)),
         saved_bytes: leader.and_then(|entry| Some(entry.compaction?.saved_bytes)),
+        tier: leader
+            .and_then(|entry| entry.tier.clone())
+            .map(|tier| TierCell {
+                local_start: tier.local_start_offset,
+                remote_bytes: tier.remote_bytes,
+                pending_bytes: tier.pending_bytes,
+                error: tier.error,
+            }),
         replicas: replicas.collect(),
     }
 }

@@ -341,6 +341,7 @@ impl<I: Requests<FetchRequest>> FetchStream<I> {
                         return Some(response);
                     }
                 }
+                Ok(Next::Loading) => {}
                 Ok(Next::Again) => {
                     again += 1;
                     self.queue.push_back(key);

@@ -31,6 +31,7 @@ use timberline_proto::v1::copy_service_server::CopyService;
 use timberline_proto::v1::group_service_server::GroupService;
 use timberline_proto::v1::metadata_service_server::MetadataService;
 use timberline_proto::v1::producer_service_server::ProducerService;
+use timberline_proto::v1::tier_service_server::TierService;
 use timberline_proto::v1::transaction_service_server::TransactionService;
 use timberline_proto::v1::*;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -214,6 +215,11 @@ service! {
     list_operations(ListOperationsRequest) -> ListOperationsResponse;
     cancel_operation(CancelOperationRequest) -> CancelOperationResponse;
     list_events(ListEventsRequest) -> ListEventsResponse;
+}
+
+service! {
+    TierService:
+    verify_tier(VerifyTierRequest) -> VerifyTierResponse;
 }
 
 service! {

@@ -27,9 +27,10 @@ pub(super) fn code(error: &ApiError) -> Code {
         | Reason::DirectoryIsOlder => Code::NotLeaderOrFollower,
         Reason::NotInSync => Code::PreferredLeaderNotAvailable,
         Reason::Overloaded | Reason::Timeout | Reason::PeerUnreachable => Code::RequestTimedOut,
-        Reason::StorageFull | Reason::StoragePoisoned | Reason::DataDamaged => {
-            Code::KafkaStorageError
-        }
+        Reason::StorageFull
+        | Reason::StoragePoisoned
+        | Reason::DataDamaged
+        | Reason::TierUnavailable => Code::KafkaStorageError,
         Reason::UnknownTopic | Reason::UnknownPartition => Code::UnknownTopicOrPartition,
         Reason::TopicExists => Code::TopicAlreadyExists,
         Reason::Unauthenticated => Code::SaslAuthenticationFailed,
@@ -110,6 +111,7 @@ pub(super) fn is_unavailable(error: &ApiError) -> bool {
                 | Reason::DirectoryIsOlder
                 | Reason::StorageFull
                 | Reason::StoragePoisoned
+                | Reason::TierUnavailable
         )
     )
 }
@@ -124,7 +126,11 @@ pub(super) fn code_or(error: &ApiError, retry: Code) -> Code {
 
 /// The code for a read from a partition: Fetch, ListOffsets and similar APIs.
 pub(super) fn lookup_code(error: &ApiError) -> Code {
-    code_or(error, Code::NotLeaderOrFollower)
+    match error.reason {
+        // Every leader would fail in the same way.
+        Some(Reason::TierUnavailable) => Code::KafkaStorageError,
+        _ => code_or(error, Code::NotLeaderOrFollower),
+    }
 }
 
 /// The code for ListGroups and ListTransactions, which clients send to every broker.

@@ -20,18 +20,17 @@ const OFFSET_NOT_AVAILABLE_VERSION: i16 = 5;
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const LARGEST_TIMESTAMP: i64 = -3;
-/// The earliest local offset. Equal to the earliest offset, because there is no tiered storage.
 const EARLIEST_LOCAL: i64 = -4;
-/// The latest tiered offset, and the earliest offset pending upload.
-const TIERED: [i64; 2] = [-5, -6];
+const LATEST_TIERED: i64 = -5;
+const EARLIEST_PENDING_UPLOAD: i64 = -6;
 /// Each sentinel timestamp with the first version that supports it.
 const SENTINELS: [(i64, i16); 6] = [
     (LATEST, 1),
     (EARLIEST, 1),
     (LARGEST_TIMESTAMP, 7),
     (EARLIEST_LOCAL, 8),
-    (TIERED[0], 9),
-    (TIERED[1], 11),
+    (LATEST_TIERED, 9),
+    (EARLIEST_PENDING_UPLOAD, 11),
 ];
 
 fn is_known(time: i64, version: i16) -> bool {
@@ -57,6 +56,8 @@ pub(super) async fn list(
     // Brokers that predate transactions do not know the last stable offset.
     let read_committed =
         request.isolation_level == READ_COMMITTED && client.session.has_transactions();
+    // A leader that predates tiered storage does not know its positions.
+    let has_tiering = client.session.has_tiering();
     let needs_bound = |timestamp| read_committed && is_by_time(timestamp);
     let mut items = Vec::new();
     for topic in &request.topics {
@@ -69,7 +70,12 @@ pub(super) async fn list(
             items.push(item(match partition.timestamp {
                 LATEST if read_committed => At::Stable(true),
                 LATEST => At::Latest(true),
-                EARLIEST | EARLIEST_LOCAL => At::Earliest(true),
+                EARLIEST_LOCAL if has_tiering => At::EarliestLocal(true),
+                LATEST_TIERED if has_tiering => At::LatestTiered(true),
+                EARLIEST_PENDING_UPLOAD if has_tiering => At::EarliestPendingUpload(true),
+                EARLIEST | EARLIEST_LOCAL | LATEST_TIERED | EARLIEST_PENDING_UPLOAD => {
+                    At::Earliest(true)
+                }
                 LARGEST_TIMESTAMP => At::NewestTime(true),
                 time => At::TimestampMs(time),
             }));
@@ -102,7 +108,8 @@ pub(super) async fn list(
         }
         let has_no_match = is_by_time(timestamp) && found.timestamp_ms.is_none()
             || bound.is_some_and(|stable| found.offset >= stable.offset)
-            || TIERED.contains(&timestamp);
+            || found.offset < 0
+            || !has_tiering && matches!(timestamp, LATEST_TIERED | EARLIEST_PENDING_UPLOAD);
         Ok((!has_no_match).then_some(found))
     };
     let topics = request.topics.into_iter().map(|topic| {

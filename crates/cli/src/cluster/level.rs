@@ -3,15 +3,15 @@
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
-use timberline_client::{Admin, COMPACTION_LEVEL, Error, Reason};
+use timberline_client::{Admin, COMPACTION_LEVEL, Error, Reason, TIER_LEVEL};
 
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 
-/// The features of each level. All levels except the last are enabled on first use.
-const LEVELS: [(u32, &str); 4] = [
+/// The features of each level. Levels below that of compaction are enabled on first use.
+const LEVELS: [(u32, &str); 5] = [
     (
         2,
         "users, ACLs, quotas; classic groups survive coordinator failover",
@@ -22,6 +22,7 @@ const LEVELS: [(u32, &str); 4] = [
         COMPACTION_LEVEL,
         "compaction; mirrored records keep their source offsets",
     ),
+    (TIER_LEVEL, "tiered storage"),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.
@@ -33,7 +34,7 @@ const CONCURRENCY: usize = 16;
 /// start at the newest level.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline cluster level\n  timberline cluster level --raise 5"
+    after_help = "Examples:\n  timberline cluster level\n  timberline cluster level --raise 6"
 )]
 pub(super) struct LevelArgs {
     /// The new feature level. All brokers must support it.

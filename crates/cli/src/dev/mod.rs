@@ -72,7 +72,7 @@ enum DevCommand {
 /// Start the brokers and wait until they form a cluster.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline dev up\n  timberline dev up --brokers 5 --racks a,b,c --dir /tmp/five --base-port 8071 --detach\n  timberline dev up --secure                     with TLS, users and ACLs; see docs/security.md\n  timberline dev up --set console.write=true --set canary.enabled=true\n\nBroker 1 listens on 7071 (gRPC), 7072 (inter-broker) and 7073 (HTTP). Add 10 for each further broker."
+    after_help = "Examples:\n  timberline dev up\n  timberline dev up --brokers 5 --racks a,b,c --dir /tmp/five --base-port 8071 --detach\n  timberline dev up --secure                     with TLS, users and ACLs; see docs/security.md\n  timberline dev up --tier                       with tiered storage; see docs/tiered-storage.md\n  timberline dev up --set console.write=true --set canary.enabled=true\n\nBroker 1 listens on 7071 (gRPC), 7072 (inter-broker) and 7073 (HTTP). Add 10 for each further broker."
 )]
 struct UpArgs {
     /// Number of brokers [default: 3, or the size of the existing cluster in the directory].
@@ -95,6 +95,10 @@ struct UpArgs {
     /// directory; the `admin` certificate identifies a super user.
     #[arg(long)]
     secure: bool,
+
+    /// Enable tiered storage in the directory `tier` of the cluster directory, also on later starts.
+    #[arg(long)]
+    tier: bool,
 
     /// Leave the brokers running in the background.
     #[arg(long)]
@@ -223,6 +227,12 @@ fn planned(
 ) -> Result<LocalCluster, Failure> {
     let mut state = existing_or_new(dir, existing, args)?;
     state.set.clone_from(&args.set);
+    if args.tier {
+        let tier = dir.join("tier");
+        std::fs::create_dir_all(&tier)
+            .map_err(|error| Failure::failed(format!("making {}: {error}", tier.display())))?;
+        state.tier = Some(tier);
+    }
     if args.secure && state.certificates.is_none() {
         let certificates = dir.join("certificates");
         let hosts = ["localhost", "127.0.0.1"].map(str::to_owned);

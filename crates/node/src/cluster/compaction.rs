@@ -150,6 +150,8 @@ impl CompactedReplica {
     fn decide(&self, replicas: &LocalReplicas, reports: &Reports) {
         let (partition, leadership) = (&self.partition, self.partition.leader_state());
         let policy = replicas.compaction_policy(&self.topic.config.load());
+        // Removing a tombstone would revive a value that is still in tiered storage.
+        let policy = policy.filter(|_| !partition.log.tier().pointer.has_objects());
         let Some(policy) = policy.filter(|_| leadership.is_local && leadership.committed_in_term)
         else {
             return;

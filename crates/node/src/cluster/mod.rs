@@ -30,4 +30,5 @@ pub(crate) mod rollback;
 mod seeds;
 pub(crate) mod survivor;
 pub(crate) mod terms;
+pub(crate) mod tiering;
 pub(crate) mod transfer;

@@ -17,7 +17,7 @@ use timberline_proto::internal as pb;
 use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{
     CompactionState, EntryPosition, Install, Missing, RaftLog, ReplicaId, SegmentKind,
-    SegmentManifest, Snapshot, SnapshotManifest,
+    SegmentManifest, Snapshot, SnapshotManifest, TierState,
 };
 use uuid::Uuid;
 
@@ -439,6 +439,7 @@ fn encode_manifest(manifest: &SnapshotManifest) -> pb::SnapshotManifest {
         membership_index: manifest.membership_index,
         membership: manifest.membership.clone(),
         compaction: manifest.compaction.encode(),
+        tier: manifest.tier.encode(),
         segments: manifest.segments.iter().map(segment).collect(),
     }
 }
@@ -462,6 +463,7 @@ fn decode_manifest(manifest: &pb::SnapshotManifest) -> Option<SnapshotManifest> 
         membership_index: manifest.membership_index,
         membership: manifest.membership.clone(),
         compaction: CompactionState::decode(&manifest.compaction)?,
+        tier: TierState::decode(&manifest.tier)?,
         segments: manifest
             .segments
             .iter()

@@ -434,6 +434,13 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
         }
     }
     check_tls(&config.tls)?;
+    let tier = &config.tier;
+    if (tier.credentials == super::TierCredentials::File) != tier.credentials_file.0.is_some() {
+        return Err(ConfigError::Conflict {
+            key: "tier.credentials_file",
+            message: "set it together with tier.credentials = \"file\"".to_owned(),
+        });
+    }
     let access = &config.access;
     let unnamed = access.token_issuer.is_empty() || access.token_audience.is_empty();
     if access.token_keys_file.0.is_some() && unnamed {

@@ -18,9 +18,11 @@ pub use reference::{default_file, explain, reference_markdown, topic_keys};
 pub use schema::{
     AccessSection, BrokerConfig, BrokerSection, CanarySection, ClusterSection, ConsoleSection,
     GroupsSection, Key, LimitsSection, ListenSection, LogSection, LoggingSection, MetricsSection,
-    ShutdownSection, StorageSection, TlsSection, keys,
+    ShutdownSection, StorageSection, TierSection, TlsSection, keys,
 };
-pub use setting::{AccessMode, HostNames, HostPorts, LogFormat, Maybe, Setting, TlsUse, UserNames};
+pub use setting::{
+    AccessMode, HostNames, HostPorts, LogFormat, Maybe, Setting, TierCredentials, TlsUse, UserNames,
+};
 pub use timberline_state::nearest;
 pub use units::{ByteSize, Span};
 

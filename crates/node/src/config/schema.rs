@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use timberline_state::metadata::table::FEATURE_LEVEL_MAX;
 
 use super::setting::{
-    AccessMode, HostNames, HostPorts, LogFormat, Maybe, Setting, TlsUse, UserNames,
+    AccessMode, HostNames, HostPorts, LogFormat, Maybe, Setting, TierCredentials, TlsUse, UserNames,
 };
 use super::units::{ByteSize, Span};
 
@@ -83,13 +83,14 @@ fn check_range<T: Setting + PartialOrd>(value: &T, low: &T, high: &T) -> Result<
 macro_rules! sections {
     ($(
         $(#[doc = $section_doc:literal])+
-        $section:ident : $section_type:ident {
+        $(@[$attribute:meta])? $section:ident : $section_type:ident {
             $( $(#[doc = $doc:literal])+ $key:ident : $ty:ty = $default:expr $(, $low:expr => $high:expr)? ; )*
         }
     )*) => {
         $(
             $(#[doc = $section_doc])+
             #[derive(Clone, Debug, PartialEq)]
+            $(#[$attribute])?
             pub struct $section_type { $( $(#[doc = $doc])+ pub $key: $ty, )* }
 
             impl Default for $section_type {
@@ -397,6 +398,33 @@ sections! {
         rate: ByteSize = ByteSize(64 * MIB), ByteSize(MIB) => ByteSize(TIB);
         /// Number of partitions compacted concurrently.
         threads: usize = 1, 1 => 64;
+    }
+
+    /// Tiered storage for topics with `remote.storage.enable`. All brokers must use the same store.
+    @[non_exhaustive] tier: TierSection {
+        /// The store: s3://BUCKET/PREFIX, hdfs://HOST:PORT/PATH, or the absolute path of a directory
+        /// that all brokers share. Empty: tiered storage is disabled.
+        url: String = String::new();
+        /// http://HOST:PORT or https://HOST:PORT of an S3-compatible service. Empty: AWS.
+        endpoint: String = String::new();
+        /// The S3 region.
+        region: String = "us-east-1".to_owned();
+        /// The source of S3 credentials. Only `instance` contacts a metadata service.
+        credentials: TierCredentials = TierCredentials::Environment;
+        /// With `credentials = "file"`: a file that sets aws_access_key_id and
+        /// aws_secret_access_key. Must not be accessible to other users.
+        credentials_file: Maybe<PathBuf> = Maybe(None);
+        /// Maximum size of the cache of downloaded records, which is in the data directory.
+        cache: ByteSize = ByteSize(4 * GIB), ByteSize(0) => ByteSize(TIB);
+        /// Maximum number of concurrent downloads.
+        reads: usize = 32, 1 => 1024;
+        /// Maximum bytes per second that this broker uploads. "none" means unlimited.
+        upload_rate: Maybe<ByteSize> = Maybe(None), Maybe(Some(ByteSize(64 * KIB))) => Maybe(Some(ByteSize(TIB)));
+        /// The time allowed for one request to the store, which may send 8 MiB.
+        timeout: Span = Span(30 * SECOND), Span(100) => Span(600 * SECOND);
+        /// Objects are deleted between one and two times this long after they stop being needed,
+        /// which lets readers finish.
+        delete_delay: Span = Span(3600 * SECOND), Span(SECOND) => Span(30 * DAY);
     }
 
     /// Consumer groups.

@@ -351,6 +351,44 @@ impl Setting for TlsUse {
     }
 }
 
+/// The source of the credentials for S3.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
+#[non_exhaustive]
+pub enum TierCredentials {
+    /// `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`.
+    Environment,
+    /// `tier.credentials_file`.
+    File,
+    /// `AWS_WEB_IDENTITY_TOKEN_FILE` and `AWS_ROLE_ARN`.
+    WebIdentity,
+    /// The metadata service of the container or the instance.
+    Instance,
+}
+
+impl TierCredentials {
+    const ALL: [(&'static str, TierCredentials); 4] = [
+        ("environment", TierCredentials::Environment),
+        ("file", TierCredentials::File),
+        ("web-identity", TierCredentials::WebIdentity),
+        ("instance", TierCredentials::Instance),
+    ];
+}
+
+impl Setting for TierCredentials {
+    const TYPE: &'static str = "\"environment\", \"file\", \"web-identity\" or \"instance\"";
+    fn from_text(text: &str) -> Result<Self, String> {
+        let known = TierCredentials::ALL.iter().find(|(name, _)| *name == text);
+        // The text is not repeated, because a user may have put a key here.
+        known
+            .map(|(_, value)| *value)
+            .ok_or_else(|| format!("expected {}", Self::TYPE))
+    }
+    fn to_toml(&self) -> String {
+        let known = TierCredentials::ALL.iter().find(|(_, value)| value == self);
+        quoted(known.map_or("environment", |(name, _)| name))
+    }
+}
+
 /// Whether authentication and ACLs are enforced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 pub enum AccessMode {

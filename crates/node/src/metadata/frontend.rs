@@ -141,6 +141,11 @@ impl Frontend {
         self.committed.applied.subscribe()
     }
 
+    /// Whether damage has destroyed commands, so that the table may lack topics or settings.
+    pub(crate) fn lacks_entries(&self) -> bool {
+        self.committed.lacks_entries.load(Ordering::Relaxed)
+    }
+
     /// Whether this broker leads the metadata group and has committed in its term.
     pub(crate) fn is_controller(&self) -> bool {
         let leadership = self.topology.metadata_leadership();
@@ -362,7 +367,7 @@ impl Frontend {
     fn propose_snapshot(self: &Arc<Self>, pipeline: &mut Pipeline) {
         self.committed.snapshots.lock().proposed();
         let snapshot = pb::MetadataImage {
-            lacks_entries: Some(self.committed.lacks_entries.load(Ordering::Relaxed)),
+            lacks_entries: Some(self.lacks_entries()),
             ..self.committed.table.read().snapshot()
         };
         let snapshot = pb::MetadataCommand {

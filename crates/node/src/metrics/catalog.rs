@@ -162,6 +162,27 @@ metrics! {
     COMPACTION_MISMATCHES: Counter "timberline_compaction_mismatches_total" [] Broker ("1")
         "Times that a replica on this broker differed from another replica after compaction.";
 
+    // Tiered storage.
+    TIER_AVAILABLE: Gauge "timberline_tier_available" [] Broker ("1")
+        "1 if the last probe of the store succeeded, otherwise 0. Like the other tier metrics, absent unless tiered storage is in use.";
+    TIER_CONFLICT: Gauge "timberline_tier_conflict" [] Broker ("1")
+        "1 if a copy of this cluster uses the same objects, so that none are deleted, otherwise 0.";
+    TIER_BYTES: Gauge "timberline_tier_bytes" [] Broker ("1") "Size of the retained segment objects of the partitions that this broker leads.";
+    TIER_SEGMENTS: Gauge "timberline_tier_segments" [] Broker ("1") "Retained segment objects of the partitions that this broker leads.";
+    TIER_LAG_BYTES: Gauge "timberline_tier_upload_lag_bytes" [] Broker ("1") "Bytes in closed segments that this broker has yet to upload.";
+    TIER_LAG_SECONDS: Gauge "timberline_tier_upload_lag_seconds" [] Broker ("1")
+        "The longest time for which a partition that this broker leads has had closed segments without upload progress.";
+    TIER_DAMAGED: Gauge "timberline_tier_damaged_partitions" [] Broker ("1")
+        "Partitions that this broker leads and in which it has found a missing or corrupt object.";
+    TIER_REQUESTS: Counter "timberline_tier_requests_total" ["operation"] Broker ("4")
+        "Requests to the store: get, put, list and delete. Retries and further pages of a listing are not counted.";
+    TIER_REQUEST_ERRORS: Counter "timberline_tier_request_errors_total" ["operation"] Broker ("4") "Requests to the store that failed or timed out.";
+    TIER_UPLOADED: Counter "timberline_tier_uploaded_bytes_total" [] Broker ("1") "Bytes written to the store.";
+    TIER_DOWNLOADED: Counter "timberline_tier_downloaded_bytes_total" [] Broker ("1") "Bytes read from the store.";
+    TIER_CACHE_BYTES: Gauge "timberline_tier_cache_bytes" [] Broker ("1") "Size of the cache of downloaded blocks.";
+    TIER_CACHE_HITS: Counter "timberline_tier_cache_hits_total" [] Broker ("1") "Reads of blocks that were cached or already being downloaded.";
+    TIER_CACHE_MISSES: Counter "timberline_tier_cache_misses_total" [] Broker ("1") "Reads of blocks that started a download.";
+
     // Replication between brokers.
     REPLICATION_LAG: Gauge "timberline_replication_lag_records" ["broker"] Broker ("brokers")
         "Records not yet durable on a follower, summed over the partitions that this broker leads. Up to 0.2 s old.";

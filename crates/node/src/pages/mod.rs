@@ -15,6 +15,7 @@ mod process;
 mod replicas;
 mod scrape;
 mod text;
+mod tier;
 
 use std::sync::Arc;
 

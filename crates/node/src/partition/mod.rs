@@ -29,6 +29,7 @@ pub(crate) use metadata::{
 pub use outcome::Outcome;
 pub use timberline_replica::Acked;
 pub(crate) use timberline_replica::{LeaderState, METADATA_REPLICA, Progress};
+pub(crate) use unread::unread;
 pub use wait::Signal;
 pub(crate) use wait::Waiters;
 

@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use timberline_proto::error::ApiError;
 use timberline_record::{Batch, BatchHeader, Limits};
-use timberline_storage::{AbortedOutcome, remove_aborted};
+use timberline_storage::remove_aborted;
+use timberline_tier::History;
 
-use super::Partition;
-use crate::api_errors::{from_record, from_storage};
+use crate::api_errors::{from_record, from_tier};
 
 /// Records are counted one batch at a time only within these limits. Beyond them, each offset
 /// counts as a record.
@@ -25,62 +25,36 @@ pub(crate) struct Unread {
     pub(crate) count: i64,
 }
 
-impl Partition {
-    /// Removes aborted batches from those read between two offsets. Blocking.
-    pub(crate) fn remove_aborted(
-        &self,
-        from: i64,
-        to: i64,
-        batches: &mut Vec<Bytes>,
-    ) -> Result<(), ApiError> {
-        if self.log.records().may_have_aborted(from) {
-            let aborted = self
-                .log
-                .records()
-                .aborted(from, to)
-                .and_then(|outcome| match outcome {
-                    AbortedOutcome::Known(aborted) => Ok(aborted),
-                    AbortedOutcome::Cold(lookup) => lookup.run(),
-                });
-            remove_aborted(aborted.map_err(|error| from_storage(&error))?, batches);
+/// Finds the records in `from..end`, including those of open transactions. Blocking.
+pub(crate) fn unread(history: &History, from: i64, end: i64) -> Result<Unread, ApiError> {
+    let mut cursor = history.cursor(from);
+    let (mut first, mut count, mut bytes) = (None, 0, 0);
+    loop {
+        let offset = cursor.offset();
+        let goes_on = match first {
+            None => bytes < SKIP_BYTES_MAX,
+            Some(_) => bytes < COUNT_BYTES_MAX && end - offset <= COUNT_OFFSETS_MAX,
+        };
+        let (mut batches, mut aborted) = (Vec::new(), Vec::new());
+        if goes_on && offset < end {
+            // The first read takes a single batch, which usually settles the question.
+            let read = history.read(&mut cursor, bytes.clamp(1, COUNT_BYTES_MAX));
+            (batches, aborted) = read.map_err(|error| from_tier(&error))?;
         }
-        Ok(())
-    }
-
-    /// Finds the records in `from..end`, including those of open transactions. Blocking.
-    pub(crate) fn unread(&self, from: i64, end: i64) -> Result<Unread, ApiError> {
-        let mut cursor = self.log.records().cursor(from);
-        let (mut first, mut count, mut bytes) = (None, 0, 0);
-        loop {
-            let offset = cursor.offset();
-            let goes_on = match first {
-                None => bytes < SKIP_BYTES_MAX,
-                Some(_) => bytes < COUNT_BYTES_MAX && end - offset <= COUNT_OFFSETS_MAX,
-            };
-            let mut batches = Vec::new();
-            if goes_on && offset < end {
-                // The first read takes a single batch, which usually settles the question.
-                let read = self
-                    .log
-                    .records()
-                    .read_blocking(&mut cursor, bytes.clamp(1, COUNT_BYTES_MAX));
-                batches = read.map_err(|error| from_storage(&error))?;
-            }
-            if cursor.offset() == offset {
-                let rest = offset.min(end);
-                return Ok(Unread {
-                    first: first.unwrap_or(rest),
-                    count: count + end - rest,
-                });
-            }
-            bytes += batches.iter().map(Bytes::len).sum::<usize>();
-            self.remove_aborted(offset, cursor.offset(), &mut batches)?;
-            for batch in batches {
-                let found = records_from(batch, from).map_err(|error| from_record(&error))?;
-                if found.count > 0 && found.first < end {
-                    first.get_or_insert(found.first);
-                    count += found.count;
-                }
+        if cursor.offset() == offset {
+            let rest = offset.min(end);
+            return Ok(Unread {
+                first: first.unwrap_or(rest),
+                count: count + end - rest,
+            });
+        }
+        bytes += batches.iter().map(Bytes::len).sum::<usize>();
+        remove_aborted(aborted, &mut batches);
+        for batch in batches {
+            let found = records_from(batch, from).map_err(|error| from_record(&error))?;
+            if found.count > 0 && found.first < end {
+                first.get_or_insert(found.first);
+                count += found.count;
             }
         }
     }

@@ -10,27 +10,39 @@ use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 /// Registrations of dropped readers are purged when the list reaches this length, and again each
 /// time it doubles.
 const SWEEP_AT: usize = 16;
+/// Maximum number of blocks from tiered storage in memory for one reader, across its partitions.
+const REMOTE_BLOCKS_MAX: usize = 8;
 
 /// Wakes a reader and collects the keys of the partitions that advanced.
-#[derive(Default)]
 pub struct Signal {
     /// The keys of the partitions that advanced. Bounded by the reader's registrations, of which
     /// there is one per partition.
     moved: Mutex<Vec<u64>>,
     waker: AtomicWaker,
+    remote_blocks: Arc<Semaphore>,
 }
 
 impl Signal {
     /// Creates an empty signal.
     pub fn new() -> Arc<Signal> {
-        Arc::new(Signal::default())
+        Arc::new(Signal {
+            moved: Mutex::default(),
+            waker: AtomicWaker::new(),
+            remote_blocks: Arc::new(Semaphore::new(REMOTE_BLOCKS_MAX)),
+        })
     }
 
-    fn notify(&self, key: u64) {
+    /// Limits the blocks from tiered storage that the reader holds or waits for.
+    pub(crate) fn remote_blocks(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.remote_blocks)
+    }
+
+    pub(crate) fn notify(&self, key: u64) {
         self.moved.lock().push(key);
         self.waker.wake();
     }

@@ -147,8 +147,9 @@ impl Session {
         if !partition.leader_state().committed_in_term {
             return Err(api_errors::end_unknown());
         }
-        let end = blocking(move || partition.log.end_of_term(term)).await?;
-        let end = end.map_err(|error| api_errors::from_storage(&error))?;
+        let history = node.replicas.tier.lookups().history(&partition);
+        let end = blocking(move || history.end_of_term(term)).await?;
+        let end = end.map_err(|error| api_errors::from_tier(&error))?;
         Ok(end.map(|(term, offset)| EpochEnd {
             epoch: i32::try_from(term).unwrap_or(i32::MAX),
             offset,

@@ -11,7 +11,7 @@ use timberline_proto::v1::{
 };
 use timberline_record::BatchHeader;
 use timberline_state::groups::topic::TOPIC as GROUPS;
-use timberline_state::metadata::plan::TRANSACTIONS_LEVEL;
+use timberline_state::metadata::plan::{TIER_LEVEL, TRANSACTIONS_LEVEL};
 use timberline_state::transactions::api::{
     Identity, Input, ListFilter, Participant, TransactionResponse, View,
 };
@@ -54,6 +54,11 @@ impl Session {
     /// Whether the feature level enables transactions, which implies that all brokers support them.
     pub fn has_transactions(&self) -> bool {
         self.node.metadata.table().feature_level() >= TRANSACTIONS_LEVEL
+    }
+
+    /// Whether the feature level enables tiered storage.
+    pub fn has_tiering(&self) -> bool {
+        self.node.metadata.table().feature_level() >= TIER_LEVEL
     }
 
     /// Whether all brokers support [`Epochs::PerTransaction`].

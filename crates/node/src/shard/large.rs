@@ -73,6 +73,7 @@ impl OrderedAfter<'_> {
             Work::Adopt { partition, .. } => OrderedAfter::Replica(partition.replica, 0),
             Work::Compact { replica, .. }
             | Work::Command { replica, .. }
+            | Work::UpdateTier { replica, .. }
             | Work::Trim { replica, .. }
             | Work::Release { replica, .. }
             | Work::DiskReadDone { replica, .. }

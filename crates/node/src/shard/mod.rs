@@ -64,6 +64,14 @@ pub(crate) enum Work {
         payload: bytes::Bytes,
         reply: oneshot::Sender<Outcome>,
     },
+    /// Propose a tier pointer, provided that the replica still leads in the term in which it was
+    /// prepared.
+    UpdateTier {
+        replica: ReplicaId,
+        term: u64,
+        update: Box<timberline_storage::TierUpdate>,
+        reply: oneshot::Sender<Outcome>,
+    },
     /// Advance the log start offset. `None` advances it to the high watermark.
     Trim {
         replica: ReplicaId,
@@ -350,6 +358,7 @@ impl Work {
             self,
             Work::Batch { .. }
                 | Work::Command { .. }
+                | Work::UpdateTier { .. }
                 | Work::Trim { .. }
                 | Work::EndTransaction { .. }
                 | Work::Messages { .. }
@@ -362,7 +371,9 @@ impl Work {
         let error = Box::new(error);
         match self {
             Work::Batch { ticket, .. } => ticket.complete_now(Err(error)),
-            Work::Command { reply, .. } | Work::Trim { reply, .. } => {
+            Work::Command { reply, .. }
+            | Work::UpdateTier { reply, .. }
+            | Work::Trim { reply, .. } => {
                 let _ = reply.send(Err(error));
             }
             Work::EndTransaction { partitions, .. } => {

@@ -172,6 +172,12 @@ impl Shard {
                 term,
                 decision,
             } => replicas.compact(replica, term, decision, context),
+            Work::UpdateTier {
+                replica,
+                term,
+                update,
+                reply,
+            } => replicas.update_tier(replica, term, update, Waiter::Call(reply), context),
             Work::Trim {
                 replica,
                 before,

@@ -11,6 +11,7 @@ use timberline_state::metadata::plan::Bounds;
 use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, id_bytes};
 use timberline_storage::disk::Disk;
 use timberline_storage::{Opened, RaftLog, Running, Store, StoreOptions};
+use timberline_tier::Service;
 use timberline_tls::BrokerTls;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -27,7 +28,7 @@ use crate::cluster::controller::Controller;
 use crate::cluster::identity::{DirectoryHistory, Identity, OwnCluster};
 use crate::cluster::rollback::BootCheck;
 use crate::cluster::transfer::OutgoingSnapshots;
-use crate::cluster::{clocks, control, repair};
+use crate::cluster::{clocks, control, repair, tiering};
 use crate::config::BrokerConfig;
 use crate::coordinators::{self, Coordinators};
 use crate::leadership::Topology;
@@ -48,6 +49,7 @@ use crate::reception::Reception;
 use crate::replicas::LocalReplicas;
 use crate::shard::{Shards, TICK, shard_count};
 use crate::state_machines::Host;
+use crate::tier::{self, Tier};
 use crate::trace::Tracing;
 use crate::transactions::{self, Transactions};
 
@@ -95,6 +97,7 @@ pub(super) async fn run(
         tls,
         ..
     } = start;
+    let tier = tier::open_service(&config)?;
     let opened = open_store(&config, disk).await?;
     let clock = Arc::new(Clock::new(&opened.store, &opened.logs));
     let basis = BaseComponents::new(
@@ -125,7 +128,7 @@ pub(super) async fn run(
             return Err(error);
         }
     };
-    let node = basis.assemble(&committed, log, started, &metrics, &lifecycle)?;
+    let node = basis.assemble(&committed, log, tier, started, &metrics, &lifecycle)?;
 
     basis.reception.set_node(&node);
     let identity = Arc::clone(&basis.identity);
@@ -162,6 +165,11 @@ pub(super) async fn run(
     tasks.push(tokio::spawn(repair::scan_segments(
         Arc::clone(&node.replicas.damage),
         node.replicas.store.clone(),
+    )));
+    tasks.push(tokio::spawn(tiering::run(
+        Arc::clone(&node.controller),
+        Arc::clone(&node.replicas),
+        Arc::clone(&node.config),
     )));
     tasks.push(tokio::spawn(control::run(
         Arc::clone(&node.controller),
@@ -418,6 +426,7 @@ impl BaseComponents {
         &self,
         committed: &Arc<Committed>,
         log: Arc<RaftLog>,
+        tier: Option<Arc<Service>>,
         started: Instant,
         metrics: &Arc<Metrics>,
         lifecycle: &Arc<Lifecycle>,
@@ -427,7 +436,9 @@ impl BaseComponents {
             topic_partitions_max: config.limits.topic_partitions_max,
             partitions_max: config.limits.partitions_max,
             defaults: config.topic_defaults(),
+            has_tier: tier.is_some(),
         };
+        let cluster_id = self.identity.identity().cluster_id;
         let metadata = Frontend::new(
             Arc::clone(committed),
             Arc::clone(&self.topology),
@@ -445,6 +456,7 @@ impl BaseComponents {
             clock: Arc::clone(&self.clock),
             metadata: Arc::clone(&metadata),
             damage: Arc::default(),
+            tier: Arc::new(Tier::new(&config, tier, &cluster_id)),
             metrics: Arc::clone(metrics),
         });
         let controller = Arc::new(Controller {
@@ -476,7 +488,7 @@ impl BaseComponents {
             lifecycle: Arc::clone(&self.lifecycle),
             metrics: Arc::clone(metrics),
             addresses: self.addresses.clone(),
-            cluster_id: self.identity.identity().cluster_id,
+            cluster_id,
             forwarded_polls: Semaphore::new(FORWARDED_POLLS_MAX),
             outgoing_snapshots: Arc::new(OutgoingSnapshots::new(
                 config.cluster.transfer_rate.0,
@@ -606,6 +618,7 @@ async fn open_store(config: &BrokerConfig, disk: Arc<dyn Disk>) -> Result<Opened
         pool_bytes: config.storage.pool_bytes.0,
         spare_bytes: SPARE_BYTES,
         alone,
+        tiered: !config.tier.url.is_empty(),
         identify: alone.then(|| directory_of(config.broker.id)),
         ..StoreOptions::default()
     };

@@ -20,6 +20,7 @@ const FILES: &[&str] = &[
     "timberline/v1/access.proto",
     "timberline/v1/transaction.proto",
     "timberline/v1/copy.proto",
+    "timberline/v1/tier.proto",
     "timberline/internal/v1/compaction.proto",
     "timberline/internal/v1/console.proto",
     "timberline/internal/v1/group.proto",

@@ -163,7 +163,7 @@ pub struct ConsoleReplicasResponse {
     #[prost(message, repeated, tag = "1")]
     pub replicas: ::prost::alloc::vec::Vec<ConsoleReplica>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConsoleReplica {
     #[prost(int32, tag = "1")]
     pub partition: i32,
@@ -183,6 +183,8 @@ pub struct ConsoleReplica {
     pub quarantined: i32,
     #[prost(message, optional, tag = "8")]
     pub compaction: ::core::option::Option<super::super::v1::CompactionStatus>,
+    #[prost(message, optional, tag = "9")]
+    pub tier: ::core::option::Option<super::super::v1::TierStatus>,
 }
 /// Records of a partition that the broker leads, cut to a prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1505,6 +1507,9 @@ pub struct SnapshotManifest {
     /// As in a checkpoint table; empty for a log that was never compacted.
     #[prost(bytes = "bytes", tag = "7")]
     pub compaction: ::prost::bytes::Bytes,
+    /// As in a checkpoint table; empty for a log that was never tiered.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub tier: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotSegment {

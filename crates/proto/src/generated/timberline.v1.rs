@@ -86,6 +86,32 @@ pub struct ItemError {
     #[prost(int64, optional, tag = "5")]
     pub retry_after_ms: ::core::option::Option<i64>,
 }
+/// Where a replica's records are stored.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TierStatus {
+    /// The first offset on the replica's disk. Earlier records are only in the store.
+    #[prost(int64, tag = "1")]
+    pub local_start_offset: i64,
+    /// The first retained offset that is not in the store.
+    #[prost(int64, tag = "2")]
+    pub uploaded_offset: i64,
+    /// The total size and the number of the segment objects.
+    #[prost(int64, tag = "3")]
+    pub remote_bytes: i64,
+    #[prost(int64, tag = "4")]
+    pub remote_segments: i64,
+    /// Bytes of closed segments that wait for upload, and how long they have waited without progress.
+    #[prost(int64, tag = "5")]
+    pub pending_bytes: i64,
+    #[prost(int64, tag = "6")]
+    pub pending_ms: i64,
+    /// An object is known to be missing or corrupt.
+    #[prost(bool, tag = "7")]
+    pub damaged: bool,
+    /// The damage, or why the last attempt failed. Empty if there is no problem.
+    #[prost(string, tag = "8")]
+    pub error: ::prost::alloc::string::String,
+}
 /// How far a replica is compacted.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CompactionStatus {
@@ -946,7 +972,7 @@ pub struct ListOffsetsItem {
     pub topic: ::core::option::Option<TopicRef>,
     #[prost(int32, tag = "2")]
     pub partition: i32,
-    #[prost(oneof = "list_offsets_item::At", tags = "3, 4, 5, 6, 7")]
+    #[prost(oneof = "list_offsets_item::At", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
     pub at: ::core::option::Option<list_offsets_item::At>,
 }
 /// Nested message and enum types in `ListOffsetsItem`.
@@ -969,6 +995,16 @@ pub mod list_offsets_item {
         /// there is none.
         #[prost(bool, tag = "7")]
         Stable(bool),
+        /// The first offset on the leader's disk. Without tiered storage, the log start.
+        #[prost(bool, tag = "8")]
+        EarliestLocal(bool),
+        /// The last offset in tiered storage, or -1 if there is none.
+        #[prost(bool, tag = "9")]
+        LatestTiered(bool),
+        /// The first offset that is not in tiered storage, or -1 if the topic is not tiered or the
+        /// leader's disk has no records.
+        #[prost(bool, tag = "10")]
+        EarliestPendingUpload(bool),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2167,6 +2203,9 @@ pub struct PartitionState {
     /// Set for compacted topics.
     #[prost(message, optional, tag = "8")]
     pub compaction: ::core::option::Option<CompactionStatus>,
+    /// Set for tiered topics.
+    #[prost(message, optional, tag = "9")]
+    pub tier: ::core::option::Option<TierStatus>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OffsetRange {
@@ -9154,6 +9193,347 @@ pub mod copy_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "timberline.v1.CopyService";
     impl<T> tonic::server::NamedService for CopyServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyTierRequest {
+    #[prost(message, optional, tag = "1")]
+    pub topic: ::core::option::Option<TopicRef>,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    /// 0, or the `next_offset` of the previous response.
+    #[prost(int64, tag = "3")]
+    pub offset: i64,
+    /// Read every byte, instead of only each object's index.
+    #[prost(bool, tag = "4")]
+    pub deep: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VerifyTierResponse {
+    /// The number and total size of the segment objects that were checked.
+    #[prost(int64, tag = "1")]
+    pub segments: i64,
+    #[prost(int64, tag = "2")]
+    pub bytes: i64,
+    #[prost(message, repeated, tag = "3")]
+    pub damage: ::prost::alloc::vec::Vec<TierDamage>,
+    /// Set if objects remain to be checked.
+    #[prost(int64, optional, tag = "4")]
+    pub next_offset: ::core::option::Option<i64>,
+}
+/// Offsets `[from, to)` whose object is missing or corrupt.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TierDamage {
+    #[prost(int64, tag = "1")]
+    pub from: i64,
+    #[prost(int64, tag = "2")]
+    pub to: i64,
+    #[prost(string, tag = "3")]
+    pub what: ::prost::alloc::string::String,
+}
+/// Generated client implementations.
+pub mod tier_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct TierServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl TierServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> TierServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> TierServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            TierServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Checks a bounded number of a partition's objects, bypassing all caches. Any broker forwards the
+        /// call to the partition's leader. Requires read permission on the topic.
+        pub async fn verify_tier(
+            &mut self,
+            request: impl tonic::IntoRequest<super::VerifyTierRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VerifyTierResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SizedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.TierService/VerifyTier",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.TierService", "VerifyTier"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod tier_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with TierServiceServer.
+    #[async_trait]
+    pub trait TierService: std::marker::Send + std::marker::Sync + 'static {
+        /// Checks a bounded number of a partition's objects, bypassing all caches. Any broker forwards the
+        /// call to the partition's leader. Requires read permission on the topic.
+        async fn verify_tier(
+            &self,
+            request: tonic::Request<super::VerifyTierRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VerifyTierResponse>,
+            tonic::Status,
+        >;
+    }
+    #[derive(Debug)]
+    pub struct TierServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> TierServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for TierServiceServer<T>
+    where
+        T: TierService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/timberline.v1.TierService/VerifyTier" => {
+                    #[allow(non_camel_case_types)]
+                    struct VerifyTierSvc<T: TierService>(pub Arc<T>);
+                    impl<
+                        T: TierService,
+                    > tonic::server::UnaryService<super::VerifyTierRequest>
+                    for VerifyTierSvc<T> {
+                        type Response = super::VerifyTierResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::VerifyTierRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as TierService>::verify_tier(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = VerifyTierSvc(inner);
+                        let codec = crate::codec::SizedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for TierServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "timberline.v1.TierService";
+    impl<T> tonic::server::NamedService for TierServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -1,6 +1,5 @@
 //! Appends client batches (after sequence checks), commands and trims.
 
-use bytes::Bytes;
 use timberline_consensus::{Proposal, ProposalRejection};
 use timberline_record::{Batch, BatchHeader};
 use timberline_storage::{Appended, Decision, Error, SequenceCheck};
@@ -193,16 +192,16 @@ impl<O: Host> Replica<O> {
         }
     }
 
-    /// Appends a command to a state machine's log, provided that the replica still leads in `term`.
-    pub(crate) fn command(
+    /// Appends an entry, provided that the replica still leads in `term`.
+    pub(crate) fn propose_in_term(
         &mut self,
         term: u64,
-        payload: Bytes,
+        proposal: &Proposal,
         waiter: O::Waiter,
         context: &mut BurstContext<'_, O>,
     ) {
         let proposed = match self.group.term() == term {
-            true => self.propose(&Proposal::Command(payload), context),
+            true => self.propose(proposal, context),
             false => Err(self.not_leader()),
         };
         self.respond_proposed(proposed, waiter, context.host);

@@ -44,6 +44,28 @@ pub struct TopicConfig {
     pub reuses_segments: bool,
     /// Set if `cleanup.policy` includes `compact`.
     pub compaction: Option<CompactionSettings>,
+    pub tiering: TierSettings,
+}
+
+/// A topic's tiered storage settings.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TierSettings {
+    /// `remote.storage.enable`
+    pub is_enabled: bool,
+    /// `remote.log.copy.disable`
+    pub is_copy_disabled: bool,
+    /// `remote.log.delete.on.disable`
+    pub deletes_when_disabled: bool,
+    /// The local retention limit in bytes. `None` means unlimited, as for `local_ms`.
+    pub local_bytes: Option<u64>,
+    pub local_ms: Option<u64>,
+}
+
+impl TierSettings {
+    /// Whether closed segments are uploaded.
+    pub fn uploads(&self) -> bool {
+        self.is_enabled && !self.is_copy_disabled
+    }
 }
 
 /// A topic's compaction settings.
@@ -115,16 +137,11 @@ const WITHOUT_EFFECT: &[&str] = &[
     "follower.replication.throttled.replicas",
     "index.interval.bytes",
     "leader.replication.throttled.replicas",
-    "local.retention.bytes",
-    "local.retention.ms",
     "message.timestamp.after.max.ms",
     "message.timestamp.before.max.ms",
     "message.timestamp.difference.max.ms",
     "min.insync.replicas",
     "preallocate",
-    "remote.log.copy.disable",
-    "remote.log.delete.on.disable",
-    "remote.storage.enable",
     "segment.index.bytes",
     "segment.jitter.ms",
     "unclean.leader.election.enable",
@@ -251,13 +268,13 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "local.retention.bytes",
-        documentation: "Accepted for compatibility; has no effect without tiered storage.",
+        documentation: "Bytes that each replica of a tiered partition keeps on its disk. -2 means retention.bytes, and -1 unlimited.",
         default: |_| (-2).to_string(),
         check: |text, _| integer(text, -2, i64::MAX).map(drop),
     },
     Key {
         name: "local.retention.ms",
-        documentation: "Accepted for compatibility; has no effect without tiered storage.",
+        documentation: "How long the replicas of a tiered partition keep records on their disks, in ms. -2 means retention.ms, and -1 unlimited.",
         default: |_| (-2).to_string(),
         check: |text, _| integer(text, -2, i64::MAX).map(drop),
     },
@@ -326,21 +343,21 @@ pub const KEYS: &[Key] = &[
     },
     Key {
         name: "remote.log.copy.disable",
-        documentation: "Accepted for compatibility; has no effect without tiered storage.",
+        documentation: "Stops the uploads of a tiered topic. Uploaded records stay readable until they expire.",
         default: |_| false.to_string(),
         check: |text, _| boolean(text),
     },
     Key {
         name: "remote.log.delete.on.disable",
-        documentation: "Accepted for compatibility; has no effect without tiered storage.",
+        documentation: "Allows remote.storage.enable to be turned off, which deletes the records that are no longer local.",
         default: |_| false.to_string(),
         check: |text, _| boolean(text),
     },
     Key {
         name: "remote.storage.enable",
-        documentation: "Only false is supported: there is no tiered storage.",
+        documentation: "Whether closed segments are uploaded to tiered storage. Requires tier.url on the brokers.",
         default: |_| false.to_string(),
-        check: |text, _| only_false(text),
+        check: |text, _| boolean(text),
     },
     Key {
         name: "retention.bytes",
@@ -395,7 +412,7 @@ pub const KEYS: &[Key] = &[
 /// Kafka keys that are recognized only to report them as unsupported.
 const UNSUPPORTED: &[&str] = &["message.downconversion.enable", "message.format.version"];
 
-fn reject(key: &str, message: String) -> ApiError {
+pub(super) fn reject(key: &str, message: String) -> ApiError {
     ApiError::new(Reason::InvalidConfig, message)
         .with("key", display_key(key))
         .with_field("config")
@@ -491,15 +508,31 @@ impl TopicConfig {
             lag_ms_max: bound("max.compaction.lag.ms", None).filter(|ms| *ms <= MS_MAX as u64),
             tombstone_ms: size("delete.retention.ms", TOMBSTONE_MS),
         });
+        let retention_bytes =
+            bound("retention.bytes", defaults.retention_bytes).filter(|_| !keeps_all);
+        let retention_ms = bound("retention.ms", defaults.retention_ms)
+            .filter(|ms| !keeps_all && *ms <= MS_MAX as u64);
+        let is_true =
+            |name: &str| text(name).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        let local = |name: &str, total: Option<u64>| match number(name) {
+            Some(-2) => total,
+            _ => bound(name, total),
+        };
         TopicConfig {
             compaction,
+            tiering: TierSettings {
+                is_enabled: is_true("remote.storage.enable"),
+                is_copy_disabled: is_true("remote.log.copy.disable"),
+                deletes_when_disabled: is_true("remote.log.delete.on.disable"),
+                local_bytes: local("local.retention.bytes", retention_bytes),
+                local_ms: local("local.retention.ms", retention_ms)
+                    .filter(|ms| *ms <= MS_MAX as u64),
+            },
             reuses_segments: text("segment.reuse").is_none_or(|reuses| reuses == "true"),
             segment_bytes: size("segment.bytes", defaults.segment_bytes),
             segment_ms: size("segment.ms", defaults.segment_ms).min(MS_MAX as u64),
-            retention_bytes: bound("retention.bytes", defaults.retention_bytes)
-                .filter(|_| !keeps_all),
-            retention_ms: bound("retention.ms", defaults.retention_ms)
-                .filter(|ms| !keeps_all && *ms <= MS_MAX as u64),
+            retention_bytes,
+            retention_ms,
             max_message_bytes: size("max.message.bytes", defaults.max_message_bytes) as usize,
             log_append_time: text("message.timestamp.type").is_some_and(|v| v == "LogAppendTime"),
         }
@@ -544,7 +577,11 @@ mod tests {
             ("retention.ms", "soon", "whole number"),
             ("retention.ms", huge.as_str(), "longer"),
             ("retension.ms", "1", "`retention.ms`"),
-            ("remote.storage.enable", "true", "not supported yet"),
+            (
+                "unclean.leader.election.enable",
+                "true",
+                "not supported yet",
+            ),
             ("cleanup.policy", "squeeze", "not one of"),
             ("compression.type", "rar", "not one of"),
             ("min.insync.replicas", "0", "range"),

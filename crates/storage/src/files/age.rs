@@ -15,6 +15,12 @@ use timberline_record::Ages;
 /// Minimum retention after an append, in ms, unless the configured retention is shorter.
 const MIN_RETENTION_MS: u64 = 3_600_000;
 
+/// Whether records with the given largest timestamp and last append time have expired.
+pub fn is_expired(ages: &Ages, retention_ms: u64, max_timestamp: i64, appended_ms: i64) -> bool {
+    ages.is_over(max_timestamp.min(appended_ms), retention_ms)
+        && ages.is_over(appended_ms, retention_ms.min(MIN_RETENTION_MS))
+}
+
 /// The timestamps that determine a segment's age.
 #[derive(Debug)]
 pub(crate) struct SegmentAge {
@@ -79,8 +85,7 @@ impl SegmentAge {
             true => self.newest_ms.load(Ordering::Acquire),
             false => i64::MAX,
         };
-        ages.is_over(newest_ms.min(appended_from), retention_ms)
-            && ages.is_over(appended_from, retention_ms.min(MIN_RETENTION_MS))
+        is_expired(ages, retention_ms, newest_ms, appended_from)
     }
 
     /// If the last append time is in the future, records when that was first observed.

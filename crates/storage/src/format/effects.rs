@@ -9,6 +9,7 @@ use crate::format::frame::{EntryKind, FrameHeader};
 use crate::format::index::{Aborted, PayloadSummary};
 use crate::format::marker::StoredMarker;
 use crate::format::producers::ProducerWrite;
+use crate::format::tier::TierPointer;
 
 /// An entry payload. A batch's header and body may be in separate buffers.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +38,8 @@ pub(crate) struct Effects {
     pub(crate) log_start: Option<i64>,
     /// The entry's compaction decision.
     pub(crate) decision: Option<Box<Decision>>,
+    /// The entry's tier pointer.
+    pub(crate) tier: Option<Box<TierPointer>>,
     /// The new membership. Copied, because it outlives the entry, which may be a slice of a large
     /// buffer.
     pub(crate) config: Option<Bytes>,
@@ -59,6 +62,7 @@ impl Effects {
             }
             EntryKind::Config => effects.config = Some(Bytes::copy_from_slice(payload.front)),
             EntryKind::Decision => effects.decision = Decision::decode(payload.front).map(Box::new),
+            EntryKind::Tier => effects.tier = TierPointer::decode(payload.front).ok().map(Box::new),
             EntryKind::Noop | EntryKind::Command | EntryKind::Compacted => {}
         }
         effects
@@ -108,6 +112,10 @@ pub(crate) fn validate_frame(header: &FrameHeader, payload: &[u8]) -> Result<(),
         }
         EntryKind::Decision => match Decision::decode(payload) {
             Some(decision) if decision.goal.compact_below <= header.base_offset => Ok(()),
+            _ => Err(FrameFault::Shape),
+        },
+        EntryKind::Tier => match TierPointer::decode(payload) {
+            Ok(pointer) if pointer.ends_by(header.base_offset) => Ok(()),
             _ => Err(FrameFault::Shape),
         },
         EntryKind::LogStart if payload.len() != 8 => Err(FrameFault::Shape),

@@ -40,6 +40,8 @@ pub enum EntryKind {
     /// The retained part of a compacted batch, which is not a Raft entry. Occurs only in compacted
     /// segments, whose frames are renumbered, have their own hash chain and may skip offsets.
     Compacted,
+    /// Replaces the pointer to the records in object storage; takes no offset.
+    Tier,
 }
 
 impl EntryKind {
@@ -57,6 +59,7 @@ impl EntryKind {
             EntryKind::Command => 5,
             EntryKind::Decision => 6,
             EntryKind::Compacted => 7,
+            EntryKind::Tier => 8,
         }
     }
 
@@ -69,6 +72,7 @@ impl EntryKind {
             5 => EntryKind::Command,
             6 => EntryKind::Decision,
             7 => EntryKind::Compacted,
+            8 => EntryKind::Tier,
             _ => return None,
         })
     }

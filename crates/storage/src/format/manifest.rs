@@ -17,6 +17,7 @@ use crate::format::footer::{FOOTER_LEN_MAX, TRAILER_LEN};
 use crate::format::kind::SegmentKind;
 use crate::format::membership::CONFIG_LEN_MAX;
 use crate::format::position::LogPosition;
+use crate::format::tier::TierState;
 use crate::ids::FileId;
 
 /// Maximum number of segments in a snapshot.
@@ -87,6 +88,9 @@ pub struct SnapshotManifest {
     pub segments: Vec<SegmentManifest>,
     /// The last compaction decision and a lower bound on how far the segments are compacted.
     pub compaction: CompactionState,
+    /// The sender's tier pointer, which covers any records before the first segment. Its entry may
+    /// follow the snapshot's end.
+    pub tier: TierState,
 }
 
 impl SnapshotManifest {
@@ -151,7 +155,14 @@ impl SnapshotManifest {
                 "the segments are compacted by a decision that the snapshot does not contain",
             );
         }
-        if !(first.next_offset..=last.next_offset).contains(&self.log_start) {
+        let pointer = &self.tier.pointer;
+        let lowest = match pointer.local_start >= first.next_offset {
+            true => pointer.log_start.min(first.next_offset),
+            false => first.next_offset,
+        };
+        if !(lowest..=last.next_offset).contains(&self.log_start)
+            || !pointer.ends_by(last.next_offset)
+        {
             return fail("the log start is outside the snapshot");
         }
         if self.membership_index == 0

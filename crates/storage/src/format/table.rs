@@ -17,6 +17,7 @@ use crate::format::membership::Membership;
 use crate::format::position::{HardState, LogPosition};
 use crate::format::producers::{Producers, has_transactions};
 use crate::format::terms::TermRuns;
+use crate::format::tier::TierState;
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
 
 const MAGIC: &[u8; 8] = b"TBLTABLE";
@@ -24,7 +25,9 @@ const MAGIC: &[u8; 8] = b"TBLTABLE";
 const PLAIN: u32 = 2;
 /// The checkpoint table version with transactions but without compaction.
 const WITH_TRANSACTIONS: u32 = 3;
-const VERSION: u32 = 4;
+/// The checkpoint table version with compaction but without tiered storage.
+const WITH_COMPACTION: u32 = 4;
+const VERSION: u32 = 5;
 /// The size in bytes of the header, which holds the magic number, version, checksum and length.
 const HEAD_LEN: usize = 24;
 /// Maximum size of a checkpoint table in bytes, enough for a million replicas.
@@ -79,6 +82,8 @@ pub(crate) struct TableReplica {
     pub(crate) terms: TermRuns,
     /// The compaction state that matches `committed` and `files`.
     pub(crate) compaction: CompactionState,
+    /// The tier pointer that covers the records between `log_start` and `files`.
+    pub(crate) tier: TierState,
 }
 
 /// The contents of a checkpoint table.
@@ -284,6 +289,9 @@ impl TableReplica {
         if version > WITH_TRANSACTIONS {
             out.blob(&self.compaction.encode());
         }
+        if version > WITH_COMPACTION {
+            out.blob(&self.tier.encode());
+        }
     }
 
     fn decode(version: u32, reader: &mut Reader<'_>) -> Result<TableReplica, Malformed> {
@@ -327,6 +335,10 @@ impl TableReplica {
         } else {
             &[]
         };
+        let tier = match version > WITH_COMPACTION {
+            true => reader.blob()?,
+            false => &[],
+        };
         Ok(TableReplica {
             spec,
             hard,
@@ -342,6 +354,7 @@ impl TableReplica {
             terms,
             compaction: CompactionState::decode(compaction)
                 .ok_or(Malformed("invalid compaction state"))?,
+            tier: TierState::decode(tier).ok_or(Malformed("invalid tier state"))?,
         })
     }
 }
@@ -355,8 +368,11 @@ fn version_for(replicas: &[TableReplica]) -> u32 {
                 .first()
                 .is_some_and(|file| file.kind.is_compacted())
     };
-    if replicas.iter().any(is_compacted) {
+    if replicas.iter().any(|row| row.tier.index > 0) {
         return VERSION;
+    }
+    if replicas.iter().any(is_compacted) {
+        return WITH_COMPACTION;
     }
     let mut states = replicas.iter().map(|replica| &replica.producers);
     match states.any(|state| has_transactions(state)) {

@@ -117,10 +117,10 @@ impl RaftLog {
     ) -> Result<Appended> {
         if matches!(
             kind,
-            EntryKind::Data | EntryKind::LogStart | EntryKind::Decision
+            EntryKind::Data | EntryKind::LogStart | EntryKind::Decision | EntryKind::Tier
         ) {
             return Err(Error::Refused(
-                "data, log start and decision entries require their dedicated append methods"
+                "data, log start, decision and tier entries require their dedicated append methods"
                     .into(),
             ));
         }
@@ -164,7 +164,7 @@ impl RaftLog {
         self.append_plain(term, EntryKind::Decision, payload, now_ms)
     }
 
-    fn append_plain(
+    pub(super) fn append_plain(
         self: &Arc<Self>,
         term: u64,
         kind: EntryKind,
@@ -344,6 +344,7 @@ impl RaftLog {
             producer: effects.producer,
             log_start: effects.log_start,
             decision: effects.decision,
+            tier: effects.tier,
         });
         state.tail = position;
         self.segments.set_end(position.next_offset);
@@ -359,10 +360,12 @@ impl RaftLog {
         let need = match kind {
             _ if self.config().makes_space => Allowance::All,
             // Moving a replica off a full disk requires membership changes.
-            EntryKind::LogStart | EntryKind::Noop | EntryKind::Config => Allowance::Half,
+            EntryKind::LogStart | EntryKind::Tier | EntryKind::Noop | EntryKind::Config => {
+                Allowance::Half
+            }
             _ => Allowance::None,
         };
-        let small = kind == EntryKind::LogStart;
+        let small = matches!(kind, EntryKind::LogStart | EntryKind::Tier);
         let shared = self.shared.clone();
         let found = shared.with_spare(need, || self.find_file(state, len, small));
         shared
@@ -382,8 +385,8 @@ impl RaftLog {
         self.reopen_tail(state);
         let active = self.segments.read().last().cloned();
         if let Some(active) = active.filter(|_| !state.tail_closed) {
-            // A log start change uses the active segment's reserved space, even if the segment is
-            // full.
+            // An entry that frees space uses the active segment's reserved space, even if the
+            // segment is full.
             if active.end() + len <= limit || small {
                 let spare = if small {
                     0

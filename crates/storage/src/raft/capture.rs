@@ -6,6 +6,7 @@ use super::{LogState, RaftLog};
 use crate::bugs::Bug;
 use crate::files::segment::Segment;
 use crate::format::table::{TableFile, TableReplica};
+use crate::format::tier::TierState;
 
 /// A log's contribution to a checkpoint.
 #[derive(Debug)]
@@ -22,7 +23,7 @@ impl RaftLog {
     /// Atomically captures the log's checkpoint table row and its deletable segments.
     pub(crate) fn capture(&self) -> Capture {
         let mut state = self.state.lock();
-        let deletable = self.drop_below_log_start(&mut state);
+        let deletable = self.drop_obsolete(&mut state);
         if self.config().reuses_files {
             deletable.iter().for_each(|file| file.allow_reuse());
         }
@@ -71,17 +72,21 @@ impl RaftLog {
             membership: state.memberships.committed.clone(),
             terms: state.terms.clone(),
             compaction: self.compaction(),
+            tier: match self.shared.has_bug(Bug::ForgetTierPointer) {
+                true => TierState::default(),
+                false => self.tier(),
+            },
         }
     }
 
-    /// Removes segments that contain no readable data. The segment of the last committed entry is
-    /// retained.
-    fn drop_below_log_start(&self, state: &mut LogState) -> Vec<Arc<Segment>> {
+    /// Removes segments that are trimmed or may be evicted. The segment of the last committed entry
+    /// is retained.
+    fn drop_obsolete(&self, state: &mut LogState) -> Vec<Arc<Segment>> {
         if state.removed {
             // The segments may now belong to another log.
             return Vec::new();
         }
-        let log_start = self.segments().log_start();
+        let start = self.evictable_below();
         let is_held =
             |f: &Arc<Segment>| state.pins.has(f.id) && !self.shared.has_bug(Bug::DeleteReplaced);
         let (replaced, mut deletable): (Vec<_>, Vec<_>) = std::mem::take(&mut state.dead)
@@ -97,12 +102,12 @@ impl RaftLog {
         };
         // Keep all segments of an untrimmed log, because entries without records also have
         // offset 0.
-        let any = log_start > 0 || self.shared.has_bug(Bug::DropUntrimmed);
+        let any = start > 0 || self.shared.has_bug(Bug::DropUntrimmed);
         let below = files[..droppable.min(files.len())]
             .windows(2)
             .take_while(|pair| {
                 let next = &pair[1].first;
-                let trimmed = any && next.next_offset <= log_start;
+                let trimmed = any && next.next_offset <= start;
                 (trimmed || next.index < state.superseded_before)
                     && next.index < state.committed.index
                     && !state.seals.sealing.contains(&pair[0].id)

@@ -12,6 +12,7 @@ impl RaftLog {
         let mut state = self.state.lock();
         let state = &mut *state;
         let mut log_start: Option<i64> = None;
+        let mut tier = None;
         let mut members_change = false;
         while let Some(entry) = state.entries.front().filter(|e| e.position.index <= index) {
             if entry.position.file != state.committed.file {
@@ -30,6 +31,9 @@ impl RaftLog {
             if let Some(decision) = &entry.decision {
                 self.change_compaction(|state| state.commit(entry.position.index, decision));
             }
+            if let Some(pointer) = entry.tier {
+                tier = Some((entry.position, pointer));
+            }
             state.committed = entry.position;
             members_change |= state.memberships.commit(state.committed.index);
         }
@@ -47,6 +51,12 @@ impl RaftLog {
         self.seal_due(state);
 
         self.publish(state);
+        if let Some((at, pointer)) = tier {
+            if pointer.log_start > self.segments.log_start() {
+                log_start = log_start.max(Some(pointer.log_start));
+            }
+            self.change_tier(|state| state.commit(at.term, at.index, &pointer));
+        }
         if let Some(start) = log_start {
             self.segments.advance_start(start);
             self.shared.want_checkpoint();

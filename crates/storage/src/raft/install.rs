@@ -79,6 +79,8 @@ impl RaftLog {
         let size = files.iter().map(|f| f.end()).sum();
         // Replaced segments count towards the size until a checkpoint drops them.
         self.segments.grow(size);
+        // Before the segments change, so that readers never miss the records that precede them.
+        self.segments.set_uploaded(row.tier.pointer.uploaded);
         let replaced = std::mem::replace(&mut *self.segments.write(), files);
         replaced.iter().for_each(|file| file.set_replaced());
         self.install_compaction(row.compaction);
@@ -90,6 +92,7 @@ impl RaftLog {
 
         self.publish(state);
         self.segments.advance_start(row.log_start);
+        self.change_tier(|tier| *tier = row.tier);
         self.enqueue(state);
     }
 }

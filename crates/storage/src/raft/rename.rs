@@ -50,6 +50,7 @@ impl RaftLog {
             unverified: None,
             files: self.segments.read().clone(),
             compaction: self.compaction(),
+            tier: self.tier(),
             dead: std::mem::take(&mut state.dead),
             broken: None,
         };

@@ -13,7 +13,7 @@ use crate::format::frame::EntryKind;
 
 /// Minimum segment age in ms before a short retention time causes a roll. Each roll costs one or
 /// two syncs.
-const ROLL_MS_MIN: u64 = 60_000;
+pub const ROLL_MS_MIN: u64 = 60_000;
 
 impl RaftLog {
     /// Declares that committed entry `index` of a state log supersedes all earlier entries. The
@@ -39,10 +39,34 @@ impl RaftLog {
     /// if it is fully committed.
     pub fn retention_target(&self, ages: &Ages) -> Option<i64> {
         let config = self.config();
+        let (log_start, local_start) = (self.segments.log_start(), self.segments.local_start());
+        // Evicted records may have later timestamps, but they were not appended later.
+        let by_append_time = local_start > log_start;
+        let limits = (config.retention_bytes, config.retention_ms);
+        let target = self.expired_below(ages, limits, by_append_time);
+        target.filter(|target| *target > log_start)
+    }
+
+    /// Returns the offset below which the local segments exceed a size or an age in ms.
+    pub fn local_retention_target(
+        &self,
+        ages: &Ages,
+        bytes: Option<u64>,
+        ms: Option<u64>,
+    ) -> Option<i64> {
+        self.expired_below(ages, (bytes, ms), false)
+    }
+
+    fn expired_below(
+        &self,
+        ages: &Ages,
+        (retention_bytes, retention_ms): (Option<u64>, Option<u64>),
+        by_append_time: bool,
+    ) -> Option<i64> {
         let state = self.state.lock();
         let files = self.segments.read();
         let mut size: u64 = files.iter().map(|f| f.end()).sum();
-        if config.retention_ms.is_some() {
+        if retention_ms.is_some() {
             // Start ageing all future-dated segments now, instead of one after another.
             for (segment, next) in files.iter().zip(files.iter().skip(1)) {
                 segment
@@ -58,16 +82,14 @@ impl RaftLog {
                 break;
             }
             let too_large = next.is_some()
-                && config
-                    .retention_bytes
-                    .is_some_and(|max| size > max && size - segment.end() >= max);
-            let too_old = config.retention_ms.is_some_and(|max| {
+                && retention_bytes.is_some_and(|max| size > max && size - segment.end() >= max);
+            let too_old = retention_ms.is_some_and(|max| {
                 let (appended_ms, end) = (last.time_ms, segment.end());
                 let too_old = segment.age.is_expired(ages, max, appended_ms, end);
                 if !too_old && segment.is_sealed() && segment.age.request_load() {
                     self.scheduler.read_age(segment);
                 }
-                too_old
+                too_old && (!by_append_time || ages.is_over(appended_ms, max))
             });
             if !too_large && !too_old {
                 break;
@@ -75,7 +97,7 @@ impl RaftLog {
             size -= segment.end();
             target = Some(last.next_offset);
         }
-        target.filter(|t| *t > self.segments().log_start())
+        target
     }
 
     /// Rolls the active segment if its first entry is older than `segment.ms` or the retention

@@ -188,14 +188,14 @@ impl PendingSeal {
         }
         log.with_state(|state, files| {
             state.seals.sealing.retain(|id| *id != self.file.segment.id);
-            let files = files.read();
+            let (start, files) = (log.evictable_below(), files.read());
             self.record_boundary(state, &files);
             // The segment could not be deleted while it was being sealed.
             let next = files
                 .windows(2)
                 .find(|pair| pair[0].id == self.file.segment.id);
             let end = next.map_or(i64::MAX, |pair| pair[1].first.next_offset);
-            if log.segments().log_start() > 0 && end <= log.segments().log_start() {
+            if start > 0 && end <= start {
                 log.shared.want_checkpoint();
             }
         });

@@ -11,6 +11,7 @@ use crate::format::decision::Decision;
 use crate::format::frame::FRAME_HEADER_LEN;
 use crate::format::position::LogPosition;
 use crate::format::producers::ProducerWrite;
+use crate::format::tier::TierPointer;
 use crate::ids::FileId;
 
 /// Maximum capacity that an empty queue retains, since there may be thousands of logs.
@@ -34,6 +35,8 @@ pub(crate) struct Entry {
     pub(crate) log_start: Option<i64>,
     /// The entry's compaction decision.
     pub(crate) decision: Option<Box<Decision>>,
+    /// The entry's tier pointer.
+    pub(crate) tier: Option<Box<TierPointer>>,
 }
 
 /// Maximum length of the headers: the frame header and, for data, the stamped batch header.

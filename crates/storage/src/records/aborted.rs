@@ -1,4 +1,4 @@
-//! A partition's  aborted transactions.
+//! A partition's aborted transactions.
 //!
 //! **Invariant.** A reader that stops at the last stable offset and filters out the result of
 //! [`Records::aborted`] sees only committed transactions.
@@ -69,7 +69,7 @@ impl Records {
     /// the last stable offset.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if a marker may be missing.
+    /// [`Error::Damaged`] if a marker may be missing, [`Error::Evicted`].
     pub fn aborted(self: &Arc<Self>, from: i64, to: i64) -> Result<AbortedOutcome> {
         let known = self.find_aborted(from, to, |file| Ok(file.index()))?;
         Ok(match known {
@@ -103,6 +103,9 @@ impl Records {
         let last = self.last_abort.load(Ordering::Acquire);
         let files = {
             let files = self.segments.read();
+            if from < self.segments.evicted_below(&files) {
+                return Err(Error::Evicted { offset: from });
+            }
             let after = files.partition_point(|f| f.first.next_offset <= from);
             files[after.saturating_sub(1)..].to_vec()
         };

@@ -70,7 +70,7 @@ impl Records {
     ///
     /// # Errors
     /// [`Error::OffsetOutOfRange`], [`Error::Damaged`] if the cursor is in a damaged range,
-    /// [`Error::Uncleaned`], I/O errors.
+    /// [`Error::Evicted`], [`Error::Uncleaned`], I/O errors.
     pub fn read(&self, cursor: &mut Cursor, max_bytes: usize) -> Result<ReadOutcome> {
         self.read_to(cursor, i64::MAX, max_bytes)
     }
@@ -244,6 +244,9 @@ impl Records {
     fn find(&self, offset: i64) -> Result<Step> {
         let segment = {
             let files = self.segments.read();
+            if offset < self.segments.evicted_below(&files) {
+                return Err(Error::Evicted { offset });
+            }
             let after = files.partition_point(|f| f.first.next_offset <= offset);
             match (after.checked_sub(1), files.first()) {
                 (Some(at), _) => files[at].clone(),

@@ -46,15 +46,15 @@ impl Records {
         Ok(None)
     }
 
-    /// Like [`Records::offset_for_time`], for the largest timestamp in the log.
+    /// The largest record timestamp in the local segments, if they have records. Blocking.
     ///
     /// # Errors
     /// As [`Records::offset_for_time`].
-    pub fn newest_time(&self) -> Result<Option<(i64, i64)>> {
-        retry_if_replaced(|| self.find_newest_time())
+    pub fn max_timestamp(&self) -> Result<Option<i64>> {
+        retry_if_replaced(|| self.find_max_timestamp())
     }
 
-    fn find_newest_time(&self) -> Result<Option<(i64, i64)>> {
+    fn find_max_timestamp(&self) -> Result<Option<i64>> {
         let files = self.segments.read().clone();
         let mut newest = i64::MIN;
         for segment in files.iter().filter(|segment| !segment.is_missing()) {
@@ -64,16 +64,13 @@ impl Records {
             };
             newest = newest.max(index.max_timestamp);
         }
-        match newest {
-            i64::MIN => Ok(None),
-            newest => self.offset_for_time(newest),
-        }
+        Ok((newest > i64::MIN).then_some(newest))
     }
 
-    /// Returns the offset of the first batch of a later term. Batches retain their terms after the
-    /// Raft entries are gone.
+    /// Returns the offset of the first local batch of a later term. Batches retain their terms after
+    /// the Raft entries are gone.
     pub(crate) fn first_offset_after(&self, term: u64) -> Result<i64> {
-        let (start, mut found) = (self.segments.log_start(), self.high_watermark());
+        let (start, mut found) = (self.segments.local_start(), self.high_watermark());
         let (mut low, mut high) = (start, found);
         while low < high {
             let middle = low + (high - low) / 2;
@@ -116,37 +113,47 @@ impl Records {
             if header.base_offset >= self.high_watermark() {
                 return Ok(None);
             }
-            let noted = PayloadSummary::of(&header, pos, Payload::whole(payload));
-            let candidate = header.kind.has_records()
-                && header.next_offset() > self.segments.log_start()
-                && noted.max_timestamp >= timestamp_ms;
-            if candidate && let Some(found) = self.first_record(&header, payload, timestamp_ms)? {
+            if header.kind.has_records()
+                && let Some(found) =
+                    header.find_time(payload, self.segments.log_start(), timestamp_ms)?
+            {
                 return Ok(Some(found));
             }
             pos += header.frame_len();
         }
         Ok(None)
     }
+}
 
-    fn first_record(
+impl FrameHeader {
+    /// The largest timestamp that lookups can find in the frame, or `i64::MIN` if there is none.
+    pub fn max_timestamp(&self, payload: &[u8]) -> i64 {
+        PayloadSummary::of(self, 0, Payload::whole(payload)).max_timestamp
+    }
+
+    /// Returns the offset and timestamp of the frame's first record at or after both offset `from`
+    /// and `timestamp_ms`.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`] if the batch is unreadable.
+    pub fn find_time(
         &self,
-        header: &FrameHeader,
         payload: &[u8],
+        from: i64,
         timestamp_ms: i64,
     ) -> Result<Option<(i64, i64)>> {
-        let unreadable = |reason: String| Error::Damaged {
-            from: header.base_offset,
-            to: header.next_offset(),
-            what: reason,
+        let unreadable = |error: timberline_record::Error| Error::Damaged {
+            from: self.base_offset,
+            to: self.next_offset(),
+            what: error.to_string(),
         };
-        let batch =
-            Batch::parse(Bytes::copy_from_slice(payload)).map_err(|e| unreadable(e.to_string()))?;
-        for record in batch
-            .records(&Limits::stored())
-            .map_err(|e| unreadable(e.to_string()))?
-        {
-            let record = record.map_err(|e| unreadable(e.to_string()))?;
-            if record.timestamp >= timestamp_ms && record.offset >= self.segments.log_start() {
+        if self.next_offset() <= from || self.max_timestamp(payload) < timestamp_ms {
+            return Ok(None);
+        }
+        let batch = Batch::parse(Bytes::copy_from_slice(payload)).map_err(unreadable)?;
+        for record in batch.records(&Limits::stored()).map_err(unreadable)? {
+            let record = record.map_err(unreadable)?;
+            if record.timestamp >= timestamp_ms && record.offset >= from {
                 return Ok(Some((record.offset, record.timestamp)));
             }
         }

@@ -526,6 +526,7 @@ impl Install {
             membership: membership.clone(),
             terms,
             compaction: manifest.compaction,
+            tier: manifest.tier,
         };
         Ok(InstallRow {
             row,

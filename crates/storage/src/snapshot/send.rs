@@ -8,12 +8,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::files::segment::Segment;
 use crate::format::decision::CompactionState;
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::footer::Footer;
 use crate::format::manifest::{EntryPosition, SegmentManifest, SnapshotManifest};
+use crate::format::tier::TierState;
 use crate::raft::RaftLog;
 use crate::raft::boundary::SegmentPin;
 use crate::raft::mid_segment::MidSegmentBoundary;
@@ -39,6 +41,7 @@ struct Pinned {
     ends: Vec<EntryPosition>,
     mid_segment_boundary: Option<MidSegmentBoundary>,
     compaction: CompactionState,
+    tier: TierState,
     pin: Arc<SegmentPin>,
 }
 
@@ -52,7 +55,7 @@ impl Drop for Snapshot {
 }
 
 impl Snapshot {
-    /// Returns the segments from the log start to the boundary at `index`, or `None` if there is no
+    /// Returns the local segments up to the boundary at `index`, or `None` if there is no
     /// such boundary or they are damaged. Blocking, because it reads footers.
     ///
     /// # Errors
@@ -104,14 +107,21 @@ impl Snapshot {
         }
         let end = ends.last().map_or(0, |last| last.next_offset);
         let first = files.first().map_or(0, |f| f.first.next_offset);
+        let tier = pinned.tier.up_to(end);
+        let is_covered = tier.pointer.local_start >= first;
+        let lowest = match is_covered && !log.shared.has_bug(Bug::SnapshotHidesRemote) {
+            true => 0,
+            false => first,
+        };
         Ok(Some(Snapshot {
             manifest: SnapshotManifest {
                 topic: log.spec.topic,
                 partition: log.spec.partition,
-                log_start: log.segments().log_start().clamp(first, end),
+                log_start: log.segments().log_start().clamp(lowest, end),
                 membership_index: membership.index,
                 membership: membership.payload,
                 compaction: pinned.compaction,
+                tier,
                 segments,
             },
             log: log.clone(),
@@ -209,6 +219,7 @@ fn pin(log: &RaftLog, index: u64) -> Result<Option<Pinned>> {
     if state.removed {
         return Err(Error::Refused("the replica was removed".into()));
     }
+    let (start, tier) = (log.evictable_below(), log.tier());
     let files = log.segments.read();
     let end_of = |at: usize| match files.get(at + 1) {
         Some(next) => Some(EntryPosition::of(&next.first)),
@@ -233,10 +244,9 @@ fn pin(log: &RaftLog, index: u64) -> Result<Option<Pinned>> {
     if let Some(mid_segment_boundary) = &mid_segment_boundary {
         ends[last] = EntryPosition::of(&mid_segment_boundary.end.last);
     }
-    let log_start = log.segments().log_start();
     let first = ends[..last]
         .iter()
-        .take_while(|end| log_start > 0 && end.next_offset <= log_start)
+        .take_while(|end| start > 0 && end.next_offset <= start)
         .count();
     let chosen = files[first..=last].to_vec();
     if chosen.iter().any(|f| !f.damage().is_empty()) {
@@ -249,6 +259,7 @@ fn pin(log: &RaftLog, index: u64) -> Result<Option<Pinned>> {
         files: chosen,
         ends: ends[first..=last].to_vec(),
         compaction: log.compaction(),
+        tier,
         mid_segment_boundary,
         pin: hold,
     }))

@@ -232,7 +232,8 @@ fn read_directory_state(
             let ring = ring.filter(|ring| ring.len() > 0);
             let bytes = format::journal_bytes(shared);
             // An unfinished snapshot installation may have allocated higher IDs.
-            let mut table = lost::table(&*shared.disk, &listing.files, directory, ring, bytes)?;
+            let (disk, is_tiered) = (&*shared.disk, shared.options.tiered);
+            let mut table = lost::table(disk, &listing.files, directory, ring, bytes, is_tiered)?;
             table.next_file = listing.max_id() + 1;
             (format::TABLES[0], table)
         }

@@ -77,6 +77,7 @@ impl Tree {
                 running.store(history::TRANSACTIONS_RUNNING);
                 closed.store(history::TRANSACTIONS_CLOSED);
                 history::write_compacted().store(history::COMPACTED);
+                history::write_tiered().store(history::TIERED);
             }
         });
         let root = fixtures().join(fixture);

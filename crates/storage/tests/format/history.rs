@@ -7,8 +7,9 @@ use bytes::Bytes;
 use timberline_record::{Batch, BatchBuilder, BatchOptions, Codec, ProducerStamp, TimestampType};
 use timberline_storage::disk::{Disk, FaultDisk};
 use timberline_storage::{
-    Ages, Decision, EntryKind, FrameHeader, Goal, HardState, Install, LogConfig, Marker, Pass,
-    RaftLog, ReplicaId, ReplicaSpec, Snapshot, Store, StoreOptions, chain_seed,
+    Ages, Decision, EntryKind, FrameHeader, Goal, HardState, Install, LogConfig, Marker, ObjectId,
+    Pass, RaftLog, ReplicaId, ReplicaSpec, Snapshot, Store, StoreOptions, TierPointer, TierUpdate,
+    chain_seed,
 };
 use uuid::Uuid;
 
@@ -27,6 +28,21 @@ pub(crate) const TRANSACTIONS_RUNNING: &str = "v3/running";
 pub(crate) const TRANSACTIONS_CLOSED: &str = "v3/closed";
 /// Fixture with a compacted segment and a pending decision.
 pub(crate) const COMPACTED: &str = "v4/closed";
+/// Fixture with evicted segments, and its pointer.
+pub(crate) const TIERED: &str = "v5/closed";
+pub(crate) const POINTER: TierPointer = TierPointer {
+    root: ObjectId {
+        term: 3,
+        sequence: 0x1234,
+    },
+    root_len: 140,
+    root_crc: 0xabcd_ef01,
+    log_start: 1,
+    local_start: 3,
+    uploaded: 4,
+    bytes: 600,
+    segments: 3,
+};
 /// Name suffix of the file that holds a snapshot installation's checkpoint row.
 pub(crate) const INSTALL_ROW: &str = ".ins";
 /// The version 1 fixtures, without replica 5. They must stay readable and are never rewritten.
@@ -404,6 +420,38 @@ pub(crate) fn write_compacted() -> Tree {
     while pass.step().unwrap().is_some() {}
     log.append_batch(4, &Batch::empty(4, 5, -1), 7_005).unwrap();
     decide(10);
+    store.checkpoint_now(false).unwrap();
+    store.close().unwrap();
+    Tree::take(&fault, Path::new(DIR))
+}
+
+/// Generates the tiered log of replica 9, with one record per segment. Offset 0 is trimmed, offsets
+/// 1 and 2 are evicted, and offset 3 is in both tiers.
+pub(crate) fn write_tiered() -> Tree {
+    let fault = FaultDisk::new(1);
+    let store = Store::open(Arc::new(fault.clone()), Path::new(DIR), options())
+        .unwrap()
+        .store;
+    let log = store.create_replica(spec(9), config()).unwrap();
+    vote(&log, 3, 2);
+    log.append(3, EntryKind::Config, FIRST_MEMBERS.into(), 7_000)
+        .unwrap();
+    for value in ["trimmed", "evicted", "evicted", "both", "local"] {
+        log.roll().unwrap();
+        let appended = log.append_batch(3, &batch(&[value], 1_000, None), 7_001);
+        log.commit_to(appended.unwrap().index);
+    }
+    let update = TierUpdate {
+        previous: log.tier(),
+        pointer: POINTER,
+    };
+    log.commit_to(log.append_tier(3, &update, 7_002).unwrap().index);
+    run_pending_work(&store);
+    while let Some(seal) = store.begin_seal() {
+        store.run_seal(seal).unwrap();
+    }
+    log.allow_eviction(i64::MAX);
+    store.checkpoint_now(false).unwrap();
     store.checkpoint_now(false).unwrap();
     store.close().unwrap();
     Tree::take(&fault, Path::new(DIR))

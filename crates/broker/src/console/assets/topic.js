@@ -26,13 +26,15 @@ const isCompacted = (data) => data.partitions.some((row) => row.dirty_bytes !== 
 function matrix(data, context) {
   const last = data.from + data.partitions.length;
   const compacted = isCompacted(data);
+  const tiered = data.partitions.some((row) => row.tier);
+  const columns = ["offsets", "size", ...compacted ? ["dirty", "saved"] : [], ...tiered ? ["local from", "in store", "waiting"] : [], "term"];
   const page = (from, text) => h("button", { onclick: () => context.set({ from: from || "" }) }, text);
   return h("section", null,
     h("h2", null, "Partitions"),
     h("div", { class: "wide" }, h("table", { class: "stack matrix" },
       h("thead", null, h("tr", null, h("th", { scope: "col" }, ""), data.brokers.map((one) =>
         h("th", { scope: "col" }, h("a", { href: context.href("brokers", String(one.id)) }, `broker ${one.id}`), h("span", { class: "quiet" }, ` ${rack(one.rack)}`), !one.live && h("b", { class: "bad" }, " ×"))),
-      (compacted ? ["offsets", "size", "dirty", "saved", "term"] : ["offsets", "size", "term"]).map((name) => h("th", { scope: "col" }, name)))),
+      columns.map((name) => h("th", { scope: "col" }, name)))),
       h("tbody", null, data.partitions.map((row) => h("tr", { key: row.partition },
         h("th", { scope: "row" }, row.partition),
         data.brokers.map((column) => cell(data.name, row, column, context)),
@@ -40,7 +42,11 @@ function matrix(data, context) {
         h("td", { "data-label": "size" }, bytes(row.bytes)),
         compacted && h("td", { "data-label": "dirty" }, bytes(row.dirty_bytes)),
         compacted && h("td", { "data-label": "saved" }, bytes(row.saved_bytes)),
+        tiered && h("td", { "data-label": "local from" }, count(row.tier?.local_start ?? null)),
+        tiered && h("td", { "data-label": "in store" }, bytes(row.tier?.remote_bytes ?? null)),
+        tiered && h("td", { "data-label": "waiting" }, bytes(row.tier?.pending_bytes ?? null)),
         h("td", { "data-label": "term" }, count(row.term))))))),
+    data.partitions.filter((row) => row.tier?.error).map((row) => h("p", { class: "bad" }, `Partition ${row.partition}: ${row.tier.error}`)),
     data.partitions_count > data.partitions.length && h("p", { class: "strip" },
       h("span", { class: "quiet" }, `${data.from} to ${last - 1} of ${many(data.partitions_count, "partition")}`),
       data.from > 0 && page(Math.max(data.from - 100, 0), "before"), last < data.partitions_count && page(last, "further")));

@@ -32,6 +32,7 @@ const SUBTRACT: i8 = 3;
 /// The default replication factor, given enough brokers.
 const REPLICAS: usize = 3;
 /// Configuration value types.
+const BOOLEAN: i8 = 1;
 const TEXT: i8 = 2;
 const INTEGER: i8 = 3;
 const LONG: i8 = 5;
@@ -52,6 +53,7 @@ fn kind(key: &str) -> i8 {
         | "follower.replication.throttled.replicas"
         | "leader.replication.throttled.replicas" => LIST,
         "max.message.bytes" | "min.insync.replicas" | "segment.bytes" => INTEGER,
+        key if key.starts_with("remote.") => BOOLEAN,
         key if key.ends_with(".ms") || key.ends_with(".bytes") => LONG,
         _ => TEXT,
     }

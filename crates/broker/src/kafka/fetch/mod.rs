@@ -23,6 +23,12 @@ use super::response::HandlerResult;
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// A throttled request is held at least this long, because some clients ignore the throttle time.
 const THROTTLED_WAIT_MIN: Duration = Duration::from_millis(500);
+/// A request without records waits at least this long for tiered storage. The download continues
+/// afterwards.
+const REMOTE_WAIT_MIN: Duration = Duration::from_millis(500);
+/// A response that is ready waits this long for tiered storage, which is enough for a cached block.
+/// Otherwise local partitions would starve remote ones in clients without fetch sessions.
+const REMOTE_GRACE: Duration = Duration::from_millis(20);
 /// Upper bound on a request's `max_bytes`.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The first version with sessions.
@@ -148,20 +154,27 @@ async fn collect(client: &Client, request: &fetch::Request, partitions: &mut Par
         .min(session.fetch_bytes_max(client.name()))
         .max(1);
     let min_bytes = usize::try_from(request.min_bytes).map_or(0, |min| min.min(max_bytes));
-    let mut budget = Budget::new(max_bytes);
+    let (mut budget, mut grace) = (Budget::new(max_bytes), None);
     // Connections that share the quota may use it up while this request waits.
     while session
         .charge_quota(Flow::Consume, client.name(), 0)
         .is_zero()
     {
-        match partitions.read(&mut budget).await {
-            _ if budget.available >= min_bytes => break,
-            Pass::Urgent => break,
-            Pass::Progress if started.elapsed() < wait => {}
-            Pass::Progress => break,
-            Pass::Idle => tokio::select! {
+        let pass = partitions.read(&mut budget).await;
+        let has_enough = budget.available >= min_bytes;
+        let deadline = match (pass, partitions.is_loading() && budget.used < max_bytes) {
+            (Pass::Urgent, _) => break,
+            (_, true) if budget.used == 0 => started + wait.max(REMOTE_WAIT_MIN),
+            (_, true) if has_enough => *grace.get_or_insert(Instant::now() + REMOTE_GRACE),
+            _ if has_enough => break,
+            _ => started + wait,
+        };
+        match pass {
+            Pass::Progress if Instant::now() >= deadline => break,
+            Pass::Progress if !has_enough => {}
+            _ => tokio::select! {
                 () = partitions.changed() => {}
-                () = sleep_until(started + wait) => break,
+                () = sleep_until(deadline) => break,
                 () = &mut draining => break,
             },
         }

@@ -192,6 +192,13 @@ impl FetchPartition {
         !self.pending.batches.is_empty()
     }
 
+    /// Whether the partition's first records for this response are being loaded from tiered storage.
+    pub(super) fn is_loading(&self) -> bool {
+        !self.has_records()
+            && !self.is_full()
+            && self.reader.as_ref().is_some_and(Reader::is_loading)
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.pending.is_full
     }
@@ -228,8 +235,14 @@ impl FetchPartition {
         let bytes: usize = batches.iter().map(Bytes::len).sum();
         // Only the first batch of a response may exceed the client's limits.
         let fits = bytes <= bytes_allowed || budget.used == 0;
-        pending.is_full = is_gap || !fits || bytes >= bytes_allowed;
-        budget.available += if fits { bytes } else { limit };
+        // A response takes one block from tiered storage, because waiting for more would delay it.
+        let has_more = !fits || reader.is_remote();
+        pending.is_full = is_gap || has_more || bytes >= bytes_allowed;
+        budget.available += match (fits, has_more) {
+            (true, false) => bytes,
+            (true, true) => limit.max(bytes),
+            (false, _) => limit,
+        };
         if fits {
             budget.used += bytes;
             pending.bytes += bytes;

@@ -1,6 +1,6 @@
 //! The partitions of a fetch request or session, and the order in which they share a response.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use futures::FutureExt;
@@ -32,6 +32,8 @@ pub(super) struct Partitions {
     /// Partitions whose reader was closed by the last response. They stay in the session, so the
     /// next request need not name them.
     closed: Vec<Key>,
+    /// Partitions that were waiting for tiered storage when they were last read.
+    loading: BTreeSet<Key>,
     /// Reset for each request.
     retry: MetadataRetry,
     signal: Arc<Signal>,
@@ -45,6 +47,7 @@ impl Partitions {
             keys: HashMap::new(),
             ready: VecDeque::new(),
             closed: Vec::new(),
+            loading: BTreeSet::new(),
             retry: MetadataRetry::default(),
             signal: Signal::new(),
         }
@@ -150,12 +153,22 @@ impl Partitions {
                 served.push(key);
             } else if partition.is_full() {
                 unserved.push(key);
+            } else if partition.is_loading() {
+                self.loading.insert(key);
             }
         }
+        let all = &self.all;
+        self.loading
+            .retain(|key| all.get(key).is_some_and(FetchPartition::is_loading));
         for key in unserved.into_iter().chain(served) {
             self.enqueue(key);
         }
         pass
+    }
+
+    /// Whether a partition was waiting for tiered storage after the last pass.
+    pub(super) fn is_loading(&self) -> bool {
+        !self.loading.is_empty()
     }
 
     /// Builds the response from all partitions, or only from those that changed since the previous

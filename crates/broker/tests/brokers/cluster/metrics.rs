@@ -166,7 +166,12 @@ async fn generate_activity(cluster: &Cluster) -> Consumer {
 
 #[tokio::test]
 async fn exactly_the_documented_metrics_are_served() {
-    let cluster = Cluster::start_with(3, quick).await;
+    let (mut cluster, store) = (Cluster::of(3), tempfile::tempdir().unwrap());
+    for member in cluster.members.values_mut() {
+        quick(&mut member.config);
+        member.config.tier.url = store.path().display().to_string();
+    }
+    cluster.start_all().await;
     let _consumer = generate_activity(&cluster).await;
     let documented = documented();
     let mut missing: BTreeSet<&String> = documented.keys().collect();

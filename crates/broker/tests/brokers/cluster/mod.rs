@@ -19,5 +19,6 @@ mod metrics;
 mod operations;
 mod rejections;
 mod stale_metadata;
+mod tiering;
 mod transactions;
 mod unclean_recovery;

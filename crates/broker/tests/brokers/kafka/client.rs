@@ -130,7 +130,7 @@ pub(super) fn to_partition(topic: &str, batch: Bytes, acks: i16) -> produce::Req
 }
 
 /// A Fetch request for the given partitions and offsets.
-pub(super) fn from_offsets(topic: &str, offsets: &[(i32, i64)]) -> fetch::Request {
+pub(crate) fn from_offsets(topic: &str, offsets: &[(i32, i64)]) -> fetch::Request {
     let partitions = offsets
         .iter()
         .map(|(partition, offset)| fetch::FetchPartition {
@@ -152,7 +152,7 @@ pub(super) fn from_offsets(topic: &str, offsets: &[(i32, i64)]) -> fetch::Reques
 }
 
 /// The error code and values of each partition in a response.
-pub(super) fn read(response: &fetch::Response) -> Vec<(i32, i16, Vec<String>)> {
+pub(crate) fn read(response: &fetch::Response) -> Vec<(i32, i16, Vec<String>)> {
     let topics = response.responses.iter();
     let partitions = topics.flat_map(|topic| &topic.partitions);
     let read = partitions.map(|partition| {

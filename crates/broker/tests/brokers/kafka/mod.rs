@@ -4,7 +4,7 @@
 mod access;
 mod admin;
 mod bad_input;
-mod client;
+pub(crate) mod client;
 mod cluster;
 mod coordinator_logs;
 mod fetch;

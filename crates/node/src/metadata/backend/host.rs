@@ -120,15 +120,19 @@ impl Backend {
         if self.committed.lacks_entries.load(Ordering::Relaxed) {
             (config.retention_ms, config.retention_bytes) = (None, None);
             config.compaction = None;
+            config.tiering.deletes_when_disabled = false;
         }
         config
     }
 
     /// The log configuration for one of the topic's partitions.
     fn log_config(&self, config: &TopicConfig) -> LogConfig {
+        // Only closed segments can be evicted.
+        let local_ms = config.tiering.local_ms.filter(|_| config.tiering.uploads());
+        let roll_ms = local_ms.map_or(u64::MAX, |ms| ms.max(timberline_storage::ROLL_MS_MIN));
         LogConfig {
             segment_bytes: config.segment_bytes,
-            segment_ms: config.segment_ms,
+            segment_ms: config.segment_ms.min(roll_ms),
             retention_bytes: config.retention_bytes,
             retention_ms: config.retention_ms,
             producer_expiry_ms: self.producer_expiry_ms,

@@ -11,7 +11,8 @@ use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_proto::internal::console_browse_request::From;
 use timberline_record::{Batch, BatchHeader, Header, Limits, Record};
-use timberline_storage::{OffsetBounds, RaftLog};
+use timberline_storage::{OffsetBounds, RaftLog, remove_aborted};
+use timberline_tier::History;
 
 use crate::api_errors;
 use crate::partition::Partition;
@@ -35,6 +36,7 @@ pub(super) async fn browse(
     let partition = session.node.replicas.readable(&topic, request.partition)?;
     let ends = partition.authoritative_ends()?;
     let mut scan = Scan {
+        history: session.node.replicas.tier.lookups().history(&partition),
         partition,
         request,
         started: Instant::now(),
@@ -45,6 +47,7 @@ pub(super) async fn browse(
 }
 
 struct Scan {
+    history: History,
     partition: Arc<Partition>,
     request: pb::ConsoleBrowseRequest,
     started: Instant,
@@ -54,7 +57,7 @@ struct Scan {
 
 impl Scan {
     fn run(&mut self, ends: OffsetBounds) -> Result<pb::ConsoleBrowseResponse, ApiError> {
-        let mut from = start_offset(&self.partition.log, ends, self.request.from)?;
+        let mut from = start_offset(&self.partition.log, &self.history, ends, self.request.from)?;
         let (end, limit) = (ends.high_watermark, self.request.records.max(0) as usize);
         let (mut records, next_offset) = self.read(from, end, limit, false)?;
         if let Some(From::Tail(count)) = self.request.from {
@@ -101,19 +104,18 @@ impl Scan {
         let (mut cursor, mut found) = (log.records().cursor(from), Vec::new());
         while cursor.offset() < to {
             let offset = cursor.offset();
-            let batches = match log.records().read_blocking(&mut cursor, READ_BYTES) {
-                Ok(batches) if batches.is_empty() => break,
-                Ok(batches) => batches,
-                // Return the records before the damage. The next request reports the error.
-                Err(_) if !found.is_empty() => return Ok((found, offset)),
-                Err(error) => return Err(api_errors::from_storage(&error)),
-            };
             // In this order, a transaction that is aborted meanwhile never appears committed.
             let mut open = log.producers();
             open.retain(|producer| producer.open_since.is_some());
+            let (batches, aborted) = match self.history.read(&mut cursor, READ_BYTES) {
+                Ok((batches, _)) if batches.is_empty() => break,
+                Ok(read) => read,
+                // Return the records before the damage. The next request reports the error.
+                Err(_) if !found.is_empty() => return Ok((found, offset)),
+                Err(error) => return Err(api_errors::from_tier(&error)),
+            };
             let mut live = batches.clone();
-            self.partition
-                .remove_aborted(offset, cursor.offset(), &mut live)?;
+            remove_aborted(aborted, &mut live);
             let live: HashSet<i64> = live
                 .iter()
                 .filter_map(|batch| Some(BatchHeader::decode(batch).ok()?.base_offset))
@@ -178,6 +180,7 @@ impl Scan {
 /// Resolves a listing's start offset. Blocking.
 fn start_offset(
     log: &Arc<RaftLog>,
+    history: &History,
     ends: OffsetBounds,
     from: Option<From>,
 ) -> Result<i64, ApiError> {
@@ -189,8 +192,8 @@ fn start_offset(
         Some(From::Offset(offset)) => offset,
         Some(From::TimestampMs(i64::MIN)) => start,
         Some(From::TimestampMs(time)) => {
-            let found = log.records().offset_for_time(time);
-            let found = found.map_err(|error| api_errors::from_storage(&error))?;
+            let found = history.offset_for_time(time);
+            let found = found.map_err(|error| api_errors::from_tier(&error))?;
             found.map_or(end, |(offset, _)| offset)
         }
         Some(From::Tail(count)) => (end - i64::from(count.max(0))).max(start),

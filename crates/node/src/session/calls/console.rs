@@ -113,6 +113,7 @@ pub(super) async fn replicas(
             segments: log.segments().count() as i32,
             quarantined: log.segments().quarantined().len() as i32,
             compaction: session.node.replicas.compaction_status(&topic, &partition),
+            tier: session.node.replicas.tier.status(&topic, &partition),
         }
     });
     Ok(pb::ConsoleReplicasResponse {

@@ -166,6 +166,11 @@ async fn read(
                     return Ok(page);
                 }
             }
+            // Records exist, so the deadline does not apply. The store's timeout bounds the wait.
+            Ok(None) if reader.is_loading() && page.records.is_empty() => tokio::select! {
+                () = signal.wait() => drop(reader.take_wakeup()),
+                () = &mut draining => return Err(api_errors::draining()),
+            },
             Ok(None) if page.next_offset > bounds.offset => return Ok(page),
             Ok(None) => tokio::select! {
                 woken = timeout_at(bounds.deadline, signal.wait()) => match woken {

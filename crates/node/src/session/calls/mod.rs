@@ -1,6 +1,6 @@
 //! The table of unary calls: name, required permission, message types and handler.
 //!
-//! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`: topics and records.
+//! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`, `tier`: topics and records.
 //! - `partitions`: replica placement and leadership. `describe`: metadata.
 //! - `brokers`, `operations`, `events`: cluster administration.
 //! - `groups`, `transactions`: coordinator calls.
@@ -19,6 +19,7 @@ mod offsets;
 mod operations;
 mod partitions;
 mod produce_once;
+mod tier;
 mod topics;
 mod transactions;
 
@@ -111,6 +112,7 @@ calls! {
     // Records.
     "InitProducer" change IdempotentWrite Visible, v1::InitProducerRequest => v1::InitProducerResponse, produce_once::init;
     "ProduceOnce" local Write Named(q.topic.as_ref()), v1::ProduceOnceRequest => v1::ProduceOnceResponse, produce_once::produce_once;
+    "VerifyTier" local Read Named(q.topic.as_ref()), v1::VerifyTierRequest => v1::VerifyTierResponse, tier::verify;
     "AppendCopy" local Write Named(q.topic.as_ref()), v1::AppendCopyRequest => v1::AppendCopyResponse, copy::append;
     "FetchOnce" local Read Named(q.topic.as_ref()), v1::FetchOnceRequest => v1::FetchOnceResponse, fetch_once::fetch_once;
     "ListOffsets" local Describe Visible, v1::ListOffsetsRequest => v1::ListOffsetsResponse, offsets::list;

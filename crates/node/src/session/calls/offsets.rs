@@ -14,6 +14,7 @@ use crate::api_errors;
 use crate::session::confirm::{is_known, may_be_stale};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::{Operation, Session, blocking};
+use crate::tier::Lookups;
 
 /// Maximum items per request.
 const LIST_ITEMS_MAX: usize = 100_000;
@@ -41,6 +42,7 @@ pub(super) async fn list(
         false => node.controller.await_current_metadata().await.err(),
     };
     let unconfirmed = session.unconfirmed_ends(&request.items).await;
+    let lookups = node.replicas.tier.lookups();
     let mut results = Vec::with_capacity(request.items.len());
     let mut items = request
         .items
@@ -51,9 +53,16 @@ pub(super) async fn list(
     while items.peek().is_some() {
         let chunk: Vec<_> = items.by_ref().take(ITEMS_PER_TASK).collect();
         let (session, confirm_error) = (session.clone(), confirm_error.clone());
+        let lookups = lookups.clone();
         let found = blocking(move || {
             let list = |(item, is_unconfirmed)| {
-                list_one(&session, item, is_unconfirmed, confirm_error.as_ref())
+                list_one(
+                    &session,
+                    &lookups,
+                    item,
+                    is_unconfirmed,
+                    confirm_error.as_ref(),
+                )
             };
             chunk.into_iter().map(list).collect::<Vec<_>>()
         });
@@ -110,6 +119,7 @@ async fn forward_to_leaders(
 /// that may be stale.
 fn list_one(
     session: &Session,
+    lookups: &Lookups,
     item: ListOffsetsItem,
     is_unconfirmed: bool,
     confirm_error: Option<&ApiError>,
@@ -117,7 +127,7 @@ fn list_one(
     let number = item.partition;
     let found = match is_unconfirmed {
         true => Err(api_errors::end_unknown()),
-        false => look_up(session, item),
+        false => look_up(session, lookups, item),
     };
     found.unwrap_or_else(|error| ListOffsetsResult {
         partition: number,
@@ -131,38 +141,49 @@ fn list_one(
     })
 }
 
-fn look_up(session: &Session, item: ListOffsetsItem) -> Result<ListOffsetsResult, ApiError> {
+fn look_up(
+    session: &Session,
+    lookups: &Lookups,
+    item: ListOffsetsItem,
+) -> Result<ListOffsetsResult, ApiError> {
     let topic = session.topic(Operation::Describe, item.topic.as_ref())?;
     let partition = session.node.replicas.readable(&topic, item.partition)?;
     let log = &partition.log;
     let ends = match item.at {
-        Some(At::Earliest(true)) => partition.ends(),
+        Some(At::Earliest(true) | At::EarliestLocal(true)) => partition.ends(),
         _ => partition.authoritative_ends()?,
+    };
+    let (local_start, uploaded) = (log.segments().local_start(), log.tier().pointer.uploaded);
+    let by_time = |found: timberline_tier::Result<Option<(i64, i64)>>| {
+        let found = found.map_err(|error| api_errors::from_tier(&error))?;
+        Ok::<_, ApiError>(found.map_or((ends.high_watermark, None), |(offset, time)| {
+            (offset, Some(time))
+        }))
     };
     let (offset, timestamp_ms) = match item.at {
         Some(At::Earliest(true)) => (ends.log_start, None),
         Some(At::Latest(true)) => (ends.high_watermark, None),
         Some(At::Stable(true)) => (ends.stable, None),
-        Some(At::TimestampMs(time)) => log
-            .records()
-            .offset_for_time(time)
-            .map_err(|error| api_errors::from_storage(&error))?
-            .map_or_else(
-                || (ends.high_watermark, None),
-                |(offset, found)| (offset, Some(found)),
-            ),
-        Some(At::NewestTime(true)) => log
-            .records()
-            .newest_time()
-            .map_err(|error| api_errors::from_storage(&error))?
-            .map_or_else(
-                || (ends.high_watermark, None),
-                |(offset, found)| (offset, Some(found)),
-            ),
+        Some(At::TimestampMs(time)) => by_time(lookups.history(&partition).offset_for_time(time))?,
+        Some(At::NewestTime(true)) => by_time(lookups.history(&partition).newest_time())?,
+        Some(At::EarliestLocal(true)) => (local_start, None),
+        Some(At::LatestTiered(true)) => (uploaded - 1, None),
+        Some(At::EarliestPendingUpload(true)) => {
+            let is_pending =
+                topic.config.load().tiering.is_enabled && local_start < ends.high_watermark;
+            (
+                if is_pending {
+                    uploaded.max(ends.log_start)
+                } else {
+                    -1
+                },
+                None,
+            )
+        }
         _ => {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
-                "set one of earliest, latest, stable, timestamp_ms and newest_time",
+                "set one of earliest, latest, stable, timestamp_ms and newest_time, or a tiered position",
             )
             .with_field("at"));
         }

@@ -228,7 +228,7 @@ pub(super) async fn configure(
     let keeps = needs_retention_level(node, set)?;
     let plan = |table: &_| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
-        plan::alter_config(topic, &request.changes, &node.metadata.bounds)
+        plan::alter_config(table, topic, &request.changes, &node.metadata.bounds)
     };
     if request.validate_only {
         node.metadata.check_only(plan)?;
@@ -357,6 +357,7 @@ fn partition_states(replicas: &LocalReplicas, handle: &TopicHandle) -> Vec<Parti
             leader_epoch: partition.leader_epoch(),
             quarantined: quarantined.collect(),
             compaction: replicas.compaction_status(handle, &partition),
+            tier: replicas.tier.status(handle, &partition),
         }
     });
     states.collect()

@@ -1,11 +1,13 @@
 //! Reads a partition from an offset, at its leader or optionally at a follower.
 //!
-//! `following` decides whether a reader may keep using a follower.
+//! `following` decides whether a reader may keep using a follower. `remote` loads records from
+//! tiered storage.
 //!
 //! **Invariant.** Records above the high watermark are never returned, and only a freshly confirmed
 //! leader reports the end of the log (INV-3).
 
 mod following;
+mod remote;
 
 use std::sync::Arc;
 
@@ -16,10 +18,12 @@ use timberline_state::access::AclIndex;
 use timberline_storage::{
     AbortedOutcome, AbortedTransaction, Cursor, OffsetBounds, ReadOutcome, remove_aborted,
 };
+use timberline_tier::History;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use self::following::{Following, redirect};
+use self::remote::RemoteRead;
 use super::{Operation, Resource, Session, blocking};
 use crate::activity::Fetcher;
 use crate::api_errors;
@@ -61,6 +65,8 @@ pub enum Next {
     Batches(Vec<Bytes>),
     /// No data is available. The signal fires when that changes.
     CaughtUp,
+    /// The data is being loaded from tiered storage. The signal fires when it has arrived.
+    Loading,
     /// Data is available, but zero bytes were requested.
     HeldBack,
     /// A disk read or a leadership check must come first. Pass its result to [`Reader::resume`] and
@@ -106,6 +112,8 @@ pub struct Reader {
     looked_up: Option<Aborted>,
     /// Dropping this cancels a disk read that has not started.
     disk_read: Option<oneshot::Sender<()>>,
+    /// The block from tiered storage at the reader's offset.
+    remote: Option<RemoteRead>,
     /// The caller's permission, rechecked when ACLs change.
     permit: Option<Permit>,
 }
@@ -197,6 +205,7 @@ impl Reader {
             aborted: Vec::new(),
             looked_up: None,
             disk_read: None,
+            remote: None,
             permit: None,
         })
     }
@@ -225,6 +234,9 @@ impl Reader {
     pub fn seek(&mut self, offset: i64) {
         self.cursor = self.partition.log.records().cursor(offset);
         self.end_confirmed = false;
+        // A load that is abandoned will not signal.
+        self.waiting &= !self.is_loading();
+        self.remote = None;
     }
 
     /// The next offset to read.
@@ -313,59 +325,118 @@ impl Reader {
         if max_bytes == 0 {
             return Ok(Next::HeldBack);
         }
-        let known = self.looked_up.take();
-        let known = known.filter(|known| known.from == offset);
-        // Read only as far as the aborted transactions are known.
-        let end = known.as_ref().map_or(i64::MAX, |known| known.to);
-        let (before, end) = (self.cursor.clone(), end.min(self.end()));
-        match log.records().read_to(&mut self.cursor, end, max_bytes) {
-            Ok(ReadOutcome::Batches(batches)) if batches.is_empty() => self.handle_empty_read(),
-            Ok(ReadOutcome::Batches(mut batches)) => {
-                if self.isolation != Isolation::Uncommitted
-                    && log.records().may_have_aborted(offset)
-                {
-                    let to = self.cursor.offset();
-                    let aborted = match known {
-                        Some(known) => Ok(AbortedOutcome::Known(known.found)),
-                        None => log.records().aborted(offset, to),
-                    };
-                    match aborted {
-                        Ok(AbortedOutcome::Known(aborted)) => {
-                            self.filter_aborted(aborted, &mut batches)
-                        }
-                        Ok(AbortedOutcome::Cold(lookup)) => {
-                            self.cursor = before;
-                            return Ok(self.read_from_disk(move || {
-                                Ok(Some(Aborted {
-                                    from: offset,
-                                    to,
-                                    found: lookup.run()?,
-                                }))
-                            }));
-                        }
-                        Err(error) => return Err(api_errors::from_storage(&error)),
-                    }
-                    if batches.is_empty() {
-                        return Ok(Next::Again);
-                    }
-                }
-                self.empty_reads = 0;
-                if self.fetcher.is_some() {
-                    self.record_fetch(offset);
-                    let records = batches.iter().map(|batch| record_count(batch)).sum();
-                    let bytes: usize = batches.iter().map(Bytes::len).sum();
-                    self.replicas.metrics.sent(records, bytes as u64);
-                }
-                Ok(Next::Batches(batches))
-            }
-            Ok(ReadOutcome::Cold(read)) => {
-                Ok(self.read_from_disk(move || read.run().map(|()| known)))
+        if let Some(remote) = self
+            .remote
+            .take()
+            .filter(|remote| remote.offset() == offset)
+        {
+            return self.read_remote(remote, max_bytes);
+        }
+        match self.read_local(max_bytes) {
+            Ok(Next::Batches(batches)) if batches.is_empty() => self.handle_empty_read(),
+            Ok(next) => Ok(next),
+            Err(error) if History::is_remote(log, offset, &error) => {
+                self.unregister(signal, key);
+                let remote =
+                    RemoteRead::start(&self.replicas.tier, &partition, offset, signal, key);
+                self.read_remote(remote, max_bytes)
             }
             Err(error) => {
                 self.record_fetch(offset);
                 Err(api_errors::from_storage(&error))
             }
         }
+    }
+
+    /// Reads from the segments. The cursor moves only if the result is not an error.
+    fn read_local(&mut self, max_bytes: usize) -> timberline_storage::Result<Next> {
+        let (records, from) = (Arc::clone(self.partition.log.records()), self.offset());
+        let known = self.looked_up.take().filter(|known| known.from == from);
+        // Read only as far as the aborted transactions are known.
+        let end = known.as_ref().map_or(i64::MAX, |known| known.to);
+        let (mut cursor, end) = (self.cursor.clone(), end.min(self.end()));
+        let batches = match records.read_to(&mut cursor, end, max_bytes)? {
+            ReadOutcome::Batches(batches) if batches.is_empty() => {
+                return Ok(Next::Batches(batches));
+            }
+            ReadOutcome::Batches(batches) => batches,
+            ReadOutcome::Cold(read) => {
+                self.cursor = cursor;
+                return Ok(self.read_from_disk(move || read.run().map(|()| known)));
+            }
+        };
+        let to = cursor.offset();
+        let aborted = match known {
+            _ if self.isolation == Isolation::Uncommitted || !records.may_have_aborted(from) => {
+                Vec::new()
+            }
+            Some(known) => known.found,
+            None => match records.aborted(from, to)? {
+                AbortedOutcome::Known(aborted) => aborted,
+                AbortedOutcome::Cold(lookup) => {
+                    let look_up =
+                        move || lookup.run().map(|found| Some(Aborted { from, to, found }));
+                    return Ok(self.read_from_disk(look_up));
+                }
+            },
+        };
+        self.cursor = cursor;
+        Ok(self.deliver(from, batches, aborted))
+    }
+
+    /// Reads from the block that was requested from tiered storage.
+    fn read_remote(&mut self, remote: RemoteRead, max_bytes: usize) -> Result<Next, ApiError> {
+        let (from, log) = (self.offset(), Arc::clone(&self.partition.log));
+        self.waiting = false;
+        let mut loaded = match remote.poll().inspect_err(|_| self.record_fetch(from))? {
+            RemoteRead::Loaded(loaded) => loaded,
+            loading => {
+                (self.remote, self.waiting) = (Some(loading), true);
+                return Ok(Next::Loading);
+            }
+        };
+        if from < log.segments().log_start() {
+            return Err(api_errors::out_of_range(from, &log));
+        }
+        let (batches, aborted) = loaded.fetched.take(max_bytes);
+        self.cursor = log.records().cursor(loaded.fetched.offset());
+        self.remote = (!loaded.fetched.is_exhausted()).then_some(RemoteRead::Loaded(loaded));
+        Ok(self.deliver(from, batches, aborted))
+    }
+
+    /// Applies the isolation level to the batches that were read at `from`, and counts them.
+    fn deliver(
+        &mut self,
+        from: i64,
+        mut batches: Vec<Bytes>,
+        aborted: Vec<AbortedTransaction>,
+    ) -> Next {
+        match self.isolation {
+            Isolation::Committed if !aborted.is_empty() => remove_aborted(aborted, &mut batches),
+            Isolation::Listed => self.aborted.extend(aborted),
+            _ => {}
+        }
+        if batches.is_empty() {
+            return Next::Again;
+        }
+        self.empty_reads = 0;
+        if self.fetcher.is_some() {
+            self.record_fetch(from);
+            let records = batches.iter().map(|batch| record_count(batch)).sum();
+            let bytes: usize = batches.iter().map(Bytes::len).sum();
+            self.replicas.metrics.sent(records, bytes as u64);
+        }
+        Next::Batches(batches)
+    }
+
+    /// Whether the reader waits for a block from tiered storage.
+    pub fn is_loading(&self) -> bool {
+        matches!(self.remote, Some(RemoteRead::Loading(..)))
+    }
+
+    /// Whether the next record is only in tiered storage.
+    pub fn is_remote(&self) -> bool {
+        self.offset() < self.partition.log.segments().local_start()
     }
 
     /// Schedules blocking work, within the caller's limit on concurrent disk reads.
@@ -375,6 +446,7 @@ impl Reader {
     ) -> Next {
         let (wanted, cancelled) = oneshot::channel();
         self.disk_read = Some(wanted);
+        let (offset, log) = (self.offset(), Arc::clone(&self.partition.log));
         let caller = self
             .permit
             .as_ref()
@@ -385,9 +457,11 @@ impl Reader {
                 slot = slot => slot,
                 _ = cancelled => return Ok(Prepared::default()),
             };
-            let aborted = blocking(read)
-                .await?
-                .map_err(|error| api_errors::from_storage(&error))?;
+            let aborted = match blocking(read).await? {
+                // The segment was evicted meanwhile, so the next poll reads from tiered storage.
+                Err(_) if offset < log.segments().local_start() => None,
+                read => read.map_err(|error| api_errors::from_storage(&error))?,
+            };
             Ok(Prepared {
                 end_confirmed: false,
                 aborted,
@@ -403,13 +477,6 @@ impl Reader {
                 (from, self.offset()),
                 (log.segments().log_start(), log.records().high_watermark()),
             );
-        }
-    }
-
-    fn filter_aborted(&mut self, aborted: Vec<AbortedTransaction>, batches: &mut Vec<Bytes>) {
-        match self.isolation {
-            Isolation::Listed => self.aborted.extend(aborted),
-            _ => remove_aborted(aborted, batches),
         }
     }
 
@@ -480,7 +547,7 @@ impl Reader {
             None => self.replicas.check_readable(&self.partition)?,
         }
         // Installing a snapshot does not signal readers.
-        let missed = self.waiting && offset < self.end();
+        let missed = self.waiting && !self.is_loading() && offset < self.end();
         if missed {
             self.unregister(signal, key);
         }
@@ -504,7 +571,8 @@ impl Reader {
         }
     }
 
-    /// Returns the available batches, reading from disk if necessary; `None` at the end of the log.
+    /// Returns the available batches, reading from disk if necessary. Returns `None` at the end of
+    /// the log, and while the reader [is loading](Reader::is_loading).
     ///
     /// # Errors
     /// See [`Reader::next`].
@@ -517,7 +585,7 @@ impl Reader {
         loop {
             match self.next(max_bytes, signal, key)? {
                 Next::Batches(batches) => return Ok(Some(batches)),
-                Next::CaughtUp | Next::HeldBack => return Ok(None),
+                Next::CaughtUp | Next::Loading | Next::HeldBack => return Ok(None),
                 Next::Slow(work) => self.resume(work.await?),
                 Next::Again => {}
             }

@@ -19,7 +19,8 @@ use uuid::Uuid;
 
 use super::placement::Placement;
 use super::table::{Broker, Table, Topic, id_bytes, topic_id};
-use crate::topic::{config, name};
+use crate::topic::config::Explicit;
+use crate::topic::{config, name, tiering};
 
 /// The feature level that allows trimming the metadata log up to a snapshot. Older brokers read it
 /// from the start.
@@ -29,6 +30,9 @@ pub const TRANSACTIONS_LEVEL: u32 = 4;
 /// The feature level that enables compaction and offset gaps. Only an explicit command raises a
 /// cluster to it.
 pub const COMPACTION_LEVEL: u32 = 5;
+/// The feature level that enables tiered storage. Only an explicit command raises a cluster to it,
+/// because it includes compaction.
+pub const TIER_LEVEL: u32 = 6;
 
 pub use access::{ACCESS_LEVEL, alter_acls, alter_quota, alter_user};
 pub use brokers::{
@@ -63,6 +67,8 @@ pub struct Bounds {
     pub topic_partitions_max: usize,
     pub partitions_max: usize,
     pub defaults: config::Defaults,
+    /// Whether this broker has a store for tiered storage.
+    pub has_tier: bool,
 }
 
 /// A topic to create.
@@ -362,6 +368,8 @@ pub fn create_topic(
         config::check(key, value, &bounds.defaults)?;
         config::check_in_sync(key, value, factor)?;
     }
+    let explicit = new.config.clone().into_iter().collect();
+    check_tiering(table, &Explicit::new(), &explicit, bounds)?;
     Ok(Command::CreateTopic(pb::CreateTopic {
         name: new.name.to_owned(),
         topic_id: id_bytes(new.id),
@@ -373,6 +381,23 @@ pub fn create_topic(
         config: new.config.clone(),
         created_at_ms: new.now_ms,
     }))
+}
+
+fn check_tiering(
+    table: &Table,
+    before: &Explicit,
+    after: &Explicit,
+    bounds: &Bounds,
+) -> Result<(), ApiError> {
+    let too_low = format!(
+        "tiered storage requires feature level {TIER_LEVEL}; see `timberline cluster level`"
+    );
+    let unavailable = match (bounds.has_tier, table.feature_level() >= TIER_LEVEL) {
+        (false, _) => Some("tiered storage is not configured; set tier.url on all brokers"),
+        (true, false) => Some(too_low.as_str()),
+        (true, true) => None,
+    };
+    tiering::check(before, after, &bounds.defaults, unavailable)
 }
 
 /// Builds the command that grants the epoch after `epoch` to a producer ID. Returns `None` if no
@@ -504,6 +529,7 @@ pub fn more_partitions(
 /// # Errors
 /// `INVALID_CONFIG`, `INVALID_ARGUMENT`.
 pub fn alter_config(
+    table: &Table,
     topic: &Topic,
     changes: &[ConfigChange],
     bounds: &Bounds,
@@ -537,6 +563,10 @@ pub fn alter_config(
             format!("`{twice}` is both set and unset"),
         ));
     }
+    let mut after = topic.config.clone();
+    after.retain(|key, _| !unset.contains(key));
+    after.extend(set.clone());
+    check_tiering(table, &topic.config, &after, bounds)?;
     Ok(Command::AlterTopicConfig(pb::AlterTopicConfig {
         topic_id: id_bytes(topic.id),
         set,

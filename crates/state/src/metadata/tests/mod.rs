@@ -22,6 +22,7 @@ use crate::topic::config::Defaults;
 
 fn bounds() -> Bounds {
     Bounds {
+        has_tier: false,
         topic_partitions_max: 1000,
         partitions_max: 1500,
         defaults: Defaults::default(),
@@ -209,6 +210,7 @@ fn snapshot_restores_the_table() {
     let id = create(&mut table, "kept", 7).unwrap();
     let deleted = create(&mut table, "gone", 2).unwrap();
     let alter = plan::alter_config(
+        &table,
         table.topic(id).unwrap(),
         &[ConfigChange {
             key: "retention.ms".into(),
@@ -324,7 +326,7 @@ fn configuration_is_changed_and_taken_back() {
         value: value.map(Into::into),
     };
     let plan = |table: &Table, changes: &[ConfigChange]| {
-        plan::alter_config(table.topic(id).unwrap(), changes, &bounds())
+        plan::alter_config(&table, table.topic(id).unwrap(), changes, &bounds())
     };
     let set = plan(
         &table,

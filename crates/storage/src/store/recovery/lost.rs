@@ -15,15 +15,17 @@ use crate::disk::{Disk, OpenMode};
 use crate::error::{Error, Result, unreadable_is_empty};
 use crate::files::Shared;
 use crate::format::decision::Decision;
+use crate::format::effects::{Effects, Payload};
 use crate::format::file_header::{ENCODED_LEN, FIRST_FRAME, FileHeader, HeaderFault};
 use crate::format::footer::Footer;
-use crate::format::frame::EntryKind;
+use crate::format::frame::{EntryKind, FrameHeader};
 use crate::format::journal::encoding::Record;
 use crate::format::journal::ring::Ring;
 use crate::format::kind::SegmentKind;
 use crate::format::scan::FrameScan;
 use crate::format::table::{Table, TableFile, TableReplica};
 use crate::format::terms::TermRuns;
+use crate::format::tier::TierPointer;
 use crate::ids::{FileId, ReplicaId};
 
 /// A segment file found on disk.
@@ -142,6 +144,7 @@ pub(crate) fn table(
     directory: Uuid,
     journal: Option<Ring>,
     journal_bytes: u64,
+    is_tiered: bool,
 ) -> Result<Table> {
     let mut logs: BTreeMap<ReplicaId, Vec<FoundFile>> = BTreeMap::new();
     for file in files(disk, paths, true)? {
@@ -159,6 +162,9 @@ pub(crate) fn table(
     let mut replicas: Vec<_> = rows.filter_map(|files| row(&files)).collect();
     for row in &mut replicas {
         find_decision(disk, paths, row)?;
+        if is_tiered {
+            find_tier_pointer(disk, paths, row)?;
+        }
     }
     Ok(Table {
         generation: 1,
@@ -188,27 +194,66 @@ fn find_decision(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> Resu
         .rev()
         .take_while(|file| file.kind.has_entries());
     for listed in uncompacted.filter(|file| file.first.index < row.committed.index) {
-        let Some(path) = paths.get(&listed.id) else {
-            continue;
-        };
-        let name = path.display().to_string();
-        let file = disk.open(path, OpenMode::ReadOnly);
-        let file = file.map_err(Error::io(format!("opening {name}")))?;
-        let mut scan = FrameScan::new(&*file, name, listed.end, false).after(listed.first.index);
-        let mut pos = FIRST_FRAME;
-        while let Ok((header, payload)) = scan.frame(pos)?
-            && header.index <= row.committed.index
-        {
+        for_each_frame(disk, paths, listed, |header, payload| {
             if header.kind == EntryKind::Decision
+                && header.index <= row.committed.index
                 && let Some(decision) = Decision::decode(payload)
             {
                 row.compaction.commit(header.index, &decision);
             }
-            pos += header.frame_len();
-        }
+        })?;
         if row.compaction.index > 0 {
             break;
         }
+    }
+    Ok(())
+}
+
+/// Restores the tier pointer, and the log start if earlier segments were evicted. A tier entry
+/// follows the records that it covers, so eviction never removes the newest one.
+fn find_tier_pointer(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> Result<()> {
+    let first = row.log_start;
+    let covers = |pointer: &TierPointer| pointer.log_start < first && pointer.local_start >= first;
+    let mut trimmed_to = 0;
+    for listed in row.files.iter().filter(|file| file.kind.has_entries()) {
+        for_each_frame(disk, paths, listed, |header, payload| {
+            let effects = Effects::of(header, Payload::whole(payload));
+            let is_committed = header.index <= row.committed.index;
+            if is_committed {
+                trimmed_to = trimmed_to.max(effects.log_start.unwrap_or(0));
+            }
+            // The entry that allowed an eviction was committed, even if that is no longer recorded.
+            if let Some(pointer) = effects.tier
+                && (is_committed || covers(&pointer) && !covers(&row.tier.pointer))
+            {
+                row.tier.commit(header.term, header.index, &pointer);
+            }
+        })?;
+    }
+    if covers(&row.tier.pointer) {
+        row.log_start = row.tier.pointer.log_start.max(trimmed_to);
+    }
+    Ok(())
+}
+
+/// Passes a segment's frames to `each`, up to the first invalid one.
+fn for_each_frame(
+    disk: &dyn Disk,
+    paths: &Paths,
+    listed: &TableFile,
+    mut each: impl FnMut(&FrameHeader, &[u8]),
+) -> Result<()> {
+    let Some(path) = paths.get(&listed.id) else {
+        return Ok(());
+    };
+    let name = path.display().to_string();
+    let file = disk.open(path, OpenMode::ReadOnly);
+    let file = file.map_err(Error::io(format!("opening {name}")))?;
+    let mut scan = FrameScan::new(&*file, name, listed.end, false).after(listed.first.index);
+    let mut pos = FIRST_FRAME;
+    while let Ok((header, payload)) = scan.frame(pos)? {
+        each(&header, payload);
+        pos += header.frame_len();
     }
     Ok(())
 }

@@ -489,6 +489,7 @@ impl<'a> ReplicaReplay<'a> {
             producers: ProducerState::new(producers.clone(), producers),
             terms: row.terms,
             compaction: row.compaction,
+            tier: row.tier,
             memberships: Memberships::new(membership),
             unverified: row.unverified.then(previously_unverified_reason),
             files,
@@ -520,6 +521,7 @@ impl<'a> ReplicaReplay<'a> {
         let mut committed = self.row.committed;
         let mut log_start = self.row.log_start;
         let mut compaction = self.row.compaction;
+        let mut tier = self.row.tier;
         while let Some(entry) = entries.front().filter(|e| e.position.index <= hard.commit) {
             committed = entry.position;
             if let Some(write) = &entry.producer {
@@ -527,6 +529,9 @@ impl<'a> ReplicaReplay<'a> {
             }
             if let Some(decision) = &entry.decision {
                 compaction.commit(committed.index, decision);
+            }
+            if let Some(pointer) = &entry.tier {
+                tier.commit(committed.term, committed.index, pointer);
             }
             let start = entry.log_start.unwrap_or(log_start);
             log_start = log_start.max(start.min(committed.next_offset));
@@ -561,6 +566,7 @@ impl<'a> ReplicaReplay<'a> {
                 .or(self.row.unverified.then(previously_unverified_reason)),
             files: segments,
             compaction,
+            tier,
             dead,
             broken: outcome
                 .broken
@@ -622,5 +628,6 @@ pub(super) fn empty_row(spec: ReplicaSpec) -> TableReplica {
         membership: Membership::default(),
         terms: parts.terms,
         compaction: parts.compaction,
+        tier: parts.tier,
     }
 }

@@ -239,6 +239,7 @@ impl Walker<'_> {
             producer: effects.producer,
             log_start: effects.log_start,
             decision: effects.decision,
+            tier: effects.tier,
         });
     }
 
@@ -323,6 +324,7 @@ impl Walker<'_> {
             producer: None,
             log_start: None,
             decision: None,
+            tier: None,
         });
     }
 

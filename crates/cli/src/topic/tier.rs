@@ -1,0 +1,57 @@
+//! The tiered storage part of `timberline topic describe`.
+
+use serde_json::{Value, json};
+use timberline_client::TierStatus;
+
+use crate::output::columns;
+use crate::values::show_size;
+
+pub(super) fn value(status: &TierStatus) -> Value {
+    json!({
+        "local_start_offset": status.local_start_offset,
+        "uploaded_offset": status.uploaded_offset,
+        "remote_bytes": status.remote_bytes,
+        "remote_segments": status.remote_segments,
+        "pending_bytes": status.pending_bytes,
+        "error": status.error,
+    })
+}
+
+/// The summary line.
+pub(super) fn summary(partitions: &[TierStatus]) -> String {
+    let sum = |field: fn(&TierStatus) -> i64| show_size(partitions.iter().map(field).sum());
+    let (remote, pending) = (
+        sum(|status| status.remote_bytes),
+        sum(|status| status.pending_bytes),
+    );
+    format!("{remote} in the store, {pending} waiting for upload")
+}
+
+/// A table of the partitions, followed by their errors.
+pub(super) fn table(partitions: &[TierStatus]) -> String {
+    let rows = partitions.iter().map(|status| {
+        vec![
+            status.partition.to_string(),
+            status.local_start_offset.to_string(),
+            status.uploaded_offset.to_string(),
+            show_size(status.remote_bytes),
+            status.remote_segments.to_string(),
+            show_size(status.pending_bytes),
+        ]
+    });
+    let headers = [
+        "PARTITION",
+        "LOCAL FROM",
+        "UPLOADED TO",
+        "IN STORE",
+        "OBJECTS",
+        "WAITING",
+    ];
+    let mut text = format!("\n{}", columns(&headers, &headers, rows.collect()));
+    for status in partitions {
+        if let Some(error) = &status.error {
+            text += &format!("\nPartition {}: {error}\n", status.partition);
+        }
+    }
+    text
+}

@@ -1,0 +1,132 @@
+//! Tiered storage work that belongs to no partition: probing the store, and deleting the objects of
+//! deleted topics.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use timberline_tier::{Bucket, Claim};
+use uuid::Uuid;
+
+use crate::cluster::controller::Controller;
+use crate::config::BrokerConfig;
+use crate::replicas::LocalReplicas;
+use crate::tier::TierStore;
+use crate::warnings::{WarningSubject, Warnings};
+
+/// Longest interval between probes.
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// A copy of the cluster must be detected before the first deletion, which takes three probes.
+const PROBES_PER_DELAY: u32 = 8;
+/// How long a purge waits for confirmation that the metadata is current.
+const CONFIRM_WAIT: Duration = Duration::from_secs(5);
+
+const CONTESTED: &str = "a copy of this cluster uses the same tier.url, so no objects are deleted. Stop the copy, then restart this broker";
+
+/// Runs until the broker stops.
+pub(super) async fn run(controller: &Controller, replicas: &LocalReplicas, config: &BrokerConfig) {
+    let Some(store) = &replicas.tier.store else {
+        return;
+    };
+    let (delay, warnings) = (
+        config.tier.delete_delay.duration(),
+        &controller.lifecycle.warnings,
+    );
+    let probes = async {
+        let mut claim = Claim::new(&store.bucket, config.broker.id);
+        let mut is_listed = false;
+        loop {
+            if probe(store, &mut claim, warnings).await && !is_listed {
+                is_listed = warn_of_other_clusters(&store.bucket, warnings).await;
+            }
+            tokio::time::sleep(PROBE_INTERVAL_MAX.min(delay / PROBES_PER_DELAY)).await;
+        }
+    };
+    let purges = async {
+        let mut deleted = HashSet::new();
+        loop {
+            tokio::time::sleep(delay).await;
+            let (bucket, directory) = (Arc::clone(&store.bucket), Arc::clone(&replicas.directory));
+            let retain = move || bucket.retain_topics(|topic| directory.by_id(topic).is_some());
+            let _ = tokio::task::spawn_blocking(retain).await;
+            warn_of_other_clusters(&store.bucket, warnings).await;
+            let is_available = store.is_available.load(Ordering::Relaxed);
+            if controller.metadata.is_controller()
+                && is_available
+                && !store.is_contested.load(Ordering::Relaxed)
+            {
+                match purge(controller, replicas, &store.bucket, &deleted).await {
+                    Ok(found) => deleted = found,
+                    Err(error) => {
+                        tracing::warn!(%error, "could not delete the objects of deleted topics")
+                    }
+                }
+            }
+        }
+    };
+    tokio::join!(probes, purges);
+}
+
+/// Returns whether the store is available.
+async fn probe(store: &TierStore, claim: &mut Claim, warnings: &Warnings) -> bool {
+    let error = claim.renew().await.err();
+    let is_available = error.is_none();
+    // The cause has varying details, such as timings, and each new text would be logged.
+    if store.is_available.swap(is_available, Ordering::Relaxed) != is_available {
+        let warning = error.map(|error| format!("tiered storage is unavailable: {error}"));
+        warnings.set(WarningSubject::TierStore, warning);
+    }
+    if claim.is_contested() {
+        store.is_contested.store(true, Ordering::Relaxed);
+        warnings.set(WarningSubject::TierCopy, Some(CONTESTED.to_owned()));
+    }
+    is_available
+}
+
+/// Returns whether the store could be listed.
+async fn warn_of_other_clusters(bucket: &Bucket, warnings: &Warnings) -> bool {
+    let Ok(others) = bucket.other_clusters().await else {
+        return false;
+    };
+    let warning = others.iter().min().map(|other| {
+        format!("tier.url also has the objects of another cluster, {other}. They are left alone, but each cluster should have its own prefix")
+    });
+    warnings.set(WarningSubject::TierShared, warning);
+    true
+}
+
+/// Deletes the objects of topics that were already `deleted` one delay ago. Returns the deleted
+/// topics that have objects now. An upload that finishes late is found by a later purge.
+async fn purge(
+    controller: &Controller,
+    replicas: &LocalReplicas,
+    bucket: &Bucket,
+    deleted: &HashSet<Uuid>,
+) -> Result<HashSet<Uuid>, String> {
+    // List first: a topic is created before it has objects, so the metadata then includes it.
+    let mut topics = bucket.topics().await.map_err(|error| error.to_string())?;
+    controller
+        .confirm(CONFIRM_WAIT)
+        .await
+        .map_err(|error| error.message)?;
+    if controller.metadata.lacks_entries() {
+        return Err("entries of the metadata log are lost".to_owned());
+    }
+    // A log without a topic is quarantined, and the topic may be restored.
+    let on_disk: HashSet<_> = replicas
+        .store
+        .logs()
+        .iter()
+        .map(|log| log.spec().topic)
+        .collect();
+    topics.retain(|id| !on_disk.contains(id) && controller.metadata.table().topic(*id).is_none());
+    for topic in topics.iter().filter(|id| deleted.contains(id)) {
+        let objects = bucket
+            .delete_topic(*topic)
+            .await
+            .map_err(|error| error.to_string())?;
+        tracing::info!(%topic, objects, "deleted the objects of a deleted topic");
+    }
+    Ok(topics.into_iter().collect())
+}

@@ -1,0 +1,58 @@
+//! `VerifyTier`: checks a partition's objects at its leader.
+
+use std::time::Duration;
+
+use timberline_proto::error::ApiError;
+use timberline_proto::v1;
+
+use crate::api_errors::from_tier;
+use crate::session::forward::leader_in;
+use crate::session::{Operation, Session};
+
+/// Timeout for the leader's response. One call may download a whole segment.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) async fn verify(
+    session: &Session,
+    request: v1::VerifyTierRequest,
+) -> Result<v1::VerifyTierResponse, ApiError> {
+    session.confirm_metadata().await?;
+    let (replicas, topic) = (
+        &session.node.replicas,
+        session.topic(Operation::Read, request.topic.as_ref())?,
+    );
+    let partition = match replicas.readable(&topic, request.partition) {
+        Ok(partition) => partition,
+        Err(error) => {
+            return match leader_in(&error).filter(|_| !session.is_from_peer()) {
+                Some(leader) => {
+                    session
+                        .forward_to_leader((leader, &error), &request, FORWARD_TIMEOUT)
+                        .await
+                }
+                None => Err(error),
+            };
+        }
+    };
+    partition.authoritative_ends()?;
+    if !partition.log.tier().pointer.has_objects() {
+        return Ok(v1::VerifyTierResponse::default());
+    }
+    let remote = replicas
+        .tier
+        .remote(&partition)
+        .map_err(|error| from_tier(&error))?;
+    let verified = remote.verify(request.offset, request.deep).await;
+    let verified = verified.map_err(|error| from_tier(&error))?;
+    let damage = verified.damage.into_iter().map(|damage| v1::TierDamage {
+        from: damage.offsets.start,
+        to: damage.offsets.end,
+        what: damage.what,
+    });
+    Ok(v1::VerifyTierResponse {
+        segments: verified.segments as i64,
+        bytes: verified.bytes as i64,
+        damage: damage.collect(),
+        next_offset: verified.next_offset,
+    })
+}

@@ -1,0 +1,188 @@
+//! This broker's access to tiered storage, and the status of each partition's uploads.
+//!
+//! `cluster::tiering` does the work, and `timberline_tier` accesses the objects.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use timberline_proto::v1;
+use timberline_storage::ReplicaId;
+use timberline_tier::{
+    BlockCache, Bucket, BucketOptions, Credentials, Error, History, Location, Remote, Service,
+};
+use tokio::sync::Semaphore;
+
+use crate::config::{BrokerConfig, TierCredentials};
+use crate::partition::{Partition, TopicHandle};
+
+/// The cache's directory within the data directory.
+const CACHE_DIR: &str = "tier-cache";
+/// How long the lookups of one request wait for the store in total. They occupy a blocking thread,
+/// and callers retry.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of blocks that consumers are waiting for.
+const LOADS_MAX: usize = 4096;
+
+/// A configured store.
+pub(crate) struct TierStore {
+    pub(crate) service: Arc<Service>,
+    pub(crate) cache: Arc<BlockCache>,
+    pub(crate) bucket: Arc<Bucket>,
+    /// Whether the last probe succeeded.
+    pub(crate) is_available: AtomicBool,
+    /// Whether a copy of this cluster uses the same objects, so that none may be deleted.
+    pub(crate) is_contested: AtomicBool,
+}
+
+/// The progress of a local replica's tiering.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress {
+    /// Why the last attempt failed.
+    pub(crate) error: Option<String>,
+    /// Since when closed segments have been waiting at this uploaded offset.
+    pub(crate) waiting: Option<(i64, Instant)>,
+    /// A read that failed after its reader had gone: the offset, the error and the time.
+    pub(crate) failed_read: Option<(i64, Error, Instant)>,
+}
+
+/// The broker's tiered storage.
+pub(crate) struct Tier {
+    /// `None` without `tier.url`.
+    pub(crate) store: Option<TierStore>,
+    pub(crate) progress: Mutex<HashMap<ReplicaId, Progress>>,
+    pub(crate) loads: Semaphore,
+}
+
+/// Creates the client for `tier.url`, if that is set. Makes no requests.
+///
+/// # Errors
+/// The URL or the credentials cannot be used.
+pub(crate) fn open_service(config: &BrokerConfig) -> Result<Option<Arc<Service>>, crate::Error> {
+    let tier = &config.tier;
+    if tier.url.is_empty() {
+        return Ok(None);
+    }
+    let location = Location {
+        url: tier.url.clone(),
+        endpoint: tier.endpoint.clone(),
+        region: tier.region.clone(),
+        credentials: match tier.credentials {
+            TierCredentials::Environment => Credentials::Environment,
+            TierCredentials::File => {
+                Credentials::File(tier.credentials_file.0.clone().unwrap_or_default())
+            }
+            TierCredentials::WebIdentity => Credentials::WebIdentity,
+            TierCredentials::Instance => Credentials::Instance,
+        },
+        timeout: tier.timeout.duration(),
+        upload_rate: tier.upload_rate.0.map(|rate| rate.0),
+    };
+    match location.open() {
+        Ok(service) => Ok(Some(Arc::new(service))),
+        Err(error) => Err(crate::Error::Config(crate::config::ConfigError::Conflict {
+            key: error.key,
+            message: error.message,
+        })),
+    }
+}
+
+impl Tier {
+    /// The data directory must be locked, because this empties the cache.
+    pub(crate) fn new(config: &BrokerConfig, service: Option<Arc<Service>>, cluster: &str) -> Tier {
+        let store = service.map(|service| {
+            let dir = config.storage.data_dir.join(CACHE_DIR);
+            let cache =
+                BlockCache::new(service.clone(), dir, config.tier.cache.0, config.tier.reads);
+            let options = BucketOptions::default();
+            TierStore {
+                bucket: Bucket::new(service.clone(), cluster, Some(Arc::clone(&cache)), options),
+                service,
+                cache,
+                is_available: AtomicBool::new(true),
+                is_contested: AtomicBool::new(false),
+            }
+        });
+        Tier {
+            store,
+            progress: Mutex::default(),
+            loads: Semaphore::new(LOADS_MAX),
+        }
+    }
+
+    fn bucket(&self) -> Result<Arc<Bucket>, Error> {
+        let bucket = self.store.as_ref().map(|store| Arc::clone(&store.bucket));
+        bucket.ok_or_else(|| Error::Unavailable("tier.url is not set on this broker".into()))
+    }
+
+    /// A partition's objects.
+    pub(crate) fn remote(&self, partition: &Partition) -> Result<Remote, Error> {
+        Ok(Remote::new(&self.bucket()?, &partition.log))
+    }
+
+    /// Starts the lookups of one request.
+    pub(crate) fn lookups(&self) -> Lookups {
+        Lookups {
+            bucket: self.bucket(),
+            deadline: Instant::now() + LOOKUP_TIMEOUT,
+        }
+    }
+
+    /// The user-visible status of a local replica, if its topic is tiered or still has objects.
+    pub(crate) fn status(
+        &self,
+        topic: &TopicHandle,
+        partition: &Partition,
+    ) -> Option<v1::TierStatus> {
+        let (log, tiering) = (&partition.log, topic.config.load().tiering);
+        let pointer = log.tier().pointer;
+        if !tiering.is_enabled && !pointer.has_objects() {
+            return None;
+        }
+        let uploaded = pointer.uploaded.max(log.segments().log_start());
+        let damage = self
+            .remote(partition)
+            .ok()
+            .and_then(|remote| remote.damage());
+        let progress = self.progress.lock().get(&partition.replica).cloned();
+        let (error, waiting) = progress.map(|known| (known.error, known.waiting)).unzip();
+        let describe = |damage: &timberline_tier::Damage| {
+            format!("offsets {:?} are damaged: {}", damage.offsets, damage.what)
+        };
+        Some(v1::TierStatus {
+            local_start_offset: log.segments().local_start(),
+            uploaded_offset: uploaded,
+            remote_bytes: pointer.bytes as i64,
+            remote_segments: pointer.segments as i64,
+            pending_bytes: match tiering.uploads() {
+                true => log.records().bytes_from(uploaded).0 as i64,
+                false => 0,
+            },
+            pending_ms: waiting
+                .flatten()
+                .map_or(0, |(_, since)| since.elapsed().as_millis() as i64),
+            damaged: damage.is_some(),
+            error: damage
+                .as_ref()
+                .map(describe)
+                .or(error.flatten())
+                .unwrap_or_default(),
+        })
+    }
+}
+
+/// Lookups in both tiers that share a deadline.
+#[derive(Clone)]
+pub(crate) struct Lookups {
+    bucket: Result<Arc<Bucket>, Error>,
+    deadline: Instant,
+}
+
+impl Lookups {
+    /// All retained records of a partition.
+    pub(crate) fn history(&self, partition: &Partition) -> History {
+        History::new(&partition.log, self.bucket.clone(), self.deadline)
+    }
+}

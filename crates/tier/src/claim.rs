@@ -1,0 +1,62 @@
+//! Detects a copy of the cluster that uses the same objects.
+//!
+//! Brokers started from cloned disks have the original's cluster ID, and would delete its objects
+//! as orphans. Each broker therefore keeps a random token in an object named after its ID. If
+//! another process keeps replacing the token, both stop deleting.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use crate::bucket::Bucket;
+use crate::error::{Error, Result};
+
+/// One foreign token may be a late write of this broker's previous process.
+const REPLACEMENTS_TOLERATED: u32 = 1;
+
+/// This broker's claim on its ID.
+pub struct Claim {
+    bucket: Arc<Bucket>,
+    name: String,
+    token: Bytes,
+    is_written: bool,
+    replacements: u32,
+}
+
+impl Claim {
+    /// Creates a claim that is not written yet.
+    pub fn new(bucket: &Arc<Bucket>, broker: i32) -> Claim {
+        Claim {
+            bucket: Arc::clone(bucket),
+            name: format!("{}/brokers/{broker}", bucket.cluster),
+            token: Uuid::new_v4().to_string().into(),
+            is_written: false,
+            replacements: 0,
+        }
+    }
+
+    /// Reads the claim, and writes it if it is missing or was replaced.
+    ///
+    /// # Errors
+    /// The store's error.
+    pub async fn renew(&mut self) -> Result<()> {
+        match self.bucket.get(&self.name, None, self.token.len()).await {
+            Ok(token) if token == self.token => {
+                self.is_written = true;
+                return Ok(());
+            }
+            Ok(_) => self.replacements += u32::from(std::mem::take(&mut self.is_written)),
+            Err(Error::BadObject(_)) => {}
+            Err(error) => return Err(error),
+        }
+        self.bucket.put(&self.name, self.token.clone()).await?;
+        self.is_written = true;
+        Ok(())
+    }
+
+    /// Whether another process uses this cluster's and broker's IDs. Stays true until a restart.
+    pub fn is_contested(&self) -> bool {
+        self.replacements > REPLACEMENTS_TOLERATED
+    }
+}

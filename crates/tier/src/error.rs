@@ -1,0 +1,55 @@
+//! Tiered storage errors.
+
+use std::sync::Arc;
+
+/// A tiered storage error.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The store failed or did not respond. Nothing is known about the object; retry later.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The store responded, but the object is missing or does not have the expected content.
+    #[error("{0}")]
+    BadObject(String),
+    /// A root or page is missing or corrupt. The partition's leader rebuilds it.
+    #[error("the manifest must be rebuilt: {0}")]
+    BadManifest(String),
+    /// The object that holds offsets `from..to` is missing or corrupt.
+    #[error("offsets {from}..{to} are damaged in tiered storage: {what}")]
+    Damaged {
+        /// The first offset that cannot be served.
+        from: i64,
+        /// The first offset after the damage.
+        to: i64,
+        /// The check that failed.
+        what: String,
+    },
+    /// An error of the local log.
+    #[error(transparent)]
+    Local(Arc<timberline_storage::Error>),
+}
+
+impl From<timberline_storage::Error> for Error {
+    fn from(error: timberline_storage::Error) -> Error {
+        Error::Local(Arc::new(error))
+    }
+}
+
+impl Error {
+    /// Attributes a bad object to the offsets that it holds.
+    pub(crate) fn at_offsets(self, from: i64, to: i64) -> Error {
+        match self {
+            Error::BadObject(what) => Error::Damaged { from, to, what },
+            other => other,
+        }
+    }
+
+    /// The error for a task that has ended, which happens only during shutdown.
+    pub(crate) fn stopping() -> Error {
+        Error::Unavailable("the broker is stopping".into())
+    }
+}
+
+/// Results of this crate.
+pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -1,0 +1,168 @@
+//! Rebuilds a manifest from a listing, because each segment object describes itself.
+//!
+//! A root or page can be lost to damage. It can also have been swept, if unclean recovery chose a
+//! replica with an old pointer.
+//!
+//! **Invariant.** The result covers every retained offset. An empty or incomplete listing can
+//! therefore never make records disappear.
+
+use std::collections::BinaryHeap;
+use std::ops::Range;
+
+use futures::{StreamExt, TryStreamExt};
+use timberline_storage::TierPointer;
+
+use super::Leader;
+use crate::bucket::Source;
+use crate::error::{Error, Result};
+use crate::format::{
+    Kind, Row, SegmentIndex, TRAILER_LEN, corrupt, decode_tail, object_id, tail_crc, tail_len,
+};
+use crate::store::Listed;
+
+/// Indexes that are read at a time.
+const CONCURRENT_READS: usize = 8;
+
+impl Leader {
+    pub(super) async fn rebuild(&mut self, pointer: TierPointer) -> Result<TierPointer> {
+        let rebuilt = match self.check_manifest(&pointer).await {
+            Ok(()) => self.remote.log.tier().pointer,
+            Err(Error::BadManifest(what)) => {
+                let rows = self
+                    .find_rows(pointer.log_start..pointer.uploaded, &what)
+                    .await?;
+                // The rows may include orphans, which are obsolete for earlier pointers.
+                self.sweeps.horizon = None;
+                self.remote
+                    .objects
+                    .write_manifest(self.term, rows, pointer)
+                    .await?
+            }
+            Err(error) => return Err(error),
+        };
+        self.remote.clear_damage(0..i64::MAX);
+        Ok(rebuilt)
+    }
+
+    async fn check_manifest(&self, pointer: &TierPointer) -> Result<()> {
+        let manifest = self.remote.objects.manifest(pointer, Source::Store).await?;
+        let offsets = pointer.log_start..pointer.uploaded;
+        for row in manifest.root_rows(offsets.clone()) {
+            manifest.expand(row, &offsets).await?;
+        }
+        Ok(())
+    }
+
+    /// Finds objects for all offsets, and uploads missing ones from the local segments.
+    async fn find_rows(&self, offsets: Range<i64>, cause: &str) -> Result<Vec<Row>> {
+        let objects = &self.remote.objects;
+        let listing = objects.bucket.store.list(&objects.directory);
+        let reads = listing.map_ok(|object| self.read_row(object));
+        let found: Vec<_> = reads
+            .try_buffered(CONCURRENT_READS)
+            .boxed()
+            .try_collect()
+            .await?;
+        let found = newest_rows(found.into_iter().flatten().collect(), offsets.clone());
+        let (mut rows, mut offset) = (Vec::new(), offsets.start);
+        for row in found.into_iter().map(Some).chain([None]) {
+            let gap = offset..row.map_or(offsets.end, |row| row.first);
+            if !gap.is_empty() && gap.start < self.remote.log.segments().local_start() {
+                return Err(Error::BadManifest(format!(
+                    "{cause}, and no object has offsets {gap:?}; check tier.url, restore the objects, or trim the partition"
+                )));
+            }
+            rows.extend(self.upload_range(gap).await?);
+            rows.extend(row);
+            offset = row.map_or(offset, |row| row.next);
+        }
+        Ok(rows)
+    }
+
+    /// Returns the row of a listed object, if it is an intact segment object of this partition.
+    async fn read_row(&self, object: Listed) -> Result<Option<Row>> {
+        let (objects, name) = (&self.remote.objects, &object.name);
+        let id = object_id(name).filter(|id| *name == objects.name(*id, Kind::Segment));
+        // A later term belongs to another leader, or to a history that unclean recovery discarded.
+        let Some(id) = id.filter(|id| id.term <= self.term) else {
+            return Ok(None);
+        };
+        let suffix = |len: usize| async move {
+            let start = object
+                .len
+                .checked_sub(len as u64)
+                .ok_or_else(|| corrupt(name))?;
+            objects.bucket.get(name, Some(start..object.len), len).await
+        };
+        let read = async {
+            let len = tail_len(&suffix(TRAILER_LEN).await?).ok_or_else(|| corrupt(name))?;
+            let tail = suffix(len).await?;
+            let index: SegmentIndex = decode_tail(name, &tail, tail_crc(&tail))?;
+            let (topic, partition) = objects.partition;
+            let is_ours = index.topic == topic.as_bytes() && index.partition == partition;
+            Ok(is_ours.then(|| Row::of_segment(id, &index, &tail, object.len)))
+        };
+        match read.await {
+            Err(Error::BadObject(_)) => Ok(None),
+            other => other,
+        }
+    }
+}
+
+/// Assigns each offset to the newest object that has it. After unclean recovery, older objects may
+/// have other records at the same offsets.
+fn newest_rows(mut found: Vec<Row>, offsets: Range<i64>) -> Vec<Row> {
+    found.sort_by_key(|row| row.first);
+    let (mut rows, mut open) = (Vec::<Row>::new(), BinaryHeap::new());
+    let (mut offset, mut unopened) = (offsets.start, 0);
+    while offset < offsets.end {
+        while let Some(row) = found.get(unopened).filter(|row| row.first <= offset) {
+            open.push((row.id(), unopened));
+            unopened += 1;
+        }
+        while open.peek().is_some_and(|(_, at)| found[*at].next <= offset) {
+            open.pop();
+        }
+        let mut next = found
+            .get(unopened)
+            .map_or(offsets.end, |row| row.first.min(offsets.end));
+        if let Some(&(id, at)) = open.peek() {
+            next = next.min(found[at].next);
+            match rows.last_mut().filter(|last| last.id() == id) {
+                Some(last) => last.next = next,
+                None => rows.push(Row {
+                    first: offset,
+                    next,
+                    ..found[at]
+                }),
+            }
+        }
+        offset = next;
+    }
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_object_serves_each_offset() {
+        let row = |(term, first, next)| Row {
+            term,
+            first,
+            next,
+            ..Row::default()
+        };
+        let found = [
+            (1, 0, 100),
+            (3, 40, 60),
+            (2, 50, 120),
+            (1, 10, 20),
+            (4, 150, 300),
+        ];
+        let rows = newest_rows(found.map(row).to_vec(), 30..200);
+        let expected = [(1, 30, 40), (3, 40, 60), (2, 60, 120), (4, 150, 200)];
+        assert_eq!(rows, expected.map(row));
+    }
+}

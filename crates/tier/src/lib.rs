@@ -1,0 +1,46 @@
+//! Tiered storage: uploads a log's closed segments to an object store, and reads them back.
+//!
+//! ```text
+//! leader     what a partition's leader does: expire, evict, upload, repair, sweep
+//! history    lookups across both tiers
+//! remote     reads of one partition's objects
+//! manifest   the list of a partition's segment objects
+//! bucket     one cluster's objects, with the caches
+//! cache      blocks on local disk, and their downloads
+//! format     the encoding of every object
+//! store      S3, HDFS or a directory
+//! ```
+//!
+//! Each layer uses only the layers below it. The crate knows nothing of Raft: [`Leader`] returns a
+//! new pointer, and the caller commits it. See `docs/tiered-storage.md` and ADR 0047.
+//!
+//! **Architecture invariant:** objects are immutable, and names are never reused. Nothing depends
+//! on conditional writes or on consistent listings.
+//!
+//! **Architecture invariant:** each object is verified by a checksum in its parent, starting at the
+//! pointer in the log.
+#![forbid(unsafe_code)]
+
+mod bucket;
+pub mod bugs;
+mod cache;
+mod claim;
+mod error;
+mod format;
+mod history;
+mod leader;
+mod manifest;
+mod remote;
+mod runtime;
+mod store;
+
+pub use bucket::{Bucket, BucketOptions, Damage};
+pub use cache::{BlockCache, CacheStats};
+pub use claim::Claim;
+pub use error::{Error, Result};
+pub use history::History;
+pub use leader::{Leader, Policy, Step};
+pub use remote::{Fetched, Remote, Verified};
+pub use store::open::{Credentials, Location, OpenError};
+pub use store::service::{Operation, Service, ServiceStats};
+pub use store::{Listed, Store};

@@ -1,0 +1,237 @@
+//! A partition's manifest: the list of its segment objects.
+//!
+//! The *root* lists pages, and then the newest segment objects. A *page* lists older segment
+//! objects. An upload therefore rewrites only the root, and a lookup reads at most one page.
+//!
+//! **Invariant.** The rows are contiguous, and cover the pointer's offsets from `log_start` to
+//! `uploaded`. Rows before `log_start` may refer to deleted objects. Rows may also extend past
+//! `uploaded`, if a snapshot shortened the pointer.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use timberline_storage::{ObjectId, RaftLog, TierPointer};
+
+use crate::bucket::{Bucket, PartitionId, Source};
+use crate::cache::Block;
+use crate::error::{Error, Result};
+use crate::format::{Kind, Row, Rows, SegmentIndex, encode_tail, object_name, tail_crc};
+
+/// The objects of one partition.
+#[derive(Clone)]
+pub(crate) struct Objects {
+    pub(crate) bucket: Arc<Bucket>,
+    pub(crate) partition: PartitionId,
+    pub(crate) directory: Arc<str>,
+}
+
+/// A segment object with its index.
+pub(crate) struct Segment {
+    pub(crate) name: Arc<str>,
+    pub(crate) index: Arc<SegmentIndex>,
+}
+
+impl Segment {
+    /// The blocks with these numbers, as far as they exist.
+    pub(crate) fn blocks(&self, numbers: Range<usize>) -> Vec<Block> {
+        let rows = self
+            .index
+            .blocks
+            .iter()
+            .take(numbers.end)
+            .skip(numbers.start);
+        rows.map(|row| Block {
+            object: Arc::clone(&self.name),
+            pos: row.pos,
+            len: row.len,
+            crc: row.crc,
+        })
+        .collect()
+    }
+}
+
+impl Objects {
+    pub(crate) fn new(bucket: &Arc<Bucket>, log: &RaftLog) -> Objects {
+        let (topic, number) = (log.spec().topic, log.spec().partition);
+        Objects {
+            bucket: Arc::clone(bucket),
+            partition: (topic, number),
+            directory: format!("{}/{number}", bucket.topic_directory(topic)).into(),
+        }
+    }
+
+    pub(crate) fn name(&self, id: ObjectId, kind: Kind) -> String {
+        object_name(&self.directory, id, kind)
+    }
+
+    async fn rows(&self, name: &str, len: u32, crc: u32, source: Source) -> Result<Arc<Rows>> {
+        let rows = self.bucket.tail(name, (0..len.into(), crc), source).await;
+        rows.map_err(|error| match error {
+            Error::BadObject(what) => Error::BadManifest(what),
+            other => other,
+        })
+    }
+
+    /// Reads the root that a pointer refers to.
+    pub(crate) async fn manifest(&self, pointer: &TierPointer, source: Source) -> Result<Manifest> {
+        let name = self.name(pointer.root, Kind::Root);
+        let root = match pointer.has_objects() {
+            true => {
+                self.rows(&name, pointer.root_len, pointer.root_crc, source)
+                    .await?
+            }
+            false => Arc::default(),
+        };
+        Ok(Manifest {
+            objects: self.clone(),
+            root,
+            source,
+        })
+    }
+
+    /// Reads the index of a segment object.
+    pub(crate) async fn segment(&self, row: &Row, source: Source) -> Result<Segment> {
+        let name = self.name(row.id(), Kind::Segment);
+        let range = row.bytes.saturating_sub(row.tail_len.into())..row.bytes;
+        let index = self.bucket.tail(&name, (range, row.tail_crc), source).await;
+        Ok(Segment {
+            index: index.map_err(|error| error.at_offsets(row.first, row.next))?,
+            name: name.into(),
+        })
+    }
+
+    /// Writes a root or page, and reads it back. Returns its ID and content.
+    async fn write_rows(
+        &self,
+        term: u64,
+        kind: Kind,
+        rows: &[Row],
+    ) -> Result<(ObjectId, bytes::Bytes)> {
+        let id = self.bucket.next_id(term);
+        let name = self.name(id, kind);
+        let tail = encode_tail(&Rows { rows: rows.into() })?;
+        self.bucket.put(&name, tail.clone()).await?;
+        let read = self.rows(&name, tail.len() as u32, tail_crc(&tail), Source::Store);
+        read.await
+            .map_err(|error| Error::Unavailable(format!("a write was lost: {error}")))?;
+        Ok((id, tail))
+    }
+
+    /// Writes a manifest with these rows, and returns `pointer` with the new root. The root gets a
+    /// higher ID than everything that it refers to.
+    pub(crate) async fn write_manifest(
+        &self,
+        term: u64,
+        rows: Vec<Row>,
+        pointer: TierPointer,
+    ) -> Result<TierPointer> {
+        let page_rows = self.bucket.options.page_rows;
+        let mut root = Vec::new();
+        for run in rows.chunk_by(|a, b| a.is_page() == b.is_page()) {
+            for rows in run.chunks(page_rows) {
+                if rows[0].is_page() || rows.len() < page_rows {
+                    root.extend(rows);
+                } else {
+                    let (id, tail) = self.write_rows(term, Kind::Page, rows).await?;
+                    root.push(Row::of_page(id, rows, &tail));
+                }
+            }
+        }
+        let (id, tail) = self.write_rows(term, Kind::Root, &root).await?;
+        let pointer = TierPointer {
+            root: id,
+            root_len: tail.len() as u32,
+            root_crc: tail_crc(&tail),
+            uploaded: root.last().map_or(0, |row| row.next),
+            ..pointer
+        };
+        let manifest = Manifest {
+            objects: self.clone(),
+            root: Arc::new(Rows { rows: root }),
+            source: Source::Cache,
+        };
+        manifest.with_totals(pointer).await
+    }
+}
+
+/// A loaded root.
+pub(crate) struct Manifest {
+    objects: Objects,
+    root: Arc<Rows>,
+    source: Source,
+}
+
+/// The part of a row within `offsets`.
+fn clip(row: &Row, offsets: &Range<i64>) -> Option<Row> {
+    let (first, next) = (row.first.max(offsets.start), row.next.min(offsets.end));
+    (first < next).then_some(Row {
+        first,
+        next,
+        ..*row
+    })
+}
+
+impl Manifest {
+    /// The root's rows that overlap `offsets`, pages included.
+    pub(crate) fn root_rows(&self, offsets: Range<i64>) -> impl Iterator<Item = &Row> {
+        let rows = &self.root.rows;
+        let from = rows.partition_point(|row| row.next <= offsets.start);
+        (rows[from..].iter()).take_while(move |row| row.first.max(offsets.start) < offsets.end)
+    }
+
+    /// The rows of the segment objects that a row of the root stands for, clipped to `offsets`.
+    pub(crate) async fn expand(&self, row: &Row, offsets: &Range<i64>) -> Result<Vec<Row>> {
+        if !row.is_page() {
+            return Ok(clip(row, offsets).into_iter().collect());
+        }
+        let name = self.objects.name(row.id(), Kind::Page);
+        let page = self
+            .objects
+            .rows(&name, row.tail_len, row.tail_crc, self.source)
+            .await?;
+        Ok(page
+            .rows
+            .iter()
+            .filter_map(|row| clip(row, offsets))
+            .collect())
+    }
+
+    /// The first segment object within `offsets` that `matches`, clipped to them. A page must match
+    /// if any of its rows does.
+    pub(crate) async fn find(
+        &self,
+        offsets: Range<i64>,
+        matches: impl Fn(&Row) -> bool,
+    ) -> Result<Option<Row>> {
+        for row in self.root_rows(offsets.clone()) {
+            if matches(row)
+                && let Some(found) = self.expand(row, &offsets).await?.into_iter().find(&matches)
+            {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Rows that cover exactly `offsets`. Pages are expanded only at the edges.
+    pub(crate) async fn slice(&self, offsets: Range<i64>) -> Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        for row in self.root_rows(offsets.clone()) {
+            match offsets.start <= row.first && row.next <= offsets.end {
+                true => rows.push(*row),
+                false => rows.extend(self.expand(row, &offsets).await?),
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Returns `pointer` with the size of the objects that it retains.
+    pub(crate) async fn with_totals(&self, pointer: TierPointer) -> Result<TierPointer> {
+        let rows = self.slice(pointer.log_start..pointer.uploaded).await?;
+        Ok(TierPointer {
+            bytes: rows.iter().map(|row| row.bytes).sum(),
+            segments: rows.iter().map(Row::segments).sum(),
+            ..pointer
+        })
+    }
+}

@@ -1,0 +1,442 @@
+//! Reads one partition's records from its objects.
+//!
+//! **Invariant.** A retained offset is never reported as out of range, and records are never
+//! skipped. A failure is either retriable or names the damaged offsets.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use timberline_storage::{AbortedTransaction, FrameHeader, RaftLog, TierPointer};
+
+use crate::bucket::{Bucket, Damage, Source};
+use crate::cache::{RUN_BLOCKS_MAX, Run};
+use crate::error::{Error, Result};
+use crate::format::{AbortedRow, BlockRow, Row, frames};
+use crate::manifest::{Manifest, Objects, Segment};
+
+/// One call of [`Remote::verify`] ends after this many objects or downloaded bytes.
+const VERIFY_SEGMENTS_MAX: u64 = 64;
+const VERIFY_BYTES_MAX: u64 = 64 << 20;
+
+/// The batches from an offset to the end of its block.
+#[derive(Debug)]
+pub struct Fetched {
+    offsets: Range<i64>,
+    frames: VecDeque<(FrameHeader, Bytes)>,
+    aborted: Vec<AbortedRow>,
+}
+
+impl Fetched {
+    /// The offset of the next batch to take. After the last one, the offset to read next.
+    pub fn offset(&self) -> i64 {
+        self.offsets.start
+    }
+
+    /// Whether all offsets have been taken.
+    pub fn is_exhausted(&self) -> bool {
+        self.offsets.is_empty()
+    }
+
+    /// Takes about `max_bytes` of batches, with the aborted transactions that overlap them. The
+    /// first batch is returned regardless of its size. There is none if compaction removed them all.
+    pub fn take(&mut self, max_bytes: usize) -> (Vec<Bytes>, Vec<AbortedTransaction>) {
+        let (from, mut batches, mut bytes) = (self.offsets.start, Vec::new(), 0);
+        while let Some((_, next)) = self.frames.front()
+            && (batches.is_empty() || bytes + next.len() <= max_bytes)
+            && let Some((header, batch)) = self.frames.pop_front()
+        {
+            bytes += batch.len();
+            self.offsets.start = header.next_offset();
+            batches.push(batch);
+        }
+        if self.frames.is_empty() {
+            self.offsets.start = self.offsets.start.max(self.offsets.end);
+        }
+        let overlaps = |item: &&AbortedRow| item.marker >= from && item.first < self.offsets.start;
+        let aborted = self
+            .aborted
+            .iter()
+            .filter(overlaps)
+            .map(|item| AbortedTransaction {
+                producer_id: item.producer_id,
+                first: item.first,
+            });
+        (batches, aborted.collect())
+    }
+
+    pub(crate) fn append_time_ms(&self) -> Option<i64> {
+        self.frames.front().map(|(header, _)| header.append_time_ms)
+    }
+}
+
+/// The result of verifying some of a partition's objects.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Verified {
+    /// The number of segment objects checked.
+    pub segments: u64,
+    /// Their total size.
+    pub bytes: u64,
+    /// The objects that are missing or corrupt.
+    pub damage: Vec<Damage>,
+    /// The offset at which to continue, unless all objects were checked.
+    pub next_offset: Option<i64>,
+}
+
+/// The uploaded records of a replica's partition.
+#[derive(Clone)]
+pub struct Remote {
+    pub(crate) objects: Objects,
+    pub(crate) log: Arc<RaftLog>,
+}
+
+/// The uploaded records as of one pointer.
+struct View {
+    pointer: TierPointer,
+    manifest: Manifest,
+    /// The retained offsets that are uploaded.
+    offsets: Range<i64>,
+}
+
+impl Remote {
+    /// Creates the view of a log's objects.
+    pub fn new(bucket: &Arc<Bucket>, log: &Arc<RaftLog>) -> Remote {
+        Remote {
+            objects: Objects::new(bucket, log),
+            log: Arc::clone(log),
+        }
+    }
+
+    async fn view(&self, source: Source) -> Result<View> {
+        // In this order, the pointer covers the log start.
+        let pointer = self.log.tier().pointer;
+        let offsets = self.log.segments().log_start()..pointer.uploaded;
+        Ok(View {
+            manifest: self.objects.manifest(&pointer, source).await?,
+            pointer,
+            offsets,
+        })
+    }
+
+    /// The damage that a read, a verification or the leader has found among the retained records.
+    pub fn damage(&self) -> Option<Damage> {
+        let damage = self
+            .objects
+            .bucket
+            .damage
+            .lock()
+            .get(&self.objects.partition)
+            .cloned()?;
+        let is_retained = damage.offsets.end > self.log.segments().log_start();
+        (is_retained && self.log.tier().pointer.has_objects()).then_some(damage)
+    }
+
+    /// Forgets damage that lies within `offsets`.
+    pub(crate) fn clear_damage(&self, offsets: Range<i64>) {
+        let mut damage = self.objects.bucket.damage.lock();
+        let is_within = |damage: &Damage| {
+            offsets.start <= damage.offsets.start.max(self.log.segments().log_start())
+                && damage.offsets.end <= offsets.end
+        };
+        if damage.get(&self.objects.partition).is_some_and(is_within) {
+            damage.remove(&self.objects.partition);
+        }
+    }
+
+    /// Records the damage that an error describes, and returns it.
+    pub(crate) fn record_damage(&self, error: &Error) -> Option<Damage> {
+        let uploaded = self.log.segments().log_start()..self.log.tier().pointer.uploaded;
+        let (offsets, is_manifest, what) = match error {
+            Error::BadManifest(what) => (uploaded, true, what.clone()),
+            Error::Damaged { from, to, what } => (*from..*to, false, what.clone()),
+            _ => return None,
+        };
+        let damage = Damage {
+            offsets,
+            is_manifest,
+            what,
+        };
+        let (topic, partition) = self.objects.partition;
+        let before = (self.objects.bucket.damage.lock()).insert((topic, partition), damage.clone());
+        if before.is_none_or(|before| before.what != damage.what) {
+            tracing::error!(%topic, partition, %error, "an object in tiered storage is damaged");
+        }
+        Some(damage)
+    }
+
+    /// Runs a lookup. A bad object counts as damage only if the pointer still refers to it and the
+    /// store still has the root: a missing mount or a wrong URL makes every object look missing.
+    async fn checked<T>(&self, lookup: impl Future<Output = Result<T>>) -> Result<T> {
+        let before = self.log.tier().pointer;
+        let error = match lookup.await {
+            Err(error @ Error::Damaged { .. }) => {
+                let root = self.objects.manifest(&before, Source::Store).await;
+                root.err().unwrap_or(error)
+            }
+            Err(error @ Error::BadManifest(_)) => error,
+            other => return other,
+        };
+        let after = self.log.tier().pointer;
+        if (before.root, before.log_start) != (after.root, after.log_start) {
+            return Err(Error::Unavailable(format!(
+                "{error}; the manifest has changed since"
+            )));
+        }
+        self.record_damage(&error);
+        Err(error)
+    }
+
+    /// Reads the block that contains `offset`. For a consumer, `read_ahead` also starts downloading
+    /// later blocks once its reads are sequential.
+    ///
+    /// # Errors
+    /// [`Error::Local`] if the offset has been trimmed, [`Error::Damaged`], and retriable errors.
+    pub async fn read(&self, offset: i64, read_ahead: bool) -> Result<Fetched> {
+        self.checked(self.read_block(offset, read_ahead)).await
+    }
+
+    async fn read_block(&self, offset: i64, read_ahead: bool) -> Result<Fetched> {
+        let view = self.view(Source::Cache).await?;
+        if offset < view.offsets.start {
+            return Err(Error::from(timberline_storage::Error::OffsetOutOfRange {
+                offset,
+                log_start: view.offsets.start,
+                high_watermark: self.log.records().high_watermark(),
+            }));
+        }
+        let row = view
+            .manifest
+            .find(offset..view.offsets.end, |_| true)
+            .await?;
+        let row = row.filter(|row| row.first == offset);
+        let row =
+            row.ok_or_else(|| Error::Unavailable(format!("offset {offset} is not uploaded")))?;
+        let segment = self.objects.segment(&row, Source::Cache).await?;
+        let blocks = &segment.index.blocks;
+        let number = blocks.partition_point(|block| block.next <= offset);
+        let end = blocks
+            .get(number)
+            .map_or(row.next, |block| block.next.min(row.next));
+        if read_ahead {
+            self.read_ahead(&view, (&row, &segment), number, offset..end);
+        }
+        let frames = self.frames(&row, &segment, number).await?;
+        self.clear_damage(offset..end);
+        let overlaps = |item: &&AbortedRow| item.marker >= offset && item.first < end;
+        Ok(Fetched {
+            offsets: offset..end,
+            frames: frames.into(),
+            aborted: segment
+                .index
+                .aborted
+                .iter()
+                .filter(overlaps)
+                .copied()
+                .collect(),
+        })
+    }
+
+    /// The frames of one block that the row serves. Empty after the last block.
+    async fn frames(
+        &self,
+        row: &Row,
+        segment: &Segment,
+        number: usize,
+    ) -> Result<Vec<(FrameHeader, Bytes)>> {
+        let Some(block) = segment.blocks(number..number + 1).pop() else {
+            return Ok(Vec::new());
+        };
+        let bytes = self.objects.bucket.block(&block).await;
+        let frames = bytes.and_then(|bytes| frames(&segment.name, bytes));
+        let mut frames = frames.map_err(|error| block_error(error, row, segment, number))?;
+        frames.retain(|(header, _)| {
+            header.next_offset() > row.first && header.base_offset < row.next
+        });
+        Ok(frames)
+    }
+
+    /// Keeps up to two requests ahead of a sequential reader. The requests double in size with each
+    /// block that it reads.
+    fn read_ahead(
+        &self,
+        view: &View,
+        (row, segment): (&Row, &Segment),
+        number: usize,
+        offsets: Range<i64>,
+    ) {
+        let bucket = &self.objects.bucket;
+        let (Some(cache), streak @ 1..) = (
+            &bucket.cache,
+            bucket.streak(self.objects.partition, offsets),
+        ) else {
+            return;
+        };
+        let run = (1 << (streak - 1).min(8)).min(RUN_BLOCKS_MAX);
+        let end = (number / run + 2) * run;
+        cache.read_ahead(&segment.blocks(number..end));
+        if end > segment.index.blocks.len() && row.next < self.log.segments().local_start() {
+            let (objects, cache) = (self.objects.clone(), Arc::clone(cache));
+            let (pointer, later) = (view.pointer, row.next..view.offsets.end);
+            tokio::spawn(async move {
+                let manifest = objects.manifest(&pointer, Source::Cache).await.ok()?;
+                let row = manifest.find(later, |_| true).await.ok()??;
+                let next = objects.segment(&row, Source::Cache).await.ok()?;
+                cache.read_ahead(&next.blocks(0..run));
+                Some(())
+            });
+        }
+    }
+
+    /// Returns the first result of `found` among the frames below `end`. Only rows and blocks whose
+    /// largest timestamp and last term satisfy `may_contain` are read.
+    async fn search<T>(
+        &self,
+        end: i64,
+        may_contain: impl Fn(i64, u64) -> bool,
+        found: impl Fn(&FrameHeader, &[u8], i64) -> Result<Option<T>>,
+    ) -> Result<Option<T>> {
+        let view = self.view(Source::Cache).await?;
+        let mut offsets = view.offsets.start..view.offsets.end.min(end);
+        let matches = |row: &Row| may_contain(row.max_timestamp, row.last_term);
+        while let Some(row) = view.manifest.find(offsets.clone(), matches).await? {
+            let segment = self.objects.segment(&row, Source::Cache).await?;
+            for (number, block) in segment.index.blocks.iter().enumerate() {
+                if block.next > row.first && may_contain(block.max_timestamp, block.last_term) {
+                    for (header, batch) in self.frames(&row, &segment, number).await? {
+                        if let Some(found) = found(&header, &batch, view.offsets.start)? {
+                            return Ok(Some(found));
+                        }
+                    }
+                }
+            }
+            offsets.start = row.next;
+        }
+        Ok(None)
+    }
+
+    /// The offset and timestamp of the first record below `end` at or after a time.
+    pub(crate) async fn offset_for_time(
+        &self,
+        time_ms: i64,
+        end: i64,
+    ) -> Result<Option<(i64, i64)>> {
+        self.checked(self.search(
+            end,
+            |max_timestamp, _| max_timestamp >= time_ms,
+            |header, batch, log_start| Ok(header.find_time(batch, log_start, time_ms)?),
+        ))
+        .await
+    }
+
+    /// The offset of the first batch below `end` with a term after `term`.
+    pub(crate) async fn first_offset_after(&self, term: u64, end: i64) -> Result<Option<i64>> {
+        self.checked(self.search(
+            end,
+            |_, last_term| last_term > term,
+            |header, _, log_start| {
+                Ok((header.term > term).then_some(header.base_offset.max(log_start)))
+            },
+        ))
+        .await
+    }
+
+    /// The largest timestamp in the objects that have retained records below `end`.
+    pub(crate) async fn max_timestamp(&self, end: i64) -> Result<Option<i64>> {
+        self.checked(async {
+            let view = self.view(Source::Cache).await?;
+            let rows = view
+                .manifest
+                .slice(view.offsets.start..view.offsets.end.min(end))
+                .await?;
+            let max = rows.iter().map(|row| row.max_timestamp).max();
+            Ok(max.filter(|max| *max > i64::MIN))
+        })
+        .await
+    }
+
+    /// Lets this replica evict the segments that the committed pointer releases, after checking
+    /// that this broker can read the manifest. Returns the offset below which it may evict.
+    ///
+    /// # Errors
+    /// The store's error, or [`Error::BadManifest`].
+    pub async fn allow_eviction(&self) -> Result<i64> {
+        let view = self.checked(self.view(Source::Store)).await?;
+        self.log.allow_eviction(view.pointer.local_start);
+        Ok(view.pointer.local_start)
+    }
+
+    /// Checks a bounded number of objects from `offset` on, bypassing all caches. Reads their
+    /// indexes, and with `is_deep` all their blocks.
+    ///
+    /// # Errors
+    /// The store's error. Damage is part of the result.
+    pub async fn verify(&self, offset: i64, is_deep: bool) -> Result<Verified> {
+        let mut verified = Verified::default();
+        if let Err(error) = self.verify_rows(offset, is_deep, &mut verified).await {
+            let damage = self.record_damage(&error).ok_or(error)?;
+            verified.damage.push(damage);
+            verified.next_offset = None;
+        }
+        Ok(verified)
+    }
+
+    async fn verify_rows(&self, offset: i64, is_deep: bool, verified: &mut Verified) -> Result<()> {
+        let view = self.view(Source::Store).await?;
+        let offsets = offset.max(view.offsets.start)..view.offsets.end;
+        for root_row in view.manifest.root_rows(offsets.clone()) {
+            for row in view.manifest.expand(root_row, &offsets).await? {
+                if verified.segments >= VERIFY_SEGMENTS_MAX
+                    || is_deep && verified.bytes >= VERIFY_BYTES_MAX
+                {
+                    verified.next_offset = Some(row.first);
+                    return Ok(());
+                }
+                let errors = self.verify_segment(&row, is_deep).await;
+                let errors = errors.unwrap_or_else(|error| vec![error]);
+                if is_deep && errors.is_empty() {
+                    self.clear_damage(row.first..row.next);
+                }
+                for error in errors {
+                    verified
+                        .damage
+                        .push(self.record_damage(&error).ok_or(error)?);
+                }
+                verified.segments += 1;
+                verified.bytes += row.bytes;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns an error for each corrupt block that the row serves.
+    async fn verify_segment(&self, row: &Row, is_deep: bool) -> Result<Vec<Error>> {
+        let segment = self.objects.segment(row, Source::Store).await?;
+        let count =
+            |is_before: &dyn Fn(&BlockRow) -> bool| segment.index.blocks.partition_point(is_before);
+        let from = count(&|block| block.next <= row.first);
+        let blocks = segment.blocks(from..count(&|block| block.next < row.next) + 1);
+        let (true, Some(first), Some(last)) = (is_deep, blocks.first(), blocks.last()) else {
+            return Ok(Vec::new());
+        };
+        let of_row = |error: Error| error.at_offsets(row.first, row.next);
+        let run = Run::open(&*self.objects.bucket.store, first, last).await;
+        let (mut run, mut errors) = (run.map_err(of_row)?, Vec::new());
+        for (number, block) in (from..).zip(&blocks) {
+            if let Err(error) = block.verify(run.next(block).await.map_err(of_row)?) {
+                errors.push(block_error(error, row, &segment, number));
+            }
+        }
+        Ok(errors)
+    }
+}
+
+/// Attributes a bad block to the offsets that the row serves from it.
+fn block_error(error: Error, row: &Row, segment: &Segment, number: usize) -> Error {
+    let blocks = &segment.index.blocks;
+    let from = number
+        .checked_sub(1)
+        .map_or(row.first, |before| blocks[before].next);
+    error.at_offsets(from.max(row.first), blocks[number].next.min(row.next))
+}

@@ -1,0 +1,42 @@
+//! Crosses between blocking and asynchronous code. Outside a tokio runtime everything runs on the
+//! calling thread, which keeps the simulator deterministic.
+
+use std::task::{Context, Poll, Waker};
+use std::time::Instant;
+
+use tokio::runtime::Handle;
+
+use crate::error::{Error, Result};
+
+/// Runs blocking work from asynchronous code.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T> {
+    match Handle::try_current() {
+        Ok(runtime) => (runtime.spawn_blocking(work).await).map_err(|_| Error::stopping()),
+        Err(_) => Ok(work()),
+    }
+}
+
+/// Waits for a future from blocking code. After the deadline the future still runs to its end, so
+/// that a retry finds its downloads in the cache.
+pub(crate) fn wait<T: Send + 'static>(
+    deadline: Instant,
+    future: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    let Ok(runtime) = Handle::try_current() else {
+        let mut future = std::pin::pin!(future);
+        loop {
+            if let Poll::Ready(result) = future
+                .as_mut()
+                .poll(&mut Context::from_waker(Waker::noop()))
+            {
+                return result;
+            }
+        }
+    };
+    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+    runtime.spawn(async move { sender.send(future.await).is_ok() });
+    let result = receiver.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+    result.unwrap_or_else(|_| Err(Error::Unavailable("the store has not responded yet".into())))
+}

@@ -1,0 +1,63 @@
+//! The interface to an object store.
+//!
+//! `service` implements it for real stores, and `open` selects one. The simulator has its own
+//! implementation, which injects faults.
+
+pub(crate) mod open;
+pub(crate) mod service;
+
+use std::ops::Range;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+
+use crate::error::Result;
+
+/// An object in a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// The object's full name.
+    pub name: String,
+    /// The object's size in bytes.
+    pub len: u64,
+}
+
+/// An object store. Names are relative to its URL, with `/` between their parts.
+///
+/// Every call ends within a timeout. A write that fails may still take effect, even later.
+#[async_trait]
+pub trait Store: Send + Sync {
+    /// Reads an object, or a range of it.
+    ///
+    /// # Errors
+    /// [`crate::Error::BadObject`] only if the store reports that the object is missing or too
+    /// short.
+    async fn get(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<BoxStream<'static, Result<Bytes>>>;
+
+    /// Writes an object durably. It becomes visible as a whole or not at all. All parts but the
+    /// last have the same size.
+    ///
+    /// # Errors
+    /// The store's error, or the first error among the parts.
+    async fn put(&self, name: &str, parts: BoxStream<'_, Result<Bytes>>) -> Result<()>;
+
+    /// Lists all objects below a directory, in any order.
+    fn list(&self, directory: &str) -> BoxStream<'_, Result<Listed>>;
+
+    /// Lists the last parts of the names of a directory's subdirectories.
+    ///
+    /// # Errors
+    /// The store's error.
+    async fn directories(&self, directory: &str) -> Result<Vec<String>>;
+
+    /// Deletes objects. A missing object is not an error.
+    ///
+    /// # Errors
+    /// The store's error. Some objects may have been deleted.
+    async fn delete(&self, names: Vec<String>) -> Result<()>;
+}

@@ -1,0 +1,196 @@
+//! Pins the format of the objects. An upload must match the committed fixture byte for byte, and the
+//! fixture must stay readable. `UPDATE_FIXTURES=1` rewrites it; a new version needs a new directory.
+#![allow(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::TryStreamExt;
+use timberline_record::{Batch, BatchBuilder, BatchOptions, ProducerStamp};
+use timberline_storage::disk::FaultDisk;
+use timberline_storage::{
+    AbortedTransaction, Ages, LogConfig, Marker, RaftLog, ReplicaId, ReplicaSpec, Store,
+    StoreOptions, TierState, TierUpdate,
+};
+use timberline_tier::{
+    Bucket, BucketOptions, Credentials, History, Leader, Location, Policy, Remote, Service, Step,
+    Store as _,
+};
+
+const RECORDS: i64 = 9;
+
+fn fixture() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/v1")
+}
+
+fn open(dir: &Path) -> (Arc<Service>, Arc<Bucket>) {
+    let location = Location {
+        url: dir.display().to_string(),
+        endpoint: String::new(),
+        region: String::new(),
+        credentials: Credentials::Environment,
+        timeout: Duration::from_secs(60),
+        upload_rate: None,
+    };
+    let options = BucketOptions {
+        first_sequence: 1,
+        block_bytes: 300,
+        part_bytes: 256,
+        page_rows: 2,
+        bug: None,
+    };
+    let service = Arc::new(location.open().unwrap());
+    (
+        service.clone(),
+        Bucket::new(service, "cluster", None, options),
+    )
+}
+
+/// Three closed segments of three offsets each, in terms 1 to 3. A transaction starts at offset 1
+/// and is aborted at offset 7.
+fn write_log() -> (Store, Arc<RaftLog>) {
+    let disk = Arc::new(FaultDisk::new(1));
+    let store = Store::open(disk, Path::new("/data"), StoreOptions::default())
+        .unwrap()
+        .store;
+    let spec = ReplicaSpec {
+        replica: ReplicaId(1),
+        topic: uuid::Uuid::from_u128(10),
+        partition: 4,
+    };
+    let log = store.create_replica(spec, LogConfig::default()).unwrap();
+    for offset in 0..RECORDS {
+        let (term, now_ms) = (1 + offset as u64 / 3, 5_000 + offset);
+        let producer = (offset == 1).then_some(ProducerStamp {
+            id: 77,
+            epoch: 0,
+            base_sequence: 0,
+        });
+        let mut batch = BatchBuilder::with_options(BatchOptions {
+            transactional: producer.is_some(),
+            ..BatchOptions::default()
+        });
+        batch
+            .append(
+                1_000 + offset,
+                None,
+                Some(format!("record {offset}").as_bytes()),
+                &[],
+            )
+            .unwrap();
+        let appended = match offset {
+            7 => log.append_marker(term, &MARKER, now_ms),
+            _ => log.append_batch(term, &batch.build(producer).unwrap(), now_ms),
+        };
+        log.commit_to(appended.unwrap().index);
+        if offset % 3 == 2 {
+            log.roll().unwrap();
+        }
+    }
+    (store, log)
+}
+
+const MARKER: Marker = Marker {
+    producer_id: 77,
+    epoch: 0,
+    number: 1,
+    commits: false,
+};
+
+async fn objects(service: &Service, dir: &Path) -> Vec<(String, Vec<u8>)> {
+    let read = |name: String| (name.clone(), std::fs::read(dir.join(name)).unwrap());
+    let listed = service.list("cluster").map_ok(|object| read(object.name));
+    let mut objects: Vec<_> = listed.try_collect().await.unwrap();
+    objects.sort();
+    objects
+}
+
+#[tokio::test]
+async fn an_upload_has_the_bytes_of_the_fixture() {
+    let (temporary, (_store, log)) = (tempfile::tempdir().unwrap(), write_log());
+    let is_update = std::env::var_os("UPDATE_FIXTURES").is_some();
+    let dir = if is_update {
+        fixture()
+    } else {
+        temporary.path().to_owned()
+    };
+    let (service, bucket) = open(&dir);
+    let mut leader = Leader::new(Remote::new(&bucket, &log), 3);
+    let (policy, ages) = (Policy::default(), Ages::at(0));
+    let update = leader
+        .prepare(Step::Upload, &policy, &ages)
+        .await
+        .unwrap()
+        .unwrap();
+    log.commit_to(log.append_tier(3, &update, 6_000).unwrap().index);
+    if is_update {
+        std::fs::write(fixture().join("pointer"), log.tier().encode()).unwrap();
+    }
+    assert_eq!(
+        log.tier().encode(),
+        std::fs::read(fixture().join("pointer")).unwrap()
+    );
+    let written = objects(&service, &dir).await;
+    let kinds = written
+        .iter()
+        .map(|(name, _)| name.rsplit('.').next().unwrap());
+    assert_eq!(
+        kinds.collect::<Vec<_>>(),
+        ["seg", "seg", "seg", "page", "root"]
+    );
+    assert_eq!(written, objects(&open(&fixture()).0, &fixture()).await);
+}
+
+#[tokio::test]
+async fn the_fixture_is_read() {
+    let ((store, log), (_, bucket)) = (write_log(), open(&fixture()));
+    let state = TierState::decode(&std::fs::read(fixture().join("pointer")).unwrap()).unwrap();
+    let mut update = TierUpdate {
+        previous: log.tier(),
+        pointer: state.pointer,
+    };
+    update.pointer.local_start = RECORDS;
+    log.commit_to(log.append_tier(3, &update, 6_000).unwrap().index);
+    let remote = Remote::new(&bucket, &log);
+    let verified = remote.verify(0, true).await.unwrap();
+    assert_eq!((verified.segments, verified.damage), (3, Vec::new()));
+    remote.allow_eviction().await.unwrap();
+    let check = move || {
+        loop {
+            let Some(commit) = store.begin_group_commit(false).group_commit else {
+                break;
+            };
+            store.run_group_commit(&commit).unwrap();
+            store.finish_group_commit(commit);
+        }
+        while let Some(seal) = store.begin_seal() {
+            store.run_seal(seal).unwrap();
+        }
+        store.checkpoint_now(false).unwrap();
+        assert_eq!(log.segments().local_start(), RECORDS);
+        let history = History::new(&log, Ok(bucket), Instant::now() + Duration::from_secs(60));
+        for offset in 0..RECORDS {
+            let (batches, aborted) = history.read(&mut history.cursor(offset), 1).unwrap();
+            let batch = Batch::parse(batches[0].clone()).unwrap();
+            assert_eq!((batches.len(), batch.header().base_offset), (1, offset));
+            batch.verify_crc().unwrap();
+            let overlapping = (1..=7).contains(&offset).then_some(AbortedTransaction {
+                producer_id: 77,
+                first: 1,
+            });
+            assert_eq!(aborted, Vec::from_iter(overlapping));
+            assert_eq!(
+                history.append_time_of(offset).unwrap(),
+                Some(5_000 + offset)
+            );
+        }
+        assert_eq!(history.offset_for_time(1_004).unwrap(), Some((4, 1_004)));
+        // A marker is not a record.
+        assert_eq!(history.offset_for_time(1_007).unwrap(), Some((8, 1_008)));
+        assert_eq!(history.newest_time().unwrap(), Some((8, 1_008)));
+        assert_eq!(history.end_of_term(1).unwrap(), Some((1, 3)));
+        assert_eq!(history.end_of_term(3).unwrap(), Some((3, RECORDS)));
+    };
+    tokio::task::spawn_blocking(check).await.unwrap();
+}
