@@ -18,7 +18,7 @@ const OUTSTANDING_MAX: usize = 5;
 const REQUEST_TIMEOUT_MS: u64 = 400;
 
 /// A placeholder for requests whose response is ignored.
-const NO_CLIENT: Waiting = Waiting {
+pub(crate) const NO_CLIENT: Waiting = Waiting {
     waiter: Waiter::NoClient,
     stamp: None,
     crc: None,
@@ -345,6 +345,12 @@ impl World {
         let max = self.rng.pick(&[1, 2_000, 40_000]);
         let mut cursor = log.records().cursor(from);
         self.stats.reads += 1;
+        if self.settings.tiering {
+            if let Some((batches, _)) = self.read_tiered(&log.clone(), from, max)? {
+                self.checker.history(group).read(node, from, &batches)?;
+            }
+            return self.check_storage(broker);
+        }
         let batches = loop {
             match log.records().read(&mut cursor, max) {
                 Ok(ReadOutcome::Batches(batches)) => break Ok(batches),

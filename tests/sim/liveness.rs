@@ -141,7 +141,7 @@ impl World {
     }
 
     /// Describes what has not converged yet.
-    fn unconverged(&self, without: Option<usize>) -> Option<String> {
+    fn unconverged(&mut self, without: Option<usize>) -> Option<String> {
         for group in 0..self.groups.len() {
             let members = &self.groups[group].members.1;
             let is_up = |broker: i32| Some(broker as usize) != without;
@@ -173,7 +173,7 @@ impl World {
         members.all(|m| commit(m.node, m.broker).is_none_or(|c| c >= *index))
     }
 
-    fn group_unconverged(&self, group: usize, without: Option<usize>) -> Option<String> {
+    fn group_unconverged(&mut self, group: usize, without: Option<usize>) -> Option<String> {
         let Some((leader, committed)) = self.caught_up_leader(group) else {
             return Some(format!("no leader; {}", self.describe(group)));
         };
@@ -215,7 +215,7 @@ impl World {
                 ));
             }
         }
-        None
+        self.unfinished_tiering(leader)
     }
 
     /// The leader of the highest term, if it is caught up.
@@ -270,7 +270,9 @@ impl World {
                     member.node,
                     history.log_start()
                 );
-                let mut cursor = log.records().cursor(start);
+                let mut cursor = log.records().cursor(log.segments().local_start());
+                self.check_evicted(group, &log)?;
+                let history = self.checker.history(group);
                 while cursor.offset() < end {
                     let from = cursor.offset();
                     let batches = log

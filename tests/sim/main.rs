@@ -17,7 +17,7 @@
 //! (`transfer`).
 //!
 //! Separate scenarios cover `metadata` and corruption at rest, lost and restored `disks`, jumping
-//! `clocks`, slow `links`, `transactions`, `compaction` and segment `reuse`.
+//! `clocks`, slow `links`, `transactions`, `compaction`, `tiering` and segment `reuse`.
 
 mod broker;
 mod checker;
@@ -42,6 +42,7 @@ mod regressions;
 mod replicas;
 mod reuse;
 mod stats;
+mod tiering;
 mod transactions;
 mod transfer;
 mod world;

@@ -25,6 +25,7 @@ use crate::pipelined::{self, PipelinedProducer};
 use crate::profile::Profile;
 use crate::reuse::ReuseWatches;
 use crate::stats::{Stats, Trace};
+use crate::tiering::{TierEvent, Tiering};
 use crate::transactions::{DriverBug, Step, Transactions};
 use crate::transfer::TransferMessage;
 
@@ -44,6 +45,7 @@ pub(crate) enum InjectedBug {
     Consensus(ConsensusBug),
     Replica(ReplicaBug),
     Transactions(TransactionsBug),
+    Tier(timberline_tier::bugs::Bug),
     Calls(DriverBug),
 }
 
@@ -55,6 +57,8 @@ pub(crate) struct Settings {
     pub(crate) transactions: bool,
     /// Whether records have keys and all partitions are compacted.
     pub(crate) compaction: bool,
+    /// Whether all partitions are tiered.
+    pub(crate) tiering: bool,
     /// Whether all partitions belong to one topic and reuse each other's segment files.
     pub(crate) reuse: bool,
     /// Whether to keep a text trace of the run.
@@ -71,6 +75,8 @@ pub(crate) struct Outcome {
     pub(crate) transactions: (usize, usize),
     /// Compaction event counts.
     pub(crate) compaction: BTreeMap<&'static str, u64>,
+    /// Tiering event counts.
+    pub(crate) tiering: BTreeMap<&'static str, u64>,
     pub(crate) trace: Vec<String>,
 }
 
@@ -107,6 +113,7 @@ pub(crate) enum Event {
     Heal,
     Free(usize),
     Transactions(Step),
+    Tier(TierEvent),
 }
 
 /// The simulated cluster metadata for one Raft group.
@@ -171,6 +178,7 @@ pub(crate) struct World {
     pub(crate) requests: u64,
     pub(crate) transactions: Transactions,
     pub(crate) compaction: Compaction,
+    pub(crate) tiering: Tiering,
     pub(crate) reuse: ReuseWatches,
     pub(crate) network: Network,
     pub(crate) checker: Checker,
@@ -199,6 +207,7 @@ pub(crate) fn run(seed: u64, settings: &Settings) -> Outcome {
         failure,
         transactions: world.transactions.ended,
         compaction: world.compaction.coverage.clone(),
+        tiering: world.tiering.coverage.clone(),
         trace: world.trace.lines(),
     };
     if outcome.failure.is_some() {
@@ -259,6 +268,7 @@ impl World {
             requests: 0,
             transactions: Transactions::new(seed, settings),
             compaction: Compaction::default(),
+            tiering: Tiering::new(seed),
             reuse: ReuseWatches::default(),
             network: Network::default(),
             checker: Checker::default(),
@@ -288,6 +298,7 @@ impl World {
         }
         self.bootstrap()?;
         self.begin_transactions();
+        self.begin_tiering();
         self.after(5, Event::Client);
         self.after(self.profile.fault_ms, Event::Fault);
         // If faults prevent most operations, extend the run until enough operations have succeeded.
@@ -358,6 +369,7 @@ impl World {
                 Ok(())
             }
             Event::Transactions(step) => self.transact(step),
+            Event::Tier(event) => self.tier(event),
         }
     }
 

@@ -35,6 +35,8 @@ pub(crate) struct History {
     sequences: BTreeMap<(i64, i16), i32>,
     /// Log start offsets, keyed by the index of the entry that set them.
     starts: BTreeMap<u64, i64>,
+    /// The offset below which tier entries have allowed eviction.
+    evicted: i64,
     /// The offset of each acknowledged batch, keyed by entry index.
     acked: BTreeMap<u64, i64>,
     /// Highest commit index reported in each term.
@@ -189,6 +191,15 @@ impl History {
             self.starts
                 .insert(header.index, start.min(header.base_offset));
         }
+        if header.kind == EntryKind::Tier {
+            let offset_at = |at: usize| {
+                payload[at..]
+                    .first_chunk()
+                    .map_or(0, |b| i64::from_le_bytes(*b))
+            };
+            self.starts.insert(header.index, offset_at(28));
+            self.evicted = self.evicted.max(offset_at(36));
+        }
         self.entries.push(Entry {
             header: *header,
             digest: digest(payload),
@@ -240,7 +251,9 @@ impl History {
             seen.committed
         );
         ensure!(
-            seen.log_start > 0 || self.compacted.is_some() || seen.terms.first <= 1,
+            seen.log_start.max(self.evicted) > 0
+                || self.compacted.is_some()
+                || seen.terms.first <= 1,
             "{label}: begins at entry {}, and nothing was trimmed",
             seen.terms.first
         );
@@ -331,8 +344,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks that these frames match the committed log and contain every acknowledged batch from
-    /// the log start on.
+    /// Checks that these frames match the committed log and contain every acknowledged batch that is
+    /// neither trimmed nor evicted.
     pub(crate) fn holds_all(&self, node: NodeId, frames: &[(FrameHeader, Bytes)]) -> Check {
         for (header, payload) in frames {
             ensure!(
@@ -351,7 +364,7 @@ impl History {
             last.0.index,
             self.committed()
         );
-        let start = self.log_start();
+        let start = self.log_start().max(self.evicted);
         for (&index, &offset) in &self.acked {
             let gone = self.entries[index as usize - 1].header.next_offset() <= start;
             ensure!(

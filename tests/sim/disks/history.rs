@@ -193,6 +193,7 @@ impl History {
                 now_ms: self.time().ms,
             };
             let bounds = Bounds {
+                has_tier: false,
                 topic_partitions_max: 100,
                 partitions_max: 1_000,
                 defaults: Defaults::default(),

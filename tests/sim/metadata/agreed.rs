@@ -45,6 +45,7 @@ pub(super) struct Agreed {
 
 pub(super) fn bounds() -> Bounds {
     Bounds {
+        has_tier: false,
         topic_partitions_max: 100,
         partitions_max: 1_000,
         defaults: Defaults::default(),
@@ -163,7 +164,12 @@ impl Agreed {
                     key: "retention.bytes".to_owned(),
                     value: rng.chance(80).then(|| value.to_owned()),
                 };
-                self.planned(plan::alter_config(topic, &[change], &bounds()))
+                self.planned(plan::alter_config(
+                    self.table(),
+                    topic,
+                    &[change],
+                    &bounds(),
+                ))
             }
             2 if (topic.partitions.len() as i32) < PARTITIONS_MAX => {
                 let total = topic.partitions.len() as i32 + 1;

@@ -10,6 +10,7 @@ use timberline_storage::{AbortedOutcome, Error, RaftLog, ReadOutcome, remove_abo
 use timberline_workload::history::LiveRead;
 
 use crate::checker::{Check, ensure};
+use crate::tiering::next_offset;
 use crate::world::World;
 
 const READ_BYTES: usize = 4_000;
@@ -50,6 +51,28 @@ fn values(batch: Bytes) -> Vec<u64> {
 }
 
 impl World {
+    /// Like [`read`], for either tier. Returns `None` after an error that a fault explains.
+    fn read_values(&mut self, log: &Arc<RaftLog>, from: i64) -> Check<Option<(Vec<u64>, i64)>> {
+        let node = log.spec().replica.0;
+        if from >= log.segments().local_start() {
+            return match read(log, from) {
+                Ok(read) => Ok(Some(read)),
+                Err(error) if self.brokers[self.replicas[&node].broker].may_fail(&error) => {
+                    Ok(None)
+                }
+                Err(error) => Err(format!("n{node}: reading committed at {from}: {error}")),
+            };
+        }
+        // Uploaded records are below the last stable offset.
+        Ok(self
+            .read_tiered(log, from, READ_BYTES)?
+            .map(|(mut batches, aborted)| {
+                let to = next_offset(&batches).unwrap_or(from);
+                remove_aborted(aborted, &mut batches);
+                (batches.into_iter().flat_map(values).collect(), to)
+            }))
+    }
+
     /// Has a partition's consumer continue on any replica that has reached the consumer's offset.
     pub(super) fn read_committed(&mut self) -> Check {
         let groups = self.groups.len() as u64;
@@ -70,15 +93,8 @@ impl World {
         if log.records().stable_offset() <= from {
             return Ok(());
         }
-        let (values, to) = match read(&log, from) {
-            Ok(read) => read,
-            Err(error) => {
-                ensure!(
-                    at.may_fail(&error),
-                    "n{node}: reading committed at {from}: {error}"
-                );
-                return self.check_storage(broker);
-            }
+        let Some((values, to)) = self.read_values(&log, from)? else {
+            return self.check_storage(broker);
         };
         let now = self.now;
         let transactions = &mut self.transactions;
@@ -100,7 +116,7 @@ impl World {
             let Some(part) = running.and_then(|running| running.group(member.node)) else {
                 continue;
             };
-            let log = part.log();
+            let log = &Arc::clone(part.log());
             ensure!(
                 log.records().stable_offset() == log.records().high_watermark(),
                 "n{}: the stable offset is {} at rest, the high watermark {}",
@@ -110,7 +126,7 @@ impl World {
             );
             let (mut found, mut from) = (Vec::new(), log.segments().log_start());
             while from < log.records().high_watermark() {
-                let (values, to) = read(log, from).map_err(|error| error.to_string())?;
+                let (values, to) = self.read_values(log, from)?.unwrap_or_default();
                 ensure!(to > from, "n{}: nothing at {from}", member.node);
                 found.extend(values);
                 from = to;
