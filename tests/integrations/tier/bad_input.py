@@ -78,7 +78,9 @@ def check_unreadable(cluster: Cluster, offset: int, reason: str) -> None:
     if reason == "TIER_UNAVAILABLE":
         # `consume` retries this error until its timeout, and does not print it.
         result = cluster.run("verify", "tier", TOPIC, "--request-timeout=10s")
-    check(result.returncode and reason in result.stderr, f"`{result.args[1]}` did not fail with {reason}: {result.stderr}")
+        # If the request times out during a retry, the error quotes the previous failure without its reason code.
+        reason += "|cannot get"
+    check(result.returncode and re.search(reason, result.stderr), f"`{result.args[1]}` did not fail with {reason}: {result.stderr}")
 
 
 def check_local_reads(fixture: Fixture, writer: Writer) -> None:
