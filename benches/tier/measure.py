@@ -78,6 +78,8 @@ class Benchmark:
     @contextmanager
     def cluster(self, name: str, brokers: int) -> Iterator[Cluster]:
         settings = self.store.settings(PREFIX) | {"log.housekeeping_interval": "1s", "storage.pool_bytes": "512MiB"}
+        # Backup would add requests, and upload the untiered topic of the comparison.
+        settings["backup.enable"] = "false"
         cluster = Cluster(self.directory / name, brokers, BINARY, settings, self.store.credentials)
         try:
             cluster.start()

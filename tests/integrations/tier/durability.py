@@ -24,6 +24,8 @@ STORE = 0
 SHORT_SCHEDULE = [{1}, {STORE}, {2}, {3, STORE}, {1, 2, 3}]
 FULL_SCHEDULE = [*SHORT_SCHEDULE, {3}, {1, 2}, {2}, {1, 2, 3, STORE}, {1}]
 STEP_S = 4
+# The objects of a deleted topic remain until its last restore point expires.
+BACKUP_SETTINGS = {"backup.enable": "true", "backup.interval": "2s", "backup.retention": "6s"}
 
 
 def await_eviction(cluster: Cluster, limit: int) -> int:
@@ -44,7 +46,7 @@ def kills(fixture: Fixture, kind: type[Store], megabytes: int, schedule: list[se
     timeout_s = TIMEOUT_S + megabytes / 5
 
     store = fixture.store(kind)
-    cluster = fixture.cluster(store, 3)
+    cluster = fixture.cluster(store, 3, BACKUP_SETTINGS)
     cluster.start()
     cluster.create_topic(TOPIC, PARTITIONS, TIERED_TOPIC | {"segment.bytes": segment_bytes, "local.retention.bytes": local_bytes})
     writer = fixture.writer(cluster, TOPIC, PARTITIONS)

@@ -20,7 +20,8 @@ PREFIX = "tests/tier"
 WRONG_SECRET_KEY, SESSION_TOKEN = "wrong-secret-9f27c1", "session-token-41d8be"
 # Short intervals and small preallocations.
 BROKER_SETTINGS = {"log.housekeeping_interval": "200ms", "storage.journal_bytes": "8MiB", "storage.pool_bytes": "64MiB"}
-TIER_SETTINGS = {"tier.delete_delay": "2s", "tier.cache": "256MiB"}
+# Backup would upload untiered topics too, and keep the objects of deleted topics.
+TIER_SETTINGS = {"tier.delete_delay": "2s", "tier.cache": "256MiB", "backup.enable": "false"}
 TIERED_TOPIC = {"remote.storage.enable": "true", "segment.bytes": MIB, "local.retention.bytes": MIB}
 
 S = TypeVar("S", bound=Store)
