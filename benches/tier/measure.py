@@ -8,14 +8,14 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import NamedTuple, TypeVar
 
+from tests.common.benchmarks import Row, alternate, print_table
 from tests.common.brokers import Cluster, disk_usage
 from tests.common.processes import check, environment, wait_for
 from tests.common.stores import ACCESS_KEY, BUCKET, S3, SECRET_KEY, Object
@@ -30,27 +30,6 @@ PRODUCE_RATE = 20 * 10**6
 READERS = 100
 TIMEOUT_S = 600
 GETS = 'timberline_tier_requests_total{operation="get"}'
-
-T = TypeVar("T")
-
-
-class Row(NamedTuple):
-    measure: str
-    result: str
-    target: str
-    is_met: bool
-
-
-def alternate(rounds: int, samplers: Mapping[str, Callable[[], T]]) -> list[list[T]]:
-    """Discards one sample of each sampler, then samples in the order a b b a, `rounds` times."""
-    for sampler in samplers.values():
-        sampler()
-    samples: dict[str, list[T]] = {name: [] for name in samplers}
-    for name in [*samplers, *reversed(list(samplers))] * rounds:
-        samples[name].append(samplers[name]())
-    for name, values in samples.items():
-        print(f"  {name}: {values}", file=sys.stderr)
-    return list(samples.values())
 
 
 def memory(cluster: Cluster, field: str = "RssAnon") -> int:
@@ -302,16 +281,13 @@ def main() -> None:
         parser.error("--megabytes must be at least 200")
 
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    lines = ["| Measure | Result | Target | Met |", "|---|---|---|---|"]
     with tempfile.TemporaryDirectory(prefix="tier-bench-", dir=os.environ.get("BENCH_DIR")) as directory:
         store = S3(Path(directory) / "store")
         try:
             store.start()
-            for row in Benchmark(Path(directory), store, options.megabytes * 10**6).run(options.measures or names):
-                lines.append(f"| {row.measure} | {row.result} | {row.target} | {'yes' if row.is_met else 'no'} |")
+            print_table(Benchmark(Path(directory), store, options.megabytes * 10**6).run(options.measures or names))
         finally:
             store.kill()
-            print("\n".join(lines))
 
 
 if __name__ == "__main__":

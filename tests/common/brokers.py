@@ -103,8 +103,8 @@ class Cluster:
         self.kill(*self.processes)
 
     def run(self, *arguments: object, timeout_s: float = TIMEOUT_S) -> subprocess.CompletedProcess[str]:
-        """Runs a command of the CLI. Its error output is also appended to commands.log."""
-        words, variables = [str(word) for word in arguments], environment({"TIMBERLINE_BOOTSTRAP": self.addresses(GRPC)})
+        """Runs a command of the CLI with the brokers' environment. Its error output is also appended to commands.log."""
+        words, variables = [str(word) for word in arguments], environment(self.variables | {"TIMBERLINE_BOOTSTRAP": self.addresses(GRPC)})
         result = subprocess.run([self.binary, *words], env=variables, capture_output=True, text=True, timeout=timeout_s, check=False)
         if result.stderr:
             with (self.directory / "commands.log").open("a") as log:

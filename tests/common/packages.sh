@@ -19,3 +19,13 @@ need_jars() {
         missing "no jars of $2: $(grep -m 1 ERROR <<<"$said" | cut -c 1-300)"
     cp "$pom" "$home/installed"
 }
+
+# Sets PYTHON to an interpreter that has a Kafka client.
+need_python_client() {
+    local client=confluent-kafka==2.16.2 home=$TARGET/tier/python output
+    export PYTHON=$home/bin/python
+    ! grep -qsx "$client" "$home/installed" || return 0
+    output=$(python3 -m venv "$home" 2>&1 && "$home/bin/pip" install -q --disable-pip-version-check --only-binary :all: "$client" 2>&1) ||
+        missing "no Kafka client for Python: $(tail -n 1 <<<"$output")"
+    echo "$client" >"$home/installed"
+}
