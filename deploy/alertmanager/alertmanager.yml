@@ -22,6 +22,10 @@ inhibit_rules:
   - source_matchers: ['alertname="TimberlineTierUnavailable"']
     target_matchers: ['alertname="TimberlineTierUploadLag"']
     equal: [cluster, instance]
+  # A restore point needs the remote store, a controller and a leader for every partition.
+  - source_matchers: ['alertname=~"TimberlineTierUnavailable|TimberlineTierConflict|TimberlineLeaderless|TimberlineNoController"']
+    target_matchers: ['alertname="TimberlineBackupOld"']
+    equal: [cluster]
   # Send only one lag alert per group.
   - source_matchers: ['alertname="TimberlineLagSeconds"']
     target_matchers: ['alertname="TimberlineLagGrowing"']

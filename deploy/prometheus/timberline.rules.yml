@@ -264,6 +264,22 @@ groups:
             Deletion of remote objects is suspended. Stop the copy before restarting any broker.
           runbook_url: docs/runbook/TierConflict.md
 
+  # These series exist only if tier.url is set and backup.enable is true.
+  - name: timberline-backup
+    rules:
+      - alert: TimberlineBackupOld
+        # Every broker reports the newest point that it knows. The minimum ignores a broker with outdated metadata.
+        expr: min by (cluster) (timberline_backup_age_seconds - 3 * timberline_backup_interval_seconds) > 60
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Restore points are overdue'
+          description: >-
+            The newest restore point has been older than three times backup.interval plus one minute for five minutes.
+            A restore would lose everything written since that point.
+          runbook_url: docs/runbook/BackupOld.md
+
   - name: timberline-service
     rules:
       - alert: TimberlineProduceP99
