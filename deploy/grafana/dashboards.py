@@ -107,6 +107,19 @@ OVERVIEW = [
     graph("Remote request errors", "reqps", (rate("timberline_tier_request_errors_total", "operation"), "{{operation}}")),
     graph("Read cache lookups", "ops",
           (rate("timberline_tier_cache_hits_total"), "hits"), (rate("timberline_tier_cache_misses_total"), "misses"), stack=True),
+    row("Backup and restore"),
+    graph("Age of the newest restore point", "s",
+          ("min(timberline_backup_age_seconds{$S})", "age"), ("3 * max(timberline_backup_interval_seconds{$S}) + 60", "alert threshold"),
+          about="A restore would lose the writes of this period. This row has data only if tier.url is set."),
+    graph("Retained restore points", "short", ("max(timberline_backup_points{$S})", "points")),
+    graph("Failed backup attempts", "ops", (rate("timberline_backup_failed_attempts_total"), "failed"),
+          about="The controller repeats failed attempts, so occasional failures are harmless."),
+    graph("Pause for the last attempt", "s", ("timberline_backup_pause_seconds{$S}", "{{instance}}"),
+          about="How long each broker stopped committing. backup.pause_max limits it."),
+    graph("Restored partitions still loading", "short", ("timberline_restore_loading_partitions{$S}", "{{instance}}"), stack=True,
+          about="Restored partitions that clients cannot use yet, by leader."),
+    graph("Restored bytes still to copy", "bytes", ("timberline_restore_pending_bytes{$S}", "{{instance}}"), stack=True,
+          about="An upper bound of the bytes that only the source has, by leader."),
 ]
 
 CURRENT = "timberline_partition_high_watermark{$S, topic=~\"$topic\"}"

@@ -2,7 +2,7 @@
 
     panels.py check                       the files alone
     panels.py query URL BEGIN END         asks the Prometheus at URL for everything between two times, seconds since the epoch
-    panels.py query URL BEGIN END untiered    the same, except for the panels of tiered storage
+    panels.py query URL BEGIN END untiered    the same, except for the panels of tiered storage and backup
     panels.py value URL EXPR              one number, of an expression at this moment; nothing if there is none
 
 Grafana itself is not run: `check` is as strict as its loader is forgiving, and says what Grafana would only draw empty.
@@ -35,6 +35,7 @@ MORE_THAN_ZERO = {
 # The same for a cluster that uploads segments and serves remote reads.
 MORE_THAN_ZERO_TIERED = {
     "Remote store available", "Remote size", "Remote segments", "Read cache size", "Remote throughput", "Remote requests", "Read cache lookups",
+    "Age of the newest restore point", "Retained restore points", "Pause for the last attempt",
 }
 
 
@@ -154,7 +155,7 @@ def query(url, begin, end, tiered):
         asked = [(one["title"], target["expr"]) for one in panels(board) for target in one.get("targets", [])]
         asked += [(one["name"], one["expr"]) for one in board["annotations"]["list"]]
         for title, expr in asked:
-            if "timberline_tier_" in expr and not tiered:
+            if not tiered and any(f"timberline_{area}_" in expr for area in ("tier", "backup", "restore")):
                 continue
             count += 1
             values = numbers(ask(url, "query_range", query=filled(expr), start=begin, end=end, step=1)["result"])
