@@ -114,10 +114,11 @@ class Kafka(Broker):
 
 
 class Timberline(Broker):
-    def __init__(self, name: str, port: int, processes: Processes, tiered: bool = False) -> None:
+    def __init__(self, name: str, port: int, processes: Processes, tiered: bool = False, backup: bool = False) -> None:
         super().__init__(name, port, processes)
         self.data = processes.directory / name
-        self.store = processes.directory / f"{name}-store" if tiered else None
+        self.store = processes.directory / f"{name}-store" if tiered or backup else None
+        self.backup = backup
         self.http_address = f"127.0.0.1:{port + 3}"
 
     @property
@@ -133,6 +134,7 @@ class Timberline(Broker):
         if self.store:
             self.store.mkdir(exist_ok=True)
             options += ["--set", f"tier.url={self.store}"]
+            options += ["--set", "backup.interval=1s" if self.backup else "backup.enable=false"]
         self.process = await self.processes.start(self.name, binary, "server", *options)
         async for _ in attempts("Timberline to start"):
             if self.process.returncode is not None:
@@ -149,6 +151,16 @@ class Timberline(Broker):
                 break
         shutil.rmtree(self.data / "tier-cache", ignore_errors=True)
         await self.start(binary)
+
+    async def restore(self) -> None:
+        """Takes a restore point, and replaces the broker with a new cluster that is restored from it."""
+        await self.cli("backup", "create")
+        source = self.store / (await self.cli("cluster", "info"))["cluster_id"]
+        self.processes.kill(self.process)
+        await self.process.wait()
+        shutil.rmtree(self.data)
+        await self.start(self.binary)
+        await self.cli("cluster", "restore", source, "--force")
 
     async def cli(self, *arguments: object) -> Any:
         """Runs a command against this broker and returns its JSON output."""

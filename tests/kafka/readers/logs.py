@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from brokers import Broker, Kafka, Timberline
@@ -43,6 +44,7 @@ class Log:
         self.codecs: set[str] = set()
         self.producers: dict[str, Producer] = {}
         self.mirrors: list[asyncio.subprocess.Process] = []
+        self.expired = False  # whether compaction has removed tombstones and markers
 
     async def create(self, partitions: int = 1, compacted: bool = False, mirrored: bool = False) -> None:
         """Creates the topic. A mirrored topic is written to Kafka only, and reaches Timberline through `mirror`."""
@@ -110,6 +112,13 @@ class Log:
         for broker in self.brokers:
             await self.await_end(broker)
 
+    async def abort_open_on_kafka(self) -> None:
+        """Aborts the open transactions on Kafka, as a restore has done on Timberline."""
+        self.brokers = [self.kafka]
+        for producer in self.producers.values():
+            if producer.pending:
+                await self.end(producer, commit=False)
+
     async def await_end(self, broker: Broker) -> None:
         for partition, entries in enumerate(self.partitions):
             await broker.await_offset(self.topic, partition, LATEST, len(entries))
@@ -123,7 +132,7 @@ class Log:
     async def compact(self) -> None:
         """Compacts the whole log on Timberline, including tombstones and markers. For Kafka, it is all in the active segment."""
         self.mark_obsolete(expire=True)
-        await asyncio.gather(*(self.clean(broker, {"delete.retention.ms": 100}) for broker in self.timberlines))
+        await asyncio.gather(*(self.clean(broker) for broker in self.timberlines))
 
     async def compact_with_kafka(self) -> None:
         """Writes a record that starts a new segment on Kafka, then compacts on all brokers. Tombstones and markers remain."""
@@ -131,27 +140,53 @@ class Log:
         for partition in range(len(self.partitions)):
             await self.write("roll=1", partition=partition)
         self.mark_obsolete(expire=False)
-        await asyncio.gather(*(self.clean(broker, {}) for broker in self.brokers))
+        await asyncio.gather(*(self.clean(broker) for broker in self.brokers))
 
     def mark_obsolete(self, expire: bool) -> None:
+        self.expired = expire
         for entries in self.partitions:
             newest = {entry.key: entry for entry in entries if not entry.aborted}
             for entry in entries:
                 replaced = entry.key is not None and newest.get(entry.key) is not entry
                 entry.removed |= replaced or (expire and (entry.tombstone or entry.key is None))
 
-    async def clean(self, broker: Broker, config: dict[str, object]) -> None:
+    async def clean(self, broker: Broker) -> None:
         """Enables compaction until the broker retains exactly the expected offsets."""
+        config = {"delete.retention.ms": 100} if self.expired else {}
         await broker.configure(self.topic, self.config | config | {"max.compaction.lag.ms": 100, "min.cleanable.dirty.ratio": 0})
-        producers = {producer.ids[broker][0] for producer in self.producers.values()}
         for partition, entries in enumerate(self.partitions):
-            expected = [offset for offset, entry in enumerate(entries) if not entry.removed]
+            expected = [offset for offset, entry in enumerate(entries) if offset >= self.start and not entry.removed]
             async for _ in attempts(f"{broker.name} to compact {self.topic} to the offsets {expected}"):
-                batches = [batch async for batch in broker.batches(self.topic, partition, self.start)]
-                written = [batch for batch in batches if not batch.is_control_batch or batch.producer_id in producers]
-                if [record.offset for batch in written for record in batch] == expected:
+                if await self.retained(broker, partition) == expected:
                     break
         await broker.configure(self.topic, self.config)
+
+    async def retained(self, broker: Broker, partition: int) -> list[int]:
+        """Returns the offsets of the records and markers that the shape wrote and the broker still has."""
+        batches = [batch async for batch in broker.batches(self.topic, partition, self.start)]
+        producers = {producer.ids[broker][0] for producer in self.producers.values() if broker in producer.ids}
+        written = [batch for batch in batches if not batch.is_control_batch or batch.producer_id in producers]
+        return [record.offset for batch in written for record in batch if record.offset >= self.start]
+
+    async def compact_restored(self, broker: Timberline) -> None:
+        """A backup may have a log as it was before its last compaction. Checks the state of such a log, and compacts it again."""
+        if not any(entry.removed for entries in self.partitions for entry in entries):
+            return
+        is_older = False
+        for partition, entries in enumerate(self.partitions):
+            offsets = await self.retained(broker, partition)
+            is_older |= any(entries[offset].removed for offset in offsets)
+            expected = self.state(entries, range(self.start, len(entries)))
+            assert self.state(entries, offsets) == expected, f"{self.topic}: the restored offsets {offsets} have another state"
+        if is_older:
+            self.mark_obsolete(self.expired)
+            await self.clean(broker)
+
+    @staticmethod
+    def state(entries: list[Entry], offsets: Iterable[int]) -> dict[str, int]:
+        """Returns the offset of each key's newest committed value."""
+        newest = {entries[offset].key: offset for offset in offsets if not entries[offset].aborted}
+        return {key: offset for key, offset in newest.items() if key and not entries[offset].tombstone}
 
     async def mirror(self) -> None:
         """Starts `timberline mirror` unless it is running, and waits until it has caught up."""

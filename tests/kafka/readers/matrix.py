@@ -14,6 +14,10 @@ as records. It must receive the markers that remain, and no others.
 
 A tiered shape is tiered on Timberline only, so the expected results are those of an untiered log. Before the clients read it,
 tiered.py checks that its records were evicted, and twin.py compares lookups and tools with an untiered Timberline broker.
+
+The state `restored` is a second pass with brokers of its own. The shapes are written to a broker with backup, and read from a new
+cluster that is restored from that backup. A restore aborts open transactions, so this pass aborts them on Kafka too. A log
+that is restored as it was before its last compaction must have the same state, and is compacted again before the clients read it.
 """
 
 import asyncio
@@ -38,6 +42,7 @@ from twin import Queries, differences
 from wire import TIMEOUT_S
 
 STATES = ("running", "restarted")
+RESTORED = "restored"
 CONCURRENT_SHAPES = 4
 SPARE_FETCHES = 30  # allowed in addition to two for each offset
 
@@ -202,7 +207,7 @@ async def run(directory: Path, clients: list[Client], shapes: list[Shape], state
     async with Processes(directory) as processes:
         kafka = Kafka("kafka", port, processes)
         tiered = any(shape.tiered for shape in shapes)
-        timberlines = [Timberline(state, port + 8 * index, processes, tiered) for index, state in enumerate(states, 1)]
+        timberlines = [Timberline(state, port + 8 * index, processes, tiered, state == RESTORED) for index, state in enumerate(states, 1)]
         twin = Timberline("twin", port + 8 * (len(STATES) + 1), processes)
         writers = [*timberlines, twin] if tiered else timberlines
         for broker in kafka, *writers:
@@ -220,11 +225,15 @@ async def run(directory: Path, clients: list[Client], shapes: list[Shape], state
                 await shape.build(log)
         await asyncio.gather(*(shape.build(log) for shape, log in logs if not shape.restarts))
         await asyncio.gather(*(log.stop_mirrors() for _, log in logs))
+        if states == [RESTORED]:
+            await timberlines[0].restore()
+            await asyncio.gather(*(log.abort_open_on_kafka() for _, log in logs))
+            await asyncio.gather(*(log.compact_restored(timberlines[0]) for _, log in logs))
         print(f"wrote {len(logs)} shapes; reading them from Kafka first", flush=True)
         for broker in kafka, *timberlines:
             if broker.name == "restarted":
                 await broker.restart(binary)
-            if tiered_logs and isinstance(broker, Timberline):
+            if tiered_logs and broker.name in STATES:
                 await asyncio.gather(*(log.check_evicted(broker) for log in tiered_logs))
                 if not short or broker is timberlines[0]:
                     await asyncio.gather(*(matrix.compare_with_twin(log, broker) for log in tiered_logs))
@@ -234,9 +243,18 @@ async def run(directory: Path, clients: list[Client], shapes: list[Shape], state
         return matrix.counts
 
 
+def passes(words: list[str]) -> list[list[str]]:
+    """Returns the states to test, grouped by the Kafka broker that they are compared with."""
+    if os.environ.get("WRITTEN_BY"):
+        return [["restarted"]]
+    groups = [list(STATES), [RESTORED]]
+    selected = [states for group in groups if (states := [state for state in group if state in words])]
+    return selected or (groups[:1] if "short" in words else groups)
+
+
 def main(words: list[str]) -> int:
     short = "short" in words
-    prefixes = tuple(set(words) - {"short", *STATES, *(client.name for client in CLIENTS)})
+    prefixes = tuple(set(words) - {"short", *STATES, RESTORED, *(client.name for client in CLIENTS)})
     for prefix in prefixes:
         if not any(shape.name.startswith(prefix) for shape in SHAPES):
             print(f"unknown client or shape {prefix}; the shapes are", *(shape.name for shape in SHAPES), file=sys.stderr)
@@ -244,7 +262,6 @@ def main(words: list[str]) -> int:
     shapes = [shape for shape in SHAPES if (shape.name.startswith(prefixes) if prefixes else shape.short or not short)]
     if os.environ.get("WRITTEN_BY"):
         shapes = [shape for shape in shapes if not shape.tiered]
-    states = ["restarted"] if os.environ.get("WRITTEN_BY") else [state for state in STATES if state in words] or list(STATES)
     clients = [client for client in CLIENTS if client.name in words] or list(CLIENTS)
     if RUST in clients and not Path(os.environ["RUST_READER"]).exists():
         clients.remove(RUST)
@@ -253,10 +270,14 @@ def main(words: list[str]) -> int:
             return 77
     directory, started = Path(tempfile.mkdtemp(prefix="timberline-readers-")), time.monotonic()
     try:
-        counts = asyncio.run(run(directory, clients, shapes, states, short))
+        counts: Counter[str] = Counter()
+        for states in passes(words):
+            subdirectory = directory / "-".join(states)
+            subdirectory.mkdir()
+            counts += asyncio.run(run(subdirectory, clients, shapes, states, short))
     finally:
         if os.environ.get("KEEP") == "1":
-            print(f"the logs are in {directory}; failures.log lists every failed read")
+            print(f"the logs are below {directory}; each failures.log lists every failed read")
         else:
             shutil.rmtree(directory, ignore_errors=True)
     print(
