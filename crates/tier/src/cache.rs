@@ -8,6 +8,7 @@
 mod files;
 
 use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,6 +17,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::Shared;
 use futures::stream::BoxStream;
 use futures::{FutureExt, TryStreamExt};
+use lru::LruCache;
 use parking_lot::Mutex;
 use timberline_record::crc32c;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -30,6 +32,9 @@ use crate::store::Store;
 pub(crate) const RUN_BLOCKS_MAX: usize = 8;
 /// Maximum number of blocks that are read from disk at a time.
 const DISK_READS_MAX: usize = 16;
+/// The number and the maximum size of the unread blocks that also stay in memory.
+const UNREAD_BLOCKS_MAX: NonZeroUsize = NonZeroUsize::MIN.saturating_add(31);
+const UNREAD_BLOCK_BYTES_MAX: usize = 1 << 20;
 
 /// The location and checksum of a block.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -105,6 +110,8 @@ pub struct CacheStats {
 pub struct BlockCache {
     store: Arc<dyn Store>,
     files: Files,
+    /// The newest blocks from read-ahead, so that their first reader need not use the disk.
+    unread: Mutex<LruCache<Block, Bytes>>,
     downloads: Mutex<HashMap<Block, Download>>,
     requests: Arc<Semaphore>,
     /// Read-ahead leaves this many requests to readers that are waiting.
@@ -126,6 +133,7 @@ impl BlockCache {
         Arc::new(BlockCache {
             store,
             files: Files::new(dir, bytes_max),
+            unread: Mutex::new(LruCache::new(UNREAD_BLOCKS_MAX)),
             downloads: Mutex::default(),
             requests: Arc::new(Semaphore::new(requests_max)),
             requests_reserved: requests_max / 2,
@@ -153,7 +161,7 @@ impl BlockCache {
     pub(crate) async fn get(self: &Arc<Self>, block: &Block) -> Result<Bytes> {
         let running = self.downloads.lock().get(block).cloned();
         if running.is_none()
-            && let Some(bytes) = self.read_file(block).await?
+            && let Some(bytes) = self.read_cached(block).await?
         {
             self.hits.fetch_add(1, Ordering::Relaxed);
             return Ok(bytes);
@@ -174,13 +182,21 @@ impl BlockCache {
             }
         };
         let bytes = download.await.map_err(|_| Error::stopping())?;
-        self.files.mark_read(block);
+        self.take_unread(block);
         bytes
     }
 
-    async fn read_file(self: &Arc<Self>, block: &Block) -> Result<Option<Bytes>> {
+    fn take_unread(&self, block: &Block) -> Option<Bytes> {
+        self.files.mark_read(block);
+        self.unread.lock().pop(block)
+    }
+
+    async fn read_cached(self: &Arc<Self>, block: &Block) -> Result<Option<Bytes>> {
         if !self.files.contains(block) {
             return Ok(None);
+        }
+        if let Some(bytes) = self.take_unread(block) {
+            return Ok(Some(bytes));
         }
         let _slot = self.disk_reads.acquire().await;
         let (cache, block) = (Arc::clone(self), block.clone());
@@ -237,6 +253,9 @@ impl BlockCache {
             let verified = received.and_then(|bytes| block.verify(bytes));
             // Write first: a reader that then marks the block as read must find it.
             if let Ok(bytes) = verified.clone() {
+                if bytes.len() <= UNREAD_BLOCK_BYTES_MAX {
+                    self.unread.lock().put(block.clone(), bytes.clone());
+                }
                 let (cache, block) = (Arc::clone(&self), block.clone());
                 let _ = blocking(move || cache.files.write(block, &bytes)).await;
             }
