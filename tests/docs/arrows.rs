@@ -44,7 +44,9 @@ const CRATES: &[(&str, &[&str])] = &[
     ("mirror", &["client", "kafka", "record", "login", "tls"]),
     (
         "cli",
-        &["storage", "broker", "client", "workload", "mirror", "tls"],
+        &[
+            "storage", "tier", "broker", "client", "workload", "mirror", "tls",
+        ],
     ),
 ];
 

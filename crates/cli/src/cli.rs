@@ -4,8 +4,9 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::connect::without_empty_variables;
 use crate::{
-    acl, bench, broker, cluster, complete, consume, debug, demo, dev, drill, explain, generate,
-    group, mirror, partition, probe, produce, quota, server, topic, transaction, user, verify,
+    acl, backup, bench, broker, cluster, complete, consume, debug, demo, dev, drill, explain,
+    generate, group, mirror, partition, probe, produce, quota, server, topic, transaction, user,
+    verify,
 };
 
 /// Timberline: a log broker. Every record it acknowledges is on disk.
@@ -51,6 +52,8 @@ pub(crate) enum Command {
     Group(group::GroupArgs),
     Transaction(transaction::TransactionArgs),
     Cluster(cluster::ClusterArgs),
+    Backup(backup::BackupArgs),
+    Branch(dev::branch::BranchArgs),
     Mirror(mirror::MirrorArgs),
     Partition(partition::PartitionArgs),
     Broker(broker::BrokerArgs),

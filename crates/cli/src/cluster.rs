@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use timberline_client::{BrokerInfo, BrokerState, BrokerStatus, ClusterStatus};
 
+use crate::backup::restore;
 use crate::connect::{AdminArgs, ClientArgs};
 use crate::failure::Failure;
 use crate::output::{Format, columns, key_values, print};
@@ -29,6 +30,7 @@ enum ClusterCommand {
     Brokers(BrokersArgs),
     Racks(RacksArgs),
     Level(level::LevelArgs),
+    Restore(restore::ClusterArgs),
     ForceRecover(unclean_recovery::ClusterArgs),
 }
 
@@ -66,6 +68,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Brokers(args) => brokers(&args.common).await,
         ClusterCommand::Racks(args) => racks(&args.common).await,
         ClusterCommand::Level(args) => level::run(args).await,
+        ClusterCommand::Restore(args) => restore::cluster(args).await,
         ClusterCommand::ForceRecover(args) => unclean_recovery::cluster(&args),
     }
 }

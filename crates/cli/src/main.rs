@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod acl;
+mod backup;
 mod bench;
 mod broker;
 mod certificates;
@@ -89,6 +90,8 @@ fn run(command: cli::Command) -> Result<(), Failure> {
         Command::Group(args) => runtime::run(Box::pin(group::run(args))),
         Command::Transaction(args) => runtime::run(Box::pin(transaction::run(args))),
         Command::Cluster(args) => runtime::run(Box::pin(cluster::run(args))),
+        Command::Backup(args) => runtime::run(Box::pin(backup::run(args))),
+        Command::Branch(args) => runtime::run(Box::pin(dev::branch::run(args))),
         Command::Mirror(args) => runtime::run(Box::pin(mirror::run(args))),
         Command::Partition(args) => runtime::run(Box::pin(partition::run(args))),
         Command::User(args) => runtime::run(Box::pin(user::run(args))),

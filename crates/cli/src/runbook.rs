@@ -31,6 +31,7 @@ const PAGES: &[(&str, &str)] = &[
     page!("TierUploadLag"),
     page!("TierDamaged"),
     page!("TierConflict"),
+    page!("BackupOld"),
     page!("ProduceP99"),
     page!("RequestErrors"),
     page!("CanaryFails"),

@@ -12,6 +12,7 @@ use timberline_client::{
     PartitionState, TopicDescription, TopicInfo, TopicStorage, TrimTarget,
 };
 
+use crate::backup::restore;
 use crate::complete::topics;
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
@@ -35,6 +36,7 @@ enum TopicCommand {
     Config(ConfigArgs),
     AddPartitions(AddPartitionsArgs),
     Trim(TrimArgs),
+    Restore(restore::TopicArgs),
     Delete(DeleteArgs),
 }
 
@@ -181,6 +183,7 @@ pub(crate) async fn run(args: TopicArgs) -> Result<(), Failure> {
         TopicCommand::Config(args) => config(args).await,
         TopicCommand::AddPartitions(args) => add_partitions(args).await,
         TopicCommand::Trim(args) => trim(args).await,
+        TopicCommand::Restore(args) => restore::topic(args).await,
         TopicCommand::Delete(args) => delete(args).await,
     }
 }

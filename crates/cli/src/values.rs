@@ -118,6 +118,12 @@ pub(crate) fn parse_from(text: &str) -> Result<From, String> {
     parse_time(text, SystemTime::now()).map(From::Time)
 }
 
+/// Parses a time: RFC 3339 with a zone, `@UNIX_MS`, or relative such as `-15m`.
+pub(crate) fn parse_at(text: &str) -> Result<i64, String> {
+    parse_time(text, SystemTime::now())
+        .map_err(|error| error.replace("beginning, end, an offset, or ", ""))
+}
+
 /// Parses a TIME argument into milliseconds since the Unix epoch.
 fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
     if let Some(ms) = text.strip_prefix('@') {

@@ -13,6 +13,7 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use timberline_proto::v1::access_service_client::AccessServiceClient;
 use timberline_proto::v1::admin_service_client::AdminServiceClient;
+use timberline_proto::v1::backup_service_client::BackupServiceClient;
 use timberline_proto::v1::consumer_service_client::ConsumerServiceClient;
 use timberline_proto::v1::copy_service_client::CopyServiceClient;
 use timberline_proto::v1::group_service_client::GroupServiceClient;
@@ -200,6 +201,10 @@ impl Connection {
 
     pub(crate) fn copy(&self) -> CopyServiceClient<Connection> {
         CopyServiceClient::with_origin(self.clone(), self.origin.clone())
+    }
+
+    pub(crate) fn backup(&self) -> BackupServiceClient<Connection> {
+        BackupServiceClient::with_origin(self.clone(), self.origin.clone())
     }
 
     pub(crate) fn tier(&self) -> TierServiceClient<Connection> {

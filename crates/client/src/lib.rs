@@ -32,6 +32,7 @@
 
 mod admin;
 mod admin_access;
+mod admin_backup;
 mod admin_cluster;
 mod admin_explain;
 mod admin_groups;
@@ -74,6 +75,10 @@ pub use crate::ids::TopicId;
 pub use crate::types::CompactionStatus;
 pub use admin::{Admin, TopicStorage, TrimTarget};
 pub use admin_access::{AccessDecision, Acl, AclOperation, AclResource, Quota, UsageLimits};
+pub use admin_backup::{
+    BACKUP_LEVEL, BackupDamage, BackupReport, ClusterRestore, Restore, RestorePoint, RestorePoints,
+    RestoreStatus, TopicRestore,
+};
 pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
 pub use admin_health::ClusterHealth;
 pub use admin_logs::COMPACTION_LEVEL;

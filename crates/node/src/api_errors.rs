@@ -63,6 +63,7 @@ pub(crate) fn from_tier(error: &timberline_tier::Error) -> ApiError {
         Error::Damaged { from, to, .. } => ApiError::new(Reason::DataDamaged, error.to_string())
             .with("damaged_from", from)
             .with("damaged_to", to),
+        Error::NoPoint(message) => ApiError::new(Reason::NoRestorePoint, message.clone()),
         _ => ApiError::new(Reason::TierUnavailable, error.to_string()).with_retry_after(RETRY_TIER),
     }
 }
@@ -138,6 +139,18 @@ pub(crate) fn end_unknown() -> ApiError {
         "the partition's leader has not confirmed its end offset yet",
     )
     .with_retry_after(RETRY_AFTER_TRANSFER)
+}
+
+/// `NO_LEADER` for a partition that is being restored, which all clients retry.
+pub(crate) fn loading() -> ApiError {
+    let message = "the partition is being restored; see `timberline backup status`";
+    ApiError::new(Reason::NoLeader, message).with_retry_after(RETRY_AFTER_TRANSFER)
+}
+
+/// `PRODUCER_FENCED` for a producer of the cluster that was restored.
+pub(crate) fn fenced_by_restore(producer: i64) -> ApiError {
+    let message = "the cluster was restored since this producer started; restart the producer";
+    ApiError::new(Reason::ProducerFenced, message).with("producer_id", producer)
 }
 
 /// `OFFSET_OUT_OF_RANGE` with the valid range.

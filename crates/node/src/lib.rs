@@ -19,7 +19,7 @@
 //! - `explain`: diagnoses consumer groups from the observations in `activity`.
 //! - `cluster`: discovery, the controller's reconciliation, and moving, copying, repairing and
 //!   tiering replicas.
-//! - `replicas`: the local replicas. `tier`: their tiered storage.
+//! - `replicas`: the local replicas. `tier`, `backup`: their tiered storage and restore points.
 //!   `metadata`: applying and changing the metadata log.
 //! - `shard`: threads that own the write side of partitions. `ack`: acknowledgements to producers.
 //! - `access`: authorization, based on the configuration and the metadata, and the audit trail.
@@ -43,6 +43,7 @@ mod ack;
 mod activity;
 mod addresses;
 mod api_errors;
+mod backup;
 mod canary;
 mod clock;
 mod cluster;

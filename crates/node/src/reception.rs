@@ -12,13 +12,14 @@ use timberline_state::metadata::table::Boot;
 use timberline_storage::{RaftLog, ReplicaId, chain_seed};
 use uuid::Uuid;
 
+use crate::cluster::backup::cuts;
 use crate::cluster::compaction::reports;
 use crate::cluster::controller::register;
 use crate::cluster::identity::{DirectoryHistory, Identity};
 use crate::cluster::level::is_unsafe_for_first_release;
 use crate::cluster::reassign::finish_reassign;
 use crate::cluster::rollback::OLDER_COPY;
-use crate::cluster::{cleanup, membership, repair, survivor, terms};
+use crate::cluster::{cleanup, membership, repair, restore, survivor, terms};
 use crate::coordinators::GROUPS_TOPIC;
 use crate::leadership::Topology;
 use crate::node::Node;
@@ -181,6 +182,19 @@ impl Reception {
                 .find_owner_locally(request)
                 .await
                 .map(encode),
+            Inbound::Pause(request, encode) => {
+                cuts::pause(&node.replicas, request).await.map(encode)
+            }
+            Inbound::Resume(request, encode) => {
+                let (response, _) = cuts::resume(&node.replicas, request).await?;
+                Ok(encode(response))
+            }
+            Inbound::Save(request, encode) => Box::pin(cuts::save(&node.replicas, request))
+                .await
+                .map(encode),
+            Inbound::RestoreProgress((), encode) => {
+                Ok(encode(restore::local_progress(&node.replicas)))
+            }
             Inbound::End(request, encode) => ending::end_locally(
                 &node.replicas.shards,
                 &node.topology,

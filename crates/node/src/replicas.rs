@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
-use timberline_state::metadata::plan::COMPACTION_LEVEL;
+use timberline_state::metadata::plan::{BACKUP_LEVEL, COMPACTION_LEVEL};
 use timberline_state::topic::config::TopicConfig;
 use timberline_storage::{CompactionPolicy, Store};
 
 use crate::api_errors::prefer_storage_error;
+use crate::backup::Backup;
 use crate::clock::Clock;
 use crate::damage::Damage;
 use crate::leadership::Topology;
@@ -35,6 +36,7 @@ pub(crate) struct LocalReplicas {
     pub(crate) damage: Arc<Damage>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) tier: Arc<Tier>,
+    pub(crate) backup: Arc<Backup>,
 }
 
 impl LocalReplicas {
@@ -121,7 +123,15 @@ impl LocalReplicas {
                 ApiError::new(Reason::StoragePoisoned, message.clone())
             }
             _ => prefer_storage_error(&self.store, error),
-        })
+        })?;
+        partition.check_loaded()
+    }
+
+    /// Whether this cluster takes restore points.
+    pub(crate) fn backs_up(&self) -> bool {
+        self.backup.settings.enable
+            && self.tier.store.is_some()
+            && self.metadata.table().feature_level() >= BACKUP_LEVEL
     }
 
     /// Whether a partition has a leader, or enough live replicas to elect one.

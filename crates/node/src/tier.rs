@@ -8,12 +8,13 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use timberline_proto::v1;
+use timberline_proto::{internal as pb, v1};
 use timberline_storage::ReplicaId;
 use timberline_tier::{
-    BlockCache, Bucket, BucketOptions, Credentials, Error, History, Location, Remote, Service,
+    BlockCache, Bucket, BucketOptions, Credentials, Error, History, Location, Origin, Remote,
+    Service, Stores,
 };
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::config::{BrokerConfig, TierCredentials};
 use crate::partition::{Partition, TopicHandle};
@@ -28,6 +29,7 @@ const LOADS_MAX: usize = 4096;
 
 /// A configured store.
 pub(crate) struct TierStore {
+    pub(crate) location: Location,
     pub(crate) service: Arc<Service>,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) bucket: Arc<Bucket>,
@@ -46,6 +48,12 @@ pub(crate) struct Progress {
     pub(crate) waiting: Option<(i64, Instant)>,
     /// A read that failed after its reader had gone: the offset, the error and the time.
     pub(crate) failed_read: Option<(i64, Error, Instant)>,
+    /// A restore point waits for the upload of the records below this offset.
+    pub(crate) wanted_below: i64,
+    /// Whether all objects are being replaced after compaction.
+    pub(crate) is_rewriting: bool,
+    /// See [`timberline_tier::Leader::bytes_to_copy`].
+    pub(crate) bytes_to_copy: Option<u64>,
 }
 
 /// The broker's tiered storage.
@@ -54,18 +62,30 @@ pub(crate) struct Tier {
     pub(crate) store: Option<TierStore>,
     pub(crate) progress: Mutex<HashMap<ReplicaId, Progress>>,
     pub(crate) loads: Semaphore,
+    /// Starts the next pass of `cluster::tiering` early.
+    pub(crate) wake: Notify,
 }
 
-/// Creates the client for `tier.url`, if that is set. Makes no requests.
-///
-/// # Errors
-/// The URL or the credentials cannot be used.
-pub(crate) fn open_service(config: &BrokerConfig) -> Result<Option<Arc<Service>>, crate::Error> {
+/// Whether a replica may have records only in objects.
+pub(crate) fn has_evicted(partition: &Partition) -> bool {
+    let log = &partition.log;
+    log.tier().pointer.local_start > log.segments().log_start()
+}
+
+/// The origins of a restored topic's objects.
+pub(crate) fn origins(restore: &pb::TopicRestore) -> Vec<Origin> {
+    let origins = restore.origins.iter().map(|origin| Origin {
+        url: origin.url.clone(),
+        cluster: origin.cluster_id.clone(),
+        topic: origin.topic_id.clone(),
+        below_term: origin.below_term,
+    });
+    origins.collect()
+}
+
+fn location(config: &BrokerConfig) -> Location {
     let tier = &config.tier;
-    if tier.url.is_empty() {
-        return Ok(None);
-    }
-    let location = Location {
+    Location {
         url: tier.url.clone(),
         endpoint: tier.endpoint.clone(),
         region: tier.region.clone(),
@@ -79,8 +99,18 @@ pub(crate) fn open_service(config: &BrokerConfig) -> Result<Option<Arc<Service>>
         },
         timeout: tier.timeout.duration(),
         upload_rate: tier.upload_rate.0.map(|rate| rate.0),
-    };
-    match location.open() {
+    }
+}
+
+/// Creates the client for `tier.url`, if that is set. Makes no requests.
+///
+/// # Errors
+/// The URL or the credentials cannot be used.
+pub(crate) fn open_service(config: &BrokerConfig) -> Result<Option<Arc<Service>>, crate::Error> {
+    if config.tier.url.is_empty() {
+        return Ok(None);
+    }
+    match location(config).open() {
         Ok(service) => Ok(Some(Arc::new(service))),
         Err(error) => Err(crate::Error::Config(crate::config::ConfigError::Conflict {
             key: error.key,
@@ -94,11 +124,13 @@ impl Tier {
     pub(crate) fn new(config: &BrokerConfig, service: Option<Arc<Service>>, cluster: &str) -> Tier {
         let store = service.map(|service| {
             let dir = config.storage.data_dir.join(CACHE_DIR);
+            let stores = Stores::new(service.clone(), location(config), Some(cluster));
             let cache =
-                BlockCache::new(service.clone(), dir, config.tier.cache.0, config.tier.reads);
+                BlockCache::new(stores.clone(), dir, config.tier.cache.0, config.tier.reads);
             let options = BucketOptions::default();
             TierStore {
-                bucket: Bucket::new(service.clone(), cluster, Some(Arc::clone(&cache)), options),
+                location: location(config),
+                bucket: Bucket::new(stores, cluster, Some(Arc::clone(&cache)), options),
                 service,
                 cache,
                 is_available: AtomicBool::new(true),
@@ -109,17 +141,44 @@ impl Tier {
             store,
             progress: Mutex::default(),
             loads: Semaphore::new(LOADS_MAX),
+            wake: Notify::new(),
         }
     }
 
-    fn bucket(&self) -> Result<Arc<Bucket>, Error> {
+    pub(crate) fn bucket(&self) -> Result<Arc<Bucket>, Error> {
         let bucket = self.store.as_ref().map(|store| Arc::clone(&store.bucket));
         bucket.ok_or_else(|| Error::Unavailable("tier.url is not set on this broker".into()))
     }
 
     /// A partition's objects.
     pub(crate) fn remote(&self, partition: &Partition) -> Result<Remote, Error> {
-        Ok(Remote::new(&self.bucket()?, &partition.log))
+        remote(self.bucket(), partition)
+    }
+
+    /// Reads a part of a replica's progress.
+    pub(crate) fn progress_of<T: Default>(
+        &self,
+        partition: &Partition,
+        part: impl FnOnce(&Progress) -> T,
+    ) -> T {
+        let progress = self.progress.lock();
+        progress
+            .get(&partition.replica)
+            .map(part)
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn update_progress(
+        &self,
+        partition: &Partition,
+        update: impl FnOnce(&mut Progress),
+    ) {
+        update(self.progress.lock().entry(partition.replica).or_default());
+    }
+
+    /// See [`Progress::is_rewriting`].
+    pub(crate) fn is_rewriting(&self, partition: &Partition) -> bool {
+        self.progress_of(partition, |progress| progress.is_rewriting)
     }
 
     /// Starts the lookups of one request.
@@ -130,8 +189,18 @@ impl Tier {
         }
     }
 
-    /// The user-visible status of a local replica, if its topic is tiered or still has objects.
+    /// The user-visible status of a local replica, unless it uses the store only for backup.
     pub(crate) fn status(
+        &self,
+        topic: &TopicHandle,
+        partition: &Partition,
+    ) -> Option<v1::TierStatus> {
+        let is_tiered = topic.config.load().tiering.is_enabled || has_evicted(partition);
+        is_tiered.then(|| self.usage(topic, partition))?
+    }
+
+    /// The status of a local replica, if its topic is tiered or it has objects.
+    pub(crate) fn usage(
         &self,
         topic: &TopicHandle,
         partition: &Partition,
@@ -173,6 +242,13 @@ impl Tier {
     }
 }
 
+fn remote(bucket: Result<Arc<Bucket>, Error>, partition: &Partition) -> Result<Remote, Error> {
+    match &partition.restored {
+        Some(restored) => Remote::restored(&bucket?, &partition.log, &origins(&restored.topic)),
+        None => Ok(Remote::new(&bucket?, &partition.log)),
+    }
+}
+
 /// Lookups in both tiers that share a deadline.
 #[derive(Clone)]
 pub(crate) struct Lookups {
@@ -183,6 +259,10 @@ pub(crate) struct Lookups {
 impl Lookups {
     /// All retained records of a partition.
     pub(crate) fn history(&self, partition: &Partition) -> History {
-        History::new(&partition.log, self.bucket.clone(), self.deadline)
+        History::new(
+            &partition.log,
+            remote(self.bucket.clone(), partition),
+            self.deadline,
+        )
     }
 }

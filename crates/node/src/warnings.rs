@@ -28,6 +28,8 @@ pub enum WarningSubject {
     TierCopy,
     /// Another cluster that uses the same `tier.url`.
     TierShared,
+    /// A newest restore point that is too old.
+    Backup,
     /// The memory limit.
     Memory,
     /// The address space limit.

@@ -72,6 +72,12 @@ reasons! {
     DataDamaged = "DATA_DAMAGED", DataLoss, false, "Resume reading after the damaged range given in the error metadata. `timberline verify log` and `timberline verify tier` list all damage.";
     /// The records are in tiered storage, and the store has failed or not responded.
     TierUnavailable = "TIER_UNAVAILABLE", Unavailable, true, "Clients retry automatically. If the error persists, see `timberline explain TierUnavailable`.";
+    /// There is no such restore point, or it does not have the topic.
+    NoRestorePoint = "NO_RESTORE_POINT", NotFound, false, "List the points with `timberline backup list`.";
+    /// No restore point could be taken. The message gives the cause.
+    BackupFailed = "BACKUP_FAILED", FailedPrecondition, false, "See `timberline explain BackupOld`.";
+    /// The target is not empty or not configured for a restore, or the source may still be running.
+    RestoreRejected = "RESTORE_REJECTED", FailedPrecondition, false, "Nothing was changed. See docs/backup.md.";
     /// No topic has this name or ID.
     UnknownTopic = "UNKNOWN_TOPIC", NotFound, false, "List topics with `timberline topic list`, or create it with `timberline topic create`.";
     /// The topic has no such partition.

@@ -306,6 +306,17 @@ impl BatchHeader {
         })
     }
 
+    /// Returns the header of a batch that belongs to no transaction and no producer. The CRC is
+    /// updated incrementally.
+    #[must_use]
+    pub fn without_transaction(self) -> BatchHeader {
+        let header = self.with_producer(None);
+        header.with_derived_crc(BatchHeader {
+            attributes: header.attributes & !TRANSACTIONAL_BIT,
+            ..header
+        })
+    }
+
     /// Derives the checksum of `changed` from this header's checksum. An incorrect checksum stays
     /// incorrect.
     fn with_derived_crc(self, mut changed: BatchHeader) -> BatchHeader {

@@ -69,6 +69,10 @@ pub trait Host {
     fn confirmed(&self) -> Option<u64>;
     /// Whether the local replica serves reads, regardless of leadership.
     fn serves_reads(&self, partition: &Self::Partition) -> bool;
+    /// Whether the partition still lacks records of the restore point that it was created from.
+    fn is_loading(&self, _partition: &Self::Partition) -> bool {
+        false
+    }
 
     /// The waiter's entry was appended.
     fn appended(&mut self, _waiter: &mut Self::Waiter) {}

@@ -46,6 +46,8 @@ pub enum Rejection {
         /// The log end offset, including uncommitted records.
         end_offset: i64,
     },
+    /// The partition is still being restored.
+    Loading,
     /// The batch is invalid.
     Record(timberline_record::Error),
     /// The Raft group rejected the proposal.
@@ -86,6 +88,7 @@ impl Rejection {
         match self {
             Rejection::NotLeader(_) | Rejection::Early { .. } | Rejection::Group(_) => true,
             Rejection::Released | Rejection::Poisoned(_) | Rejection::Stopping => true,
+            Rejection::Loading => true,
             Rejection::Transaction(_, TransactionFault::Outside) => false,
             Rejection::Transaction(..) => true,
             Rejection::Sequence(..) | Rejection::Record(_) => false,

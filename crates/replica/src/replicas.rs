@@ -116,6 +116,12 @@ impl<O: Host> Replicas<O> {
         self.all.get(&replica).map(Replica::view)
     }
 
+    /// The replicas that lead and have committed an entry in their term.
+    pub fn leaders(&self) -> impl Iterator<Item = &Replica<O>> {
+        let all = self.all.values();
+        all.filter(|replica| replica.group().is_caught_up())
+    }
+
     /// Adds a group to this shard.
     pub fn adopt(&mut self, group: LogGroup, partition: O::Partition) {
         let replica = group.log().spec().replica;

@@ -17,6 +17,7 @@
 
 pub(crate) mod append;
 mod append_frame;
+mod backup;
 pub(crate) mod boundary;
 pub(crate) mod capture;
 mod commit;

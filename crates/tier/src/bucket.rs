@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use crate::bugs::Bug;
 use crate::cache::{Block, BlockCache, Run};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::format::{corrupt, decode_tail};
 use crate::store::Store;
 
@@ -32,6 +32,10 @@ const DELETES_MAX: usize = 1000;
 
 /// A topic ID and a partition number.
 pub(crate) type PartitionId = (Uuid, u32);
+
+pub(crate) fn topic_directory(cluster: &str, topic: Uuid) -> String {
+    format!("{cluster}/topics/{}", topic.simple())
+}
 
 /// Sizes that tests reduce, and the start of object IDs.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +75,22 @@ pub struct Damage {
     pub is_manifest: bool,
     /// The check that failed.
     pub what: String,
+}
+
+impl Damage {
+    /// The damage that an error describes. A manifest's damage affects all `uploaded` offsets.
+    pub(crate) fn of(error: &Error, uploaded: Range<i64>) -> Option<Damage> {
+        let (offsets, is_manifest, what) = match error {
+            Error::BadManifest(what) => (uploaded, true, what.clone()),
+            Error::Damaged { from, to, what } => (*from..*to, false, what.clone()),
+            _ => return None,
+        };
+        Some(Damage {
+            offsets,
+            is_manifest,
+            what,
+        })
+    }
 }
 
 /// Whether a read may be served from memory.
@@ -137,7 +157,7 @@ impl Bucket {
     }
 
     pub(crate) fn topic_directory(&self, topic: Uuid) -> String {
-        format!("{}/topics/{}", self.cluster, topic.simple())
+        topic_directory(&self.cluster, topic)
     }
 
     /// Reads an object or a range of it, of at most `len_max` bytes.

@@ -17,4 +17,17 @@ timberline_record::injected_bugs! {
         /// Blocks are served without verifying their checksums.
         TrustBlocks,
     ];
+    /// Bugs in backup and restore.
+    BACKUP = [
+        /// A restore point uses objects or records that were compacted after its cut.
+        LaterCompaction,
+        /// A restore point lacks the records that were trimmed after its cut.
+        LaterTrim,
+        /// A restore point combines older records with a tail from which tombstones were removed.
+        MixPurges,
+        /// A restore point uses objects up to the end of the pointer, beyond its cut.
+        UploadedPastCut,
+        /// A sweep disregards the restore points that are kept after their retention.
+        SweepKept,
+    ];
 }

@@ -15,6 +15,9 @@ pub enum Error {
     /// A root or page is missing or corrupt. The partition's leader rebuilds it.
     #[error("the manifest must be rebuilt: {0}")]
     BadManifest(String),
+    /// There is no such restore point, or it is not clear which one is meant.
+    #[error("{0}")]
+    NoPoint(String),
     /// The object that holds offsets `from..to` is missing or corrupt.
     #[error("offsets {from}..{to} are damaged in tiered storage: {what}")]
     Damaged {

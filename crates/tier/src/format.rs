@@ -64,6 +64,27 @@ pub(crate) fn object_id(name: &str) -> Option<ObjectId> {
 pub(crate) struct Rows {
     #[prost(message, repeated, tag = "1")]
     pub(crate) rows: Vec<Row>,
+    /// In a root: compaction had removed tombstones and markers below this offset when the objects
+    /// were read from the log.
+    #[prost(int64, tag = "2")]
+    pub(crate) purged_below: i64,
+}
+
+/// The topic that a restored topic's older objects belong to.
+#[derive(Clone, PartialEq, Message)]
+pub struct Origin {
+    /// The store, or empty for the one that has the reference.
+    #[prost(string, tag = "1")]
+    pub url: String,
+    /// The cluster ID.
+    #[prost(string, tag = "2")]
+    pub cluster: String,
+    /// The topic ID.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub topic: Bytes,
+    /// Objects of earlier terms belong to this origin, or to one with a lower value.
+    #[prost(uint64, tag = "4")]
+    pub below_term: u64,
 }
 
 /// A reference to a segment object, or to a page of such references.
@@ -273,7 +294,10 @@ mod tests {
             next: 7,
             ..Row::default()
         };
-        let rows = Rows { rows: vec![row] };
+        let rows = Rows {
+            rows: vec![row],
+            purged_below: 3,
+        };
         let tail = encode_tail(&rows).unwrap();
         let decode = |bytes: &[u8]| decode_tail::<Rows>("x", bytes, tail_crc(&tail));
         assert_eq!(decode(&tail).unwrap(), rows);

@@ -9,25 +9,24 @@ use std::time::Instant;
 use bytes::Bytes;
 use timberline_storage::{AbortedOutcome, AbortedTransaction, Cursor, RaftLog};
 
-use crate::bucket::Bucket;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::remote::Remote;
 use crate::runtime::wait;
 
 /// A replica's retained records.
 pub struct History {
     log: Arc<RaftLog>,
-    bucket: Result<Arc<Bucket>>,
+    remote: Result<Remote>,
     deadline: Instant,
 }
 
 impl History {
-    /// `bucket` is the error to report if objects are needed but cannot be used. A lookup that
+    /// `remote` is the error to report if objects are needed but cannot be used. A lookup that
     /// still waits for the store at the deadline fails with a retriable error.
-    pub fn new(log: &Arc<RaftLog>, bucket: Result<Arc<Bucket>>, deadline: Instant) -> History {
+    pub fn new(log: &Arc<RaftLog>, remote: Result<Remote>, deadline: Instant) -> History {
         History {
             log: Arc::clone(log),
-            bucket,
+            remote,
             deadline,
         }
     }
@@ -50,8 +49,7 @@ impl History {
         &self,
         lookup: impl FnOnce(Remote) -> F,
     ) -> Result<T> {
-        let bucket = self.bucket.as_ref().map_err(Error::clone)?;
-        wait(self.deadline, lookup(Remote::new(bucket, &self.log)))
+        wait(self.deadline, lookup(self.remote.clone()?))
     }
 
     /// Creates a cursor at `offset`.

@@ -4,31 +4,42 @@
 //! step's requests. Nothing takes effect until the caller commits the returned pointer in the
 //! leader's term, so a deposed leader leaves only orphans.
 //!
-//! `upload` writes segment objects, `rebuild` replaces a lost manifest, and `sweep` deletes.
+//! `upload` writes segment objects, `copy` takes over those of a restored partition's origin,
+//! `rebuild` replaces a lost manifest, and `sweep` deletes.
 
+mod copy;
 mod rebuild;
 mod sweep;
 mod upload;
 
 use std::ops::Range;
 
-use timberline_storage::{Ages, TierPointer, TierUpdate, is_expired};
+use timberline_storage::{Ages, Export, ObjectId, RaftLog, TierPointer, TierUpdate, is_expired};
 
+pub use self::sweep::Horizon;
 use crate::bucket::Source;
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
-use crate::format::Row;
+use crate::format::{Row, Rows};
 use crate::remote::Remote;
 
 /// One pointer adds objects until it has this many, or this many bytes.
 const UPLOAD_SEGMENTS_MAX: usize = 16;
 const UPLOAD_BYTES_MAX: u64 = 128 << 20;
+/// A compacted log is uploaded again once its objects exceed twice its size by this many bytes.
+const REWRITE_SLACK_BYTES: u64 = 16 << 20;
 
 /// A topic's settings for tiered storage. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
     /// Whether segments are uploaded and evicted.
     pub uploads: bool,
+    /// Whether segments are uploaded for backup, even without `uploads`.
+    pub backs_up: bool,
+    /// A restore point waits for the records below this offset, even if their segment is active.
+    pub wanted_below: i64,
+    /// Whether the objects of a restored partition's origin are copied.
+    pub copies: bool,
     /// Whether the uploaded records are to be deleted.
     pub deletes: bool,
     /// The size of a replica's local segments.
@@ -51,8 +62,12 @@ pub enum Step {
     Expire,
     /// Checks the objects below an offset, and lets the replicas evict them.
     Evict(i64),
-    /// Uploads closed segments.
+    /// Uploads closed segments, and the records that a restore point waits for.
     Upload,
+    /// Replaces all objects of a compacted log. No compaction should be decided meanwhile.
+    Rewrite,
+    /// Copies some of the origin's objects.
+    Copy,
     /// Uploads local records again whose object is damaged.
     Replace(Range<i64>),
     /// Rebuilds the manifest from the segment objects.
@@ -72,7 +87,24 @@ pub struct Leader {
     term: u64,
     /// The oldest retained row as of a log start, so that checking retention needs no request.
     oldest: Option<(i64, Row)>,
+    /// The last root that was read for [`Rows::purged_below`], and that value.
+    purged: Option<(ObjectId, i64)>,
+    copy: copy::Progress,
     sweeps: sweep::Sweeps,
+}
+
+/// The offset below which compaction may have removed tombstones and markers. Records that are read
+/// while it stays the same are consistent with each other.
+///
+/// # Errors
+/// This replica still has values whose tombstones it is about to remove.
+pub(crate) fn purged_below(log: &RaftLog) -> Result<i64> {
+    let state = log.compaction();
+    let purged = state.decision.goal.purge_below;
+    match state.reached.goal.compact_below >= purged {
+        true => Ok(purged),
+        false => Err(Error::Unavailable("compaction is catching up".into())),
+    }
 }
 
 impl Leader {
@@ -82,6 +114,8 @@ impl Leader {
             remote,
             term,
             oldest: None,
+            purged: None,
+            copy: copy::Progress::default(),
             sweeps: sweep::Sweeps::default(),
         }
     }
@@ -108,7 +142,7 @@ impl Leader {
                 }
                 let from = damage.offsets.start.max(log.segments().local_start());
                 let offsets = from..damage.offsets.end.min(pointer.uploaded);
-                if log.records().export(offsets.clone()).is_some() {
+                if log.export_committed(offsets.clone()).is_some() {
                     return Some(Step::Replace(offsets));
                 }
             }
@@ -116,18 +150,48 @@ impl Leader {
                 return Some(Step::Expire);
             }
         }
-        if !policy.uploads {
-            return None;
+        if policy.uploads {
+            let evictable = log.local_retention_target(ages, policy.local_bytes, policy.local_ms);
+            let evictable = evictable.unwrap_or(0).min(pointer.uploaded);
+            if evictable > pointer.local_start.max(log_start) {
+                return Some(Step::Evict(evictable));
+            }
         }
-        let evictable = log.local_retention_target(ages, policy.local_bytes, policy.local_ms);
-        let evictable = evictable.unwrap_or(0).min(pointer.uploaded);
-        if evictable > pointer.local_start.max(log_start) {
-            return Some(Step::Evict(evictable));
+        if policy.uploads || policy.backs_up {
+            if self.may_need_rewrite(&pointer) {
+                return Some(Step::Rewrite);
+            }
+            if (self.export(pointer.uploaded.max(log_start), policy)).is_some() {
+                return Some(Step::Upload);
+            }
         }
-        let export = log
-            .records()
-            .export(pointer.uploaded.max(log_start)..i64::MAX);
-        export.map(|_| Step::Upload)
+        (policy.copies && self.bytes_to_copy() != Some(0)).then_some(Step::Copy)
+    }
+
+    /// The next records to upload.
+    fn export(&self, offset: i64, policy: &Policy) -> Option<Export> {
+        let log = &self.remote.log;
+        let wanted = offset..policy.wanted_below.min(log.records().stable_offset());
+        let closed = log.records().export(offset..i64::MAX);
+        closed.or_else(|| log.export_committed(wanted))
+    }
+
+    /// Whether the objects may have values whose tombstones are gone, or mostly have superseded
+    /// records.
+    fn may_need_rewrite(&self, pointer: &TierPointer) -> bool {
+        let log = &self.remote.log;
+        let goal = log.compaction().decision.goal;
+        let is_local = pointer.local_start <= log.segments().log_start();
+        let is_current =
+            goal.purge_below == 0 || self.purged == Some((pointer.root, goal.purge_below));
+        pointer.has_objects()
+            && is_local
+            && goal.compact_below > 0
+            && (!is_current || self.is_bloated(pointer))
+    }
+
+    fn is_bloated(&self, pointer: &TierPointer) -> bool {
+        pointer.bytes > 2 * self.remote.log.segments().size_bytes() + REWRITE_SLACK_BYTES
     }
 
     /// Whether retention may remove the oldest object. While all records are local, the log applies
@@ -167,7 +231,9 @@ impl Leader {
             Step::Delete => Ok(self.without_objects(current.log_start.max(current.local_start))),
             Step::Expire => self.expire(current, policy, ages).await,
             Step::Evict(below) => self.evict(current, below).await,
-            Step::Upload => self.upload(current).await,
+            Step::Upload => self.upload(current, policy).await,
+            Step::Rewrite => self.rewrite(current).await,
+            Step::Copy => self.copy(current).await,
             Step::Replace(offsets) => self.replace(current, offsets).await,
             Step::Rebuild => self.rebuild(current).await,
         };
@@ -234,22 +300,44 @@ impl Leader {
     }
 
     /// The rows to keep below `end`. A partly expired page stays as it is.
-    async fn rows_below(&self, pointer: &TierPointer, end: i64) -> Result<Vec<Row>> {
+    async fn rows_below(&self, pointer: &TierPointer, end: i64) -> Result<Rows> {
         // Reading from the store shows that new objects go where the earlier ones are.
         let manifest = self.remote.objects.manifest(pointer, Source::Store).await?;
         let first = manifest.root_rows(pointer.log_start..end).next();
-        manifest
-            .slice(first.map_or(end, |row| row.first)..end)
-            .await
+        let offsets = first.map_or(end, |row| row.first)..end;
+        Ok(Rows {
+            rows: manifest.slice(offsets).await?,
+            purged_below: manifest.purged_below(),
+        })
     }
 
-    async fn upload(&self, pointer: TierPointer) -> Result<TierPointer> {
-        let mut rows = self.rows_below(&pointer, pointer.uploaded).await?;
+    /// Writes a manifest whose new rows were just read from the log.
+    async fn write_manifest(&self, rows: Rows, pointer: TierPointer) -> Result<TierPointer> {
+        if self.is_outdated(&rows, &pointer)? {
+            let message = "compaction removed tombstones during the upload";
+            return Err(Error::Unavailable(message.into()));
+        }
+        let objects = &self.remote.objects;
+        objects.write_manifest(self.term, rows, pointer).await
+    }
+
+    /// Whether tombstones were removed since the objects were read. Evicted records stop compaction.
+    fn is_outdated(&self, root: &Rows, pointer: &TierPointer) -> Result<bool> {
+        let purged = purged_below(&self.remote.log)?;
+        Ok(purged > 0 && purged != root.purged_below && pointer.local_start <= pointer.log_start)
+    }
+
+    async fn upload(&self, pointer: TierPointer, policy: &Policy) -> Result<TierPointer> {
+        let mut root = self.rows_below(&pointer, pointer.uploaded).await?;
+        let (rows, purged) = (&mut root.rows, purged_below(&self.remote.log)?);
+        if rows.is_empty() {
+            root.purged_below = purged;
+        }
         let (mut offset, kept, mut bytes) =
             (pointer.uploaded.max(pointer.log_start), rows.len(), 0);
         while rows.len() - kept < UPLOAD_SEGMENTS_MAX
             && bytes < UPLOAD_BYTES_MAX
-            && let Some(export) = self.remote.log.records().export(offset..i64::MAX)
+            && let Some(export) = self.export(offset, policy)
         {
             let row = match upload::upload(&self.remote.objects, self.term, export).await {
                 Ok(row) => row,
@@ -261,22 +349,32 @@ impl Leader {
             rows.push(row);
         }
         match rows.len() > kept {
-            true => {
-                self.remote
-                    .objects
-                    .write_manifest(self.term, rows, pointer)
-                    .await
-            }
+            true => self.write_manifest(root, pointer).await,
             false => Ok(self.remote.log.tier().pointer),
         }
+    }
+
+    async fn rewrite(&mut self, pointer: TierPointer) -> Result<TierPointer> {
+        let (log, objects) = (&self.remote.log, &self.remote.objects);
+        let purged_below = purged_below(log)?;
+        let known = objects.manifest(&pointer, Source::Cache).await?;
+        self.purged = Some((pointer.root, known.purged_below()));
+        if known.purged_below() == purged_below && !self.is_bloated(&pointer) {
+            return Ok(log.tier().pointer);
+        }
+        let rows = self
+            .upload_range(pointer.log_start..pointer.uploaded)
+            .await?;
+        self.write_manifest(Rows { rows, purged_below }, pointer)
+            .await
     }
 
     /// Uploads exactly these offsets from the local segments.
     async fn upload_range(&self, mut offsets: Range<i64>) -> Result<Vec<Row>> {
         let mut rows = Vec::new();
         while !offsets.is_empty() {
-            let Some(export) = self.remote.log.records().export(offsets.clone()) else {
-                let message = format!("offsets {offsets:?} are not in a closed local segment");
+            let Some(export) = self.remote.log.export_committed(offsets.clone()) else {
+                let message = format!("offsets {offsets:?} are not in a local segment");
                 return Err(Error::Unavailable(message));
             };
             let row = upload::upload(&self.remote.objects, self.term, export).await?;
@@ -286,13 +384,17 @@ impl Leader {
         Ok(rows)
     }
 
-    async fn replace(&self, pointer: TierPointer, offsets: Range<i64>) -> Result<TierPointer> {
+    async fn replace(&self, pointer: TierPointer, mut offsets: Range<i64>) -> Result<TierPointer> {
         let objects = &self.remote.objects;
-        let mut rows = self.rows_below(&pointer, offsets.start).await?;
-        rows.extend(self.upload_range(offsets.clone()).await?);
+        let mut root = self.rows_below(&pointer, offsets.start).await?;
+        if self.is_outdated(&root, &pointer)? {
+            (root.rows, root.purged_below) = (Vec::new(), purged_below(&self.remote.log)?);
+            offsets = pointer.log_start..pointer.uploaded;
+        }
+        root.rows.extend(self.upload_range(offsets.clone()).await?);
         let manifest = objects.manifest(&pointer, Source::Cache).await?;
-        rows.extend(manifest.slice(offsets.end..pointer.uploaded).await?);
-        let pointer = objects.write_manifest(self.term, rows, pointer).await?;
+        (root.rows).extend(manifest.slice(offsets.end..pointer.uploaded).await?);
+        let pointer = self.write_manifest(root, pointer).await?;
         // Damage that remains is found again by the next read or eviction.
         self.remote.clear_damage(0..i64::MAX);
         Ok(pointer)

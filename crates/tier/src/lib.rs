@@ -1,7 +1,8 @@
 //! Tiered storage: uploads a log's closed segments to an object store, and reads them back.
 //!
 //! ```text
-//! leader     what a partition's leader does: expire, evict, upload, repair, sweep
+//! backup     restore points: packs, reading a point, replaying its logs, expiry
+//! leader     what a partition's leader does: expire, evict, upload, copy, repair, sweep
 //! history    lookups across both tiers
 //! remote     reads of one partition's objects
 //! manifest   the list of a partition's segment objects
@@ -12,7 +13,7 @@
 //! ```
 //!
 //! Each layer uses only the layers below it. The crate knows nothing of Raft: [`Leader`] returns a
-//! new pointer, and the caller commits it. See `docs/tiered-storage.md` and ADR 0047.
+//! new pointer, and the caller commits it. See ADRs 0047 and 0048.
 //!
 //! **Architecture invariant:** objects are immutable, and names are never reused. Nothing depends
 //! on conditional writes or on consistent listings.
@@ -21,6 +22,7 @@
 //! pointer in the log.
 #![forbid(unsafe_code)]
 
+pub mod backup;
 mod bucket;
 pub mod bugs;
 mod cache;
@@ -38,9 +40,11 @@ pub use bucket::{Bucket, BucketOptions, Damage};
 pub use cache::{BlockCache, CacheStats};
 pub use claim::Claim;
 pub use error::{Error, Result};
+pub use format::Origin;
 pub use history::History;
-pub use leader::{Leader, Policy, Step};
+pub use leader::{Horizon, Leader, Policy, Step};
 pub use remote::{Fetched, Remote, Verified};
 pub use store::open::{Credentials, Location, OpenError};
 pub use store::service::{Operation, Service, ServiceStats};
+pub use store::sources::Stores;
 pub use store::{Listed, Store};

@@ -5,17 +5,23 @@
 //!
 //! **Invariant.** The rows are contiguous, and cover the pointer's offsets from `log_start` to
 //! `uploaded`. Rows before `log_start` may refer to deleted objects. Rows may also extend past
-//! `uploaded`, if a snapshot shortened the pointer.
+//! `uploaded`, if a snapshot or a restore point shortened the pointer.
+//!
+//! A restored partition's manifest starts out as that of its origin. The term in an object's ID
+//! tells whose object it is.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use timberline_storage::{ObjectId, RaftLog, TierPointer};
+use uuid::Uuid;
 
-use crate::bucket::{Bucket, PartitionId, Source};
-use crate::cache::Block;
+use crate::bucket::{Bucket, PartitionId, Source, topic_directory};
+use crate::cache::{Block, Run};
 use crate::error::{Error, Result};
-use crate::format::{Kind, Row, Rows, SegmentIndex, encode_tail, object_name, tail_crc};
+use crate::format::{
+    BlockRow, Kind, Origin, Row, Rows, SegmentIndex, encode_tail, object_name, tail_crc,
+};
 
 /// The objects of one partition.
 #[derive(Clone)]
@@ -23,6 +29,8 @@ pub(crate) struct Objects {
     pub(crate) bucket: Arc<Bucket>,
     pub(crate) partition: PartitionId,
     pub(crate) directory: Arc<str>,
+    /// The origins' directories, each with the term below which it applies, in ascending order.
+    origins: Vec<(u64, Arc<str>)>,
 }
 
 /// A segment object with its index.
@@ -48,20 +56,90 @@ impl Segment {
         })
         .collect()
     }
+
+    /// The numbers of the blocks that have offsets of a row.
+    pub(crate) fn blocks_of(&self, row: &Row) -> Range<usize> {
+        let blocks = &self.index.blocks;
+        let count = |is_before: &dyn Fn(&BlockRow) -> bool| blocks.partition_point(is_before);
+        let end = count(&|block| block.next < row.next) + 1;
+        count(&|block| block.next <= row.first)..end.min(blocks.len())
+    }
+
+    /// Attributes a bad block to the offsets that the row serves from it.
+    pub(crate) fn block_error(&self, error: Error, row: &Row, number: usize) -> Error {
+        let blocks = &self.index.blocks;
+        let from = number
+            .checked_sub(1)
+            .map_or(row.first, |before| blocks[before].next);
+        error.at_offsets(from.max(row.first), blocks[number].next.min(row.next))
+    }
 }
 
 impl Objects {
     pub(crate) fn new(bucket: &Arc<Bucket>, log: &RaftLog) -> Objects {
-        let (topic, number) = (log.spec().topic, log.spec().partition);
+        let partition = (log.spec().topic, log.spec().partition);
+        Objects::of_cluster(bucket, &bucket.cluster, partition)
+    }
+
+    pub(crate) fn of_cluster(
+        bucket: &Arc<Bucket>,
+        cluster: &str,
+        partition: PartitionId,
+    ) -> Objects {
+        let (topic, number) = partition;
         Objects {
             bucket: Arc::clone(bucket),
-            partition: (topic, number),
-            directory: format!("{}/{number}", bucket.topic_directory(topic)).into(),
+            partition,
+            directory: format!("{}/{number}", topic_directory(cluster, topic)).into(),
+            origins: Vec::new(),
         }
     }
 
+    pub(crate) fn with_origins(mut self, origins: &[Origin]) -> Result<Objects> {
+        for origin in origins {
+            self.bucket.store.attach(&origin.url, &origin.cluster)?;
+            let topic = Uuid::from_slice(&origin.topic).unwrap_or_default();
+            let topic = topic_directory(&origin.cluster, topic);
+            let directory = format!("{topic}/{}", self.partition.1);
+            self.origins.push((origin.below_term, directory.into()));
+        }
+        self.origins.sort();
+        Ok(self)
+    }
+
+    /// The directory of the origin that an object belongs to, unless it is this partition's own.
+    pub(crate) fn origin_of(&self, id: ObjectId) -> Option<&Arc<str>> {
+        let found = self.origins.iter().find(|(term, _)| id.term < *term);
+        found.map(|(_, directory)| directory)
+    }
+
     pub(crate) fn name(&self, id: ObjectId, kind: Kind) -> String {
-        object_name(&self.directory, id, kind)
+        object_name(self.origin_of(id).unwrap_or(&self.directory), id, kind)
+    }
+
+    /// Reads an object's index, and with `is_deep` the blocks that the row serves, bypassing all
+    /// caches. Returns an error for each damaged part.
+    pub(crate) async fn verify(&self, row: &Row, is_deep: bool) -> Vec<Error> {
+        let mut errors = Vec::new();
+        let read = async {
+            let segment = self.segment(row, Source::Store).await?;
+            let numbers = segment.blocks_of(row);
+            let blocks = segment.blocks(numbers.clone());
+            let (true, Some(first), Some(last)) = (is_deep, blocks.first(), blocks.last()) else {
+                return Ok(());
+            };
+            let mut run = Run::open(&*self.bucket.store, first, last).await?;
+            for (number, block) in numbers.zip(&blocks) {
+                if let Err(error) = block.verify(run.next(block).await?) {
+                    errors.push(segment.block_error(error, row, number));
+                }
+            }
+            Ok::<_, Error>(())
+        };
+        match read.await {
+            Ok(()) => errors,
+            Err(error) => vec![error.at_offsets(row.first, row.next)],
+        }
     }
 
     async fn rows(&self, name: &str, len: u32, crc: u32, source: Source) -> Result<Arc<Rows>> {
@@ -105,11 +183,11 @@ impl Objects {
         &self,
         term: u64,
         kind: Kind,
-        rows: &[Row],
+        rows: &Rows,
     ) -> Result<(ObjectId, bytes::Bytes)> {
         let id = self.bucket.next_id(term);
         let name = self.name(id, kind);
-        let tail = encode_tail(&Rows { rows: rows.into() })?;
+        let tail = encode_tail(rows)?;
         self.bucket.put(&name, tail.clone()).await?;
         let read = self.rows(&name, tail.len() as u32, tail_crc(&tail), Source::Store);
         read.await
@@ -122,7 +200,7 @@ impl Objects {
     pub(crate) async fn write_manifest(
         &self,
         term: u64,
-        rows: Vec<Row>,
+        Rows { rows, purged_below }: Rows,
         pointer: TierPointer,
     ) -> Result<TierPointer> {
         let page_rows = self.bucket.options.page_rows;
@@ -132,22 +210,30 @@ impl Objects {
                 if rows[0].is_page() || rows.len() < page_rows {
                     root.extend(rows);
                 } else {
-                    let (id, tail) = self.write_rows(term, Kind::Page, rows).await?;
+                    let page = Rows {
+                        rows: rows.into(),
+                        purged_below: 0,
+                    };
+                    let (id, tail) = self.write_rows(term, Kind::Page, &page).await?;
                     root.push(Row::of_page(id, rows, &tail));
                 }
             }
         }
+        let root = Rows {
+            rows: root,
+            purged_below,
+        };
         let (id, tail) = self.write_rows(term, Kind::Root, &root).await?;
         let pointer = TierPointer {
             root: id,
             root_len: tail.len() as u32,
             root_crc: tail_crc(&tail),
-            uploaded: root.last().map_or(0, |row| row.next),
+            uploaded: root.rows.last().map_or(0, |row| row.next),
             ..pointer
         };
         let manifest = Manifest {
             objects: self.clone(),
-            root: Arc::new(Rows { rows: root }),
+            root: Arc::new(root),
             source: Source::Cache,
         };
         manifest.with_totals(pointer).await
@@ -172,6 +258,11 @@ fn clip(row: &Row, offsets: &Range<i64>) -> Option<Row> {
 }
 
 impl Manifest {
+    /// See [`Rows::purged_below`].
+    pub(crate) fn purged_below(&self) -> i64 {
+        self.root.purged_below
+    }
+
     /// The root's rows that overlap `offsets`, pages included.
     pub(crate) fn root_rows(&self, offsets: Range<i64>) -> impl Iterator<Item = &Row> {
         let rows = &self.root.rows;

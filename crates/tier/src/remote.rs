@@ -11,9 +11,9 @@ use bytes::Bytes;
 use timberline_storage::{AbortedTransaction, FrameHeader, RaftLog, TierPointer};
 
 use crate::bucket::{Bucket, Damage, Source};
-use crate::cache::{RUN_BLOCKS_MAX, Run};
+use crate::cache::RUN_BLOCKS_MAX;
 use crate::error::{Error, Result};
-use crate::format::{AbortedRow, BlockRow, Row, frames};
+use crate::format::{AbortedRow, Origin, Row, frames};
 use crate::manifest::{Manifest, Objects, Segment};
 
 /// One call of [`Remote::verify`] ends after this many objects or downloaded bytes.
@@ -109,6 +109,21 @@ impl Remote {
         }
     }
 
+    /// Creates the view of a restored log's objects.
+    ///
+    /// # Errors
+    /// An origin's URL or the credentials cannot be used.
+    pub fn restored(
+        bucket: &Arc<Bucket>,
+        log: &Arc<RaftLog>,
+        origins: &[Origin],
+    ) -> Result<Remote> {
+        Ok(Remote {
+            objects: Objects::new(bucket, log).with_origins(origins)?,
+            log: Arc::clone(log),
+        })
+    }
+
     async fn view(&self, source: Source) -> Result<View> {
         // In this order, the pointer covers the log start.
         let pointer = self.log.tier().pointer;
@@ -148,16 +163,7 @@ impl Remote {
     /// Records the damage that an error describes, and returns it.
     pub(crate) fn record_damage(&self, error: &Error) -> Option<Damage> {
         let uploaded = self.log.segments().log_start()..self.log.tier().pointer.uploaded;
-        let (offsets, is_manifest, what) = match error {
-            Error::BadManifest(what) => (uploaded, true, what.clone()),
-            Error::Damaged { from, to, what } => (*from..*to, false, what.clone()),
-            _ => return None,
-        };
-        let damage = Damage {
-            offsets,
-            is_manifest,
-            what,
-        };
+        let damage = Damage::of(error, uploaded)?;
         let (topic, partition) = self.objects.partition;
         let before = (self.objects.bucket.damage.lock()).insert((topic, partition), damage.clone());
         if before.is_none_or(|before| before.what != damage.what) {
@@ -250,7 +256,7 @@ impl Remote {
         };
         let bytes = self.objects.bucket.block(&block).await;
         let frames = bytes.and_then(|bytes| frames(&segment.name, bytes));
-        let mut frames = frames.map_err(|error| block_error(error, row, segment, number))?;
+        let mut frames = frames.map_err(|error| segment.block_error(error, row, number))?;
         frames.retain(|(header, _)| {
             header.next_offset() > row.first && header.base_offset < row.next
         });
@@ -393,8 +399,7 @@ impl Remote {
                     verified.next_offset = Some(row.first);
                     return Ok(());
                 }
-                let errors = self.verify_segment(&row, is_deep).await;
-                let errors = errors.unwrap_or_else(|error| vec![error]);
+                let errors = self.objects.verify(&row, is_deep).await;
                 if is_deep && errors.is_empty() {
                     self.clear_damage(row.first..row.next);
                 }
@@ -409,34 +414,4 @@ impl Remote {
         }
         Ok(())
     }
-
-    /// Returns an error for each corrupt block that the row serves.
-    async fn verify_segment(&self, row: &Row, is_deep: bool) -> Result<Vec<Error>> {
-        let segment = self.objects.segment(row, Source::Store).await?;
-        let count =
-            |is_before: &dyn Fn(&BlockRow) -> bool| segment.index.blocks.partition_point(is_before);
-        let from = count(&|block| block.next <= row.first);
-        let blocks = segment.blocks(from..count(&|block| block.next < row.next) + 1);
-        let (true, Some(first), Some(last)) = (is_deep, blocks.first(), blocks.last()) else {
-            return Ok(Vec::new());
-        };
-        let of_row = |error: Error| error.at_offsets(row.first, row.next);
-        let run = Run::open(&*self.objects.bucket.store, first, last).await;
-        let (mut run, mut errors) = (run.map_err(of_row)?, Vec::new());
-        for (number, block) in (from..).zip(&blocks) {
-            if let Err(error) = block.verify(run.next(block).await.map_err(of_row)?) {
-                errors.push(block_error(error, row, &segment, number));
-            }
-        }
-        Ok(errors)
-    }
-}
-
-/// Attributes a bad block to the offsets that the row serves from it.
-fn block_error(error: Error, row: &Row, segment: &Segment, number: usize) -> Error {
-    let blocks = &segment.index.blocks;
-    let from = number
-        .checked_sub(1)
-        .map_or(row.first, |before| blocks[before].next);
-    error.at_offsets(from.max(row.first), blocks[number].next.min(row.next))
 }

@@ -1,16 +1,18 @@
 //! The interface to an object store.
 //!
-//! `service` implements it for real stores, and `open` selects one. The simulator has its own
-//! implementation, which injects faults.
+//! `service` implements it for real stores, and `open` selects one. `sources` adds the stores of
+//! restored clusters. The simulator has its own implementation, which injects faults.
 
 pub(crate) mod open;
 pub(crate) mod service;
+pub(crate) mod sources;
 
 use std::ops::Range;
 
 use async_trait::async_trait;
-use bytes::Bytes;
-use futures::stream::BoxStream;
+use bytes::{Bytes, BytesMut};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
 
 use crate::error::Result;
 
@@ -60,4 +62,30 @@ pub trait Store: Send + Sync {
     /// # Errors
     /// The store's error. Some objects may have been deleted.
     async fn delete(&self, names: Vec<String>) -> Result<()>;
+
+    /// Makes another cluster's objects readable. They are at `url`, or in this store if it is empty.
+    ///
+    /// # Errors
+    /// The URL or the credentials cannot be used.
+    fn attach(&self, _url: &str, _cluster: &str) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// Regroups an object's content into parts for [`Store::put`].
+pub(crate) fn into_parts(
+    pieces: BoxStream<'_, Result<Bytes>>,
+    part_bytes: usize,
+) -> BoxStream<'_, Result<Bytes>> {
+    let state = (pieces.fuse(), BytesMut::new());
+    let parts = stream::try_unfold(state, move |(mut pieces, mut unsent)| async move {
+        while unsent.len() < part_bytes
+            && let Some(piece) = pieces.try_next().await?
+        {
+            unsent.extend_from_slice(&piece);
+        }
+        let part = unsent.split_to(unsent.len().min(part_bytes)).freeze();
+        Ok((!part.is_empty()).then_some((part, (pieces, unsent))))
+    });
+    parts.boxed()
 }

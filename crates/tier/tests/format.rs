@@ -169,7 +169,7 @@ async fn the_fixture_is_read() {
         }
         store.checkpoint_now(false).unwrap();
         assert_eq!(log.segments().local_start(), RECORDS);
-        let history = History::new(&log, Ok(bucket), Instant::now() + Duration::from_secs(60));
+        let history = History::new(&log, Ok(remote), Instant::now() + Duration::from_secs(60));
         for offset in 0..RECORDS {
             let (batches, aborted) = history.read(&mut history.cursor(offset), 1).unwrap();
             let batch = Batch::parse(batches[0].clone()).unwrap();

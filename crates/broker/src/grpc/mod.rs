@@ -26,6 +26,7 @@ use timberline_node::{Call, Caller, Node, Session};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::access_service_server::AccessService;
 use timberline_proto::v1::admin_service_server::AdminService;
+use timberline_proto::v1::backup_service_server::BackupService;
 use timberline_proto::v1::consumer_service_server::ConsumerService;
 use timberline_proto::v1::copy_service_server::CopyService;
 use timberline_proto::v1::group_service_server::GroupService;
@@ -215,6 +216,17 @@ service! {
     list_operations(ListOperationsRequest) -> ListOperationsResponse;
     cancel_operation(CancelOperationRequest) -> CancelOperationResponse;
     list_events(ListEventsRequest) -> ListEventsResponse;
+}
+
+service! {
+    BackupService:
+    list_restore_points(ListRestorePointsRequest) -> ListRestorePointsResponse;
+    create_restore_point(CreateRestorePointRequest) -> CreateRestorePointResponse;
+    pin_restore_point(PinRestorePointRequest) -> PinRestorePointResponse;
+    verify_restore_point(VerifyRestorePointRequest) -> VerifyRestorePointResponse;
+    restore_cluster(RestoreClusterRequest) -> RestoreResponse;
+    restore_topic(RestoreTopicRequest) -> RestoreResponse;
+    list_restores(ListRestoresRequest) -> ListRestoresResponse;
 }
 
 service! {

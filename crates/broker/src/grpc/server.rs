@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use timberline_proto::v1::access_service_server::AccessServiceServer;
 use timberline_proto::v1::admin_service_server::AdminServiceServer;
+use timberline_proto::v1::backup_service_server::BackupServiceServer;
 use timberline_proto::v1::consumer_service_server::ConsumerServiceServer;
 use timberline_proto::v1::copy_service_server::CopyServiceServer;
 use timberline_proto::v1::group_service_server::GroupServiceServer;
@@ -66,6 +67,7 @@ pub(crate) fn serve(
             TransactionServiceServer::new(services.clone()).max_decoding_message_size(receive),
         )
         .add_service(CopyServiceServer::new(services.clone()).max_decoding_message_size(receive))
+        .add_service(BackupServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(TierServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(AccessServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(AdminServiceServer::new(services).max_decoding_message_size(receive))

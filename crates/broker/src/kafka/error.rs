@@ -83,6 +83,9 @@ pub(super) fn code(error: &ApiError) -> Code {
         | Reason::SurvivorsDiverge
         | Reason::DirectoryGivenUp
         | Reason::UnknownOperation
+        | Reason::NoRestorePoint
+        | Reason::BackupFailed
+        | Reason::RestoreRejected
         | Reason::CommitBehind
         | Reason::HandshakeRequired
         | Reason::WrongCluster

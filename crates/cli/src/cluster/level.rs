@@ -3,7 +3,7 @@
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
-use timberline_client::{Admin, COMPACTION_LEVEL, Error, Reason, TIER_LEVEL};
+use timberline_client::{Admin, BACKUP_LEVEL, COMPACTION_LEVEL, Error, Reason, TIER_LEVEL};
 
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
@@ -11,7 +11,7 @@ use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 
 /// The features of each level. Levels below that of compaction are enabled on first use.
-const LEVELS: [(u32, &str); 5] = [
+const LEVELS: [(u32, &str); 6] = [
     (
         2,
         "users, ACLs, quotas; classic groups survive coordinator failover",
@@ -23,6 +23,10 @@ const LEVELS: [(u32, &str); 5] = [
         "compaction; mirrored records keep their source offsets",
     ),
     (TIER_LEVEL, "tiered storage"),
+    (
+        BACKUP_LEVEL,
+        "backup, which uploads every topic if tier.url is set; restores",
+    ),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.
@@ -34,7 +38,7 @@ const CONCURRENCY: usize = 16;
 /// start at the newest level.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline cluster level\n  timberline cluster level --raise 6"
+    after_help = "Examples:\n  timberline cluster level\n  timberline cluster level --raise 7"
 )]
 pub(super) struct LevelArgs {
     /// The new feature level. All brokers must support it.

@@ -1,9 +1,10 @@
 //! `timberline dev`: a local cluster of broker processes.
 //!
 //! [`state`] records the brokers in the cluster directory so that any command can find them,
-//! [`status`] queries them, and [`last`] finds the most recently started cluster. Process
-//! management is in `workload`.
+//! [`status`] queries them, and [`last`] finds the most recently started cluster. [`branch`]
+//! restores a backup into such a cluster. Process management is in `workload`.
 
+pub(crate) mod branch;
 mod last;
 mod state;
 mod status;
@@ -96,7 +97,7 @@ struct UpArgs {
     #[arg(long)]
     secure: bool,
 
-    /// Enable tiered storage in the directory `tier` of the cluster directory, also on later starts.
+    /// Enable tiered storage and backup in the directory `tier` of the cluster directory, also on later starts.
     #[arg(long)]
     tier: bool,
 
@@ -144,7 +145,19 @@ fn absolute(dir: PathBuf) -> Result<PathBuf, Failure> {
         .map_err(|error| Failure::failed(format!("{}: {error}", dir.display())))
 }
 
+/// A cluster that is ready. Its brokers are killed unless it is announced.
+struct Started {
+    state: LocalCluster,
+    cluster: Cluster,
+    signals: Signals,
+    begun: Instant,
+}
+
 async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
+    announce(dir, start(dir, args).await?, args.detach).await
+}
+
+async fn start(dir: &Path, args: &UpArgs) -> Result<Started, Failure> {
     std::fs::create_dir_all(dir)
         .map_err(|error| Failure::failed(format!("making {}: {error}", dir.display())))?;
     let locked = Locked::new(dir)?;
@@ -181,6 +194,22 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
             return Err(Failure::failed(format!("interrupted by {name} before the cluster was ready")));
         }
     };
+    Ok(Started {
+        state,
+        cluster,
+        signals,
+        begun,
+    })
+}
+
+/// Prints the addresses, and unless `detach` is set, runs until the cluster is stopped.
+async fn announce(dir: &Path, started: Started, detach: bool) -> Result<(), Failure> {
+    let Started {
+        mut state,
+        cluster,
+        mut signals,
+        begun,
+    } = started;
     let left: Vec<i32> = cluster.specs().map(|spec| spec.id).collect();
     cluster.detach();
     let removed = prune_removed(dir, &mut state, &left)?;
@@ -196,7 +225,7 @@ async fn up(dir: &Path, args: &UpArgs) -> Result<(), Failure> {
         state.login_lines(),
     );
     print_text(&text)?;
-    if args.detach {
+    if detach {
         return Ok(());
     }
     watch(dir, &mut signals).await

@@ -22,7 +22,7 @@ const CONCURRENCY: usize = 4;
     after_help = "Examples:\n  timberline verify tier\n  timberline verify tier orders --deep -o json"
 )]
 pub(super) struct TierArgs {
-    /// The topic [default: all tiered topics].
+    /// The topic [default: all topics that have objects].
     #[arg(value_name = "TOPIC")]
     topic: Option<String>,
     /// Download and verify every byte.
@@ -49,18 +49,8 @@ pub(super) async fn run(args: TierArgs) -> Result<(), Failure> {
     let mut partitions = Vec::new();
     for name in names {
         let described = admin.describe_topic(&name).await?;
-        let mut config = described.config.iter();
-        if config.any(|entry| {
-            entry.key == "remote.storage.enable" && entry.value.eq_ignore_ascii_case("true")
-        }) {
-            partitions.extend(
-                described
-                    .topic
-                    .partitions
-                    .iter()
-                    .map(|info| (name.clone(), info.partition)),
-            );
-        }
+        let numbers = described.topic.partitions.iter().map(|info| info.partition);
+        partitions.extend(numbers.map(|number| (name.clone(), number)));
     }
     let checks = stream::iter(partitions).map(async |(topic, partition)| {
         let report = admin.verify_tier(&topic, partition, args.deep).await?;
@@ -70,7 +60,8 @@ pub(super) async fn run(args: TierArgs) -> Result<(), Failure> {
             report,
         })
     });
-    let checked: Vec<_> = checks.buffered(CONCURRENCY).try_collect().await?;
+    let mut checked: Vec<_> = checks.buffered(CONCURRENCY).try_collect().await?;
+    checked.retain(|item| item.report != TierReport::default());
     print(args.common.output, &value(&checked), || table(&checked))?;
     match checked.iter().map(|item| item.report.damage.len()).sum() {
         0 => Ok(()),
@@ -113,7 +104,7 @@ fn table(checked: &[Checked]) -> String {
     let rows: Vec<_> = rows.collect();
     let summary = format!(
         "{}, {}, {}",
-        count(checked.len(), "tiered partition"),
+        count(checked.len(), "partition"),
         count(sum(|report| report.segments) as usize, "segment"),
         show_size(sum(|report| report.bytes))
     );

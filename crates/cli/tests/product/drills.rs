@@ -71,6 +71,13 @@ fn transactions_stay_atomic_when_brokers_are_killed() {
     }
 }
 
+#[test]
+fn an_exactly_once_pipeline_continues_after_each_restore() {
+    let report = drill(&["restore", "-n", "3"]);
+    assert_eq!(report["times"], 3, "{report}");
+    assert!(report["records"].as_u64().unwrap() > 0, "{report}");
+}
+
 /// Resource use does not grow after the first day.
 #[test]
 fn cluster_retains_no_state_for_departed_clients() {

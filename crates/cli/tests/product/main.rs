@@ -11,6 +11,7 @@
 
 mod access;
 mod admin;
+mod backup;
 mod bad_input;
 mod chaos;
 mod clock;

@@ -21,6 +21,7 @@ use crate::metrics::Metrics;
 use crate::partition::{Partition, TopicHandle};
 use crate::replicas::LocalReplicas;
 use crate::shard::Work;
+use crate::tier::has_evicted;
 
 /// The compaction progress reports received in this pass, by replica.
 type Reports = HashMap<u64, CompactionReport>;
@@ -150,8 +151,10 @@ impl CompactedReplica {
     fn decide(&self, replicas: &LocalReplicas, reports: &Reports) {
         let (partition, leadership) = (&self.partition, self.partition.leader_state());
         let policy = replicas.compaction_policy(&self.topic.config.load());
-        // Removing a tombstone would revive a value that is still in tiered storage.
-        let policy = policy.filter(|_| !partition.log.tier().pointer.has_objects());
+        // Removing a tombstone would revive a value that has been evicted.
+        let policy = policy.filter(|_| !has_evicted(partition));
+        let is_uploading = replicas.backup.is_saving() || replicas.tier.is_rewriting(partition);
+        let policy = policy.filter(|_| !is_uploading);
         let Some(policy) = policy.filter(|_| leadership.is_local && leadership.committed_in_term)
         else {
             return;

@@ -9,7 +9,9 @@
 //! - `leader_transfer`: leadership transfer. `reassign`: replica reassignment. `transfer`: sending
 //!   sealed segments to followers. `repair`: repairing damaged replicas. `survivor`: recovering a
 //!   partition that lost its majority. `cleanup`: removing obsolete metadata.
+//! - `tiering`: uploads and eviction. `backup`: restore points. `restore`: restoring from them.
 
+pub(crate) mod backup;
 pub(crate) mod bootstrap;
 pub(crate) mod cleanup;
 pub(crate) mod clocks;
@@ -26,6 +28,7 @@ pub(crate) mod membership;
 mod reach;
 pub(crate) mod reassign;
 pub(crate) mod repair;
+pub(crate) mod restore;
 pub(crate) mod rollback;
 mod seeds;
 pub(crate) mod survivor;

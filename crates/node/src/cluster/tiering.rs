@@ -13,25 +13,27 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use timberline_proto::error::ApiError;
-use timberline_state::topic::config::TopicConfig;
+use timberline_state::topic::name::is_internal;
 use timberline_storage::{ReplicaId, TierUpdate};
-use timberline_tier::{Leader, Policy, Step};
+use timberline_tier::{Horizon, Leader, Policy, Step};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::api_errors::{from_tier, task_ended};
+use crate::cluster::backup::has_points;
 use crate::cluster::controller::Controller;
 use crate::config::BrokerConfig;
 use crate::log_limiter::LogLimiter;
 use crate::partition::{Partition, TopicHandle};
 use crate::replicas::LocalReplicas;
 use crate::shard::Work;
-use crate::tier::Progress;
+use crate::tier::has_evicted;
 
 /// Longest interval between passes.
 const PASS_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Partitions that upload at a time. Each holds up to three parts in memory.
-const UPLOADS_MAX: usize = 3;
+/// Memory for all uploads, in MiB. A large one holds up to three parts.
+const UPLOADS_MIB: usize = 72;
+const UPLOAD_MIB: std::ops::RangeInclusive<u64> = 2..=24;
 /// Partitions that do other work at a time, which must not wait for uploads.
 const OTHERS_MAX: usize = 16;
 /// The pause after a failure doubles from the pass interval up to this.
@@ -88,13 +90,13 @@ async fn run_passes(
         interval: PASS_INTERVAL_MAX.min(config.log.housekeeping_interval.duration()),
         delete_delay_ms: config.tier.delete_delay.0,
         started: Instant::now(),
-        uploads: Semaphore::new(UPLOADS_MAX),
+        uploads: Semaphore::new(UPLOADS_MIB),
         others: Semaphore::new(OTHERS_MAX),
         failures: LogLimiter::default(),
     });
     let (mut known, mut tasks) = (Replicas::new(), JoinSet::<TieredReplica>::new());
     loop {
-        tokio::time::sleep(context.interval).await;
+        let _ = tokio::time::timeout(context.interval, context.replicas.tier.wake.notified()).await;
         while let Some(Ok(replica)) = tasks.try_join_next() {
             known.insert(replica.partition.replica, Some(replica));
         }
@@ -113,24 +115,14 @@ async fn run_passes(
     }
 }
 
-fn policy(config: &TopicConfig) -> Policy {
-    let tiering = &config.tiering;
-    Policy {
-        uploads: tiering.uploads(),
-        deletes: !tiering.is_enabled && tiering.deletes_when_disabled,
-        local_bytes: tiering.local_bytes,
-        local_ms: tiering.local_ms,
-        retention_bytes: config.retention_bytes,
-        retention_ms: config.retention_ms,
-    }
-}
-
 impl Context {
-    /// The local replicas that are tiered, or were and may still have objects.
+    /// The local replicas that are tiered or backed up, or were and may still have objects.
     fn tiered(&self) -> Vec<(Arc<TopicHandle>, Arc<Partition>)> {
         let (mut found, has_store) = (Vec::new(), self.replicas.tier.store.is_some());
+        let backs_up = self.replicas.backs_up();
         for topic in self.replicas.directory.topics() {
-            let is_enabled = topic.config.load().tiering.is_enabled;
+            let is_enabled =
+                topic.config.load().tiering.is_enabled || backs_up && !is_internal(&topic.name);
             if is_enabled || has_store {
                 let mut hosted = topic.hosted();
                 hosted.retain(|partition| is_enabled || partition.log.tier().index > 0);
@@ -188,7 +180,7 @@ impl Context {
         let status = self.replicas.tier.status(topic, partition);
         let status =
             status.filter(|status| status.pending_bytes > 0 && partition.leader_state().is_local);
-        self.update_progress(partition, |progress| {
+        self.replicas.tier.update_progress(partition, |progress| {
             progress.waiting = status.map(|status| {
                 let known = progress
                     .waiting
@@ -198,23 +190,44 @@ impl Context {
         });
     }
 
-    fn update_progress(&self, partition: &Partition, update: impl FnOnce(&mut Progress)) {
-        update(
-            self.replicas
-                .tier
-                .progress
-                .lock()
-                .entry(partition.replica)
-                .or_default(),
-        );
-    }
-
     fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
 }
 
 impl TieredReplica {
+    fn policy(&self, context: &Context) -> Policy {
+        let (replicas, partition) = (&context.replicas, &self.partition);
+        let (config, backs_up) = (self.topic.config.load(), replicas.backs_up());
+        let (tiering, restored) = (&config.tiering, partition.restored.as_ref());
+        let is_copied = || {
+            let table = replicas.metadata.table();
+            let restore = table
+                .topic(partition.topic)
+                .and_then(|topic| topic.restore.as_ref());
+            restore.is_none_or(|restore| restore.copied || restore.stays_remote)
+        };
+        Policy {
+            uploads: tiering.uploads(),
+            backs_up,
+            wanted_below: replicas
+                .tier
+                .progress_of(partition, |progress| progress.wanted_below),
+            copies: restored.is_some_and(|at| at.pointer.is_some())
+                && !partition.is_loading()
+                && !is_copied(),
+            deletes: !tiering.is_enabled
+                && match has_evicted(partition) {
+                    true => tiering.deletes_when_disabled,
+                    false => !backs_up,
+                },
+            local_bytes: tiering.local_bytes,
+            local_ms: tiering.local_ms,
+            retention_bytes: config.retention_bytes,
+            retention_ms: config.retention_ms,
+        }
+    }
+
     /// Blocking.
     fn has_work(&mut self, context: &Context) -> bool {
         if self.pause.is_some_and(|(_, until)| Instant::now() < until) {
@@ -234,7 +247,7 @@ impl TieredReplica {
         if leads && self.leader.is_none() {
             self.leader = Some(Leader::new(remote, state.term));
         }
-        let policy = policy(&self.topic.config.load());
+        let policy = self.policy(context);
         let has_work = self.is_sweep_due(context) | self.may_evict()
             || self.leader.as_ref().is_some_and(|leader| {
                 leader
@@ -260,7 +273,14 @@ impl TieredReplica {
         let store = context.replicas.tier.store.as_ref();
         let may_delete = store.is_some_and(|store| !store.is_contested.load(Ordering::Relaxed));
         let leader = self.leader.as_mut().filter(|_| may_delete);
-        leader.is_some_and(|leader| leader.is_sweep_due(context.now_ms(), context.delete_delay_ms))
+        let (replicas, log) = (&context.replicas, &self.partition.log);
+        let horizon = || match has_points(replicas) {
+            true => replicas.backup.retained.load().as_ref()?.horizon(log),
+            false => Some(Horizon::of(log)),
+        };
+        leader.is_some_and(|leader| {
+            leader.is_sweep_due(context.now_ms(), context.delete_delay_ms, horizon)
+        })
     }
 
     /// Works until nothing is due or something fails.
@@ -316,13 +336,13 @@ impl TieredReplica {
         Ok(step)
     }
 
-    /// Performs and commits the leader's next step. Returns whether the pointer changed.
+    /// Performs and commits the leader's next step. Returns whether another one may be due.
     async fn step(&mut self, context: &Context) -> Result<bool, ApiError> {
-        let mut settings = policy(&self.topic.config.load());
+        let mut settings = self.policy(context);
         let mut step = self.next_step(context, settings).await?;
         if step.as_ref().is_some_and(Step::is_destructive) {
             let is_confirmed = context.controller.confirm(CONFIRM_WAIT).await.is_ok();
-            settings = policy(&self.topic.config.load());
+            settings = self.policy(context);
             if !is_confirmed {
                 (settings.retention_bytes, settings.retention_ms) = (None, None);
                 settings.deletes = false;
@@ -332,15 +352,33 @@ impl TieredReplica {
         let (Some(step), Some(leader)) = (step, &mut self.leader) else {
             return Ok(false);
         };
+        let log = &self.partition.log;
+        let pending = log.records().bytes_from(log.tier().pointer.uploaded);
+        let mib = match (&step, pending) {
+            // A part of the active segment is usually small.
+            (Step::Upload, (0, _)) => {
+                let wanted = log.tier().pointer.uploaded.max(log.segments().log_start())
+                    ..settings.wanted_below;
+                2 * (log.committed_bytes(wanted, UPLOAD_MIB.end() << 20) >> 20)
+            }
+            _ => u64::MAX,
+        };
+        let mib = mib.clamp(*UPLOAD_MIB.start(), *UPLOAD_MIB.end());
         let _slot = match step {
             Step::Delete | Step::Expire | Step::Evict(_) => context.others.acquire().await,
-            _ => context.uploads.acquire().await,
+            _ => context.uploads.acquire_many(mib as u32).await,
         };
         let state = self.partition.leader_state();
         if !state.is_local || state.term != leader.term() || self.partition.check_open().is_err() {
             return Ok(false);
         }
         let ages = context.replicas.clock.ages();
+        // These steps may only find out that nothing is to do.
+        let is_check = matches!(step, Step::Rewrite | Step::Copy);
+        let (tier, is_rewriting) = (&context.replicas.tier, step == Step::Rewrite);
+        tier.update_progress(&self.partition, |progress| {
+            progress.is_rewriting = is_rewriting
+        });
         let update = leader.prepare(step, &settings, &ages).await;
         drop(_slot);
         match update.map_err(|error| from_tier(&error))? {
@@ -348,7 +386,7 @@ impl TieredReplica {
                 .commit(context, state.term, update)
                 .await
                 .map(|()| true),
-            None => Ok(false),
+            None => Ok(is_check),
         }
     }
 
@@ -391,8 +429,13 @@ impl TieredReplica {
             let (topic, partition) = (&self.topic.name, self.partition.number);
             tracing::warn!(%topic, partition, error = %error.message, suppressed, "tiering failed and will be retried");
         }
-        context.update_progress(&self.partition, |progress| {
-            progress.error = error.map(|error| error.message);
-        });
+        context
+            .replicas
+            .tier
+            .update_progress(&self.partition, |progress| {
+                progress.error = error.map(|error| error.message);
+                progress.is_rewriting = false;
+                progress.bytes_to_copy = self.leader.as_ref().and_then(Leader::bytes_to_copy);
+            });
     }
 }

@@ -434,6 +434,13 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
         }
     }
     check_tls(&config.tls)?;
+    // Every broker keeps the list of points in memory.
+    if config.backup.retention.0 / config.backup.interval.0 > 100_000 {
+        return Err(ConfigError::Conflict {
+            key: "backup.retention",
+            message: "it must not exceed 100,000 times backup.interval".to_owned(),
+        });
+    }
     let tier = &config.tier;
     if (tier.credentials == super::TierCredentials::File) != tier.credentials_file.0.is_some() {
         return Err(ConfigError::Conflict {

@@ -16,9 +16,9 @@ pub use load::{ConfigError, Overrides, load, misspelt_variables};
 pub use memory::{MEMORY_MIN, memory_limit};
 pub use reference::{default_file, explain, reference_markdown, topic_keys};
 pub use schema::{
-    AccessSection, BrokerConfig, BrokerSection, CanarySection, ClusterSection, ConsoleSection,
-    GroupsSection, Key, LimitsSection, ListenSection, LogSection, LoggingSection, MetricsSection,
-    ShutdownSection, StorageSection, TierSection, TlsSection, keys,
+    AccessSection, BackupSection, BrokerConfig, BrokerSection, CanarySection, ClusterSection,
+    ConsoleSection, GroupsSection, Key, LimitsSection, ListenSection, LogSection, LoggingSection,
+    MetricsSection, ShutdownSection, StorageSection, TierSection, TlsSection, keys,
 };
 pub use setting::{
     AccessMode, HostNames, HostPorts, LogFormat, Maybe, Setting, TierCredentials, TlsUse, UserNames,

@@ -400,10 +400,10 @@ sections! {
         threads: usize = 1, 1 => 64;
     }
 
-    /// Tiered storage for topics with `remote.storage.enable`. All brokers must use the same store.
+    /// The store for tiered topics and for backup. All brokers must use the same store.
     @[non_exhaustive] tier: TierSection {
         /// The store: s3://BUCKET/PREFIX, hdfs://HOST:PORT/PATH, or the absolute path of a directory
-        /// that all brokers share. Empty: tiered storage is disabled.
+        /// that all brokers share. Empty: tiered storage and backup are disabled.
         url: String = String::new();
         /// http://HOST:PORT or https://HOST:PORT of an S3-compatible service. Empty: AWS.
         endpoint: String = String::new();
@@ -425,6 +425,20 @@ sections! {
         /// Objects are deleted between one and two times this long after they stop being needed,
         /// which lets readers finish.
         delete_delay: Span = Span(3600 * SECOND), Span(SECOND) => Span(30 * DAY);
+    }
+
+    /// Restore points in the store at `tier.url`. All brokers must have the same settings.
+    @[non_exhaustive] backup: BackupSection {
+        /// Whether restore points are taken if `tier.url` is set. This uploads every topic.
+        enable: bool = true;
+        /// The time between restore points.
+        interval: Span = Span(60 * SECOND), Span(SECOND) => Span(DAY);
+        /// Restore points expire at this age, except the newest and the pinned ones. Restored topics
+        /// are exempt from time-based retention for as long.
+        retention: Span = Span(DAY), Span(SECOND) => Span(365 * DAY);
+        /// The longest time for which brokers stop committing to take a point. Attempts start with
+        /// 15 ms, and take longer only if that is not enough for two round trips between brokers.
+        pause_max: Span = Span(100), Span(5) => Span(SECOND);
     }
 
     /// Consumer groups.

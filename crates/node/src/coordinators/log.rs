@@ -25,6 +25,8 @@ pub(super) struct GroupReplay {
     pub(super) bytes: u64,
     /// Size of the last snapshot in bytes.
     pub(super) snapshot_bytes: u64,
+    /// Whether the log has restored records, which a snapshot must replace.
+    pub(super) is_restored: bool,
     partition: i32,
     partition_count: i32,
 }
@@ -35,6 +37,7 @@ impl GroupReplay {
             state: Replay::new(settings),
             bytes: 0,
             snapshot_bytes: 0,
+            is_restored: false,
             partition,
             partition_count,
         }
@@ -65,5 +68,10 @@ impl state_machines::Replay for GroupReplay {
 
     fn skip(&mut self, cause: &'static str) {
         self.state.skip(cause);
+    }
+
+    fn restored(&mut self, committing: &[i64], now_ms: i64) {
+        self.is_restored = true;
+        self.state.restored(committing, now_ms);
     }
 }

@@ -108,7 +108,7 @@ impl Service for GroupService {
         let groups = replay.state.finish(now(&shared.host), Arc::clone(&topics));
         shared.set_damaged(partition, groups.damaged());
         let mut runner = Runner::new(groups, replay.bytes, replay.snapshot_bytes);
-        if is_inconsistent {
+        if is_inconsistent || replay.is_restored {
             runner.force_snapshot();
         }
         let service = GroupService {

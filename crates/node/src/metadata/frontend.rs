@@ -46,6 +46,11 @@ const PRODUCER_IDS_PER_MS: i64 = 1000;
 /// How long a call waits for the local metadata to reflect a change made by another broker.
 const REVISION_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The lowest producer ID that a cluster reserves at this time.
+pub(crate) fn producer_id_floor() -> i64 {
+    clock::now_ms().saturating_mul(PRODUCER_IDS_PER_MS)
+}
+
 /// The only interface for reading and changing the metadata.
 pub(crate) struct Frontend {
     committed: Arc<Committed>,
@@ -465,11 +470,15 @@ impl Frontend {
     /// Reserving a new range failed.
     pub(crate) async fn next_producer_id(self: &Arc<Self>) -> Result<i64, ApiError> {
         let mut ids = self.producer_ids.lock().await;
-        if let Some(id) = ids.next() {
+        let restored = self
+            .table()
+            .backup()
+            .restored_from()
+            .map(|from| from.fenced_below);
+        if let Some(id) = ids.next().filter(|id| Some(*id) >= restored) {
             return Ok(id);
         }
-        let mut reserved = 0..0;
-        let floor = clock::now_ms().saturating_mul(PRODUCER_IDS_PER_MS);
+        let (mut reserved, floor) = (0..0, producer_id_floor());
         let plan = |table: &Table| {
             let first = table.next_producer_id().max(floor);
             reserved = first..first + PRODUCER_IDS_RESERVED;

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use timberline_consensus::{ConfigEntry, Group, GroupOptions, Member, Timing};
-use timberline_storage::{EntryKind, HardState, LogConfig, RaftLog, ReplicaSpec, chain_seed};
+use timberline_storage::{
+    EntryKind, HardState, LogConfig, RaftLog, ReplicaSpec, TierUpdate, chain_seed,
+};
 use uuid::Uuid;
 
 use crate::Error;
-use crate::partition::METADATA_REPLICA;
+use crate::partition::{METADATA_REPLICA, Restored};
 use timberline_replica::LogGroup;
 
 /// Writes the bootstrap entry to a log without members. The entry is committed immediately, because
@@ -31,6 +33,35 @@ pub(crate) fn bootstrap_group(
         ..log.hard_state()
     });
     log.commit_to(appended.index);
+    Ok(())
+}
+
+/// Like [`bootstrap_group`], for a restored partition. A second entry holds its tier pointer.
+///
+/// # Errors
+/// An append failed.
+pub(super) fn bootstrap_restored(
+    log: &Arc<RaftLog>,
+    initial_members: Vec<Member>,
+    restored: &Restored,
+    now_ms: i64,
+) -> Result<(), Error> {
+    let term = restored.first_term();
+    if log.last_index() == 0 {
+        log.set_hard_state(HardState {
+            term,
+            ..log.hard_state()
+        });
+    }
+    bootstrap_group(log, initial_members, now_ms)?;
+    if let Some(pointer) = restored.pointer.filter(|_| log.commit_index() < 2) {
+        log.commit_to(1);
+        if log.last_index() == 1 {
+            let previous = log.tier();
+            log.append_tier(term, &TierUpdate { previous, pointer }, now_ms)?;
+        }
+        log.commit_to(2);
+    }
     Ok(())
 }
 

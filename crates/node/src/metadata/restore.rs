@@ -113,6 +113,7 @@ fn topic(table: &Table, id: Uuid, logs: &Logs) -> pb::CreateTopic {
         replication_factor: 1,
         config,
         created_at_ms: times.min().unwrap_or(0),
+        restore: None,
     }
 }
 

@@ -183,6 +183,19 @@ metrics! {
     TIER_CACHE_HITS: Counter "timberline_tier_cache_hits_total" [] Broker ("1") "Reads of blocks that were cached or already being downloaded.";
     TIER_CACHE_MISSES: Counter "timberline_tier_cache_misses_total" [] Broker ("1") "Reads of blocks that started a download.";
 
+    // Backup and restore.
+    BACKUP_AGE: Gauge "timberline_backup_age_seconds" [] Broker ("1")
+        "Age of the newest restore point that this broker knows, or without one the time since the broker started. Like the other backup metrics, absent unless backup is enabled.";
+    BACKUP_INTERVAL: Gauge "timberline_backup_interval_seconds" [] Broker ("1") "The value of `backup.interval`.";
+    BACKUP_POINTS: Gauge "timberline_backup_points" [] Broker ("1") "Retained restore points. Every broker reports all of them.";
+    BACKUP_FAILURES: Counter "timberline_backup_failed_attempts_total" [] Broker ("1")
+        "Attempts of this broker, as the controller, to take a restore point that failed and were repeated.";
+    BACKUP_PAUSE: Gauge "timberline_backup_pause_seconds" [] Broker ("1") "How long this broker stopped committing for the last attempt.";
+    RESTORE_LOADING: Gauge "timberline_restore_loading_partitions" [] Broker ("1")
+        "Restored partitions that this broker leads and that clients cannot use yet. Absent without `tier.url`.";
+    RESTORE_PENDING_BYTES: Gauge "timberline_restore_pending_bytes" [] Broker ("1")
+        "An upper bound of the bytes that only the source has, in the restored partitions that this broker leads. Absent without `tier.url`.";
+
     // Replication between brokers.
     REPLICATION_LAG: Gauge "timberline_replication_lag_records" ["broker"] Broker ("brokers")
         "Records not yet durable on a follower, summed over the partitions that this broker leads. Up to 0.2 s old.";

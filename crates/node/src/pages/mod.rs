@@ -7,6 +7,7 @@
 //!
 //! Partition, disk and process values are read at scrape time. Unknown values are omitted.
 
+mod backup;
 mod compaction;
 mod detailed;
 mod groups;

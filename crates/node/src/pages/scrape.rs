@@ -79,6 +79,7 @@ fn disk(replicas: &LocalReplicas, budget: &Budget, text: &mut Text) {
     text.unlabeled(&PRODUCERS_DROPPED, stats.producers_dropped);
     super::compaction::write(replicas, &stats, text);
     super::tier::write(replicas, text);
+    super::backup::write(replicas, text);
     if let Some(bytes) = stats.disk_free_bytes {
         text.unlabeled(&DISK_FREE, bytes);
     }

@@ -19,7 +19,7 @@ pub(super) fn write(replicas: &LocalReplicas, text: &mut Text) {
         if tier.store.is_some() || topic.config.load().tiering.is_enabled {
             let hosted = topic.hosted().into_iter();
             let leaders = hosted.filter(|partition| partition.leader_state().is_local);
-            led.extend(leaders.filter_map(|partition| tier.status(&topic, &partition)));
+            led.extend(leaders.filter_map(|partition| tier.usage(&topic, &partition)));
         }
     }
     // A broker that lacks `tier.url` but leads tiered partitions must raise the alerts too.

@@ -8,6 +8,7 @@ mod directory;
 mod ends;
 mod metadata;
 mod outcome;
+mod restored;
 mod unread;
 mod wait;
 
@@ -27,6 +28,7 @@ pub(crate) use metadata::{
     metadata_tag,
 };
 pub use outcome::Outcome;
+pub(crate) use restored::Restored;
 pub use timberline_replica::Acked;
 pub(crate) use timberline_replica::{LeaderState, METADATA_REPLICA, Progress};
 pub(crate) use unread::unread;
@@ -40,6 +42,7 @@ pub(crate) struct Partition {
     pub(crate) replica: ReplicaId,
     pub(crate) log: Arc<RaftLog>,
     pub(crate) fetches: Fetches,
+    pub(crate) restored: Option<Box<Restored>>,
     /// Bytes proposed and still awaiting a response.
     in_flight: AtomicU64,
     leader_state: Mutex<LeaderState>,
@@ -71,6 +74,13 @@ impl Drop for LocalReader {
 
 impl Partition {
     pub(crate) fn new(log: Arc<RaftLog>) -> Arc<Partition> {
+        Partition::with_restore(log, None)
+    }
+
+    pub(crate) fn with_restore(
+        log: Arc<RaftLog>,
+        restored: Option<Box<Restored>>,
+    ) -> Arc<Partition> {
         let spec = *log.spec();
         Arc::new(Partition {
             topic: spec.topic,
@@ -88,6 +98,7 @@ impl Partition {
             waiters: Waiters::default(),
             readers: AtomicUsize::new(0),
             fetches: Fetches::default(),
+            restored,
             log,
         })
     }

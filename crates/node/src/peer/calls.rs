@@ -76,6 +76,14 @@ peer_calls! {
     OWNER Owner "internal.OwnerOfTransaction": pb::OwnerOfTransactionRequest => pb::OwnerOfTransactionResponse;
     /// Ends a transaction in partitions that the receiver leads.
     END End "internal.EndTransaction": pb::EndTransactionPartsRequest => pb::EndTransactionPartsResponse;
+    /// Stops the receiver's shards for a restore point.
+    PAUSE Pause "internal.Pause": pb::PauseRequest => ();
+    /// Releases the shards, and returns the partitions that were cut.
+    RESUME Resume "internal.Resume": pb::ResumeRequest => pb::ResumeResponse;
+    /// Writes the receiver's pack.
+    SAVE Save "internal.SavePack": pb::SaveRequest => pb::SaveResponse;
+    /// Fetches the progress of restored partitions.
+    RESTORE_PROGRESS RestoreProgress "internal.RestoreProgress": () => pb::RestoreProgress;
 }
 
 // Client calls that brokers also make. The session layer handles them.

@@ -108,7 +108,7 @@ pub(super) fn too_large(bytes: usize, limit: usize) -> ApiError {
 /// Submits a validated batch to its shard.
 ///
 /// # Errors
-/// `OVERLOADED`.
+/// `OVERLOADED`, `PRODUCER_FENCED`.
 pub(super) fn submit(
     node: &Node,
     arrived: Arrived,
@@ -117,6 +117,7 @@ pub(super) fn submit(
     (batch, mode): (Batch, ProduceMode),
     reply_to: ReplyTo<'_>,
 ) -> Result<(), ApiError> {
+    partition.check_not_fenced(batch.header())?;
     let bytes = batch.bytes().len() as u64;
     let permit = node.budget.reserve(partition, bytes)?;
     let trace = node
@@ -137,6 +138,7 @@ pub(super) fn submit(
                 sequences_span_transactions: matches!(mode, ProduceMode::InTransactionV1(_)),
                 preserve_offset: mode == ProduceMode::AtOriginalOffset,
                 registered: mode.transaction(),
+                is_restored: false,
             },
             ticket: ticket.traced(trace),
         },

@@ -20,7 +20,9 @@ use timberline_storage::ProducerView;
 use uuid::Uuid;
 
 use super::{Operation, Resource, Session};
+use crate::api_errors;
 use crate::partition::TopicHandle;
+use crate::transactions::serial_number;
 
 /// A producer ID and epoch.
 pub type ProducerIdentity = Identity;
@@ -88,6 +90,12 @@ impl Session {
         returning: Option<Identity>,
     ) -> Result<Identity, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
+        // The coordinator does not know a restored cluster's old producers, and would renew them.
+        let catalog = Arc::clone(self.node.metadata.table().backup());
+        let fenced = 0..catalog.restored_from().map_or(0, |from| from.fenced_below);
+        if let Some(old) = returning.filter(|old| fenced.contains(&serial_number(old.id))) {
+            return Err(api_errors::fenced_by_restore(old.id));
+        }
         let input = |call| Input::Init {
             call,
             name: id.into(),

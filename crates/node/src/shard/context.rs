@@ -111,6 +111,10 @@ impl Host for ShardContext {
         hosted.partition.has_local_reader()
     }
 
+    fn is_loading(&self, hosted: &Hosted) -> bool {
+        hosted.partition.is_loading()
+    }
+
     fn appended(&mut self, waiter: &mut Waiter) {
         if let Waiter::Ticket(ticket) = waiter {
             ticket.trace_mut().appended();

@@ -67,7 +67,7 @@ impl OrderedAfter<'_> {
             } if envelopes.iter().any(brings_entries) => OrderedAfter::Replica(*replica, *bytes),
             // Heartbeats, votes and responses overtake entries on the network too, and elections
             // and transfers are urgent.
-            Work::Messages { .. } | Work::Heartbeats { .. } | Work::Ping(_) => {
+            Work::Messages { .. } | Work::Heartbeats { .. } | Work::Ping(_) | Work::Pause(_) => {
                 OrderedAfter::Nothing
             }
             Work::Adopt { partition, .. } => OrderedAfter::Replica(partition.replica, 0),

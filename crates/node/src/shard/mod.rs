@@ -4,11 +4,13 @@
 //! A write follows this path: listener → inbox → sequence check → propose → local and remote syncs
 //! → commit → respond. A shard never waits for a disk or a peer, only for its inbox and, if it has
 //! replicated groups, the next tick. Each iteration of the shard loop processes all work taken from
-//! the inbox before it ticks, sends messages or wakes other tasks.
+//! the inbox before it ticks, sends messages or wakes other tasks. The one exception is the short
+//! `pause` for a restore point.
 
 mod context;
 mod inbox;
 mod large;
+mod pause;
 mod rejection;
 mod run;
 
@@ -33,6 +35,7 @@ use crate::peer::ShardHeartbeats;
 
 use context::ShardContext;
 use inbox::Inbox;
+pub(crate) use pause::{Gate, LogCut};
 
 /// A callback that receives the commit index of a state machine's log. Called on the shard; must
 /// not block.
@@ -154,6 +157,8 @@ pub(crate) enum Work {
     /// The broker has checked against the metadata that its data directory is not an older copy, so
     /// replicas may vote.
     MayVote,
+    /// Stop for a restore point after this iteration of the shard loop.
+    Pause(pause::Pause),
     /// Respond to a liveness ping.
     Ping(oneshot::Sender<()>),
     /// Signal when all earlier work is done.
@@ -294,6 +299,19 @@ impl Shards {
     /// current.
     pub(crate) fn housekeep(&self, confirmed: Option<Confirmed>) {
         self.submit_all(|| Work::Housekeep(confirmed));
+    }
+
+    /// Stops every shard at the gate. Returns the cuts of the logs that they lead, or `None` if a
+    /// shard is shutting down.
+    pub(crate) async fn pause(&self, gate: &Arc<Gate>) -> Option<Vec<LogCut>> {
+        let request = |inbox: &Arc<Inbox>| {
+            let (gate, (cuts, reported)) = (Arc::clone(gate), oneshot::channel());
+            let _ = inbox.push(Work::Pause(pause::Pause { gate, cuts }));
+            reported
+        };
+        let reports: Vec<_> = self.inboxes.iter().map(request).collect();
+        let cuts = futures::future::try_join_all(reports).await.ok()?;
+        Some(cuts.into_iter().flatten().collect())
     }
 
     /// Pings a shard. A stopping shard drops the sender.

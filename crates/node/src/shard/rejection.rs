@@ -24,6 +24,7 @@ pub(super) fn rejection_error(
         Rejection::Early { rejected_locally } => {
             api_errors::earlier_batch_missing(rejected_locally)
         }
+        Rejection::Loading => api_errors::loading(),
         Rejection::Record(error) => api_errors::from_record(&error),
         Rejection::Group(ProposalRejection::NotLeader { .. }) => {
             not_leader(Some(partition.leader_state()))

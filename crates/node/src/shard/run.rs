@@ -10,6 +10,7 @@ use timberline_storage::{ReplicaId, wakeups};
 
 use super::context::{Hosted, ShardContext, Waiter};
 use super::inbox::Burst;
+use super::pause::{LogCut, Pause};
 use super::rejection::rejection_error;
 use super::{Reply, Work};
 
@@ -23,6 +24,7 @@ pub(super) struct Shard {
     last_messages: BTreeMap<i32, Instant>,
     /// The longest time that a group stays quiescent without a Raft message.
     quiescence_expiry: Duration,
+    pause: Option<Pause>,
 }
 
 impl Shard {
@@ -38,6 +40,7 @@ impl Shard {
             quiescence_expiry: TICK * settings.timing.quiescence_expiry_ticks as u32,
             replicas: Replicas::new(settings, now),
             context,
+            pause: None,
         }
     }
 
@@ -82,6 +85,9 @@ impl Shard {
             }
             self.send();
             self.context.wakes.wake();
+            if let Some(pause) = self.pause.take() {
+                pause.wait(self.cuts());
+            }
             if burst.stop {
                 self.replicas
                     .reject_all(|| Rejection::Stopping, &mut self.context);
@@ -106,6 +112,20 @@ impl Shard {
         while let Some(replica) = self.replicas.next_scheduled() {
             self.replicas.run_iteration(replica, &mut self.context);
         }
+    }
+
+    /// Between iterations, no replica has acknowledged or announced more than its log has committed.
+    fn cuts(&self) -> Vec<LogCut> {
+        let cuts = self.replicas.leaders().map(|replica| {
+            let partition = Arc::clone(&replica.partition().partition);
+            LogCut {
+                term: replica.group().term(),
+                commit_index: partition.log.commit_index(),
+                bounds: partition.ends(),
+                partition,
+            }
+        });
+        cuts.collect()
     }
 
     fn send(&mut self) {
@@ -255,6 +275,7 @@ impl Shard {
                 context.confirmed = confirmed;
                 replicas.housekeep(&context.clock.ages(), context);
             }
+            Work::Pause(pause) => self.pause = Some(pause),
             Work::Ping(turned) => {
                 // The caller may have stopped waiting.
                 let _ = turned.send(());

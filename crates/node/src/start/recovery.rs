@@ -22,13 +22,14 @@ use crate::Error;
 use crate::access::AccessControl;
 use crate::activity::ClientActivity;
 use crate::addresses::Addresses;
+use crate::backup::Backup;
 use crate::clock::Clock;
 use crate::cluster::bootstrap::{self, Discovery};
 use crate::cluster::controller::Controller;
 use crate::cluster::identity::{DirectoryHistory, Identity, OwnCluster};
 use crate::cluster::rollback::BootCheck;
 use crate::cluster::transfer::OutgoingSnapshots;
-use crate::cluster::{clocks, control, repair, tiering};
+use crate::cluster::{backup, clocks, control, repair, restore, tiering};
 use crate::config::BrokerConfig;
 use crate::coordinators::{self, Coordinators};
 use crate::leadership::Topology;
@@ -171,6 +172,16 @@ pub(super) async fn run(
         Arc::clone(&node.replicas),
         Arc::clone(&node.config),
     )));
+    tasks.push(tokio::spawn(backup::run(
+        Arc::clone(&node.controller),
+        Arc::clone(&node.replicas),
+        Arc::clone(&node.config),
+    )));
+    if node.replicas.tier.store.is_some() {
+        tasks.push(tokio::spawn(restore::run(Arc::clone(
+            &node.transactions.host,
+        ))));
+    }
     tasks.push(tokio::spawn(control::run(
         Arc::clone(&node.controller),
         Arc::clone(&node.replicas),
@@ -457,6 +468,7 @@ impl BaseComponents {
             metadata: Arc::clone(&metadata),
             damage: Arc::default(),
             tier: Arc::new(Tier::new(&config, tier, &cluster_id)),
+            backup: Arc::new(Backup::new(&config.backup)),
             metrics: Arc::clone(metrics),
         });
         let controller = Arc::new(Controller {

@@ -4,11 +4,11 @@
 //! damaged range, the coordinator waits. Otherwise it skips the range and writes a snapshot of what
 //! remains, which also removes the damage from the log.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use timberline_record::{Batch, Limits};
-use timberline_storage::{Error, RaftLog};
+use timberline_record::{Batch, BatchHeader, Limits};
+use timberline_storage::Error;
+
+use crate::partition::Partition;
 
 /// Bytes read from the log at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -20,6 +20,9 @@ pub(crate) trait Replay: Send + 'static {
 
     /// Notes that an unknown number of records were lost at this point.
     fn skip(&mut self, cause: &'static str);
+
+    /// Notes that the records so far were restored, at `now_ms`. Only the groups log is.
+    fn restored(&mut self, _committing: &[i64], _now_ms: i64) {}
 }
 
 /// Why a log cannot be read.
@@ -31,11 +34,19 @@ pub(super) struct Unreadable {
 
 /// Reads all committed records into `state`. Blocking.
 pub(super) fn replay<R: Replay>(
-    log: &Arc<RaftLog>,
+    partition: &Partition,
     mut state: R,
     skip_damage: bool,
+    now_ms: i64,
 ) -> Result<R, Unreadable> {
-    let (start, end) = (log.segments().log_start(), log.records().high_watermark());
+    let (log, ends) = (&partition.log, partition.ends());
+    let mut restored = (partition.restored.as_ref()).filter(|at| at.end > ends.log_start);
+    let (start, end) = (ends.log_start, ends.high_watermark);
+    let mut reach = |state: &mut R, offset: i64| {
+        if let Some(restored) = restored.take_if(|restored| restored.end <= offset) {
+            state.restored(&restored.topic.committing, now_ms);
+        }
+    };
     let mut cursor = log.records().cursor(start);
     while cursor.offset() < end {
         let offset = cursor.offset();
@@ -49,6 +60,11 @@ pub(super) fn replay<R: Replay>(
             }
             Ok(batches) => {
                 for batch in batches {
+                    let header = BatchHeader::decode(&batch);
+                    reach(
+                        &mut state,
+                        header.map_or(offset, |header| header.base_offset),
+                    );
                     if apply_batch(&mut state, batch, start).is_err() {
                         state.skip("a batch cannot be decoded");
                     }
@@ -61,6 +77,7 @@ pub(super) fn replay<R: Replay>(
             Err(error) => return Err(unreadable(&error, matches!(error, Error::Damaged { .. }))),
         }
     }
+    reach(&mut state, end);
     Ok(state)
 }
 

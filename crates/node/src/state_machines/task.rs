@@ -136,14 +136,22 @@ fn should_run(lifecycle: &Lifecycle, partition: &Partition, term: u64) -> bool {
 /// Replays the log, retrying until it can be read. Returns `None` if leadership ends first.
 async fn load<S: Service>(
     shared: &S::Shared,
-    partition: &Partition,
+    partition: &Arc<Partition>,
     term: u64,
 ) -> Option<S::Replay> {
     let (host, number) = (S::host(shared), partition.number);
     let (mut skip_damage, mut backoff) = (false, REPLAY_BACKOFF);
+    while partition.is_loading() {
+        if !should_run(&host.controller.lifecycle, partition, term) {
+            return None;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     loop {
-        let (log, state) = (Arc::clone(&partition.log), S::begin_replay(shared, number));
-        let replayed = tokio::task::spawn_blocking(move || replay(&log, state, skip_damage));
+        let (read, state) = (Arc::clone(partition), S::begin_replay(shared, number));
+        let now_ms = host.replicas.clock.now_ms();
+        let replayed =
+            tokio::task::spawn_blocking(move || replay(&read, state, skip_damage, now_ms));
         let Unreadable { message, is_damage } = match replayed.await {
             Ok(Ok(state)) => return Some(state),
             Ok(Err(unreadable)) => unreadable,

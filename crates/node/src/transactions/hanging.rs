@@ -90,7 +90,8 @@ async fn check_periodically(
 
 impl Transactions {
     async fn check_partition(&self, partition: &Arc<Partition>, after: Duration) {
-        if partition.log.records().stable_offset() >= partition.log.records().high_watermark() {
+        let ends = partition.ends();
+        if ends.stable >= ends.high_watermark || partition.is_loading() {
             return;
         }
         let before_ms = self.host.replicas.clock.now_ms() - after.as_millis() as i64;

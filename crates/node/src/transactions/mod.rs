@@ -33,6 +33,7 @@ use timberline_state::transactions::{
 };
 use tokio::sync::{Notify, oneshot};
 
+pub(crate) use self::task::serial_number;
 use crate::config::BrokerConfig;
 use crate::coordinators::Coordinators;
 use crate::peer::calls;
@@ -66,7 +67,7 @@ type Handle = state_machines::Handle<Machine>;
 
 /// All transaction coordinators of this broker.
 pub(crate) struct Transactions {
-    host: Arc<Host>,
+    pub(crate) host: Arc<Host>,
     /// Group coordinators, which participate in transactions that commit offsets.
     groups: Arc<Coordinators>,
     settings: Arc<Settings>,

@@ -30,6 +30,14 @@ pub(super) fn coordinator_of(producer: i64) -> Option<i32> {
     (producer >= FIRST_PRODUCER_ID).then_some(last_bits as i32)
 }
 
+/// The value of the cluster's counter from which a producer ID was made.
+pub(crate) fn serial_number(producer: i64) -> i64 {
+    match producer >= FIRST_PRODUCER_ID {
+        true => (producer - FIRST_PRODUCER_ID) >> COORDINATOR_BITS,
+        false => producer,
+    }
+}
+
 /// The transactional IDs of one partition while its log is being read.
 pub(super) struct TransactionReplay {
     state: Machine,

@@ -21,6 +21,8 @@ const FILES: &[&str] = &[
     "timberline/v1/transaction.proto",
     "timberline/v1/copy.proto",
     "timberline/v1/tier.proto",
+    "timberline/v1/backup.proto",
+    "timberline/internal/v1/backup.proto",
     "timberline/internal/v1/compaction.proto",
     "timberline/internal/v1/console.proto",
     "timberline/internal/v1/group.proto",

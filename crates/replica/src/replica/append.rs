@@ -22,6 +22,8 @@ pub struct WriteOptions {
     pub sequences_span_transactions: bool,
     /// The batch is a copy and must be written at its own base offset.
     pub preserve_offset: bool,
+    /// The batch or marker comes from a restore point, so its producer's state is not checked.
+    pub is_restored: bool,
 }
 
 impl<O: Host> Replica<O> {
@@ -77,6 +79,9 @@ impl<O: Host> Replica<O> {
         self.group
             .check_leader()
             .map_err(|error| self.rejection(error))?;
+        if !options.is_restored && context.host.is_loading(&self.partition) {
+            return Err(Rejection::Loading);
+        }
         let log_append_time = options.log_append_time;
         let header = *batch.header();
         let log = self.log();
@@ -92,7 +97,7 @@ impl<O: Host> Replica<O> {
             log_append_time_ms: log_append_time.then_some(now_ms),
             ..self.acked_at(0)
         };
-        let check = match context.settings.has_bug(Bug::SkipSequences) {
+        let check = match options.is_restored || context.settings.has_bug(Bug::SkipSequences) {
             true => SequenceCheck::Accept,
             false => log.check_producer(&header),
         };
@@ -121,7 +126,9 @@ impl<O: Host> Replica<O> {
             }
             rejected => return Err(Rejection::Sequence(Box::new(header), rejected)),
         }
-        self.check_transaction(&header, options.registered)?;
+        if !options.is_restored {
+            self.check_transaction(&header, options.registered)?;
+        }
         let batch = if log_append_time {
             let stamped = batch.with_log_append_time(now_ms);
             batch.with_header(stamped).map_err(Rejection::Record)?

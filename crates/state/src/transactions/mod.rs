@@ -128,6 +128,17 @@ impl Transactions {
         self.all.values_mut().for_each(TransactionalId::retire);
     }
 
+    /// The producers whose transaction is decided to commit, each with a participant that may lack
+    /// the marker.
+    pub fn committing(&self) -> impl Iterator<Item = (i64, Participant)> {
+        let all = self.all.values();
+        let decided = all.filter(|entry| entry.phase == Phase::Ending && entry.ends_as.1);
+        decided.flat_map(|entry| {
+            let participants = entry.participants.iter();
+            participants.map(|participant| (entry.ends_as.0.id, *participant))
+        })
+    }
+
     /// Starts serving after the replay: restores timeouts, and resends the markers of ending
     /// transactions.
     pub fn activate(&mut self, now: Now) {

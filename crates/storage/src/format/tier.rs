@@ -48,7 +48,19 @@ impl TierPointer {
         self.root_len > 0
     }
 
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+    /// The payload of a tier entry.
+    pub fn to_bytes(&self) -> Bytes {
+        let mut out = Vec::with_capacity(TierPointer::LEN);
+        self.encode(&mut out);
+        out.into()
+    }
+
+    /// The inverse of [`TierPointer::to_bytes`].
+    pub fn from_bytes(bytes: &[u8]) -> Option<TierPointer> {
+        TierPointer::decode(bytes).ok()
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
         out.u32(VERSION);
         out.u64(self.root.term);
         out.u64(self.root.sequence);

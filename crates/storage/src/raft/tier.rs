@@ -10,7 +10,7 @@ use super::append::Appended;
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::format::frame::EntryKind;
-use crate::format::tier::{TierPointer, TierState, TierUpdate};
+use crate::format::tier::{TierState, TierUpdate};
 
 /// A log's tier state. Writers of `state` must also hold the log state lock.
 #[derive(Debug, Default)]
@@ -49,9 +49,7 @@ impl RaftLog {
                 "{pointer:?} is not valid for this log"
             )));
         }
-        let mut payload = Vec::with_capacity(TierPointer::LEN);
-        pointer.encode(&mut payload);
-        self.append_plain(term, EntryKind::Tier, payload.into(), now_ms)
+        self.append_plain(term, EntryKind::Tier, pointer.to_bytes(), now_ms)
     }
 
     /// Lets the next checkpoint evict segments below `offset`, as far as the committed pointer

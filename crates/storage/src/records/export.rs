@@ -1,4 +1,4 @@
-//! Reads the batches of a closed segment for upload to object storage.
+//! Reads the batches of a segment for upload to object storage.
 //!
 //! Every frame is read with file I/O and verified, so damage is never copied. Segments are not
 //! pinned: an export fails if its segment is deleted meanwhile.
@@ -42,14 +42,7 @@ impl Records {
         let files = self.segments.read();
         let after = files.partition_point(|file| file.first.next_offset <= offsets.start);
         let span = SegmentSpan::of(files.get(after.checked_sub(1)?..=after)?);
-        let end = span.last.next_offset.min(offsets.end);
-        (offsets.start < end && end <= self.stable_offset()).then(|| Export {
-            records: Arc::clone(self),
-            span,
-            offsets: offsets.start..end,
-            pos: None,
-            next_offset: offsets.start,
-        })
+        Export::of(self, span, offsets).filter(|export| export.offsets.end <= self.stable_offset())
     }
 
     /// Estimates the bytes at or after `offset`: in closed segments, and in all segments.
@@ -65,13 +58,29 @@ impl Records {
 }
 
 impl Export {
+    /// Returns `None` if the span has none of the offsets.
+    pub(crate) fn of(
+        records: &Arc<Records>,
+        span: SegmentSpan,
+        offsets: Range<i64>,
+    ) -> Option<Export> {
+        let end = span.last.next_offset.min(offsets.end);
+        (offsets.start < end).then(|| Export {
+            records: Arc::clone(records),
+            span,
+            offsets: offsets.start..end,
+            pos: None,
+            next_offset: offsets.start,
+        })
+    }
+
     /// The offsets that the export covers.
     pub fn offsets(&self) -> Range<i64> {
         self.offsets.clone()
     }
 
-    /// The aborted transactions that overlap the range. The list is final, because the range is
-    /// below the last stable offset. Blocking.
+    /// The aborted transactions that overlap the range. The list is final if the range is below
+    /// the last stable offset. Blocking.
     ///
     /// # Errors
     /// As [`Records::aborted`].

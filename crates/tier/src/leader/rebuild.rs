@@ -12,11 +12,11 @@ use std::ops::Range;
 use futures::{StreamExt, TryStreamExt};
 use timberline_storage::TierPointer;
 
-use super::Leader;
+use super::{Leader, purged_below};
 use crate::bucket::Source;
 use crate::error::{Error, Result};
 use crate::format::{
-    Kind, Row, SegmentIndex, TRAILER_LEN, corrupt, decode_tail, object_id, tail_crc, tail_len,
+    Kind, Row, Rows, SegmentIndex, TRAILER_LEN, corrupt, decode_tail, object_id, tail_crc, tail_len,
 };
 use crate::store::Listed;
 
@@ -28,14 +28,17 @@ impl Leader {
         let rebuilt = match self.check_manifest(&pointer).await {
             Ok(()) => self.remote.log.tier().pointer,
             Err(Error::BadManifest(what)) => {
-                let rows = self
-                    .find_rows(pointer.log_start..pointer.uploaded, &what)
-                    .await?;
+                let (log, offsets) = (&self.remote.log, pointer.log_start..pointer.uploaded);
+                let purged_below = purged_below(log)?;
+                // The listed objects of a compacted log may be from different passes.
+                let is_compacted = log.compaction().index > 0;
+                let rows = match is_compacted && pointer.local_start <= pointer.log_start {
+                    true => self.upload_range(offsets).await?,
+                    false => self.find_rows(offsets, &what).await?,
+                };
                 // The rows may include orphans, which are obsolete for earlier pointers.
                 self.sweeps.horizon = None;
-                self.remote
-                    .objects
-                    .write_manifest(self.term, rows, pointer)
+                self.write_manifest(Rows { rows, purged_below }, pointer)
                     .await?
             }
             Err(error) => return Err(error),

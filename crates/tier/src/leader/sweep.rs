@@ -5,11 +5,12 @@
 //! an object, because pointers only add newly written objects. This covers expired segments, old
 //! manifests and failed uploads alike, and it is safe even for a deposed leader.
 //!
-//! The horizon is a pointer that was current a delay ago, which lets readers finish.
+//! The horizon is the current pointer, or with backup that of the oldest restore point. It is used
+//! a delay later, which lets readers finish.
 
 use std::collections::HashSet;
 
-use timberline_storage::TierPointer;
+use timberline_storage::{ObjectId, RaftLog, TierPointer};
 
 use super::Leader;
 use crate::bucket::Source;
@@ -21,30 +22,59 @@ use crate::runtime::blocking;
 /// An unchanged partition is swept once in this many delays, for uploads that finished late.
 const IDLE_DELAYS: u64 = 24;
 
+/// The objects that a sweep must keep.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Horizon {
+    /// Keeps the objects of this pointer and of all later ones.
+    pub oldest: TierPointer,
+    /// Earlier pointers whose objects are kept too.
+    pub kept: Vec<TierPointer>,
+}
+
+impl Horizon {
+    /// Keeps only what a log needs from now on.
+    pub fn of(log: &RaftLog) -> Horizon {
+        Horizon {
+            oldest: log.tier().pointer,
+            kept: Vec::new(),
+        }
+    }
+}
+
 /// The schedule of a leader's sweeps. Times are in ms on a monotonic clock.
 #[derive(Default)]
 pub(super) struct Sweeps {
     /// The next horizon, and since when it is known.
-    pub(super) horizon: Option<(TierPointer, u64)>,
+    pub(super) horizon: Option<(Horizon, u64)>,
     /// The last horizon, and when it was used.
-    last: Option<(TierPointer, u64)>,
+    last: Option<(Horizon, u64)>,
 }
 
 impl Leader {
-    /// Whether [`Leader::sweep`] is due, at `now_ms` on a monotonic clock.
-    pub fn is_sweep_due(&mut self, now_ms: u64, delay_ms: u64) -> bool {
-        let state = self.remote.log.tier();
-        let is_swept = |(last, at): (TierPointer, u64)| {
-            (last.root, last.log_start) == (state.pointer.root, state.pointer.log_start)
-                && now_ms < at.saturating_add(delay_ms.saturating_mul(IDLE_DELAYS))
-        };
+    /// Whether [`Leader::sweep`] is due, at `now_ms` on a monotonic clock. `horizon` returns `None`
+    /// while it is not known which objects restore points need.
+    pub fn is_sweep_due(
+        &mut self,
+        now_ms: u64,
+        delay_ms: u64,
+        horizon: impl FnOnce() -> Option<Horizon>,
+    ) -> bool {
+        let key = |horizon: &Horizon| (horizon.oldest.root, horizon.oldest.log_start);
         let sweeps = &mut self.sweeps;
-        if sweeps.horizon.is_none() && state.index > 0 && !sweeps.last.is_some_and(is_swept) {
-            sweeps.horizon = Some((state.pointer, now_ms));
+        let is_swept = |next: &Horizon| {
+            sweeps.last.as_ref().is_some_and(|(last, at)| {
+                (key(last), &last.kept) == (key(next), &next.kept)
+                    && now_ms < at.saturating_add(delay_ms.saturating_mul(IDLE_DELAYS))
+            })
+        };
+        if sweeps.horizon.is_none() {
+            // No object of this partition is older than a root of its origin.
+            let is_own =
+                |root| root > ObjectId::default() && self.remote.objects.origin_of(root).is_none();
+            let next = horizon().filter(|next| is_own(next.oldest.root) && !is_swept(next));
+            sweeps.horizon = next.map(|next| (next, now_ms));
         }
-        sweeps
-            .horizon
-            .is_some_and(|(_, since)| now_ms >= since.saturating_add(delay_ms))
+        (sweeps.horizon.as_ref()).is_some_and(|(_, since)| now_ms >= since.saturating_add(delay_ms))
     }
 
     /// Deletes the objects that were obsolete one delay ago, and returns their number.
@@ -65,27 +95,56 @@ impl Leader {
         }
         let swept = self.delete_obsolete(&horizon).await;
         if let Err(error) = &swept
-            && horizon.root == self.remote.log.tier().pointer.root
+            && horizon.kept.is_empty()
+            && horizon.oldest.root == self.remote.log.tier().pointer.root
         {
             self.remote.record_damage(error);
         }
         swept.inspect(|_| self.sweeps.last = Some((horizon, now_ms)))
     }
 
-    async fn delete_obsolete(&self, horizon: &TierPointer) -> Result<usize> {
-        let (objects, mut needed) = (&self.remote.objects, HashSet::new());
-        let bucket = &objects.bucket;
-        let manifest = objects.manifest(horizon, Source::Store).await?;
-        // Not limited by `uploaded`: a snapshot may have shortened this replica's pointer.
-        let offsets = horizon.log_start..i64::MAX;
-        for row in manifest.root_rows(offsets.clone()) {
-            let rows = match manifest.expand(row, &offsets).await {
-                Err(_) if bucket.has_bug(Bug::SweepAfterError) => Vec::new(),
-                rows => rows?,
-            };
-            needed.extend(rows.iter().chain([row]).map(|row| row.id()));
+    /// Adds the partition's own objects that a pointer needs.
+    async fn add_needed(
+        &self,
+        pointer: &TierPointer,
+        needed: &mut HashSet<ObjectId>,
+    ) -> Result<()> {
+        let objects = &self.remote.objects;
+        if objects.origin_of(pointer.root).is_some() {
+            return Ok(());
         }
-        let (root, any_age) = (horizon.root, bucket.has_bug(Bug::SweepNewer));
+        needed.insert(pointer.root);
+        let manifest = objects.manifest(pointer, Source::Store).await?;
+        // Not limited by `uploaded`: a snapshot may have shortened this replica's pointer.
+        let offsets = pointer.log_start..i64::MAX;
+        for row in manifest.root_rows(offsets.clone()) {
+            if objects.origin_of(row.id()).is_none() && !needed.contains(&row.id()) {
+                let rows = match manifest.expand(row, &offsets).await {
+                    Err(_) if objects.bucket.has_bug(Bug::SweepAfterError) => Vec::new(),
+                    rows => rows?,
+                };
+                needed.extend(rows.iter().chain([row]).map(|row| row.id()));
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_obsolete(&self, horizon: &Horizon) -> Result<usize> {
+        let (objects, mut needed) = (&self.remote.objects, HashSet::new());
+        let (bucket, current) = (&objects.bucket, self.remote.log.tier().pointer);
+        let kept = horizon
+            .kept
+            .iter()
+            .filter(|_| !bucket.has_bug(Bug::SweepKept));
+        let mut pointers: Vec<_> = kept.chain([&horizon.oldest]).collect();
+        // After unclean recovery, a restore point may be ahead of the log.
+        pointers.extend(Some(&current).filter(|current| current.root != horizon.oldest.root));
+        // A page is read once, for the pointer that retains most of it.
+        pointers.sort_by_key(|pointer| pointer.log_start);
+        for pointer in pointers {
+            self.add_needed(pointer, &mut needed).await?;
+        }
+        let (root, any_age) = (horizon.oldest.root, bucket.has_bug(Bug::SweepNewer));
         let is_obsolete = move |name: &str| {
             object_id(name)
                 .is_some_and(|id| (id < root || any_age && id > root) && !needed.contains(&id))

@@ -24,6 +24,7 @@ pub mod metadata;
 mod program;
 pub mod rebuild;
 mod resize;
+pub mod restore;
 mod roll;
 pub mod slow_link;
 pub mod soak;

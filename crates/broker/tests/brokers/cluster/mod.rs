@@ -6,6 +6,7 @@
 
 pub(crate) mod support;
 
+mod backup;
 mod bootstrap;
 mod copies;
 mod damage;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use timberline_tier::{Bucket, Claim};
 use uuid::Uuid;
 
+use crate::cluster::backup::has_points;
 use crate::cluster::controller::Controller;
 use crate::config::BrokerConfig;
 use crate::replicas::LocalReplicas;
@@ -38,7 +39,7 @@ pub(super) async fn run(controller: &Controller, replicas: &LocalReplicas, confi
         let mut is_listed = false;
         loop {
             if probe(store, &mut claim, warnings).await && !is_listed {
-                is_listed = warn_of_other_clusters(&store.bucket, warnings).await;
+                is_listed = warn_of_other_clusters(controller, &store.bucket).await;
             }
             tokio::time::sleep(PROBE_INTERVAL_MAX.min(delay / PROBES_PER_DELAY)).await;
         }
@@ -50,7 +51,7 @@ pub(super) async fn run(controller: &Controller, replicas: &LocalReplicas, confi
             let (bucket, directory) = (Arc::clone(&store.bucket), Arc::clone(&replicas.directory));
             let retain = move || bucket.retain_topics(|topic| directory.by_id(topic).is_some());
             let _ = tokio::task::spawn_blocking(retain).await;
-            warn_of_other_clusters(&store.bucket, warnings).await;
+            warn_of_other_clusters(controller, &store.bucket).await;
             let is_available = store.is_available.load(Ordering::Relaxed);
             if controller.metadata.is_controller()
                 && is_available
@@ -85,14 +86,21 @@ async fn probe(store: &TierStore, claim: &mut Claim, warnings: &Warnings) -> boo
 }
 
 /// Returns whether the store could be listed.
-async fn warn_of_other_clusters(bucket: &Bucket, warnings: &Warnings) -> bool {
+async fn warn_of_other_clusters(controller: &Controller, bucket: &Bucket) -> bool {
     let Ok(others) = bucket.other_clusters().await else {
         return false;
     };
-    let warning = others.iter().min().map(|other| {
+    // A restored cluster may use the URL of its source.
+    let is_restored = controller
+        .metadata
+        .table()
+        .backup()
+        .restored_from()
+        .is_some();
+    let warning = others.iter().filter(|_| !is_restored).min().map(|other| {
         format!("tier.url also has the objects of another cluster, {other}. They are left alone, but each cluster should have its own prefix")
     });
-    warnings.set(WarningSubject::TierShared, warning);
+    (controller.lifecycle.warnings).set(WarningSubject::TierShared, warning);
     true
 }
 
@@ -121,6 +129,23 @@ async fn purge(
         .map(|log| log.spec().topic)
         .collect();
     topics.retain(|id| !on_disk.contains(id) && controller.metadata.table().topic(*id).is_none());
+    if has_points(replicas) {
+        let (catalog, retained) = (
+            Arc::clone(controller.metadata.table().backup()),
+            replicas.backup.retained.load_full(),
+        );
+        let listed: HashSet<_> = catalog
+            .deleted()
+            .iter()
+            .map(|topic| &topic.topic_id[..])
+            .collect();
+        topics.retain(|id| {
+            !listed.contains(&id.as_bytes()[..])
+                && retained
+                    .as_ref()
+                    .is_some_and(|retained| !retained.has_topic(*id))
+        });
+    }
     for topic in topics.iter().filter(|id| deleted.contains(id)) {
         let objects = bucket
             .delete_topic(*topic)

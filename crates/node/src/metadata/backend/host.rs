@@ -12,9 +12,9 @@ use super::Backend;
 use super::injected::Bug;
 use crate::Error;
 use crate::metadata::committed::delete_replica;
-use crate::metadata::group::{bootstrap_group, open_group, trust};
+use crate::metadata::group::{bootstrap_group, bootstrap_restored, open_group, trust};
 use crate::metadata::recover;
-use crate::partition::{Partition, TopicHandle};
+use crate::partition::{Partition, Restored, TopicHandle};
 use timberline_state::metadata::table::{self, Topic};
 use timberline_state::topic::config::TopicConfig;
 
@@ -61,7 +61,7 @@ impl Backend {
                             waiting.record_open_failure(topic.id, number, replica, &error);
                             let same = hosted.filter(|hosted| hosted.replica == replica);
                             let existing =
-                                same.or_else(|| self.host_inactive(replica, topic.id, number));
+                                same.or_else(|| self.host_inactive(replica, topic, number));
                             if self.is_only_copy(partition, replica.0) {
                                 existing
                                     .iter()
@@ -86,12 +86,12 @@ impl Backend {
     fn host_inactive(
         &self,
         replica: ReplicaId,
-        topic: Uuid,
+        topic: &Topic,
         number: i32,
     ) -> Option<Arc<Partition>> {
         let log = self.store.log(replica)?;
-        let is_match = (log.spec().topic, log.spec().partition) == (topic, number as u32);
-        is_match.then(|| Partition::new(log))
+        let is_match = (log.spec().topic, log.spec().partition) == (topic.id, number as u32);
+        is_match.then(|| Partition::with_restore(log, restored(topic, number)))
     }
 
     /// Whether this broker is alone: no other broker could hold data that it lacks or know of
@@ -121,6 +121,9 @@ impl Backend {
             (config.retention_ms, config.retention_bytes) = (None, None);
             config.compaction = None;
             config.tiering.deletes_when_disabled = false;
+        }
+        if (topic.restore.as_ref()).is_some_and(|restore| restore.retention_paused) {
+            config.retention_ms = None;
         }
         config
     }
@@ -198,15 +201,23 @@ impl Backend {
         };
         let initial_members: Vec<Member> = partition.replicas.iter().map(member).collect();
         let is_initial_member = initial_members.iter().any(|member| member.node == replica);
-        let mut begun = Ok(());
+        let (mut begun, restored) = (Ok(()), restored(topic, number));
+        let pointer = restored.as_ref().and_then(|restored| restored.pointer);
+        if let Some(pointer) = pointer {
+            log.start_at(pointer.uploaded);
+        }
         if partition.bootstrap && is_initial_member {
-            begun = bootstrap_group(&log, initial_members.clone(), topic.created_at_ms);
+            let (members, now_ms) = (initial_members.clone(), topic.created_at_ms);
+            begun = match &restored {
+                Some(restored) => bootstrap_restored(&log, members, restored, now_ms),
+                None => bootstrap_group(&log, members, now_ms),
+            };
         }
         if let Some(recovery) = recovery {
             begun = begun.and_then(|()| recover::begin(&log, &recovery, self.broker_id));
         }
         begun?;
-        let fresh = log.last_index() <= 1;
+        let fresh = log.last_index() <= 1 + u64::from(pointer.is_some());
         if self.is_only_copy(partition, replica) {
             trust(&log);
         }
@@ -219,7 +230,7 @@ impl Backend {
         {
             group.bootstrap();
         }
-        let partition = Partition::new(log);
+        let partition = Partition::with_restore(log, restored);
         self.shards.adopt(group, &partition, None);
         Ok(Some(partition))
     }
@@ -348,6 +359,10 @@ impl Backend {
             self.delete_when_released(partition.replica);
         }
     }
+}
+
+fn restored(topic: &Topic, number: i32) -> Option<Box<Restored>> {
+    Restored::of(topic.restore.as_ref()?, number)
 }
 
 /// Whether the replica was lost because its broker has since rejoined with a different data

@@ -475,6 +475,13 @@ impl Backend {
                 self.host(&topic, &mut HashMap::new());
             }
             Effect::Grown(topic) => self.host(&topic, &mut HashMap::new()),
+            Effect::Restored { replaced, topics } => {
+                replaced.iter().for_each(|topic| self.drop_topic(topic));
+                for topic in topics {
+                    self.host(&topic, &mut HashMap::new());
+                    self.configure(&topic);
+                }
+            }
             Effect::Configured(topic) => self.configure(&topic),
             Effect::Deleted(topic) => self.drop_topic(&topic),
         }

@@ -2,11 +2,12 @@
 //!
 //! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`, `tier`: topics and records.
 //! - `partitions`: replica placement and leadership. `describe`: metadata.
-//! - `brokers`, `operations`, `events`: cluster administration.
+//! - `brokers`, `operations`, `events`, `backup`: cluster administration.
 //! - `groups`, `transactions`: coordinator calls.
 //! - `access`: users, ACLs and quotas. `console`: data for the web console.
 
 pub(super) mod access;
+mod backup;
 mod brokers;
 mod browse;
 mod console;
@@ -130,6 +131,14 @@ calls! {
     "ListOperations" local Describe Cluster, v1::ListOperationsRequest => v1::ListOperationsResponse, operations::list;
     "CancelOperation" change Alter Cluster, v1::CancelOperationRequest => v1::CancelOperationResponse, operations::cancel;
     "ListEvents" local Describe Cluster, v1::ListEventsRequest => v1::ListEventsResponse, events::list;
+    // Backup and restore.
+    "ListRestorePoints" controller Describe Cluster, v1::ListRestorePointsRequest => v1::ListRestorePointsResponse, backup::list;
+    "CreateRestorePoint" change Alter Cluster, v1::CreateRestorePointRequest => v1::CreateRestorePointResponse, backup::create;
+    "PinRestorePoint" change Alter Cluster, v1::PinRestorePointRequest => v1::PinRestorePointResponse, backup::pin;
+    "VerifyRestorePoint" local Describe Cluster, v1::VerifyRestorePointRequest => v1::VerifyRestorePointResponse, backup::verify;
+    "RestoreCluster" change Alter Cluster, v1::RestoreClusterRequest => v1::RestoreResponse, backup::restore_cluster;
+    "RestoreTopic" change Alter Cluster, v1::RestoreTopicRequest => v1::RestoreResponse, backup::restore_topic;
+    "ListRestores" local Describe Cluster, v1::ListRestoresRequest => v1::ListRestoresResponse, backup::restores;
     // Replicas and leaderships.
     "MovePartition" change Alter Cluster, v1::MovePartitionRequest => v1::MovePartitionResponse, partitions::move_partition;
     "ForceRecoverPartition" change Alter Cluster, v1::ForceRecoverPartitionRequest => v1::ForceRecoverPartitionResponse, partitions::force_recover;

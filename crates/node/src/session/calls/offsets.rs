@@ -154,6 +154,7 @@ fn look_up(
         _ => partition.authoritative_ends()?,
     };
     let (local_start, uploaded) = (log.segments().local_start(), log.tier().pointer.uploaded);
+    let is_tiered = topic.config.load().tiering.is_enabled;
     let by_time = |found: timberline_tier::Result<Option<(i64, i64)>>| {
         let found = found.map_err(|error| api_errors::from_tier(&error))?;
         Ok::<_, ApiError>(found.map_or((ends.high_watermark, None), |(offset, time)| {
@@ -167,10 +168,11 @@ fn look_up(
         Some(At::TimestampMs(time)) => by_time(lookups.history(&partition).offset_for_time(time))?,
         Some(At::NewestTime(true)) => by_time(lookups.history(&partition).newest_time())?,
         Some(At::EarliestLocal(true)) => (local_start, None),
+        // Uploads for backup are not tiering.
+        Some(At::LatestTiered(true)) if !is_tiered && local_start == ends.log_start => (-1, None),
         Some(At::LatestTiered(true)) => (uploaded - 1, None),
         Some(At::EarliestPendingUpload(true)) => {
-            let is_pending =
-                topic.config.load().tiering.is_enabled && local_start < ends.high_watermark;
+            let is_pending = is_tiered && local_start < ends.high_watermark;
             (
                 if is_pending {
                     uploaded.max(ends.log_start)

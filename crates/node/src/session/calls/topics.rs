@@ -307,6 +307,9 @@ fn start_trim(
     if check_only {
         return Ok(None);
     }
+    if replicas.backup.is_saving() {
+        replicas.backup.trimmed.lock().insert(partition.replica);
+    }
     let (reply, receiver) = oneshot::channel();
     replicas.shards.submit(
         partition.replica,

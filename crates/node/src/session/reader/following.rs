@@ -41,6 +41,7 @@ impl Following {
         if !partition.leader_state().is_local && !topology.is_local_replica_in_sync(&partition) {
             return Err(redirect(topology, &partition));
         }
+        partition.check_loaded()?;
         let following = Following {
             topic: Arc::clone(topic),
             in_sync_at: Instant::now(),

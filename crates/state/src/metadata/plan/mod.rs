@@ -2,6 +2,7 @@
 //! times are passed as arguments.
 
 mod access;
+mod backup;
 mod brokers;
 mod operations;
 mod partitions;
@@ -33,8 +34,12 @@ pub const COMPACTION_LEVEL: u32 = 5;
 /// The feature level that enables tiered storage. Only an explicit command raises a cluster to it,
 /// because it includes compaction.
 pub const TIER_LEVEL: u32 = 6;
+/// The feature level that enables restore points and restores. Only an explicit command raises a
+/// cluster to it.
+pub const BACKUP_LEVEL: u32 = 7;
 
 pub use access::{ACCESS_LEVEL, alter_acls, alter_quota, alter_user};
+pub use backup::{check_empty, no_point, pin_point, restore_topics};
 pub use brokers::{
     PERSISTED_GENERATIONS_LEVEL, Registration, begin_decommission, begin_drain,
     directory_abandoned, known_broker, raise_feature_level, register_broker, remove_broker,
@@ -380,6 +385,7 @@ pub fn create_topic(
         replication_factor: factor as i32,
         config: new.config.clone(),
         created_at_ms: new.now_ms,
+        restore: None,
     }))
 }
 

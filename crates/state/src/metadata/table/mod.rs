@@ -3,6 +3,7 @@
 //! - `topic`, `broker`, `operation`: the stored types. `topics`, `replicas`, `brokers`, `access`:
 //!   command handlers.
 //! - `recover`, `generation`: unclean recovery of a partition and of the metadata.
+//! - `backup`: restore points and restored topics.
 //! - `requests`: recent request IDs. `snapshot`: the whole table as one command.
 //!
 //! A command that no longer applies is rejected without effect. Proposals are validated against a
@@ -13,6 +14,7 @@
 //! are soft state and are not stored.
 
 mod access;
+mod backup;
 mod broker;
 mod brokers;
 mod generation;
@@ -35,6 +37,7 @@ use super::epochs::Epochs;
 use crate::access::Access;
 use crate::topic::name;
 
+pub use backup::Catalog;
 pub use broker::{
     Boot, Broker, BrokerState, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, KafkaAddresses, state_to,
 };
@@ -90,6 +93,7 @@ pub struct Table {
     operations: Operations,
     generation: Generation,
     access: Arc<Access>,
+    backup: Arc<Catalog>,
 }
 
 /// The change made by a command.
@@ -118,6 +122,11 @@ pub enum Effect {
         topic: Arc<Topic>,
         partition: i32,
         retired: Vec<Replica>,
+    },
+    /// The topics were restored, or their restore advanced. They may replace the groups topic.
+    Restored {
+        replaced: Option<Arc<Topic>>,
+        topics: Vec<Arc<Topic>>,
     },
     /// Everything may have changed.
     Replaced,
@@ -162,6 +171,8 @@ pub enum Rejected {
     FeatureLevel,
     #[error("this producer epoch was already granted")]
     EpochGranted,
+    #[error("the restore point has expired, or its number is taken")]
+    UnknownPoint,
     #[error("malformed command: {0}")]
     Malformed(&'static str),
     #[error("a command of a kind unknown to this version")]
@@ -384,6 +395,24 @@ impl Table {
                 }
                 nothing
             }
+            Command::AddPoint(point) => {
+                self.add_point(point)?;
+                nothing
+            }
+            Command::PinPoint(pin) => {
+                self.pin_point(pin)?;
+                nothing
+            }
+            Command::ExpirePoints(expire) => {
+                self.expire_points(expire);
+                nothing
+            }
+            Command::RestoreTopics(restore) => {
+                let first = restore.topics.first();
+                let id = first.and_then(|topic| topic_id(&topic.topic_id));
+                (self.restore_topics(index, restore)?, id.unwrap_or_default())
+            }
+            Command::UpdateRestores(update) => (self.update_restores(update), Uuid::nil()),
             Command::Image(snapshot) => {
                 *self = Table::from_snapshot(snapshot)?;
                 (Effect::Replaced, Uuid::nil())

@@ -1,11 +1,13 @@
 //! Converts the cluster metadata to and from a snapshot.
 
+use std::sync::Arc;
+
 use timberline_proto::internal as pb;
 
 use super::broker::{broker_from, broker_to, state_from};
 use super::operation::{operation_from, operation_to};
 use super::topic::{partition_from, topic_to};
-use super::{Cluster, Generation, Rejected, Table, Topic, id_bytes, topic_id};
+use super::{Catalog, Cluster, Generation, Rejected, Table, Topic, id_bytes, topic_id};
 use crate::access::{Acl, quota_to_proto};
 use crate::metadata::epochs::Epochs;
 
@@ -58,6 +60,7 @@ impl Table {
                 .map(|(entity, limits)| quota_to_proto(entity, *limits))
                 .collect(),
             lacks_entries: None,
+            backup: Some(self.backup.0.clone()).filter(|backup| *backup != Default::default()),
         }
     }
 
@@ -81,6 +84,7 @@ impl Table {
             }),
             epochs: Epochs::new(snapshot.epochs_forgotten_below),
             generation: Generation::from_snapshot(snapshot)?,
+            backup: Arc::new(Catalog(snapshot.backup.clone().unwrap_or_default())),
             ..Table::default()
         };
         for grant in &snapshot.epochs {
@@ -136,6 +140,7 @@ impl Table {
             config: create.config.clone().into_iter().collect(),
             partitions,
             created_at_ms: create.created_at_ms,
+            restore: create.restore.clone().map(Arc::new),
         };
         // The next replica ID must exceed every ID in use.
         let used = topic

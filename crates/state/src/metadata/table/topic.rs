@@ -18,6 +18,8 @@ pub struct Topic {
     /// The partitions, indexed by partition number without gaps.
     pub partitions: Vec<Partition>,
     pub created_at_ms: i64,
+    /// Set if the topic was created from a restore point.
+    pub restore: Option<Arc<pb::TopicRestore>>,
 }
 
 /// One replica of a partition.
@@ -272,5 +274,6 @@ pub(super) fn topic_to(topic: &Topic) -> pb::CreateTopic {
         replication_factor: topic.replication_factor,
         config: topic.config.clone().into_iter().collect(),
         created_at_ms: topic.created_at_ms,
+        restore: topic.restore.as_deref().cloned(),
     }
 }

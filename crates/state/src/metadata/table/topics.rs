@@ -28,6 +28,7 @@ impl Table {
             config: create.config.clone().into_iter().collect(),
             partitions,
             created_at_ms: create.created_at_ms,
+            restore: create.restore.clone().map(Arc::new),
         }))
     }
 
@@ -93,6 +94,7 @@ impl Table {
         self.partitions -= topic.partitions.len();
         let replicas = topic.partitions.iter().flat_map(Partition::all);
         self.add_tombstones(replicas);
+        self.record_deletion(&topic);
         Ok(topic)
     }
 

@@ -316,6 +316,12 @@ impl<'a> ReplicaReplay<'a> {
         let producers = Producers::decode(&mut Reader::new(&self.row.producers))
             .map_err(|m| Error::corrupt("the checkpoint table's producer state", m.0))?;
         let links = self.links();
+        if let Some(link) = links.first().filter(|link| link.first.index == 0)
+            && self.row.committed.index == 0
+        {
+            // A restored log starts at a later offset.
+            self.row.committed.next_offset = link.first.next_offset;
+        }
         let segments = self.segments(shared, &links);
         for (at, segment) in segments.iter().enumerate() {
             if !listing.files.contains_key(&segment.id) && links[at].header.is_none() {

@@ -39,11 +39,11 @@ pub(super) struct Writer {
 }
 
 /// Encodes a record value: a unique number followed by the source record's number.
-pub(super) fn value(number: u64, source: u64) -> Vec<u8> {
+pub(in crate::drill) fn value(number: u64, source: u64) -> Vec<u8> {
     [number.to_be_bytes(), source.to_be_bytes()].concat()
 }
 
-pub(super) fn numbers(value: &[u8]) -> Option<(u64, u64)> {
+pub(in crate::drill) fn numbers(value: &[u8]) -> Option<(u64, u64)> {
     let number = |at: usize| Some(u64::from_be_bytes(value.get(at..at + 8)?.try_into().ok()?));
     Some((number(0)?, number(8)?))
 }

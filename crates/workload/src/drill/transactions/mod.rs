@@ -8,8 +8,8 @@
 //! kills the busiest leader or a coordinator and waits until all writers commit again. Finally the
 //! [`history`](crate::history) is checked.
 
-mod load;
-mod reading;
+pub(super) mod load;
+pub(super) mod reading;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -13,7 +13,7 @@ use crate::drill::tail::ends_of;
 use crate::error::{Error, Result};
 use crate::history::LiveRead;
 
-pub(super) fn committed() -> ConsumerOptions {
+pub(in crate::drill) fn committed() -> ConsumerOptions {
     ConsumerOptions::default().isolation(Isolation::ReadCommitted)
 }
 
@@ -80,7 +80,7 @@ pub(super) async fn tail(
 }
 
 /// All committed records of a topic, by partition.
-pub(super) async fn read_back(
+pub(in crate::drill) async fn read_back(
     client: &Client,
     topic: &str,
     partitions: i32,

@@ -39,6 +39,7 @@ impl Tiered {
             std::fs::create_dir(&config.storage.data_dir).unwrap();
             config.tier.url = dir.path().join("store").display().to_string();
             config.tier.delete_delay = Span(1_000);
+            config.backup.enable = false;
             config.log.housekeeping_interval = Span(100);
             tweak(config);
         }

@@ -1,0 +1,83 @@
+//! Objects stay while a point or a restored topic needs them, and no longer.
+
+use super::*;
+
+fn expire_at_once(config: &mut BrokerConfig) {
+    config.backup.interval = Span(1_000);
+    config.backup.retention = Span(1_000);
+}
+
+#[tokio::test]
+async fn a_pin_keeps_a_deleted_topic_until_it_is_restored() {
+    let site = Site::start(1, expire_at_once).await;
+    for topic in ["kept", "dropped"] {
+        site.create(topic, &[]).await;
+    }
+    site.write("kept", 0..12).await;
+    let point = site.point(true).await;
+    let kept = site.objects(".seg");
+    site.write("dropped", 0..6).await;
+    site.write("kept", 12..18).await;
+    site.point(false).await;
+    for topic in ["kept", "dropped"] {
+        site.admin.delete_topic(topic, false).await.unwrap();
+    }
+    // The pinned point has both topics, so the objects of a third one show when deletion has run.
+    site.create("later", &[]).await;
+    let earlier = site.objects(".seg");
+    site.write("later", 0..6).await;
+    site.point(false).await;
+    assert!(site.objects(".seg").len() > earlier.len());
+    site.admin.delete_topic("later", false).await.unwrap();
+    until("a topic that no point has is deleted", async || {
+        site.objects(".seg")
+            .iter()
+            .all(|path| earlier.contains(path))
+            .then_some(())
+    })
+    .await;
+    let report = site
+        .admin
+        .verify_restore_point(point.number, true)
+        .await
+        .unwrap();
+    assert!(report.objects > 0 && report.damage.is_empty(), "{report:?}");
+
+    site.restore_topic("kept", "kept", &point).await;
+    site.admin
+        .pin_restore_point(point.number, false)
+        .await
+        .unwrap();
+    until("the point's objects are deleted", async || {
+        kept.iter()
+            .chain(&earlier)
+            .all(|path| !path.exists())
+            .then_some(())
+    })
+    .await;
+    site.check("kept", 0..12).await;
+    assert!(site.objects(".point").len() < 6);
+}
+
+#[tokio::test]
+async fn expired_records_leave_the_store_with_their_last_point() {
+    let site = Site::start(3, expire_at_once).await;
+    site.create("t", &[]).await;
+    site.write("t", 0..12).await;
+    site.point(false).await;
+    let has_records = || {
+        files(&site.store())
+            .values()
+            .any(|bytes| bytes.len() > VALUE_BYTES)
+    };
+    assert!(has_records());
+    let retention = [timberline_client::ConfigChange::set("retention.ms", "1")];
+    site.admin
+        .alter_config("t", &retention, false)
+        .await
+        .unwrap();
+    until("the records are deleted", async || {
+        (!has_records()).then_some(())
+    })
+    .await;
+}

@@ -1,0 +1,164 @@
+//! Reads a backup directly from its store, which is all that is left after a cluster is lost.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use timberline_client::{BackupDamage, BackupReport, Reason, RestorePoint, RestorePoints};
+use timberline_tier::backup::{Archive, Cursor, PointId};
+use timberline_tier::{Credentials, Error, Location};
+
+use crate::failure::Failure;
+
+/// The time allowed for one request to the store.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum CredentialsArg {
+    /// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+    Environment,
+    /// AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN.
+    WebIdentity,
+    /// The metadata service of the container or the instance.
+    Instance,
+}
+
+/// Access to the store at a URL, as in the broker's `tier` section.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Store")]
+pub(crate) struct StoreArgs {
+    /// http://HOST:PORT or https://HOST:PORT of an S3-compatible service [default: AWS].
+    #[arg(long, value_name = "URL", env = "TIMBERLINE_TIER__ENDPOINT")]
+    endpoint: Option<String>,
+    /// The S3 region.
+    #[arg(long, default_value = "us-east-1", env = "TIMBERLINE_TIER__REGION")]
+    region: String,
+    /// The source of S3 credentials.
+    #[arg(long, value_enum, default_value = "environment", value_name = "SOURCE")]
+    credentials: CredentialsArg,
+    /// Read aws_access_key_id and aws_secret_access_key from this file instead.
+    #[arg(long, value_name = "FILE", conflicts_with = "credentials")]
+    credentials_file: Option<PathBuf>,
+}
+
+/// A relative path is taken as a local directory.
+pub(crate) fn absolute_url(url: &str) -> String {
+    let path = std::path::absolute(url)
+        .ok()
+        .filter(|_| !url.contains("://"));
+    path.map_or_else(|| url.to_owned(), |path| path.display().to_string())
+}
+
+fn failure(error: Error) -> Failure {
+    let reason = match error {
+        Error::NoPoint(_) => Reason::NoRestorePoint,
+        _ => Reason::TierUnavailable,
+    };
+    let next = "Check the URL, --endpoint and the credentials.";
+    Failure::failed(error.to_string())
+        .reason(reason.as_str())
+        .next(next)
+}
+
+impl StoreArgs {
+    /// The same access as `SECTION.KEY=VALUE` settings of a broker.
+    pub(crate) fn settings(&self) -> Vec<String> {
+        let kind = match (&self.credentials_file, self.credentials) {
+            (Some(_), _) => "file",
+            (None, CredentialsArg::Environment) => "environment",
+            (None, CredentialsArg::WebIdentity) => "web-identity",
+            (None, CredentialsArg::Instance) => "instance",
+        };
+        let mut settings = vec![
+            format!("tier.region={}", self.region),
+            format!("tier.credentials={kind}"),
+        ];
+        settings.extend(
+            self.endpoint
+                .iter()
+                .map(|url| format!("tier.endpoint={url}")),
+        );
+        let file = self.credentials_file.iter().flat_map(std::path::absolute);
+        settings.extend(file.map(|path| format!("tier.credentials_file={}", path.display())));
+        settings
+    }
+
+    pub(crate) async fn open(&self, url: &str) -> Result<Backup, Failure> {
+        let location = Location {
+            url: absolute_url(url),
+            endpoint: self.endpoint.clone().unwrap_or_default(),
+            region: self.region.clone(),
+            credentials: match (&self.credentials_file, self.credentials) {
+                (Some(path), _) => Credentials::File(path.clone()),
+                (None, CredentialsArg::Environment) => Credentials::Environment,
+                (None, CredentialsArg::WebIdentity) => Credentials::WebIdentity,
+                (None, CredentialsArg::Instance) => Credentials::Instance,
+            },
+            timeout: TIMEOUT,
+            upload_rate: None,
+        };
+        let archive = Archive::find(&location, "").await.map_err(failure)?;
+        let points = archive.points().await.map_err(failure)?;
+        Ok(Backup { archive, points })
+    }
+}
+
+/// One cluster's restore points in a store.
+pub(crate) struct Backup {
+    archive: Archive,
+    points: Vec<PointId>,
+}
+
+impl Backup {
+    pub(crate) fn points(&self) -> RestorePoints {
+        let mut listed = RestorePoints::default();
+        listed.url = self.archive.url_with_cluster();
+        for id in &self.points {
+            let mut point = RestorePoint::default();
+            (point.number, point.time_ms) = (id.number, id.time_ms);
+            listed.points.push(point);
+        }
+        listed
+    }
+
+    /// Skips the users if a bucket policy denies access to them.
+    pub(super) async fn verify(
+        &self,
+        point: &RestorePoint,
+        is_deep: bool,
+    ) -> Result<BackupReport, Failure> {
+        let (mut report, mut next) = (BackupReport::default(), Some(Cursor::default()));
+        let mut ids = self.points.iter().copied();
+        let id = ids.find(|id| (id.number, id.time_ms) == (point.number, point.time_ms));
+        let opened = async {
+            let point = self.archive.open(id.unwrap_or_default()).await?;
+            match point.users().await {
+                Err(error @ Error::BadObject(_)) => Err(error),
+                _ => Ok(point),
+            }
+        };
+        let point = match opened.await {
+            Err(Error::BadObject(what)) => {
+                let mut damage = BackupDamage::default();
+                damage.what = what;
+                report.damage.push(damage);
+                return Ok(report);
+            }
+            point => point.map_err(failure)?,
+        };
+        while let Some(cursor) = next {
+            let checked = point.verify(cursor, is_deep).await.map_err(failure)?;
+            report.objects += checked.objects as i64;
+            report.bytes += checked.bytes as i64;
+            for (topic, partition, found) in checked.damage {
+                let mut damage = BackupDamage::default();
+                (damage.topic, damage.partition, damage.what) =
+                    (topic, partition as i32, found.what);
+                (damage.from, damage.to) = (found.offsets.start, found.offsets.end);
+                report.damage.push(damage);
+            }
+            next = checked.next;
+        }
+        Ok(report)
+    }
+}

@@ -1,0 +1,121 @@
+//! The state that backup and restore share on a broker. `cluster::backup` and `cluster::restore` do
+//! the work.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
+use timberline_proto::{internal as pb, v1};
+use timberline_state::groups::topic::TOPIC as GROUPS_TOPIC;
+use timberline_state::topic::name::is_internal;
+use timberline_state::transactions::TOPIC as TRANSACTIONS_TOPIC;
+use timberline_storage::ReplicaId;
+use timberline_tier::backup::{PointId, Retained};
+
+use crate::config::BackupSection;
+use crate::shard::{Gate, LogCut};
+
+/// Cuts that are not saved within this time are abandoned.
+const CUTS_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// This broker's part in one attempt to take a restore point.
+pub(crate) struct Attempt {
+    pub(crate) nonce: u64,
+    pub(crate) began: Instant,
+    pub(crate) gate: Arc<Gate>,
+    pub(crate) cuts: Vec<LogCut>,
+}
+
+pub(crate) struct Backup {
+    pub(crate) settings: BackupSection,
+    pub(crate) started: Instant,
+    /// The latest attempt, until its pack is being written.
+    pub(crate) attempt: Mutex<Option<Attempt>>,
+    /// The number of packs that are being written.
+    pub(crate) saving: AtomicUsize,
+    /// The replicas that a client has trimmed since the latest attempt began.
+    pub(crate) trimmed: Mutex<HashSet<ReplicaId>>,
+    /// The length of the last pause, in microseconds.
+    pub(crate) pause_us: AtomicU64,
+    /// What the restore points needed some time ago. `None` until they have been read.
+    pub(crate) retained: ArcSwapOption<Retained>,
+    /// On the controller: held during an attempt. Counts the recent pauses that timed out.
+    pub(crate) taking: tokio::sync::Mutex<u32>,
+    /// On the controller: why the last attempt failed, and the number of all failures.
+    pub(crate) error: Mutex<Option<String>>,
+    pub(crate) failures: AtomicU64,
+    /// Why a restored replica could not be loaded.
+    pub(crate) load_errors: Mutex<HashMap<ReplicaId, timberline_proto::error::ApiError>>,
+}
+
+impl Backup {
+    pub(crate) fn new(settings: &BackupSection) -> Backup {
+        Backup {
+            settings: settings.clone(),
+            started: Instant::now(),
+            attempt: Mutex::default(),
+            saving: AtomicUsize::new(0),
+            trimmed: Mutex::default(),
+            pause_us: AtomicU64::new(0),
+            retained: ArcSwapOption::empty(),
+            taking: tokio::sync::Mutex::new(0),
+            error: Mutex::default(),
+            failures: AtomicU64::new(0),
+            load_errors: Mutex::default(),
+        }
+    }
+
+    /// Whether logs are being read as of their cuts, which a compaction decision would prevent.
+    pub(crate) fn is_saving(&self) -> bool {
+        let attempt = self.attempt.lock();
+        attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.began.elapsed() < CUTS_AGE_MAX)
+            || self.saving.load(Ordering::Relaxed) > 0
+    }
+
+    /// The age of the newest point, or without one the time since the broker started.
+    pub(crate) fn age(&self, newest: Option<&pb::PointRef>, now_ms: i64) -> Duration {
+        newest.map_or(self.started.elapsed(), |point| {
+            Duration::from_millis((now_ms - point.time_ms).max(0).unsigned_abs())
+        })
+    }
+}
+
+/// Whether the topic is a coordinator's log.
+pub(crate) fn is_state_log(topic: &str) -> bool {
+    [GROUPS_TOPIC, TRANSACTIONS_TOPIC].contains(&topic)
+}
+
+/// Whether restore points include the topic.
+pub(crate) fn is_backed_up(topic: &str) -> bool {
+    is_state_log(topic) || !is_internal(topic)
+}
+
+pub(crate) fn point_id(point: &pb::PointRef) -> PointId {
+    PointId {
+        number: point.number,
+        time_ms: point.time_ms,
+        nonce: point.nonce,
+    }
+}
+
+pub(crate) fn point_ref(id: PointId) -> pb::PointRef {
+    pb::PointRef {
+        number: id.number,
+        time_ms: id.time_ms,
+        nonce: id.nonce,
+        pinned: false,
+    }
+}
+
+pub(crate) fn describe_point(point: &pb::PointRef) -> v1::RestorePoint {
+    v1::RestorePoint {
+        number: point.number,
+        time_ms: point.time_ms,
+        pinned: point.pinned,
+    }
+}

@@ -1,0 +1,182 @@
+//! Restore points and restores. See `cluster::backup` and `cluster::restore`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::v1;
+use timberline_state::metadata::plan;
+use timberline_tier::Error;
+use timberline_tier::backup::{Archive, Cursor};
+
+use crate::api_errors::{from_tier, task_ended};
+use crate::backup::{describe_point, point_id};
+use crate::cluster::backup::{Options, take, why_disabled};
+use crate::cluster::restore;
+use crate::session::Session;
+
+/// A requested point is attempted again for this long, at the given interval.
+const CREATE_RETRIES: Duration = Duration::from_secs(5);
+const CREATE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Shorter than the timeouts of clients and of forwarded calls.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(25);
+
+pub(super) async fn list(
+    session: &Session,
+    _: v1::ListRestorePointsRequest,
+) -> Result<v1::ListRestorePointsResponse, ApiError> {
+    let (node, replicas) = (&session.node, &session.node.replicas);
+    let problem = why_disabled(replicas).or_else(|| replicas.backup.error.lock().clone());
+    let url = node.config.tier.url.trim_end_matches('/');
+    Ok(v1::ListRestorePointsResponse {
+        points: node
+            .metadata
+            .table()
+            .backup()
+            .points()
+            .iter()
+            .map(describe_point)
+            .collect(),
+        url: if url.is_empty() {
+            String::new()
+        } else {
+            format!("{url}/{}", node.cluster_id)
+        },
+        problem: problem.unwrap_or_default(),
+    })
+}
+
+pub(super) async fn create(
+    session: &Session,
+    request: v1::CreateRestorePointRequest,
+) -> Result<v1::CreateRestorePointResponse, ApiError> {
+    let (controller, replicas) = (
+        Arc::clone(&session.node.controller),
+        Arc::clone(&session.node.replicas),
+    );
+    plan::pin_point(&replicas.metadata.table(), 0, request.pin)?;
+    let options = Options {
+        pin: request.pin,
+        is_full: request.full,
+    };
+    let attempts = tokio::spawn(async move {
+        let began = Instant::now();
+        loop {
+            let taken = take(&controller, &replicas, options).await;
+            if taken.is_ok()
+                || why_disabled(&replicas).is_some()
+                || began.elapsed() > CREATE_RETRIES
+            {
+                return taken;
+            }
+            tokio::time::sleep(CREATE_RETRY_INTERVAL).await;
+        }
+    });
+    let taken = tokio::time::timeout(CREATE_TIMEOUT, attempts)
+        .await
+        .map_err(|_| {
+            let message =
+                "the restore point is still being uploaded; see `timberline backup list` later";
+            ApiError::new(Reason::BackupFailed, message)
+        })?;
+    let point = taken.map_err(|_| task_ended())??;
+    Ok(v1::CreateRestorePointResponse {
+        point: Some(describe_point(&point)),
+    })
+}
+
+pub(super) async fn pin(
+    session: &Session,
+    request: v1::PinRestorePointRequest,
+) -> Result<v1::PinRestorePointResponse, ApiError> {
+    let (metadata, number) = (&session.node.metadata, request.number);
+    if number == 0 {
+        return Err(plan::no_point(number));
+    }
+    metadata
+        .change("", |table| plan::pin_point(table, number, request.pinned))
+        .await?;
+    Ok(v1::PinRestorePointResponse {
+        point: metadata.table().backup().point(number).map(describe_point),
+    })
+}
+
+pub(super) async fn verify(
+    session: &Session,
+    request: v1::VerifyRestorePointRequest,
+) -> Result<v1::VerifyRestorePointResponse, ApiError> {
+    session.confirm_metadata().await?;
+    let node = &session.node;
+    let point = node
+        .metadata
+        .table()
+        .backup()
+        .point(request.number)
+        .map(point_id);
+    let id = point.ok_or_else(|| plan::no_point(request.number))?;
+    let from = request.from.map(|from| Cursor {
+        log: from.log,
+        offset: from.offset,
+    });
+    let checked = async {
+        let point = Archive::own(&node.replicas.tier.bucket()?).open(id).await?;
+        if from.is_none() {
+            point.users().await?;
+        }
+        point.verify(from.unwrap_or_default(), request.deep).await
+    };
+    let checked = match checked.await {
+        Err(Error::BadObject(what)) => {
+            return Ok(v1::VerifyRestorePointResponse {
+                damage: vec![v1::BackupDamage {
+                    what,
+                    ..v1::BackupDamage::default()
+                }],
+                ..v1::VerifyRestorePointResponse::default()
+            });
+        }
+        checked => checked.map_err(|error| from_tier(&error))?,
+    };
+    let damage = checked
+        .damage
+        .into_iter()
+        .map(|(topic, partition, damage)| v1::BackupDamage {
+            topic,
+            partition: partition as i32,
+            from: damage.offsets.start,
+            to: damage.offsets.end,
+            what: damage.what,
+        });
+    Ok(v1::VerifyRestorePointResponse {
+        objects: checked.objects as i64,
+        bytes: checked.bytes as i64,
+        damage: damage.collect(),
+        next: checked
+            .next
+            .map(|Cursor { log, offset }| v1::VerifyPosition { log, offset }),
+    })
+}
+
+pub(super) async fn restore_cluster(
+    session: &Session,
+    request: v1::RestoreClusterRequest,
+) -> Result<v1::RestoreResponse, ApiError> {
+    restore::plan::cluster(&session.node.replicas, request).await
+}
+
+pub(super) async fn restore_topic(
+    session: &Session,
+    request: v1::RestoreTopicRequest,
+) -> Result<v1::RestoreResponse, ApiError> {
+    restore::plan::topic(&session.node.replicas, request).await
+}
+
+pub(super) async fn restores(
+    session: &Session,
+    _: v1::ListRestoresRequest,
+) -> Result<v1::ListRestoresResponse, ApiError> {
+    session.confirm_metadata().await?;
+    Ok(v1::ListRestoresResponse {
+        topics: restore::statuses(&session.node.replicas).await,
+    })
+}

@@ -1,0 +1,122 @@
+//! Plans pins and restores.
+
+use std::collections::BTreeSet;
+
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal::{self as pb, metadata_command::Command};
+
+use super::{Bounds, NewTopic, create_topic, eligible_brokers};
+use crate::groups::topic::TOPIC as GROUPS_TOPIC;
+use crate::metadata::table::{INDEX_UNKNOWN, Table, id_bytes, topic_id};
+use crate::topic::name::is_internal;
+
+/// Maximum number of pinned points. Each broker keeps their pointers in memory.
+const PINS_MAX: usize = 64;
+/// Maximum number of topics that an error names.
+const NAMED_MAX: usize = 5;
+
+/// `NO_RESTORE_POINT` for a number.
+pub fn no_point(number: u64) -> ApiError {
+    let message = format!("restore point {number} does not exist or has expired");
+    ApiError::new(Reason::NoRestorePoint, message)
+}
+
+/// The command that pins a point or lets it expire. Number 0 only checks the limit for a new point.
+///
+/// # Errors
+/// `NO_RESTORE_POINT`, or `INVALID_ARGUMENT` if too many points are pinned.
+pub fn pin_point(table: &Table, number: u64, pinned: bool) -> Result<Command, ApiError> {
+    let points = table.backup().points().iter();
+    let others = points.filter(|point| point.pinned && point.number != number);
+    if pinned && others.count() >= PINS_MAX {
+        let message = format!("at most {PINS_MAX} restore points can be pinned");
+        return Err(ApiError::invalid("pinned", message));
+    }
+    if number > 0 && table.backup().point(number).is_none() {
+        return Err(no_point(number));
+    }
+    Ok(Command::PinPoint(pb::PinPoint { number, pinned }))
+}
+
+/// Checks that a cluster can be the target of a cluster restore.
+///
+/// # Errors
+/// `RESTORE_REJECTED`.
+pub fn check_empty(table: &Table) -> Result<(), ApiError> {
+    let names = table.topics().map(|topic| topic.name.as_str());
+    let names: Vec<_> = names.filter(|name| !is_internal(name)).collect();
+    let message = match table.backup().restored_from() {
+        Some(from) => format!(
+            "this cluster was already restored from point {} of cluster {}; start a new cluster",
+            from.point.unwrap_or_default().number,
+            from.cluster_id
+        ),
+        None if names.is_empty() => return Ok(()),
+        None => format!(
+            "this cluster is not empty: it has {} topic(s), including {}. Clients may create topics automatically, so keep them away until the restore has returned",
+            names.len(),
+            names[..names.len().min(NAMED_MAX)].join(", ")
+        ),
+    };
+    Err(ApiError::new(Reason::RestoreRejected, message))
+}
+
+/// Assigns replicas to restored topics, each of which has as many as the brokers allow. Settings
+/// are not validated, because the source has accepted them.
+///
+/// # Errors
+/// `RESTORE_REJECTED`, `NO_RESTORE_POINT`, or the errors of [`create_topic`].
+pub fn restore_topics(
+    table: &Table,
+    mut restore: pb::RestoreTopics,
+    live: &BTreeSet<i32>,
+    bounds: &Bounds,
+) -> Result<Command, ApiError> {
+    if restore.cluster.is_some() {
+        check_empty(table)?;
+    }
+    let (mut planned, brokers) = (table.clone(), eligible_brokers(table) as i32);
+    let apply = |table: &mut Table, command| {
+        let command = pb::MetadataCommand {
+            command: Some(command),
+            request_id: String::new(),
+        };
+        let applied = table.apply(INDEX_UNKNOWN, &command).map(drop);
+        applied.map_err(|reason| ApiError::new(Reason::RestoreRejected, reason.to_string()))
+    };
+    for topic in &mut restore.topics {
+        if let Some(groups) = table
+            .topic_named(GROUPS_TOPIC)
+            .filter(|_| topic.name == GROUPS_TOPIC)
+        {
+            let topic_id = id_bytes(groups.id);
+            apply(
+                &mut planned,
+                Command::DeleteTopic(pb::DeleteTopic { topic_id }),
+            )?;
+        }
+        let partitions = topic
+            .restore
+            .as_ref()
+            .map(|restore| restore.partitions.len());
+        let new = NewTopic {
+            name: &topic.name,
+            partitions: i32::try_from(partitions.unwrap_or(0)).unwrap_or(i32::MAX),
+            replication_factor: topic.replication_factor.min(brokers),
+            config: &Default::default(),
+            assignments: &[],
+            live,
+            id: topic_id(&topic.topic_id).unwrap_or_default(),
+            now_ms: topic.created_at_ms,
+        };
+        let command = create_topic(&planned, &new, bounds)?;
+        if let Command::CreateTopic(placed) = &command {
+            topic.partitions.clone_from(&placed.partitions);
+            topic.replication_factor = placed.replication_factor;
+        }
+        apply(&mut planned, command)?;
+    }
+    let command = Command::RestoreTopics(restore);
+    apply(&mut table.clone(), command.clone())?;
+    Ok(command)
+}

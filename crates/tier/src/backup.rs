@@ -1,0 +1,20 @@
+//! Restore points: every log of a cluster as of one moment.
+//!
+//! A point consists of each log's uploaded objects, and of its *tail*, the records between those
+//! objects and the cut. Each broker writes the new part of its tails into one *pack*. The point's
+//! own object lists the packs and the topics.
+//!
+//! `pack` writes packs, `archive` lists, writes and reads points, `saved` reads and replays one log
+//! of a point, and `retained` decides what expiry may delete. The caller chooses the cuts.
+
+mod archive;
+mod format;
+mod pack;
+mod retained;
+mod saved;
+
+pub use archive::{Archive, Checked, Cursor, Point};
+pub use format::{PackRef, PointId, PointInfo, SavedTopic};
+pub use pack::{Cut, TAIL_BYTES_MAX};
+pub use retained::Retained;
+pub use saved::{SavedLog, final_markers};

@@ -1,0 +1,140 @@
+//! Combines a cluster's own store with the stores that it was restored from. Every name starts with
+//! a cluster ID, which selects the store.
+//!
+//! **Invariant.** Only the own cluster's objects can be written or deleted.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use parking_lot::RwLock;
+
+use crate::error::{Error, Result};
+use crate::store::open::Location;
+use crate::store::{Listed, Store};
+
+/// A store, and read access to other clusters' objects with the same endpoint and credentials.
+pub struct Stores {
+    own: Arc<dyn Store>,
+    location: Location,
+    /// The cluster whose objects may be changed.
+    writer: Option<String>,
+    /// Where other clusters' objects may be, in the order of their first mention.
+    sources: RwLock<HashMap<String, Vec<Arc<Source>>>>,
+}
+
+/// A store that is opened on first use, because a topic that has been copied may name one that no
+/// longer exists.
+struct Source {
+    location: Location,
+    store: OnceLock<Arc<dyn Store>>,
+}
+
+impl Source {
+    fn open(&self) -> Result<&Arc<dyn Store>> {
+        if let Some(store) = self.store.get() {
+            return Ok(store);
+        }
+        let service = self.location.open().map_err(|error| {
+            let url = &self.location.url;
+            Error::Unavailable(format!("cannot read the backup at {url}: {error}"))
+        })?;
+        Ok(self.store.get_or_init(|| Arc::new(service)))
+    }
+}
+
+fn cluster_of(name: &str) -> &str {
+    name.split('/').next().unwrap_or_default()
+}
+
+impl Stores {
+    /// `own` is the store at `location`. Without a `writer`, nothing can be changed.
+    pub fn new(own: Arc<dyn Store>, location: Location, writer: Option<&str>) -> Arc<Stores> {
+        Arc::new(Stores {
+            own,
+            location,
+            writer: writer.map(str::to_owned),
+            sources: RwLock::default(),
+        })
+    }
+
+    fn check_writable(&self, name: &str) -> Result<()> {
+        match self.writer.as_deref() == Some(cluster_of(name)) {
+            true => Ok(()),
+            false => Err(Error::Unavailable(format!("{name} is read-only"))),
+        }
+    }
+}
+
+#[async_trait]
+impl Store for Stores {
+    async fn get(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<BoxStream<'static, Result<Bytes>>> {
+        let sources = self.sources.read().get(cluster_of(name)).cloned();
+        let mut failed = None;
+        for source in sources.unwrap_or_default().iter().rev() {
+            let response = async { source.open()?.get(name, range.clone()).await };
+            match response.await {
+                Ok(chunks) => return Ok(chunks),
+                Err(error) => failed = failed.or(Some(error)),
+            }
+        }
+        match failed {
+            Some(error) => Err(error),
+            None => self.own.get(name, range).await,
+        }
+    }
+
+    async fn put(&self, name: &str, parts: BoxStream<'_, Result<Bytes>>) -> Result<()> {
+        self.check_writable(name)?;
+        self.own.put(name, parts).await
+    }
+
+    fn list(&self, directory: &str) -> BoxStream<'_, Result<Listed>> {
+        self.own.list(directory)
+    }
+
+    async fn directories(&self, directory: &str) -> Result<Vec<String>> {
+        self.own.directories(directory).await
+    }
+
+    async fn delete(&self, names: Vec<String>) -> Result<()> {
+        names
+            .iter()
+            .try_for_each(|name| self.check_writable(name))?;
+        self.own.delete(names).await
+    }
+
+    fn attach(&self, url: &str, cluster: &str) -> Result<()> {
+        let url = if url.is_empty() {
+            &self.location.url
+        } else {
+            url
+        };
+        let has_url = |all: &Vec<Arc<Source>>| all.iter().any(|source| source.location.url == url);
+        if self.writer.as_deref() == Some(cluster)
+            || self.sources.read().get(cluster).is_some_and(has_url)
+        {
+            return Ok(());
+        }
+        let source = Source {
+            location: Location {
+                url: url.to_owned(),
+                ..self.location.clone()
+            },
+            store: match url == self.location.url {
+                true => OnceLock::from(Arc::clone(&self.own)),
+                false => OnceLock::new(),
+            },
+        };
+        let mut sources = self.sources.write();
+        (sources.entry(cluster.to_owned()).or_default()).push(Arc::new(source));
+        Ok(())
+    }
+}
