@@ -17,7 +17,8 @@
 //! (`transfer`).
 //!
 //! Separate scenarios cover `metadata` and corruption at rest, lost and restored `disks`, jumping
-//! `clocks`, slow `links`, `transactions`, `compaction`, `tiering` and segment `reuse`.
+//! `clocks`, slow `links`, `transactions`, `compaction`, `tiering` with restore points, and segment
+//! `reuse`.
 
 mod broker;
 mod checker;

@@ -574,6 +574,7 @@ impl World {
             | Rejection::Stopping
             | Rejection::Poisoned(_)
             | Rejection::NoSuccessor => Ok(()),
+            Rejection::Loading => Err(format!("n{node} claims to be restored")),
             Rejection::Group(reason) => self.rejected(broker, node, reason),
             Rejection::Sequence(header, check) => {
                 let now = self.now;

@@ -25,7 +25,7 @@ use crate::pipelined::{self, PipelinedProducer};
 use crate::profile::Profile;
 use crate::reuse::ReuseWatches;
 use crate::stats::{Stats, Trace};
-use crate::tiering::{TierEvent, Tiering};
+use crate::tiering::{BackupBug, TierEvent, Tiering};
 use crate::transactions::{DriverBug, Step, Transactions};
 use crate::transfer::TransferMessage;
 
@@ -46,6 +46,7 @@ pub(crate) enum InjectedBug {
     Replica(ReplicaBug),
     Transactions(TransactionsBug),
     Tier(timberline_tier::bugs::Bug),
+    Backup(BackupBug),
     Calls(DriverBug),
 }
 
@@ -59,6 +60,8 @@ pub(crate) struct Settings {
     pub(crate) compaction: bool,
     /// Whether all partitions are tiered.
     pub(crate) tiering: bool,
+    /// Whether restore points are taken. Requires `tiering`.
+    pub(crate) backup: bool,
     /// Whether all partitions belong to one topic and reuse each other's segment files.
     pub(crate) reuse: bool,
     /// Whether to keep a text trace of the run.
@@ -238,6 +241,10 @@ impl World {
             // Inject faults less often, because a transaction takes longer than a single write.
             profile.fault_ms *= 2;
         }
+        if settings.backup {
+            // A restore point needs a leader for every partition.
+            profile.fault_ms *= 2;
+        }
         if settings.reuse {
             profile.segment_bytes = 16 << 10;
             for group in &mut profile.groups {
@@ -268,7 +275,7 @@ impl World {
             requests: 0,
             transactions: Transactions::new(seed, settings),
             compaction: Compaction::default(),
-            tiering: Tiering::new(seed),
+            tiering: Tiering::new(seed, settings),
             reuse: ReuseWatches::default(),
             network: Network::default(),
             checker: Checker::default(),

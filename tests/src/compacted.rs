@@ -2,6 +2,7 @@
 //! the latest record of each key. The simulator and crash tests check logs against both.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -163,6 +164,27 @@ impl Model {
             from = end;
         }
         Ok(found)
+    }
+
+    /// Checks that the batches give each key the value that it had at the end of `offsets`. They
+    /// must not belong to transactions.
+    pub fn check_table(&self, offsets: Range<i64>, batches: &[Batch]) -> Result<(), String> {
+        let (mut found, mut wanted) = (BTreeMap::new(), BTreeMap::new());
+        for batch in batches {
+            let records = records_of(batch.bytes())?.1;
+            let records = records
+                .iter()
+                .filter(|record| record.offset >= offsets.start);
+            records.for_each(|record| put(&mut found, record));
+        }
+        let records = &self.records[offsets.start as usize..offsets.end as usize];
+        records
+            .iter()
+            .for_each(|(record, _)| put(&mut wanted, record));
+        match found == wanted {
+            true => Ok(()),
+            false => Err(format!("its keys are at {found:?} instead of {wanted:?}")),
+        }
     }
 
     /// Checks that a fully compacted log contains exactly the retained records. Returns the number

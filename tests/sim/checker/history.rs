@@ -96,6 +96,11 @@ impl History {
             .unwrap_or(0)
     }
 
+    /// The offset after the last committed record.
+    pub(crate) fn end_offset(&self) -> i64 {
+        self.next_offset(self.committed())
+    }
+
     /// Whether this batch is committed.
     pub(crate) fn has(&self, stamp: Stamp) -> bool {
         self.stamps.contains_key(&stamp)

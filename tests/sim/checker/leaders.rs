@@ -11,6 +11,11 @@ use super::{Check, ensure};
 pub(super) struct Leaders(BTreeMap<(usize, u64), (NodeId, u64)>);
 
 impl Leaders {
+    pub(super) fn has_later(&self, group: usize, term: u64) -> bool {
+        let mut later = self.0.range((group, term + 1)..(group + 1, 0));
+        later.next().is_some()
+    }
+
     /// INV-7. A leader that restarts has to be elected again, in another term.
     pub(super) fn leads(&mut self, group: usize, term: u64, node: NodeId, life: u64) -> Check {
         let (first, of) = *self.0.entry((group, term)).or_insert((node, life));

@@ -107,6 +107,11 @@ impl Checker {
         self.histories.entry(group).or_default()
     }
 
+    /// Whether the group has had a leader in a later term.
+    pub(crate) fn has_leader_after(&self, group: usize, term: u64) -> bool {
+        self.leaders.has_later(group, term)
+    }
+
     fn promises(&mut self, node: NodeId) -> &mut Promises {
         self.promises.entry(node).or_default()
     }

@@ -4,6 +4,8 @@
 //! are lost, delayed and repeated. Readers on any replica must see the committed batches (INV-14),
 //! and at rest the store must hold nothing else. The block cache is not simulated.
 
+mod backup;
+mod restore;
 mod store;
 
 use std::collections::BTreeMap;
@@ -22,6 +24,8 @@ use timberline_storage::{AbortedTransaction, Ages, RaftLog, ReplicaId, TierState
 use timberline_tier::bugs::Bug;
 use timberline_tier::{Bucket, BucketOptions, Error, History, Leader, Policy, Remote, Step};
 
+pub(crate) use self::backup::BackupBug;
+use self::backup::{Backup, Message};
 use self::store::{FaultyStore, Harm};
 use crate::checker::{Check, ensure};
 use crate::clients::NO_CLIENT;
@@ -39,6 +43,8 @@ pub(crate) enum TierEvent {
     Poll,
     /// A pointer that was prepared in a term reaches the replica's shard.
     Propose(NodeId, u64, Box<TierUpdate>),
+    /// A message of the attempt to take a restore point that has this nonce.
+    Backup(u64, Message),
 }
 
 /// The result of a task, and the leader that it borrowed.
@@ -60,6 +66,7 @@ pub(crate) struct Tiering {
     replicas: BTreeMap<NodeId, Tiered>,
     /// The newest state that any replica of each group has committed.
     newest: BTreeMap<usize, TierState>,
+    backup: Backup,
     pub(crate) coverage: BTreeMap<&'static str, u64>,
 }
 
@@ -79,13 +86,23 @@ pub(crate) fn next_offset(batches: &[Bytes]) -> Option<i64> {
 }
 
 impl Tiering {
-    pub(crate) fn new(seed: u64) -> Tiering {
-        let harm = [Harm::None, Harm::Corrupts, Harm::Loses][seed as usize % 3];
+    pub(crate) fn new(seed: u64, settings: &Settings) -> Tiering {
+        // A restore point has no second copy from which to repair an object.
+        let harm = match settings.backup {
+            true => Harm::None,
+            false => [Harm::None, Harm::Corrupts, Harm::Loses][seed as usize % 3],
+        };
+        let store = Arc::new(FaultyStore::new(seed, harm));
+        if settings.backup {
+            // A point needs many requests in a row to succeed.
+            store.state().failure_rates = &[0, 0, 0, 0, 2, 30];
+        }
         Tiering {
             rng: Rng::new(seed ^ 0x71E2),
-            store: Arc::new(FaultyStore::new(seed, harm)),
+            store,
             replicas: BTreeMap::new(),
             newest: BTreeMap::new(),
+            backup: Backup::default(),
             coverage: BTreeMap::new(),
         }
     }
@@ -124,10 +141,24 @@ impl World {
     }
 
     pub(crate) fn tier(&mut self, event: TierEvent) -> Check {
-        let TierEvent::Propose(node, term, update) = event else {
-            self.after(POLL_MS, Event::Tier(TierEvent::Poll));
-            return self.poll_tiering();
-        };
+        match event {
+            TierEvent::Propose(node, term, update) => self.propose_tier(node, term, update),
+            TierEvent::Backup(nonce, message) => {
+                self.receive_backup(nonce, message);
+                Ok(())
+            }
+            TierEvent::Poll => {
+                self.after(POLL_MS, Event::Tier(TierEvent::Poll));
+                self.poll_tiering()?;
+                match self.settings.backup {
+                    true => self.poll_backup(),
+                    false => Ok(()),
+                }
+            }
+        }
+    }
+
+    fn propose_tier(&mut self, node: NodeId, term: u64, update: Box<TierUpdate>) -> Check {
         let Some(broker) = self.replicas.get(&node).map(|location| location.broker) else {
             return Ok(());
         };
@@ -191,13 +222,21 @@ impl World {
 
     fn policy(&mut self, group: usize) -> Policy {
         let may_delete = !self.calm && self.groups[group].retains_at(self.now);
+        let uploads = !self.settings.compaction;
+        // Uploads sometimes lag until compaction has removed tombstones from the tail.
+        let backs_up = self.settings.backup && (self.calm || self.now % 8_000 < 1_500);
+        let may_delete = may_delete && uploads;
+        let wanted_below = self.tiering.backup.wanted_below.get(&group).copied();
         Policy {
-            uploads: true,
+            uploads,
             deletes: may_delete && self.tiering.rng.below(150) == 0,
             local_bytes: Some([0, 8 << 10][group % 2]),
             local_ms: None,
             retention_bytes: may_delete.then_some(32 << 10),
             retention_ms: None,
+            backs_up,
+            wanted_below: wanted_below.unwrap_or(0),
+            copies: false,
         }
     }
 
@@ -216,7 +255,7 @@ impl World {
             return None;
         }
         let mut leader = tiered.leader.take()?;
-        if leader.is_sweep_due(now, DELETE_DELAY_MS) {
+        if leader.is_sweep_due(now, DELETE_DELAY_MS, || self.horizon(&tiered.log)) {
             self.tiering.count("sweeps");
             return Some(Box::pin(async move {
                 let swept = leader.sweep(now).await;
@@ -240,6 +279,7 @@ impl World {
             Step::Evict(_) => "evictions",
             Step::Upload => "uploads",
             Step::Replace(_) => "replacements",
+            Step::Rewrite => "rewrites",
             _ => "rebuilds",
         });
         Some(Box::pin(async move {
@@ -333,7 +373,7 @@ impl World {
             .filter(|tiered| tiered.task.is_none());
         let bucket = idle.map(|tiered| Arc::clone(&tiered.bucket));
         let bucket = bucket.unwrap_or_else(|| self.tiering.bucket(&self.settings));
-        let history = History::new(log, Ok(bucket), Instant::now());
+        let history = History::new(log, Ok(Remote::new(&bucket, log)), Instant::now());
         let error = match history.read(&mut history.cursor(from), max_bytes) {
             Ok(read) => {
                 let is_found = !read.0.is_empty() || from >= log.records().high_watermark();
@@ -417,13 +457,14 @@ fn settings(seed: u64) -> Settings {
     }
 }
 
-#[test]
-fn histories() {
+/// Runs the seeds, and returns how often each situation occurred unless `SIM_SEED` selects one.
+fn run_seeds(count: u64, settings: fn(u64) -> Settings) -> Option<BTreeMap<&'static str, u64>> {
     if let Some(seed) = crate::env("SIM_SEED") {
-        return crate::run_one(seed, settings(seed));
+        crate::run_one(seed, settings(seed));
+        return None;
     }
     let from = crate::env("SIM_FROM").unwrap_or(0);
-    let seeds = from..from + crate::env("SIM_SEEDS").unwrap_or(SEEDS);
+    let seeds = from..from + crate::env("SIM_SEEDS").unwrap_or(count);
     let (mut all, mut failures) = (BTreeMap::<_, u64>::new(), Vec::new());
     for (seed, outcome) in
         crate::on_all_threads(seeds, |seed| (seed, world::run(seed, &settings(seed))))
@@ -440,11 +481,15 @@ fn histories() {
     }
     eprintln!("{all:#?}");
     assert!(failures.is_empty(), "{failures:#?}");
-    assert_eq!(
-        all.values().filter(|times| **times > 0).count(),
-        9,
-        "something was never met"
-    );
+    Some(all)
+}
+
+#[test]
+fn histories() {
+    if let Some(all) = run_seeds(SEEDS, settings) {
+        let met = all.values().filter(|times| **times > 0);
+        assert_eq!(met.count(), 9, "something was never met");
+    }
 }
 
 #[test]

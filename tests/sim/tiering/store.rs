@@ -33,6 +33,8 @@ pub(super) struct State {
     doomed: Vec<String>,
     /// The chance of a request failing, in percent.
     failures: u64,
+    /// The values from which `failures` is drawn.
+    pub(super) failure_rates: &'static [u64],
     pub(super) is_calm: bool,
     pub(super) flipped: u64,
 }
@@ -55,7 +57,7 @@ impl State {
     /// Lets time pass: outages begin and end, late writes arrive, and manifests are lost.
     pub(super) fn advance(&mut self) {
         if self.rng.below(200) == 0 || self.failures == 100 && self.rng.chance(1) {
-            self.failures = self.rng.pick(&[0, 2, 2, 10, 30, 100]);
+            self.failures = self.rng.pick(self.failure_rates);
         }
         if self.rng.chance(2) {
             self.objects.extend(self.late.pop());
@@ -79,6 +81,7 @@ impl FaultyStore {
             late: Vec::new(),
             doomed: Vec::new(),
             failures: 2,
+            failure_rates: &[0, 2, 2, 10, 30, 100],
             is_calm: false,
             flipped: 0,
         }))

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use timberline_state::machine::{Now, Runner};
 use timberline_state::transactions::Transactions as CoreConfig;
-use timberline_state::transactions::api::{Call, Effect, EndOfTransaction, Input, Settings};
+use timberline_state::transactions::api::{
+    Call, Effect, EndOfTransaction, Input, Participant, Settings,
+};
 use timberline_state::transactions::bugs::Bug;
 use timberline_storage::Marker;
 
@@ -54,6 +56,15 @@ impl Coordinator {
         }
     }
 
+    fn replay(&self) -> CoreConfig {
+        let mut state = CoreConfig::new(Arc::clone(&self.settings));
+        for record in &self.log {
+            // An injected bug may leave inconsistent records.
+            let _ = state.replay(record);
+        }
+        state
+    }
+
     pub(super) fn unconverged(&mut self) -> Option<String> {
         let Some(runner) = &mut self.runner else {
             return Some("the coordinator is down".to_owned());
@@ -72,15 +83,20 @@ impl World {
         }
     }
 
+    /// The participants of the transactions that the log has decided to commit.
+    pub(crate) fn committing(&self) -> Vec<(i64, Participant)> {
+        self.transactions
+            .coordinator
+            .replay()
+            .committing()
+            .collect()
+    }
+
     /// Starts a coordinator by replaying the log.
     pub(super) fn start_coordinator(&mut self) {
         let now = self.now_of_coordinator();
         let coordinator = &mut self.transactions.coordinator;
-        let mut state = CoreConfig::new(Arc::clone(&coordinator.settings));
-        for record in &coordinator.log {
-            // An injected bug may leave inconsistent records.
-            let _ = state.replay(record);
-        }
+        let mut state = coordinator.replay();
         state.activate(now);
         coordinator.incarnation += 1;
         coordinator.runner = Some(Runner::new(state, 0, 0));

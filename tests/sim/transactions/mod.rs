@@ -18,11 +18,12 @@ use std::collections::BTreeMap;
 
 use harness::rng::Rng;
 use timberline_state::transactions::api::{Input, TransactionResponse};
-use timberline_workload::history::History;
+use timberline_workload::history::{Ending, History};
 
 use self::clients::Client;
 use self::coordinator::Coordinator;
 use self::leaders::{MarkerRequest, Sent};
+pub(crate) use self::readers::values;
 use crate::checker::{Check, ensure};
 use crate::world::{self, Event, InjectedBug, Settings, World};
 
@@ -233,6 +234,32 @@ impl World {
         }
         let anomalies = self.transactions.history.anomalies();
         ensure!(anomalies.is_empty(), "transactions: {anomalies:?}");
+        // A restore point may lack any transaction, but not a part of one.
+        let (mut history, all) = (
+            self.transactions.history.clone(),
+            &self.transactions.history.last,
+        );
+        history.live.clear();
+        for transaction in &mut history.transactions {
+            if transaction.ending == Ending::Committed {
+                transaction.ending = Ending::Unknown;
+            }
+        }
+        for restored in self.restored_values() {
+            history.last.clone_from(restored);
+            let anomalies = history.anomalies();
+            ensure!(
+                anomalies.is_empty(),
+                "a restore point: {anomalies:?} (INV-15)"
+            );
+            for (group, values) in restored {
+                let aborted = values.iter().find(|value| !all[group].contains(value));
+                ensure!(
+                    aborted.is_none(),
+                    "a restore point commits {aborted:?} (INV-15)"
+                );
+            }
+        }
         Ok(())
     }
 }

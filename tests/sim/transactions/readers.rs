@@ -38,7 +38,8 @@ fn read(log: &Arc<RaftLog>, from: i64) -> Result<(Vec<u64>, i64), Error> {
     Ok((batches.into_iter().flat_map(values).collect(), to))
 }
 
-fn values(batch: Bytes) -> Vec<u64> {
+/// The values of a transaction's batch.
+pub(crate) fn values(batch: Bytes) -> Vec<u64> {
     let batch = Batch::parse(batch).expect("what is in a log is a batch");
     if !batch.header().is_transactional() || batch.header().is_control() {
         return Vec::new();
