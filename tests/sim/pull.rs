@@ -279,7 +279,7 @@ impl World {
             pull.timeouts = 0;
         }
         let taken = match parcel.body {
-            Body::Manifest(manifest) if is_awaited => pull.adopt(&log, request, manifest),
+            Body::Manifest(manifest) if is_awaited => pull.adopt(&log, request, *manifest),
             Body::Bytes {
                 of,
                 segment,

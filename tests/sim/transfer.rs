@@ -49,7 +49,7 @@ pub(crate) enum Body {
     },
     /// The snapshot is installed.
     Installed,
-    Manifest(SnapshotManifest),
+    Manifest(Box<SnapshotManifest>),
     Bytes {
         of: u64,
         segment: usize,
@@ -230,7 +230,7 @@ impl Running {
         let sends = &mut self.transfers.sends;
         match sends.get(&key) {
             Some(send) if send.request == request => {
-                return Ok(Body::Manifest(send.snapshot.manifest().clone()));
+                return Ok(Body::Manifest(Box::new(send.snapshot.manifest().clone())));
             }
             Some(send) if send.request > request => return Ok(Body::Unavailable),
             _ => {}
@@ -257,7 +257,7 @@ impl Running {
             used: now,
         };
         sends.insert(key, send);
-        Ok(Body::Manifest(manifest))
+        Ok(Body::Manifest(Box::new(manifest)))
     }
 }
 

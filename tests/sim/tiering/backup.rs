@@ -359,7 +359,7 @@ fn settings(seed: u64) -> Settings {
     Settings {
         tiering: true,
         backup: true,
-        transactions: seed % 3 == 0,
+        transactions: seed.is_multiple_of(3),
         compaction: seed % 3 == 1,
         ..Settings::default()
     }

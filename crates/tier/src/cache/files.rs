@@ -138,7 +138,10 @@ impl Files {
     }
 
     fn reserve(&self, bytes: u64) -> Option<File> {
-        while bytes <= self.bytes_max {
+        if bytes > self.bytes_max {
+            return None;
+        }
+        loop {
             let mut state = self.state.lock();
             if state.bytes + bytes <= self.bytes_max {
                 state.bytes += bytes;
@@ -153,7 +156,6 @@ impl Files {
             drop(state);
             self.delete([oldest]);
         }
-        None
     }
 
     /// Deletes the selected blocks. Blocking.

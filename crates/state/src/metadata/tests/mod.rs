@@ -326,7 +326,7 @@ fn configuration_is_changed_and_taken_back() {
         value: value.map(Into::into),
     };
     let plan = |table: &Table, changes: &[ConfigChange]| {
-        plan::alter_config(&table, table.topic(id).unwrap(), changes, &bounds())
+        plan::alter_config(table, table.topic(id).unwrap(), changes, &bounds())
     };
     let set = plan(
         &table,
