@@ -327,5 +327,11 @@ async fn a_compacted_topic_has_its_state_at_the_point() {
     let records = site.read("before").await;
     assert!(records.ends_with(&[(4, Some(value(4))), (5, Some(value(5)))]));
     site.restore_topic("t", "after", &after).await;
-    assert!(site.read("after").await == new, "a deleted value is back");
+    // Objects from before the compaction may be used, but only together with the tombstone.
+    let records = site.read("after").await;
+    let offsets: Vec<_> = records.iter().map(|(offset, _)| offset).collect();
+    assert!(
+        records == new || records.ends_with(&[(6, None), new[0].clone()]),
+        "a deleted value is back: {offsets:?}"
+    );
 }
