@@ -162,7 +162,8 @@ fn topic_lifecycle() {
             "quarantined",
             "replicas",
             "segments",
-            "size_bytes"
+            "size_bytes",
+            "tier"
         ]
     );
     assert_eq!(
