@@ -14,8 +14,16 @@ use crate::harness::{Broker, binary, run, run_without_broker, wait_for};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backup-v1");
 
+/// After the first point, points are taken only on request.
 fn broker_with_store(store: &Path) -> Broker {
-    Broker::start_with(&["--set", &format!("tier.url={}", store.display())])
+    let url = format!("tier.url={}", store.display());
+    let settings = [url.as_str(), "backup.interval=1h", "backup.pause_max=1s"];
+    let broker = Broker::start_with(&settings.map(|setting| ["--set", setting]).concat());
+    wait_for("the first point", || {
+        let listed = broker.run(&["backup", "list", "-o", "json"]).json();
+        listed["points"].get(0).map(drop)
+    });
+    broker
 }
 
 #[test]

@@ -62,9 +62,18 @@ impl Site {
         }
         cluster.start_all().await;
         let client = Site::connect(&cluster).await;
+        let (admin, config) = (client.admin(), &cluster.at(1).config);
+        let is_off = config.tier.url.is_empty()
+            || !config.backup.enable
+            || config.cluster.founding_level == 6;
+        until("the first point is taken", async || {
+            let listed = admin.list_restore_points().await.ok()?;
+            (is_off || !listed.points.is_empty()).then_some(())
+        })
+        .await;
         Site {
             cluster,
-            admin: client.admin(),
+            admin,
             client,
             dir,
         }
