@@ -8,14 +8,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
-use futures::{FutureExt, StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{GetOptions, GetResultPayload, MultipartUpload, ObjectStore, ObjectStoreExt};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::error::{Error, Result};
-use crate::runtime::blocking;
 use crate::store::{Listed, Store};
 
 /// Parts of one object that are sent at the same time.
@@ -212,14 +211,8 @@ impl Service {
     ) -> Result<()> {
         let sends = parts.map_ok(|part| {
             let (request, len) = (self.request(Operation::Put, name), part.len() as u64);
-            let mut sent = upload.put_part(part.into());
+            let sent = upload.put_part(part.into());
             async move {
-                // The first poll hashes the part for the signature, which would delay other tasks.
-                let sent = blocking(move || match (&mut sent).now_or_never() {
-                    Some(result) => std::future::ready(result).boxed(),
-                    None => sent,
-                });
-                let sent = sent.await?;
                 request.wait(sent).await?;
                 request.stats.uploaded.fetch_add(len, Ordering::Relaxed);
                 Ok(())
