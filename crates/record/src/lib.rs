@@ -39,6 +39,7 @@ mod codec;
 mod crc;
 mod error;
 mod header;
+mod indexed;
 mod injected;
 mod limits;
 mod partition;
@@ -58,6 +59,7 @@ pub use header::{
     BATCH_HEADER_LEN, BatchHeader, CURRENT_MAGIC, LENGTH_PREFIX_LEN, NO_PRODUCER_EPOCH,
     NO_PRODUCER_ID, NO_SEQUENCE, ProducerStamp, TimestampType, UNCHECKED_LEN,
 };
+pub use indexed::IndexedBatch;
 pub use limits::Limits;
 pub use partition::partition_of_key;
 pub use record::{Header, Record, Records};

@@ -169,7 +169,7 @@ impl Batch {
 
 /// Completes a batch by writing its header and checksum. `bytes` holds space for the header,
 /// followed by the records.
-fn with_checksum(mut header: BatchHeader, mut bytes: Vec<u8>) -> Batch {
+pub(crate) fn with_checksum(mut header: BatchHeader, mut bytes: Vec<u8>) -> Batch {
     header.batch_length = (bytes.len() - LENGTH_PREFIX_LEN) as i32;
     let header = finish(header, &mut bytes);
     Batch::from_parts(header, Bytes::from(bytes))
