@@ -95,7 +95,11 @@ codes! {
     StaleMemberEpoch = 113,
     MismatchedEndpointType = 114,
     TransactionAbortable = 120,
+    InvalidRecordState = 121,
+    ShareSessionNotFound = 122,
+    InvalidShareSessionEpoch = 123,
     InvalidRegularExpression = 128,
+    ShareSessionLimitReached = 133,
 }
 
 impl Code {

@@ -10,6 +10,7 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use timberline_proto::{internal as pb, v1};
 use timberline_state::groups::topic::TOPIC as GROUPS_TOPIC;
+use timberline_state::queues::TOPIC as QUEUES_TOPIC;
 use timberline_state::topic::name::is_internal;
 use timberline_state::transactions::TOPIC as TRANSACTIONS_TOPIC;
 use timberline_storage::ReplicaId;
@@ -87,7 +88,7 @@ impl Backup {
 
 /// Whether the topic is a coordinator's log.
 pub(crate) fn is_state_log(topic: &str) -> bool {
-    [GROUPS_TOPIC, TRANSACTIONS_TOPIC].contains(&topic)
+    [GROUPS_TOPIC, TRANSACTIONS_TOPIC, QUEUES_TOPIC].contains(&topic)
 }
 
 /// Whether restore points include the topic.

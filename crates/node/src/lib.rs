@@ -14,7 +14,8 @@
 //! - `session`: the only entry point for clients. `pages`: metrics pages. `live`, `debug`:
 //!   diagnostics.
 //! - `coordinators`: consumer groups. `transactions`: the coordinator and partition leader sides of
-//!   transactions. `state_machines`: the replicated state machines that both use. `canary`: the
+//!   transactions. `queues`: the same for share groups. `state_machines`: the replicated state
+//!   machines that all three use. `canary`: the
 //!   canary topic. `positions`: end offsets, fetched from partition leaders.
 //! - `explain`: diagnoses consumer groups from the observations in `activity`.
 //! - `cluster`: discovery, the controller's reconciliation, and moving, copying, repairing and
@@ -70,6 +71,7 @@ mod pages;
 mod partition;
 mod peer;
 mod positions;
+mod queues;
 mod reception;
 mod session;
 mod shard;
@@ -102,9 +104,11 @@ pub use node::{DISK_IS_FULL, Node};
 pub use pages::MetricsPage;
 pub use partition::{Acked, Outcome, Signal};
 pub use positions::{Position, PositionQuery};
+pub use queues::leader::Commit as QueueCommit;
 pub use session::{
-    Call, Caller, EpochEnd, Epochs, Flow, Isolation, Member, MemberEvent, MetadataRetry, Next,
-    Operation, Overview, PendingScram, Prepared, ProduceMode, ProducerIdentity, QueuedCommit,
+    Call, Caller, EpochEnd, Epochs, Flow, Isolation, LockedRecords, Member, MemberEvent,
+    MetadataRetry, Next, Operation, Overview, PendingScram, Prepared, ProduceMode,
+    ProducerIdentity, QueueFetch, QueueHeartbeat, QueueLimits, QueueWorker, QueuedCommit,
     ReadOptions, Reader, ReplyTo, Resource, Retry, Session, TransactionEnd, Via, Watch,
 };
 pub use start::{Descriptors, RunningNode, Start, listener_tls};

@@ -24,6 +24,7 @@ use crate::metrics::Metrics;
 use crate::pages::{MetricsPage, Pages};
 use crate::partition::Budget;
 use crate::partition::Directory;
+use crate::queues::Queues;
 use crate::replicas::LocalReplicas;
 use crate::trace::Tracing;
 use crate::transactions::Transactions;
@@ -52,7 +53,7 @@ pub struct Node {
     pub(crate) cluster_id: String,
     pub(crate) started: Instant,
     /// The authentication, authorization and quota state.
-    pub(crate) access: AccessControl,
+    pub(crate) access: Arc<AccessControl>,
     /// Permits for forwarded long polls, each of which occupies a shared peer stream.
     pub(crate) forwarded_polls: Semaphore,
     pub(crate) tracing: Tracing,
@@ -60,6 +61,7 @@ pub struct Node {
     pub(crate) connected: Arc<ConnectedClients>,
     pub(crate) coordinators: Arc<Coordinators>,
     pub(crate) transactions: Arc<Transactions>,
+    pub(crate) queues: Arc<Queues>,
     pub(crate) pages: Arc<Pages>,
     pub(crate) activity: ClientActivity,
 }

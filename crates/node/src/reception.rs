@@ -26,6 +26,7 @@ use crate::node::Node;
 use crate::partition::{METADATA_REPLICA, metadata_tag};
 use crate::peer::calls::Inbound;
 use crate::peer::{Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats};
+use crate::queues::{QUEUES_TOPIC, leader};
 use crate::session::{Caller, Session, calls};
 use crate::shard::{Shards, Work};
 use crate::transactions::{TRANSACTIONS_TOPIC, ending};
@@ -129,6 +130,21 @@ impl Reception {
                 .create_on_controller(&node.controller)
                 .await
                 .map(encode),
+            Inbound::CreateQueues((), encode) => QUEUES_TOPIC
+                .create_on_controller(&node.controller)
+                .await
+                .map(encode),
+            Inbound::Queue(request, encode) => {
+                node.queues.coordinators.respond(request).await.map(encode)
+            }
+            Inbound::ActivateQueue(request, encode) => {
+                node.queues.led.activate(&request).map(encode)
+            }
+            Inbound::AppendDeadLetters(request, encode) => {
+                leader::append(&node.coordinators.host, request)
+                    .await
+                    .map(encode)
+            }
             Inbound::CreateCanary((), encode) => {
                 canary::create_or_grow(&node.controller).await.map(encode)
             }

@@ -179,6 +179,13 @@ reasons! {
     IllegalGeneration = "ILLEGAL_GENERATION", FailedPrecondition, false, "Rejoin the group. Clients do this automatically.";
     /// The group is rebalancing.
     RebalanceInProgress = "REBALANCE_IN_PROGRESS", FailedPrecondition, true, "Rejoin the group. Clients do this automatically.";
+    /// The ID belongs to a queue but is used for a consumer group, or the reverse.
+    WrongGroupType = "WRONG_GROUP_TYPE", FailedPrecondition, false, "Choose another group ID. `timberline group list` and `timberline queue list` show the IDs in use.";
+    /// The worker does not hold the record: its lock expired, its leader changed, or it was already
+    /// released.
+    LockLost = "LOCK_LOST", FailedPrecondition, false, "The record will be delivered again. If processing takes long, renew the lock or raise share.record.lock.duration.ms.";
+    /// The record was already accepted, dead-lettered or dropped.
+    AlreadyFinished = "ALREADY_FINISHED", FailedPrecondition, false, "No action is needed. The record will not be delivered again.";
     /// The subscription pattern is not a valid regular expression, or is too complex.
     InvalidPattern = "INVALID_PATTERN", InvalidArgument, false, "Use a shorter or simpler regular expression; syntax is that of the Rust `regex` crate.";
     /// The stream's first message was not a hello, or a later one was.

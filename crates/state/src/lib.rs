@@ -4,6 +4,7 @@
 //! - [`metadata`]: topics, brokers, replicas, operations, placement and leader balancing.
 //! - [`groups`]: consumer group members, assignments and committed offsets.
 //! - [`transactions`]: open transactions and their outcomes.
+//! - [`queues`]: share groups, their settings and the delivery state of their records.
 //! - [`access`]: users and permissions.
 //! - [`machine`]: the interface for state machines stored in a partition's log.
 //! - [`topic`]: topic names and configuration.
@@ -24,6 +25,7 @@ pub mod groups;
 pub mod machine;
 pub mod metadata;
 mod nearest;
+pub mod queues;
 pub mod topic;
 pub mod transactions;
 

@@ -35,6 +35,7 @@ const FILES: &[(&str, &str, &str)] = files! {
     "produce.js": SCRIPT,
     "explain.js": SCRIPT,
     "groups.js": SCRIPT,
+    "queues.js": SCRIPT,
     "brokers.js": SCRIPT,
     "transactions.js": SCRIPT,
 };

@@ -178,7 +178,7 @@ fn assigned(cluster: &Overview, all: &[TopicPartitions]) -> Vec<Assigned> {
 }
 
 /// The diagnosis, with the same fields as `timberline group explain -o json`.
-async fn explain(cluster: &Overview, id: &str) -> Value {
+pub(super) async fn explain(cluster: &Overview, id: &str) -> Value {
     let finding = |finding: GroupFinding| {
         let partitions = finding
             .partitions

@@ -2,8 +2,8 @@
 //!
 //! - This module holds shared state and routing. `request` parses and checks requests, `response`
 //!   builds responses, and `assets` serves static files.
-//! - `view` selects a page's data from `racks`, `timeline`, `topics`, `groups`, `brokers` or
-//!   `transactions`.
+//! - `view` selects a page's data from `racks`, `timeline`, `topics`, `groups`, `queues`,
+//!   `brokers` or `transactions`.
 //! - `records` browses and produces records. `stream` sends server-sent events. `watch` collects
 //!   samples into `history`.
 //!
@@ -17,6 +17,7 @@ mod assets;
 mod brokers;
 mod groups;
 mod history;
+mod queues;
 mod racks;
 mod records;
 mod request;

@@ -8,7 +8,7 @@ use tokio::sync::Mutex;
 
 use super::request::{Query, number};
 use super::response::encoded;
-use super::{Console, brokers, groups, not_found, racks, timeline, topics, transactions};
+use super::{Console, brokers, groups, not_found, queues, racks, timeline, topics, transactions};
 use timberline_node::Overview;
 
 /// A console page that can receive live updates.
@@ -20,6 +20,8 @@ pub(super) enum View {
     Topic { name: String, from: i32 },
     Groups { filter: String },
     Group { id: String },
+    Queues { filter: String },
+    Queue { id: String },
     Brokers,
     Broker { id: i32 },
     Transactions { prefix: String },
@@ -49,6 +51,11 @@ impl View {
                 let id = (*id).to_owned();
                 (View::Group { id }, &[])
             }
+            ["queues"] => (View::Queues { filter: filter() }, &["q"]),
+            ["queues", id] => {
+                let id = (*id).to_owned();
+                (View::Queue { id }, &[])
+            }
             ["brokers"] => (View::Brokers, &[]),
             ["brokers", id] => {
                 let id = number("broker", id)?;
@@ -66,6 +73,8 @@ impl View {
         match self {
             View::Topic { .. }
             | View::Group { .. }
+            | View::Queues { .. }
+            | View::Queue { .. }
             | View::Broker { .. }
             | View::Transactions { .. } => Duration::from_millis(1000),
             _ => Duration::from_millis(500),
@@ -90,6 +99,8 @@ impl View {
             View::Group { id } => {
                 return Ok(encoded(&groups::details(console, cluster, id).await?));
             }
+            View::Queues { filter } => return Ok(encoded(&queues::list(cluster, filter).await?)),
+            View::Queue { id } => return Ok(encoded(&queues::details(cluster, id).await?)),
             View::Broker { id } => {
                 return Ok(encoded(&brokers::details(console, cluster, *id).await?));
             }

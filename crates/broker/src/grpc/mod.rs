@@ -1,11 +1,12 @@
 //! The gRPC services, which translate calls and streams to a [`Session`].
 //!
-//! - `produce_stream`, `fetch_stream`, `join_stream`: the streaming calls.
+//! - `produce_stream`, `fetch_stream`, `join_stream`, `consume_stream`: the streaming calls.
 //! - `joining`: adds partitions to transactions. `zero_copy`: transfers batches without copying.
 //! - `server`: the listener and HTTP/2 settings. `waiting`: responses during startup.
 //! - `health`: `grpc.health.v1`. `library_errors`: errors raised by tonic. `identify`:
 //!   authentication.
 
+mod consume_stream;
 mod fetch_stream;
 mod health;
 mod identify;
@@ -32,6 +33,7 @@ use timberline_proto::v1::copy_service_server::CopyService;
 use timberline_proto::v1::group_service_server::GroupService;
 use timberline_proto::v1::metadata_service_server::MetadataService;
 use timberline_proto::v1::producer_service_server::ProducerService;
+use timberline_proto::v1::queue_service_server::QueueService;
 use timberline_proto::v1::tier_service_server::TierService;
 use timberline_proto::v1::transaction_service_server::TransactionService;
 use timberline_proto::v1::*;
@@ -184,6 +186,32 @@ service! {
             let session = self.session(&request);
             let active = session.begin()?;
             let stream = join_stream::serve(session, request.into_inner(), active);
+            Ok(Response::new(Box::pin(stream)))
+        }
+    }
+}
+
+service! {
+    QueueService:
+    receive(ReceiveRequest) -> ReceiveResponse;
+    acknowledge(AcknowledgeRequest) -> AcknowledgeResponse;
+    list_queues(ListQueuesRequest) -> ListQueuesResponse;
+    describe_queue(DescribeQueueRequest) -> DescribeQueueResponse;
+    describe_queue_config(DescribeQueueConfigRequest) -> DescribeConfigResponse;
+    alter_queue_config(AlterQueueConfigRequest) -> AlterQueueConfigResponse;
+    reset_queue(ResetQueueRequest) -> ResetOffsetsResponse;
+    delete_queue(DeleteQueueRequest) -> DeleteQueueResponse;
+    redrive_queue(RedriveQueueRequest) -> RedriveQueueResponse;
+    {
+        type ConsumeStream = ResponseStream<ConsumeResponse>;
+
+        async fn consume(
+            &self,
+            request: Request<Streaming<ConsumeRequest>>,
+        ) -> Result<Response<Self::ConsumeStream>, Status> {
+            let session = self.session(&request);
+            let active = session.begin()?;
+            let stream = consume_stream::serve(session, request.into_inner(), active);
             Ok(Response::new(Box::pin(stream)))
         }
     }

@@ -11,6 +11,7 @@ use timberline_proto::v1::copy_service_server::CopyServiceServer;
 use timberline_proto::v1::group_service_server::GroupServiceServer;
 use timberline_proto::v1::metadata_service_server::MetadataServiceServer;
 use timberline_proto::v1::producer_service_server::ProducerServiceServer;
+use timberline_proto::v1::queue_service_server::QueueServiceServer;
 use timberline_proto::v1::tier_service_server::TierServiceServer;
 use timberline_proto::v1::transaction_service_server::TransactionServiceServer;
 use tokio::task::JoinHandle;
@@ -66,6 +67,7 @@ pub(crate) fn serve(
         .add_service(
             TransactionServiceServer::new(services.clone()).max_decoding_message_size(receive),
         )
+        .add_service(QueueServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(CopyServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(BackupServiceServer::new(services.clone()).max_decoding_message_size(receive))
         .add_service(TierServiceServer::new(services.clone()).max_decoding_message_size(receive))

@@ -10,7 +10,7 @@ use timberline_kafka::{Api, Code, Head, frame};
 use timberline_node::{ConnectedClient, CountedConnection};
 
 use super::response::{Outcome, Pending, StartedCommit};
-use super::{Client, admin, cluster, fetch, groups, login, offsets, produce, transactions};
+use super::{Client, admin, cluster, fetch, groups, login, offsets, produce, shares, transactions};
 
 /// Lowest advertised `Produce` version. Old clients use it to detect compression support. Versions
 /// below 3 are rejected.
@@ -18,6 +18,7 @@ const PRODUCE_ADVERTISED_MIN: i16 = 0;
 /// The transaction protocol feature, and the version in which each transaction has its own epoch.
 const TRANSACTIONS: &str = "transaction.version";
 const TRANSACTIONS_WITH_EPOCHS: i16 = 2;
+const SHARE_GROUPS: &str = "share.version";
 /// Rate limit for logging unsupported requests, because such clients reconnect immediately.
 const UNSUPPORTED_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -111,6 +112,20 @@ calls! {
     consumer_group_describe 0 to 1 groups::describe::assigned;
     list_config_resources 0 to 1 admin::configs::list;
     describe_topic_partitions 0 to 0 cluster::topic_partitions;
+    share_group_heartbeat 1 to 1 shares::members::heartbeat;
+    share_group_describe 1 to 1 shares::members::describe;
+    share_fetch 1 to 2 shares::fetch::fetch;
+    share_acknowledge 1 to 2 shares::fetch::acknowledge;
+    describe_share_group_offsets 0 to 1 shares::offsets::describe;
+    alter_share_group_offsets 0 to 0 shares::offsets::alter;
+    delete_share_group_offsets 0 to 0 shares::offsets::delete;
+}
+
+/// The features that the whole cluster supports.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Features {
+    transaction_epochs: bool,
+    share_groups: bool,
 }
 
 /// The API with this key.
@@ -138,7 +153,11 @@ pub(super) async fn begin(
         .counted
         .get_or_init(|| count_connection(client, &head, &message));
     if head.key == api_versions::API.key {
-        let pieces = versions(&head, client.session.supports_per_transaction_epochs());
+        let features = Features {
+            transaction_epochs: client.session.supports_per_transaction_epochs(),
+            share_groups: client.session.supports_queues(),
+        };
+        let pieces = versions(&head, features);
         return Ok(Pending::Response(Box::pin(async { Outcome::Send(pieces) })));
     }
     let logs_in = [
@@ -246,8 +265,8 @@ pub(super) fn is_served(head: &Head) -> bool {
 }
 
 /// Builds the ApiVersions response. A request that is too new gets a version 0 error, and the
-/// client retries. `epochs` is whether the whole cluster supports per-transaction epochs.
-pub(super) fn versions(head: &Head, epochs: bool) -> Vec<Bytes> {
+/// client retries.
+pub(super) fn versions(head: &Head, features: Features) -> Vec<Bytes> {
     let reported = |(api, from, to): &(Api, i16, i16)| api_versions::ApiVersion {
         api_key: api.key,
         min_version: *from,
@@ -262,27 +281,36 @@ pub(super) fn versions(head: &Head, epochs: bool) -> Vec<Bytes> {
         .collect();
     keys.sort_by_key(|entry| entry.api_key);
     let is_known = (0..=4).contains(&head.version);
+    let features = [
+        (
+            TRANSACTIONS,
+            TRANSACTIONS_WITH_EPOCHS,
+            features.transaction_epochs,
+        ),
+        (SHARE_GROUPS, 1, features.share_groups),
+    ];
+    let supported = features.map(|(name, version, _)| api_versions::SupportedFeatureKey {
+        name: name.to_owned(),
+        min_version: 0,
+        max_version: version,
+    });
+    let enabled = features.into_iter().filter(|(.., is_enabled)| *is_enabled);
+    let enabled = enabled.map(|(name, version, _)| api_versions::FinalizedFeatureKey {
+        name: name.to_owned(),
+        max_version_level: version,
+        min_version_level: version,
+    });
+    let enabled: Vec<_> = enabled.collect();
     let response = api_versions::Response {
         error_code: match is_known {
             true => 0,
             false => Code::UnsupportedVersion.number(),
         },
         api_keys: keys,
-        supported_features: vec![api_versions::SupportedFeatureKey {
-            name: TRANSACTIONS.to_owned(),
-            min_version: 0,
-            max_version: TRANSACTIONS_WITH_EPOCHS,
-        }],
+        supported_features: supported.into(),
         // Clients reload the features when this epoch increases.
-        finalized_features_epoch: i64::from(epochs),
-        finalized_features: match epochs {
-            true => vec![api_versions::FinalizedFeatureKey {
-                name: TRANSACTIONS.to_owned(),
-                max_version_level: TRANSACTIONS_WITH_EPOCHS,
-                min_version_level: TRANSACTIONS_WITH_EPOCHS,
-            }],
-            false => Vec::new(),
-        },
+        finalized_features_epoch: enabled.len() as i64,
+        finalized_features: enabled,
         ..api_versions::Response::default()
     };
     let version = if is_known { head.version } else { 0 };
@@ -298,7 +326,7 @@ mod tests {
     fn the_api_version_page_is_current() {
         let request = frame::request(&api_versions::Request::default(), 0, 1, "").concat();
         let (head, _) = Head::read(Bytes::from(request).slice(4..), api_by_key).unwrap();
-        let response = Bytes::from(versions(&head, true).concat()).slice(4..);
+        let response = Bytes::from(versions(&head, Features::default()).concat()).slice(4..);
         let (_, response) = frame::read_response::<api_versions::Request>(response, 0).unwrap();
         let mut page = String::from(
             "<!-- Generated: UPDATE_DOCS=1 cargo test -p timberline-broker --lib -->\n\n\

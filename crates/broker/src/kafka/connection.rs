@@ -22,6 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
 use super::response::{Outcome, Pending, ResponseFuture};
+use super::shares::sessions::Sessions;
 use super::{Client, ListenerName, Server, calls, fetch, login};
 use crate::busy::BusyTime;
 
@@ -66,6 +67,7 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         name: OnceLock::new(),
         counted: OnceLock::new(),
         fetches: tokio::sync::Mutex::new(fetch::Fetches::default()),
+        share_sessions: Sessions::new(&server.share_sessions),
         login: tokio::sync::Mutex::default(),
         expects_raw_sasl_token: AtomicBool::new(false),
         is_throttled: AtomicBool::new(false),

@@ -8,7 +8,8 @@
 //! - `calls`: the table of supported APIs. `error`: Kafka error codes.
 //! - `produce`, `fetch`: zero-copy record transfer. `offsets`: offset lookups.
 //! - `joining`: adds partitions to transactions. `cluster`: metadata.
-//! - `groups`: both consumer group protocols. `admin`: the admin APIs. `login`: SASL.
+//! - `groups`: both consumer group protocols. `shares`: share groups.
+//! - `admin`: the admin APIs. `login`: SASL.
 //! - `reachability`: checks advertised addresses. `waiting`: responses during startup.
 //!
 //! **Invariants.** Every advertised API works. Responses are sent in request order, and a
@@ -29,6 +30,7 @@ mod offsets;
 mod produce;
 mod reachability;
 mod response;
+mod shares;
 mod transactions;
 mod waiting;
 
@@ -147,6 +149,7 @@ struct Server {
     receive_max: usize,
     buffers: Arc<buffers::BufferPool>,
     members: groups::consumer::Members,
+    share_sessions: Arc<shares::sessions::Registry>,
     /// When an unsupported request was last logged.
     unsupported_logged_at: parking_lot::Mutex<Option<Instant>>,
 }
@@ -168,6 +171,7 @@ pub(crate) fn serve(
         receive_max,
         buffers: buffers::BufferPool::start(receive_max / 2),
         members: groups::consumer::Members::default(),
+        share_sessions: Arc::default(),
         unsupported_logged_at: parking_lot::Mutex::default(),
     });
     open.into_iter().map(move |(name, listener, _)| {
@@ -208,6 +212,7 @@ struct Client {
     /// The connection's entry in the client statistics, set by the first request.
     counted: OnceLock<CountedConnection>,
     fetches: tokio::sync::Mutex<fetch::Fetches>,
+    share_sessions: shares::sessions::Sessions,
     login: tokio::sync::Mutex<login::SaslState>,
     /// Whether the next frames are SASL tokens without request headers.
     expects_raw_sasl_token: AtomicBool,

@@ -12,6 +12,7 @@ use timberline_kafka::{Code, Head, frame};
 use timberline_node::{Connection, Listener};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::calls::Features;
 use super::{Endpoint, ListenerName, OpenListeners, calls};
 use crate::waiting::WaitingStart;
 
@@ -106,7 +107,7 @@ fn respond(
     message: Bytes,
 ) -> Option<Vec<Bytes>> {
     if head.key == api_versions::API.key {
-        return Some(calls::versions(head, false));
+        return Some(calls::versions(head, Features::default()));
     }
     if !calls::is_served(head) {
         return None;

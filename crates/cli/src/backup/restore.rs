@@ -182,7 +182,9 @@ fn status_value(topic: &RestoreStatus) -> Value {
 
 /// Describes what was restored, in one line.
 pub(crate) fn summary(restore: &Restore, topics: &[RestoreStatus]) -> String {
-    let topics = topics.iter().filter(|topic| topic.topic != "__groups");
+    let topics = topics
+        .iter()
+        .filter(|topic| !["__groups", "__timberline_queues"].contains(&topic.topic.as_str()));
     let partitions: i32 = topics.clone().map(|topic| topic.partitions).sum();
     format!(
         "restored {} with {} from {} of cluster {}\n",

@@ -3,7 +3,9 @@
 use clap::Args;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
-use timberline_client::{Admin, BACKUP_LEVEL, COMPACTION_LEVEL, Error, Reason, TIER_LEVEL};
+use timberline_client::{
+    Admin, BACKUP_LEVEL, COMPACTION_LEVEL, Error, QUEUES_LEVEL, Reason, TIER_LEVEL,
+};
 
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
@@ -11,7 +13,7 @@ use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
 
 /// The features of each level. Levels below that of compaction are enabled on first use.
-const LEVELS: [(u32, &str); 6] = [
+const LEVELS: [(u32, &str); 7] = [
     (
         2,
         "users, ACLs, quotas; classic groups survive coordinator failover",
@@ -27,6 +29,7 @@ const LEVELS: [(u32, &str); 6] = [
         BACKUP_LEVEL,
         "backup, which uploads every topic if tier.url is set; restores",
     ),
+    (QUEUES_LEVEL, "queues (share groups)"),
 ];
 const NEWEST: u32 = LEVELS[LEVELS.len() - 1].0;
 /// Maximum number of concurrent topic configuration requests.
@@ -38,7 +41,7 @@ const CONCURRENCY: usize = 16;
 /// start at the newest level.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline cluster level\n  timberline cluster level --raise 7"
+    after_help = "Examples:\n  timberline cluster level\n  timberline cluster level --raise 8"
 )]
 pub(super) struct LevelArgs {
     /// The new feature level. All brokers must support it.

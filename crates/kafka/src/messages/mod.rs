@@ -7,6 +7,7 @@ mod cluster;
 mod groups;
 mod placement;
 mod records;
+mod shares;
 mod topics;
 mod transactions;
 
@@ -15,5 +16,6 @@ pub use cluster::*;
 pub use groups::*;
 pub use placement::*;
 pub use records::*;
+pub use shares::*;
 pub use topics::*;
 pub use transactions::*;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
+use timberline_proto::v1::{InitProducerRequest, InitProducerResponse};
 use timberline_state::metadata::plan::{self, PERSISTED_GENERATIONS_LEVEL, Registration};
 use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
 use timberline_storage::Store;
@@ -153,6 +154,25 @@ impl Controller {
             true => local(request).await,
             false => R::from_bytes(self.forward(call.request(&request)).await?),
         }
+    }
+
+    /// Allocates a producer ID for the broker's own use.
+    ///
+    /// # Errors
+    /// See [`Controller::forward`].
+    pub(crate) async fn allocate_producer_id(&self) -> Result<i64, ApiError> {
+        let allocate = |_| async {
+            Ok(InitProducerResponse {
+                producer_id: self.metadata.next_producer_id().await?,
+                ..InitProducerResponse::default()
+            })
+        };
+        let response = self.call(
+            &calls::INIT_PRODUCER,
+            InitProducerRequest::default(),
+            allocate,
+        );
+        Ok(response.await?.producer_id)
     }
 
     /// Sends a request to the controller and waits until the local metadata reflects it.

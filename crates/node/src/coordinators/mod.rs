@@ -116,7 +116,7 @@ impl Coordinators {
     }
 
     /// The current topic metadata, as the group state machine sees it.
-    fn topics(&self) -> Arc<Topics> {
+    pub(crate) fn topics(&self) -> Arc<Topics> {
         let host = &self.host;
         let table = host.controller.metadata.table();
         let revision = *host.controller.metadata.revisions().borrow();

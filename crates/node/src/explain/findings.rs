@@ -32,7 +32,7 @@ pub(super) fn command(subcommand: &str, name: &str, flags: &str) -> String {
     }
 }
 
-fn span(duration: Duration) -> String {
+pub(super) fn span(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7200 => format!("{} min", seconds / 60),

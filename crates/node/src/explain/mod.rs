@@ -2,8 +2,10 @@
 //!
 //! Apart from an open transaction, each partition gets only the first [`Cause`] that applies, since
 //! a denied or throttled consumer also looks stalled or slow. `findings` describes each cause once.
+//! `queue` does the same for a queue.
 
 mod findings;
+mod queue;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +18,7 @@ use timberline_proto::v1::ExplainGroupResponse;
 use timberline_state::groups::core::api::{GroupPhase, MemberView};
 use timberline_state::groups::core::events::Change;
 
+pub(crate) use self::queue::diagnose_queue;
 use crate::activity::{Event, Progress};
 use crate::positions::Position;
 

@@ -213,7 +213,7 @@ metrics! {
         "Streams ended because of a malformed message.";
     PEER_CONNECTIONS: Counter "timberline_peer_connections_total" [] Broker ("1") "Connections made to other brokers.";
 
-    // Queues.
+    // Internal queues.
     QUEUE_BYTES: Gauge "timberline_queue_bytes" ["queue"] Broker ("4")
         "Queued bytes: in_flight (unacknowledged batches), unsynced (appended, waiting for a sync), shard_inbox (entries from other brokers), peers (messages to other brokers).";
     QUEUE_ITEMS: Gauge "timberline_queue_items" ["queue"] Broker ("1") "Items queued in shard_inbox.";
@@ -244,6 +244,25 @@ metrics! {
         "Inconsistent or unreadable records that group coordinators found while loading their logs.";
     TRANSACTION_LOG_INCONSISTENCIES: Counter "timberline_transaction_log_inconsistencies_total" [] Broker ("1")
         "Damaged ranges and invalid records that transaction coordinators skipped while reading their logs.";
+
+    // Queues (share groups).
+    SHARE_GROUP_LAG: Gauge "timberline_share_group_lag_records" ["group"] Broker ("`metrics.groups_max`")
+        "Unfinished records of the queue, in any state. Like the other series of a queue, reported by its coordinator for the queues with the oldest records. Omitted while a partition leader does not respond.";
+    SHARE_GROUP_OLDEST: Gauge "timberline_share_group_oldest_seconds" ["group"] Broker ("`metrics.groups_max`")
+        "Time since the queue's oldest unfinished record was appended, or 0.";
+    SHARE_GROUP_RECORDS: Gauge "timberline_share_group_records" ["group", "state"] Broker ("3 × `metrics.groups_max`")
+        "Unfinished records by state: locked (held by a worker), retrying (in back-off), dead_letter_pending (not yet copied).";
+    SHARE_GROUP_FINISHED: Counter "timberline_share_group_finished_total" ["group", "outcome"] Broker ("5 × `metrics.groups_max`")
+        "Finished offsets by outcome: accepted, dead_lettered, dropped (no dead-letter topic), lost (deleted by retention or a trim), skipped (markers, aborted and compacted records). The totals survive failover.";
+    SHARE_GROUP_WORKERS: Gauge "timberline_share_group_workers" ["group"] Broker ("`metrics.groups_max`") "Workers of the queue.";
+    SHARE_GROUP_LIMITED: Gauge "timberline_share_group_limited_partitions" ["group"] Broker ("`metrics.groups_max`")
+        "Partitions in which a limit or the order by key holds back records.";
+    SHARE_GROUP_FAILING: Gauge "timberline_share_group_failing_partitions" ["group"] Broker ("`metrics.groups_max`")
+        "Partitions whose leader cannot copy dead letters or read the next record.";
+    SHARE_GROUPS: Gauge "timberline_share_groups" [] Broker ("1")
+        "Queues that this broker coordinates. Absent until the cluster has had a queue.";
+    SHARE_GROUPS_MEMORY: Gauge "timberline_share_groups_memory_bytes" [] Broker ("1")
+        "Estimated memory of the queue state on this broker. Above 256 MiB, queues with many unfinished records read no new ones.";
 
     // Transactions.
     TRANSACTIONS_OPEN: Gauge "timberline_transactions_open" [] Broker ("1")

@@ -13,6 +13,7 @@ mod detailed;
 mod groups;
 mod kafka;
 mod process;
+mod queues;
 mod replicas;
 mod scrape;
 mod text;
@@ -26,6 +27,7 @@ use timberline_tls::BrokerTls;
 use crate::config::BrokerConfig;
 use crate::coordinators::Coordinators;
 use crate::partition::Budget;
+use crate::queues::Queues;
 use crate::replicas::LocalReplicas;
 use crate::transactions::Transactions;
 use groups::GroupLagMonitor;
@@ -50,6 +52,7 @@ pub(crate) struct Pages {
     tls: Option<Arc<BrokerTls>>,
     coordinators: Arc<Coordinators>,
     transactions: Arc<Transactions>,
+    queues: Arc<Queues>,
     /// Consumer group metrics.
     pub(crate) group_lag: Arc<GroupLagMonitor>,
     renderer: Renderer,
@@ -93,6 +96,7 @@ impl Pages {
         tls: Option<Arc<BrokerTls>>,
         coordinators: &Arc<Coordinators>,
         transactions: &Arc<Transactions>,
+        queues: &Arc<Queues>,
     ) -> Arc<Pages> {
         Arc::new(Pages {
             config: Arc::clone(config),
@@ -102,6 +106,7 @@ impl Pages {
 
             coordinators: Arc::clone(coordinators),
             transactions: Arc::clone(transactions),
+            queues: Arc::clone(queues),
             group_lag: GroupLagMonitor::new(config, coordinators),
             renderer: Renderer::default(),
         })

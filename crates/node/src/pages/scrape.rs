@@ -56,6 +56,12 @@ fn page(pages: &Pages, names_groups: bool) -> String {
     );
     replication(&pages.replicas.directory, &mut text);
     groups(pages, &mut text, names_groups);
+    let queues_max = if names_groups {
+        pages.config.metrics.groups_max
+    } else {
+        0
+    };
+    super::queues::write(&pages.queues, queues_max, &mut text);
     let (busy, oldest_seconds) = pages.transactions.unfinished_count_and_age();
     text.unlabeled(&TRANSACTIONS_OPEN, busy);
     text.unlabeled(&TRANSACTION_AGE, oldest_seconds);

@@ -48,6 +48,8 @@ peer_calls! {
     CREATE_GROUPS CreateGroups "internal.CreateGroups": () => ();
     /// Creates the internal topic of transactions.
     CREATE_TRANSACTIONS CreateTransactions "internal.CreateTransactions": () => ();
+    /// Creates the internal topic of queues.
+    CREATE_QUEUES CreateQueues "internal.CreateQueues": () => ();
     /// Creates the canary topic or adds partitions to it.
     CREATE_CANARY CreateCanary "internal.MakeCanary": () => ();
     /// Reports replicas whose files were deleted.
@@ -84,6 +86,12 @@ peer_calls! {
     SAVE Save "internal.SavePack": pb::SaveRequest => pb::SaveResponse;
     /// Fetches the progress of restored partitions.
     RESTORE_PROGRESS RestoreProgress "internal.RestoreProgress": () => pb::RestoreProgress;
+    /// Sends commands to a queue coordinator.
+    QUEUE Queue "internal.QueueCommands": pb::QueueCommands => pb::QueueReplies;
+    /// Makes a leader load a share partition.
+    ACTIVATE_QUEUE ActivateQueue "internal.ActivateSharePartition": pb::ActivateSharePartition => ();
+    /// Appends a batch to a dead-letter topic.
+    APPEND_DEAD_LETTERS AppendDeadLetters "internal.AppendDeadLetters": pb::AppendDeadLetters => ();
 }
 
 // Client calls that brokers also make. The session layer handles them.

@@ -40,6 +40,9 @@ impl Session {
         let _active = self.begin()?;
         self.node.controller.raise_level_for_groups().await;
         let handle = self.node.coordinators.find(group).await?.require_local()?;
+        if matches!(&question, ClassicRequest::Join(join) if join.member.id.is_empty()) {
+            self.check_not_queue(group).await?;
+        }
         let group = Arc::from(group);
         let response = handle.call(|call| Input::Classic {
             call,

@@ -93,6 +93,7 @@ impl Session {
         join.votes = votes;
         let handle = self.coordinator(&join.group).await?;
         if join.returning.is_none() {
+            self.check_not_queue(&join.group).await?;
             self.confirm_topics(&join.subscription).await?;
         }
         let group = Arc::clone(&join.group);

@@ -12,7 +12,8 @@
 //! - `caller`: identity. `login`: authentication. `access`: all authorization.
 //! - `confirm`: confirms metadata before reporting that something does not exist.
 //! - `forward`: calls served by another broker. `lookup`: in-memory lookups.
-//! - `transactions`: transactional writes. `calls`: the unary calls.
+//! - `transactions`: transactional writes. `queue_worker`: the workers of queues.
+//! - `calls`: the unary calls.
 //!
 //! **Invariants.** Protocol handlers reach logs, groups and metadata only through
 //! [`Session::allow`]. The HTTP listener serves a [`Node`]'s metrics, replicas and configuration
@@ -31,6 +32,7 @@ mod lookup;
 mod member;
 mod overview;
 mod produce;
+mod queue_worker;
 mod reader;
 mod transactions;
 mod watch;
@@ -53,12 +55,14 @@ use crate::node::Node;
 pub use access::{Operation, Resource};
 pub use caller::{Caller, Via};
 pub use calls::groups::commit::QueuedCommit;
+pub use calls::queues::QueueHeartbeat;
 pub use confirm::{MetadataRetry, Retry};
 pub use login::PendingScram;
 pub use lookup::EpochEnd;
 pub use member::{Member, MemberEvent};
 pub use overview::Overview;
 pub use produce::{ProduceMode, ReplyTo};
+pub use queue_worker::{LockedRecords, QueueFetch, QueueLimits, QueueWorker};
 pub use reader::{Isolation, Next, Prepared, ReadOptions, Reader};
 pub use timberline_state::access::Flow;
 pub use transactions::{Epochs, ProducerIdentity, TransactionEnd};

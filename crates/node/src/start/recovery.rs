@@ -46,6 +46,7 @@ use crate::partition::{
     Budget, Directory, METADATA_REPLICA, Partition, cluster_id, metadata_node, metadata_node_of,
 };
 use crate::peer::{PeerHandler, PeerIdentity, Peers, VERSION_MAX};
+use crate::queues::Queues;
 use crate::reception::Reception;
 use crate::replicas::LocalReplicas;
 use crate::shard::{Shards, TICK, shard_count};
@@ -158,6 +159,7 @@ pub(super) async fn run(
     tasks.push(tokio::spawn(transactions::hanging::run(Arc::clone(
         &node.transactions,
     ))));
+    tasks.push(tokio::spawn(Arc::clone(&node.queues).run()));
     tasks.push(tokio::spawn(Arc::clone(&node.pages.group_lag).run()));
     tasks.push(tokio::spawn(repair::run(
         Arc::clone(&node.controller),
@@ -492,8 +494,10 @@ impl BaseComponents {
         });
         let coordinators = Coordinators::new(&host, &config);
         let transactions = Transactions::new(&host, &config, &coordinators);
+        let access = Arc::new(AccessControl::new(&config)?);
+        let queues = Queues::new(&config, &coordinators, &access);
         let node = Arc::new(Node {
-            access: AccessControl::new(&config)?,
+            access,
             topology: Arc::clone(&self.topology),
             directory: Arc::clone(&self.directory),
             clock: Arc::clone(&self.clock),
@@ -509,7 +513,13 @@ impl BaseComponents {
             tracing: Tracing::new(&config),
             connected: Arc::default(),
             activity: ClientActivity::default(),
-            pages: Pages::new(&config, self.tls.clone(), &coordinators, &transactions),
+            pages: Pages::new(
+                &config,
+                self.tls.clone(),
+                &coordinators,
+                &transactions,
+                &queues,
+            ),
             config,
             metadata,
             controller,
@@ -517,6 +527,7 @@ impl BaseComponents {
             budget,
             coordinators,
             transactions,
+            queues,
             started,
         });
         let weak = Arc::downgrade(&node);

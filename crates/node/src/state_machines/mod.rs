@@ -1,4 +1,4 @@
-//! Runs the group and transaction state machines on partitions that this broker leads.
+//! Runs the group, transaction and queue state machines on partitions that this broker leads.
 //!
 //! - This module turns inputs into log batches and releases their effects.
 //! - `coordinator`: locating and calling coordinators. `topic`: their internal topics.

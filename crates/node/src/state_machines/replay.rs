@@ -1,6 +1,6 @@
 //! Rebuilds a coordinator's state from its log.
 //!
-//! **Damage policy**, the same for groups and transactions: while another replica can repair a
+//! **Damage policy**, the same for all coordinators: while another replica can repair a
 //! damaged range, the coordinator waits. Otherwise it skips the range and writes a snapshot of what
 //! remains, which also removes the damage from the log.
 
@@ -21,7 +21,7 @@ pub(crate) trait Replay: Send + 'static {
     /// Notes that an unknown number of records were lost at this point.
     fn skip(&mut self, cause: &'static str);
 
-    /// Notes that the records so far were restored, at `now_ms`. Only the groups log is.
+    /// Notes that the records so far were restored, at `now_ms`. The transaction log never is.
     fn restored(&mut self, _committing: &[i64], _now_ms: i64) {}
 }
 

@@ -32,7 +32,7 @@ const REPLAY_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Timeout of one attempt to catch up with the metadata.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The behavior that differs between the group coordinator and the transaction coordinator.
+/// The behavior that differs between the group, transaction and queue coordinators.
 pub(crate) trait Service: Sized + Send + 'static {
     /// The state that all coordinators of this kind share on a broker.
     type Shared: Send + Sync + 'static;

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use timberline_proto::v1::{InitProducerRequest, InitProducerResponse};
 use timberline_state::machine::{Runner, StateMachine};
 use timberline_state::transactions::Transactions as Machine;
 use timberline_state::transactions::api::{Call, Effect, Input, TransactionResponse};
@@ -13,7 +12,6 @@ use super::ending::end;
 use super::{Envelope, Handle, TRANSACTIONS_TOPIC, Transactions};
 use crate::cluster::controller::Controller;
 use crate::log_limiter::LogLimiter;
-use crate::peer::calls;
 use crate::state_machines::{Driver, Host, Replay, Running, Service, StateMachineTopic, now};
 
 /// Maximum number of aborts whose markers are sent concurrently. Commits are already bounded
@@ -202,23 +200,8 @@ impl TransactionService {
 async fn producer_ids(controller: &Controller, partition: i32, count: usize) -> Vec<i64> {
     let mut ids = Vec::with_capacity(count);
     for _ in 0..count {
-        let allocate = |_| async {
-            Ok(InitProducerResponse {
-                producer_id: controller.metadata.next_producer_id().await?,
-                ..InitProducerResponse::default()
-            })
-        };
-        match controller
-            .call(
-                &calls::INIT_PRODUCER,
-                InitProducerRequest::default(),
-                allocate,
-            )
-            .await
-        {
-            Ok(InitProducerResponse {
-                producer_id: id, ..
-            }) => {
+        match controller.allocate_producer_id().await {
+            Ok(id) => {
                 let coordinator = i64::from(partition) & ((1 << COORDINATOR_BITS) - 1);
                 ids.push(FIRST_PRODUCER_ID | id << COORDINATOR_BITS | coordinator);
             }

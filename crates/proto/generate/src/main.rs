@@ -22,12 +22,14 @@ const FILES: &[&str] = &[
     "timberline/v1/copy.proto",
     "timberline/v1/tier.proto",
     "timberline/v1/backup.proto",
+    "timberline/v1/queue.proto",
     "timberline/internal/v1/backup.proto",
     "timberline/internal/v1/compaction.proto",
     "timberline/internal/v1/console.proto",
     "timberline/internal/v1/group.proto",
     "timberline/internal/v1/metadata.proto",
     "timberline/internal/v1/peer.proto",
+    "timberline/internal/v1/queues.proto",
     "timberline/internal/v1/transactions.proto",
 ];
 

@@ -611,7 +611,7 @@ pub struct MetadataCommand {
     pub request_id: ::prost::alloc::string::String,
     #[prost(
         oneof = "metadata_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31"
     )]
     pub command: ::core::option::Option<metadata_command::Command>,
 }
@@ -684,6 +684,9 @@ pub mod metadata_command {
         RestoreTopics(super::RestoreTopics),
         #[prost(message, tag = "30")]
         UpdateRestores(super::UpdateRestores),
+        /// Requires feature level 8.
+        #[prost(message, tag = "31")]
+        SetGroupConfig(super::GroupConfig),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -994,7 +997,8 @@ pub struct CreateTopic {
 pub struct RestoreTopics {
     #[prost(message, repeated, tag = "1")]
     pub topics: ::prost::alloc::vec::Vec<CreateTopic>,
-    /// The following fields are set only if a whole cluster is restored. That replaces the groups topic.
+    /// The following fields are set only if a whole cluster is restored. That replaces the topics of
+    /// groups and queues.
     #[prost(message, optional, tag = "2")]
     pub cluster: ::core::option::Option<RestoredFrom>,
     /// Users that exist keep their passwords.
@@ -1004,6 +1008,25 @@ pub struct RestoreTopics {
     pub acls: ::prost::alloc::vec::Vec<super::super::v1::Acl>,
     #[prost(message, repeated, tag = "5")]
     pub quotas: ::prost::alloc::vec::Vec<super::super::v1::Quota>,
+    /// Requires feature level 8.
+    #[prost(message, repeated, tag = "6")]
+    pub group_configs: ::prost::alloc::vec::Vec<GroupConfig>,
+}
+/// All explicit settings of a group. Without values, the entry is removed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupConfig {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "2")]
+    pub values: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The user who named the dead-letter topic, and that user's host. Copies need their permissions.
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub host: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteTopic {
@@ -1113,6 +1136,8 @@ pub struct MetadataImage {
     /// Absent until the first restore point or restore.
     #[prost(message, optional, tag = "21")]
     pub backup: ::core::option::Option<BackupCatalog>,
+    #[prost(message, repeated, tag = "22")]
+    pub group_configs: ::prost::alloc::vec::Vec<GroupConfig>,
 }
 /// A partial MetadataCommand, sufficient to recognize a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2770,6 +2795,411 @@ pub mod peer_call_service_server {
     pub const SERVICE_NAME: &str = "timberline.internal.v1.PeerCallService";
     impl<T> tonic::server::NamedService for PeerCallServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// One record of `__timberline_queues`. A record without a change confirms the coordinator's
+/// leadership. A snapshot consists of ordinary records.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareRecord {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(oneof = "share_record::Change", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    pub change: ::core::option::Option<share_record::Change>,
+}
+/// Nested message and enum types in `ShareRecord`.
+pub mod share_record {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Change {
+        #[prost(message, tag = "2")]
+        Group(super::ShareGroupState),
+        #[prost(message, tag = "3")]
+        Member(super::ShareMember),
+        #[prost(string, tag = "4")]
+        MemberLeft(::prost::alloc::string::String),
+        #[prost(message, tag = "5")]
+        Header(super::DeliveryHeader),
+        #[prost(message, tag = "6")]
+        Update(super::DeliveryUpdate),
+        /// The ID of a topic whose state is removed.
+        #[prost(bytes, tag = "7")]
+        TopicRemoved(::prost::bytes::Bytes),
+        #[prost(bool, tag = "8")]
+        Deleted(bool),
+        #[prost(message, tag = "9")]
+        Redriven(super::super::super::v1::RedrivePosition),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareGroupState {
+    #[prost(int32, tag = "1")]
+    pub epoch: i32,
+    #[prost(int64, tag = "2")]
+    pub used_at_ms: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareMember {
+    #[prost(string, tag = "1")]
+    pub member_id: ::prost::alloc::string::String,
+    #[prost(int32, tag = "2")]
+    pub epoch: i32,
+    /// Still accepted, because the response with `epoch` may have been lost.
+    #[prost(int32, tag = "3")]
+    pub previous_epoch: i32,
+    #[prost(string, tag = "4")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "6")]
+    pub rack: ::core::option::Option<::prost::alloc::string::String>,
+    /// Sorted.
+    #[prost(string, repeated, tag = "7")]
+    pub topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "8")]
+    pub session_ms: u32,
+}
+/// The state of a share partition, except its ranges.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeliveryHeader {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    /// The term of the newest leader that has loaded the state.
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    /// The term in which the state last changed. The stored offsets were committed by then.
+    #[prost(uint64, tag = "4")]
+    pub written_term: u64,
+    /// Chosen at random by the leader for each load, and required for writes. 0 after a reset.
+    #[prost(fixed64, tag = "5")]
+    pub lease: u64,
+    /// The number of updates under this lease.
+    #[prost(uint64, tag = "6")]
+    pub sequence: u64,
+    #[prost(int64, tag = "7")]
+    pub start_offset: i64,
+    #[prost(message, optional, tag = "8")]
+    pub forwarding: ::core::option::Option<Forwarding>,
+    #[prost(message, optional, tag = "9")]
+    pub totals: ::core::option::Option<super::super::v1::QueueTotals>,
+    /// The topic's partition count when the group began to read it.
+    #[prost(int32, tag = "10")]
+    pub topic_partitions: i32,
+    /// The ranges are discarded.
+    #[prost(bool, tag = "11")]
+    pub clears: bool,
+}
+/// Changes to a share partition. The ranges are applied in order, then the start offset.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeliveryUpdate {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    #[prost(uint64, tag = "3")]
+    pub sequence: u64,
+    #[prost(uint64, tag = "4")]
+    pub term: u64,
+    #[prost(int64, tag = "5")]
+    pub start_offset: i64,
+    #[prost(message, repeated, tag = "6")]
+    pub ranges: ::prost::alloc::vec::Vec<DeliveryRange>,
+    /// If absent, unchanged. Without offsets, the operation has ended.
+    #[prost(message, optional, tag = "7")]
+    pub forwarding: ::core::option::Option<Forwarding>,
+}
+/// Offsets at or after the start offset that are in no range are available and were never delivered.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeliveryRange {
+    #[prost(int64, tag = "1")]
+    pub first: i64,
+    #[prost(int64, tag = "2")]
+    pub count: i64,
+    #[prost(enumeration = "DeliveryState", tag = "3")]
+    pub state: i32,
+    /// Failed deliveries so far.
+    #[prost(uint32, tag = "4")]
+    pub deliveries: u32,
+    /// The end of the back-off in cluster time, and its length, which limits the effect of a wrong
+    /// clock.
+    #[prost(int64, tag = "5")]
+    pub retry_at_ms: i64,
+    #[prost(uint32, tag = "6")]
+    pub delay_ms: u32,
+    #[prost(string, tag = "7")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// One batch of dead letters. It is committed before it is appended, so that any leader can repeat
+/// the append without a duplicate.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Forwarding {
+    /// The destination.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    #[prost(int64, tag = "3")]
+    pub producer_id: i64,
+    #[prost(int32, tag = "4")]
+    pub sequence: i32,
+    /// The source offsets, ascending.
+    #[prost(int64, repeated, tag = "5")]
+    pub offsets: ::prost::alloc::vec::Vec<i64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueCommands {
+    /// The partition of `__timberline_queues`.
+    #[prost(int32, tag = "1")]
+    pub partition: i32,
+    #[prost(message, repeated, tag = "2")]
+    pub commands: ::prost::alloc::vec::Vec<QueueCommand>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueReplies {
+    #[prost(message, repeated, tag = "1")]
+    pub replies: ::prost::alloc::vec::Vec<QueueReply>,
+}
+/// Without a kind, only checks that the group exists.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueCommand {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    /// Creates the group if it does not exist.
+    #[prost(bool, tag = "2")]
+    pub create: bool,
+    #[prost(oneof = "queue_command::Kind", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
+    pub kind: ::core::option::Option<queue_command::Kind>,
+}
+/// Nested message and enum types in `QueueCommand`.
+pub mod queue_command {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Kind {
+        #[prost(message, tag = "3")]
+        Heartbeat(super::ShareHeartbeat),
+        #[prost(message, tag = "4")]
+        Load(super::LoadDelivery),
+        #[prost(message, tag = "5")]
+        Write(super::WriteDelivery),
+        /// The value requests confirmation that the state is current.
+        #[prost(bool, tag = "6")]
+        Describe(bool),
+        #[prost(bool, tag = "7")]
+        List(bool),
+        #[prost(message, tag = "8")]
+        Reset(super::ResetDelivery),
+        #[prost(message, tag = "9")]
+        Delete(super::DeleteShareGroup),
+        #[prost(message, tag = "10")]
+        Redriven(super::super::super::v1::RedrivePosition),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareHeartbeat {
+    /// With the epoch of the request: 0 joins, and -1 leaves.
+    #[prost(message, optional, tag = "1")]
+    pub member: ::core::option::Option<ShareMember>,
+    /// Whether the request has a subscription.
+    #[prost(bool, tag = "2")]
+    pub subscribes: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoadDelivery {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    #[prost(fixed64, tag = "4")]
+    pub lease: u64,
+    /// Requests a further page of ranges.
+    #[prost(int64, optional, tag = "5")]
+    pub from_offset: ::core::option::Option<i64>,
+    /// Used if the share partition has no state.
+    #[prost(message, optional, tag = "6")]
+    pub initial: ::core::option::Option<InitialOffset>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InitialOffset {
+    #[prost(int64, tag = "1")]
+    pub offset: i64,
+    /// Used instead for a partition that was added after the group began to read the topic.
+    #[prost(int64, tag = "2")]
+    pub log_start_offset: i64,
+    #[prost(int32, tag = "3")]
+    pub topic_partitions: i32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WriteDelivery {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    #[prost(fixed64, tag = "3")]
+    pub lease: u64,
+    #[prost(message, optional, tag = "4")]
+    pub update: ::core::option::Option<DeliveryUpdate>,
+    #[prost(message, optional, tag = "5")]
+    pub status: ::core::option::Option<LeaderStatus>,
+}
+/// What only the leader knows. Not stored.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderStatus {
+    #[prost(int32, tag = "1")]
+    pub workers: i32,
+    /// Workers that are not members.
+    #[prost(int32, tag = "2")]
+    pub native_workers: i32,
+    #[prost(int64, tag = "3")]
+    pub locked: i64,
+    #[prost(string, tag = "4")]
+    pub limit: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub problem: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ResetDelivery {
+    /// Only the topic, partition, written term, start offset and partition count are used. A negative
+    /// start offset removes the state.
+    #[prost(message, repeated, tag = "1")]
+    pub partitions: ::prost::alloc::vec::Vec<DeliveryHeader>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteShareGroup {
+    /// If empty, the whole group.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub topic_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueueReply {
+    #[prost(message, optional, tag = "1")]
+    pub error: ::core::option::Option<super::super::v1::ItemError>,
+    /// For a heartbeat.
+    #[prost(int32, tag = "2")]
+    pub member_epoch: i32,
+    #[prost(message, optional, tag = "3")]
+    pub assignment: ::core::option::Option<ShareAssignment>,
+    #[prost(bool, tag = "4")]
+    pub lacks_topic: bool,
+    /// For a load. The header is absent if there is no state.
+    #[prost(message, optional, tag = "5")]
+    pub header: ::core::option::Option<DeliveryHeader>,
+    #[prost(message, repeated, tag = "6")]
+    pub ranges: ::prost::alloc::vec::Vec<DeliveryRange>,
+    #[prost(int64, optional, tag = "7")]
+    pub next_offset: ::core::option::Option<i64>,
+    /// The lease or term is no longer current, and nothing was written.
+    #[prost(bool, tag = "8")]
+    pub is_fenced: bool,
+    /// The group's state has reached a size limit.
+    #[prost(bool, tag = "9")]
+    pub is_full: bool,
+    #[prost(message, optional, tag = "10")]
+    pub description: ::core::option::Option<super::super::v1::DescribeQueueResponse>,
+    #[prost(message, repeated, tag = "11")]
+    pub queues: ::prost::alloc::vec::Vec<super::super::v1::QueueSummary>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareAssignment {
+    #[prost(message, repeated, tag = "1")]
+    pub topics: ::prost::alloc::vec::Vec<super::super::v1::TopicPartitions>,
+}
+/// Makes a leader load a share partition that has pending work but no workers.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ActivateSharePartition {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "3")]
+    pub partition: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AppendDeadLetters {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub batch: ::prost::bytes::Bytes,
+}
+/// Makes finished records available again.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReopenRequest {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "3")]
+    pub partition: i32,
+    #[prost(int64, repeated, tag = "4")]
+    pub offsets: ::prost::alloc::vec::Vec<i64>,
+    #[prost(bool, tag = "5")]
+    pub validate_only: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReopenResponse {
+    /// The offsets whose records are no longer in the log.
+    #[prost(int64, repeated, tag = "1")]
+    pub missing: ::prost::alloc::vec::Vec<i64>,
+}
+/// The content of a receipt.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Receipt {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(int32, tag = "2")]
+    pub partition: i32,
+    #[prost(int64, tag = "3")]
+    pub offset: i64,
+    #[prost(fixed64, tag = "4")]
+    pub token: u64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DeliveryState {
+    Available = 0,
+    /// To be copied to the dead-letter topic.
+    Dead = 1,
+    /// Finished, and already included in the totals.
+    Finished = 2,
+    /// These are finished too, and add to the total of the same name.
+    Accepted = 3,
+    DeadLettered = 4,
+    Dropped = 5,
+    Lost = 6,
+    Skipped = 7,
+}
+impl DeliveryState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Available => "DELIVERY_STATE_AVAILABLE",
+            Self::Dead => "DELIVERY_STATE_DEAD",
+            Self::Finished => "DELIVERY_STATE_FINISHED",
+            Self::Accepted => "DELIVERY_STATE_ACCEPTED",
+            Self::DeadLettered => "DELIVERY_STATE_DEAD_LETTERED",
+            Self::Dropped => "DELIVERY_STATE_DROPPED",
+            Self::Lost => "DELIVERY_STATE_LOST",
+            Self::Skipped => "DELIVERY_STATE_SKIPPED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DELIVERY_STATE_AVAILABLE" => Some(Self::Available),
+            "DELIVERY_STATE_DEAD" => Some(Self::Dead),
+            "DELIVERY_STATE_FINISHED" => Some(Self::Finished),
+            "DELIVERY_STATE_ACCEPTED" => Some(Self::Accepted),
+            "DELIVERY_STATE_DEAD_LETTERED" => Some(Self::DeadLettered),
+            "DELIVERY_STATE_DROPPED" => Some(Self::Dropped),
+            "DELIVERY_STATE_LOST" => Some(Self::Lost),
+            "DELIVERY_STATE_SKIPPED" => Some(Self::Skipped),
+            _ => None,
+        }
     }
 }
 /// A transaction log record: the full state of a transactional ID, or a change to it.

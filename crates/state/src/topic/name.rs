@@ -60,6 +60,11 @@ pub fn is_internal(name: &str) -> bool {
     INTERNAL.contains(&name) || name.starts_with(INTERNAL_PREFIX)
 }
 
+/// Whether this is an internal topic that a cluster restore replaces with the source's.
+pub fn is_restored_internal(name: &str) -> bool {
+    [crate::groups::topic::TOPIC, crate::queues::TOPIC].contains(&name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@ import * as timeline from "./timeline.js";
 import * as topics from "./topics.js";
 import * as topic from "./topic.js";
 import * as groups from "./groups.js";
+import * as queues from "./queues.js";
 import * as brokers from "./brokers.js";
 import * as transactions from "./transactions.js";
 
@@ -16,6 +17,7 @@ const NAV = [
   ["timeline", "Timeline"],
   ["topics", "Topics"],
   ["groups", "Groups"],
+  ["queues", "Queues"],
   ["brokers", "Brokers"],
   ["transactions", "Transactions"],
 ];
@@ -25,6 +27,7 @@ const PAGES = {
   timeline: [timeline],
   topics: [topics, topic],
   groups: [groups, { title: groups.titleOne, render: groups.renderOne }],
+  queues: [queues, { title: queues.titleOne, render: queues.renderOne }],
   brokers: [brokers, { title: brokers.titleOne, render: brokers.renderOne }],
   transactions: [transactions],
 };

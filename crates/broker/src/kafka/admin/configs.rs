@@ -1,5 +1,5 @@
-//! The configuration APIs. Topic settings can be read and changed; broker settings that have a
-//! Kafka equivalent can be read.
+//! The configuration APIs. Topic and share group settings can be read and changed; broker settings
+//! that have a Kafka equivalent can be read.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use timberline_kafka::messages::{
 use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
-    AlterConfigRequest, ConfigChange, ConfigEntry, ConfigSource, DescribeConfigRequest,
-    ListTopicsRequest,
+    AlterConfigRequest, AlterQueueConfigRequest, ConfigChange, ConfigEntry, ConfigSource,
+    DescribeConfigRequest, DescribeQueueConfigRequest, ListTopicsRequest,
 };
 
 use timberline_state::topic::config::{Defaults, KEYS};
@@ -24,6 +24,9 @@ use crate::kafka::{Client, error};
 /// Resource types.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
+const GROUP: i8 = 32;
+/// The source of a group's explicit value.
+const GROUP_SOURCE: i8 = 8;
 /// IncrementalAlterConfigs operations.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
@@ -51,7 +54,13 @@ fn kind(key: &str) -> i8 {
     match key {
         "cleanup.policy"
         | "follower.replication.throttled.replicas"
-        | "leader.replication.throttled.replicas" => LIST,
+        | "leader.replication.throttled.replicas"
+        | "share.retry.backoff.ms" => LIST,
+        key if key.starts_with("share.") && (key.ends_with(".ms") || key.contains(".max.")) => {
+            INTEGER
+        }
+        "share.delivery.count.limit" => INTEGER,
+        "share.renew.acknowledge.enable" | "errors.deadletterqueue.copy.record.enable" => BOOLEAN,
         "max.message.bytes" | "min.insync.replicas" | "segment.bytes" => INTEGER,
         key if key.starts_with("remote.") => BOOLEAN,
         key if key.ends_with(".ms") || key.ends_with(".bytes") => LONG,
@@ -107,7 +116,9 @@ pub(in crate::kafka) async fn describe(
     let mut response = describe_configs::Response::default();
     for resource in request.resources {
         let found = match resource.resource_type {
-            TOPIC => topic_config(client, &resource.resource_name, include).await,
+            kind @ (TOPIC | GROUP) => {
+                own_config(client, (kind, &resource.resource_name), include).await
+            }
             BROKER => {
                 let allowed = client
                     .session
@@ -141,15 +152,23 @@ pub(in crate::kafka) async fn describe(
 fn unsupported_resource() -> ApiError {
     ApiError::new(
         Reason::NotSupported,
-        "only topic and broker configurations are supported",
+        "only topic, group and broker configurations are supported",
     )
 }
 
-/// All of a topic's keys, including those normally hidden unless set, because Kafka's tools rely on
-/// them.
-async fn entries(client: &Client, topic: &str) -> Result<Vec<ConfigEntry>, ApiError> {
+/// All keys of a group or a topic, including those normally hidden unless set, because Kafka's tools
+/// rely on them.
+async fn entries(client: &Client, (kind, name): (i8, &str)) -> Result<Vec<ConfigEntry>, ApiError> {
+    if kind == GROUP {
+        let group_id = name.to_owned();
+        return Ok(client
+            .session
+            .call(DescribeQueueConfigRequest { group_id })
+            .await?
+            .entries);
+    }
     let query = DescribeConfigRequest {
-        topic: Some(named(topic)),
+        topic: Some(named(name)),
     };
     let mut entries = client.session.call(query).await?.entries;
     let silent = KEYS.iter().filter(|key| !key.shows_default());
@@ -168,12 +187,18 @@ async fn entries(client: &Client, topic: &str) -> Result<Vec<ConfigEntry>, ApiEr
     Ok(entries)
 }
 
-async fn topic_config(
+/// The configuration of a topic or a group.
+async fn own_config(
     client: &Client,
-    topic: &str,
+    resource: (i8, &str),
     include: Include,
 ) -> Result<Vec<describe_configs::DescribeConfigsResourceResult>, ApiError> {
-    let entries = entries(client, topic).await?.into_iter().map(|entry| {
+    let is_group = resource.0 == GROUP;
+    let source = |of| match of {
+        ConfigSource::Topic if is_group => GROUP_SOURCE,
+        _ => source(of),
+    };
+    let entries = entries(client, resource).await?.into_iter().map(|entry| {
         let mut synonyms = Vec::new();
         if include.synonyms {
             if entry.source() == ConfigSource::Topic {
@@ -183,7 +208,11 @@ async fn topic_config(
                     source: source(ConfigSource::Topic),
                 });
             }
-            let of_broker = broker_synonym(&entry.key);
+            let of_broker = if is_group {
+                Some(entry.key.clone())
+            } else {
+                broker_synonym(&entry.key)
+            };
             synonyms.extend(
                 of_broker.map(|name| describe_configs::DescribeConfigsSynonym {
                     name,
@@ -335,7 +364,12 @@ pub(in crate::kafka) async fn list(
     let wanted = request.resource_types;
     let brokers = client.session.brokers();
     let brokers = brokers.keys().map(|id| (BROKER, id.to_string()));
-    let all = topics.chain(brokers);
+    let groups = client
+        .session
+        .configured_groups()
+        .into_iter()
+        .map(|group| (GROUP, group));
+    let all = topics.chain(brokers).chain(groups);
     let all = all.filter(|(kind, _)| wanted.is_empty() || wanted.contains(kind));
     let all = all.map(
         |(resource_type, resource_name)| list_config_resources::ConfigResource {
@@ -358,7 +392,7 @@ fn edit_list(now: &str, named: &str, adds: bool) -> String {
     values.join(",")
 }
 
-/// Changes a topic's configuration.
+/// Changes the configuration of a topic or a group.
 async fn change(
     client: &Client,
     (kind, name): (i8, &str),
@@ -371,12 +405,22 @@ async fn change(
     if changes.is_empty() || only_deletes {
         return (0, None);
     }
+    if kind == GROUP {
+        let alter = AlterQueueConfigRequest {
+            group_id: name.to_owned(),
+            changes,
+            validate_only,
+            ..AlterQueueConfigRequest::default()
+        };
+        let done = client.session.call(alter).await;
+        return done.map_or_else(|cause| error::code_and_message(&cause), |_| (0, None));
+    }
     if kind != TOPIC {
         let cause = match kind {
             BROKER => {
-                "a broker reads its configuration at startup; only topic configurations can be changed"
+                "a broker reads its configuration at startup; only topic and group configurations can be changed"
             }
-            _ => "only topic configurations can be changed",
+            _ => "only topic and group configurations can be changed",
         };
         return error::code_and_message(&ApiError::new(Reason::InvalidArgument, cause));
     }
@@ -392,7 +436,7 @@ async fn change(
     }
 }
 
-/// Replaces a topic's configuration. Omitted keys revert to their defaults.
+/// Replaces a configuration. Omitted keys revert to their defaults.
 pub(in crate::kafka) async fn alter(
     client: &Client,
     request: alter_configs::Request,
@@ -408,7 +452,7 @@ pub(in crate::kafka) async fn alter(
         let named: BTreeSet<String> = changes.iter().map(|entry| entry.key.clone()).collect();
         let target = (resource.resource_type, resource.resource_name.as_str());
         let known = match resource.resource_type {
-            TOPIC => entries(client, target.1).await,
+            TOPIC | GROUP => entries(client, target).await,
             _ => Ok(Vec::new()),
         };
         let (error_code, error_message) = match known {
@@ -464,9 +508,13 @@ pub(in crate::kafka) async fn alter_incrementally(
                     key: entry.name,
                     value: None,
                 }),
+                SET if target.0 == GROUP => {
+                    let cause = format!("`{}` cannot be set to null", entry.name);
+                    rejection = Some((Code::InvalidRequest.number(), Some(cause)));
+                }
                 SET => rejection = Some(invalid(format!("`{}` cannot be set to null", entry.name))),
                 APPEND | SUBTRACT if kind(&entry.name) == LIST => {
-                    match entries(client, target.1).await {
+                    match entries(client, target).await {
                         Ok(known) => {
                             let now = known.into_iter().find(|known| known.key == entry.name);
                             let now = now.map(|known| known.value).unwrap_or_default();

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use timberline_kafka::messages::{heartbeat, join_group, leave_group, sync_group};
 use timberline_kafka::{Code, consumer};
+use timberline_proto::error::Reason;
 use timberline_state::groups::core::classic::api::{
     ClassicRequest, Join, MemberAssignment, MemberIdentity, Reply,
 };
@@ -121,6 +122,9 @@ pub(in crate::kafka) async fn join(
             response.members = fellows.collect();
         }
         Ok(_) => response.error_code = Code::UnknownServerError.number(),
+        Err(cause) if cause.reason == Some(Reason::WrongGroupType) => {
+            response.error_code = Code::InconsistentGroupProtocol.number();
+        }
         Err(cause) => response.error_code = code(&cause).number(),
     }
     Ok(response)

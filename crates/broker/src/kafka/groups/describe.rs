@@ -7,18 +7,21 @@ use timberline_kafka::{Code, consumer};
 use timberline_node::Resource;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
-    DeleteGroupRequest, DescribeGroupRequest, GroupState, ListGroupsRequest, TopicPartitions,
+    DeleteGroupRequest, DeleteQueueRequest, DescribeGroupRequest, GroupState, ListGroupsRequest,
+    TopicPartitions,
 };
 
 use super::code;
-use crate::kafka::Client;
 use crate::kafka::cluster::uuid;
 use crate::kafka::error::list_code;
 use crate::kafka::response::HandlerResult;
+use crate::kafka::{Client, shares};
 
 /// The first version that can return GROUP_ID_NOT_FOUND.
 const NOT_FOUND_VERSION: i16 = 6;
 const DEAD: &str = "Dead";
+/// The group type and the protocol type of a share group.
+const SHARE: &str = "share";
 
 /// Kafka's name for a group state.
 fn state(state: i32, is_classic: bool) -> &'static str {
@@ -77,6 +80,21 @@ pub(in crate::kafka) async fn list(
         protocol_type: entry.classic_kind.unwrap_or(consumer::TYPE.to_owned()),
         group_id: entry.group_id,
     });
+    let queues = client.session.list_local_queues().await;
+    if let Some(cause) = queues.errors.first() {
+        response.error_code = list_code(&ApiError::from_item(cause));
+    }
+    let groups = groups.chain(
+        queues
+            .queues
+            .into_iter()
+            .map(|queue| list_groups::ListedGroup {
+                group_state: shares::state(queue.workers).to_owned(),
+                group_type: SHARE.to_owned(),
+                protocol_type: SHARE.to_owned(),
+                group_id: queue.group_id,
+            }),
+    );
     let wanted = |wanted: &[String], has: &str| {
         wanted.is_empty() || wanted.iter().any(|entry| entry.eq_ignore_ascii_case(has))
     };
@@ -165,7 +183,16 @@ pub(in crate::kafka) async fn delete(
         let query = DeleteGroupRequest {
             group_id: group_id.clone(),
         };
-        let done = client.session.call(query).await;
+        let done = match client.session.call(query).await {
+            Err(cause) if cause.reason == Some(Reason::UnknownGroup) => {
+                let queue = DeleteQueueRequest {
+                    group_id: group_id.clone(),
+                    topics: Vec::new(),
+                };
+                client.session.call(queue).await.map(drop)
+            }
+            done => done.map(drop),
+        };
         response.results.push(delete_groups::DeletableGroupResult {
             group_id,
             error_code: done.err().map_or(0, |cause| code(&cause).number()),

@@ -20,7 +20,7 @@ use super::error;
 
 /// The error code for a group request. An unavailable coordinator maps to NOT_COORDINATOR, the only
 /// code that every client retries for every API.
-fn code(cause: &ApiError) -> Code {
+pub(super) fn code(cause: &ApiError) -> Code {
     match cause.reason {
         Some(Reason::InvalidArgument) => match cause.field.as_deref() {
             Some("session_timeout_ms") => Code::InvalidSessionTimeout,

@@ -272,6 +272,7 @@ fn describe(
         next_producer_id: image.next_producer_id,
         acls: image.acls,
         quotas: image.quotas,
+        group_configs: image.group_configs,
         ..pb::MetadataImage::default()
     };
     let users = pb::MetadataImage {

@@ -9,8 +9,9 @@ use timberline_record::Limits;
 use timberline_state::groups::topic::TOPIC as GROUPS_TOPIC;
 use timberline_state::metadata::plan::{self, BACKUP_LEVEL, PRODUCER_IDS_RESERVED, TERM_STRIDE};
 use timberline_state::metadata::table::id_bytes;
+use timberline_state::queues::TOPIC as QUEUES_TOPIC;
 use timberline_state::topic::config::TopicConfig;
-use timberline_state::topic::name::is_internal;
+use timberline_state::topic::name::{is_internal, is_restored_internal};
 use timberline_state::transactions::api::{Participant, Settings};
 use timberline_state::transactions::{TOPIC as TRANSACTIONS_TOPIC, Transactions};
 use timberline_tier::backup::{Archive, Point, PointId, SavedLog, SavedTopic};
@@ -182,7 +183,7 @@ fn restored_topic(
         name: saved.name.clone(),
         topic_id: saved.id.clone(),
         partitions: Vec::new(),
-        replication_factor: if is_groups {
+        replication_factor: if is_restored_internal(&saved.name) {
             0
         } else {
             saved.replication_factor as i32
@@ -263,6 +264,13 @@ pub(crate) async fn cluster(
         )));
     }
     let settings = pb::MetadataImage::from_bytes(info.settings.clone())?;
+    if !settings.group_configs.is_empty()
+        || info.topics.iter().any(|topic| topic.name == QUEUES_TOPIC)
+    {
+        let enabled = plan::check_queues_enabled(&replicas.metadata.table());
+        enabled
+            .map_err(|error| rejected(format!("the point has queues, and {}", error.message)))?;
+    }
     let issued = settings
         .next_producer_id
         .max(replicas.metadata.table().next_producer_id());
@@ -278,6 +286,7 @@ pub(crate) async fn cluster(
             point: Some(point_ref(info.id)),
             fenced_below: template.fenced_below,
         }),
+        group_configs: settings.group_configs,
         ..pb::RestoreTopics::default()
     };
     if !request.branch {
@@ -296,7 +305,7 @@ pub(crate) async fn cluster(
     for saved in info
         .topics
         .iter()
-        .filter(|topic| topic.name == GROUPS_TOPIC || !is_internal(&topic.name))
+        .filter(|topic| is_restored_internal(&topic.name) || !is_internal(&topic.name))
     {
         let topic = restored_topic(replicas, (&point, saved), &committing, &template);
         restore.topics.push(topic.map_err(unreadable)?);

@@ -95,6 +95,7 @@ pub(super) async fn cluster_info(
         warnings: [
             node.lifecycle.warnings.all(),
             session.node.transactions.warnings(),
+            node.queues.coordinators.warnings(),
         ]
         .concat(),
     });

@@ -238,7 +238,7 @@ impl Page {
 
 /// Converts a stored record for the API. Header keys are strings in the API, so invalid UTF-8
 /// becomes replacement characters.
-fn plain_record(record: timberline_record::Record) -> Record {
+pub(in crate::session) fn plain_record(record: timberline_record::Record) -> Record {
     let headers = record.headers.into_iter().map(|header| RecordHeader {
         key: String::from_utf8_lossy(&header.key).into_owned(),
         value: header.value,

@@ -3,7 +3,7 @@
 //! - `topics`, `offsets`, `produce_once`, `copy`, `fetch_once`, `tier`: topics and records.
 //! - `partitions`: replica placement and leadership. `describe`: metadata.
 //! - `brokers`, `operations`, `events`, `backup`: cluster administration.
-//! - `groups`, `transactions`: coordinator calls.
+//! - `groups`, `transactions`, `queues`: coordinator calls.
 //! - `access`: users, ACLs and quotas. `console`: data for the web console.
 
 pub(super) mod access;
@@ -14,12 +14,13 @@ mod console;
 mod copy;
 pub(super) mod describe;
 mod events;
-mod fetch_once;
+pub(super) mod fetch_once;
 pub(super) mod groups;
 mod offsets;
 mod operations;
 mod partitions;
 mod produce_once;
+pub(super) mod queues;
 mod tier;
 mod topics;
 mod transactions;
@@ -160,6 +161,17 @@ calls! {
     "DeleteGroup" local Delete Group(&q.group_id), v1::DeleteGroupRequest => v1::DeleteGroupResponse, groups::delete;
     "DeleteOffsets" local Delete Group(&q.group_id), v1::DeleteOffsetsRequest => v1::DeleteOffsetsResponse, groups::delete_offsets;
     "RepairGroup" local Delete Group(&q.group_id), v1::RepairGroupRequest => v1::RepairGroupResponse, groups::repair;
+    // Queues.
+    "Receive" local Read Group(&q.group_id), v1::ReceiveRequest => v1::ReceiveResponse, queues::consume::receive;
+    "Acknowledge" local Read Group(&q.group_id), v1::AcknowledgeRequest => v1::AcknowledgeResponse, queues::consume::acknowledge;
+    "ListQueues" local Describe Visible, v1::ListQueuesRequest => v1::ListQueuesResponse, queues::list;
+    "DescribeQueue" local Describe Group(&q.group_id), v1::DescribeQueueRequest => v1::DescribeQueueResponse, queues::describe;
+    "DescribeQueueConfig" local DescribeConfigs Group(&q.group_id), v1::DescribeQueueConfigRequest => v1::DescribeConfigResponse, queues::describe_config;
+    "AlterQueueConfig" change AlterConfigs Group(&q.group_id), v1::AlterQueueConfigRequest => v1::AlterQueueConfigResponse, queues::configure;
+    "ResetQueue" local Read Group(&q.group_id), v1::ResetQueueRequest => v1::ResetOffsetsResponse, queues::reset;
+    "DeleteQueue" local Delete Group(&q.group_id), v1::DeleteQueueRequest => v1::DeleteQueueResponse, queues::delete;
+    "RedriveQueue" local Read Group(&q.group_id), v1::RedriveQueueRequest => v1::RedriveQueueResponse, queues::redrive::redrive;
+    "internal.Reopen" local Read Group(&q.group_id), pb::ReopenRequest => pb::ReopenResponse, queues::redrive::reopen;
     // Transactions.
     "BeginProducer" local Write TransactionalId(&q.transactional_id), v1::BeginProducerRequest => v1::BeginProducerResponse, transactions::begin_producer;
     "AddOffsets" local Write TransactionalId(&q.transactional_id), v1::AddOffsetsRequest => v1::CommitResponse, transactions::add_offsets;

@@ -6,9 +6,8 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 
 use super::{Bounds, NewTopic, create_topic, eligible_brokers};
-use crate::groups::topic::TOPIC as GROUPS_TOPIC;
 use crate::metadata::table::{INDEX_UNKNOWN, Table, id_bytes, topic_id};
-use crate::topic::name::is_internal;
+use crate::topic::name::{is_internal, is_restored_internal};
 
 /// Maximum number of pinned points. Each broker keeps their pointers in memory.
 const PINS_MAX: usize = 64;
@@ -85,11 +84,11 @@ pub fn restore_topics(
         applied.map_err(|reason| ApiError::new(Reason::RestoreRejected, reason.to_string()))
     };
     for topic in &mut restore.topics {
-        if let Some(groups) = table
-            .topic_named(GROUPS_TOPIC)
-            .filter(|_| topic.name == GROUPS_TOPIC)
+        if let Some(own) = table
+            .topic_named(&topic.name)
+            .filter(|_| is_restored_internal(&topic.name))
         {
-            let topic_id = id_bytes(groups.id);
+            let topic_id = id_bytes(own.id);
             apply(
                 &mut planned,
                 Command::DeleteTopic(pb::DeleteTopic { topic_id }),

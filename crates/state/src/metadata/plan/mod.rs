@@ -6,6 +6,7 @@ mod backup;
 mod brokers;
 mod operations;
 mod partitions;
+mod queues;
 mod recover;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -37,6 +38,8 @@ pub const TIER_LEVEL: u32 = 6;
 /// The feature level that enables restore points and restores. Only an explicit command raises a
 /// cluster to it.
 pub const BACKUP_LEVEL: u32 = 7;
+/// The feature level that enables queues. Only an explicit command raises a cluster to it.
+pub const QUEUES_LEVEL: u32 = 8;
 
 pub use access::{ACCESS_LEVEL, alter_acls, alter_quota, alter_user};
 pub use backup::{check_empty, no_point, pin_point, restore_topics};
@@ -51,6 +54,7 @@ pub use partitions::{
     remove_tombstones, replace, roll_back,
 };
 
+pub use queues::{check_queues_enabled, configure_group, dead_letter_topic};
 #[cfg(test)]
 pub use recover::SelectedSurvivor;
 pub use recover::{

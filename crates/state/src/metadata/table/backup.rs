@@ -7,7 +7,7 @@ use std::sync::Arc;
 use timberline_proto::internal as pb;
 
 use super::{Effect, Rejected, Table, Topic, id_bytes, topic_id};
-use crate::groups::topic::TOPIC as GROUPS_TOPIC;
+use crate::topic::name::is_restored_internal;
 
 /// The retained restore points of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -123,17 +123,19 @@ impl Table {
         index: u64,
         restore: &pb::RestoreTopics,
     ) -> Result<Effect, Rejected> {
-        let (mut next, mut replaced, mut topics) = (self.clone(), None, Vec::new());
+        let (mut next, mut replaced, mut topics) = (self.clone(), Vec::new(), Vec::new());
         if let Some(from) = &restore.cluster {
             if next.backup.restored_from().is_some() || next.has_user_topics() {
                 return Err(Rejected::NameTaken);
             }
-            let has_groups = restore
-                .topics
-                .iter()
-                .any(|topic| topic.name == GROUPS_TOPIC);
-            if let Some(groups) = self.topic_named(GROUPS_TOPIC).filter(|_| has_groups) {
-                replaced = Some(next.delete(groups.id.as_bytes())?);
+            let names = restore.topics.iter().map(|topic| topic.name.as_str());
+            for name in names.filter(|name| is_restored_internal(name)) {
+                if let Some(own) = self.topic_named(name) {
+                    replaced.push(next.delete(own.id.as_bytes())?);
+                }
+            }
+            for config in &restore.group_configs {
+                next.set_group_config(config);
             }
             for user in &restore.users {
                 if !self.access.users.contains_key(&user.name) {
@@ -196,7 +198,7 @@ impl Table {
                 topics.push(Arc::clone(topic));
             }
         }
-        let replaced = None;
+        let replaced = Vec::new();
         Effect::Restored { replaced, topics }
     }
 

@@ -3,7 +3,7 @@
 //! - `topic`, `broker`, `operation`: the stored types. `topics`, `replicas`, `brokers`, `access`:
 //!   command handlers.
 //! - `recover`, `generation`: unclean recovery of a partition and of the metadata.
-//! - `backup`: restore points and restored topics.
+//! - `backup`: restore points and restored topics. `group_configs`: the settings of queues.
 //! - `requests`: recent request IDs. `snapshot`: the whole table as one command.
 //!
 //! A command that no longer applies is rejected without effect. Proposals are validated against a
@@ -18,6 +18,7 @@ mod backup;
 mod broker;
 mod brokers;
 mod generation;
+mod group_configs;
 mod operation;
 mod recover;
 mod replicas;
@@ -42,6 +43,7 @@ pub use broker::{
     Boot, Broker, BrokerState, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, KafkaAddresses, state_to,
 };
 pub use generation::Generation;
+pub use group_configs::GroupConfig;
 pub use operation::{Ended, Operation, OperationKind, OperationResult, Operations, operation_to};
 pub use requests::RETAINED_REQUESTS_MAX;
 pub use topic::{Partition, Reassign, Recovery, Replica, Topic, recovery_to};
@@ -94,6 +96,7 @@ pub struct Table {
     generation: Generation,
     access: Arc<Access>,
     backup: Arc<Catalog>,
+    group_configs: Arc<BTreeMap<String, Arc<GroupConfig>>>,
 }
 
 /// The change made by a command.
@@ -123,9 +126,9 @@ pub enum Effect {
         partition: i32,
         retired: Vec<Replica>,
     },
-    /// The topics were restored, or their restore advanced. They may replace the groups topic.
+    /// The topics were restored, or their restore advanced. They may replace coordinators' topics.
     Restored {
-        replaced: Option<Arc<Topic>>,
+        replaced: Vec<Arc<Topic>>,
         topics: Vec<Arc<Topic>>,
     },
     /// Everything may have changed.
@@ -413,6 +416,10 @@ impl Table {
                 (self.restore_topics(index, restore)?, id.unwrap_or_default())
             }
             Command::UpdateRestores(update) => (self.update_restores(update), Uuid::nil()),
+            Command::SetGroupConfig(config) => {
+                self.set_group_config(config);
+                nothing
+            }
             Command::Image(snapshot) => {
                 *self = Table::from_snapshot(snapshot)?;
                 (Effect::Replaced, Uuid::nil())

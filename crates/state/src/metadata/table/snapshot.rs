@@ -61,6 +61,7 @@ impl Table {
                 .collect(),
             lacks_entries: None,
             backup: Some(self.backup.0.clone()).filter(|backup| *backup != Default::default()),
+            group_configs: self.group_configs_to(),
         }
     }
 
@@ -108,6 +109,9 @@ impl Table {
         }
         for user in &snapshot.users {
             table.alter_user(user);
+        }
+        for config in &snapshot.group_configs {
+            table.set_group_config(config);
         }
         table.set_secret(&snapshot.login_secret);
         for quota in &snapshot.quotas {

@@ -29,7 +29,7 @@ use crate::session::{Operation, Resource, Session};
 /// The retry delay suggested while a group has offsets pending in a transaction.
 const PENDING_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-pub(super) fn check_count(count: usize) -> Result<(), ApiError> {
+pub(in crate::session::calls) fn check_count(count: usize) -> Result<(), ApiError> {
     if count == 0 || count > ITEMS_MAX {
         let reason = format!("a call must have 1 to {ITEMS_MAX} items");
         return Err(ApiError::invalid("items", reason));
@@ -148,12 +148,17 @@ pub(super) async fn reset_offsets(
                 &timberline_state::groups::error::Error::NotEmpty(members),
             ));
         }
-        Ok(description) => description.offsets.into_iter().collect(),
+        Ok(description) => {
+            let offsets = description.offsets.into_iter();
+            offsets
+                .map(|(tp, committed)| (tp, committed.offset))
+                .collect()
+        }
         // A reset may create the group.
         Err(error) if error.reason == Some(Reason::UnknownGroup) => HashMap::new(),
         Err(error) => return Err(error),
     };
-    let mut results = lag::resolve_reset(node, &request.items, &before).await?;
+    let mut results = lag::resolve_reset(node, &request.items, &before, false).await?;
     if request.validate_only {
         return Ok(ResetOffsetsResponse {
             results: results.into_iter().map(|(_, result)| result).collect(),

@@ -9,7 +9,9 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{
     AccessDenial, ConsumerActivityRequest, ConsumerActivityResponse, FetchActivity,
 };
-use timberline_proto::v1::{ExplainGroupRequest, ExplainGroupResponse, ListTransactionsRequest};
+use timberline_proto::v1::{
+    DescribeQueueRequest, ExplainGroupRequest, ExplainGroupResponse, ListTransactionsRequest,
+};
 use timberline_state::access::{AccessRequest, AclResource};
 use timberline_state::groups::core::api::{Description, GroupPhase};
 use timberline_state::groups::parts::{TopicId, Tp};
@@ -27,23 +29,50 @@ const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A little more than two automatic commits of a Kafka consumer.
 const MAX_DELAY_DEFAULT_MS: u64 = 12_000;
 
+fn max_delay(request: &ExplainGroupRequest) -> Result<Duration, ApiError> {
+    match u64::try_from(request.max_delay_ms) {
+        Ok(0) => Ok(Duration::from_millis(MAX_DELAY_DEFAULT_MS)),
+        Ok(ms) => Ok(Duration::from_millis(ms)),
+        Err(_) => Err(ApiError::invalid(
+            "max_delay_ms",
+            "max_delay_ms is negative",
+        )),
+    }
+}
+
+pub(super) async fn explain_queue(
+    session: &Session,
+    request: &ExplainGroupRequest,
+) -> Result<ExplainGroupResponse, ApiError> {
+    let mut evidence = Evidence::new(&request.group_id, max_delay(request)?, Instant::now());
+    let queue = session.call(DescribeQueueRequest {
+        group_id: request.group_id.clone(),
+        no_lag: false,
+    });
+    let queue = queue.await?;
+    let read = queue.partitions.iter().map(|partition| &partition.topic);
+    let subscribed = queue.members.iter().flat_map(|member| &member.topics);
+    add_activity(
+        session,
+        read.chain(subscribed).cloned().collect(),
+        &mut evidence,
+    )
+    .await;
+    Ok(explain::diagnose_queue(
+        &queue,
+        &evidence.activity,
+        evidence.max_delay,
+        evidence.gaps,
+    ))
+}
+
 pub(super) async fn explain_group(
     session: &Session,
     handle: &Handle,
     request: &ExplainGroupRequest,
 ) -> Result<ExplainGroupResponse, ApiError> {
     let group = &request.group_id;
-    let max_delay = Duration::from_millis(match u64::try_from(request.max_delay_ms) {
-        Ok(0) => MAX_DELAY_DEFAULT_MS,
-        Ok(ms) => ms,
-        Err(_) => {
-            return Err(ApiError::invalid(
-                "max_delay_ms",
-                "max_delay_ms is negative",
-            ));
-        }
-    });
-    let mut evidence = Evidence::new(group, max_delay, Instant::now());
+    let mut evidence = Evidence::new(group, max_delay(request)?, Instant::now());
     let description = match calls::describe(handle, group).await {
         // A group whose first member is denied access never comes into existence.
         Err(error) if error.reason == Some(Reason::UnknownGroup) => {

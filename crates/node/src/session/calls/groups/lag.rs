@@ -11,7 +11,6 @@ use timberline_state::groups::core::api::CommitItem;
 use timberline_state::groups::error::Error;
 use timberline_state::groups::limits::ITEMS_MAX;
 use timberline_state::groups::parts::{TopicId, Tp};
-use timberline_state::groups::record::Committed;
 use timberline_state::metadata::table::{id_bytes, topic_id};
 use uuid::Uuid;
 
@@ -107,10 +106,11 @@ pub(super) async fn add(replicas: &LocalReplicas, partitions: &mut [GroupPartiti
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` for too many partitions.
-pub(super) async fn resolve_reset(
+pub(in crate::session::calls) async fn resolve_reset(
     node: &Arc<Node>,
     items: &[ResetOffsetsItem],
-    before: &HashMap<Tp, Committed>,
+    before: &HashMap<Tp, i64>,
+    allows_any_offset: bool,
 ) -> Result<Vec<(Option<Tp>, ResetOffsetsResult)>, ApiError> {
     let mut results = Vec::new();
     let mut requested: Vec<(usize, To, PositionQuery)> = Vec::new();
@@ -145,7 +145,7 @@ pub(super) async fn resolve_reset(
                         topic_id: id_bytes(topic),
                         topic: name.clone(),
                         partition: number,
-                        offset_before: before.get(&tp).map(|entry| entry.offset),
+                        offset_before: before.get(&tp).copied(),
                         ..ResetOffsetsResult::default()
                     };
                     results.push((Some(tp), result));
@@ -162,8 +162,10 @@ pub(super) async fn resolve_reset(
     let responses = fetch_positions(&node.replicas, &queries).await;
     for ((at, to, _), response) in requested.into_iter().zip(responses) {
         let result = &mut results[at].1;
-        let target =
-            response.and_then(|position| target_offset(&to, &position, result.offset_before));
+        let target = match to {
+            To::Offset(offset) if allows_any_offset => Ok(offset),
+            _ => response.and_then(|position| target_offset(&to, &position, result.offset_before)),
+        };
         match target {
             Ok(offset) => result.offset = offset,
             Err(error) => result.error = Some(error.to_item()),

@@ -3,11 +3,11 @@
 //! `calls` and `commit` hold the handlers. `lag` computes lag and reset targets. `convert` maps
 //! between API and state machine types.
 
-mod calls;
+pub(super) mod calls;
 pub(in crate::session) mod commit;
 pub(in crate::session) mod convert;
 mod evidence;
-mod lag;
+pub(super) mod lag;
 
 use std::time::Duration;
 
@@ -186,6 +186,7 @@ pub(super) async fn reset_offsets(
     request: ResetOffsetsRequest,
 ) -> Result<ResetOffsetsResponse, ApiError> {
     let group = &request.group_id;
+    session.check_not_queue(group).await?;
     session
         .coordinated(group, &request, false, calls::reset_offsets)
         .await
@@ -205,6 +206,15 @@ pub(super) async fn explain(
     session: &Session,
     request: ExplainGroupRequest,
 ) -> Result<ExplainGroupResponse, ApiError> {
+    if session
+        .node
+        .queues
+        .coordinators
+        .exists(&request.group_id)
+        .await
+    {
+        return evidence::explain_queue(session, &request).await;
+    }
     session
         .coordinated(&request.group_id, &request, true, evidence::explain_group)
         .await

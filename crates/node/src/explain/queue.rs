@@ -1,0 +1,269 @@
+//! Diagnoses why a queue lags. Each partition gets the first cause that applies to it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use timberline_proto::internal::ConsumerActivityResponse;
+use timberline_proto::v1::{
+    AffectedPartition, DescribeQueueResponse, ExplainGroupResponse, GroupFinding, QueuePartition,
+};
+
+use super::findings::{quote, span};
+use super::millis;
+
+/// Maximum number of partitions that a finding lists, and of those with a line of evidence.
+const PARTITIONS_MAX: usize = 20;
+const EVIDENCE_MAX: usize = 3;
+
+/// The causes, most important first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    NoLeader,
+    DeadLettersBlocked,
+    Unreadable,
+    AccessDenied,
+    NoWorkers,
+    Quota,
+    UnfinishedLimit,
+    LockLimit,
+    KeyOrder,
+    OpenTransaction,
+    Retrying,
+    SlowRecord,
+    SlowWorkers,
+}
+
+impl Cause {
+    /// The name, the summary and the advice.
+    fn text(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            Cause::NoLeader => (
+                "no_leader",
+                "A partition's leader does not respond.",
+                "Restore the brokers that have its replicas.",
+            ),
+            Cause::DeadLettersBlocked => (
+                "dead_letters_blocked",
+                "Dead letters cannot be copied, so their records stay unfinished.",
+                "Correct the cause in the evidence. Copying then continues by itself.",
+            ),
+            Cause::Unreadable => (
+                "unreadable",
+                "The leader cannot read the next record.",
+                "Repair the log or the store. To give up the record, trim the topic or reset the queue.",
+            ),
+            Cause::AccessDenied => (
+                "access_denied",
+                "A worker is denied access.",
+                "Grant read permission on the group and its topics.",
+            ),
+            Cause::NoWorkers => (
+                "no_workers",
+                "Records are waiting, and no worker fetches them.",
+                "Start a worker, or check the logs of those that should be running.",
+            ),
+            Cause::Quota => ("quota", "The workers are throttled.", "Raise their quota."),
+            Cause::UnfinishedLimit => (
+                "unfinished_limit",
+                "The queue reads no new records because too many are unfinished.",
+                "Find out why records fail or share one key. Otherwise raise share.partition.max.unfinished.records, or shorten the back-off.",
+            ),
+            Cause::LockLimit => (
+                "lock_limit",
+                "The workers hold as many records as the queue allows.",
+                "If workers are idle, raise share.partition.max.record.locks. Otherwise add workers.",
+            ),
+            Cause::KeyOrder => (
+                "key_order",
+                "Records wait for an earlier record with the same key.",
+                "Look for a failing record or a frequent key. More workers do not help.",
+            ),
+            Cause::OpenTransaction => (
+                "open_transaction",
+                "An open transaction holds back this read_committed queue.",
+                "End or abort the transaction.",
+            ),
+            Cause::Retrying => (
+                "retrying",
+                "Records have failed and wait for their next attempt.",
+                "Look for the failure in the workers' logs.",
+            ),
+            Cause::SlowRecord => (
+                "slow_record",
+                "A worker holds an old record. Later records are not blocked.",
+                "Check that the worker does not hang while it renews the lock.",
+            ),
+            Cause::SlowWorkers => (
+                "slow_workers",
+                "The workers have not caught up with the topic.",
+                "Add workers, or make them faster.",
+            ),
+        }
+    }
+
+    fn command(self, group: &str) -> String {
+        match self {
+            Cause::NoLeader | Cause::Unreadable => "timberline cluster health".to_owned(),
+            Cause::AccessDenied => "timberline acl list".to_owned(),
+            Cause::Quota => "timberline quota list".to_owned(),
+            Cause::OpenTransaction => "timberline transaction list".to_owned(),
+            _ => format!("timberline queue describe {}", quote(group)),
+        }
+    }
+}
+
+fn cause_of(
+    partition: &QueuePartition,
+    activity: &ConsumerActivityResponse,
+    max_delay: Duration,
+) -> Option<Cause> {
+    let is_late = |ms: Option<i64>| millis(ms.unwrap_or(0)) > max_delay;
+    let lag = partition.lag.unwrap_or(0);
+    let is_denied = activity.denials.iter().any(|denial| {
+        denial
+            .topic
+            .as_ref()
+            .is_none_or(|topic| *topic == partition.topic)
+    });
+    Some(match partition.limit.as_str() {
+        _ if partition.error.is_some() => Cause::NoLeader,
+        _ if !partition.problem.is_empty() && partition.dead_letters_pending > 0 => {
+            Cause::DeadLettersBlocked
+        }
+        _ if !partition.problem.is_empty() => Cause::Unreadable,
+        _ if !is_late(partition.oldest_ms) => return None,
+        _ if partition.workers == 0 && is_denied => Cause::AccessDenied,
+        _ if partition.workers == 0 && partition.locked == 0 => Cause::NoWorkers,
+        _ if !activity.throttles.is_empty() => Cause::Quota,
+        "unfinished" | "memory" => Cause::UnfinishedLimit,
+        "locks" => Cause::LockLimit,
+        "key_order" => Cause::KeyOrder,
+        _ if is_late(partition.open_transaction_ms) => Cause::OpenTransaction,
+        _ if partition.retrying > 0 => Cause::Retrying,
+        _ if partition.locked > 0 && partition.finished_ahead > lag => Cause::SlowRecord,
+        _ => Cause::SlowWorkers,
+    })
+}
+
+fn evidence(partition: &QueuePartition) -> String {
+    let name = format!("{}/{}", partition.topic, partition.partition);
+    match &partition.error {
+        Some(error) => format!("{name}: {}.", error.message),
+        None if !partition.problem.is_empty() => format!("{name}: {}.", partition.problem),
+        None => format!(
+            "{name}: {} unfinished, {} locked, {} in back-off. The oldest is offset {}, written {} ago.",
+            partition.lag.unwrap_or(0),
+            partition.locked,
+            partition.retrying,
+            partition.start_offset,
+            span(millis(partition.oldest_ms.unwrap_or(0))),
+        ),
+    }
+}
+
+fn finding(
+    cause: Cause,
+    group: &str,
+    mut partitions: Vec<&QueuePartition>,
+    activity: &ConsumerActivityResponse,
+) -> GroupFinding {
+    partitions.sort_by_key(|partition| Reverse(partition.lag));
+    let mut lines: Vec<String> = match cause {
+        Cause::AccessDenied => activity
+            .denials
+            .iter()
+            .map(|denial| denial.description.clone())
+            .collect(),
+        Cause::Quota => activity.throttles.clone(),
+        _ => Vec::new(),
+    };
+    lines.dedup();
+    lines.truncate(EVIDENCE_MAX);
+    lines.extend(
+        partitions
+            .iter()
+            .take(EVIDENCE_MAX)
+            .map(|partition| evidence(partition)),
+    );
+    let affected = partitions
+        .iter()
+        .take(PARTITIONS_MAX)
+        .map(|partition| AffectedPartition {
+            topic: partition.topic.clone(),
+            partition: partition.partition,
+            offset: Some(partition.start_offset),
+        });
+    let (name, summary, advice) = cause.text();
+    GroupFinding {
+        cause: name.to_owned(),
+        summary: summary.to_owned(),
+        evidence: lines,
+        advice: advice.to_owned(),
+        command: cause.command(group),
+        partitions: affected.collect(),
+        catch_up_ms: None,
+    }
+}
+
+/// `gaps` are the reasons why the queue cannot be declared healthy.
+pub(crate) fn diagnose_queue(
+    queue: &DescribeQueueResponse,
+    activity: &ConsumerActivityResponse,
+    max_delay: Duration,
+    mut gaps: Vec<String>,
+) -> ExplainGroupResponse {
+    let mut by_cause = BTreeMap::<Cause, Vec<&QueuePartition>>::new();
+    for partition in &queue.partitions {
+        if let Some(cause) = cause_of(partition, activity, max_delay) {
+            by_cause.entry(cause).or_default().push(partition);
+        }
+    }
+    if queue.partitions.is_empty() && !activity.denials.is_empty() {
+        by_cause.insert(Cause::AccessDenied, Vec::new());
+    } else if queue.partitions.is_empty() {
+        gaps.push("No worker has fetched from a topic that you may describe.".to_owned());
+    }
+    let findings = by_cause
+        .into_iter()
+        .map(|(cause, partitions)| finding(cause, &queue.group_id, partitions, activity));
+    let findings: Vec<_> = findings.collect();
+    let (status, summary) = match findings.first() {
+        Some(first) => ("problem", first.summary.clone()),
+        None if gaps.is_empty() => (
+            "healthy",
+            format!("No unfinished record is older than {}.", span(max_delay)),
+        ),
+        None => ("unknown", "Some evidence is missing.".to_owned()),
+    };
+    let totals = || {
+        queue
+            .partitions
+            .iter()
+            .filter_map(|partition| partition.totals)
+    };
+    for (count, fate) in [
+        (
+            totals().map(|totals| totals.lost).sum::<i64>(),
+            "deleted by retention or a trim before they were finished",
+        ),
+        (
+            totals().map(|totals| totals.dropped).sum(),
+            "dropped because the queue had no dead-letter topic",
+        ),
+        (
+            totals().map(|totals| totals.dead_lettered).sum(),
+            "copied to the dead-letter topic",
+        ),
+    ] {
+        if count > 0 {
+            gaps.push(format!("Records {fate}: {count}."));
+        }
+    }
+    ExplainGroupResponse {
+        status: status.to_owned(),
+        summary,
+        findings,
+        notes: gaps,
+    }
+}

@@ -1,0 +1,157 @@
+//! The content of dead letters: the original record, and the headers of KIP-1191.
+
+use bytes::Bytes;
+use timberline_proto::error::ApiError;
+use timberline_proto::v1;
+use timberline_record::{BatchBuilder, BatchOptions, Header, Limits, Record};
+use timberline_state::queues::delivery::DeadLetter;
+use uuid::Uuid;
+
+use super::read::LogReader;
+use crate::api_errors::from_record;
+
+const PREFIX: &str = "__dlq.errors.";
+const TOPIC: &str = "__dlq.errors.topic";
+const TOPIC_ID: &str = "__dlq.errors.topic.id";
+const PARTITION: &str = "__dlq.errors.partition";
+const OFFSET: &str = "__dlq.errors.offset";
+const GROUP: &str = "__dlq.errors.group";
+const DELIVERY_COUNT: &str = "__dlq.errors.delivery.count";
+const MESSAGE: &str = "__dlq.errors.message";
+/// Present only if the key, value and headers are not copied. The value says why.
+const OMITTED: &str = "__dlq.errors.content.omitted";
+const ADDED_HEADERS: usize = 7;
+
+/// A planned batch ends once it has this size.
+const BATCH_BYTES: usize = 256 << 10;
+/// Content that would take a batch beyond this size is omitted, so that it fits into a peer call.
+const BATCH_BYTES_MAX: usize = 7 << 19;
+
+/// Where a dead letter came from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Origin {
+    pub(crate) group: String,
+    pub(crate) topic: String,
+    pub(crate) topic_id: Uuid,
+    pub(crate) partition: i32,
+}
+
+impl Origin {
+    /// Reads the origin and the original offset from a dead letter's headers.
+    pub(crate) fn of(letter: &v1::Record) -> Option<(Origin, i64)> {
+        let text = |name: &str| {
+            let header = letter.headers.iter().rfind(|header| header.key == name)?;
+            std::str::from_utf8(header.value.as_deref()?).ok()
+        };
+        let origin = Origin {
+            group: text(GROUP)?.to_owned(),
+            topic: text(TOPIC)?.to_owned(),
+            topic_id: text(TOPIC_ID)?.parse().ok()?,
+            partition: text(PARTITION)?.parse().ok()?,
+        };
+        Some((origin, text(OFFSET)?.parse().ok()?))
+    }
+
+    /// The original record, if the dead letter has its content.
+    pub(crate) fn content(letter: &v1::Record) -> Option<v1::ProduceRecord> {
+        let mut headers = letter.headers.clone();
+        let has_content = headers.iter().all(|header| header.key != OMITTED);
+        headers.retain(|header| !header.key.starts_with(PREFIX));
+        has_content.then(|| v1::ProduceRecord {
+            key: letter.key.clone(),
+            value: letter.value.clone(),
+            headers,
+            timestamp_ms: None,
+        })
+    }
+
+    fn headers(&self, letter: &DeadLetter) -> [Header; ADDED_HEADERS] {
+        [
+            (TOPIC, self.topic.clone()),
+            (TOPIC_ID, self.topic_id.to_string()),
+            (PARTITION, self.partition.to_string()),
+            (OFFSET, letter.offset.to_string()),
+            (GROUP, self.group.clone()),
+            (DELIVERY_COUNT, letter.attempts.to_string()),
+            (MESSAGE, letter.reason.to_string()),
+        ]
+        .map(|(key, value)| header(key, value))
+    }
+}
+
+fn header(key: &'static str, value: impl Into<Bytes>) -> Header {
+    Header {
+        key: Bytes::from_static(key.as_bytes()),
+        value: Some(value.into()),
+    }
+}
+
+/// Builds batches of dead letters.
+pub(super) struct Copier {
+    pub(super) origin: Origin,
+    pub(super) copies_record: bool,
+    pub(super) now_ms: i64,
+}
+
+impl Copier {
+    /// The original record, or the reason why it is not copied.
+    fn original(
+        &self,
+        log: &mut LogReader,
+        offset: i64,
+    ) -> Result<Result<Record, &'static str>, ApiError> {
+        if !self.copies_record {
+            return Ok(Err("errors.deadletterqueue.copy.record.enable is false"));
+        }
+        let Some(batch) = log.batch_with(offset)? else {
+            return Ok(Err("the record is no longer in its topic"));
+        };
+        let alone = batch.select(std::slice::from_ref(&(offset..offset + 1)));
+        let record = alone
+            .records(&Limits::stored())
+            .and_then(|mut all| all.next().transpose());
+        let record = record.map_err(|error| from_record(&error))?;
+        Ok(record.ok_or("the record is no longer in its topic"))
+    }
+
+    /// Builds a batch with one record for each letter. With `may_stop`, only for the first letters
+    /// that fill a batch. Blocking.
+    pub(super) fn build(
+        &self,
+        log: &mut LogReader,
+        letters: &[DeadLetter],
+        may_stop: bool,
+    ) -> Result<BatchBuilder, ApiError> {
+        let limits = Limits::stored();
+        let mut builder = BatchBuilder::with_options(BatchOptions {
+            limits,
+            ..BatchOptions::default()
+        });
+        for letter in letters {
+            if may_stop && builder.encoded_len() >= BATCH_BYTES {
+                break;
+            }
+            let added = self.origin.headers(letter);
+            let copy = self.original(log, letter.offset)?.and_then(|mut record| {
+                (record.headers).retain(|header| !header.key.starts_with(PREFIX.as_bytes()));
+                record.headers.extend(added.clone());
+                let (key, value) = (record.key.as_deref(), record.value.as_deref());
+                let size = builder.encoded_len_with(self.now_ms, key, value, &record.headers);
+                let fits = size <= BATCH_BYTES_MAX
+                    && record.headers.len() <= limits.max_headers_per_record;
+                if fits {
+                    Ok(record)
+                } else {
+                    Err("the record is too large")
+                }
+            });
+            let (key, value, headers) = match copy {
+                Ok(record) => (record.key, record.value, record.headers),
+                Err(cause) => (None, None, [&added[..], &[header(OMITTED, cause)]].concat()),
+            };
+            let appended = builder.append(self.now_ms, key.as_deref(), value.as_deref(), &headers);
+            appended.map_err(|error| from_record(&error))?;
+        }
+        Ok(builder)
+    }
+}

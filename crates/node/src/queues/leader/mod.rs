@@ -1,0 +1,164 @@
+//! The share partitions that this broker leads.
+//!
+//! A share partition is loaded when a worker first fetches from it, and dropped when it is idle or
+//! the leadership ends. Workers use it synchronously (`partition`), while its task does all I/O:
+//!
+//! - `task`: timers, and the writes to the coordinator. `load`: the first read from the coordinator.
+//! - `cache`: the batches that are about to be delivered. `read`: reads them from the log.
+//! - `forwarder`: copies dead letters. `copies`: builds their batches.
+
+mod cache;
+mod copies;
+mod forwarder;
+mod load;
+mod partition;
+mod read;
+mod task;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal as pb;
+use timberline_state::queues::delivery::NotReopened;
+use uuid::Uuid;
+
+pub(crate) use self::copies::Origin;
+pub(crate) use self::forwarder::append;
+pub use self::partition::Commit;
+pub(crate) use self::partition::{Demand, Locked, SharePartition};
+use super::coordinators::QueueCoordinators;
+use crate::access::AccessControl;
+use crate::partition::TopicHandle;
+
+/// Maximum number of share partitions that a broker has loaded.
+const LOADED_MAX: usize = 50_000;
+
+/// A group, a topic and a partition.
+type Key = (Arc<str>, Uuid, i32);
+
+/// The loaded share partitions.
+pub(crate) struct SharePartitions {
+    pub(super) coordinators: Arc<QueueCoordinators>,
+    access: Arc<AccessControl>,
+    loaded: Mutex<HashMap<Key, Arc<SharePartition>>>,
+}
+
+impl SharePartitions {
+    pub(super) fn new(
+        coordinators: &Arc<QueueCoordinators>,
+        access: &Arc<AccessControl>,
+    ) -> Arc<SharePartitions> {
+        Arc::new(SharePartitions {
+            coordinators: Arc::clone(coordinators),
+            access: Arc::clone(access),
+            loaded: Mutex::default(),
+        })
+    }
+
+    /// Returns a share partition of the current term, and begins to load it if necessary.
+    ///
+    /// # Errors
+    /// `NOT_LEADER`, `NO_LEADER`, `UNKNOWN_PARTITION`, `OVERLOADED`.
+    pub(crate) fn open(
+        self: &Arc<Self>,
+        group: &Arc<str>,
+        topic: &Arc<TopicHandle>,
+        number: i32,
+    ) -> Result<Arc<SharePartition>, ApiError> {
+        let host = &self.coordinators.host;
+        let partition = host.replicas.led_partition(topic, number)?;
+        let key = (Arc::clone(group), topic.id, number);
+        let mut loaded = self.loaded.lock();
+        if let Some(known) = loaded.get(&key).filter(|known| known.is_current()) {
+            return Ok(Arc::clone(known));
+        }
+        if loaded.len() >= LOADED_MAX {
+            let message = format!("this broker serves its limit of {LOADED_MAX} queue partitions");
+            return Err(ApiError::new(Reason::Overloaded, message));
+        }
+        let share = SharePartition::new(host, group, topic, partition);
+        loaded.insert(key.clone(), Arc::clone(&share));
+        let (all, served) = (Arc::clone(self), Arc::clone(&share));
+        tokio::spawn(async move {
+            let serve = task::serve(
+                Arc::clone(&served),
+                Arc::clone(&all.coordinators),
+                Arc::clone(&all.access),
+            );
+            let reason = tokio::spawn(serve).await.unwrap_or_else(|defect| {
+                tracing::error!(%defect, "a queue's partition failed and will be reloaded");
+                partition::reloaded()
+            });
+            served.end(reason);
+            let mut loaded = all.loaded.lock();
+            if loaded
+                .get(&key)
+                .is_some_and(|known| Arc::ptr_eq(known, &served))
+            {
+                loaded.remove(&key);
+            }
+        });
+        Ok(share)
+    }
+
+    /// Loads a share partition that has work to do.
+    ///
+    /// # Errors
+    /// See [`SharePartitions::open`].
+    pub(crate) fn activate(
+        self: &Arc<Self>,
+        request: &pb::ActivateSharePartition,
+    ) -> Result<(), ApiError> {
+        let directory = &self.coordinators.host.replicas.directory;
+        let topic = directory.by_id_bytes(&request.topic_id)?;
+        self.open(&request.group_id.as_str().into(), &topic, request.partition)
+            .map(drop)
+    }
+
+    /// Makes finished records available again, and returns the offsets that have no record.
+    ///
+    /// # Errors
+    /// Those of [`SharePartitions::open`] and of reading the log; `OVERLOADED` or `GROUP_FULL` if a
+    /// record cannot be reopened now.
+    pub(crate) async fn reopen(
+        self: &Arc<Self>,
+        topic: &Arc<TopicHandle>,
+        request: &pb::ReopenRequest,
+    ) -> Result<Vec<i64>, ApiError> {
+        let share = self.open(&request.group_id.as_str().into(), topic, request.partition)?;
+        share.synchronize().await?;
+        let mut offsets = request.offsets.clone();
+        offsets.sort_unstable();
+        let (present, missing) = read::with_log(&share, move |log| {
+            let (mut present, mut missing) = (Vec::new(), Vec::new());
+            for offset in offsets {
+                match log.batch_with(offset)? {
+                    Some(_) => present.push(offset),
+                    None => missing.push(offset),
+                }
+            }
+            Ok((present, missing))
+        })
+        .await?;
+        if request.validate_only {
+            return Ok(missing);
+        }
+        let (reopened, commit) = share.change(|delivery, now| {
+            (present.into_iter()).try_for_each(|offset| delivery.reopen(now, offset))
+        })?;
+        commit.wait().await?;
+        match reopened {
+            Ok(()) => Ok(missing),
+            Err(NotReopened::BeingCopied) => {
+                let message = "a dead letter is still being copied";
+                Err(ApiError::new(Reason::Overloaded, message))
+            }
+            Err(NotReopened::Full) => Err(ApiError::new(
+                Reason::GroupFull,
+                "the queue has too many unfinished records; let its workers catch up, then continue the redrive",
+            )),
+        }
+    }
+}

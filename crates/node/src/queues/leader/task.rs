@@ -1,0 +1,236 @@
+//! The task of a share partition: its timers, its writes to the coordinator, and its reads.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal as pb;
+use timberline_state::metadata::table::id_bytes;
+use tokio::time::{Instant, sleep};
+
+use super::forwarder::forward;
+use super::load::{load, settings_of};
+use super::partition::{SharePartition, reloaded};
+use super::read::with_log;
+use crate::access::AccessControl;
+use crate::api_errors;
+use crate::lifecycle::Phase;
+use crate::partition::Signal;
+use crate::queues::coordinators::{MemoryUse, QueueCoordinators};
+use crate::state_machines::leads;
+
+/// Maximum number of changes per write.
+const WRITE_CHANGES_MAX: usize = 4_096;
+/// The interval of housekeeping, and the delay before a changed status is reported.
+const TICK: Duration = Duration::from_secs(1);
+/// Interval between reports of an unchanged status.
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
+/// A share partition without workers, locks or pending work is dropped after this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Initial and maximum delay before a call to the coordinator or a read is repeated.
+const BACKOFF: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// Delays that grow slowly, because most failures are an election that ends within a second.
+pub(super) struct Backoff(Duration);
+
+impl Backoff {
+    pub(super) fn new() -> Backoff {
+        Backoff(BACKOFF)
+    }
+
+    pub(super) async fn wait(&mut self) {
+        sleep(self.0).await;
+        self.0 = (self.0 + self.0 / 8).min(BACKOFF_MAX);
+    }
+}
+
+/// Serves a share partition, and returns why that ended.
+pub(super) async fn serve(
+    share: Arc<SharePartition>,
+    coordinators: Arc<QueueCoordinators>,
+    access: Arc<AccessControl>,
+) -> ApiError {
+    tokio::select! {
+        reason = keep_time(&share, &coordinators) => reason,
+        reason = Box::pin(load_and_write(&share, &coordinators)) => reason,
+        never = read(&share) => match never {},
+        never = Box::pin(forward(&share, &access)) => match never {},
+        () = share.host.controller.lifecycle.reached(Phase::Stopped) => api_errors::draining(),
+    }
+}
+
+/// Applies appends, new settings and the passage of time, until the leadership ends or the share
+/// partition is idle.
+async fn keep_time(share: &SharePartition, coordinators: &Arc<QueueCoordinators>) -> ApiError {
+    let (replicas, partition) = (&share.host.replicas, &share.partition);
+    let mut revisions = replicas.metadata.revisions();
+    let mut memory = MemoryUse::new(coordinators);
+    let (signal, mut used_at) = (Signal::new(), Instant::now());
+    partition.waiters().register(&signal, 0);
+    loop {
+        if let Err(error) = replicas.led_partition(&share.topic, partition.number) {
+            return error;
+        }
+        if !leads(partition, share.term) {
+            return reloaded();
+        }
+        let settings = settings_of(share);
+        let pause = share.edit(|inner, now| {
+            if !inner.is_idle() {
+                used_at = Instant::now();
+            } else if used_at.elapsed() >= IDLE_TIMEOUT && inner.end_if_idle() {
+                return None;
+            }
+            if !Arc::ptr_eq(&settings, inner.delivery.settings()) {
+                inner.delivery.configure(settings);
+                inner.cache.clear();
+            }
+            inner.cache.evict(&inner.delivery);
+            let is_over = memory.set(inner.delivery.memory_bytes() + inner.cache.memory_bytes());
+            inner.broker_lacks_memory = is_over;
+            inner.timer_ms = inner
+                .delivery
+                .deadline_ms()
+                .min(now.mono_ms + TICK.as_millis() as u64);
+            Some(Duration::from_millis(
+                inner.timer_ms.saturating_sub(now.mono_ms),
+            ))
+        });
+        let Some(pause) = pause else {
+            return reloaded();
+        };
+        tokio::select! {
+            () = signal.wait() => partition.waiters().register(&signal, 0),
+            changed = revisions.changed() => if changed.is_err() { return api_errors::draining() },
+            () = share.timer.notified() => {}
+            () = sleep(pause) => {}
+        }
+    }
+}
+
+/// Ends when the coordinator no longer accepts this load's writes.
+async fn load_and_write(share: &SharePartition, coordinators: &Arc<QueueCoordinators>) -> ApiError {
+    let mut backoff = Backoff::new();
+    let (delivery, lease) = loop {
+        match load(share, coordinators).await {
+            Ok(loaded) => break loaded,
+            Err(error) if error.reason == Some(Reason::UnknownGroup) => {
+                if share.inner.lock().end_if_idle() {
+                    return error;
+                }
+            }
+            Err(error) => tracing::debug!(group = &*share.group, %error, "cannot load a queue"),
+        }
+        backoff.wait().await;
+    };
+    share.edit(|inner, _| inner.install(delivery));
+    let mut reported: Option<(pb::LeaderStatus, Instant)> = None;
+    loop {
+        let next = {
+            let mut inner = share.inner.lock();
+            let (update, status) = (inner.delivery.next_write(WRITE_CHANGES_MAX), inner.status());
+            let is_report_due = reported.as_ref().is_none_or(|(before, at)| {
+                at.elapsed()
+                    >= if *before == status {
+                        STATUS_INTERVAL
+                    } else {
+                        TICK
+                    }
+            });
+            let is_due = update.is_some() || inner.requested > inner.begun || is_report_due;
+            inner.begun += u64::from(is_due);
+            is_due.then_some((update, status))
+        };
+        let Some((update, status)) = next else {
+            let _ = tokio::time::timeout(TICK, share.writer.notified()).await;
+            continue;
+        };
+        reported = Some((status.clone(), Instant::now()));
+        let write = pb::WriteDelivery {
+            topic_id: id_bytes(share.topic.id),
+            partition: share.partition.number,
+            lease,
+            update,
+            status: Some(status),
+        };
+        let Some(is_full) = commit(share, coordinators, write).await else {
+            return reloaded();
+        };
+        let (committed, synchronized) = share.edit(|inner, now| {
+            inner.delivery.write_committed(now);
+            inner.delivery.lacks_memory = is_full || inner.broker_lacks_memory;
+            inner.cache.evict(&inner.delivery);
+            inner.completed = inner.begun;
+            (inner.delivery.committed(), inner.completed)
+        });
+        (share.progress)
+            .send_modify(|at| (at.committed, at.synchronized) = (committed, synchronized));
+    }
+}
+
+/// Repeats a write until it commits, and returns whether the coordinator lacks memory. Returns
+/// `None` if the lease has ended.
+async fn commit(
+    share: &SharePartition,
+    coordinators: &Arc<QueueCoordinators>,
+    write: pb::WriteDelivery,
+) -> Option<bool> {
+    let mut backoff = Backoff::new();
+    loop {
+        match coordinators.write(&share.group, write.clone()).await {
+            Ok(reply) => return (!reply.is_fenced).then_some(reply.is_full),
+            Err(error) if error.reason == Some(Reason::UnknownGroup) => return None,
+            Err(error) => {
+                tracing::debug!(group = &*share.group, %error, "cannot write a queue's state")
+            }
+        }
+        backoff.wait().await;
+    }
+}
+
+/// Fills the cache.
+async fn read(share: &SharePartition) -> Infallible {
+    let mut backoff = Backoff::new();
+    loop {
+        let wanted = {
+            let mut inner = share.inner.lock();
+            if inner.to_read.is_none() {
+                inner.read_problem = None;
+            }
+            inner.to_read.map(|offset| {
+                let (hole, bounds) = (
+                    inner.cache.hole_around(offset),
+                    share.bounds(&inner.delivery),
+                );
+                let within = hole.start..hole.end.min(bounds.end);
+                (offset, within, inner.delivery.settings().read_committed)
+            })
+        };
+        let Some((offset, within, hides_aborted)) =
+            wanted.filter(|(at, within, _)| within.contains(at))
+        else {
+            share.reader.notified().await;
+            continue;
+        };
+        let span = with_log(share, move |log| log.span(offset, within, hides_aborted)).await;
+        let has_failed = span.is_err();
+        share.edit(|inner, _| match span {
+            Ok(span) => {
+                inner.read_problem = None;
+                if inner.delivery.settings().read_committed == hides_aborted {
+                    inner.cache.insert(span, &inner.delivery);
+                }
+            }
+            Err(error) => {
+                inner.read_problem =
+                    Some(format!("cannot read offset {offset}: {}", error.message));
+            }
+        });
+        match has_failed {
+            true => backoff.wait().await,
+            false => backoff = Backoff::new(),
+        }
+    }
+}

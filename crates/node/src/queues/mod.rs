@@ -1,0 +1,54 @@
+//! Queues: the tasks that run the state machines of `timberline_state::queues`.
+//!
+//! ```text
+//!  worker ── fetch, acknowledge ──► partition leader ── load, write ──► queue coordinator
+//!     └───── heartbeat, through any broker ──────────────────────────────────┘
+//! ```
+//!
+//! - `coordinators`: locates and calls coordinators. `service`: runs one.
+//! - `leader`: the share partitions that this broker leads.
+//! - `monitor`: adds lag to descriptions, and watches the queues that this broker coordinates.
+
+mod coordinators;
+pub(crate) mod leader;
+pub(crate) mod monitor;
+mod service;
+
+use std::sync::Arc;
+
+pub(crate) use self::coordinators::{QUEUES_TOPIC, QueueCoordinators};
+use self::leader::SharePartitions;
+use self::monitor::Monitor;
+use crate::access::AccessControl;
+use crate::config::BrokerConfig;
+use crate::coordinators::Coordinators;
+use crate::state_machines::supervise;
+
+/// This broker's part in all queues.
+pub(crate) struct Queues {
+    pub(crate) coordinators: Arc<QueueCoordinators>,
+    pub(crate) led: Arc<SharePartitions>,
+    pub(crate) monitor: Monitor,
+}
+
+impl Queues {
+    pub(crate) fn new(
+        config: &BrokerConfig,
+        groups: &Arc<Coordinators>,
+        access: &Arc<AccessControl>,
+    ) -> Arc<Queues> {
+        let coordinators = QueueCoordinators::new(config, groups);
+        let led = SharePartitions::new(&coordinators, access);
+        Arc::new(Queues {
+            monitor: Monitor::new(config, &led),
+            coordinators,
+            led,
+        })
+    }
+
+    /// Runs the coordinators and their monitor.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let coordinators = supervise::<service::QueueService>(Arc::clone(&self.coordinators));
+        tokio::join!(coordinators, self.monitor.run());
+    }
+}

@@ -1,0 +1,191 @@
+//! Watches the queues that this broker coordinates.
+//!
+//! Each pass describes them, keeps the result for the metrics, and activates the share partitions
+//! that have work to do although no worker has made their leader load them.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use timberline_proto::internal::{self as pb, queue_command::Kind};
+use timberline_proto::v1::{DescribeQueueResponse, QueuePartition};
+use timberline_state::metadata::table::topic_id;
+use timberline_state::queues::PARTITIONS;
+
+use super::coordinators::command;
+use super::leader::SharePartitions;
+use crate::config::BrokerConfig;
+use crate::peer::calls;
+use crate::positions::{PositionQuery, fetch_positions};
+use crate::replicas::LocalReplicas;
+use crate::state_machines::StateMachineTopic;
+
+/// The pause after a pass is at least this multiple of its duration, up to a limit.
+const PAUSE_FACTOR: u32 = 4;
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+const ACTIVATE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of concurrent activations.
+const CONCURRENCY: usize = 16;
+
+/// Adds topic names to a description, and removes the partitions of deleted topics.
+pub(crate) fn add_names(replicas: &LocalReplicas, queue: &mut DescribeQueueResponse) {
+    queue.partitions.retain_mut(|partition| {
+        let topic = replicas.directory.by_id_bytes(&partition.topic_id);
+        topic
+            .map(|topic| partition.topic = topic.name.clone())
+            .is_ok()
+    });
+    (queue.partitions).sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+}
+
+/// Adds end offsets, lag and ages from the partitions' leaders.
+pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueueResponse]) {
+    let query = |partition: &QueuePartition| PositionQuery {
+        topic: topic_id(&partition.topic_id).unwrap_or_default(),
+        partition: partition.partition,
+        age_of: Some(partition.start_offset),
+        time_ms: None,
+    };
+    let partitions = queues.iter().flat_map(|queue| &queue.partitions);
+    let queries: Vec<_> = partitions.map(query).collect();
+    let mut positions = fetch_positions(replicas, &queries).await.into_iter();
+    for queue in queues {
+        let config = replicas.metadata.table().group_config(&queue.group_id);
+        for (partition, position) in queue.partitions.iter_mut().zip(positions.by_ref()) {
+            let position = match position {
+                Ok(position) => position,
+                Err(error) => {
+                    partition.error = Some(error.to_item());
+                    continue;
+                }
+            };
+            let unfinished = position.end - partition.start_offset - partition.finished_ahead;
+            let retained = position.end - position.log_start;
+            // Transaction markers are finished only when a worker reaches them.
+            let lag = if position.unread == 0 {
+                0
+            } else {
+                unfinished.min(retained).max(0)
+            };
+            partition.log_start_offset = Some(position.log_start);
+            partition.end_offset = Some(position.end);
+            partition.lag = Some(lag);
+            partition.oldest_ms = Some(position.age_ms.filter(|_| lag > 0).unwrap_or(0));
+            let open = position
+                .open_transaction
+                .filter(|_| config.settings.read_committed);
+            partition.open_transaction_ms = open.map(|open| open.age_ms);
+        }
+    }
+}
+
+/// The age of a queue's oldest unfinished record, among the partitions whose leaders responded.
+pub(crate) fn oldest_ms(queue: &DescribeQueueResponse) -> Option<i64> {
+    queue
+        .partitions
+        .iter()
+        .filter_map(|partition| partition.oldest_ms)
+        .max()
+}
+
+pub(crate) struct Monitor {
+    led: Arc<SharePartitions>,
+    interval: Duration,
+    /// The result of the latest pass, oldest record first.
+    latest: Mutex<Vec<Arc<DescribeQueueResponse>>>,
+}
+
+impl Monitor {
+    pub(super) fn new(config: &BrokerConfig, led: &Arc<SharePartitions>) -> Monitor {
+        Monitor {
+            led: Arc::clone(led),
+            interval: config.metrics.group_interval.duration().min(PAUSE_MAX),
+            latest: Mutex::default(),
+        }
+    }
+
+    /// The queues that this broker still coordinates, oldest record first.
+    pub(crate) fn latest(&self) -> Vec<Arc<DescribeQueueResponse>> {
+        let mut latest = self.latest.lock().clone();
+        latest.retain(|queue| {
+            let partition = StateMachineTopic::partition_of(&queue.group_id, PARTITIONS);
+            self.led.coordinators.running.at(partition).is_some()
+        });
+        latest
+    }
+
+    pub(super) async fn run(&self) {
+        loop {
+            let started = Instant::now();
+            Box::pin(self.pass()).await;
+            let pause = (started.elapsed() * PAUSE_FACTOR).clamp(self.interval, PAUSE_MAX);
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn describe_local(&self) -> Vec<DescribeQueueResponse> {
+        let coordinators = &self.led.coordinators;
+        let mut described = Vec::new();
+        for (partition, _) in coordinators.running.all() {
+            let send = |commands| async move {
+                let response = coordinators.respond(pb::QueueCommands {
+                    partition,
+                    commands,
+                });
+                response.await.unwrap_or_default().replies.into_iter()
+            };
+            let listed = send(vec![command("", Kind::List(false))]).await;
+            let listed = listed.flat_map(|reply| reply.queues);
+            let commands = listed.map(|queue| command(&queue.group_id, Kind::Describe(false)));
+            let replies = send(commands.collect()).await;
+            described.extend(replies.filter_map(|reply| reply.description));
+        }
+        described
+    }
+
+    async fn pass(&self) {
+        let replicas = &self.led.coordinators.host.replicas;
+        let mut queues = self.describe_local().await;
+        queues
+            .iter_mut()
+            .for_each(|queue| add_names(replicas, queue));
+        add_lag(replicas, &mut queues).await;
+        queues.sort_by_cached_key(|queue| Reverse(oldest_ms(queue)));
+        let mut inactive = Vec::new();
+        for queue in &queues {
+            let has_work = |partition: &&QueuePartition| {
+                let is_overtaken = partition.log_start_offset > Some(partition.start_offset);
+                partition.dead_letters_pending > 0 || is_overtaken
+            };
+            inactive.extend(queue.partitions.iter().filter(has_work).map(|partition| {
+                pb::ActivateSharePartition {
+                    group_id: queue.group_id.clone(),
+                    topic_id: partition.topic_id.clone(),
+                    partition: partition.partition,
+                }
+            }));
+        }
+        *self.latest.lock() = queues.into_iter().map(Arc::new).collect();
+        let activate = |request| self.activate(request);
+        stream::iter(inactive)
+            .for_each_concurrent(CONCURRENCY, activate)
+            .await;
+    }
+
+    /// The next pass retries a failure.
+    async fn activate(&self, request: pb::ActivateSharePartition) {
+        let topology = &self.led.coordinators.host.controller.topology;
+        let topic = topic_id(&request.topic_id).unwrap_or_default();
+        let _ = match (
+            topology.leader_of(topic, request.partition),
+            topology.peers(),
+        ) {
+            (Some((_, leader)), Some(peers)) if leader != topology.me() => {
+                (peers.call(leader, &calls::ACTIVATE_QUEUE, &request, ACTIVATE_TIMEOUT)).await
+            }
+            _ => self.led.activate(&request),
+        };
+    }
+}

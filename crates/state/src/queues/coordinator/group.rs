@@ -1,0 +1,172 @@
+//! One share group's state, the records that change it, and its description.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use timberline_proto::internal::{self as pb, share_record::Change};
+use timberline_proto::v1;
+
+use super::members::{Member, assignment};
+use super::stored::Stored;
+use crate::groups::parts::TopicId;
+use crate::groups::topics::Topics;
+use crate::machine::Now;
+
+/// Maximum number of ranges in a snapshot record or in a page of a load.
+pub(super) const PAGE_RANGES: usize = 8_192;
+/// A description omits details once it has this many bytes, so that it fits into a peer call.
+const DETAIL_BYTES_MAX: usize = 1 << 20;
+
+/// A topic and a partition number.
+pub(super) type Key = (TopicId, i32);
+
+/// A malformed ID becomes the nil ID, which no topic has.
+pub(super) fn topic_of(bytes: &[u8]) -> TopicId {
+    TopicId(bytes.try_into().map_or(0, u128::from_be_bytes))
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    pub(super) state: pb::ShareGroupState,
+    pub(super) members: BTreeMap<String, Member>,
+    pub(super) partitions: BTreeMap<Key, Stored>,
+    pub(super) redriven: BTreeMap<Key, v1::RedrivePosition>,
+    /// The estimated memory of the partitions' ranges.
+    pub(super) memory_bytes: usize,
+}
+
+impl Group {
+    /// Applies a record, during replay or when it is written.
+    pub(super) fn apply(&mut self, change: &Change) {
+        match change {
+            Change::Group(state) => self.state = *state,
+            Change::Member(stored) => {
+                let member = self.members.entry(stored.member_id.clone()).or_default();
+                member.stored = stored.clone();
+            }
+            Change::MemberLeft(id) => drop(self.members.remove(id)),
+            Change::Header(header) => {
+                let key = (topic_of(&header.topic_id), header.partition);
+                self.edit(key, |stored| stored.set_header(header));
+                if header.start_offset < 0 {
+                    self.partitions.remove(&key);
+                }
+            }
+            Change::Update(update) => {
+                self.edit((topic_of(&update.topic_id), update.partition), |stored| {
+                    // The header's record may have been lost.
+                    if stored.header.topic_id.is_empty() {
+                        stored.header.topic_id = update.topic_id.clone();
+                        stored.header.partition = update.partition;
+                    }
+                    stored.update(update);
+                });
+            }
+            Change::TopicRemoved(id) => {
+                let removed = topic_of(id);
+                self.partitions.retain(|(topic, _), _| *topic != removed);
+                self.redriven.retain(|(topic, _), _| *topic != removed);
+                self.recount();
+            }
+            Change::Redriven(position) => {
+                let key = (topic_of(&position.topic_id), position.partition);
+                self.redriven.insert(key, position.clone());
+            }
+            Change::Deleted(_) => *self = Group::default(),
+        }
+    }
+
+    fn edit(&mut self, key: Key, edit: impl FnOnce(&mut Stored)) {
+        let stored = self.partitions.entry(key).or_default();
+        self.memory_bytes -= stored.memory_bytes();
+        edit(stored);
+        self.memory_bytes += stored.memory_bytes();
+    }
+
+    pub(super) fn recount(&mut self) {
+        self.memory_bytes = self.partitions.values().map(Stored::memory_bytes).sum();
+    }
+
+    /// Emits records that build this state. Applied to this state they change nothing, so an
+    /// incomplete snapshot is harmless.
+    pub(super) fn snapshot(&self, emit: &mut dyn FnMut(Change)) {
+        emit(Change::Group(self.state));
+        for member in self.members.values() {
+            emit(Change::Member(member.stored.clone()));
+        }
+        for position in self.redriven.values() {
+            emit(Change::Redriven(position.clone()));
+        }
+        for stored in self.partitions.values() {
+            let header = &stored.header;
+            emit(Change::Header(header.clone()));
+            let mut ranges = stored.ranges(0).peekable();
+            while ranges.peek().is_some() {
+                emit(Change::Update(pb::DeliveryUpdate {
+                    topic_id: header.topic_id.clone(),
+                    partition: header.partition,
+                    sequence: header.sequence,
+                    term: header.written_term,
+                    start_offset: header.start_offset,
+                    ranges: ranges.by_ref().take(PAGE_RANGES).collect(),
+                    forwarding: None,
+                }));
+            }
+        }
+    }
+
+    /// See `DescribeQueueResponse.workers`.
+    pub(super) fn workers(&self, now: Now) -> i32 {
+        let reported = self
+            .partitions
+            .values()
+            .filter_map(|stored| stored.status(now));
+        let native = reported.map(|status| status.native_workers).max();
+        self.members.len() as i32 + native.unwrap_or(0)
+    }
+
+    /// The partition count with which the group began to read a topic.
+    pub(super) fn original_partitions(&self, topic: TopicId) -> Option<i32> {
+        let (_, stored) = self
+            .partitions
+            .range((topic, 0)..=(topic, i32::MAX))
+            .next()?;
+        Some(stored.header.topic_partitions).filter(|count| *count > 0)
+    }
+
+    pub(super) fn describe(&self, now: Now, topics: &Topics) -> v1::DescribeQueueResponse {
+        let mut response = v1::DescribeQueueResponse {
+            group_epoch: self.state.epoch,
+            workers: self.workers(now),
+            redriven: self.redriven.values().cloned().collect(),
+            ..v1::DescribeQueueResponse::default()
+        };
+        let mut detail_bytes = 0;
+        for stored in self.partitions.values() {
+            // The caller adds the names, which would not fit for many partitions.
+            let mut partition = stored.describe(now);
+            detail_bytes += partition.problem.len();
+            if detail_bytes > DETAIL_BYTES_MAX / 2 {
+                partition.problem.clear();
+            }
+            response.partitions.push(partition);
+        }
+        for Member { stored, .. } in self.members.values() {
+            let mut member = v1::QueueMember {
+                member_id: stored.member_id.clone(),
+                member_epoch: stored.epoch,
+                client_id: stored.client_id.clone(),
+                host: stored.host.clone(),
+                rack: stored.rack.clone(),
+                ..v1::QueueMember::default()
+            };
+            if detail_bytes <= DETAIL_BYTES_MAX {
+                member.topics = stored.topics.clone();
+                member.assigned = assignment(&self.members, stored, topics);
+                detail_bytes += member.encoded_len();
+            }
+            response.members.push(member);
+        }
+        response
+    }
+}

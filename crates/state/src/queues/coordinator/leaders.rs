@@ -1,0 +1,161 @@
+//! Loads and writes from partition leaders, and the resets that fence them.
+
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal::{self as pb, share_record::Change};
+
+use super::Editor;
+use super::group::{PAGE_RANGES, topic_of};
+use crate::queues::bugs::Bug;
+
+/// Maximum number of share partitions per group.
+const PARTITIONS_MAX: usize = 10_000;
+/// A group's leaders read fewer records once its state takes this much memory, which is about a
+/// million ranges.
+const GROUP_BYTES_MAX: usize = 80 << 20;
+
+fn fenced() -> pb::QueueReply {
+    pb::QueueReply {
+        is_fenced: true,
+        ..pb::QueueReply::default()
+    }
+}
+
+impl Editor<'_> {
+    fn check_room(&self, added: usize) -> Result<(), ApiError> {
+        if self.group.partitions.len() + added <= PARTITIONS_MAX {
+            return Ok(());
+        }
+        let message = format!("a queue can read at most {PARTITIONS_MAX} partitions");
+        Err(ApiError::new(Reason::GroupFull, message))
+    }
+
+    fn accepted(&self) -> pb::QueueReply {
+        pb::QueueReply {
+            is_full: self.lacks_memory || self.group.memory_bytes > GROUP_BYTES_MAX,
+            ..pb::QueueReply::default()
+        }
+    }
+
+    /// Returns a page of the state. The first page also grants the lease.
+    pub(super) fn load(&mut self, load: pb::LoadDelivery) -> Result<pb::QueueReply, ApiError> {
+        let key = (topic_of(&load.topic_id), load.partition);
+        let known = self
+            .group
+            .partitions
+            .get(&key)
+            .map(|stored| stored.header.clone());
+        if load.from_offset.is_none() {
+            let header = match (known, load.initial) {
+                (Some(known), _)
+                    if load.term < known.term && !Bug::AcceptOldTerm.is_injected(self.bug) =>
+                {
+                    return Ok(fenced());
+                }
+                (Some(known), _) => known,
+                (None, None) => return Ok(self.accepted()),
+                (None, Some(initial)) => {
+                    self.check_room(1)?;
+                    let original = self.group.original_partitions(key.0);
+                    let original = original.unwrap_or(initial.topic_partitions);
+                    pb::DeliveryHeader {
+                        topic_id: load.topic_id,
+                        partition: load.partition,
+                        written_term: load.term,
+                        start_offset: match load.partition < original {
+                            true => initial.offset,
+                            false => initial.log_start_offset,
+                        },
+                        topic_partitions: original,
+                        ..pb::DeliveryHeader::default()
+                    }
+                }
+            };
+            self.write(Change::Header(pb::DeliveryHeader {
+                term: load.term,
+                lease: load.lease,
+                sequence: 0,
+                ..header
+            }));
+        }
+        let stored = self.group.partitions.get(&key);
+        let Some(stored) = stored.filter(|stored| stored.header.lease == load.lease) else {
+            return Ok(fenced());
+        };
+        let mut ranges = stored.ranges(load.from_offset.unwrap_or(0));
+        Ok(pb::QueueReply {
+            header: Some(stored.header.clone()),
+            ranges: ranges.by_ref().take(PAGE_RANGES).collect(),
+            next_offset: ranges.next().map(|range| range.first),
+            ..self.accepted()
+        })
+    }
+
+    /// Checks a leader's lease, and applies its status and changes.
+    pub(super) fn update(&mut self, write: pb::WriteDelivery) -> pb::QueueReply {
+        let key = (topic_of(&write.topic_id), write.partition);
+        let Some(stored) = self.group.partitions.get_mut(&key) else {
+            return fenced();
+        };
+        if stored.header.lease != write.lease && !Bug::AcceptOldLease.is_injected(self.bug) {
+            return fenced();
+        }
+        stored.status = write.status.map(|status| (self.now.mono_ms, status));
+        let (term, applied) = (stored.header.term, stored.header.sequence);
+        match write.update {
+            // Unclean recovery of this log has lost a write.
+            Some(update) if update.sequence > applied + 1 => return fenced(),
+            Some(update)
+                if update.sequence > applied || Bug::ApplyRepeatedWrite.is_injected(self.bug) =>
+            {
+                self.write(Change::Update(pb::DeliveryUpdate {
+                    topic_id: write.topic_id,
+                    partition: write.partition,
+                    term,
+                    ..update
+                }));
+            }
+            _ => {}
+        }
+        self.accepted()
+    }
+
+    /// # Errors
+    /// `GROUP_NOT_EMPTY` if the group has workers.
+    pub(super) fn check_unused(&self) -> Result<(), ApiError> {
+        let message = match self.group.workers(self.now) {
+            0 => return Ok(()),
+            1 => "the queue has 1 worker".to_owned(),
+            count => format!("the queue has {count} workers"),
+        };
+        Err(ApiError::new(Reason::GroupNotEmpty, message))
+    }
+
+    pub(super) fn reset(&mut self, reset: pb::ResetDelivery) -> Result<(), ApiError> {
+        self.check_unused()?;
+        let key = |header: &pb::DeliveryHeader| (topic_of(&header.topic_id), header.partition);
+        let keys = reset.partitions.iter().map(key);
+        self.check_room(
+            keys.filter(|key| !self.group.partitions.contains_key(key))
+                .count(),
+        )?;
+        self.record_use();
+        for wanted in reset.partitions {
+            let before = self.group.partitions.get(&key(&wanted));
+            let before = before
+                .map(|stored| stored.header.clone())
+                .unwrap_or_default();
+            let original = self.group.original_partitions(key(&wanted).0);
+            self.write(Change::Header(pb::DeliveryHeader {
+                term: before.term,
+                totals: before.totals,
+                topic_partitions: original.unwrap_or(wanted.topic_partitions),
+                lease: 0,
+                sequence: 0,
+                forwarding: None,
+                clears: true,
+                ..wanted
+            }));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,369 @@
+//! The queue coordinator: the state machine of one partition of `__timberline_queues`.
+//!
+//! It stores the members of share groups, and the delivery state that partition leaders write.
+//! `group` applies records, `members` handles heartbeats, `leaders` handles loads, writes and
+//! resets, and `stored` holds one share partition.
+//!
+//! **Invariants.** Only the latest load of a share partition may write, each write is applied once
+//! and in order, and a load never comes from an older term than its predecessor. A reset ends the
+//! latest load's right to write.
+
+mod group;
+mod leaders;
+mod members;
+mod stored;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use prost::Message;
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal::{self as pb, queue_command::Kind, share_record::Change};
+use timberline_proto::v1;
+
+use self::group::Group;
+pub use self::members::validate_heartbeat;
+use super::bugs::Bug;
+use crate::groups::parts::TopicId;
+use crate::groups::topics::Topics;
+use crate::machine::{Now, Output, StateMachine};
+
+/// Maximum number of groups per coordinator.
+const GROUPS_MAX: usize = 10_000;
+/// Interval between checks for expired members and groups.
+const SWEEP_MS: u64 = 500;
+/// A group's time of use is written this many times per retention period.
+const USE_RECORDS_PER_RETENTION: u64 = 16;
+
+/// The ID of a pending request, chosen by the caller.
+pub type Call = u64;
+
+#[derive(Debug)]
+pub enum Input {
+    Command(Call, Box<pb::QueueCommand>),
+    /// Current metadata proves that these topics were deleted.
+    TopicsDeleted(BTreeSet<TopicId>),
+}
+
+#[derive(Debug)]
+pub enum Effect {
+    Respond(Call, Box<pb::QueueReply>),
+    /// This group was deleted because it was idle.
+    Expired(String),
+}
+
+/// The share groups of one coordinator.
+#[derive(Debug)]
+pub struct ShareGroups {
+    /// How long an idle group is kept.
+    retention_ms: u64,
+    pub topics: Arc<Topics>,
+    groups: BTreeMap<String, Group>,
+    sweep_ms: u64,
+    records: Vec<(Vec<u8>, bool)>,
+    effects: Vec<Effect>,
+    /// Whether the broker's memory for queues is exhausted.
+    pub lacks_memory: bool,
+    pub bug: Option<Bug>,
+}
+
+/// Changes one group. Its records are committed together.
+struct Editor<'a> {
+    id: &'a str,
+    group: &'a mut Group,
+    now: Now,
+    topics: &'a Topics,
+    records: &'a mut Vec<(Vec<u8>, bool)>,
+    has_written: bool,
+    lacks_memory: bool,
+    bug: Option<Bug>,
+}
+
+fn encode(group_id: &str, change: Option<Change>) -> Vec<u8> {
+    let group_id = group_id.to_owned();
+    pb::ShareRecord { group_id, change }.encode_to_vec()
+}
+
+impl Editor<'_> {
+    fn write(&mut self, change: Change) {
+        self.group.apply(&change);
+        let belongs = std::mem::replace(&mut self.has_written, true);
+        self.records.push((encode(self.id, Some(change)), belongs));
+    }
+
+    fn record_use(&mut self) {
+        self.write(Change::Group(pb::ShareGroupState {
+            used_at_ms: self.now.wall_ms,
+            ..self.group.state
+        }));
+    }
+}
+
+/// The error for a group that is not a queue.
+pub fn unknown_queue(group: &str) -> ApiError {
+    ApiError::new(Reason::UnknownGroup, format!("no queue named `{group}`"))
+}
+
+impl ShareGroups {
+    pub fn new(retention_ms: u64) -> ShareGroups {
+        ShareGroups {
+            retention_ms,
+            topics: Arc::default(),
+            groups: BTreeMap::new(),
+            sweep_ms: 0,
+            records: Vec::new(),
+            effects: Vec::new(),
+            lacks_memory: false,
+            bug: None,
+        }
+    }
+
+    /// Applies a committed record.
+    ///
+    /// # Errors
+    /// The record cannot be decoded.
+    pub fn replay(&mut self, bytes: &[u8]) -> Result<(), &'static str> {
+        let record = pb::ShareRecord::decode(bytes).map_err(|_| "a record cannot be decoded")?;
+        match record.change {
+            None if record.group_id.is_empty() => {}
+            None => return Err("a record has an unknown change"),
+            Some(Change::Deleted(_)) => drop(self.groups.remove(&record.group_id)),
+            Some(change) => self
+                .groups
+                .entry(record.group_id)
+                .or_default()
+                .apply(&change),
+        }
+        Ok(())
+    }
+
+    /// Records were lost at this point of the log. That causes redelivery, but no loss.
+    pub fn replay_loss(&mut self) {
+        for group in self.groups.values_mut() {
+            group
+                .partitions
+                .values_mut()
+                .for_each(stored::Stored::distrust);
+            group.recount();
+        }
+    }
+
+    /// The records so far were restored at `now_ms`, so their members belong to another cluster.
+    pub fn replay_restore(&mut self, now_ms: i64) {
+        for group in self.groups.values_mut() {
+            group.members.clear();
+            group.state.used_at_ms = now_ms;
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// An estimate of the memory in use.
+    pub fn memory_bytes(&self) -> usize {
+        self.groups.values().map(|group| group.memory_bytes).sum()
+    }
+
+    /// The topics that have state but are not in the metadata, which may be stale.
+    pub fn unknown_topics(&self) -> BTreeSet<TopicId> {
+        let groups = self.groups.values();
+        let keys = groups.flat_map(|group| group.partitions.keys().chain(group.redriven.keys()));
+        let topics = keys.map(|(topic, _)| *topic);
+        topics.filter(|id| self.topics.get(*id).is_none()).collect()
+    }
+
+    fn edit<'a>(&'a mut self, now: Now, id: &'a str) -> Result<Editor<'a>, ApiError> {
+        Ok(Editor {
+            id,
+            group: self.groups.get_mut(id).ok_or_else(|| unknown_queue(id))?,
+            now,
+            topics: &self.topics,
+            records: &mut self.records,
+            has_written: false,
+            lacks_memory: self.lacks_memory,
+            bug: self.bug,
+        })
+    }
+
+    /// Holds the response until a record commits, which a deposed coordinator cannot achieve.
+    fn confirm_leadership(&mut self) {
+        if self.records.is_empty() {
+            self.records.push((encode("", None), false));
+        }
+    }
+
+    fn command(&mut self, now: Now, command: pb::QueueCommand) -> Result<pb::QueueReply, ApiError> {
+        let id = command.group_id.as_str();
+        let mut reply = pb::QueueReply::default();
+        match &command.kind {
+            Some(Kind::Heartbeat(heartbeat)) => validate_heartbeat(heartbeat)?,
+            Some(Kind::List(is_confirmed)) => {
+                if *is_confirmed {
+                    self.confirm_leadership();
+                }
+                let summaries = self.groups.iter().map(|(id, group)| v1::QueueSummary {
+                    group_id: id.clone(),
+                    workers: group.workers(now),
+                });
+                reply.queues = summaries.collect();
+                return Ok(reply);
+            }
+            Some(Kind::Describe(true) | Kind::Delete(_)) => self.confirm_leadership(),
+            _ => {}
+        }
+        if command.create && !self.groups.contains_key(id) {
+            if self.groups.len() >= GROUPS_MAX {
+                let message = format!("the coordinator has its limit of {GROUPS_MAX} queues");
+                return Err(ApiError::new(Reason::GroupFull, message));
+            }
+            self.groups.insert(id.to_owned(), Group::default());
+            self.edit(now, id)?.record_use();
+        }
+        let mut editor = self.edit(now, id)?;
+        match command.kind {
+            Some(Kind::Heartbeat(heartbeat)) => return editor.heartbeat(heartbeat),
+            Some(Kind::Load(load)) => return editor.load(load),
+            Some(Kind::Write(write)) => return Ok(editor.update(write)),
+            Some(Kind::Describe(_)) => {
+                reply.description = Some(v1::DescribeQueueResponse {
+                    group_id: id.to_owned(),
+                    ..editor.group.describe(now, editor.topics)
+                });
+            }
+            Some(Kind::Reset(reset)) => editor.reset(reset)?,
+            Some(Kind::Redriven(position)) => editor.write(Change::Redriven(position)),
+            Some(Kind::Delete(delete)) => {
+                editor.check_unused()?;
+                if delete.topic_ids.is_empty() {
+                    self.delete(id);
+                } else {
+                    let removed = delete.topic_ids.into_iter().map(Change::TopicRemoved);
+                    removed.for_each(|change| editor.write(change));
+                }
+            }
+            Some(Kind::List(_)) | None => {}
+        }
+        Ok(reply)
+    }
+
+    fn delete(&mut self, id: &str) {
+        self.groups.remove(id);
+        (self.records).push((encode(id, Some(Change::Deleted(true))), false));
+    }
+
+    fn remove_topics(&mut self, now: Now, deleted: &BTreeSet<TopicId>) {
+        for id in self.groups.keys().cloned().collect::<Vec<_>>() {
+            let Ok(mut editor) = self.edit(now, &id) else {
+                continue;
+            };
+            let keys = editor
+                .group
+                .partitions
+                .keys()
+                .chain(editor.group.redriven.keys());
+            let used: BTreeSet<_> = keys.map(|(topic, _)| *topic).collect();
+            for topic in used.intersection(deleted) {
+                editor.write(Change::TopicRemoved(topic.0.to_be_bytes().to_vec().into()));
+            }
+        }
+    }
+
+    /// Removes silent members, and deletes the group if it has been idle for too long.
+    fn sweep(&mut self, now: Now, id: &str) {
+        let retention_ms = self.retention_ms;
+        let Ok(mut editor) = self.edit(now, id) else {
+            return;
+        };
+        let members = editor.group.members.iter();
+        let silent = members.filter(|(_, member)| member.deadline_ms <= now.mono_ms);
+        for member in silent.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            editor.remove_member(member);
+        }
+        let (group, used_at_ms) = (&editor.group, editor.group.state.used_at_ms);
+        if !now
+            .ages
+            .is_over(used_at_ms, retention_ms / USE_RECORDS_PER_RETENTION)
+        {
+            return;
+        }
+        if group.workers(now) > 0 || group.partitions.values().any(|stored| stored.dead > 0) {
+            editor.record_use();
+        } else if now.ages.is_over(used_at_ms, retention_ms) {
+            self.delete(id);
+            self.effects.push(Effect::Expired(id.to_owned()));
+        }
+    }
+}
+
+impl StateMachine for ShareGroups {
+    type Input = Input;
+    type Effect = Effect;
+
+    fn input(&mut self, now: Now, input: Input) {
+        match input {
+            Input::Command(call, command) => {
+                let reply = self
+                    .command(now, *command)
+                    .unwrap_or_else(|error| pb::QueueReply {
+                        error: Some(error.to_item()),
+                        ..pb::QueueReply::default()
+                    });
+                self.effects.push(Effect::Respond(call, Box::new(reply)));
+            }
+            Input::TopicsDeleted(deleted) => self.remove_topics(now, &deleted),
+        }
+    }
+
+    fn tick(&mut self, now: Now) {
+        if now.mono_ms >= self.sweep_ms {
+            self.sweep_ms = now.mono_ms + SWEEP_MS;
+            for id in self.groups.keys().cloned().collect::<Vec<_>>() {
+                self.sweep(now, &id);
+            }
+        }
+    }
+
+    fn deadline_ms(&self) -> u64 {
+        if self.is_empty() {
+            u64::MAX
+        } else {
+            self.sweep_ms
+        }
+    }
+
+    /// Restarts every member's session timeout. Also required after the replay.
+    fn reset_timeouts(&mut self, now: Now) {
+        for group in self.groups.values_mut() {
+            // A time from a wrong clock would delay expiry.
+            group.state.used_at_ms = group.state.used_at_ms.min(now.wall_ms);
+            for member in group.members.values_mut() {
+                member.deadline_ms = now.mono_ms + u64::from(member.stored.session_ms);
+            }
+        }
+    }
+
+    fn take_output(&mut self) -> Output<Effect> {
+        Output {
+            records: std::mem::take(&mut self.records),
+            effects: std::mem::take(&mut self.effects),
+            needs_snapshot: false,
+        }
+    }
+
+    fn snapshot(&self, emit: &mut dyn FnMut(Vec<u8>)) {
+        emit(encode("", None));
+        for (id, group) in &self.groups {
+            group.snapshot(&mut |mut change| {
+                if let Change::Update(update) = &mut change
+                    && Bug::SnapshotWithoutFinished.is_injected(self.bug)
+                {
+                    (update.ranges).retain(|range| range.state() != pb::DeliveryState::Finished);
+                }
+                emit(encode(id, Some(change)));
+            });
+        }
+    }
+}
