@@ -326,7 +326,7 @@ fn selection(topic: &TopicSelection) -> v1::FetchOffsetsTopic {
     }
 }
 
-fn reset_item(target: &ResetTarget) -> v1::ResetOffsetsItem {
+pub(crate) fn reset_item(target: &ResetTarget) -> v1::ResetOffsetsItem {
     use v1::reset_offsets_item::To;
     let to = match target.to {
         ResetTo::Earliest => To::Earliest(true),

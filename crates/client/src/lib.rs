@@ -6,6 +6,7 @@
 //! - A [`Consumer`] reads manually assigned partitions, with a byte limit on prefetching.
 //! - A [`GroupConsumer`] reads the partitions that the group coordinator assigns to it and commits
 //!   offsets.
+//! - A [`QueueConsumer`] shares partitions with other workers and acknowledges individual records.
 //! - An [`Admin`] manages topics, configuration, offsets and groups.
 //!
 //! ```no_run
@@ -38,6 +39,7 @@ mod admin_explain;
 mod admin_groups;
 mod admin_health;
 mod admin_logs;
+mod admin_queues;
 mod admin_tier;
 mod admin_transactions;
 mod backoff;
@@ -53,6 +55,7 @@ mod metadata;
 mod operations;
 mod options;
 mod producer;
+mod queue;
 mod rejection;
 mod transaction;
 mod types;
@@ -82,6 +85,10 @@ pub use admin_backup::{
 pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
 pub use admin_health::ClusterHealth;
 pub use admin_logs::COMPACTION_LEVEL;
+pub use admin_queues::{
+    DEAD_LETTER_TOPIC, MissingOriginal, QUEUES_LEVEL, QueueDescription, QueueList, QueueMember,
+    QueuePartition, Redrive,
+};
 pub use admin_tier::{TIER_LEVEL, TierDamage, TierReport};
 pub use admin_transactions::{TransactionList, TransactionPhase, TransactionSummary};
 pub use client::Client;
@@ -102,6 +109,7 @@ pub use producer::{
     BatchInfo, Delivery, Observer, Partitioner, Partitioning, Producer, ProducerObserver,
     ProducerRecord, RecordMetadata, TraceSource, TrySendError,
 };
+pub use queue::{QueueConsumer, QueueOptions, QueueRecord};
 pub use timberline_proto::error::{ApiError, Reason};
 pub use timberline_record::{NoTraceParent, TraceParent};
 pub use timberline_tls::{ClientTls, Error as TlsError, TLS_FAILED, TLS_ONLY};
@@ -127,3 +135,8 @@ pub use types::TrimOutcome;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/clients.md")]
 struct ClientsPage;
+
+/// Checks that the code in `docs/queues.md` compiles.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/queues.md")]
+struct QueuesPage;

@@ -1,0 +1,137 @@
+//! A record that a worker holds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use timberline_proto::v1::{self, AcknowledgeType};
+
+use super::shared::{Lease, Received, acknowledgement};
+use crate::error::Result;
+
+/// The broker stores 256 bytes of a reason, so more than this many characters are not sent.
+const REASON_CHARS_MAX: usize = 256;
+
+/// A locked record. Dropping it without a verdict releases it.
+///
+/// The verdicts take effect even if their futures are dropped. They resolve after the commit, and
+/// fail with `LOCK_LOST` if the lock expired or the partition's leader changed; the record is then
+/// delivered again. After a timeout, the outcome is unknown.
+#[non_exhaustive]
+pub struct QueueRecord {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition.
+    pub partition: i32,
+    /// The record's offset.
+    pub offset: i64,
+    /// The record's timestamp, in milliseconds since the Unix epoch.
+    pub timestamp_ms: i64,
+    /// The key, or `None` for a null key.
+    pub key: Option<Bytes>,
+    /// The value, or `None` for a null value.
+    pub value: Option<Bytes>,
+    /// The headers in order. Keys may repeat.
+    pub headers: Vec<(String, Option<Bytes>)>,
+    /// 1 for the first attempt.
+    pub delivery_count: u32,
+    /// How long the lock lasts after the delivery and after each renewal.
+    pub lock_duration: Duration,
+    /// `None` once there is a verdict.
+    receipt: Option<Bytes>,
+    address: Arc<str>,
+    lease: Arc<Lease>,
+}
+
+impl std::fmt::Debug for QueueRecord {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("QueueRecord")
+            .field("topic", &self.topic)
+            .field("partition", &self.partition)
+            .field("offset", &self.offset)
+            .field("delivery_count", &self.delivery_count)
+            .finish_non_exhaustive()
+    }
+}
+
+impl QueueRecord {
+    pub(super) fn new(received: Received, lease: &Arc<Lease>) -> QueueRecord {
+        let delivered = received.record;
+        let record = delivered.record.unwrap_or_default();
+        let headers = record.headers.into_iter();
+        QueueRecord {
+            topic: delivered.topic,
+            partition: delivered.partition,
+            offset: record.offset,
+            timestamp_ms: record.timestamp_ms,
+            key: record.key,
+            value: record.value,
+            headers: headers.map(|header| (header.key, header.value)).collect(),
+            delivery_count: delivered.delivery_count.unsigned_abs(),
+            lock_duration: Duration::from_millis(delivered.lock_ms.unsigned_abs()),
+            receipt: Some(delivered.receipt),
+            address: received.address,
+            lease: Arc::clone(lease),
+        }
+    }
+
+    fn verdict(&mut self, kind: AcknowledgeType) -> v1::Acknowledgement {
+        acknowledgement(&self.receipt.take().unwrap_or_default(), kind)
+    }
+
+    fn send(&self, verdict: v1::Acknowledgement) -> impl Future<Output = Result<()>> + use<> {
+        self.lease.0.acknowledge(verdict, &self.address)
+    }
+
+    /// Finishes the record. Once this succeeds, the record is not delivered again.
+    pub fn accept(mut self) -> impl Future<Output = Result<()>> + use<> {
+        let verdict = self.verdict(AcknowledgeType::Accept);
+        self.send(verdict)
+    }
+
+    /// Ends a failed attempt. The record is retried after the queue's back-off, or becomes a dead
+    /// letter if this was its last attempt.
+    pub fn release(mut self) -> impl Future<Output = Result<()>> + use<> {
+        let verdict = self.verdict(AcknowledgeType::Release);
+        self.send(verdict)
+    }
+
+    /// Like [`release`](Self::release), with a delay of up to seven days instead of the back-off.
+    pub fn retry_in(mut self, delay: Duration) -> impl Future<Output = Result<()>> + use<> {
+        let mut verdict = self.verdict(AcknowledgeType::Release);
+        verdict.delay_ms = Some(i64::try_from(delay.as_millis()).unwrap_or(i64::MAX));
+        self.send(verdict)
+    }
+
+    /// Makes the record a dead letter without further attempts. The copy has the first 256 bytes of
+    /// the reason.
+    pub fn reject(mut self, reason: &str) -> impl Future<Output = Result<()>> + use<> {
+        let mut verdict = self.verdict(AcknowledgeType::Reject);
+        verdict.reason = reason.chars().take(REASON_CHARS_MAX).collect();
+        self.send(verdict)
+    }
+
+    /// Returns a record whose processing never began. The delivery does not count as an attempt.
+    pub fn put_back(mut self) -> impl Future<Output = Result<()>> + use<> {
+        let verdict = self.verdict(AcknowledgeType::Return);
+        self.send(verdict)
+    }
+
+    /// Restarts the lock, for a job that takes longer than
+    /// [`lock_duration`](Self#structfield.lock_duration).
+    pub fn renew(&self) -> impl Future<Output = Result<()>> + use<> {
+        self.send(acknowledgement(
+            &self.receipt.clone().unwrap_or_default(),
+            AcknowledgeType::Renew,
+        ))
+    }
+}
+
+impl Drop for QueueRecord {
+    fn drop(&mut self) {
+        if self.receipt.is_some() {
+            let verdict = self.verdict(AcknowledgeType::Release);
+            drop(self.send(verdict));
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! The state that a worker's tasks share with the application.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use timberline_proto::v1::{self, AcknowledgeType};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::time::Instant;
+
+use super::QueueOptions;
+use crate::client::Client;
+use crate::error::{Error, Result};
+
+/// A record, and the broker that delivered it.
+pub(super) struct Received {
+    pub(super) record: v1::QueueRecord,
+    pub(super) address: Arc<str>,
+    pub(super) at: Instant,
+}
+
+/// An acknowledgement on its way to a broker.
+pub(super) struct Pending {
+    pub(super) acknowledgement: v1::Acknowledgement,
+    pub(super) address: Arc<str>,
+    pub(super) done: oneshot::Sender<Result<()>>,
+}
+
+pub(super) struct Shared {
+    pub(super) client: Client,
+    pub(super) options: QueueOptions,
+    /// Bounded by the credit that the streams have granted.
+    buffer: Mutex<VecDeque<Received>>,
+    failure: Mutex<Option<Error>>,
+    /// Notified when a record or a failure arrives.
+    arrived: Notify,
+    /// The number of calls that wait for a record.
+    pub(super) waiting: watch::Sender<u32>,
+    pub(super) is_closing: watch::Sender<bool>,
+    /// Bounded by the number of records that were delivered.
+    acknowledgements: mpsc::UnboundedSender<Pending>,
+}
+
+/// Keeps the streams open while the worker or one of its records exists.
+pub(super) struct Lease(pub(super) Arc<Shared>);
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+/// Counts a call as waiting until it is dropped.
+struct Waiter<'a>(&'a watch::Sender<u32>);
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}
+
+pub(super) fn acknowledgement(receipt: &Bytes, kind: AcknowledgeType) -> v1::Acknowledgement {
+    v1::Acknowledgement {
+        receipt: receipt.clone(),
+        r#type: kind.into(),
+        ..v1::Acknowledgement::default()
+    }
+}
+
+impl Shared {
+    pub(super) fn new(
+        client: Client,
+        options: QueueOptions,
+    ) -> (Arc<Shared>, mpsc::UnboundedReceiver<Pending>) {
+        let (acknowledgements, receiver) = mpsc::unbounded_channel();
+        let shared = Shared {
+            client,
+            options,
+            buffer: Mutex::default(),
+            failure: Mutex::default(),
+            arrived: Notify::new(),
+            waiting: watch::Sender::new(0),
+            is_closing: watch::Sender::new(false),
+            acknowledgements,
+        };
+        (Arc::new(shared), receiver)
+    }
+
+    pub(super) fn close(&self) {
+        self.is_closing.send_replace(true);
+    }
+
+    pub(super) async fn closing(&self) {
+        let _ = self
+            .is_closing
+            .subscribe()
+            .wait_for(|is_closing| *is_closing)
+            .await;
+    }
+
+    pub(super) async fn next(&self) -> Result<Received> {
+        let mut waiter = None;
+        loop {
+            let arrived = self.arrived.notified();
+            let received = self.buffer.lock().pop_front();
+            if let Some(received) = received {
+                return Ok(received);
+            }
+            if let Some(error) = &*self.failure.lock() {
+                return Err(error.clone());
+            }
+            waiter.get_or_insert_with(|| {
+                self.waiting.send_modify(|count| *count += 1);
+                Waiter(&self.waiting)
+            });
+            arrived.await;
+        }
+    }
+
+    /// The credit that each stream should have now.
+    pub(super) fn demand(&self) -> u32 {
+        let waiting = *self.waiting.borrow();
+        match waiting > 0 && self.buffer.lock().is_empty() {
+            true => waiting.max(self.options.prefetch),
+            false => 0,
+        }
+    }
+
+    pub(super) fn push(&self, records: Vec<v1::QueueRecord>, address: &Arc<str>) {
+        let at = Instant::now();
+        self.buffer
+            .lock()
+            .extend(records.into_iter().map(|record| Received {
+                record,
+                address: Arc::clone(address),
+                at,
+            }));
+        self.arrived.notify_waiters();
+    }
+
+    /// Drops the records of a stream that has ended, since the broker releases them.
+    pub(super) fn discard(&self, address: &str) {
+        self.buffer
+            .lock()
+            .retain(|received| &*received.address != address);
+        self.waiting.send_modify(|_| {});
+    }
+
+    pub(super) fn fail(&self, error: Error) {
+        self.failure.lock().get_or_insert(error);
+        self.arrived.notify_waiters();
+    }
+
+    /// Queues an acknowledgement. The result need not be awaited.
+    pub(super) fn acknowledge(
+        &self,
+        acknowledgement: v1::Acknowledgement,
+        address: &Arc<str>,
+    ) -> impl Future<Output = Result<()>> + use<> {
+        let (done, result) = oneshot::channel();
+        let _ = self.acknowledgements.send(Pending {
+            acknowledgement,
+            address: Arc::clone(address),
+            done,
+        });
+        async { result.await.unwrap_or(Err(Error::Closed)) }
+    }
+
+    /// Returns the records that have been buffered for at least `age` to the queue.
+    pub(super) fn return_buffered(
+        &self,
+        age: Duration,
+    ) -> Vec<impl Future<Output = Result<()>> + use<>> {
+        let mut buffer = self.buffer.lock();
+        let count = buffer.partition_point(|received| received.at.elapsed() >= age);
+        let give_back = |received: Received| {
+            let returned = acknowledgement(&received.record.receipt, AcknowledgeType::Return);
+            self.acknowledge(returned, &received.address)
+        };
+        buffer.drain(..count).map(give_back).collect()
+    }
+}
