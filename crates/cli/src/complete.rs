@@ -85,6 +85,13 @@ pub(crate) fn groups() -> Vec<CompletionCandidate> {
         .collect()
 }
 
+/// Completion candidates for queues.
+pub(crate) fn queues() -> Vec<CompletionCandidate> {
+    let listed = query(async |admin| admin.list_queues().await.ok());
+    let groups = listed.into_iter().flat_map(|listed| listed.groups);
+    groups.map(CompletionCandidate::new).collect()
+}
+
 /// Completion candidates for transactional IDs.
 pub(crate) fn transactional_ids() -> Vec<CompletionCandidate> {
     let listed = query(async |admin| admin.list_transactions("", None).await.ok());

@@ -20,7 +20,7 @@ use crate::complete::{groups, topics};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, key_values, print};
+use crate::output::{Format, columns, key_values, print};
 use crate::signals::Signals;
 use crate::values::{From, count, parse_duration, parse_from, show_time};
 use crate::waiting::{open_transaction, transaction_note};
@@ -493,10 +493,7 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
 async fn seek(args: SeekArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
     let to = match (args.to, args.by) {
-        (Some(From::Beginning), _) => ResetTo::Earliest,
-        (Some(From::End), _) => ResetTo::Latest,
-        (Some(From::Offset(offset)), _) => ResetTo::Offset(offset),
-        (Some(From::Time(ms)), _) => ResetTo::Timestamp(ms),
+        (Some(to), _) => to.reset_to(),
         (None, Some(by)) => ResetTo::ShiftBy(by),
         (None, None) => return Err(Failure::usage("specify --to or --by")),
     };
@@ -523,13 +520,22 @@ async fn seek(args: SeekArgs) -> Result<(), Failure> {
     let outcomes = admin
         .reset_group_offsets(&args.group, &targets, args.dry_run)
         .await?;
+    print_reset(args.common.output, outcomes, args.dry_run)
+}
+
+/// Prints the outcome of a reset, and fails if any partition did.
+pub(crate) fn print_reset(
+    output: Format,
+    outcomes: Vec<ResetOutcome>,
+    dry_run: bool,
+) -> Result<(), Failure> {
     let value = |entry: &ResetOutcome| {
         let mut value = json!({
             "topic": entry.topic,
             "partition": entry.partition,
             "before": entry.before,
             "offset": entry.result.as_ref().ok(),
-            "changed": entry.result.is_ok() && !args.dry_run,
+            "changed": entry.result.is_ok() && !dry_run,
         });
         if let Err(error) = &entry.result {
             value["error"] = error.message.as_str().into();
@@ -538,7 +544,7 @@ async fn seek(args: SeekArgs) -> Result<(), Failure> {
         value
     };
     let values = outcomes.iter().map(value).collect();
-    print(args.common.output, &values, || {
+    print(output, &values, || {
         // If all partitions failed with the same error, report it only once, below.
         let error = |entry: &ResetOutcome| entry.result.as_ref().err().map(|e| e.message.clone());
         let first = outcomes.first().and_then(error);
@@ -561,7 +567,7 @@ async fn seek(args: SeekArgs) -> Result<(), Failure> {
                 },
             ]
         };
-        let after = if args.dry_run { "WOULD BE" } else { "NOW" };
+        let after = if dry_run { "WOULD BE" } else { "NOW" };
         let headers = ["TOPIC", "PARTITION", "BEFORE", after];
         columns(&headers, &headers[1..], outcomes.iter().map(row).collect())
     })?;

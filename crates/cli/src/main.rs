@@ -39,6 +39,7 @@ mod ports;
 mod probe;
 mod produce;
 mod progress;
+mod queue;
 mod quota;
 mod runbook;
 mod runtime;
@@ -88,6 +89,7 @@ fn run(command: cli::Command) -> Result<(), Failure> {
         Command::Produce(args) => runtime::run(Box::pin(produce::run(args))),
         Command::Consume(args) => runtime::run(Box::pin(consume::run(args))),
         Command::Group(args) => runtime::run(Box::pin(group::run(args))),
+        Command::Queue(args) => runtime::run(Box::pin(queue::run(args))),
         Command::Transaction(args) => runtime::run(Box::pin(transaction::run(args))),
         Command::Cluster(args) => runtime::run(Box::pin(cluster::run(args))),
         Command::Backup(args) => runtime::run(Box::pin(backup::run(args))),

@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use timberline_broker::config::ByteSize;
-use timberline_client::Codec;
+use timberline_client::{Codec, ResetTo};
 
 /// Parses a size such as `64KiB`. The default unit is bytes.
 pub(crate) fn parse_size(text: &str) -> Result<usize, String> {
@@ -211,6 +211,18 @@ pub(crate) fn count(number: impl TryInto<u64>, noun: &str) -> String {
     match number {
         1 => format!("1 {noun}"),
         many => format!("{many} {noun}s"),
+    }
+}
+
+impl From {
+    /// The same position, as the target of a reset.
+    pub(crate) fn reset_to(self) -> ResetTo {
+        match self {
+            From::Beginning => ResetTo::Earliest,
+            From::End => ResetTo::Latest,
+            From::Offset(offset) => ResetTo::Offset(offset),
+            From::Time(ms) => ResetTo::Timestamp(ms),
+        }
     }
 }
 

@@ -11,7 +11,7 @@
 //!
 //! The modules `transfer`, `resize`, `disks` and `roll` vary this sequence. These drills have their
 //! own reports: [`rebuild`], [`unclean_recovery`], [`group`], [`metadata`], [`damage`],
-//! [`slow_link`], [`soak`] and [`transactions`].
+//! [`queue`], [`slow_link`], [`soak`] and [`transactions`].
 //!
 //! If recovery times out, the drill ends and reports the failure with the measurements so far.
 
@@ -22,6 +22,7 @@ pub mod group;
 mod load;
 pub mod metadata;
 mod program;
+pub mod queue;
 pub mod rebuild;
 mod resize;
 pub mod restore;

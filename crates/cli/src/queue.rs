@@ -1,0 +1,253 @@
+//! `timberline queue`: job queues with retries and dead letters.
+//!
+//! `settings` creates and configures queues, `show` lists and describes them, and `work` runs a
+//! worker. This module resets, redrives and deletes them.
+
+mod settings;
+mod show;
+mod work;
+
+use std::collections::BTreeSet;
+
+use clap::{Args, Subcommand};
+use clap_complete::ArgValueCandidates;
+use serde_json::json;
+use timberline_client::{
+    Admin, ConfigChange, ConfigSource, Error, MissingOriginal, Reason, ResetTarget,
+};
+
+use crate::complete::{queues, topics};
+use crate::confirm::confirm;
+use crate::connect::AdminArgs;
+use crate::failure::Failure;
+use crate::group::print_reset;
+use crate::output::{print, printable};
+use crate::values::{From, count, parse_from};
+
+/// Create, work on and inspect job queues (Kafka's share groups).
+///
+/// Any number of workers read a queue's topic, and acknowledge each record on its own. A record
+/// that fails is retried, and finally copied to a dead-letter topic.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  timberline queue create emails --attempts 3 --backoff 1s,10s --dead-letters emails-dead
+  echo hello | timberline produce emails
+  timberline queue work emails -- ./send-email
+  timberline queue describe emails
+  timberline queue redrive emails")]
+pub(crate) struct QueueArgs {
+    #[command(subcommand)]
+    command: QueueCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum QueueCommand {
+    Create(settings::CreateArgs),
+    Configure(settings::ConfigureArgs),
+    Work(work::WorkArgs),
+    List(show::ListArgs),
+    Describe(show::DescribeArgs),
+    Redrive(RedriveArgs),
+    Reset(ResetArgs),
+    Delete(DeleteArgs),
+}
+
+/// Return the dead letters to the queue, with no attempts used.
+///
+/// The original records are delivered again, to this queue only. The dead-letter topic is
+/// unchanged, and the next redrive begins after the dead letters that this one has handled. It
+/// stops at a dead letter whose original retention or compaction has deleted.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  timberline queue redrive emails\n  timberline queue redrive emails --republish"
+)]
+struct RedriveArgs {
+    #[arg(add = ArgValueCandidates::new(queues))]
+    queue: String,
+    /// If an original is gone, append its copy to the topic, where every group reads it.
+    #[arg(long)]
+    republish: bool,
+    /// If an original is gone, skip its dead letter.
+    #[arg(long, conflicts_with = "republish")]
+    skip_missing: bool,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// Set a queue's position, and forget its attempts. The queue must have no workers.
+///
+/// Every record from the new position on is delivered, including those accepted before. `--to end`
+/// purges the queue without deleting records from the topic.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  timberline queue reset emails --to end
+  timberline queue reset emails --to -1h --dry-run
+
+TO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_MS, or a relative time such as -15m.")]
+struct ResetArgs {
+    #[arg(add = ArgValueCandidates::new(queues))]
+    queue: String,
+    /// The new position: beginning, end, OFFSET or TIME.
+    #[arg(long, value_name = "TO", value_parser = parse_from, allow_hyphen_values = true)]
+    to: From,
+    /// Reset only this topic; repeatable [default: all topics of the queue].
+    #[arg(long = "topic", value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
+    topics: Vec<String>,
+    /// Reset only these partitions, separated by commas.
+    #[arg(long = "partition", value_name = "N,…", value_delimiter = ',')]
+    partitions: Vec<i32>,
+    /// Show the changes without applying them.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// Delete a queue and its settings. Its topics remain. The queue must have no workers.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  timberline queue delete emails\n  timberline queue delete emails --topic old-emails --yes"
+)]
+struct DeleteArgs {
+    #[arg(add = ArgValueCandidates::new(queues))]
+    queue: String,
+    /// Delete only the queue's progress in this topic.
+    #[arg(long, add = ArgValueCandidates::new(topics))]
+    topic: Option<String>,
+    /// Skip the confirmation prompt.
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+pub(crate) async fn run(args: QueueArgs) -> Result<(), Failure> {
+    match args.command {
+        QueueCommand::Create(args) => settings::create(args).await,
+        QueueCommand::Configure(args) => settings::configure(args).await,
+        QueueCommand::Work(args) => Box::pin(work::work(args)).await,
+        QueueCommand::List(args) => show::list(args).await,
+        QueueCommand::Describe(args) => show::describe(args).await,
+        QueueCommand::Redrive(args) => redrive(args).await,
+        QueueCommand::Reset(args) => reset(args).await,
+        QueueCommand::Delete(args) => delete(args).await,
+    }
+}
+
+/// Replaces the advice that is meant for consumer groups.
+fn failure(error: Error) -> Failure {
+    let next = match error.reason() {
+        Some(Reason::UnknownGroup) => {
+            "List queues with `timberline queue list`, or create one with `timberline queue create`."
+        }
+        Some(Reason::GroupNotEmpty) => {
+            "Stop the workers first. A Kafka client that was killed counts until its session times out."
+        }
+        Some(Reason::InvalidConfig) => {
+            "See the settings with `timberline queue configure QUEUE -o wide`."
+        }
+        Some(Reason::GroupFull) => "Start workers or delete queues, and repeat the command.",
+        _ => return error.into(),
+    };
+    Failure::from(error).next(next)
+}
+
+/// The given topics, or else those that the queue has read.
+async fn topics_of(admin: &Admin, queue: &str, given: Vec<String>) -> Result<Vec<String>, Failure> {
+    if !given.is_empty() {
+        return Ok(given);
+    }
+    let partitions = admin
+        .describe_queue(queue)
+        .await
+        .map_err(failure)?
+        .partitions;
+    let topics: BTreeSet<_> = partitions
+        .into_iter()
+        .map(|partition| partition.topic)
+        .collect();
+    if topics.is_empty() {
+        return Err(Failure::failed(format!("queue {queue} has no topics yet"))
+            .next("Specify them with --topic."));
+    }
+    Ok(topics.into_iter().collect())
+}
+
+async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
+    let missing = match (args.republish, args.skip_missing) {
+        (true, _) => MissingOriginal::Republish,
+        (_, true) => MissingOriginal::Skip,
+        _ => MissingOriginal::Stop,
+    };
+    let admin = args.common.admin().await?;
+    let done = admin
+        .redrive_queue(&args.queue, missing)
+        .await
+        .map_err(failure)?;
+    let value = json!({
+        "queue": args.queue,
+        "reopened": done.reopened,
+        "republished": done.republished,
+        "skipped": done.skipped,
+        "stopped": done.stopped,
+    });
+    print(args.common.output, &value, || {
+        let mut text = format!(
+            "returned {} to queue {}",
+            count(done.reopened, "record"),
+            args.queue
+        );
+        for (number, verb) in [(done.republished, "republished"), (done.skipped, "skipped")] {
+            if number > 0 {
+                text += &format!(", {verb} {number}");
+            }
+        }
+        text + "\n"
+    })?;
+    match done.stopped.first() {
+        None => Ok(()),
+        Some(cause) => Err(Failure::failed(format!("the redrive stopped: {}", printable(cause)))
+            .next("Continue with --republish to append the dead letter's copy to the topic, or with --skip-missing.")),
+    }
+}
+
+async fn reset(args: ResetArgs) -> Result<(), Failure> {
+    let admin = args.common.admin().await?;
+    let target = |topic| ResetTarget {
+        topic,
+        partitions: args.partitions.clone(),
+        to: args.to.reset_to(),
+    };
+    let topics = topics_of(&admin, &args.queue, args.topics.clone()).await?;
+    let targets: Vec<_> = topics.into_iter().map(target).collect();
+    let outcomes = admin.reset_queue(&args.queue, &targets, args.dry_run).await;
+    print_reset(args.common.output, outcomes.map_err(failure)?, args.dry_run)
+}
+
+async fn delete(args: DeleteArgs) -> Result<(), Failure> {
+    let (admin, queue) = (args.common.admin().await?, &args.queue);
+    let mut settings = Vec::new();
+    if args.topic.is_none() {
+        let entries = admin.describe_queue_config(queue).await?.into_iter();
+        let explicit = entries.filter(|entry| entry.source == ConfigSource::Topic);
+        settings.extend(explicit.map(|entry| ConfigChange::reset(entry.key)));
+    }
+    if !args.yes {
+        confirm("queue", queue, "forget which of its records are finished")?;
+    }
+    match admin.delete_queue(queue, args.topic.as_slice()).await {
+        // Settings outlive a queue that expired, or that a Kafka client deleted.
+        Err(error) if error.reason() == Some(Reason::UnknownGroup) && !settings.is_empty() => {}
+        deleted => deleted.map_err(failure)?,
+    }
+    if !settings.is_empty() {
+        admin.alter_queue_config(queue, &settings).await?;
+    }
+    let value = json!({"queue": queue, "topic": args.topic, "deleted": true});
+    print(args.common.output, &value, || match &args.topic {
+        Some(topic) => format!("deleted the progress of queue {queue} in {topic}\n"),
+        None => format!("deleted queue {queue}\n"),
+    })
+}

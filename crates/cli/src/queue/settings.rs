@@ -1,0 +1,310 @@
+//! `timberline queue create` and `timberline queue configure`.
+
+use std::time::Duration;
+
+use clap::Args;
+use clap_complete::ArgValueCandidates;
+use serde_json::{Value, json};
+use timberline_client::{
+    Admin, ConfigChange, ConfigEntry, ConfigSource, DEAD_LETTER_TOPIC, Error, NewTopic, Reason,
+    ResetTarget,
+};
+
+use super::failure;
+use crate::complete::{queues, topics};
+use crate::connect::AdminArgs;
+use crate::failure::Failure;
+use crate::output::{columns, key_values, print};
+use crate::values::{From, parse_duration, parse_from, parse_pair};
+
+const ATTEMPTS: &str = "share.delivery.count.limit";
+const BACKOFF: &str = "share.retry.backoff.ms";
+const LOCK: &str = "share.record.lock.duration.ms";
+const ORDERING: &str = "share.ordering";
+
+/// Flags for the common settings.
+#[derive(Debug, Args)]
+struct SettingArgs {
+    /// The number of attempts after which a record becomes a dead letter; 5 unless set.
+    #[arg(long, value_name = "N")]
+    attempts: Option<u32>,
+    /// The delays before the second, third and later attempts, such as 1s,10s,5m. The last repeats.
+    #[arg(long, value_name = "TIME,…", value_delimiter = ',', value_parser = parse_duration)]
+    backoff: Vec<Duration>,
+    /// The topic for records that are rejected or out of attempts, created if necessary. Without
+    /// one, they are dropped.
+    #[arg(long, value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
+    dead_letters: Option<String>,
+    /// How long a worker may hold a record without renewing its lock; 30s unless set.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    lock: Option<Duration>,
+    /// With `key`, records with the same key are processed one at a time, in order.
+    #[arg(long, value_parser = ["key", "none"])]
+    order: Option<String>,
+    /// Any setting by its name; repeatable.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    set: Vec<(String, String)>,
+}
+
+impl SettingArgs {
+    fn changes(&self) -> Vec<ConfigChange> {
+        let steps: Vec<_> = self
+            .backoff
+            .iter()
+            .map(|step| step.as_millis().to_string())
+            .collect();
+        let flags = [
+            (ATTEMPTS, self.attempts.map(|attempts| attempts.to_string())),
+            (BACKOFF, (!steps.is_empty()).then(|| steps.join(","))),
+            (LOCK, self.lock.map(|lock| lock.as_millis().to_string())),
+            (ORDERING, self.order.clone()),
+        ];
+        let flags = flags
+            .into_iter()
+            .filter_map(|(key, value)| Some(ConfigChange::set(key, value?)));
+        flags
+            .chain(
+                self.set
+                    .iter()
+                    .map(|(key, value)| ConfigChange::set(key, value)),
+            )
+            .collect()
+    }
+
+    /// Applies the settings, and returns the dead-letter topic if it was created. That topic comes
+    /// last, so that an invalid setting creates nothing.
+    async fn apply(
+        &self,
+        admin: &Admin,
+        queue: &str,
+        unset: &[String],
+    ) -> Result<Option<String>, Failure> {
+        let mut changes = self.changes();
+        changes.extend(unset.iter().map(ConfigChange::reset));
+        if !changes.is_empty() {
+            admin
+                .alter_queue_config(queue, &changes)
+                .await
+                .map_err(failure)?;
+        }
+        let Some(topic) = &self.dead_letters else {
+            return Ok(None);
+        };
+        let created = ensure_topic(admin, topic).await?;
+        let change = [ConfigChange::set(DEAD_LETTER_TOPIC, topic)];
+        admin
+            .alter_queue_config(queue, &change)
+            .await
+            .map_err(failure)?;
+        Ok(created)
+    }
+}
+
+/// Create a queue, and its topics if they do not exist.
+///
+/// Repeating the command changes the given settings, and keeps the queue's progress.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  timberline queue create emails --attempts 3 --backoff 1s,10s --dead-letters emails-dead
+  timberline queue create invoices --topic orders --from end --order key")]
+pub(super) struct CreateArgs {
+    /// The queue's name, which Kafka clients use as their group ID.
+    queue: String,
+    /// The topic to read; repeatable [default: the queue's name].
+    #[arg(long = "topic", value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
+    topics: Vec<String>,
+    /// Where to start in an existing topic: beginning, end, OFFSET or TIME.
+    #[arg(long, default_value = "beginning", value_parser = parse_from, allow_hyphen_values = true)]
+    from: From,
+    #[command(flatten)]
+    settings: SettingArgs,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// Show or change a queue's settings; -o wide explains them. Changes apply to running workers.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  timberline queue configure emails
+  timberline queue configure emails --attempts 10 --lock 5m
+  timberline queue configure emails --unset share.retry.backoff.ms")]
+pub(super) struct ConfigureArgs {
+    #[arg(add = ArgValueCandidates::new(queues))]
+    queue: String,
+    #[command(flatten)]
+    settings: SettingArgs,
+    /// Restore a setting's default; repeatable.
+    #[arg(long, value_name = "KEY")]
+    unset: Vec<String>,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// Returns the topic if it had to be created.
+async fn ensure_topic(admin: &Admin, topic: &str) -> Result<Option<String>, Failure> {
+    match admin.describe_topic(topic).await {
+        Err(error) if error.reason() == Some(Reason::UnknownTopic) => {}
+        described => return Ok(described.map(|_| None)?),
+    }
+    admin.create_topic(NewTopic::new(topic, 1)).await?;
+    Ok(Some(topic.to_owned()))
+}
+
+pub(super) fn settings_value(entries: &[ConfigEntry]) -> Value {
+    let pairs = entries
+        .iter()
+        .map(|entry| (entry.key.clone(), Value::from(entry.value.as_str())));
+    Value::Object(pairs.collect())
+}
+
+/// The common settings, as rows of a description.
+pub(super) fn summary(entries: &[ConfigEntry]) -> Vec<(&'static str, String)> {
+    let value = |key: &str| {
+        entries
+            .iter()
+            .find(|entry| entry.key == key)
+            .map_or("", |entry| &entry.value)
+    };
+    let times = |key| {
+        let steps = value(key)
+            .split(',')
+            .filter_map(|ms| ms.trim().parse().ok());
+        let steps =
+            steps.map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
+        steps.collect::<Vec<_>>().join(", ")
+    };
+    let or = |text: String, otherwise: &str| {
+        if text.is_empty() {
+            otherwise.to_owned()
+        } else {
+            text
+        }
+    };
+    vec![
+        ("attempts", value(ATTEMPTS).to_owned()),
+        ("backoff", or(times(BACKOFF), "none")),
+        (
+            "dead letters",
+            or(
+                value(DEAD_LETTER_TOPIC).to_owned(),
+                "none: failed records are dropped",
+            ),
+        ),
+        ("lock", times(LOCK)),
+        ("order", value(ORDERING).to_owned()),
+    ]
+}
+
+pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
+    let (admin, queue) = (args.common.admin().await?, &args.queue);
+    if args.topics.is_empty() {
+        args.topics.push(queue.clone());
+    }
+    if args
+        .settings
+        .dead_letters
+        .as_ref()
+        .is_some_and(|topic| args.topics.contains(topic))
+    {
+        return Err(Failure::usage(
+            "a queue cannot read its own dead-letter topic",
+        ));
+    }
+    // Create no topic in a cluster that cannot have queues.
+    admin.validate_queue_config(queue, &[]).await?;
+    let known = match admin.describe_queue(queue).await {
+        Err(error) if error.reason() == Some(Reason::UnknownGroup) => None,
+        described => Some(described?.partitions),
+    };
+    let mut created = Vec::from_iter(args.settings.apply(&admin, queue, &[]).await?);
+    let mut targets = Vec::new();
+    for topic in args
+        .topics
+        .iter()
+        .filter(|topic| known.iter().flatten().all(|at| at.topic != **topic))
+    {
+        created.extend(ensure_topic(&admin, topic).await?);
+        targets.push(ResetTarget {
+            topic: topic.clone(),
+            partitions: Vec::new(),
+            to: args.from.reset_to(),
+        });
+    }
+    if !targets.is_empty() {
+        for outcome in admin
+            .reset_queue(queue, &targets, false)
+            .await
+            .map_err(failure)?
+        {
+            outcome.result.map_err(Error::from)?;
+        }
+    }
+    let entries = admin.describe_queue_config(queue).await?;
+    let value = json!({
+        "queue": queue,
+        "created": known.is_none(),
+        "topics": args.topics,
+        "created_topics": created,
+        "settings": settings_value(&entries),
+    });
+    print(args.common.output, &value, || {
+        let mut text: String = created
+            .iter()
+            .map(|topic| format!("created topic {topic}\n"))
+            .collect();
+        let verb = if known.is_none() {
+            "created"
+        } else {
+            "updated"
+        };
+        text += &format!("{verb} queue {queue} on {}\n", args.topics.join(", "));
+        text + &key_values(&summary(&entries))
+    })
+}
+
+pub(super) async fn configure(args: ConfigureArgs) -> Result<(), Failure> {
+    let (admin, queue) = (args.common.admin().await?, &args.queue);
+    let before = admin.describe_queue_config(queue).await?;
+    if let Some(key) = args
+        .unset
+        .iter()
+        .find(|key| before.iter().all(|entry| entry.key != **key))
+    {
+        return Err(Failure::usage(format!(
+            "{key:?} is not a setting of queues"
+        )));
+    }
+    let created = args.settings.apply(&admin, queue, &args.unset).await?;
+    let entries = admin.describe_queue_config(queue).await?;
+    let is_missing = admin
+        .describe_queue(queue)
+        .await
+        .is_err_and(|error| error.reason() == Some(Reason::UnknownGroup));
+    let is_wide = args.common.output.is_wide();
+    print(args.common.output, &settings_value(&entries), || {
+        let row = |entry: &ConfigEntry| {
+            let source = if entry.source == ConfigSource::Topic {
+                "set"
+            } else {
+                "default"
+            };
+            let row = [entry.key.as_str(), &entry.value, source].into_iter();
+            row.chain(is_wide.then_some(entry.documentation.as_str()))
+                .map(str::to_owned)
+                .collect()
+        };
+        let headers = &["KEY", "VALUE", "SOURCE", "DESCRIPTION"][..3 + usize::from(is_wide)];
+        let mut text = created
+            .map(|topic| format!("created topic {topic}\n"))
+            .unwrap_or_default();
+        text += &columns(headers, &[], entries.iter().map(row).collect());
+        if is_missing {
+            text += &format!(
+                "\nQueue {queue} does not exist yet. These settings apply once it does.\n"
+            );
+        }
+        text
+    })
+}
