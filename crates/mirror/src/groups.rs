@@ -11,6 +11,7 @@ use crate::Error;
 use crate::commit::commit;
 use crate::partition::{Partition, RECOMMIT_INTERVAL};
 use crate::positions::Positions;
+use crate::queues::CopiedQueue;
 use crate::source::{Committed, Group, Source};
 
 /// The name prefix of the groups in which mirrors store checkpoints.
@@ -30,6 +31,7 @@ const NAME_CHARS_MAX: usize = 60;
 pub(crate) struct Groups {
     /// A `BTreeMap`, because a hash table would retain its peak capacity.
     stored: BTreeMap<(String, Arc<str>, i32), Stored>,
+    queues: BTreeMap<String, CopiedQueue>,
     reported: BTreeSet<String>,
     /// Groups that cannot be copied.
     uncopyable: BTreeSet<String>,
@@ -73,8 +75,8 @@ impl Groups {
         } in all
         {
             if is_shared {
-                result.notes.push(share_group_note(&name));
-                self.uncopyable.insert(name);
+                self.sync_queue((source, admin), name, partitions, &mut result)
+                    .await;
                 continue;
             }
             let group = name;
@@ -162,12 +164,45 @@ impl Groups {
         Ok(result)
     }
 
+    /// Copies a share group. Its failure does not stop the other groups.
+    async fn sync_queue(
+        &mut self,
+        clusters: (&mut Source, &Admin),
+        group: String,
+        partitions: &BTreeMap<(Arc<str>, i32), Partition>,
+        result: &mut GroupSyncResult,
+    ) {
+        let (copied, mut notes) = (self.queues.entry(group.clone()).or_default(), Vec::new());
+        match Box::pin(copied.sync(clusters, &group, partitions, &mut notes)).await {
+            Ok(is_mirrored) => result.count += usize::from(is_mirrored),
+            Err(error) if error.is_retriable() => {
+                let problem = format!(
+                    "{}: could not copy its offsets: {error}",
+                    group_label(&group)
+                );
+                result.problems.insert(problem);
+            }
+            Err(error) => {
+                notes.push(format!(
+                    "{} is not copied: {}",
+                    group_label(&group),
+                    error.cause()
+                ));
+                self.uncopyable.insert(group);
+            }
+        }
+        notes.retain(|note| self.reported.insert(note.clone()));
+        result.notes.extend(notes);
+    }
+
     /// Drops the state of groups that no longer exist in the source.
     fn evict_deleted(&mut self, source_groups: &[Group]) {
         let source_groups: BTreeSet<&str> =
             source_groups.iter().map(|group| &*group.name).collect();
         self.stored
             .retain(|(group, ..), _| source_groups.contains(&**group));
+        self.queues
+            .retain(|group, _| source_groups.contains(&**group));
         self.uncopyable
             .retain(|group| source_groups.contains(&**group));
         if self.reported.len() > REPORTED_MAX {
@@ -224,14 +259,6 @@ pub(crate) fn is_checkpoint_group(group: &str, offsets: &[Committed]) -> bool {
     group.starts_with(CHECKPOINT_GROUP_PREFIX)
         && !offsets.is_empty()
         && offsets.iter().all(is_checkpoint)
-}
-
-/// Builds the user notice for a share group, which has no committed offsets to copy.
-pub(crate) fn share_group_note(group: &str) -> String {
-    format!(
-        "{} is not copied: share groups are not supported",
-        group_label(group)
-    )
 }
 
 /// Builds the user notice for a rejected offset commit.

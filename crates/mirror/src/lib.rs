@@ -30,6 +30,7 @@ mod options;
 mod partition;
 mod plan;
 mod positions;
+mod queues;
 mod settings;
 mod source;
 mod topics;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use timberline_client::Reason;
 
-use crate::groups::{group_label, is_checkpoint_group, share_group_note};
+use crate::groups::{group_label, is_checkpoint_group};
 use crate::partition::NOT_A_COPY;
 use crate::positions::Positions;
 use crate::settings;
@@ -136,12 +136,10 @@ impl Mirror {
         let (groups, incomplete) = self.source.groups().await?;
         differences.extend(incomplete);
         for group in groups {
-            if group.is_share_group {
-                differences.push(share_group_note(&group.name));
-                continue;
-            }
+            let (offsets, is_share_group) =
+                (self.source.positions(&group).await, group.is_share_group);
             let group = group.name;
-            let offsets = match self.source.offsets(&group).await {
+            let offsets = match offsets {
                 Err(error) if error.is_retriable() => {
                     differences.push(format!(
                         "{}: could not fetch its offsets: {error}",
@@ -158,8 +156,18 @@ impl Mirror {
             if !is_copied || is_checkpoint_group(&group, &offsets) {
                 continue;
             }
-            match admin.group_offsets(&group, &[]).await {
-                Err(error) if error.reason() == Some(Reason::InvalidArgument) => {
+            let probed = match is_share_group {
+                // A change without effect checks the name and the feature level.
+                true => admin.validate_queue_config(&group, &[]).await,
+                false => admin.group_offsets(&group, &[]).await.map(drop),
+            };
+            match probed {
+                Err(error)
+                    if matches!(
+                        error.reason(),
+                        Some(Reason::InvalidArgument | Reason::NotSupported)
+                    ) =>
+                {
                     let reason = Error::from(error).cause();
                     differences.push(format!(
                         "{} cannot be copied: {reason}",

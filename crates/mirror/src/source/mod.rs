@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use timberline_kafka::messages::{
     describe_acls, describe_client_quotas, describe_configs, describe_producers,
-    describe_user_scram_credentials, fetch, find_coordinator, list_groups, list_offsets,
-    list_transactions, metadata, offset_fetch,
+    describe_share_group_offsets, describe_user_scram_credentials, fetch, find_coordinator,
+    list_groups, list_offsets, list_transactions, metadata, offset_fetch,
 };
 
 use timberline_record::Record;
@@ -34,6 +34,7 @@ mod version {
     pub(super) const LIST_GROUPS: RangeInclusive<i16> = 1..=5;
     pub(super) const FIND_COORDINATOR: RangeInclusive<i16> = 1..=3;
     pub(super) const OFFSET_FETCH: RangeInclusive<i16> = 5..=7;
+    pub(super) const SHARE_OFFSETS: RangeInclusive<i16> = 0..=0;
     pub(super) const DESCRIBE_ACLS: RangeInclusive<i16> = 1..=3;
     /// Describing quotas requires Kafka 2.6, and describing users requires Kafka 2.7.
     pub(super) const DESCRIBE_QUOTAS: RangeInclusive<i16> = 0..=1;
@@ -46,6 +47,9 @@ mod version {
 const UNKNOWN_BROKER: i32 = -1;
 /// Kafka's configuration resource type for topics.
 const TOPIC: i8 = 2;
+/// The resource type for groups, and the source of a value that is set on a group.
+const GROUP: i8 = 32;
+const SET_ON_GROUP: i8 = 8;
 /// Kafka's `ConfigSource` codes for a topic override and for the built-in default. The codes
 /// between them denote broker settings.
 const SET_ON_TOPIC: i8 = 1;
@@ -333,10 +337,23 @@ impl Source {
 
     /// Fetches a topic's effective configuration.
     pub(crate) async fn settings(&mut self, topic: &str) -> Result<Vec<Setting>, Error> {
+        self.configuration(TOPIC, topic).await
+    }
+
+    /// Fetches a group's effective configuration. Explicit values have [`Origin::Topic`].
+    pub(crate) async fn group_settings(&mut self, group: &str) -> Result<Vec<Setting>, Error> {
+        self.configuration(GROUP, group).await
+    }
+
+    async fn configuration(
+        &mut self,
+        resource_type: i8,
+        name: &str,
+    ) -> Result<Vec<Setting>, Error> {
         let request = describe_configs::Request {
             resources: vec![describe_configs::DescribeConfigsResource {
-                resource_type: TOPIC,
-                resource_name: topic.to_owned(),
+                resource_type,
+                resource_name: name.to_owned(),
                 configuration_keys: None,
             }],
             ..describe_configs::Request::default()
@@ -347,12 +364,15 @@ impl Source {
             .await?;
         let response = response.results.into_iter().next().unwrap_or_default();
         check(
-            "the request for a topic's configuration",
+            match resource_type {
+                TOPIC => "the request for a topic's configuration",
+                _ => "the request for a group's configuration",
+            },
             response.error_code,
         )?;
         let setting = |item: describe_configs::DescribeConfigsResourceResult| {
             let origin = match item.config_source {
-                SET_ON_TOPIC => Origin::Topic,
+                SET_ON_TOPIC | SET_ON_GROUP => Origin::Topic,
                 BUILT_IN_DEFAULT => Origin::BuiltIn,
                 _ => Origin::Brokers,
             };
@@ -453,8 +473,7 @@ impl Source {
         ))
     }
 
-    /// Fetches a group's committed offsets.
-    pub(crate) async fn offsets(&mut self, group: &str) -> Result<Vec<Committed>, Error> {
+    async fn coordinator(&mut self, group: &str) -> Result<i32, Error> {
         let request = find_coordinator::Request {
             key: group.to_owned(),
             ..find_coordinator::Request::default()
@@ -464,13 +483,58 @@ impl Source {
             .send_request(any, &request, version::FIND_COORDINATOR)
             .await?;
         check("the request for a group's coordinator", response.error_code)?;
+        Ok(response.node_id)
+    }
+
+    /// Fetches the start offsets or the committed offsets of a group, depending on its type.
+    pub(crate) async fn positions(&mut self, group: &Group) -> Result<Vec<Committed>, Error> {
+        match group.is_share_group {
+            true => self.start_offsets(&group.name).await,
+            false => self.offsets(&group.name).await,
+        }
+    }
+
+    /// Fetches a share group's start offsets. An unknown one is negative.
+    pub(crate) async fn start_offsets(&mut self, group: &str) -> Result<Vec<Committed>, Error> {
+        let coordinator = self.coordinator(group).await?;
+        let request = describe_share_group_offsets::Request {
+            groups: vec![describe_share_group_offsets::RequestGroup {
+                group_id: group.to_owned(),
+                topics: None,
+            }],
+        };
+        let response = self
+            .send_request(coordinator, &request, version::SHARE_OFFSETS)
+            .await?;
+        let response = response.groups.into_iter().next().unwrap_or_default();
+        let request = "the request for a share group's offsets";
+        check(request, response.error_code)?;
+        let mut offsets = Vec::new();
+        for topic in response.topics {
+            let name: Arc<str> = topic.topic_name.into();
+            for partition in topic.partitions {
+                check(request, partition.error_code)?;
+                offsets.push(Committed {
+                    topic: Arc::clone(&name),
+                    partition: partition.partition_index,
+                    offset: partition.start_offset,
+                    metadata: String::new(),
+                });
+            }
+        }
+        Ok(offsets)
+    }
+
+    /// Fetches a group's committed offsets.
+    pub(crate) async fn offsets(&mut self, group: &str) -> Result<Vec<Committed>, Error> {
+        let coordinator = self.coordinator(group).await?;
         let request = offset_fetch::Request {
             group_id: group.to_owned(),
             topics: None,
             ..offset_fetch::Request::default()
         };
         let response = self
-            .send_request(response.node_id, &request, version::OFFSET_FETCH)
+            .send_request(coordinator, &request, version::OFFSET_FETCH)
             .await?;
         check("the request for a group's offsets", response.error_code)?;
         let offsets = response.topics.into_iter().flat_map(|topic| {
@@ -491,7 +555,7 @@ impl Source {
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub(crate) name: String,
-    /// Whether this is a share group, which has no committed offsets.
+    /// Whether this is a share group, which has start offsets instead of committed ones.
     pub(crate) is_share_group: bool,
 }
 

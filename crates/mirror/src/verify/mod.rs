@@ -11,8 +11,10 @@ use timberline_client::{PartitionState, Reason};
 
 use self::readers::Readers;
 use crate::deletion_watch::tombstone_retention;
-use crate::groups::{group_label, is_checkpoint_group, share_group_note};
+use crate::groups::{group_label, is_checkpoint_group};
 use crate::positions::Positions;
+use crate::queues;
+use crate::source::Group;
 use crate::source::Topic;
 use crate::{Error, Mirror};
 
@@ -80,17 +82,8 @@ impl Mirror {
         }
         let (groups, incomplete) = self.source.groups().await?;
         for group in groups {
-            let difference = match group.is_share_group {
-                true => Ok(Some(share_group_note(&group.name))),
-                false => {
-                    self.verify_group(
-                        &group.name,
-                        |topic| view.topics.contains_key(topic),
-                        &mut run,
-                    )
-                    .await
-                }
-            };
+            let is_mirrored = |topic: &str| view.topics.contains_key(topic);
+            let difference = self.verify_group(&group, is_mirrored, &mut run).await;
             let failed = |error: Error| {
                 Some(format!(
                     "{} could not be compared: {}",
@@ -203,35 +196,46 @@ impl Mirror {
         Ok(found)
     }
 
+    /// A group's committed offsets or start offsets in the target.
+    async fn target_offsets(&self, group: &Group) -> Result<HashMap<(String, i32), i64>, Error> {
+        let admin = self.client.admin();
+        if group.is_share_group {
+            let queue = queues::describe(&admin, &group.name).await?;
+            let partitions = queue.into_iter().flat_map(|queue| queue.partitions);
+            return Ok(partitions
+                .map(|at| ((at.topic, at.partition), at.start_offset))
+                .collect());
+        }
+        let committed = match admin.group_offsets(&group.name, &[]).await {
+            Err(error) if error.reason() == Some(Reason::UnknownGroup) => Vec::new(),
+            offsets => offsets?,
+        };
+        let entries = committed
+            .into_iter()
+            .filter_map(|at| Some(((at.topic, at.partition), at.offset?)));
+        Ok(entries.collect())
+    }
+
     async fn verify_group(
         &mut self,
-        group: &str,
+        listed: &Group,
         is_mirrored: impl Fn(&str) -> bool,
         run: &mut Run<'_>,
     ) -> Result<Option<String>, Error> {
-        let mut source = self.source.offsets(group).await?;
-        source.retain(|committed| is_mirrored(&committed.topic));
+        let (group, mut source) = (&listed.name, self.source.positions(listed).await?);
+        source.retain(|committed| is_mirrored(&committed.topic) && committed.offset >= 0);
         if source.is_empty() || is_checkpoint_group(group, &source) {
             return Ok(None);
         }
         run.result.groups += 1;
-        let target = match self.client.admin().group_offsets(group, &[]).await {
-            Err(error) if error.reason() == Some(Reason::UnknownGroup) => Vec::new(),
-            offsets => offsets?,
-        };
-        let target: HashMap<_, _> = target
-            .iter()
-            .filter_map(|committed| {
-                Some(((&*committed.topic, committed.partition), committed.offset?))
-            })
-            .collect();
+        let target = self.target_offsets(listed).await?;
         let mut differences = source.iter().filter_map(|committed| {
             let (topic, number) = (&committed.topic, committed.partition);
             let mapping = run.renumbered.get(&(Arc::clone(topic), number));
             let expected = mapping.map_or(committed.offset, |positions| {
                 positions.target_offset_of(committed.offset)
             });
-            match target.get(&(topic, number)) {
+            match target.get(&(topic.to_string(), number)) {
                 Some(&offset) if offset == expected => None,
                 Some(offset) => Some(format!(
                     "is at offset {offset} of {topic}/{number} in the target instead of {expected}"

@@ -1,0 +1,170 @@
+//! Copies the settings and start offsets of share groups. Records that the source finished after a
+//! start offset are delivered again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use timberline_client::{
+    Admin, ConfigChange, Error as ClientError, QueueDescription, Reason, ResetTarget, ResetTo,
+};
+
+use crate::Error;
+use crate::groups::group_label;
+use crate::partition::Partition;
+use crate::settings::Origin;
+use crate::source::Source;
+
+/// What was last copied for a group.
+#[derive(Default)]
+pub(crate) struct CopiedQueue {
+    settings: BTreeMap<String, String>,
+    targets: Vec<ResetTarget>,
+    /// The group has consumed in the target, and is left unchanged from then on.
+    has_migrated: bool,
+}
+
+/// The queue in the target, if it exists.
+pub(crate) async fn describe(
+    admin: &Admin,
+    group: &str,
+) -> Result<Option<QueueDescription>, ClientError> {
+    match admin.describe_queue(group).await {
+        Err(error) if error.reason() == Some(Reason::UnknownGroup) => Ok(None),
+        described => described.map(Some),
+    }
+}
+
+fn has_consumed(queue: &QueueDescription) -> bool {
+    let mut partitions = queue.partitions.iter();
+    queue.workers > 0
+        || partitions.any(|at| {
+            at.accepted + at.dead_lettered + at.dropped + at.retrying + at.dead_letters_pending > 0
+        })
+}
+
+impl CopiedQueue {
+    /// Copies one group, and returns whether it reads a mirrored topic. Settings and offsets that
+    /// the target rejects are added to `notes`.
+    pub(crate) async fn sync(
+        &mut self,
+        (source, admin): (&mut Source, &Admin),
+        group: &str,
+        partitions: &BTreeMap<(Arc<str>, i32), Partition>,
+        notes: &mut Vec<String>,
+    ) -> Result<bool, Error> {
+        let (mut targets, mut is_mirrored) = (Vec::new(), false);
+        for start in source.start_offsets(group).await? {
+            let Some(partition) = partitions.get(&(Arc::clone(&start.topic), start.partition))
+            else {
+                continue;
+            };
+            is_mirrored = true;
+            // Do not pass records that may not be written yet.
+            if !partition.has_overdue_writes && partition.halted.is_none() {
+                targets.push(ResetTarget {
+                    topic: start.topic.to_string(),
+                    partitions: vec![start.partition],
+                    to: match start.offset {
+                        // Kafka reports no start offset before the first acknowledgement.
+                        ..0 => ResetTo::Earliest,
+                        offset => ResetTo::Offset(partition.positions.target_offset_of(offset)),
+                    },
+                });
+            }
+        }
+        if targets.is_empty() || self.has_migrated {
+            return Ok(is_mirrored);
+        }
+        let explicit = source.group_settings(group).await?.into_iter();
+        let explicit = explicit.filter(|setting| setting.origin == Origin::Topic);
+        let settings: BTreeMap<_, _> = explicit
+            .map(|setting| (setting.key, setting.value))
+            .collect();
+        if (&targets, &settings) == (&self.targets, &self.settings) {
+            return Ok(true);
+        }
+        self.has_migrated = describe(admin, group)
+            .await?
+            .is_some_and(|queue| has_consumed(&queue));
+        if !self.has_migrated {
+            self.copy_offsets(admin, group, targets, notes).await?;
+            self.copy_settings(admin, group, settings, notes).await?;
+        }
+        Ok(true)
+    }
+
+    async fn copy_offsets(
+        &mut self,
+        admin: &Admin,
+        group: &str,
+        targets: Vec<ResetTarget>,
+        notes: &mut Vec<String>,
+    ) -> Result<(), Error> {
+        let mut overtaken = Vec::new();
+        for (target, outcome) in targets
+            .iter()
+            .zip(admin.reset_queue(group, &targets, false).await?)
+        {
+            match outcome.result {
+                Ok(_) => {}
+                // Retention has passed the start offset.
+                Err(error) if error.reason == Some(Reason::OffsetOutOfRange) => {
+                    overtaken.push(ResetTarget {
+                        to: ResetTo::Earliest,
+                        ..target.clone()
+                    })
+                }
+                Err(error) if error.reason.is_some_and(Reason::is_retriable) => {
+                    return Err(ClientError::from(error).into());
+                }
+                Err(error) => notes.push(format!(
+                    "{}: an offset is not copied: {}",
+                    group_label(group),
+                    error.message
+                )),
+            }
+        }
+        if !overtaken.is_empty() {
+            admin.reset_queue(group, &overtaken, false).await?;
+        }
+        self.targets = targets;
+        Ok(())
+    }
+
+    async fn copy_settings(
+        &mut self,
+        admin: &Admin,
+        group: &str,
+        settings: BTreeMap<String, String>,
+        notes: &mut Vec<String>,
+    ) -> Result<(), Error> {
+        let removed = self
+            .settings
+            .keys()
+            .filter(|key| !settings.contains_key(*key));
+        let changed = settings
+            .iter()
+            .filter(|(key, value)| self.settings.get(*key) != Some(value));
+        let changes: Vec<_> = removed
+            .map(ConfigChange::reset)
+            .chain(changed.map(|(key, value)| ConfigChange::set(key, value)))
+            .collect();
+        // Some settings are valid only together, but an invalid one must not block the others.
+        if !changes.is_empty() && admin.alter_queue_config(group, &changes).await.is_err() {
+            for change in changes {
+                match admin.alter_queue_config(group, &[change]).await {
+                    Err(ClientError::Api(error)) if error.reason == Some(Reason::InvalidConfig) => {
+                        notes.push(format!(
+                            "{}: a setting is not copied: {}",
+                            group_label(group),
+                            error.message
+                        ));
+                    }
+                    result => result?,
+                }
+            }
+        }
+        self.settings = settings;
+        Ok(())
+    }
+}
