@@ -30,6 +30,10 @@ inhibit_rules:
   - source_matchers: ['alertname="TimberlineLagSeconds"']
     target_matchers: ['alertname="TimberlineLagGrowing"']
     equal: [cluster, group]
+  # The records of a failing partition stay unfinished and become old.
+  - source_matchers: ['alertname="TimberlineQueueFailing"']
+    target_matchers: ['alertname="TimberlineQueueOld"']
+    equal: [cluster, group]
 receivers:
   - name: pager
     webhook_configs: [{url: "http://127.0.0.1:9099/page"}]

@@ -373,3 +373,52 @@ groups:
             A transaction in cluster "{{ $labels.cluster }}" has been open for more than ten minutes and is blocking
             read_committed consumers.
           runbook_url: docs/runbook/LongTransaction.md
+
+  # These series exist only if the cluster has a queue. The queue's coordinator reports them, and it can move to another broker.
+  - name: timberline-queues
+    rules:
+      - alert: TimberlineQueueOld
+        # Records in back-off count. Raise the threshold for a queue whose retry delays add up to more.
+        expr: max by (cluster, group) (timberline_share_group_oldest_seconds) > 900
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The oldest record of queue {{ $labels.group }} is {{ $value | humanizeDuration }} old'
+          description: >-
+            The oldest unfinished record of queue "{{ $labels.group }}" has been older than 15 minutes for five minutes.
+          runbook_url: docs/runbook/QueueOld.md
+
+      - alert: TimberlineQueueFailing
+        expr: max by (cluster, group) (timberline_share_group_failing_partitions) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value }} partitions of queue {{ $labels.group }} are failing'
+          description: >-
+            For two minutes, {{ $value }} partitions of queue "{{ $labels.group }}" have been unable to copy dead letters or to
+            read the next record. The affected records stay unfinished.
+          runbook_url: docs/runbook/QueueFailing.md
+
+      - alert: TimberlineQueueLosesRecords
+        # The totals survive failover, so the first condition compares them across brokers. increase() would miss records counted
+        # during a failover, and would mistake the deletion of one of the queue's topics for a counter reset.
+        # The second condition detects a new queue that lost records before its first scrape. It does not apply if Prometheus has
+        # just started, or if metrics.groups_max omits queues, because old queues then appear as well.
+        expr: >-
+          max by (cluster, group, outcome) (timberline_share_group_finished_total{outcome=~"lost|dropped"})
+          - min by (cluster, group, outcome) (min_over_time(timberline_share_group_finished_total[15m])) > 0
+          or (max by (cluster, group, outcome) (timberline_share_group_finished_total{outcome=~"lost|dropped"})
+          unless on (cluster, group) last_over_time(timberline_share_group_workers[6h] offset 15m)
+          and on (cluster) timberline_build_info offset 15m
+          unless on (cluster) timberline_share_groups > on (cluster, instance) count by (cluster, instance) (timberline_share_group_workers)) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Queue {{ $labels.group }} has {{ $labels.outcome }} {{ $value }} records'
+          description: >-
+            Queue "{{ $labels.group }}" has {{ $labels.outcome }} {{ $value }} records in the last 15 minutes. Lost records were
+            deleted by retention or a trim before they were finished. Dropped records failed in a queue without a dead-letter topic.
+          runbook_url: docs/runbook/QueueLosesRecords.md

@@ -39,6 +39,9 @@ const PAGES: &[(&str, &str)] = &[
     page!("LagGrowing"),
     page!("GroupsDamaged"),
     page!("LongTransaction"),
+    page!("QueueOld"),
+    page!("QueueFailing"),
+    page!("QueueLosesRecords"),
 ];
 
 /// Prefix of alert names in Prometheus.
