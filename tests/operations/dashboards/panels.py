@@ -31,6 +31,7 @@ MORE_THAN_ZERO = {
     "Consumer lag, records", "Elections won", "Leader changes", "Messages between brokers", "Messages dropped", "Sync, p99",
     "Syncs", "Free space", "Log size", "Segments", "Records per batch", "Requests, p99", "Connections", "CPU", "Memory", "File descriptors", "Threads",
     "Uptime", "Version", "Writable", "Connected brokers",
+    "Age of the oldest unfinished record", "Unfinished records",
 }
 # The same for a cluster that uploads segments and serves remote reads.
 MORE_THAN_ZERO_TIERED = {
