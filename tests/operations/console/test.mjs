@@ -7,6 +7,7 @@ import net from "node:net";
 import { join } from "node:path";
 
 import { Browser, until } from "./browser.mjs";
+import { queues } from "./queues.mjs";
 import { recordBrowser } from "./records.mjs";
 
 const { TIMBERLINE, WORK } = process.env;
@@ -101,6 +102,7 @@ async function test() {
   await keyboard(page);
   await pages(page, url);
   await records(page, url);
+  await queues(page, (path) => open(page, url, path), { timberline, ok, HOSTILE });
   await narrow(page, url);
   await readOnly(page);
   if (PICTURES) await pictures(page, url);
@@ -121,7 +123,7 @@ async function test() {
 }
 
 async function keyboard(page) {
-  for (const [key, title] of [["2", "Timeline"], ["3", "Topics"], ["4", "Groups"], ["5", "Brokers"], ["6", "Transactions"], ["1", "Survives"]]) {
+  for (const [key, title] of [["2", "Timeline"], ["3", "Topics"], ["4", "Groups"], ["5", "No queues found"], ["6", "Brokers"], ["7", "Transactions"], ["1", "Survives"]]) {
     await page.key(key);
     await page.shows(title);
   }
@@ -225,7 +227,7 @@ async function open(page, url, path) {
 
 async function narrow(page, url) {
   await page.size(360, 740);
-  for (const path of ["racks", "timeline", "topics", "topics/orders", "groups", "groups/billing", "brokers", "brokers/1", "transactions"]) {
+  for (const path of ["racks", "timeline", "topics", "topics/orders", "groups", "groups/billing", "queues", "queues/emails", "brokers", "brokers/1", "transactions"]) {
     await open(page, url, path);
     if (path === "topics/orders") {
       await page.run(() => document.querySelector(".browser form").requestSubmit());
