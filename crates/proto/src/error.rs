@@ -158,7 +158,7 @@ reasons! {
     /// No coordinator is available, or the coordinator is still loading its log.
     NoCoordinator = "NO_COORDINATOR", Unavailable, true, "Wait for an election. If the error persists, check `timberline cluster info`.";
     /// No group with this ID has members or committed offsets.
-    UnknownGroup = "UNKNOWN_GROUP", NotFound, false, "List groups with `timberline group list`. A group is created by its first member or commit.";
+    UnknownGroup = "UNKNOWN_GROUP", NotFound, false, "List groups with `timberline group list`, and queues with `timberline queue list`. A group is created by its first member or commit.";
     /// The caller is no longer a member of the group, or its member epoch is stale.
     MemberFenced = "MEMBER_FENCED", FailedPrecondition, false, "Stop consuming the assigned partitions and rejoin as a new member. The message explains why the member was removed.";
     /// Another consumer joined with the same instance ID.

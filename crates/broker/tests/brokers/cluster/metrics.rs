@@ -161,6 +161,7 @@ async fn generate_activity(cluster: &Cluster) -> Consumer {
     let to = cluster.at(to).channel();
     let items = (0..3).map(|number| item(&topic, number, 0));
     commit(to, "g", None, items.collect()).await.unwrap();
+    crate::cluster::queues::receive(cluster.at(1), "q", "t").await;
     Consumer::start(cluster, join_hello("g", &["t"]))
 }
 
