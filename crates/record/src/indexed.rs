@@ -148,7 +148,8 @@ mod tests {
             (builder.append(offset.into(), Some(&[offset]), Some(&[0; 50]), &[])).unwrap();
         }
         let batch = builder.build(None).unwrap();
-        let batch = batch.with_header(batch.header().stamped(100, 3)).unwrap();
+        let header = batch.header().stamped(100, 3);
+        let batch = batch.with_header(header).unwrap();
         let retained = Unpacked::of(batch.bytes())
             .unwrap()
             .retain(|records, stay| {
@@ -156,7 +157,7 @@ mod tests {
                     .for_each(|(record, stays)| *stays = record.offset % 7 != 0);
             });
         let Ok(Retained::Some(batch)) = retained else {
-            panic!("{retained:?}");
+            panic!("no records remain");
         };
         IndexedBatch::new(batch).unwrap()
     }
