@@ -166,16 +166,10 @@ impl Service for QueueService {
     }
 
     fn perform(&mut self, _: &mut Driver<ShareGroups>, effects: Vec<Effect>) {
-        for effect in effects {
-            match effect {
+        for Effect(call, reply) in effects {
+            if let Some(caller) = self.calls.remove(&call) {
                 // The caller may have disconnected.
-                Effect::Respond(call, reply) => {
-                    self.calls.remove(&call).map(|call| call.send(*reply));
-                }
-                Effect::Expired(group) => tracing::warn!(
-                    group,
-                    "deleted a queue that had no workers for groups.offsets_retention"
-                ),
+                let _ = caller.send(*reply);
             }
         }
     }

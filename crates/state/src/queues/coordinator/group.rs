@@ -31,7 +31,7 @@ pub(super) struct Group {
     pub(super) members: BTreeMap<String, Member>,
     pub(super) partitions: BTreeMap<Key, Stored>,
     pub(super) redriven: BTreeMap<Key, v1::RedrivePosition>,
-    /// The estimated memory of the partitions' ranges.
+    /// The estimated memory of the members and the partitions' ranges.
     pub(super) memory_bytes: usize,
 }
 
@@ -42,9 +42,16 @@ impl Group {
             Change::Group(state) => self.state = *state,
             Change::Member(stored) => {
                 let member = self.members.entry(stored.member_id.clone()).or_default();
+                self.memory_bytes -= member.memory_bytes();
                 member.stored = stored.clone();
+                self.memory_bytes += member.memory_bytes();
             }
-            Change::MemberLeft(id) => drop(self.members.remove(id)),
+            Change::MemberLeft(id) => {
+                self.memory_bytes -= self
+                    .members
+                    .remove(id)
+                    .map_or(0, |left| left.memory_bytes());
+            }
             Change::Header(header) => {
                 let key = (topic_of(&header.topic_id), header.partition);
                 self.edit(key, |stored| stored.set_header(header));
@@ -84,7 +91,9 @@ impl Group {
     }
 
     pub(super) fn recount(&mut self) {
-        self.memory_bytes = self.partitions.values().map(Stored::memory_bytes).sum();
+        let partitions = self.partitions.values().map(Stored::memory_bytes);
+        let members = self.members.values().map(Member::memory_bytes);
+        self.memory_bytes = partitions.chain(members).sum();
     }
 
     /// Emits records that build this state. Applied to this state they change nothing, so an
@@ -123,6 +132,14 @@ impl Group {
             .filter_map(|stored| stored.status(now));
         let native = reported.map(|status| status.native_workers).max();
         self.members.len() as i32 + native.unwrap_or(0)
+    }
+
+    pub(super) fn has_locks(&self, now: Now) -> bool {
+        let mut reported = self
+            .partitions
+            .values()
+            .filter_map(|stored| stored.status(now));
+        reported.any(|status| status.locked > 0)
     }
 
     /// The partition count with which the group began to read a topic.

@@ -29,9 +29,13 @@ impl Editor<'_> {
         Err(ApiError::new(Reason::GroupFull, message))
     }
 
+    pub(super) fn is_full(&self) -> bool {
+        self.lacks_memory || self.group.memory_bytes > GROUP_BYTES_MAX
+    }
+
     fn accepted(&self) -> pb::QueueReply {
         pb::QueueReply {
-            is_full: self.lacks_memory || self.group.memory_bytes > GROUP_BYTES_MAX,
+            is_full: self.is_full(),
             ..pb::QueueReply::default()
         }
     }
@@ -120,9 +124,11 @@ impl Editor<'_> {
     }
 
     /// # Errors
-    /// `GROUP_NOT_EMPTY` if the group has workers.
+    /// `GROUP_NOT_EMPTY` if the group has workers or locks.
     pub(super) fn check_unused(&self) -> Result<(), ApiError> {
         let message = match self.group.workers(self.now) {
+            // `Receive` locks records for a worker that is not connected.
+            0 if self.group.has_locks(self.now) => "workers hold records of the queue".to_owned(),
             0 => return Ok(()),
             1 => "the queue has 1 worker".to_owned(),
             count => format!("the queue has {count} workers"),

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
+use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, share_record::Change};
 use timberline_proto::v1;
@@ -20,6 +21,10 @@ const SUBSCRIPTION_BYTES_MAX: usize = 32 << 10;
 /// Every member gets every partition of a topic up to this many pairs, so that a slow member
 /// strands no partition.
 const PAIRS_MAX: usize = 4_096;
+/// Estimated memory for a subscribed topic's name, in addition to its text.
+const NAME_BYTES: usize = 40;
+/// While memory is short, a member may not grow beyond this size.
+const SMALL_MEMBER_BYTES: usize = 2 << 10;
 const JOIN_EPOCH: i32 = 0;
 const LEAVE_EPOCH: i32 = -1;
 
@@ -29,6 +34,17 @@ pub(super) struct Member {
     pub(super) deadline_ms: u64,
     /// A hash of the assignment that this coordinator last sent.
     sent: Option<u64>,
+}
+
+fn memory_bytes(member: &pb::ShareMember) -> usize {
+    member.encoded_len() + member.topics.len() * NAME_BYTES
+}
+
+impl Member {
+    /// An estimate of the memory in use.
+    pub(super) fn memory_bytes(&self) -> usize {
+        memory_bytes(&self.stored)
+    }
 }
 
 /// The partitions of the subscriber with rank `rank` among `members`.
@@ -152,6 +168,10 @@ impl Editor<'_> {
             .as_ref()
             .is_none_or(|known| known.topics != member.topics)
         {
+            if self.is_full() && memory_bytes(&member) > SMALL_MEMBER_BYTES {
+                let message = "the coordinator has no memory for such a large subscription";
+                return Err(ApiError::new(Reason::GroupFull, message));
+            }
             self.write(Change::Member(member.clone()));
             self.raise_epoch();
         }

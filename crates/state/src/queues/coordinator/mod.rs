@@ -34,8 +34,6 @@ use crate::machine::{Now, Output, StateMachine};
 const GROUPS_MAX: usize = 10_000;
 /// Interval between checks for expired members and groups.
 const SWEEP_MS: u64 = 500;
-/// A group's time of use is written this many times per retention period.
-const USE_RECORDS_PER_RETENTION: u64 = 16;
 
 /// The ID of a pending request, chosen by the caller.
 pub type Call = u64;
@@ -47,17 +45,14 @@ pub enum Input {
     TopicsDeleted(BTreeSet<TopicId>),
 }
 
+/// The response to a command.
 #[derive(Debug)]
-pub enum Effect {
-    Respond(Call, Box<pb::QueueReply>),
-    /// This group was deleted because it was idle.
-    Expired(String),
-}
+pub struct Effect(pub Call, pub Box<pb::QueueReply>);
 
 /// The share groups of one coordinator.
 #[derive(Debug)]
 pub struct ShareGroups {
-    /// How long an idle group is kept.
+    /// How long a group without members or partitions is kept.
     retention_ms: u64,
     pub topics: Arc<Topics>,
     groups: BTreeMap<String, Group>,
@@ -154,6 +149,7 @@ impl ShareGroups {
     pub fn replay_restore(&mut self, now_ms: i64) {
         for group in self.groups.values_mut() {
             group.members.clear();
+            group.recount();
             group.state.used_at_ms = now_ms;
         }
     }
@@ -271,7 +267,8 @@ impl ShareGroups {
         }
     }
 
-    /// Removes silent members, and deletes the group if it has been idle for too long.
+    /// Removes silent members, and deletes an idle group that reads no partition. Any other group
+    /// stays, because its position decides which records are still to be processed.
     fn sweep(&mut self, now: Now, id: &str) {
         let retention_ms = self.retention_ms;
         let Ok(mut editor) = self.edit(now, id) else {
@@ -283,17 +280,9 @@ impl ShareGroups {
             editor.remove_member(member);
         }
         let (group, used_at_ms) = (&editor.group, editor.group.state.used_at_ms);
-        if !now
-            .ages
-            .is_over(used_at_ms, retention_ms / USE_RECORDS_PER_RETENTION)
-        {
-            return;
-        }
-        if group.workers(now) > 0 || group.partitions.values().any(|stored| stored.dead > 0) {
-            editor.record_use();
-        } else if now.ages.is_over(used_at_ms, retention_ms) {
+        let is_empty = group.members.is_empty() && group.partitions.is_empty();
+        if is_empty && now.ages.is_over(used_at_ms, retention_ms) {
             self.delete(id);
-            self.effects.push(Effect::Expired(id.to_owned()));
         }
     }
 }
@@ -311,7 +300,7 @@ impl StateMachine for ShareGroups {
                         error: Some(error.to_item()),
                         ..pb::QueueReply::default()
                     });
-                self.effects.push(Effect::Respond(call, Box::new(reply)));
+                self.effects.push(Effect(call, Box::new(reply)));
             }
             Input::TopicsDeleted(deleted) => self.remove_topics(now, &deleted),
         }
