@@ -69,6 +69,10 @@ impl Span {
     }
 }
 
+pub(super) fn key_hash(batch: &IndexedBatch, offset: i64) -> Option<u64> {
+    batch.key(offset).map(xxh3_64)
+}
+
 /// Disjoint spans, by their first offsets.
 #[derive(Default)]
 pub(super) struct Cache(BTreeMap<i64, Span>);
@@ -80,7 +84,7 @@ impl Log for Cache {
     }
 
     fn key_hash(&self, offset: i64) -> Option<u64> {
-        self.batch(offset)?.key(offset).map(xxh3_64)
+        key_hash(self.batch(offset)?, offset)
     }
 }
 

@@ -17,10 +17,10 @@ use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
+use super::backoff::Backoff;
 use super::copies::{Copier, Origin};
 use super::partition::SharePartition;
 use super::read::with_log;
-use super::task::Backoff;
 use crate::access::AccessControl;
 use crate::ack::Ticket;
 use crate::api_errors;

@@ -23,7 +23,8 @@ pub(super) fn settings_of(share: &SharePartition) -> Arc<QueueSettings> {
     Arc::clone(&table.group_config(&share.group).settings)
 }
 
-/// Makes one attempt, and returns the state with its lease.
+/// Makes one attempt, and returns the state with its lease. Each attempt must have a new lease: a
+/// delayed request would otherwise restart the sequence of a lease that has already written.
 ///
 /// # Errors
 /// `UNKNOWN_GROUP` if there is no state and no worker to start it. Other errors are temporary.

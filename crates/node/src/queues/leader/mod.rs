@@ -5,8 +5,9 @@
 //!
 //! - `task`: timers, and the writes to the coordinator. `load`: the first read from the coordinator.
 //! - `cache`: the batches that are about to be delivered. `read`: reads them from the log.
-//! - `forwarder`: copies dead letters. `copies`: builds their batches.
+//! - `forwarder`: copies dead letters. `copies`: builds their batches. `backoff`: retry delays.
 
+mod backoff;
 mod cache;
 mod copies;
 mod forwarder;
@@ -120,8 +121,8 @@ impl SharePartitions {
     /// Makes finished records available again, and returns the offsets that have no record.
     ///
     /// # Errors
-    /// Those of [`SharePartitions::open`] and of reading the log; `OVERLOADED` or `GROUP_FULL` if a
-    /// record cannot be reopened now.
+    /// Those of [`SharePartitions::open`] and of reading the log; `OVERLOADED` or `GROUP_FULL` if
+    /// the records cannot be reopened now.
     pub(crate) async fn reopen(
         self: &Arc<Self>,
         topic: &Arc<TopicHandle>,
@@ -135,18 +136,16 @@ impl SharePartitions {
             let (mut present, mut missing) = (Vec::new(), Vec::new());
             for offset in offsets {
                 match log.batch_with(offset)? {
-                    Some(_) => present.push(offset),
+                    Some(batch) => present.push((offset, cache::key_hash(batch, offset))),
                     None => missing.push(offset),
                 }
             }
             Ok((present, missing))
         })
         .await?;
-        if request.validate_only {
-            return Ok(missing);
-        }
-        let (reopened, commit) = share.change(|delivery, now| {
-            (present.into_iter()).try_for_each(|offset| delivery.reopen(now, offset))
+        let (reopened, commit) = share.change(|delivery, _| match request.validate_only {
+            true => delivery.check_reopen(&present),
+            false => delivery.reopen(&present),
         })?;
         commit.wait().await?;
         match reopened {

@@ -9,6 +9,7 @@ use timberline_proto::internal as pb;
 use timberline_state::metadata::table::id_bytes;
 use tokio::time::{Instant, sleep};
 
+use super::backoff::Backoff;
 use super::forwarder::forward;
 use super::load::{load, settings_of};
 use super::partition::{SharePartition, reloaded};
@@ -28,23 +29,6 @@ const TICK: Duration = Duration::from_secs(1);
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 /// A share partition without workers, locks or pending work is dropped after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Initial and maximum delay before a call to the coordinator or a read is repeated.
-const BACKOFF: Duration = Duration::from_millis(5);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
-
-/// Delays that grow slowly, because most failures are an election that ends within a second.
-pub(super) struct Backoff(Duration);
-
-impl Backoff {
-    pub(super) fn new() -> Backoff {
-        Backoff(BACKOFF)
-    }
-
-    pub(super) async fn wait(&mut self) {
-        sleep(self.0).await;
-        self.0 = (self.0 + self.0 / 8).min(BACKOFF_MAX);
-    }
-}
 
 /// Serves a share partition, and returns why that ended.
 pub(super) async fn serve(

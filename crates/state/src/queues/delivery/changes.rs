@@ -26,6 +26,8 @@ pub(super) enum Change {
     },
     /// With the attempts and the reason.
     Dead(u16, Arc<str>),
+    /// A finished record is available again. With the hash of its key.
+    Reopened(Option<u64>),
     /// The offsets were reused, so their stored state is obsolete.
     Unread,
     /// Applies to no range.
@@ -246,7 +248,7 @@ impl Delivery {
                     stored.set_state(DeliveryState::Dead);
                     (stored.deliveries, stored.reason) = ((*attempts).into(), reason.to_string());
                 }
-                Change::Unread => {}
+                Change::Reopened(_) | Change::Unread => {}
             }
             changes.start = changes.start.min(stored.first);
             update.ranges.push(stored);
@@ -289,6 +291,13 @@ impl Delivery {
                     end: range.end,
                     failures,
                 }));
+            }
+            Change::Reopened(key) => {
+                if let Some((keys, key)) = self.keys.as_mut().zip(key) {
+                    let indexed = range.start..range.end.min(keys.end);
+                    indexed.for_each(|offset| keys.insert(offset, key));
+                }
+                self.make_available(range, 0);
             }
             Change::Dead(attempts, reason) => self.dead.set(range, (attempts, reason)),
         }

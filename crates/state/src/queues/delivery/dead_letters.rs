@@ -10,7 +10,6 @@ use timberline_proto::internal::{self as pb, DeliveryState};
 
 use super::Delivery;
 use super::changes::Change;
-use crate::machine::Now;
 use crate::queues::bugs::Bug;
 use crate::queues::offsets::ALL;
 
@@ -113,36 +112,44 @@ impl Delivery {
         }
     }
 
-    /// Makes a finished record available with no failed attempts, once [`Delivery::barrier`]
-    /// commits. An unfinished record is unchanged.
+    /// Checks whether [`Delivery::reopen`] would succeed now.
     ///
     /// # Errors
     /// See [`NotReopened`].
-    pub fn reopen(&mut self, now: Now, offset: i64) -> Result<(), NotReopened> {
-        let range = offset..offset.saturating_add(1);
+    pub fn check_reopen(&self, records: &[(i64, Option<u64>)]) -> Result<(), NotReopened> {
         if let Some((forwarding, _)) = &self.forwarding
-            && forwarding.offsets.binary_search(&offset).is_ok()
+            && (records.iter()).any(|(offset, _)| forwarding.offsets.binary_search(offset).is_ok())
         {
             return Err(NotReopened::BeingCopied);
         }
-        if self.has_unfinished(range.clone()) {
-            return Ok(());
+        // Records that were read ahead may already fill the limit, so twice as many are allowed.
+        match records.is_empty() || self.room() + self.settings.unfinished_max > 0 {
+            true => Ok(()),
+            false => Err(NotReopened::Full),
         }
-        // Records that were read ahead may already fill the limit.
-        if self.room() + self.settings.unfinished_max <= 0 {
-            return Err(NotReopened::Full);
+    }
+
+    /// Makes finished records available with no failed attempts, once [`Delivery::barrier`]
+    /// commits. Each is given by its offset and the hash of its key. Unfinished records are
+    /// unchanged.
+    ///
+    /// # Errors
+    /// See [`NotReopened`]. No record is then reopened.
+    pub fn reopen(&mut self, records: &[(i64, Option<u64>)]) -> Result<(), NotReopened> {
+        self.check_reopen(records)?;
+        for &(offset, key) in records {
+            let range = offset..offset.saturating_add(1);
+            if self.has_unfinished(range.clone()) {
+                continue;
+            }
+            // The stored state has no ranges below its start offset.
+            let earlier = offset..self.start();
+            if !earlier.is_empty() {
+                (self.changes).push(earlier, Change::Finished(DeliveryState::Finished), false);
+            }
+            self.unfinished.set(range.clone(), ());
+            self.changes.push(range, Change::Reopened(key), false);
         }
-        // The stored state has no ranges below its start offset.
-        let start = self.start();
-        if offset < start {
-            (self.changes).push(
-                offset..start,
-                Change::Finished(DeliveryState::Finished),
-                false,
-            );
-        }
-        self.unfinished.set(range.clone(), ());
-        self.changes.push(range, Change::retry(now, 0, 0), false);
         Ok(())
     }
 }

@@ -1,47 +1,70 @@
 //! The unfinished records of each key, for `share.ordering=key`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 /// Keys are 64-bit hashes. A collision only reduces parallelism.
+///
+/// Each key's records are in the order of insertion, so a reopened record follows the others.
 #[derive(Debug, Default)]
 pub(super) struct KeyIndex {
-    /// Unfinished records below this offset are indexed, unless they have no key or were reopened.
+    /// Unfinished records below this offset are indexed, unless they have no key.
     pub(super) end: i64,
-    by_offset: BTreeMap<i64, u64>,
-    by_key: BTreeSet<(u64, i64)>,
+    keys: BTreeMap<i64, u64>,
+    /// The first record of each key.
+    first: HashMap<u64, i64>,
+    /// The other records, by their key and a serial number.
+    blocked: BTreeMap<(u64, u64), i64>,
+    serial: u64,
 }
 
 impl KeyIndex {
     pub(super) fn len(&self) -> usize {
-        self.by_offset.len()
+        self.keys.len()
     }
 
+    /// Adds a record, unless it is indexed.
     pub(super) fn insert(&mut self, offset: i64, key: u64) {
-        self.by_offset.insert(offset, key);
-        self.by_key.insert((key, offset));
-    }
-
-    fn oldest(&self, key: u64) -> Option<i64> {
-        let (_, offset) = self.by_key.range((key, 0)..=(key, i64::MAX)).next()?;
-        Some(*offset)
+        if self.keys.insert(offset, key).is_none()
+            && *self.first.entry(key).or_insert(offset) != offset
+        {
+            self.serial += 1;
+            self.blocked.insert((key, self.serial), offset);
+        }
     }
 
     /// Whether an earlier record with the same key is unfinished.
     pub(super) fn is_blocked(&self, offset: i64) -> bool {
-        let key = self.by_offset.get(&offset);
-        key.is_some_and(|key| self.oldest(*key) != Some(offset))
+        let key = self.keys.get(&offset);
+        key.is_some_and(|key| self.first.get(key) != Some(&offset))
     }
 
-    /// Removes finished records, and returns the oldest remaining record of each of their keys.
+    /// Removes the earliest blocked record of a key that `selects` accepts.
+    fn take_blocked(&mut self, key: u64, selects: impl Fn(i64) -> bool) -> Option<i64> {
+        let mut records = self.blocked.range((key, 0)..=(key, u64::MAX));
+        let (&position, _) = records.find(|(_, offset)| selects(**offset))?;
+        self.blocked.remove(&position)
+    }
+
+    /// Removes finished records, and returns the first remaining record of each of their keys.
     pub(super) fn remove(&mut self, range: Range<i64>) -> Vec<i64> {
-        let removed = self.by_offset.range(range);
-        let removed: Vec<_> = removed.map(|(offset, key)| (*key, *offset)).collect();
-        for entry in &removed {
-            self.by_offset.remove(&entry.1);
-            self.by_key.remove(entry);
+        let removed = self.keys.range(range);
+        let removed: Vec<_> = removed.map(|(offset, key)| (*offset, *key)).collect();
+        for &(offset, key) in &removed {
+            if self.is_blocked(offset) {
+                self.take_blocked(key, |blocked| blocked == offset);
+            } else if let Some(next) = self.take_blocked(key, |_| true) {
+                self.first.insert(key, next);
+            } else {
+                self.first.remove(&key);
+            }
+            self.keys.remove(&offset);
         }
-        let keys = removed.into_iter();
-        keys.filter_map(|(key, _)| self.oldest(key)).collect()
+        if self.first.len() < self.first.capacity() / 8 {
+            self.first.shrink_to(2 * self.first.len());
+        }
+        let keys = removed.iter().map(|(_, key)| key);
+        keys.filter_map(|key| self.first.get(key).copied())
+            .collect()
     }
 }

@@ -50,7 +50,7 @@ pub(in crate::session::calls) async fn reopen(
     }
 }
 
-/// Reopens the originals, or only looks for them. Returns those that are missing.
+/// Reopens the originals, or only checks that this is possible. Returns those that are missing.
 async fn reopen_all(
     session: &Session,
     queue: &v1::DescribeQueueResponse,
@@ -224,6 +224,9 @@ pub(in crate::session::calls) async fn redrive(
         break;
     }
     letters.retain(|(record, ..)| record.offset < response.next_offset);
+    // This can fail permanently, so it precedes the reopening, which every attempt would repeat.
+    response.republished = replacements.len() as i64;
+    republish(session, replacements).await?;
     // A record may have been deleted since the check.
     let missing = reopen_all(session, &queue, &letters, false).await?;
     let lacking = letters
@@ -231,9 +234,7 @@ pub(in crate::session::calls) async fn redrive(
         .filter(|letter| missing.contains(&original(letter)))
         .count() as i64;
     response.reopened = letters.len() as i64 - lacking;
-    response.republished = replacements.len() as i64;
     response.skipped = lacking - response.republished;
-    republish(session, replacements).await?;
     position.offset = response.next_offset;
     session
         .queue_command(group, Some(Kind::Redriven(position)))
