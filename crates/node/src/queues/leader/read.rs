@@ -77,10 +77,20 @@ impl LogReader {
                 end = end.min(header.base_offset);
                 break;
             }
-            if !header.is_control() {
-                let batch = IndexedBatch::new(batch).map_err(|error| from_record(&error))?;
-                bytes += batch.memory_bytes();
-                batches.push(Arc::new(batch));
+            if header.is_control() {
+                continue;
+            }
+            // Clients cannot check the original checksum, because records are copied out.
+            match batch.verify_crc().and_then(|()| IndexedBatch::new(batch)) {
+                Ok(batch) => {
+                    bytes += batch.memory_bytes();
+                    batches.push(Arc::new(batch));
+                }
+                Err(_) if header.base_offset > offset => {
+                    end = header.base_offset;
+                    break;
+                }
+                Err(error) => return Err(from_record(&error)),
             }
         }
         Ok(Span::new(start..end, batches))
