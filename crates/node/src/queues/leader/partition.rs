@@ -19,6 +19,7 @@ use timberline_state::queues::delivery::{
 use tokio::sync::{Notify, watch};
 
 use super::cache::Cache;
+use crate::lifecycle::Phase;
 use crate::partition::{Partition, TopicHandle};
 use crate::state_machines::{Host, leads, now};
 
@@ -342,7 +343,13 @@ impl SharePartition {
     }
 
     /// Removes a worker. The result resolves when the coordinator knows.
-    pub(crate) fn detach(&self, worker: WorkerId, parting: Parting) -> Commit {
+    pub(crate) fn detach(&self, worker: WorkerId, mut parting: Parting) -> Commit {
+        // A broker that stops ends the connections, so the attempts have not failed.
+        if parting == Parting::Disconnected
+            && self.host.controller.lifecycle.phase() >= Phase::Draining
+        {
+            parting = Parting::KeepsLocks;
+        }
         self.edit(|inner, now| {
             inner.stop_waiting(worker);
             inner.workers.remove(&worker);
