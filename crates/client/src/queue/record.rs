@@ -83,7 +83,8 @@ impl QueueRecord {
         self.lease.0.acknowledge(verdict, &self.address)
     }
 
-    /// Finishes the record. Once this succeeds, the record is not delivered again.
+    /// Finishes the record. Once this succeeds, only a reset or a redrive delivers it again. If the
+    /// acknowledgement had to be repeated, it also succeeds for a record that was finished otherwise.
     pub fn accept(mut self) -> impl Future<Output = Result<()>> + use<> {
         let verdict = self.verdict(AcknowledgeType::Accept);
         self.send(verdict)

@@ -106,6 +106,8 @@ impl Shared {
             let arrived = self.arrived.notified();
             let received = self.buffer.lock().pop_front();
             if let Some(received) = received {
+                // Other calls may be waiting, and need credit once the buffer is empty.
+                self.waiting.send_if_modified(|count| *count > 0);
                 return Ok(received);
             }
             if let Some(error) = &*self.failure.lock() {
@@ -179,6 +181,9 @@ impl Shared {
             let returned = acknowledgement(&received.record.receipt, AcknowledgeType::Return);
             self.acknowledge(returned, &received.address)
         };
-        buffer.drain(..count).map(give_back).collect()
+        let results = buffer.drain(..count).map(give_back).collect();
+        drop(buffer);
+        self.waiting.send_if_modified(|_| count > 0);
+        results
     }
 }

@@ -34,8 +34,8 @@ const PARTITIONS_MAX: usize = 10_000;
 const TOPICS_MAX: usize = 1_000;
 /// A fetch without records waits at least this long for a load or a read that is in progress.
 const LOADING_WAIT: Duration = Duration::from_millis(500);
-/// How long a final attempt waits for a worker to finish its other records. After that it is
-/// delivered anyway, so that one slow record does not block the queue.
+/// How long a final attempt waits for a worker to finish its other records, and how long it then
+/// keeps new records from a gRPC worker. One slow record would otherwise block the queue.
 const DRAIN_WAIT: Duration = Duration::from_secs(1);
 /// Bounds of the interval at which a worker checks a condition that does not wake it.
 const POLL_MIN: Duration = Duration::from_millis(2);
@@ -129,6 +129,8 @@ pub struct QueueWorker {
     served: Key,
     /// Since when a final attempt has waited for this worker's other records.
     draining_since: Option<Instant>,
+    /// Since when the worker has held its latest final attempt.
+    isolated_since: Option<Instant>,
     waker: Arc<Notify>,
     parting: Parting,
 }
@@ -140,11 +142,11 @@ impl Drop for QueueWorker {
 }
 
 /// The partitions at which a fetch may be waiting. It leaves them when this is dropped.
-struct Waiting(WorkerId, Vec<Arc<SharePartition>>);
+struct Waiting(WorkerId, BTreeMap<Key, Arc<SharePartition>>);
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        self.1.iter().for_each(|share| share.stop_waiting(self.0));
+        self.1.values().for_each(|share| share.stop_waiting(self.0));
     }
 }
 
@@ -215,6 +217,7 @@ impl Session {
             attached: BTreeMap::new(),
             served: Key::default(),
             draining_since: None,
+            isolated_since: None,
             waker: Arc::default(),
             parting: Parting::Disconnected,
         })
@@ -387,8 +390,13 @@ impl QueueWorker {
         held: Holdings,
         waiting: &mut Waiting,
     ) -> Pass {
+        let since = self.isolated_since.filter(|_| held.has_final_attempt);
+        self.isolated_since = since;
+        // A gRPC worker may process records concurrently, so a slow one must not block it.
+        let has_ended = |since: Instant| self.topics.is_some() && since.elapsed() >= DRAIN_WAIT;
+        let is_isolated = since.is_some_and(|since| !has_ended(since));
         let mut pass = Pass {
-            is_held_back: held.has_final_attempt,
+            is_held_back: is_isolated,
             ..Pass::default()
         };
         let has_drained = held.records == 0
@@ -400,7 +408,6 @@ impl QueueWorker {
         let first = keys.partition_point(|key| *key <= self.served);
         keys.rotate_left(first);
         let mut authorized: Option<Arc<TopicHandle>> = None;
-        waiting.1.clear();
         for key in keys {
             if pass.is_held_back || records >= limits.max_records {
                 break;
@@ -438,12 +445,15 @@ impl QueueWorker {
             if locked.count() > 0 {
                 (records, bytes) = (records + locked.count(), bytes + locked.locked.bytes);
                 self.served = key;
+                if supply.reached_final_attempt {
+                    self.isolated_since = Some(Instant::now());
+                }
                 pass.fetched.push((key, Ok(locked)));
             }
-            waiting.1.push(share);
+            waiting.1.insert(key, share);
             authorized = Some(topic);
         }
-        let is_draining = pass.is_held_back && records == 0 && !held.has_final_attempt;
+        let is_draining = pass.is_held_back && records == 0 && !is_isolated;
         self.draining_since = is_draining.then(|| self.draining_since.unwrap_or_else(Instant::now));
         if records > 0 {
             session.node.metrics.sent(records as u64, bytes as u64);
@@ -464,7 +474,7 @@ impl QueueWorker {
         limits: QueueLimits,
     ) -> Result<QueueFetch, ApiError> {
         let (started, is_native) = (Instant::now(), self.topics.is_some());
-        let mut waiting = Waiting(self.id, Vec::new());
+        let mut waiting = Waiting(self.id, BTreeMap::new());
         let mut changes = session.changes();
         loop {
             session.allow(Operation::Read, Resource::Group(&self.group))?;
@@ -489,10 +499,7 @@ impl QueueWorker {
             }
             let poll = time + (started.elapsed() / 4).clamp(POLL_MIN, POLL_MAX);
             if pass.is_held_back {
-                drop(std::mem::replace(
-                    &mut waiting,
-                    Waiting(self.id, Vec::new()),
-                ));
+                waiting = Waiting(self.id, BTreeMap::new());
             }
             if time >= until || (pass.is_held_back || count > 0) && poll < until {
                 until = poll;
