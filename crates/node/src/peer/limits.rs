@@ -21,7 +21,7 @@ pub(super) const MESSAGE_BYTES_MAX: usize = ENVELOPE_BYTES_MAX + BATCH_BYTES + (
 /// Maximum response size on a stream.
 pub(super) const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// Maximum request or response size of a unary call.
-pub(super) const CALL_BYTES_MAX: usize = 4 << 20;
+pub(crate) const CALL_BYTES_MAX: usize = 4 << 20;
 
 /// Overhead of a queued envelope in addition to its payload.
 pub(super) const ENVELOPE_OVERHEAD_BYTES: usize = 128;

@@ -67,9 +67,8 @@ use crate::listen::Listener;
 
 use connection::{Connection, ConnectionKind, unreachable};
 use lane::Lane;
-use limits::{
-    CALL_BYTES_MAX, JOIN_TIMEOUT, PRIORITY_ENTRY_BYTES, SEGMENT_TIMEOUT, SHARDS_MAX, STATUS_TIMEOUT,
-};
+pub(crate) use limits::CALL_BYTES_MAX;
+use limits::{JOIN_TIMEOUT, PRIORITY_ENTRY_BYTES, SEGMENT_TIMEOUT, SHARDS_MAX, STATUS_TIMEOUT};
 use link::Link;
 use liveness::ShardLiveness;
 use stats::Counters;

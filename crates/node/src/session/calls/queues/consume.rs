@@ -22,12 +22,15 @@ use uuid::Uuid;
 use super::{check_id, named};
 use crate::api_errors;
 use crate::lifecycle::Phase;
+use crate::peer::CALL_BYTES_MAX;
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::queue_worker::not_held;
 use crate::session::{Flow, MetadataRetry, Operation, QueueLimits, Session};
 
 const RECORDS_MAX: i32 = 1_000;
 const BYTES_MAX: usize = 1 << 20;
+/// A larger response does not fit into a peer call.
+const FORWARDED_BYTES_MAX: usize = CALL_BYTES_MAX - (1 << 10);
 const WAIT_MAX: Duration = Duration::from_secs(20);
 /// How long a call waits at one of several leaders before it tries the next.
 const TURN: Duration = Duration::from_millis(200);
@@ -131,7 +134,25 @@ async fn receive_locally(
         wait,
     };
     let records = worker.receive(session, limits).await?;
-    Ok(ReceiveResponse { records })
+    let response = ReceiveResponse { records };
+    if !session.is_from_peer() || response.encoded_len() <= FORWARDED_BYTES_MAX {
+        return Ok(response);
+    }
+    let returned = response.records.into_iter().map(|record| Acknowledgement {
+        receipt: record.receipt,
+        r#type: AcknowledgeType::Return.into(),
+        ..Acknowledgement::default()
+    });
+    let request = AcknowledgeRequest {
+        group_id: request.group_id.clone(),
+        acknowledgements: returned.collect(),
+    };
+    Box::pin(acknowledge(session, request)).await?;
+    let message = format!(
+        "the next record is too large to be forwarded; call Receive at broker {}, or use Consume",
+        session.node.topology.me()
+    );
+    Err(ApiError::new(Reason::RecordTooLarge, message))
 }
 
 fn parse(acknowledgement: &Acknowledgement) -> Result<(Uuid, pb::Receipt, Outcome), ApiError> {
