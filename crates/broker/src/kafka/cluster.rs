@@ -52,7 +52,13 @@ const TOPIC_OPERATIONS: [Operation; 8] = [
     Operation::DescribeConfigs,
     Operation::AlterConfigs,
 ];
-const GROUP_OPERATIONS: [Operation; 3] = [Operation::Read, Operation::Delete, Operation::Describe];
+const GROUP_OPERATIONS: [Operation; 5] = [
+    Operation::Read,
+    Operation::Delete,
+    Operation::Describe,
+    Operation::DescribeConfigs,
+    Operation::AlterConfigs,
+];
 /// Maximum partitions per page of a paginated response.
 const PARTITIONS_MAX: usize = 2_000;
 

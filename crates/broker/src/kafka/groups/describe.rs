@@ -80,7 +80,13 @@ pub(in crate::kafka) async fn list(
         protocol_type: entry.classic_kind.unwrap_or(consumer::TYPE.to_owned()),
         group_id: entry.group_id,
     });
-    let queues = client.session.list_local_queues().await;
+    let wanted = |wanted: &[String], has: &str| {
+        wanted.is_empty() || wanted.iter().any(|entry| entry.eq_ignore_ascii_case(has))
+    };
+    let queues = match wanted(&request.types_filter, SHARE) {
+        true => client.session.list_local_queues().await,
+        false => Default::default(),
+    };
     if let Some(cause) = queues.errors.first() {
         response.error_code = list_code(&ApiError::from_item(cause));
     }
@@ -95,9 +101,6 @@ pub(in crate::kafka) async fn list(
                 group_id: queue.group_id,
             }),
     );
-    let wanted = |wanted: &[String], has: &str| {
-        wanted.is_empty() || wanted.iter().any(|entry| entry.eq_ignore_ascii_case(has))
-    };
     let groups = groups.filter(|entry| {
         wanted(&request.states_filter, &entry.group_state)
             && wanted(&request.types_filter, &entry.group_type)

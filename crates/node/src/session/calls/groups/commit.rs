@@ -137,6 +137,9 @@ async fn queue(
             ));
         }
     };
+    if member.is_none() {
+        session.check_commit_not_to_queue(&request.group_id).await?;
+    }
     let known = |item: &v1::CommitItem| {
         is_known(&node.directory, item.topic.as_ref(), Some(item.partition))
     };

@@ -25,6 +25,8 @@ use crate::session::{Caller, Operation, Resource, Session};
 
 /// The heartbeat interval while a subscribed topic is unknown, because it may have just been created.
 const MISSING_TOPIC_HEARTBEAT_MS: u32 = 500;
+/// Maximum number of IDs that are remembered as consumer groups.
+const CONSUMER_GROUPS_MAX: usize = 10_000;
 
 pub(in crate::session) fn check_id(group: &str) -> Result<(), ApiError> {
     check_group_id(group).map_err(|error| convert::error(&error))
@@ -116,6 +118,25 @@ impl Session {
         }
         let message = format!("`{group}` is a queue, not a consumer group");
         Err(ApiError::new(Reason::WrongGroupType, message))
+    }
+
+    /// Like [`Session::check_not_queue`], but checks each ID only once. The first commit creates a
+    /// consumer group, after which no queue can take the ID.
+    pub(in crate::session) async fn check_commit_not_to_queue(
+        &self,
+        group: &str,
+    ) -> Result<(), ApiError> {
+        let queues = &self.node.queues;
+        if !queues.coordinators.is_in_use() || queues.consumer_groups.lock().contains(group) {
+            return Ok(());
+        }
+        self.check_not_queue(group).await?;
+        let mut known = queues.consumer_groups.lock();
+        if known.len() >= CONSUMER_GROUPS_MAX {
+            known.clear();
+        }
+        known.insert(group.to_owned());
+        Ok(())
     }
 
     /// Authorizes a gRPC worker, and creates its queue if necessary.
