@@ -196,13 +196,14 @@ async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
     print(args.common.output, &value, || {
         let mut text = format!(
             "returned {} to queue {}",
-            count(done.reopened, "record"),
+            count(done.reopened + done.republished, "record"),
             args.queue
         );
-        for (number, verb) in [(done.republished, "republished"), (done.skipped, "skipped")] {
-            if number > 0 {
-                text += &format!(", {verb} {number}");
-            }
+        if done.republished > 0 {
+            text += &format!(", {} by republishing", done.republished);
+        }
+        if done.skipped > 0 {
+            text += &format!("; skipped {}", done.skipped);
         }
         text + "\n"
     })?;
@@ -238,7 +239,7 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
         confirm("queue", queue, "forget which of its records are finished")?;
     }
     match admin.delete_queue(queue, args.topic.as_slice()).await {
-        // Settings outlive a queue that expired, or that a Kafka client deleted.
+        // Settings may precede a queue, and outlive one that a Kafka client deleted.
         Err(error) if error.reason() == Some(Reason::UnknownGroup) && !settings.is_empty() => {}
         deleted => deleted.map_err(failure)?,
     }

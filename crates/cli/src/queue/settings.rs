@@ -1,6 +1,6 @@
 //! `timberline queue create` and `timberline queue configure`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use clap_complete::ArgValueCandidates;
@@ -21,6 +21,9 @@ const ATTEMPTS: &str = "share.delivery.count.limit";
 const BACKOFF: &str = "share.retry.backoff.ms";
 const LOCK: &str = "share.record.lock.duration.ms";
 const ORDERING: &str = "share.ordering";
+/// How long `create` waits for the leaders of a new topic, and the delay between its attempts.
+const LEADER_WAIT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Flags for the common settings.
 #[derive(Debug, Args)]
@@ -197,6 +200,22 @@ pub(super) fn summary(entries: &[ConfigEntry]) -> Vec<(&'static str, String)> {
     ]
 }
 
+/// Sets the start offsets, once every partition has a leader.
+async fn start(admin: &Admin, queue: &str, targets: &[ResetTarget]) -> Result<(), Failure> {
+    let deadline = Instant::now() + LEADER_WAIT;
+    loop {
+        let outcomes = admin.reset_queue(queue, targets, false).await;
+        let mut outcomes = outcomes.map_err(failure)?.into_iter();
+        match outcomes.find_map(|outcome| outcome.result.err().map(Error::from)) {
+            None => return Ok(()),
+            Some(error) if error.is_retriable() && Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            Some(error) => return Err(error.into()),
+        }
+    }
+}
+
 pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
     let (admin, queue) = (args.common.admin().await?, &args.queue);
     if args.topics.is_empty() {
@@ -233,13 +252,7 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
         });
     }
     if !targets.is_empty() {
-        for outcome in admin
-            .reset_queue(queue, &targets, false)
-            .await
-            .map_err(failure)?
-        {
-            outcome.result.map_err(Error::from)?;
-        }
+        start(&admin, queue, &targets).await?;
     }
     let entries = admin.describe_queue_config(queue).await?;
     let value = json!({

@@ -217,7 +217,10 @@ async fn run(args: &WorkArgs, queue: &QueueConsumer) -> Result<(), Failure> {
 
 pub(super) async fn work(args: WorkArgs) -> Result<(), Failure> {
     let client = args.client.connect().await?;
-    let topics = topics_of(&client.admin(), &args.queue, args.topics.clone()).await?;
+    let admin = client.admin();
+    // A worker would create a queue with a mistyped name, and process every record again.
+    admin.describe_queue(&args.queue).await.map_err(failure)?;
+    let topics = topics_of(&admin, &args.queue, args.topics.clone()).await?;
     let queue = client
         .queue_consumer(QueueOptions::new(&args.queue, "").topics(topics))
         .await?;

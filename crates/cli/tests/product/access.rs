@@ -355,3 +355,43 @@ fn the_page_about_security_is_true() {
     let rejection = "no ACL allows this user to describe topic salaries";
     ran.fails(1, &[rejection]);
 }
+
+#[test]
+fn a_queue_needs_permissions_for_its_group_its_topic_and_its_dead_letters() {
+    let dir = tempfile::tempdir().unwrap();
+    let certs = certificates(dir.path());
+    let broker = Broker::start_in(secured(&certs, &[("GRPC", "required")]), &[]);
+    let run_as = |user, command: &str| {
+        let identity = ClientIdentity {
+            certificates: &certs,
+            user: Some(user),
+        };
+        identity.run(&broker, &Vec::from_iter(command.split(' ')), "secret\n")
+    };
+    let admin = |command: &str| run_as(("admin", ""), command).ok();
+    for command in ["queue create jobs", "topic create dead", "produce jobs"] {
+        admin(command);
+    }
+    let created = admin("user create alice -o json").json();
+    let alice = |command| run_as(("alice", created["password"].as_str().unwrap()), command);
+    let work = "queue work jobs --topic jobs -q -n 1 -- sh -c exit${IFS}65";
+    alice(work).fails(1, &["group jobs", "PERMISSION_DENIED"]);
+    admin("acl add alice read,alter-configs group:jobs");
+    alice(work).fails(1, &["topic jobs", "PERMISSION_DENIED"]);
+    let configure = "queue configure jobs --set errors.deadletterqueue.topic.name=dead";
+    alice(configure).fails(1, &["topic dead", "PERMISSION_DENIED"]);
+    admin("acl add alice read,write topic:dead");
+    alice(configure).ok();
+    // Alice must not obtain the records of a topic that she cannot read through its dead letters.
+    admin(work);
+    wait_for("the copy is refused", || {
+        let described = admin("queue describe jobs").out;
+        described.contains("may not read topic jobs").then_some(())
+    });
+    assert_eq!(alice("consume dead --until-end").ok().out, "");
+    admin("acl add alice read topic:jobs");
+    assert_eq!(
+        alice("consume dead --from beginning -n 1").ok().out,
+        "secret\n"
+    );
+}

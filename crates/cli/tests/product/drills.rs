@@ -109,3 +109,12 @@ fn brokers_can_start_with_an_older_binary() {
         assert_eq!(report[nothing], 0, "{nothing}: {report}");
     }
 }
+
+#[test]
+fn an_ordered_queue_loses_and_repeats_no_accepted_record_when_brokers_are_killed() {
+    let report = drill(&["queue", "--times", "2", "--ordered"]);
+    for nothing in ["lost", "returned", "anomalies", "errors"] {
+        assert_eq!(report[nothing], 0, "{nothing}: {report}");
+    }
+    assert!(report["deliveries"].as_u64().unwrap() > 0, "{report}");
+}

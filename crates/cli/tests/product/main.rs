@@ -33,6 +33,7 @@ mod mirror;
 mod nearby;
 mod ports;
 mod produce;
+mod queue;
 mod server;
 mod tls;
 mod tour;

@@ -242,6 +242,9 @@ pub fn change(
         let Some(key) = KEYS.iter().find(|key| key.name == change.key) else {
             let name: String = change.key.chars().take(80).collect();
             let similar = nearest(&name, KEYS.iter().map(|key| key.name));
+            // Settings of other kinds of groups are not mistyped.
+            let is_other = |prefix| name.starts_with(prefix);
+            let similar = similar.filter(|_| !["consumer.", "streams."].into_iter().any(is_other));
             let hint = similar.map_or_else(String::new, |key| format!("; did you mean `{key}`?"));
             let message = format!("{name:?} is not a supported group setting{hint}");
             return Err(invalid("changes", message));
