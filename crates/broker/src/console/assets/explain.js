@@ -7,11 +7,11 @@ export function recordLink({ topic, partition, offset }, context) {
   return h("a", { href: context.href("topics", topic) + query }, `${topic} / ${partition}`);
 }
 
-export function explanation({ status, summary, findings, notes }, context) {
+export function explanation({ status, summary, findings, notes }, context, label = "First unread record") {
   const finding = (found) => h("div", { class: "verdict warn", "data-cause": found.cause },
     h("h2", null, found.summary),
     h("ul", { class: "plain quiet" }, found.evidence.map((line) => h("li", null, line))),
-    found.partitions.length > 0 && h("p", null, "First unread record: ", found.partitions.map((at, index) => [index > 0 && ", ", recordLink(at, context)])),
+    found.partitions.length > 0 && h("p", null, `${label}: `, found.partitions.map((at, index) => [index > 0 && ", ", recordLink(at, context)])),
     h("p", null, found.advice),
     h("p", null, "Next: ", h("code", null, found.command)));
   return h("section", { class: "explanation", "data-status": status },

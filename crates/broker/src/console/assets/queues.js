@@ -15,6 +15,12 @@ const cell = (label, ...content) => h("td", { "data-label": label }, content);
 const head = (names) => h("thead", null, h("tr", null, names.map((name) => h("th", { scope: "col" }, name))));
 const topicLink = (name, context) => h("a", { href: context.href("topics", name) }, name);
 
+function problems(queue) {
+  const all = [[queue.dead_letters_pending, "waiting to be dead-lettered"], [queue.dropped, "dropped"], [queue.lost, "lost"]];
+  const found = all.filter(([records]) => records > 0);
+  return found.map(([records, what]) => [h("span", { class: "badge warn" }, `${count(records)} ${what}`), " "]);
+}
+
 export function render(data, context) {
   const row = (queue) => h("tr", { key: queue.id },
     h("th", { scope: "row" }, h("a", { href: context.href("queues", queue.id) }, queue.id)),
@@ -23,6 +29,7 @@ export function render(data, context) {
     cell("locked", count(queue.locked)),
     cell("retrying", count(queue.retrying)),
     cell("dead-lettered", count(queue.dead_lettered)),
+    cell("problems", problems(queue)),
     cell("topics", queue.topics.map((name, at) => [at > 0 && ", ", topicLink(name, context)])));
   return [
     h("h1", null, "Queues"),
@@ -31,14 +38,14 @@ export function render(data, context) {
     data.queues.length < data.found && h("p", { class: "quiet" }, `${count(data.queues.length)} of ${many(data.found, "queue")} are shown; use the filter to find others.`),
     data.found === 0 ? h("p", { class: "quiet" }, "No queues found. Create one with ", h("code", null, "timberline queue create"), ".")
       : h("table", { class: "stack" },
-        head(["queue", "workers", "unfinished · oldest", "locked", "retrying", "dead-lettered", "topics"]),
+        head(["queue", "workers", "unfinished · oldest", "locked", "retrying", "dead-lettered", "problems", "topics"]),
         h("tbody", null, data.queues.map(row))),
   ];
 }
 
 function partitions(data, context) {
   const row = (one) => h("tr", { key: `${one.topic}/${one.partition}` },
-    h("th", { scope: "row" }, recordLink({ ...one, offset: one.lag > 0 ? one.start : null }, context)),
+    h("th", { scope: "row", style: { "min-width": "10rem" } }, recordLink({ ...one, offset: one.lag > 0 ? one.start : null }, context)),
     cell("start", count(one.start)),
     cell("end", count(one.end)),
     cell("unfinished", lag(one.lag, one.lag_ms)),
@@ -64,7 +71,7 @@ export function renderOne(data, context) {
   const fact = (name, ...value) => h("div", null, h("dt", null, name), h("dd", null, value));
   return [
     h("h1", null, data.id),
-    explanation(data.explanation, context),
+    explanation(data.explanation, context, "Oldest unfinished record"),
     h("dl", { class: "facts" },
       fact("unfinished", lag(data.lag, data.lag_ms)),
       fact("workers", count(data.workers)),
