@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::groups::{CHECKPOINT_GROUP_PREFIX, group_label};
+use crate::groups::CHECKPOINT_GROUP_PREFIX;
+use crate::labels::group_label;
 use crate::source::SourceMetadata;
 use crate::{Error, Mirror};
 

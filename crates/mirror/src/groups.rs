@@ -9,6 +9,7 @@ use timberline_client::{Admin, Error as ClientError, OffsetCommit, Reason, Topic
 
 use crate::Error;
 use crate::commit::commit;
+use crate::labels::group_label;
 use crate::partition::{Partition, RECOMMIT_INTERVAL};
 use crate::positions::Positions;
 use crate::queues::CopiedQueue;
@@ -23,8 +24,6 @@ const CONCURRENT_COMMITS: usize = 16;
 const METADATA_BYTES_MAX: usize = 4096;
 /// Maximum number of reported notices that are remembered to suppress duplicates.
 const REPORTED_MAX: usize = 1000;
-/// Maximum characters of a group name in a message.
-const NAME_CHARS_MAX: usize = 60;
 
 /// The group offsets committed to the target, and the notices already reported to the user.
 #[derive(Default)]
@@ -272,19 +271,4 @@ fn rejected_commit_note(name: &str, error: &timberline_client::ApiError) -> Stri
         }
         _ => format!("{name}: an offset is not copied: {}", error.message),
     }
-}
-
-/// Escapes and truncates a group name for messages.
-pub(crate) fn group_label(group: &str) -> String {
-    let name: String = group
-        .chars()
-        .take(NAME_CHARS_MAX)
-        .flat_map(char::escape_debug)
-        .collect();
-    let more = if group.chars().count() > NAME_CHARS_MAX {
-        "…"
-    } else {
-        ""
-    };
-    format!("group `{name}{more}`")
 }

@@ -26,6 +26,7 @@ mod deletions;
 mod error;
 mod groups;
 mod identity;
+mod labels;
 mod options;
 mod partition;
 mod plan;

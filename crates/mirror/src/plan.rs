@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use timberline_client::Reason;
 
-use crate::groups::{group_label, is_checkpoint_group};
+use crate::groups::is_checkpoint_group;
+use crate::labels::group_label;
 use crate::partition::NOT_A_COPY;
 use crate::positions::Positions;
 use crate::settings;

@@ -9,7 +9,7 @@ use timberline_client::{
 };
 
 use crate::Error;
-use crate::groups::group_label;
+use crate::labels::group_label;
 use crate::partition::Partition;
 use crate::settings::Origin;
 use crate::source::Source;
@@ -101,6 +101,12 @@ impl CopiedQueue {
         notes: &mut Vec<String>,
     ) -> Result<(), Error> {
         let mut overtaken = Vec::new();
+        if self.targets.is_empty() && targets.iter().any(|target| target.to == ResetTo::Earliest) {
+            notes.push(format!(
+                "{}: partitions without a start offset in the source start at their beginning",
+                group_label(group)
+            ));
+        }
         for (target, outcome) in targets
             .iter()
             .zip(admin.reset_queue(group, &targets, false).await?)

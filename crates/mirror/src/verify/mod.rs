@@ -11,7 +11,8 @@ use timberline_client::{PartitionState, Reason};
 
 use self::readers::Readers;
 use crate::deletion_watch::tombstone_retention;
-use crate::groups::{group_label, is_checkpoint_group};
+use crate::groups::is_checkpoint_group;
+use crate::labels::group_label;
 use crate::positions::Positions;
 use crate::queues;
 use crate::source::Group;
