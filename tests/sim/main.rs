@@ -17,8 +17,8 @@
 //! (`transfer`).
 //!
 //! Separate scenarios cover `metadata` and corruption at rest, lost and restored `disks`, jumping
-//! `clocks`, slow `links`, `transactions`, `compaction`, `tiering` with restore points, and segment
-//! `reuse`.
+//! `clocks`, slow `links`, `transactions`, `compaction`, `tiering` with restore points, `queues`,
+//! and segment `reuse`.
 
 mod broker;
 mod checker;
@@ -39,6 +39,7 @@ mod network;
 mod pipelined;
 mod profile;
 mod pull;
+mod queues;
 mod regressions;
 mod replicas;
 mod reuse;
