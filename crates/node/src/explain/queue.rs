@@ -267,3 +267,63 @@ pub(crate) fn diagnose_queue(
         notes: gaps,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The causes for one partition whose worker has left ten records unfinished for a minute.
+    fn causes(change: fn(&mut QueuePartition)) -> Vec<String> {
+        let mut partition = QueuePartition {
+            lag: Some(10),
+            oldest_ms: Some(60_000),
+            workers: 1,
+            ..QueuePartition::default()
+        };
+        change(&mut partition);
+        let queue = DescribeQueueResponse {
+            partitions: vec![partition],
+            ..DescribeQueueResponse::default()
+        };
+        let (activity, max_delay) = (Default::default(), Duration::from_secs(12));
+        let findings = diagnose_queue(&queue, &activity, max_delay, Vec::new()).findings;
+        findings.into_iter().map(|finding| finding.cause).collect()
+    }
+
+    #[test]
+    fn each_state_has_its_cause() {
+        assert_eq!(causes(|_| {}), ["slow_workers"]);
+        assert_eq!(causes(|at| at.workers = 0), ["no_workers"]);
+        assert_eq!(causes(|at| at.retrying = 1), ["retrying"]);
+        assert_eq!(causes(|at| at.limit = "locks".into()), ["lock_limit"]);
+        assert_eq!(
+            causes(|at| at.limit = "memory".into()),
+            ["unfinished_limit"]
+        );
+        assert_eq!(causes(|at| at.limit = "key_order".into()), ["key_order"]);
+        assert_eq!(
+            causes(|at| (at.locked, at.finished_ahead) = (1, 500)),
+            ["slow_record"]
+        );
+        assert_eq!(
+            causes(|at| at.open_transaction_ms = Some(60_000)),
+            ["open_transaction"]
+        );
+    }
+
+    #[test]
+    fn only_failures_are_reported_before_a_record_is_late() {
+        assert_eq!(
+            causes(|at| (at.oldest_ms, at.workers) = (Some(0), 0)),
+            [""; 0]
+        );
+        assert_eq!(
+            causes(|at| (at.oldest_ms, at.problem) = (Some(0), "x".into())),
+            ["unreadable"]
+        );
+        assert_eq!(
+            causes(|at| (at.dead_letters_pending, at.problem) = (1, "x".into())),
+            ["dead_letters_blocked"]
+        );
+    }
+}

@@ -18,6 +18,7 @@ mod metadata;
 mod metadata_snapshots;
 mod metrics;
 mod operations;
+mod queues;
 mod rejections;
 mod stale_metadata;
 mod tiering;

@@ -11,6 +11,7 @@ mod fetch;
 mod groups;
 mod offsets;
 mod records;
+mod shares;
 mod transactions;
 
 pub(crate) use client::Client;

@@ -7,14 +7,17 @@ mod faults;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use tempfile::TempDir;
 use timberline_broker::config::{BrokerConfig, Span};
 use timberline_client::{
-    Admin, Client, ClientOptions, ClusterRestore, ConsumerOptions, Isolation, NewTopic, Position,
-    ProducerOptions, ProducerRecord, Reason, RestorePoint, TopicRestore, TransactionOptions,
+    Admin, Client, ClientOptions, ClusterRestore, ConfigChange, ConsumerOptions, DEAD_LETTER_TOPIC,
+    Isolation, NewTopic, Position, ProducerOptions, ProducerRecord, QueueOptions, Reason,
+    RestorePoint, TopicRestore, TransactionOptions,
 };
 
+use crate::cluster::queues::{next, progress};
 use crate::cluster::support::*;
 
 /// The size of a value. Five records fill a segment.
@@ -103,7 +106,7 @@ impl Site {
     }
 
     async fn send(&self, records: impl IntoIterator<Item = ProducerRecord>) {
-        let options = ProducerOptions::default().linger(std::time::Duration::ZERO);
+        let options = ProducerOptions::default().linger(Duration::ZERO);
         let producer = self.client.producer(options).await.unwrap();
         for record in records {
             producer.send(record).await.unwrap().await.unwrap();
@@ -343,4 +346,44 @@ async fn a_compacted_topic_has_its_state_at_the_point() {
         records == new || records.ends_with(&[(6, None), new[0].clone()]),
         "a deleted value is back: {offsets:?}"
     );
+}
+
+#[tokio::test]
+async fn a_restored_queue_continues_where_the_point_left_it() {
+    let mut source = Site::start(3, |_| {}).await;
+    source.create("dead", &[]).await;
+    source.create("t", &[]).await;
+    source.write("t", 0..5).await;
+    let settings = [ConfigChange::set(DEAD_LETTER_TOPIC, "dead")];
+    source
+        .admin
+        .alter_queue_config("q", &settings)
+        .await
+        .unwrap();
+    let options = QueueOptions::new("q", "t");
+    let worker = source.client.queue_consumer(options.clone()).await.unwrap();
+    let held = next(&worker).await;
+    next(&worker).await.accept().await.unwrap();
+    next(&worker).await.reject("invalid").await.unwrap();
+    next(&worker).await.retry_in(Duration::ZERO).await.unwrap();
+    progress(&source.admin, |queue| queue.dead_lettered == 1).await;
+    source.point(false).await;
+    held.accept().await.unwrap();
+    source.kill().await;
+
+    let target = Site::start(1, |_| {}).await;
+    target
+        .admin
+        .restore_cluster(source.request())
+        .await
+        .unwrap();
+    let worker = target.client.queue_consumer(options).await.unwrap();
+    for expected in [(0, 1), (3, 2), (4, 1)] {
+        let record = next(&worker).await;
+        assert_eq!((record.offset, record.delivery_count), expected);
+        record.reject("invalid").await.unwrap();
+    }
+    let queue = progress(&target.admin, |queue| queue.lag == Some(0)).await;
+    assert_eq!((queue.accepted, queue.dead_lettered), (1, 4));
+    assert_eq!(target.read("dead").await.len(), 4);
 }

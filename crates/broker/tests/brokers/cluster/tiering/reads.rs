@@ -5,6 +5,7 @@ use timberline_client::{ConsumerOptions, Position};
 use timberline_kafka::messages::fetch;
 
 use super::*;
+use crate::cluster::queues;
 use crate::kafka::client::{Client as Kafka, from_offsets, read};
 
 const GETS: &str = "tier_requests_total{operation=\"get\"}";
@@ -169,4 +170,31 @@ async fn records_are_served_if_the_cache_is_corrupt_or_cannot_be_written() {
         metric(tiered.leader(0).await, "tier_cache_bytes").await,
         0.0
     );
+}
+
+#[tokio::test]
+async fn a_queue_delivers_evicted_records_and_copies_them_as_dead_letters() {
+    let tiered = Tiered::start(1, |_| {}).await;
+    tiered.create(1, 1).await;
+    tiered.write(0, 0..12).await;
+    tiered.evicted(10).await;
+    tiered.cluster.topic("dead", 1, 1).await;
+    let settings = [ConfigChange::set(
+        timberline_client::DEAD_LETTER_TOPIC,
+        "dead",
+    )];
+    tiered
+        .admin
+        .alter_queue_config("q", &settings)
+        .await
+        .unwrap();
+    let worker = queues::worker(&queues::connect(&tiered.cluster).await, "q").await;
+    queues::next(&worker).await.reject("invalid").await.unwrap();
+    for offset in 1..12 {
+        let record = queues::next(&worker).await;
+        assert!(record.value == Some(value(offset).into()), "{offset}");
+        record.accept().await.unwrap();
+    }
+    queues::progress(&tiered.admin, |queue| queue.lag == Some(0)).await;
+    assert!(tiered.cluster.read("dead", 0).await == [(0, value(0))]);
 }

@@ -1,0 +1,105 @@
+//! Dead letters and redrives.
+
+use timberline_client::{DEAD_LETTER_TOPIC, MissingOriginal};
+
+use super::*;
+
+const SETTINGS: &[(&str, &str)] = &[(DEAD_LETTER_TOPIC, "dead")];
+
+impl Site {
+    /// Rejects records, and waits until the queue has copied `total`.
+    async fn reject(&self, worker: &QueueConsumer, count: usize, total: i64) {
+        for _ in 0..count {
+            next(worker).await.reject("invalid").await.unwrap();
+        }
+        progress(&self.admin, |queue| queue.dead_lettered == total).await;
+    }
+}
+
+#[tokio::test]
+async fn redrive_is_invisible_to_other_groups() {
+    let site = Site::start(3, SETTINGS).await;
+    site.write(&["a", "b"]).await;
+    let (own, other) = (site.worker().await, worker(&site.client, "other").await);
+    site.reject(&own, 1, 1).await;
+    accept(&own, "b", 1).await;
+    for value in ["a", "b"] {
+        accept(&other, value, 1).await;
+    }
+    for expected in [1, 0] {
+        let redrive = site.admin.redrive_queue("q", MissingOriginal::Stop).await;
+        assert_eq!(redrive.unwrap().reopened, expected);
+    }
+    accept(&own, "a", 1).await;
+    site.write(&["c"]).await;
+    accept(&own, "c", 1).await;
+    accept(&other, "c", 1).await;
+    assert_eq!(site.cluster.read("t", 0).await.len(), 3);
+}
+
+#[tokio::test]
+async fn a_redrive_stops_at_a_missing_original_unless_it_may_republish() {
+    let site = Site::start(1, SETTINGS).await;
+    site.write(&["a", "b"]).await;
+    let worker = site.worker().await;
+    site.reject(&worker, 2, 2).await;
+    site.trim(1).await;
+    let redrive = async |missing| site.admin.redrive_queue("q", missing).await.unwrap();
+    let stopped = redrive(MissingOriginal::Stop).await;
+    assert_eq!((stopped.reopened, stopped.stopped.len()), (0, 1));
+    let done = redrive(MissingOriginal::Republish).await;
+    assert_eq!((done.reopened, done.republished), (1, 1));
+    let (first, second) = (next(&worker).await, next(&worker).await);
+    let mut values = [first.value.clone(), second.value.clone()];
+    values.sort();
+    assert_eq!(values, [Some("a".into()), Some("b".into())]);
+}
+
+#[tokio::test]
+async fn dead_letters_wait_for_their_topic_without_blocking_other_records() {
+    let site = Site::start(3, SETTINGS).await;
+    site.admin.delete_topic("dead", false).await.unwrap();
+    site.write(&["a", "b"]).await;
+    let worker = site.worker().await;
+    site.reject(&worker, 1, 0).await;
+    accept(&worker, "b", 1).await;
+    worker.close().await;
+    let queue = progress(&site.admin, |queue| queue.problem.is_some()).await;
+    assert_eq!((queue.dead_letters_pending, queue.lag), (1, Some(1)));
+    // The new leader has no worker, and must still copy the record.
+    transfer(&site.cluster, "t", site.leader().await % 3 + 1).await;
+    site.cluster.topic("dead", 1, 3).await;
+    progress(&site.admin, |queue| queue.dead_lettered == 1).await;
+    assert_eq!(site.cluster.read("dead", 0).await, [(0, "a".to_owned())]);
+}
+
+/// Each round crashes the leader at a later point after a rejection. The simulator covers every
+/// order of the steps.
+#[tokio::test]
+async fn forwarding_copies_once_with_a_crash_at_every_step() {
+    let mut site = Site::start(3, SETTINGS).await;
+    let values = ["a", "b", "c", "d", "e", "f"];
+    for (round, value) in (0..).zip(values) {
+        site.client = connect(&site.cluster).await;
+        site.write(&[value]).await;
+        let leader = site.leader().await;
+        let receipt = receive(site.cluster.at(leader), "q", "t").await.receipt;
+        let rejected = acknowledge(site.cluster.at(leader), &receipt, AcknowledgeType::Reject);
+        assert_eq!(rejected.await, None);
+        tokio::time::sleep(Duration::from_millis(round * round)).await;
+        site.cluster.at_mut(leader).crash(true).await;
+        site.cluster.start_all().await;
+        site.cluster.in_sync("t", 3).await;
+    }
+    let admin = connect(&site.cluster).await.admin();
+    assert_eq!(
+        progress(&admin, |queue| queue.lag == Some(0))
+            .await
+            .dead_lettered,
+        6
+    );
+    let copies = site.cluster.read("dead", 0).await;
+    let mut copies = Vec::from_iter(copies.into_iter().map(|(_, value)| value));
+    copies.sort();
+    assert_eq!(copies, values);
+}

@@ -1,0 +1,143 @@
+//! Queues on brokers and disks that fail.
+
+use timberline_state::queues;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::*;
+
+#[tokio::test]
+async fn failover_keeps_confirmed_acknowledgements_and_fails_others() {
+    let mut site = Site::start(3, &[]).await;
+    site.write(&["held", "accepted", "last"]).await;
+    let worker = site.worker().await;
+    let held = next(&worker).await;
+    accept(&worker, "accepted", 1).await;
+    let leader = site.leader().await;
+    site.cluster.at_mut(leader).crash(true).await;
+    assert_eq!(
+        held.accept().await.unwrap_err().reason(),
+        Some(Reason::LockLost)
+    );
+    accept(&worker, "held", 1).await;
+    accept(&worker, "last", 1).await;
+    assert_eq!(
+        progress(&site.admin, |queue| queue.lag == Some(0))
+            .await
+            .accepted,
+        3
+    );
+}
+
+#[tokio::test]
+async fn key_order_and_retry_times_survive_failover() {
+    let mut site = Site::start(3, &[("share.ordering", "key")]).await;
+    let keyed = |(key, value)| ProducerRecord::keyed("t", key, value);
+    site.send([("a", "a1"), ("a", "a2"), ("b", "b1"), ("b", "b2")].map(keyed))
+        .await;
+    let worker = site.worker().await;
+    next(&worker)
+        .await
+        .retry_in(Duration::from_secs(3_600))
+        .await
+        .unwrap();
+    next(&worker)
+        .await
+        .retry_in(Duration::from_secs(1))
+        .await
+        .unwrap();
+    let leader = site.leader().await;
+    site.cluster.at_mut(leader).crash(true).await;
+    accept(&worker, "b1", 2).await;
+    accept(&worker, "b2", 1).await;
+    site.send([keyed(("c", "c1"))]).await;
+    accept(&worker, "c1", 1).await;
+    let queue = progress(&site.admin, |queue| {
+        queue.limit.as_deref() == Some("key_order")
+    })
+    .await;
+    assert_eq!((queue.retrying, queue.lag), (1, Some(2)));
+}
+
+#[tokio::test]
+async fn stopping_a_broker_does_not_fail_the_attempts_in_progress() {
+    let mut site = Site::start(1, &[("share.delivery.count.limit", "1")]).await;
+    site.write(&["a"]).await;
+    let worker = site.worker().await;
+    let _held = next(&worker).await;
+    site.cluster.at_mut(1).stop().await;
+    site.cluster.start_all().await;
+    site.client = connect(&site.cluster).await;
+    assert_eq!(progress(&site.client.admin(), |_| true).await.dropped, 0);
+    accept(&site.worker().await, "a", 1).await;
+}
+
+#[tokio::test]
+async fn a_damaged_record_is_reported_and_not_delivered() {
+    let site = Site::start(1, &[]).await;
+    site.write(&["first", "NEEDLE", "last"]).await;
+    assert_eq!(site.cluster.read("t", 0).await.len(), 3);
+    let disk = &site.cluster.at(1).disk;
+    for (path, _) in disk.files() {
+        let bytes = disk.raw(&path).unwrap();
+        if let Some(at) = bytes.windows(6).position(|window| window == b"NEEDLE") {
+            disk.overwrite_outside(&path, at as u64, b"X").unwrap();
+        }
+    }
+    let worker = site.worker().await;
+    accept(&worker, "first", 1).await;
+    let queue = progress(&site.admin, |queue| queue.problem.is_some()).await;
+    assert!(queue.problem.unwrap().contains("cannot read offset 1"));
+    site.trim(2).await;
+    accept(&worker, "last", 1).await;
+}
+
+#[tokio::test]
+async fn offsets_reused_after_unclean_recovery_are_delivered() {
+    let mut site = Site::start(5, &[]).await;
+    site.write(&["kept"]).await;
+    let worker = site.worker().await;
+    accept(&worker, "kept", 1).await;
+    // The queue's coordinator must survive, so the topic moves to brokers of which only the
+    // survivor has a replica of the coordinator's partition.
+    let view = async |topic, number| {
+        site.cluster
+            .at(1)
+            .partition_view(topic, number)
+            .await
+            .unwrap()
+    };
+    let number = (xxh3_64(b"q") % queues::PARTITIONS as u64) as i32;
+    let coordinator = view(queues::TOPIC, number).await.replicas;
+    let lost = Vec::from_iter((1..=5).filter(|id| !coordinator.contains(id)));
+    let survivor = coordinator[0];
+    let hosts = [lost[0], lost[1], survivor];
+    let moved = site.admin.move_partition("t", 0, &hosts, false).await;
+    if let Some(operation) = moved.unwrap() {
+        until("the partition has moved", async || {
+            let operation = site.admin.operation(&operation.operation_id).await.ok()?;
+            operation.ended_at_ms
+        })
+        .await;
+    }
+    site.cluster.in_sync("t", 3).await;
+    site.cluster.at_mut(survivor).stop().await;
+    site.write(&["lost"]).await;
+    accept(&worker, "lost", 1).await;
+    for id in &lost {
+        site.cluster.at_mut(*id).crash(true).await;
+    }
+    site.cluster.at_mut(survivor).start().await.unwrap();
+    let request = v1::ForceRecoverPartitionRequest {
+        topic: Some(by_name("t")),
+        lost,
+        ..Default::default()
+    };
+    let recovered = until("the partition is recovered", async || {
+        let mut admin = site.cluster.at(survivor).admin();
+        admin.force_recover_partition(request.clone()).await.ok()
+    });
+    assert_eq!(recovered.await.into_inner().end_offset, 1);
+    site.client = connect(&site.cluster).await;
+    site.write(&["reused"]).await;
+    accept(&site.worker().await, "reused", 1).await;
+}
