@@ -1,8 +1,11 @@
 //! `timberline queue`.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
 use serde_json::Value;
 
-use crate::harness::{Broker, wait_for};
+use crate::harness::{Broker, finish, segments, spawn, wait_for};
 
 fn describe(broker: &Broker, queue: &str) -> Value {
     broker
@@ -103,4 +106,47 @@ fn mistakes_are_rejected_with_their_cause() {
     }
     let worked = broker.run(&["queue", "work", "jobs", "-n", "1", "--", "true"]);
     assert_eq!(worked.err, "jobs/0 offset 0, attempt 1: accepted\n");
+}
+
+/// The log does not check a range again that this process has written.
+#[test]
+fn a_damaged_record_is_reported_and_not_delivered() {
+    let broker = Broker::start();
+    broker.run(&["queue", "create", "t"]).ok();
+    for value in ["first", "NEEDLE", "last"] {
+        broker.run_with(&["produce", "t"], value).ok();
+    }
+    for path in segments(&broker.data_dir()) {
+        let file = File::options().read(true).write(true).open(path).unwrap();
+        let mut bytes = vec![0; 64 << 10];
+        let length = file.read_at(&mut bytes, 0).unwrap();
+        if let Some(at) = bytes[..length]
+            .windows(6)
+            .position(|window| window == b"NEEDLE")
+        {
+            file.write_all_at(b"X", at as u64).unwrap();
+        }
+    }
+    let worker = spawn(broker.command(["queue", "work", "t", "-n", "2"]));
+    let problem = wait_for("the damage is reported", || {
+        let queue = describe(&broker, "t");
+        assert_ne!(queue["accepted"], 2, "{queue}");
+        queue["partitions"][0]["problem"]
+            .as_str()
+            .map(str::to_owned)
+    });
+    assert!(problem.contains("cannot read offset 1"), "{problem}");
+    broker
+        .run(&[
+            "topic",
+            "trim",
+            "t",
+            "--partition",
+            "0",
+            "--before",
+            "2",
+            "--yes",
+        ])
+        .ok();
+    assert_eq!(finish(worker).ok().out, "first\nlast\n");
 }
