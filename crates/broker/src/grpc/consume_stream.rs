@@ -7,7 +7,7 @@ use futures::Stream;
 use prost::Message as _;
 use timberline_node::{ActiveCall, Flow, QueueLimits, QueueWorker, Session};
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1::{ConsumeRequest, ConsumeResponse, QueueRecord, consume_request::Kind};
+use timberline_proto::v1::{ConsumeRequest, ConsumeResponse, consume_request::Kind};
 use tonic::{Status, Streaming};
 
 use super::inbound_error;
@@ -44,8 +44,8 @@ pub(super) fn serve(
     futures::stream::unfold(Some(stream), |stream| async move {
         let mut stream = stream?;
         match Box::pin(stream.next()).await {
-            Ok(records) => {
-                let response = ConsumeResponse { records: records? };
+            Ok(response) => {
+                let response = response?;
                 stream.session.count_bytes(0, response.encoded_len());
                 stream
                     .session
@@ -63,8 +63,8 @@ fn handshake_required() -> Status {
 }
 
 impl ConsumeStream {
-    /// The records of the next response, or `None` after a close.
-    async fn next(&mut self) -> Result<Option<Vec<QueueRecord>>, Status> {
+    /// The next response, or `None` after a close.
+    async fn next(&mut self) -> Result<Option<ConsumeResponse>, Status> {
         let session = &self.session;
         let Some(worker) = &mut self.worker else {
             let first = tokio::time::timeout(HELLO_TIMEOUT, self.inbound.message()).await;
@@ -75,7 +75,7 @@ impl ConsumeStream {
                 return Err(handshake_required());
             };
             self.worker = Some(session.consume_queue(hello).await?);
-            return Ok(Some(Vec::new()));
+            return Ok(Some(ConsumeResponse::default()));
         };
         loop {
             let limits = QueueLimits {
@@ -84,7 +84,11 @@ impl ConsumeStream {
                 wait: WAIT,
             };
             let receive = async {
-                session.await_quota(Flow::Consume, "").await;
+                tokio::select! {
+                    biased;
+                    () = session.await_quota(Flow::Consume, ""), if limits.max_records > 0 => {}
+                    () = worker.await_revocation() => return Ok(Vec::new()),
+                }
                 worker.receive(session, limits).await
             };
             tokio::select! {
@@ -97,16 +101,16 @@ impl ConsumeStream {
                     Some(Some(Kind::Credit(credit))) => self.credit = self.credit.saturating_add(credit.max(0).into()),
                     Some(Some(Kind::Pause(_))) => {
                         self.credit = 0;
-                        return Ok(Some(Vec::new()));
+                        return Ok(Some(ConsumeResponse::default()));
                     }
                     Some(None) => {}
                     Some(Some(Kind::Close(_))) | None => break,
                 },
-                records = receive, if self.credit > 0 => {
-                    let records = records?;
+                records = receive => {
+                    let (records, revoked) = (records?, worker.take_revoked());
                     self.credit -= records.len() as i64;
-                    if !records.is_empty() {
-                        return Ok(Some(records));
+                    if !records.is_empty() || !revoked.is_empty() {
+                        return Ok(Some(ConsumeResponse { records, revoked }));
                     }
                 }
             }

@@ -21,6 +21,14 @@ pub(super) struct Received {
     pub(super) at: Instant,
 }
 
+impl Received {
+    fn is_revoked(&self, revoked: &v1::TopicPartitions, address: &str) -> bool {
+        &*self.address == address
+            && self.record.topic == revoked.topic
+            && revoked.partitions.contains(&self.record.partition)
+    }
+}
+
 /// An acknowledgement on its way to a broker.
 pub(super) struct Pending {
     pub(super) acknowledgement: v1::Acknowledgement,
@@ -104,11 +112,14 @@ impl Shared {
         let mut waiter = None;
         loop {
             let arrived = self.arrived.notified();
-            let received = self.buffer.lock().pop_front();
-            if let Some(received) = received {
-                // Other calls may be waiting, and need credit once the buffer is empty.
-                self.waiting.send_if_modified(|count| *count > 0);
-                return Ok(received);
+            {
+                let mut buffer = self.buffer.lock();
+                if let Some(received) = buffer.pop_front() {
+                    // Once the buffer is empty, other waiting calls need credit, but not this one.
+                    drop(waiter);
+                    self.waiting.send_if_modified(|count| *count > 0);
+                    return Ok(received);
+                }
             }
             if let Some(error) = &*self.failure.lock() {
                 return Err(error.clone());
@@ -123,22 +134,26 @@ impl Shared {
 
     /// The credit that each stream should have now.
     pub(super) fn demand(&self) -> u32 {
+        let buffer = self.buffer.lock();
         let waiting = *self.waiting.borrow();
-        match waiting > 0 && self.buffer.lock().is_empty() {
+        match waiting > 0 && buffer.is_empty() {
             true => waiting.max(self.options.prefetch),
             false => 0,
         }
     }
 
-    pub(super) fn push(&self, records: Vec<v1::QueueRecord>, address: &Arc<str>) {
-        let at = Instant::now();
-        self.buffer
-            .lock()
-            .extend(records.into_iter().map(|record| Received {
-                record,
-                address: Arc::clone(address),
-                at,
-            }));
+    pub(super) fn push(&self, response: v1::ConsumeResponse, address: &Arc<str>) {
+        let (mut buffer, at) = (self.buffer.lock(), Instant::now());
+        for revoked in &response.revoked {
+            buffer.retain(|received| !received.is_revoked(revoked, address));
+            self.waiting.send_modify(|_| {});
+        }
+        buffer.extend(response.records.into_iter().map(|record| Received {
+            record,
+            address: Arc::clone(address),
+            at,
+        }));
+        drop(buffer);
         self.arrived.notify_waiters();
     }
 
@@ -185,5 +200,38 @@ impl Shared {
         drop(buffer);
         self.waiting.send_if_modified(|_| count > 0);
         results
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_revocation_discards_only_that_partitions_records_from_that_broker() {
+        let mut buffer = VecDeque::new();
+        for (address, topic, partition) in
+            [("a", "t", 0), ("a", "t", 1), ("a", "u", 0), ("b", "t", 0)]
+        {
+            let record = v1::QueueRecord {
+                topic: topic.to_owned(),
+                partition,
+                ..v1::QueueRecord::default()
+            };
+            buffer.push_back(Received {
+                record,
+                address: address.into(),
+                at: Instant::now(),
+            });
+        }
+        let revoked = v1::TopicPartitions {
+            topic: "t".to_owned(),
+            partitions: vec![0],
+            ..v1::TopicPartitions::default()
+        };
+        let found = buffer
+            .iter()
+            .map(|received| received.is_revoked(&revoked, "a"));
+        assert_eq!(Vec::from_iter(found), [true, false, false, false]);
     }
 }

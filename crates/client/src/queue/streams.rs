@@ -184,9 +184,9 @@ impl Stream {
         let _ = self.requests.send(v1::ConsumeRequest { kind: Some(kind) });
     }
 
-    async fn response(&mut self) -> Result<Vec<v1::QueueRecord>> {
+    async fn response(&mut self) -> Result<v1::ConsumeResponse> {
         match self.responses.message().await {
-            Ok(Some(response)) => Ok(response.records),
+            Ok(Some(response)) => Ok(response),
             Ok(None) => Err(Error::Transport {
                 address: self.address.to_string(),
                 message: "the broker ended the stream".to_owned(),
@@ -207,18 +207,18 @@ impl Stream {
             tokio::select! {
                 () = shared.closing() => break,
                 _ = waiting.changed() => {}
-                records = self.response() => {
-                    let records = records?;
-                    credit = credit.saturating_sub(records.len() as u32);
-                    shared.push(records, &self.address);
+                response = self.response() => {
+                    let response = response?;
+                    credit = credit.saturating_sub(response.records.len() as u32);
+                    shared.push(response, &self.address);
                 }
             }
         }
         self.send(Kind::Pause(true));
         loop {
             match self.response().await? {
-                records if records.is_empty() => return Ok(()),
-                records => shared.push(records, &self.address),
+                response if response == v1::ConsumeResponse::default() => return Ok(()),
+                response => shared.push(response, &self.address),
             }
         }
     }

@@ -131,6 +131,8 @@ pub struct QueueWorker {
     draining_since: Option<Instant>,
     /// Since when the worker has held its latest final attempt.
     isolated_since: Option<Instant>,
+    /// The partitions whose end a gRPC worker has not been told of.
+    revoked: Vec<v1::TopicPartitions>,
     waker: Arc<Notify>,
     parting: Parting,
 }
@@ -218,6 +220,7 @@ impl Session {
             served: Key::default(),
             draining_since: None,
             isolated_since: None,
+            revoked: Vec::new(),
             waker: Arc::default(),
             parting: Parting::Disconnected,
         })
@@ -355,7 +358,15 @@ impl QueueWorker {
         let mut total = Holdings::default();
         self.attached.retain(|key, share| {
             let held = share.holdings(self.id);
-            let is_needed = share.is_current() && (held.records > 0 || self.wanted.contains(key));
+            let is_current = share.is_current();
+            if !is_current && self.topics.is_some() {
+                self.revoked.push(v1::TopicPartitions {
+                    topic_id: id_bytes(key.0),
+                    topic: share.topic.name.clone(),
+                    partitions: vec![key.1],
+                });
+            }
+            let is_needed = is_current && (held.records > 0 || self.wanted.contains(key));
             if !is_needed {
                 drop(share.detach(self.id, Parting::Closed));
             } else if held.records > 0 {
@@ -376,7 +387,7 @@ impl QueueWorker {
     ) -> Result<Arc<SharePartition>, ApiError> {
         while !self.attached.contains_key(&key) {
             let share = session.node.queues.led.open(&self.group, topic, key.1)?;
-            if share.attach(self.id, self.topics.is_some()) {
+            if share.attach(self.id, self.topics.is_some(), &self.waker) {
                 self.attached.insert(key, share);
             }
         }
@@ -403,7 +414,7 @@ impl QueueWorker {
             || self
                 .draining_since
                 .is_some_and(|since| since.elapsed() >= DRAIN_WAIT);
-        let (mut records, mut bytes, waker) = (0, 0, Arc::clone(&self.waker));
+        let (mut records, mut bytes) = (0, 0);
         let mut keys: Vec<Key> = self.wanted.iter().copied().collect();
         let first = keys.partition_point(|key| *key <= self.served);
         keys.rotate_left(first);
@@ -432,7 +443,6 @@ impl QueueWorker {
                 fetch,
                 max_bytes: limits.max_bytes.saturating_sub(bytes),
                 is_empty: records == 0,
-                waker: &waker,
             });
             pass.is_loading |= supply.is_loading;
             pass.is_held_back = supply.reached_final_attempt;
@@ -494,7 +504,8 @@ impl QueueWorker {
             }
             let time = Instant::now();
             let is_extended = pass.is_loading && time < started + LOADING_WAIT;
-            if !pass.fetched.is_empty() || time >= until && !is_extended {
+            let has_news = !pass.fetched.is_empty() || !self.revoked.is_empty();
+            if has_news || time >= until && !is_extended {
                 return Ok(pass.fetched);
             }
             let poll = time + (started.elapsed() / 4).clamp(POLL_MIN, POLL_MAX);
@@ -513,7 +524,23 @@ impl QueueWorker {
         }
     }
 
-    /// Like [`QueueWorker::fetch`], for a gRPC worker.
+    /// Waits until [`QueueWorker::take_revoked`] returns a partition. Cancel-safe.
+    pub async fn await_revocation(&mut self) {
+        loop {
+            self.holdings();
+            if !self.revoked.is_empty() {
+                return;
+            }
+            self.waker.notified().await;
+        }
+    }
+
+    /// The partitions in which a gRPC worker has lost its locks since the previous call.
+    pub fn take_revoked(&mut self) -> Vec<v1::TopicPartitions> {
+        std::mem::take(&mut self.revoked)
+    }
+
+    /// Like [`QueueWorker::fetch`], for a gRPC worker. Also returns once locks are revoked.
     ///
     /// # Errors
     /// `PERMISSION_DENIED`, `UNKNOWN_TOPIC`.

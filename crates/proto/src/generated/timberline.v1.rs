@@ -10511,7 +10511,7 @@ pub mod consume_request {
         /// Allows the broker to send this many more records.
         #[prost(int32, tag = "2")]
         Credit(i32),
-        /// Withdraws all credit. The broker confirms that with a response without records.
+        /// Withdraws all credit. The broker confirms that with an empty response.
         #[prost(bool, tag = "3")]
         Pause(bool),
         /// Ends the stream. Its records are released without back-off.
@@ -10528,11 +10528,15 @@ pub struct ConsumeHello {
     #[prost(string, repeated, tag = "3")]
     pub topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// The first response has no records, and confirms the hello.
+/// The first response is empty, and confirms the hello.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsumeResponse {
     #[prost(message, repeated, tag = "1")]
     pub records: ::prost::alloc::vec::Vec<QueueRecord>,
+    /// The locks from earlier responses have ended in these partitions, usually because the leader
+    /// changed. Discard their buffered records, which other workers may already have.
+    #[prost(message, repeated, tag = "2")]
+    pub revoked: ::prost::alloc::vec::Vec<TopicPartitions>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueueRecord {

@@ -151,17 +151,19 @@ impl Shared {
     /// `requested_at` precedes the record's arrival at the worker.
     async fn process(&self, record: QueueRecord, requested_at: Instant) {
         let job = number(record.value.as_deref()).unwrap_or(u64::MAX);
+        // A deposed leader's delivery may still have been in transit at the confirmation.
+        let confirmed_at = self.history.lock().accepted.get(&job).copied().flatten();
+        if confirmed_at.is_some_and(|at| at < requested_at) {
+            let lock = match record.renew().await {
+                Ok(()) => "a valid lock".to_owned(),
+                Err(error) => format!("no valid lock: {error}"),
+            };
+            let finding = format!("job {job} returned after its acceptance, with {lock}");
+            (self.history.lock().report).note(|report| &mut report.returned, finding);
+        }
         {
             let history = &mut *self.history.lock();
             history.report.deliveries += 1;
-            // A deposed leader's delivery may still have been in transit at the confirmation.
-            let confirmed_at = history.accepted.get(&job).copied().flatten();
-            if confirmed_at.is_some_and(|at| at < requested_at) {
-                history.report.note(
-                    |report| &mut report.returned,
-                    format!("job {job} returned after its acceptance"),
-                );
-            }
             let latest = history.latest.entry(job % KEYS).or_insert(job);
             let is_finished = |earlier: u64| {
                 earlier.is_multiple_of(REJECT_EVERY) || history.accepted.contains_key(&earlier)

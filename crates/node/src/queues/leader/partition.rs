@@ -39,6 +39,7 @@ struct Attached {
     /// while it had no workers, which only the coordinator knows.
     synchronization: u64,
     is_waiting: bool,
+    waker: Arc<Notify>,
 }
 
 /// The mutable state.
@@ -49,7 +50,7 @@ pub(super) struct Inner {
     has_ended: bool,
     pub(super) cache: Cache,
     workers: HashMap<WorkerId, Attached>,
-    waiting: VecDeque<(WorkerId, Arc<Notify>)>,
+    waiting: VecDeque<WorkerId>,
     /// The numbers of exchanges with the coordinator that are requested, begun and completed.
     pub(super) requested: u64,
     pub(super) begun: u64,
@@ -123,22 +124,20 @@ impl Inner {
         if !next.is_some_and(|next| matches!(self.cache.find(next), Found::Records(_))) {
             return;
         }
-        let is_eligible = |(worker, _): &(WorkerId, Arc<Notify>)| {
-            self.delivery.allowance(*worker) > 0 && self.is_admitted(*worker)
-        };
+        let is_eligible =
+            |worker: &WorkerId| self.delivery.allowance(*worker) > 0 && self.is_admitted(*worker);
         let index = self.waiting.iter().position(is_eligible);
-        if let Some((worker, waker)) = index.and_then(|index| self.waiting.remove(index)) {
-            self.workers
-                .entry(worker)
-                .and_modify(|worker| worker.is_waiting = false);
-            waker.notify_one();
+        let woken = index.and_then(|index| self.waiting.remove(index));
+        if let Some(worker) = woken.and_then(|worker| self.workers.get_mut(&worker)) {
+            worker.is_waiting = false;
+            worker.waker.notify_one();
         }
     }
 
     fn stop_waiting(&mut self, worker: WorkerId) {
         let attached = self.workers.get_mut(&worker);
         if attached.is_some_and(|attached| std::mem::take(&mut attached.is_waiting)) {
-            self.waiting.retain(|(other, _)| *other != worker);
+            self.waiting.retain(|other| *other != worker);
         }
     }
 }
@@ -183,13 +182,11 @@ impl Commit {
 }
 
 /// What a worker's response still has room for.
-pub(crate) struct Demand<'a> {
+pub(crate) struct Demand {
     pub(crate) fetch: Fetch,
     pub(crate) max_bytes: usize,
     /// Whether the response is still empty, so that one record of any size may be added.
     pub(crate) is_empty: bool,
-    /// Notified when the worker should try again, if it got nothing.
-    pub(crate) waker: &'a Arc<Notify>,
 }
 
 /// Records that were locked for a worker.
@@ -216,7 +213,7 @@ pub(crate) struct Supply {
 pub(crate) struct SharePartition {
     pub(super) host: Arc<Host>,
     pub(super) group: Arc<str>,
-    pub(super) topic: Arc<TopicHandle>,
+    pub(crate) topic: Arc<TopicHandle>,
     pub(super) partition: Arc<Partition>,
     pub(super) term: u64,
     pub(super) inner: Mutex<Inner>,
@@ -277,10 +274,8 @@ impl SharePartition {
         (inner.has_ended, inner.is_loaded) = (true, false);
         inner.delivery = Delivery::new(Arc::default(), 0);
         inner.cache.clear();
-        inner
-            .waiting
-            .drain(..)
-            .for_each(|(_, waker)| waker.notify_one());
+        inner.waiting.clear();
+        (inner.workers.values()).for_each(|worker| worker.waker.notify_one());
         self.progress.send_modify(|at| at.ended = Some(reason));
     }
 
@@ -328,13 +323,15 @@ impl SharePartition {
         inner.needed = needed.filter(|offset| bounds.contains(offset));
     }
 
-    /// Adds a worker. Returns false if the share partition has ended.
-    pub(crate) fn attach(&self, worker: WorkerId, is_native: bool) -> bool {
+    /// Adds a worker. Returns false if the share partition has ended. `waker` is notified when a
+    /// waiting worker should try again, and when the share partition ends.
+    pub(crate) fn attach(&self, worker: WorkerId, is_native: bool, waker: &Arc<Notify>) -> bool {
         self.edit(|inner, _| {
             let attached = Attached {
                 is_native,
                 synchronization: inner.request_synchronization(),
                 is_waiting: false,
+                waker: Arc::clone(waker),
             };
             inner.workers.insert(worker, attached);
             inner.delivery.attach(worker);
@@ -404,7 +401,7 @@ impl SharePartition {
     }
 
     /// Locks records for an attached worker, or adds the worker to those that wait.
-    pub(crate) fn take(&self, demand: &Demand<'_>) -> Supply {
+    pub(crate) fn take(&self, demand: &Demand) -> Supply {
         let worker = demand.fetch.worker;
         self.edit(|inner, now| {
             let mut supply = Supply::default();
@@ -416,12 +413,10 @@ impl SharePartition {
             supply.is_loading = !is_admitted || inner.needed.is_some();
             if !supply.locked.ranges.is_empty() || supply.reached_final_attempt {
                 inner.stop_waiting(worker);
-            } else if inner.has_ended {
-                demand.waker.notify_one();
             } else if let Some(attached) = inner.workers.get_mut(&worker)
                 && !std::mem::replace(&mut attached.is_waiting, true)
             {
-                inner.waiting.push_back((worker, Arc::clone(demand.waker)));
+                inner.waiting.push_back(worker);
             }
             supply
         })
@@ -436,7 +431,7 @@ impl SharePartition {
 }
 
 /// Locks only records that fit into the response.
-fn acquire(inner: &mut Inner, now: Now, demand: &Demand<'_>) -> Supply {
+fn acquire(inner: &mut Inner, now: Now, demand: &Demand) -> Supply {
     let (mut locked, cache) = (Locked::default(), &inner.cache);
     let admit = |offsets: Range<i64>| {
         let Some(batch) = cache.batch(offsets.start) else {

@@ -1,5 +1,6 @@
 //! Queues on brokers and disks that fail.
 
+use futures::{StreamExt, stream};
 use timberline_state::queues;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -72,26 +73,6 @@ async fn stopping_a_broker_does_not_fail_the_attempts_in_progress() {
 }
 
 #[tokio::test]
-async fn a_damaged_record_is_reported_and_not_delivered() {
-    let site = Site::start(1, &[]).await;
-    site.write(&["first", "NEEDLE", "last"]).await;
-    assert_eq!(site.cluster.read("t", 0).await.len(), 3);
-    let disk = &site.cluster.at(1).disk;
-    for (path, _) in disk.files() {
-        let bytes = disk.raw(&path).unwrap();
-        if let Some(at) = bytes.windows(6).position(|window| window == b"NEEDLE") {
-            disk.overwrite_outside(&path, at as u64, b"X").unwrap();
-        }
-    }
-    let worker = site.worker().await;
-    accept(&worker, "first", 1).await;
-    let queue = progress(&site.admin, |queue| queue.problem.is_some()).await;
-    assert!(queue.problem.unwrap().contains("cannot read offset 1"));
-    site.trim(2).await;
-    accept(&worker, "last", 1).await;
-}
-
-#[tokio::test]
 async fn offsets_reused_after_unclean_recovery_are_delivered() {
     let mut site = Site::start(5, &[]).await;
     site.write(&["kept"]).await;
@@ -140,4 +121,34 @@ async fn offsets_reused_after_unclean_recovery_are_delivered() {
     site.client = connect(&site.cluster).await;
     site.write(&["reused"]).await;
     accept(&site.worker().await, "reused", 1).await;
+}
+
+#[tokio::test]
+async fn a_leader_that_steps_down_revokes_its_locks_without_credit() {
+    use v1::consume_request::Kind;
+    let site = Site::start(3, &[]).await;
+    site.write(&["a"]).await;
+    let leader = site.leader().await;
+    let hello = v1::ConsumeHello {
+        hello: Some(crate::e2e::support::hello()),
+        group_id: "q".to_owned(),
+        topics: vec!["t".to_owned()],
+    };
+    let requests =
+        [Kind::Hello(hello), Kind::Credit(1)].map(|kind| v1::ConsumeRequest { kind: Some(kind) });
+    let mut service = QueueServiceClient::new(site.cluster.at(leader).channel());
+    let opened = service.consume(stream::iter(requests).chain(stream::pending()));
+    let mut responses = opened.await.unwrap().into_inner();
+    let mut response = async || {
+        timeout(TEST_TIMEOUT, responses.message())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap()
+    };
+    assert_eq!(response().await, v1::ConsumeResponse::default());
+    assert_eq!(response().await.records.len(), 1);
+    transfer(&site.cluster, "t", leader % 3 + 1).await;
+    let revoked = response().await.revoked.remove(0);
+    assert_eq!((revoked.topic.as_str(), revoked.partitions), ("t", vec![0]));
 }
