@@ -62,7 +62,9 @@ def describe_groups(queue: Queue) -> None:
     expect_row(share_groups(queue, "--describe", "--verbose"), name, {"TOPIC": name, "PARTITION": "0"})
     await_offsets(queue, 20, 0)
     expect_text(share_groups(queue, "--reset-offsets", "--topic", name, "--to-earliest", "--execute"), "not empty")
-    expect_text(share_groups(queue, "--delete-offsets", "--topic", name), "not empty")
+    # The tool prints the broker's own message for NON_EMPTY_GROUP.
+    message = "not empty" if isinstance(queue.cluster, Kafka) else "has 1 worker"
+    expect_text(share_groups(queue, "--delete-offsets", "--topic", name), message)
     expect_text(share_groups(queue, "--delete"), "not EMPTY")
     worker.close()
     expect_row(share_groups(queue, "--describe", "--state"), name, {"STATE": "Empty", "#MEMBERS": "0"})
