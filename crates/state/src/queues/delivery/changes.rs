@@ -263,10 +263,11 @@ impl Delivery {
 
     /// Applies the changes of the write that was in flight.
     pub fn write_committed(&mut self, now: Now) {
-        for _ in 0..std::mem::take(&mut self.changes.in_flight) {
-            let Some(entry) = self.changes.queue.pop_front() else {
-                break;
-            };
+        // Applying an entry may add changes, which must not merge into entries of this write.
+        while self.changes.in_flight > 0
+            && let Some(entry) = self.changes.queue.pop_front()
+        {
+            self.changes.in_flight -= 1;
             self.changes.committed += 1;
             if entry.was_locked {
                 self.changes.unlocked -= length(&entry.range);

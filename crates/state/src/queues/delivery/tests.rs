@@ -405,3 +405,15 @@ fn state_beyond_the_valid_end_of_the_log_is_discarded() {
     queue.delivery = Delivery::load(settings(&[]), queue.now, &header, ranges, 6);
     assert_eq!(queue.fetch(1, 100), [(0, 2, 1), (6, 10, 1)]);
 }
+
+#[test]
+fn a_change_caused_by_a_commit_is_not_merged_into_that_commit() {
+    let mut queue = Queue::new(2, &[]);
+    queue.fetch(1, 2);
+    queue.end(1, 0..1, Outcome::Release(None));
+    queue.send(1, 1..2, Outcome::Release(None)).unwrap();
+    // Offset 0 is lost now, and offset 1 when its release commits.
+    queue.log.bounds.start = 2;
+    queue.commit();
+    assert_eq!(queue.total(DeliveryState::Lost), 2);
+}
