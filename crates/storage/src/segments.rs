@@ -145,6 +145,13 @@ impl SegmentList {
         self.files.read().iter().map(|file| file.id).collect()
     }
 
+    /// The ID of the segment that covers an offset, unless the offset precedes all segments.
+    pub fn file_id_at(&self, offset: i64) -> Option<FileId> {
+        let files = self.files.read();
+        let file = files.iter().rfind(|file| file.first.next_offset <= offset);
+        file.map(|file| file.id)
+    }
+
     /// Whether the segment is compacted.
     pub fn is_compacted(&self, id: FileId) -> bool {
         self.files

@@ -19,7 +19,7 @@ fn value(n: usize) -> String {
 }
 
 /// The segments of a partition, the largest last.
-fn segments(disk: &FaultDisk, topic: &[u8], number: i32) -> Vec<PathBuf> {
+pub(super) fn segments(disk: &FaultDisk, topic: &[u8], number: i32) -> Vec<PathBuf> {
     let hex: String = topic.iter().map(|byte| format!("{byte:02x}")).collect();
     let begin = format!("{number:05}-");
     let mut files = disk.files();

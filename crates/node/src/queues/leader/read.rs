@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::{Batch, BatchHeader, IndexedBatch};
-use timberline_storage::remove_aborted;
+use timberline_storage::{check_file, remove_aborted};
 use timberline_tier::History;
 
 use super::cache::Span;
@@ -90,10 +90,27 @@ impl LogReader {
                     end = header.base_offset;
                     break;
                 }
-                Err(error) => return Err(from_record(&error)),
+                Err(error) => {
+                    if matches!(error, timberline_record::Error::CrcMismatch { .. }) {
+                        self.check_segment(offset);
+                    }
+                    return Err(from_record(&error));
+                }
             }
         }
         Ok(Span::new(start..end, batches))
+    }
+
+    /// Makes the log record any damage in an offset's segment, which starts the repair. The log does
+    /// not notice damage to a range that this process has written or verified.
+    fn check_segment(&self, offset: i64) {
+        let (log, segments) = (&self.partition.log, self.partition.log.segments());
+        let file = segments.file_id_at(offset);
+        if let Some(file) = file.filter(|file| segments.is_intact(*file))
+            && let Err(error) = check_file(log, file, |_| {})
+        {
+            tracing::debug!(offset, %error, "a segment could not be checked");
+        }
     }
 
     /// The batch that has a record at an offset, if the log still has it. Ascending offsets share

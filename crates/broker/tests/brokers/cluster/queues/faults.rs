@@ -5,6 +5,7 @@ use timberline_state::queues;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
+use crate::cluster::damage::{await_repaired, segments};
 
 #[tokio::test]
 async fn failover_keeps_confirmed_acknowledgements_and_fails_others() {
@@ -151,4 +152,33 @@ async fn a_leader_that_steps_down_revokes_its_locks_without_credit() {
     transfer(&site.cluster, "t", leader % 3 + 1).await;
     let revoked = response().await.revoked.remove(0);
     assert_eq!((revoked.topic.as_str(), revoked.partitions), ("t", vec![0]));
+}
+
+#[tokio::test]
+async fn a_record_damaged_at_the_running_leader_is_repaired_and_delivered() {
+    let site = Site::start(3, &[]).await;
+    site.write(&["first", "NEEDLE", "last"]).await;
+    let leader = site.cluster.at(site.leader().await);
+    let topic = site.admin.describe_topic("t").await.unwrap().topic;
+    let path = segments(&leader.disk, &topic.topic_id.0, 0).pop().unwrap();
+    let at = until("the record is in the segment", async || {
+        let bytes = leader.disk.raw(&path).unwrap();
+        bytes.windows(6).position(|window| window == b"NEEDLE")
+    });
+    let at = at.await as u64;
+    // The scan that follows a broker's start must not be what finds the damage.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    leader.disk.overwrite_outside(&path, at, b"X").unwrap();
+    let worker = site.worker().await;
+    let mut values = std::collections::BTreeSet::new();
+    while values.len() < 3 {
+        let record = next(&worker).await;
+        let value = record.value.clone().unwrap();
+        // The repair moves the leadership, which may fail an acknowledgement.
+        if record.accept().await.is_ok() {
+            values.insert(value);
+        }
+    }
+    assert_eq!(Vec::from_iter(values), ["NEEDLE", "first", "last"]);
+    await_repaired(leader).await;
 }
