@@ -281,4 +281,5 @@ fn the_first_format_of_group_settings_opens() {
         (config.user.as_str(), config.host.as_str()),
         ("alice", "192.0.2.1")
     );
+    assert!(table.group_config("mail").settings.is_ordered);
 }
