@@ -332,3 +332,30 @@ async fn a_slow_final_attempt_does_not_block_a_concurrent_worker() {
     accept(&worker, "next", 1).await;
     slow.accept().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_call_that_was_not_polled_for_a_while_still_gets_its_record() {
+    let site = Site::start(1, &[]).await;
+    let worker = site.worker().await;
+    let mut waiting = std::pin::pin!(worker.next());
+    assert!(futures::poll!(&mut waiting).is_pending());
+    site.write(&["a"]).await;
+    // The client returns a record that stays in its buffer.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let record = timeout(TEST_TIMEOUT, waiting).await.unwrap().unwrap();
+    assert_eq!((record.offset, record.delivery_count), (0, 1));
+}
+
+#[tokio::test]
+async fn a_call_whose_record_another_call_took_gets_the_next() {
+    let site = Site::start(1, &[]).await;
+    let worker = site.worker().await;
+    let mut waiting = std::pin::pin!(worker.next());
+    assert!(futures::poll!(&mut waiting).is_pending());
+    site.write(&["a"]).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let held = next(&worker).await;
+    site.write(&["b"]).await;
+    let record = timeout(TEST_TIMEOUT, waiting).await.unwrap().unwrap();
+    assert_eq!((held.offset, record.offset), (0, 1));
+}
