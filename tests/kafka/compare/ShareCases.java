@@ -285,6 +285,7 @@ final class ShareCases {
             return !first.isEmpty();
         });
         side.check("strict record limit", ShareSide.ranges(first));
+        side.check("zero MaxBytes", a.fetch("maxWaitMs: 500, maxBytes: 0") + " " + ShareSide.ranges(a.take()));
         side.check("a batch larger than MaxBytes", a.fetch("maxWaitMs: 5000, maxBytes: 1") + " " + !a.take().isEmpty());
         a.drain(0);
         side.check("release", a.ack(batch(0, 7, RELEASE)));

@@ -114,10 +114,16 @@ async fn acquire(
     let max_bytes = usize::try_from(request.max_bytes)
         .unwrap_or(0)
         .min(RESPONSE_BYTES_MAX);
+    // Any other limit on bytes admits the first batch.
+    let max_records = if max_bytes > 0 {
+        request.max_records
+    } else {
+        0
+    };
     let mut retry = MetadataRetry::default();
     loop {
         let limits = QueueLimits {
-            max_records: request.max_records.into(),
+            max_records: max_records.into(),
             max_bytes: max_bytes.min(session.fetch_bytes_max(client.name())),
             wait: wait.saturating_sub(started.elapsed()),
         };
