@@ -10,7 +10,7 @@ use clap::Args;
 use clap_complete::ArgValueCandidates;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use timberline_client::{QueueConsumer, QueueOptions, QueueRecord};
+use timberline_client::{QueueConsumer, QueueOptions, QueueRecord, Reason};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::sleep;
@@ -218,9 +218,18 @@ async fn run(args: &WorkArgs, queue: &QueueConsumer) -> Result<(), Failure> {
 pub(super) async fn work(args: WorkArgs) -> Result<(), Failure> {
     let client = args.client.connect().await?;
     let admin = client.admin();
-    // A worker would create a queue with a mistyped name, and process every record again.
-    admin.describe_queue(&args.queue).await.map_err(failure)?;
     let topics = topics_of(&admin, &args.queue, args.topics.clone()).await?;
+    // A queue with a mistyped name would process every record again.
+    if !args.topics.is_empty()
+        && let Err(error) = admin.describe_queue(&args.queue).await
+        && error.reason() == Some(Reason::UnknownGroup)
+    {
+        let _ = writeln!(
+            stderr(),
+            "warning: creating queue {}, which does not exist",
+            args.queue
+        );
+    }
     let queue = client
         .queue_consumer(QueueOptions::new(&args.queue, "").topics(topics))
         .await?;

@@ -375,6 +375,7 @@ fn a_queue_needs_permissions_for_its_group_its_topic_and_its_dead_letters() {
     let created = admin("user create alice -o json").json();
     let alice = |command| run_as(("alice", created["password"].as_str().unwrap()), command);
     let work = "queue work jobs --topic jobs -q -n 1 -- sh -c exit${IFS}65";
+    admin("acl add alice describe topic:jobs");
     alice(work).fails(1, &["group jobs", "PERMISSION_DENIED"]);
     admin("acl add alice read,alter-configs group:jobs");
     alice(work).fails(1, &["topic jobs", "PERMISSION_DENIED"]);

@@ -56,6 +56,18 @@ fn failing_jobs_are_retried_dead_lettered_and_redriven() {
 }
 
 #[test]
+fn a_worker_with_a_topic_creates_its_queue_and_warns() {
+    let broker = Broker::start();
+    broker.run(&["topic", "create", "t"]).ok();
+    broker.run_with(&["produce", "t"], "a\nb\n").ok();
+    let work = ["queue", "work", "q", "--topic", "t", "-n", "1"];
+    let first = broker.run(&work);
+    assert_eq!((first.code, first.out.as_str()), (0, "a\n"));
+    assert!(first.err.contains("creating queue q"), "{}", first.err);
+    assert_eq!(broker.run(&work).ok().out, "b\n");
+}
+
+#[test]
 fn a_compacted_topic_delivers_the_records_that_remain() {
     let broker = Broker::start_with(&["--set", "log.housekeeping_interval=100ms"]);
     let create = "topic create t -c cleanup.policy=compact -c max.compaction.lag.ms=1";
@@ -84,7 +96,7 @@ fn mistakes_are_rejected_with_their_cause() {
         .run(&["consume", "jobs", "--group", "readers", "-e"])
         .ok();
     for (command, code, cause) in [
-        ("queue work jbos --topic jobs", 1, "no queue named `jbos`"),
+        ("queue work jbos", 1, "no queue named `jbos`"),
         ("queue work jobs -- /no/such/program", 1, "cannot run"),
         (
             "queue create readers --topic jobs",
