@@ -114,7 +114,7 @@ async fn acquire(
     let max_bytes = usize::try_from(request.max_bytes)
         .unwrap_or(0)
         .min(RESPONSE_BYTES_MAX);
-    // Any other limit on bytes admits the first batch.
+    // As in Kafka, the first batch may exceed `max_bytes`, but a limit of zero returns no records.
     let max_records = if max_bytes > 0 {
         request.max_records
     } else {
