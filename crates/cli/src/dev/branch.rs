@@ -13,7 +13,7 @@ use crate::backup::store::{StoreArgs, absolute_url};
 use crate::failure::Failure;
 use crate::output::print_text;
 
-/// Marks a directory as a branch, and holds the URL of its source.
+/// Marks a directory as a branch. Holds the URL of its source, and then a line with `--at`, if given.
 const SOURCE_FILE: &str = "branch";
 
 /// Run a writable local broker with another cluster's topics and group offsets as of a restore point.
@@ -62,7 +62,8 @@ pub(crate) async fn run(args: BranchArgs) -> Result<(), Failure> {
     }
     // A restored branch needs the store only for records that it has not copied.
     let source = std::fs::read_to_string(&marker).unwrap_or_default();
-    let is_restored = source == url && args.at.at.is_none();
+    let wanted = (args.at.at).map_or_else(|| url.clone(), |at_ms| format!("{url}\n{at_ms}"));
+    let is_restored = source == wanted || source.lines().next() == Some(&wanted);
     if !is_restored {
         // Report a wrong URL or key before anything is created.
         args.store.open(&url).await?;
@@ -93,7 +94,7 @@ pub(crate) async fn run(args: BranchArgs) -> Result<(), Failure> {
                 .map(|topics| (None, topics));
         }
         let restore = admin.restore_cluster(request).await?;
-        std::fs::write(&marker, &url).map_err(io_failure)?;
+        std::fs::write(&marker, &wanted).map_err(io_failure)?;
         Ok((Some(restore), follow(&admin, false, |_| true).await?))
     };
     let (restore, topics) = tokio::select! {

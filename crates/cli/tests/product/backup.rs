@@ -134,6 +134,30 @@ fn a_branch_keeps_its_writes_across_restarts() {
 }
 
 #[test]
+fn a_branch_at_a_time_continues_without_its_source() {
+    let (dir, port) = (TempDir::new().unwrap(), base_port().to_string());
+    let timberline = |args: &[&str]| {
+        let mut command = binary();
+        command.args(args).current_dir(dir.path());
+        command.env("XDG_STATE_HOME", dir.path().join("state"));
+        run(command, b"")
+    };
+    let source = dir.path().join("source");
+    std::os::unix::fs::symlink(FIXTURE, &source).unwrap();
+    let branch = ["branch", "source", "--detach", "--base-port", &port];
+    let branch = [&branch[..], &["--at", "2027-01-01T00:00:00Z"]].concat();
+    for _ in 0..2 {
+        let started = timberline(&branch);
+        timberline(&["dev", "down", "--dir", "timberline-branch"]).ok();
+        started.ok();
+        wait_for("the port", || {
+            std::net::TcpListener::bind(format!("127.0.0.1:{port}")).ok()
+        });
+        let _ = std::fs::remove_file(&source);
+    }
+}
+
+#[test]
 fn a_transaction_may_begin_in_a_segment_object_and_end_in_a_pack() {
     let store = TempDir::new().unwrap();
     let broker = broker_with_store(store.path());
