@@ -36,6 +36,8 @@ class FaultyStore(Interceptor):
 
     def __init__(self, store_port: int) -> None:
         self.latency_s = 0.0
+        # How long the response to a successful write of a pack is withheld.
+        self.pack_delay_s = 0.0
         self.is_down = False
         # Uploads fail if the objects that were written through this proxy would exceed this size.
         self.quota_bytes: int | None = None
@@ -72,6 +74,7 @@ class FaultyStore(Interceptor):
             return ACCESS_DENIED
         if response.status < 300:
             self.account(request, call)
+            time.sleep(self.pack_delay_s if call.matches("put", ".pack") else 0)
         return response
 
     def rejection(self, request: Request, call: Call) -> Response | None:

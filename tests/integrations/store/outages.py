@@ -8,7 +8,7 @@ from pathlib import Path
 
 from clients import RECORD_BYTES
 from fixture import check_intact
-from harness import AVAILABLE, MB, TIMEOUT_S, Case, Skipped
+from harness import AVAILABLE, BACKUP, MB, TIMEOUT_S, Case, Skipped, warnings
 
 from tests.common.processes import check, spawn, wait_for
 from tests.integrations.store.lookups import (
@@ -45,6 +45,33 @@ def restart_in_outage(case: Case) -> str:
         check(found == ends, f"a lookup by time returned {found} instead of {ends}")
     check(cluster.metric(1, AVAILABLE) == 0, "the store is reported as available")
     return "a caught-up consumer and lookups of local records do not need the store"
+
+
+def restart_in_hang(case: Case) -> str:
+    """The first probe outlasts the test, so only the lack of a response can cause the warning."""
+    cluster = case.start({"tier.timeout": "10m"})
+    case.evicted_topic(cluster, "events", 2 * MB)
+    case.proxy.latency_s = 600
+    cluster.kill(1)
+    cluster.start()
+    case.until("a warning", lambda: "has not responded" in warnings(cluster))
+    return "a store that hangs from the start is reported"
+
+
+def late_packs(case: Case) -> str:
+    cluster = case.start({**BACKUP, "tier.timeout": "2s"})
+    cluster.create_topic("events", 1, {})
+    case.until("a restore point", lambda: case.objects(".point"))
+    case.proxy.pack_delay_s = 4
+    first = len(case.proxy.calls)
+
+    def packs(operation: str) -> set[str]:
+        return {key for call in case.proxy.calls[first:] if call.matches(operation, ".pack") for key in call.keys}
+
+    case.until("a write of a pack", lambda: packs("put"))
+    late = packs("put")
+    case.until("the deletion of that pack", lambda: late <= packs("delete"))
+    return "a pack that is acknowledged after the timeout is deleted"
 
 
 def lookups_by_time(case: Case, brokers: int) -> str:

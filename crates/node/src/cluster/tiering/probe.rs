@@ -24,7 +24,11 @@ const PROBES_PER_WRITE: u32 = 6;
 /// and the other brokers, and checks in the given interval.
 const STARTUP: Duration = Duration::from_secs(5);
 const STARTUP_INTERVAL: Duration = Duration::from_millis(100);
+/// There is a warning if the first probe takes this much longer.
+const FIRST_PROBE: Duration = Duration::from_secs(2);
 
+const SILENT: &str =
+    "tiered storage is unavailable: the store has not responded since this broker started";
 const ISOLATED: &str = "the other brokers do not see what this broker writes, so it uses a copy of their store. Give all brokers the same tier.url and mount";
 const CONTESTED: &str = "a copy of this cluster uses the same tier.url, so no objects are deleted. Stop the copy, then restart this broker";
 
@@ -103,6 +107,23 @@ impl Probe<'_> {
 
 /// Runs until the broker stops.
 pub(super) async fn run(
+    controller: &Controller,
+    replicas: &LocalReplicas,
+    store: &TierStore,
+    config: &BrokerConfig,
+) {
+    // The first probe of a hung store lasts until `tier.timeout`.
+    let first_response = async {
+        tokio::time::sleep(STARTUP + FIRST_PROBE).await;
+        if !store.is_probed() {
+            let warnings = &controller.lifecycle.warnings;
+            warnings.set(WarningSubject::TierStore, Some(SILENT.to_owned()));
+        }
+    };
+    tokio::join!(first_response, repeat(controller, replicas, store, config));
+}
+
+async fn repeat(
     controller: &Controller,
     replicas: &LocalReplicas,
     store: &TierStore,
