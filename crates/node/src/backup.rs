@@ -48,10 +48,15 @@ impl Selection {
         let is_next = |pair: &[pb::PointRef]| pair[0].number + 1 == pair[1].number;
         let has_sequence = points.last().is_some_and(|last| last.number == last_number)
             && !points.iter().all(|point| catalog.is_kept(point));
-        let (kept, sequence) = points.split_at(match has_sequence {
+        let mut start = match has_sequence {
             true => (points.windows(2).rposition(|pair| !is_next(pair))).map_or(0, |at| at + 1),
             false => points.len(),
-        });
+        };
+        // Kept points are read individually, so they need not hold back the deletions.
+        while start + 1 < points.len() && catalog.is_kept(&points[start]) {
+            start += 1;
+        }
+        let (kept, sequence) = points.split_at(start);
         let later = sequence
             .iter()
             .skip(1)
@@ -169,5 +174,40 @@ pub(crate) fn describe_point(point: &pb::PointRef) -> v1::RestorePoint {
         number: point.number,
         time_ms: point.time_ms,
         pinned: point.pinned,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pb::metadata_command::Command;
+    use timberline_state::metadata::table::Table;
+
+    use super::*;
+
+    /// The numbers of the oldest point of the sequence and of the kept points.
+    fn select(pins: &[bool]) -> (Option<u64>, Vec<u64>) {
+        let mut table = Table::default();
+        for (number, pinned) in (1..).zip(pins) {
+            let point = pb::PointRef {
+                number,
+                pinned: *pinned,
+                ..pb::PointRef::default()
+            };
+            let command = pb::MetadataCommand {
+                command: Some(Command::AddPoint(point)),
+                ..pb::MetadataCommand::default()
+            };
+            table.apply(number, &command).unwrap();
+        }
+        let selection = Selection::of(table.backup());
+        let kept = selection.kept.iter().map(|point| point.number);
+        (selection.oldest.map(|point| point.number), kept.collect())
+    }
+
+    #[test]
+    fn the_sequence_begins_after_the_pinned_points() {
+        assert_eq!(select(&[true, true, false]), (Some(3), vec![1, 2]));
+        assert_eq!(select(&[true, false, true]), (Some(2), vec![1, 3]));
+        assert_eq!(select(&[true, true]), (None, vec![1, 2]));
     }
 }
