@@ -50,9 +50,10 @@ pub struct Policy {
     pub has_origin: bool,
     /// Whether a rebuilt manifest may have gaps, which older brokers cannot read.
     pub allows_gaps: bool,
-    /// Whether the pointer summarizes the evicted records, which older brokers cannot read, and
-    /// indexes describe the state of the log.
-    pub summarizes: bool,
+    /// Whether the cluster has feature level 9, which extends the pointer and the indexes.
+    pub has_store_level: bool,
+    /// Whether compaction is off, so that it would not remove superseded values from a restored copy.
+    pub keeps_superseded: bool,
     /// Whether the uploaded records are to be deleted.
     pub deletes: bool,
     /// The size of a replica's local segments.
@@ -117,6 +118,8 @@ pub struct Leader {
     eviction: evict::Eviction,
     /// The last root that was read for [`Rows::purged_below`], and that value.
     purged: Option<(ObjectId, i64)>,
+    /// No object has values that compaction has removed below this offset.
+    compacted_below: i64,
     is_checked: bool,
     skipped: Vec<Range<i64>>,
     copy: copy::Progress,
@@ -149,6 +152,7 @@ impl Leader {
             retention: retention::Known::default(),
             eviction: evict::Eviction::default(),
             purged: None,
+            compacted_below: 0,
             is_checked: false,
             skipped: Vec::new(),
             copy: copy::Progress::default(),
@@ -196,7 +200,7 @@ impl Leader {
             }
         }
         if policy.uploads || policy.backs_up {
-            if self.may_need_rewrite(&pointer) {
+            if self.may_need_rewrite(&pointer, policy) {
                 return Some(Step::Rewrite);
             }
             if policy.uploads
@@ -219,9 +223,9 @@ impl Leader {
         closed.or_else(|| log.export_committed(wanted))
     }
 
-    /// Whether the objects may have values whose tombstones are gone, or mostly have superseded
-    /// records.
-    fn may_need_rewrite(&self, pointer: &TierPointer) -> bool {
+    /// Whether the objects may have values whose tombstones are gone, mostly have superseded
+    /// records, or may have some that a restored copy would keep.
+    fn may_need_rewrite(&self, pointer: &TierPointer, policy: &Policy) -> bool {
         let log = &self.remote.log;
         let goal = log.compaction().decision.goal;
         let is_local = pointer.local_start <= log.segments().log_start();
@@ -230,7 +234,35 @@ impl Leader {
         pointer.has_objects()
             && is_local
             && goal.compact_below > 0
-            && (!is_current || self.is_bloated(pointer))
+            && (!is_current || self.is_bloated(pointer) || self.last_compaction(policy).is_some())
+    }
+
+    /// The end of the last compaction, if none will follow and the objects may be older.
+    fn last_compaction(&self, policy: &Policy) -> Option<i64> {
+        let state = self.remote.log.compaction();
+        let is_last = policy.keeps_superseded && policy.has_store_level && !state.is_due();
+        Some(state.reached.goal.compact_below).filter(|at| is_last && *at > self.compacted_below)
+    }
+
+    /// Whether an object was written before the compaction that ended at `below`.
+    async fn predates_compaction(&self, pointer: &TierPointer, below: i64) -> Result<bool> {
+        let (objects, offsets) = (
+            &self.remote.objects,
+            pointer.log_start..below.min(pointer.uploaded),
+        );
+        if offsets.is_empty() {
+            return Ok(false);
+        }
+        let manifest = objects.manifest(pointer, Source::Cache).await?;
+        for root_row in manifest.root_rows(offsets.clone()) {
+            for row in manifest.expand(root_row, &offsets).await? {
+                let segment = objects.segment(&row, Source::Cache).await?;
+                if segment.index.compacted_below < Some(below) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     fn is_bloated(&self, pointer: &TierPointer) -> bool {
@@ -264,7 +296,7 @@ impl Leader {
         policy: &Policy,
         ages: &Ages,
     ) -> Result<Option<TierUpdate>> {
-        (self.extends_indexes, self.has_origin) = (policy.summarizes, policy.has_origin);
+        (self.extends_indexes, self.has_origin) = (policy.has_store_level, policy.has_origin);
         self.term_start = self.term_start.or_else(|| {
             let pointer = self.remote.log.tier_in_term(self.term)?.pointer;
             Some(pointer.uploaded.max(pointer.log_start))
@@ -284,7 +316,7 @@ impl Leader {
             Step::Evict(below) => self.evict(current, below).await,
             Step::Merge(offsets) => self.merge(current, offsets).await,
             Step::Upload => self.upload(current, policy).await,
-            Step::Rewrite => self.rewrite(current).await,
+            Step::Rewrite => self.rewrite(current, policy).await,
             Step::Copy => self.copy(current).await,
             Step::Replace(offsets) => (self.replace(current, offsets.clone()).await)
                 .inspect(|_| self.remote.clear_damage(offsets)),
@@ -379,13 +411,19 @@ impl Leader {
         }
     }
 
-    async fn rewrite(&mut self, pointer: TierPointer) -> Result<TierPointer> {
+    async fn rewrite(&mut self, pointer: TierPointer, policy: &Policy) -> Result<TierPointer> {
         let (log, objects) = (&self.remote.log, &self.remote.objects);
         let purged_below = purged_below(log)?;
         let known = objects.manifest(&pointer, Source::Cache).await?;
         self.purged = Some((pointer.root, known.purged_below()));
         if known.purged_below() == purged_below && !self.is_bloated(&pointer) {
-            return Ok(log.tier().pointer);
+            let Some(below) = self.last_compaction(policy) else {
+                return Ok(log.tier().pointer);
+            };
+            if !self.predates_compaction(&pointer, below).await? {
+                self.compacted_below = below;
+                return Ok(log.tier().pointer);
+            }
         }
         let rows = self
             .upload_range(pointer.log_start..pointer.uploaded)

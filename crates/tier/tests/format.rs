@@ -247,7 +247,7 @@ async fn write_gaps(dir: &Path) {
 async fn perform(bucket: &Arc<Bucket>, log: &Arc<RaftLog>, step: Step) {
     let policy = Policy {
         allows_gaps: true,
-        summarizes: true,
+        has_store_level: true,
         ..Policy::default()
     };
     let mut leader = Leader::new(Remote::new(bucket, log), log.last_term());

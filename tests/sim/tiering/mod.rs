@@ -236,7 +236,7 @@ impl World {
             retention_ms: None,
             backs_up,
             wanted_below: wanted_below.unwrap_or(0),
-            summarizes: true,
+            has_store_level: true,
             ..Policy::default()
         }
     }

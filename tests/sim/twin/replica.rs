@@ -215,7 +215,7 @@ impl Replica {
             uploads: is_tiered,
             backs_up: true,
             wanted_below,
-            summarizes: true,
+            has_store_level: true,
             deletes: !is_tiered && self.has_evicted(),
             local_bytes: Some(topic.local_bytes),
             retention_bytes: topic.bytes,

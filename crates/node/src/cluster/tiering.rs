@@ -235,7 +235,8 @@ impl TieredReplica {
             has_origin: !restore(|restore| restore.copied),
             // A source that is missing cannot be told from one that has lost its objects.
             allows_gaps: replicas.has_store_level() && restore(|restore| restore.copied),
-            summarizes: replicas.has_store_level(),
+            has_store_level: replicas.has_store_level(),
+            keeps_superseded: config.compaction.is_none(),
             deletes: !tiering.is_enabled
                 && match has_evicted(partition) {
                     true => tiering.deletes_when_disabled && !has_restored_objects,

@@ -27,7 +27,7 @@ pub(super) struct Eviction {
 
 /// Whether the pointer should have a summary of the evicted records, but has none.
 pub(super) fn lacks_summary(pointer: &TierPointer, policy: &Policy) -> bool {
-    policy.summarizes && pointer.local_start > pointer.log_start && pointer.evicted.is_none()
+    policy.has_store_level && pointer.local_start > pointer.log_start && pointer.evicted.is_none()
 }
 
 impl Leader {
