@@ -12,7 +12,7 @@ use timberline_state::metadata::table::Boot;
 use timberline_storage::{RaftLog, ReplicaId, chain_seed};
 use uuid::Uuid;
 
-use crate::cluster::backup::cuts;
+use crate::cluster::backup::{cuts, why_disabled};
 use crate::cluster::compaction::reports;
 use crate::cluster::controller::register;
 use crate::cluster::identity::{DirectoryHistory, Identity};
@@ -24,7 +24,7 @@ use crate::coordinators::GROUPS_TOPIC;
 use crate::leadership::Topology;
 use crate::node::Node;
 use crate::partition::{METADATA_REPLICA, metadata_tag};
-use crate::peer::calls::Inbound;
+use crate::peer::calls::{Inbound, Text};
 use crate::peer::{Hello, NO_CLUSTER_YET, PeerHandler, PeerInfo, Peers, ShardHeartbeats};
 use crate::queues::{QUEUES_TOPIC, leader};
 use crate::session::{Caller, Session, calls};
@@ -208,6 +208,10 @@ impl Reception {
             Inbound::Save(request, encode) => Box::pin(cuts::save(&node.replicas, request))
                 .await
                 .map(encode),
+            Inbound::WhyNoBackup((), encode) => {
+                let reason = why_disabled(&node.replicas).filter(|_| !node.replicas.backs_up());
+                Ok(encode(Text(reason.unwrap_or_default())))
+            }
             Inbound::RestoreProgress((), encode) => {
                 Ok(encode(restore::local_progress(&node.replicas)))
             }

@@ -80,7 +80,11 @@ async fn schedule(controller: &Controller, replicas: &LocalReplicas) {
         if !is_ours {
             replicas.tier.set_point_error(None);
         }
-        let is_old = is_ours && age > WARNING_INTERVALS * interval + WARNING_SLACK;
+        // Other brokers warn too, because backup may be off on the controller.
+        let limit = WARNING_INTERVALS * interval + WARNING_SLACK;
+        let is_watching =
+            is_ours || replicas.backs_up() && backup.started.elapsed() > WARNING_SLACK;
+        let is_old = is_watching && age > limit;
         let warning =
             is_old.then(|| "restore points are overdue; see `timberline backup list`".to_owned());
         (controller.lifecycle.warnings).set(WarningSubject::Backup, warning);

@@ -84,6 +84,8 @@ peer_calls! {
     RESUME Resume "internal.Resume": pb::ResumeRequest => pb::ResumeResponse;
     /// Writes the receiver's pack.
     SAVE Save "internal.SavePack": pb::SaveRequest => pb::SaveResponse;
+    /// Asks whether backup is off on the receiver. Returns the reason if it is.
+    WHY_NO_BACKUP WhyNoBackup "internal.WhyNoBackup": () => Text;
     /// Fetches the progress of restored partitions.
     RESTORE_PROGRESS RestoreProgress "internal.RestoreProgress": () => pb::RestoreProgress;
     /// Fetches the names of some objects that the cluster's store must have.

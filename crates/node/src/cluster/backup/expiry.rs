@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_state::metadata::table::Catalog;
@@ -15,6 +16,7 @@ use timberline_tier::backup::{Archive, Retained};
 use super::has_points;
 use crate::backup::{Needed, Selection, point_id};
 use crate::cluster::controller::Controller;
+use crate::peer::calls;
 use crate::replicas::LocalReplicas;
 use crate::tier::{Cleanup, TierStore};
 
@@ -146,12 +148,17 @@ pub(crate) async fn discard(replicas: &LocalReplicas) -> Result<(), ApiError> {
             replicas.metadata.change("", |_| Ok(command)).await?;
         }
     }
-    // A hold outlasts its restore until the next point, which a full store prevents.
+    remove_former_sources(replicas, u64::MAX).await
+}
+
+/// Removes the points up to `last` that only a finished restore holds. A hold otherwise lasts until
+/// the next point, which there may never be. No attempt may be in progress.
+async fn remove_former_sources(replicas: &LocalReplicas, last: u64) -> Result<(), ApiError> {
     let catalog = Arc::clone(replicas.metadata.table().backup());
     let unneeded = catalog
         .points()
         .iter()
-        .filter(|at| !at.pinned && !catalog.is_source(at));
+        .filter(|at| at.number <= last && !at.pinned && !catalog.is_source(at));
     let lost_points: Vec<_> = unneeded.map(|point| point.number).collect();
     if let Some(id) = replicas.store_id().filter(|_| !lost_points.is_empty()) {
         let command = Command::SetStore(pb::SetStore { id, lost_points });
@@ -160,15 +167,32 @@ pub(crate) async fn discard(replicas: &LocalReplicas) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Removes the points that are older than `backup.retention`, but never the last one while more
-/// are being taken.
+/// Whether every broker confirms that it takes no restore points.
+async fn is_off_everywhere(replicas: &LocalReplicas) -> bool {
+    let topology = &replicas.topology;
+    let Some(peers) = topology.peers().filter(|_| !replicas.backs_up()) else {
+        return !replicas.backs_up();
+    };
+    let brokers = topology.brokers();
+    let others = brokers.keys().copied().filter(|id| *id != topology.me());
+    let requests =
+        others.map(|broker| peers.call(broker, &calls::WHY_NO_BACKUP, &(), CONFIRM_WAIT));
+    let reasons = join_all(requests.collect::<Vec<_>>()).await;
+    reasons
+        .iter()
+        .all(|reason| reason.as_ref().is_ok_and(|reason| !reason.0.is_empty()))
+}
+
+/// Removes the points that are older than `backup.retention`. The last one stays while any broker
+/// expects more to be taken.
 async fn expire(controller: &Controller, replicas: &LocalReplicas) -> Result<(), String> {
     let (catalog, ages) = (
         Arc::clone(controller.metadata.table().backup()),
         replicas.clock.ages(),
     );
     let (points, retention_ms) = (catalog.points(), replicas.backup.settings.retention.0);
-    let candidates = &points[..points.len().saturating_sub(replicas.backs_up().into())];
+    let is_off = !points.is_empty() && is_off_everywhere(replicas).await;
+    let candidates = &points[..points.len().saturating_sub((!is_off).into())];
     let mut old = candidates
         .iter()
         .filter(|point| ages.is_over(point.time_ms, retention_ms));
@@ -181,5 +205,9 @@ async fn expire(controller: &Controller, replicas: &LocalReplicas) -> Result<(),
     }
     let command = Command::ExpirePoints(pb::ExpirePoints { last });
     let expired = controller.metadata.change("", |_| Ok(command)).await;
-    expired.map(drop).map_err(|error| error.message)
+    expired.map_err(|error| error.message)?;
+    match is_off {
+        true => (remove_former_sources(replicas, last).await).map_err(|error| error.message),
+        false => Ok(()),
+    }
 }
