@@ -142,6 +142,62 @@ async fn a_discard_keeps_the_point_of_a_restore_only_until_its_topic_is_deleted(
     assert_eq!(site.admin.discard_restore_points().await.unwrap(), []);
 }
 
+#[tokio::test]
+async fn the_last_point_expires_only_if_backup_is_off_on_all_brokers() {
+    let mut site = Site::start(3, |config| config.backup.retention = Span(1_000)).await;
+    site.point(false).await;
+    let controller = site.cluster.controller().await;
+    let other = controller % 3 + 1;
+    site.kill().await;
+    for member in site.cluster.members.values_mut() {
+        member.config.backup.enable = member.id == other;
+    }
+    // Without that broker at first, one of the others becomes the controller.
+    site.cluster.start_all_but(other).await;
+    site.cluster.controller().await;
+    site.cluster.at_mut(other).start().await.unwrap();
+    site.client = Site::connect(&site.cluster).await;
+    site.admin = site.client.admin();
+    let listed = async || Some(site.admin.list_restore_points().await.ok()?.points.len());
+    until("the earlier points expire", async || {
+        listed().await.filter(|count| *count <= 1)
+    })
+    .await;
+    // Several rounds of the expiry.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(until("the list", listed).await, 1);
+
+    let member = site.cluster.at_mut(other);
+    member.stop().await;
+    member.config.backup.enable = false;
+    member.start().await.unwrap();
+    until("the last point is deleted", async || {
+        site.objects(".point").is_empty().then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn with_backup_off_the_point_of_a_finished_restore_expires() {
+    let mut site = Site::start(1, |_| {}).await;
+    site.create("t", &[]).await;
+    site.write("t", 0..12).await;
+    let point = site.point(false).await;
+    site.kill().await;
+    site.cluster.at_mut(1).config.backup.enable = false;
+    site.restart().await;
+    site.restore_topic("t", "copy", &point).await;
+    site.until_copied().await;
+    site.kill().await;
+    site.cluster.at_mut(1).config.backup.retention = Span(1_000);
+    site.restart().await;
+    until("the point and its packs are deleted", async || {
+        (site.objects(".point").is_empty() && site.objects(".pack").is_empty()).then_some(())
+    })
+    .await;
+    site.check("copy", 0..12).await;
+}
+
 impl Site {
     /// Returns once a topic that no point has was deleted from the store.
     async fn until_purged(&self) {

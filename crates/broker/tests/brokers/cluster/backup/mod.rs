@@ -1,8 +1,10 @@
 //! Restore points and restores, with a directory as the store. `faults` tests bad input and
-//! interruptions, `expiry` the deletion of objects, and `retention` that of records.
+//! interruptions, `repairs` lost objects, `expiry` the deletion of objects, and
+//! `retention` that of records.
 
 mod expiry;
 mod faults;
+mod repairs;
 mod retention;
 
 use std::collections::BTreeMap;
@@ -347,6 +349,41 @@ async fn a_compacted_topic_has_its_state_at_the_point() {
         records == new || records.ends_with(&[(6, None), new[0].clone()]),
         "a deleted value is back: {offsets:?}"
     );
+}
+
+#[tokio::test]
+async fn a_topic_that_is_no_longer_compacted_is_saved_without_its_superseded_values() {
+    let site = Site::start(1, |_| {}).await;
+    let settings = [
+        ("cleanup.policy", "compact"),
+        ("min.compaction.lag.ms", "3600000"),
+        ("min.cleanable.dirty.ratio", "0.01"),
+    ];
+    site.create("t", &settings).await;
+    let record = |offset| ProducerRecord::value("t", value(offset)).with_key("a");
+    site.send((0..11).map(record)).await;
+    site.point(false).await;
+    let set = async |key, value| {
+        let change = [ConfigChange::set(key, value)];
+        site.admin.alter_config("t", &change, false).await.unwrap();
+    };
+    set("min.compaction.lag.ms", "0").await;
+    let compacted = until("the compaction", async || {
+        Some(site.read("t").await).filter(|records| records.len() <= 2)
+    })
+    .await;
+    let earlier = site.objects(".root");
+    set("cleanup.policy", "delete").await;
+    until("the new upload", async || {
+        site.objects(".root")
+            .pop()
+            .filter(|at| !earlier.contains(at))
+    })
+    .await;
+    site.point(false).await;
+    site.restore_topic("t", "copy", &site.point(false).await)
+        .await;
+    assert!(site.read("copy").await == compacted);
 }
 
 #[tokio::test]

@@ -81,7 +81,7 @@ impl Site {
     }
 
     /// Returns the number of segment objects, once the records below `offset` are evicted.
-    async fn until_evicted(&self, topic: &str, offset: i64) -> i64 {
+    pub(super) async fn until_evicted(&self, topic: &str, offset: i64) -> i64 {
         until("the eviction", async || {
             let status = self.admin.describe_storage(topic).await.ok()?.tier.pop()?;
             (status.local_start_offset >= offset).then_some(status.remote_segments)
