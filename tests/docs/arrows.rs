@@ -271,3 +271,46 @@ fn modules_have_no_cycles() {
         }
     }
 }
+
+/// The folders of `node`. Each may use only those before it.
+const NODE_LAYERS: [&str; 16] = [
+    "base",
+    "access",
+    "peer",
+    "replication",
+    "cluster",
+    "coordinator",
+    "groups",
+    "transactions",
+    "queues",
+    "backup",
+    "tiering",
+    "explain",
+    "exporter",
+    "node",
+    "session",
+    "server",
+];
+
+#[test]
+fn the_folders_of_node_use_only_lower_layers() {
+    let mut all = BTreeMap::new();
+    modules(&root().join("crates/node/src"), &[], &mut all);
+    let layer = |module: &ModulePath| {
+        let folder = module.first()?;
+        let found = NODE_LAYERS.iter().position(|layer| layer == folder);
+        Some(found.unwrap_or_else(|| panic!("`{folder}` has no place among the layers")))
+    };
+    for (from, names) in all.iter().filter(|(from, _)| layer(from).is_some()) {
+        for path in &names.paths {
+            let to = match path[0].as_str() {
+                // The crate's root re-exports items without `self`.
+                "crate" if !all.contains_key(&path[1..2]) => {
+                    all[&Vec::new()].reexports[&path[1]][..1].to_vec()
+                }
+                _ => resolve(&all, from, path, 5),
+            };
+            assert!(layer(&to) <= layer(from), "{from:?} uses {to:?}");
+        }
+    }
+}

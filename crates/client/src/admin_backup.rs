@@ -7,7 +7,7 @@ use crate::admin::{Admin, request_id};
 use crate::error::Result;
 
 /// The feature level required for backup and restore.
-pub const BACKUP_LEVEL: u32 = 7;
+pub const BACKUP_LEVEL: u32 = timberline_proto::levels::BACKUP_LEVEL;
 
 /// The state of a whole cluster at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use crate::error::Result;
 use crate::ids::by_name;
 
 /// The feature level required for compaction and offset-preserving copies.
-pub const COMPACTION_LEVEL: u32 = 5;
+pub const COMPACTION_LEVEL: u32 = timberline_proto::levels::COMPACTION_LEVEL;
 
 impl Admin {
     /// Appends encoded batches at their own offsets and returns the new log end offset. The batches

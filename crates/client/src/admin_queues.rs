@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::types::{ConfigChange, ConfigEntry};
 
 /// The feature level required for queues.
-pub const QUEUES_LEVEL: u32 = 8;
+pub const QUEUES_LEVEL: u32 = timberline_proto::levels::QUEUES_LEVEL;
 /// The setting that names a queue's dead-letter topic.
 pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 

@@ -13,9 +13,9 @@ use crate::error::Result;
 use crate::ids::by_name;
 
 /// The feature level required for tiered storage.
-pub const TIER_LEVEL: u32 = 6;
+pub const TIER_LEVEL: u32 = timberline_proto::levels::TIER_LEVEL;
 /// The feature level at which the store has an identity, and lost records can be skipped.
-pub const STORE_LEVEL: u32 = 9;
+pub const STORE_LEVEL: u32 = timberline_proto::levels::STORE_LEVEL;
 
 /// The result of [`Admin::verify_store`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -114,6 +114,7 @@ pub use producer::{
 };
 pub use queue::{QueueConsumer, QueueOptions, QueueRecord};
 pub use timberline_proto::error::{ApiError, Reason};
+pub use timberline_proto::internal_topics::is_internal as is_internal_topic;
 pub use timberline_record::{NoTraceParent, TraceParent};
 pub use timberline_tls::{ClientTls, Error as TlsError, TLS_FAILED, TLS_ONLY};
 pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};

@@ -1,5 +1,5 @@
-//! Code generated from `/proto` by `generate`, message encoding (`codec`, `pieces`) and error
-//! reasons (`error`).
+//! Code generated from `/proto` by `generate`, message encoding (`codec`, `pieces`) and what
+//! brokers and clients share: error reasons (`error`), feature `levels` and `internal_topics`.
 //!
 //! Contains no broker logic or I/O. `storage` and `consensus` do not use it, which keeps the disk
 //! and replication formats independent of the API.
@@ -8,6 +8,8 @@
 pub mod codec;
 pub mod detail;
 pub mod error;
+pub mod internal_topics;
+pub mod levels;
 pub mod pieces;
 
 pub use packages::internal::v1 as internal;

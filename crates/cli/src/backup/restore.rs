@@ -184,7 +184,7 @@ fn status_value(topic: &RestoreStatus) -> Value {
 pub(crate) fn summary(restore: &Restore, topics: &[RestoreStatus]) -> String {
     let topics = topics
         .iter()
-        .filter(|topic| !["__groups", "__timberline_queues"].contains(&topic.topic.as_str()));
+        .filter(|topic| !timberline_client::is_internal_topic(&topic.topic));
     let partitions: i32 = topics.clone().map(|topic| topic.partitions).sum();
     format!(
         "restored {} with {} from {} of cluster {}\n",

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::{Error, clock};
+use crate::Error;
+use crate::base::clock;
 
 /// Maximum queued lines.
 const QUEUED_MAX: usize = 4096;

@@ -17,8 +17,9 @@ use timberline_state::access::{AccessRequest, AclIndex, Decision};
 use tokio::sync::Semaphore;
 
 use self::tokens::Tokens;
-use crate::config::{AccessMode, BrokerConfig};
-use crate::{Error, clock};
+use crate::Error;
+use crate::base::clock;
+use crate::base::config::{AccessMode, BrokerConfig};
 
 pub(crate) use self::audit::{Audit, Entry, LOGIN, Source};
 pub(crate) use self::throttle::Throttles;

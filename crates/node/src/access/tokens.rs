@@ -8,8 +8,9 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use timberline_login::{BadToken, Bearer, Expected, TokenKeys};
 
-use crate::config::AccessSection;
-use crate::{Error, clock};
+use crate::Error;
+use crate::base::clock;
+use crate::base::config::AccessSection;
 
 /// Minimum interval between checks of the file, even if tokens name unknown keys.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

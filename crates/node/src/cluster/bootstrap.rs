@@ -19,8 +19,8 @@ use uuid::Uuid;
 use super::identity::{DirectoryHistory, Identity, OwnCluster};
 use super::seeds::ambiguity;
 use crate::Error;
-use crate::partition::{cluster_id, metadata_node};
 use crate::peer::{PeerInfo, Peers};
+use crate::replication::partition::{cluster_id, metadata_node};
 use timberline_state::metadata::plan::directory_abandoned;
 
 /// Interval between polls of the seeds.

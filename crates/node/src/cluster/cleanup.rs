@@ -13,8 +13,8 @@ use timberline_state::metadata::table::Table;
 
 use super::reassign::no_longer_needed;
 use crate::cluster::controller::Controller;
-use crate::metadata::frontend::Frontend;
 use crate::peer::calls;
+use crate::replication::metadata::frontend::Frontend;
 
 /// Maximum replicas per request. The next pass reports the rest.
 const REPLICAS_PER_REQUEST: usize = 20_000;

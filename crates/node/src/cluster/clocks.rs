@@ -7,12 +7,12 @@ use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 use timberline_storage::Ages;
 
-use crate::clock::Clock;
-use crate::config::BrokerConfig;
-use crate::leadership::Topology;
-use crate::lifecycle::Lifecycle;
+use crate::base::clock::Clock;
+use crate::base::config::BrokerConfig;
+use crate::base::lifecycle::Lifecycle;
 use crate::peer::Peers;
-use crate::replicas::LocalReplicas;
+use crate::replication::leadership::Topology;
+use crate::replication::replicas::LocalReplicas;
 
 /// Interval between clock updates.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub(crate) async fn run(
     config: Arc<BrokerConfig>,
     lifecycle: Arc<Lifecycle>,
 ) {
-    let draining = lifecycle.reached(crate::lifecycle::Phase::Draining);
+    let draining = lifecycle.reached(crate::base::lifecycle::Phase::Draining);
     tokio::pin!(draining);
     let mut settled = false;
     let housekeeping_s = config.log.housekeeping_interval.0 / 1000;

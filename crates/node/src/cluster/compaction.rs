@@ -16,12 +16,12 @@ use timberline_storage::{
     CompactionReport, OtherReplica, PassResult, Repair, ReplicaId, plan_compaction,
 };
 
-use crate::damage::Damage;
-use crate::metrics::Metrics;
-use crate::partition::{Partition, TopicHandle};
-use crate::replicas::LocalReplicas;
-use crate::shard::Work;
-use crate::tier::has_evicted;
+use crate::base::metrics::Metrics;
+use crate::replication::damage::Damage;
+use crate::replication::partition::{Partition, TopicHandle};
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::shard::Work;
+use crate::replication::tier::has_evicted;
 
 /// The compaction progress reports received in this pass, by replica.
 type Reports = HashMap<u64, CompactionReport>;
@@ -34,6 +34,9 @@ struct CompactedReplica {
     others: Vec<Member>,
 }
 
+/// Whether a restore point is reading the logs, so that no compaction may be decided.
+type IsSaving = Arc<dyn Fn() -> bool + Send + Sync>;
+
 /// State kept between compaction passes.
 #[derive(Default)]
 pub(crate) struct CompactionPasses {
@@ -44,7 +47,7 @@ pub(crate) struct CompactionPasses {
 
 impl CompactionPasses {
     /// Runs one pass of compaction coordination.
-    pub(crate) async fn run(&mut self, replicas: &LocalReplicas) {
+    pub(crate) async fn run(&mut self, replicas: &LocalReplicas, is_saving: IsSaving) {
         let candidates = compacted(replicas);
         let before = std::mem::take(&mut self.compared);
         if candidates.is_empty() {
@@ -83,7 +86,7 @@ impl CompactionPasses {
         let decide = move || {
             candidates
                 .iter()
-                .for_each(|candidate| candidate.decide(&replicas, &reports))
+                .for_each(|candidate| candidate.decide(&replicas, &reports, &is_saving))
         };
         // The task fails only during shutdown.
         let _ = tokio::task::spawn_blocking(decide).await;
@@ -148,12 +151,12 @@ impl CompactedReplica {
 
     /// Proposes the next compaction decision, if one is due and this replica is the leader.
     /// Blocking.
-    fn decide(&self, replicas: &LocalReplicas, reports: &Reports) {
+    fn decide(&self, replicas: &LocalReplicas, reports: &Reports, is_saving: &IsSaving) {
         let (partition, leadership) = (&self.partition, self.partition.leader_state());
         let policy = replicas.compaction_policy(&self.topic.config.load());
         // Removing a tombstone would revive a value that has been evicted.
         let policy = policy.filter(|_| !has_evicted(partition));
-        let is_uploading = replicas.backup.is_saving() || replicas.tier.is_rewriting(partition);
+        let is_uploading = is_saving() || replicas.tier.is_rewriting(partition);
         let policy = policy.filter(|_| !is_uploading);
         let Some(policy) = policy.filter(|_| leadership.is_local && leadership.committed_in_term)
         else {

@@ -20,12 +20,12 @@ use std::time::Duration;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 
-use super::terms::{RESPONSE_TIMEOUT, confirm_leadership, is_unsupported};
 use crate::cluster::controller::Controller;
+use crate::replication::terms::{RESPONSE_TIMEOUT, confirm_leadership, is_unsupported};
 
-use crate::leadership::Confirmed;
-use crate::partition::METADATA;
 use crate::peer::calls;
+use crate::replication::leadership::Confirmed;
+use crate::replication::partition::METADATA;
 
 /// Interval between background checks that the local metadata is current.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);

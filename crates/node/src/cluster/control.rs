@@ -26,13 +26,13 @@ use super::membership::Membership;
 use super::reach::ReachabilityCheck;
 use super::reassign::{no_longer_needed, reassign_led, view};
 use super::{controller, members};
-use crate::addresses::Addresses;
+use crate::base::addresses::Addresses;
+use crate::base::config::BrokerConfig;
 use crate::cluster::controller::Controller;
-use crate::cluster::transfer::OutgoingSnapshots;
-use crate::config::BrokerConfig;
-use crate::partition::{METADATA, METADATA_REPLICA};
-use crate::replicas::LocalReplicas;
-use crate::shard::Work;
+use crate::replication::partition::{METADATA, METADATA_REPLICA};
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::shard::Work;
+use crate::replication::transfer::OutgoingSnapshots;
 
 /// Maximum interval between reconciliation passes. A state change triggers an earlier pass.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,7 +60,7 @@ pub(crate) async fn run(
     let mut revisions = controller.metadata.revisions();
     let draining = controller
         .lifecycle
-        .reached(crate::lifecycle::Phase::Draining);
+        .reached(crate::base::lifecycle::Phase::Draining);
     let mut state = Reconciler {
         membership: Membership::new(&identity),
         controller,

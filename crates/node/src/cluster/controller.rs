@@ -13,15 +13,15 @@ use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_M
 use timberline_storage::Store;
 use uuid::Uuid;
 
-use crate::api_errors::prefer_storage_error;
-use crate::clock::Clock;
+use crate::base::api_errors::prefer_storage_error;
+use crate::base::clock::Clock;
+use crate::base::lifecycle::Lifecycle;
 use crate::cluster::rollback::BootCheck;
-use crate::leadership::Topology;
-use crate::lifecycle::Lifecycle;
-use crate::metadata::frontend::Frontend;
-use crate::partition::METADATA;
 use crate::peer::KAFKA_VERSION;
 use crate::peer::calls::{self, Payload, PeerCall};
+use crate::replication::leadership::Topology;
+use crate::replication::metadata::frontend::Frontend;
+use crate::replication::partition::METADATA;
 
 /// The feature levels that this version supports.
 const FEATURES: (u32, u32) = (FEATURE_LEVEL_MIN, FEATURE_LEVEL_MAX);

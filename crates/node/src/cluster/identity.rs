@@ -12,9 +12,9 @@ use timberline_storage::RaftLog;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use crate::leadership::Topology;
-use crate::partition::{is_node_of, metadata_node};
 use crate::peer::{BOOTS_VERSION, PeerInfo, Peers};
+use crate::replication::leadership::Topology;
+use crate::replication::partition::{is_node_of, metadata_node};
 use timberline_state::metadata::table::Boot;
 
 /// A broker's identity, before and after it joins a cluster.

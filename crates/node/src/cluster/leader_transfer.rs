@@ -8,12 +8,12 @@ use timberline_proto::internal as pb;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use crate::api_errors;
-use crate::leadership::leadership;
-use crate::partition::Partition;
+use crate::base::api_errors;
 use crate::peer::calls;
-use crate::replicas::LocalReplicas;
-use crate::shard::Work;
+use crate::replication::leadership::leadership;
+use crate::replication::partition::Partition;
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::shard::Work;
 
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -15,9 +15,9 @@ use uuid::Uuid;
 
 use super::bootstrap;
 use super::identity::Identity;
-use crate::leadership::Topology;
-use crate::metadata::frontend::Frontend;
 use crate::peer::{PeerInfo, Peers};
+use crate::replication::leadership::Topology;
+use crate::replication::metadata::frontend::Frontend;
 
 /// Interval between polls of the seeds.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

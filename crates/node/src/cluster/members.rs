@@ -8,8 +8,8 @@ use timberline_state::metadata::table::{Broker, BrokerState};
 
 use super::bootstrap::voter_count;
 use super::reassign::{change_members, has, view};
-use crate::partition::{METADATA, METADATA_REPLICA, metadata_node_of};
-use crate::replicas::LocalReplicas;
+use crate::replication::partition::{METADATA, METADATA_REPLICA, metadata_node_of};
+use crate::replication::replicas::LocalReplicas;
 
 /// A broker as a candidate for membership in the metadata group.
 struct Candidate {

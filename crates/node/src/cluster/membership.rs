@@ -12,9 +12,9 @@ use timberline_proto::internal as pb;
 use self::state::{Action, Event, Observation, REMOVED, REPLACED, RegistrationStatus, State};
 use super::controller::{Controller, is_registered};
 use super::identity::Identity;
-use super::terms::RESPONSE_TIMEOUT;
-use crate::leadership::Topology;
 use crate::peer::calls::{self, Text};
+use crate::replication::leadership::Topology;
+use crate::replication::terms::RESPONSE_TIMEOUT;
 
 /// Timeout for registering this broker through another broker.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,14 +4,13 @@
 //!   seeds. `identity`: how the broker identifies itself. `clocks`: the cluster time.
 //! - `control`: periodic reconciliation. `membership`: this broker's registration. `controller`:
 //!   requests to the controller. `members`: metadata voters. `confirm`: whether local metadata is
-//!   current. `terms`: whether this broker still leads its partitions. `level`: feature levels.
+//!   current. `level`: feature levels.
 //!   `reach`: whether peers can reach this broker.
-//! - `leader_transfer`: leadership transfer. `reassign`: replica reassignment. `transfer`: sending
-//!   sealed segments to followers. `repair`: repairing damaged replicas. `survivor`: recovering a
+//! - `leader_transfer`: leadership transfer. `reassign`: replica reassignment.
+//!   `repair`: repairing damaged replicas. `survivor`: recovering a
 //!   partition that lost its majority. `cleanup`: removing obsolete metadata.
-//! - `tiering`: uploads and eviction. `backup`: restore points. `restore`: restoring from them.
+//! - `compaction`: agreeing on compaction. `simulated`: entry points for the simulator.
 
-pub(crate) mod backup;
 pub(crate) mod bootstrap;
 pub(crate) mod cleanup;
 pub(crate) mod clocks;
@@ -28,10 +27,8 @@ pub(crate) mod membership;
 mod reach;
 pub(crate) mod reassign;
 pub(crate) mod repair;
-pub(crate) mod restore;
 pub(crate) mod rollback;
 mod seeds;
+#[cfg(feature = "simulation")]
+pub mod simulated;
 pub(crate) mod survivor;
-pub(crate) mod terms;
-pub(crate) mod tiering;
-pub(crate) mod transfer;

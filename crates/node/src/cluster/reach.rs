@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::addresses::Addresses;
-use crate::leadership::Topology;
-use crate::lifecycle::{Lifecycle, UNREACHED};
-use crate::warnings::WarningSubject;
+use crate::base::addresses::Addresses;
+use crate::base::lifecycle::{Lifecycle, UNREACHED};
+use crate::base::warnings::WarningSubject;
+use crate::replication::leadership::Topology;
 
 /// Connected peers are expected to connect back within this time.
 const UNREACHED_AFTER: Duration = Duration::from_secs(10);

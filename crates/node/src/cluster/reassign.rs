@@ -15,13 +15,13 @@ use timberline_storage::ReplicaId;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use crate::api_errors;
-use crate::clock::Clock;
+use crate::base::api_errors;
+use crate::base::clock::Clock;
 use crate::cluster::controller::Controller;
-use crate::metadata::frontend::Frontend;
 use crate::peer::calls;
-use crate::replicas::LocalReplicas;
-use crate::shard::{Shards, Work};
+use crate::replication::metadata::frontend::Frontend;
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::shard::{Shards, Work};
 
 /// The error for a plan that is no longer needed.
 pub(super) fn no_longer_needed() -> ApiError {

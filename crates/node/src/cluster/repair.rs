@@ -33,15 +33,15 @@ use timberline_storage::{
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
-use super::transfer::Pull;
-use crate::api_errors;
+use crate::base::api_errors;
 use crate::cluster::controller::Controller;
-use crate::damage::Damage;
-use crate::leadership::Topology;
-use crate::metadata::frontend::Frontend;
-use crate::partition::{METADATA, metadata_node_of};
 use crate::peer::calls;
-use crate::replicas::LocalReplicas;
+use crate::replication::damage::Damage;
+use crate::replication::leadership::Topology;
+use crate::replication::metadata::frontend::Frontend;
+use crate::replication::partition::{METADATA, metadata_node_of};
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::transfer::Pull;
 
 pub(crate) use frames::handle_request;
 

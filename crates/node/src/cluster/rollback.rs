@@ -23,10 +23,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use timberline_state::metadata::table::Boot;
 
-use crate::partition::METADATA_REPLICA;
 use crate::peer::Peers;
-use crate::replicas::LocalReplicas;
-use crate::shard::Work;
+use crate::replication::partition::METADATA_REPLICA;
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::shard::Work;
 
 /// The message for a rolled-back data directory. It is logged once.
 pub(crate) const OLDER_COPY: &str =

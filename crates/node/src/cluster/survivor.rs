@@ -11,8 +11,8 @@ use timberline_state::metadata::table::{Partition, id_bytes};
 use timberline_storage::{FramesOutcome, RaftLog, ReplicaId, Store, check_file};
 use uuid::Uuid;
 
-use crate::leadership::Topology;
 use crate::peer::calls;
+use crate::replication::leadership::Topology;
 
 /// Time limit for verifying a log. The response reports how far the check got.
 const CHECK_TIME: Duration = Duration::from_secs(15);

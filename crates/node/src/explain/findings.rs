@@ -6,7 +6,7 @@ use std::time::Duration;
 use timberline_proto::v1::{AffectedPartition, ExplainGroupResponse, GroupFinding};
 
 use super::{Cause, EVENT_WINDOW, Evidence, PartitionEvidence, REBALANCES_MIN, millis};
-use crate::activity::Event;
+use crate::base::activity::Event;
 
 /// Maximum number of findings, of partitions per finding, and of similar lines of evidence.
 const FINDINGS_MAX: usize = 10;

@@ -19,8 +19,8 @@ use timberline_state::groups::core::api::{GroupPhase, MemberView};
 use timberline_state::groups::core::events::Change;
 
 pub(crate) use self::queue::diagnose_queue;
-use crate::activity::{Event, Progress};
-use crate::positions::Position;
+use crate::base::activity::{Event, Progress};
+use crate::replication::positions::Position;
 
 /// Younger transactions are part of normal operation.
 const TRANSACTION_AGE_MIN: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! The table of calls between brokers. `reception` handles them.
+//! The table of calls between brokers. `peer_calls` handles them.
 //!
 //! Names and message types are part of the protocol between released brokers. A broker responds to
 //! a name that it does not know with `NOT_SUPPORTED`.

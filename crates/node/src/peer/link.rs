@@ -21,7 +21,8 @@ use super::hello::{LaneId, NO_CLUSTER_YET, VERSION_MIN};
 use super::lane::{Bounds, Lane};
 use super::limits::{BACKOFF_MAX, BACKOFF_MIN, HELLO_TIMEOUT, RESPONSE_BYTES_MAX, STABLE_AFTER};
 use super::liveness::HeartbeatPace;
-use crate::log_limiter::LogLimiter;
+use crate::base::backoff::Backoff;
+use crate::base::log_limiter::LogLimiter;
 
 const EXCHANGE: &str = "/timberline.internal.v1.PeerService/Exchange";
 /// An unreachable broker is logged after this delay, which is longer than a restart, and then every
@@ -158,7 +159,7 @@ struct Established {
 impl LinkConnection {
     async fn run(self: Arc<Self>) {
         self.peers.has_cluster().await;
-        let mut backoff = Backoff::default();
+        let mut backoff = None;
         // Whether the last disconnect may still turn out to be an exit of the peer's process.
         let mut was_up = false;
         let mut log_at = Instant::now() + LOG_DELAY;
@@ -172,7 +173,7 @@ impl LinkConnection {
                     was_up = true;
                     log_at = Instant::now() + LOG_DELAY;
                     if since.elapsed() >= STABLE_AFTER {
-                        backoff = Backoff::default();
+                        backoff = None;
                     }
                 }
                 Err(failure) => {
@@ -192,7 +193,10 @@ impl LinkConnection {
                     }
                 }
             }
-            let pause = backoff.next();
+            // The first attempt is immediate, and the later ones have jitter.
+            let pause = backoff.as_mut().map_or(Duration::ZERO, Backoff::next);
+            let pause = pause.mul_f64(rand::rng().random_range(0.5..=1.0));
+            backoff.get_or_insert(Backoff::doubling(BACKOFF_MIN, BACKOFF_MAX));
             // Always wait the minimum backoff, to prevent a reconnect loop.
             let minimum = pause.min(BACKOFF_MIN);
             tokio::time::sleep(minimum).await;
@@ -380,19 +384,5 @@ async fn end_of(mut responses: Responses, address: &str) -> ApiError {
         })) => unreachable(address, goodbye.why),
         Ok(_) => unreachable(address, "the peer ended the stream"),
         Err(status) => ApiError::from_status(&status),
-    }
-}
-
-/// Delay between connection attempts: zero at first, then exponential with jitter.
-#[derive(Default)]
-struct Backoff {
-    pause: Duration,
-}
-
-impl Backoff {
-    fn next(&mut self) -> Duration {
-        let pause = self.pause;
-        self.pause = (pause * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
-        pause.mul_f64(rand::rng().random_range(0.5..=1.0))
     }
 }

@@ -63,7 +63,7 @@ use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use uuid::Uuid;
 
-use crate::listen::Listener;
+use crate::base::listen::Listener;
 
 use connection::{Connection, ConnectionKind, unreachable};
 use lane::Lane;

@@ -27,8 +27,8 @@ use super::limits::{
 };
 use super::sessions::{Session, Sessions};
 use super::{PeerHandler, PeerInfo, Peers};
-use crate::listen::{Listener, Origin};
-use crate::log_limiter::LogLimiter;
+use crate::base::listen::{Listener, Origin};
+use crate::base::log_limiter::LogLimiter;
 
 /// A stream has two responses: the acceptance and the reason for closing.
 const RESPONSES: usize = 2;

@@ -15,13 +15,11 @@ use timberline_state::metadata::plan;
 use timberline_state::queues::coordinator::{Input, ShareGroups, unknown_queue};
 use timberline_state::queues::{PARTITIONS, TOPIC};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
-use crate::api_errors;
-use crate::config::BrokerConfig;
-use crate::coordinators::Coordinators;
+use crate::base::api_errors;
+use crate::base::config::BrokerConfig;
+use crate::coordinator::{Coordinator, Host, Location, Running, StateMachineTopic, Wait, moving};
 use crate::peer::calls;
-use crate::state_machines::{Coordinator, Host, Location, Running, StateMachineTopic, moving};
 
 /// The internal topic that stores queues.
 pub(crate) const QUEUES_TOPIC: StateMachineTopic = StateMachineTopic {
@@ -34,9 +32,6 @@ pub(crate) const QUEUES_TOPIC: StateMachineTopic = StateMachineTopic {
 /// The memory for all queue state on a broker. Beyond it, large queues read no new records.
 const MEMORY_BYTES_MAX: usize = 256 << 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a client's request waits for a coordinator, and the delay between its attempts.
-const COORDINATOR_WAIT: Duration = Duration::from_secs(5);
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a consumer group's request waits to learn whether its ID is a queue's.
 const EXISTS_TIMEOUT: Duration = Duration::from_millis(500);
 /// A batch of writes ends once it has this many bytes.
@@ -60,8 +55,6 @@ struct Outbox {
 /// The queue coordinators of this broker, and the way to the others.
 pub(crate) struct QueueCoordinators {
     pub(super) host: Arc<Host>,
-    /// Provides the view of the topics.
-    pub(super) groups: Arc<Coordinators>,
     pub(super) retention_ms: u64,
     pub(super) running: Running<ShareGroups>,
     outboxes: [Mutex<Outbox>; PARTITIONS as usize],
@@ -109,10 +102,9 @@ pub(super) fn command(group: &str, kind: Kind) -> pb::QueueCommand {
 }
 
 impl QueueCoordinators {
-    pub(super) fn new(config: &BrokerConfig, groups: &Arc<Coordinators>) -> Arc<Self> {
+    pub(super) fn new(config: &BrokerConfig, host: &Arc<Host>) -> Arc<Self> {
         Arc::new(QueueCoordinators {
-            host: Arc::clone(&groups.host),
-            groups: Arc::clone(groups),
+            host: Arc::clone(host),
             retention_ms: config.groups.offsets_retention.0,
             running: Running::default(),
             outboxes: Default::default(),
@@ -214,15 +206,11 @@ impl QueueCoordinators {
 
     /// Repeats a command for a while, as long as it has no coordinator.
     async fn send_when_ready(&self, partition: i32, command: pb::QueueCommand) -> Reply {
-        let deadline = Instant::now() + COORDINATOR_WAIT;
+        let wait = Wait::of_client();
         loop {
-            match self.send_one(partition, command.clone()).await {
-                Err(error)
-                    if error.reason == Some(Reason::NoCoordinator) && Instant::now() < deadline =>
-                {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
-                reply => return reply,
+            let reply = self.send_one(partition, command.clone()).await;
+            if !wait.retries(reply.as_ref().err()).await {
+                return reply;
             }
         }
     }

@@ -11,6 +11,7 @@
 
 mod coordinators;
 pub(crate) mod leader;
+pub(crate) mod metrics;
 pub(crate) mod monitor;
 mod service;
 
@@ -23,9 +24,8 @@ pub(crate) use self::coordinators::{QUEUES_TOPIC, QueueCoordinators};
 use self::leader::SharePartitions;
 use self::monitor::Monitor;
 use crate::access::AccessControl;
-use crate::config::BrokerConfig;
-use crate::coordinators::Coordinators;
-use crate::state_machines::supervise;
+use crate::base::config::BrokerConfig;
+use crate::coordinator::{Host, supervise};
 
 /// This broker's part in all queues.
 pub(crate) struct Queues {
@@ -39,10 +39,10 @@ pub(crate) struct Queues {
 impl Queues {
     pub(crate) fn new(
         config: &BrokerConfig,
-        groups: &Arc<Coordinators>,
+        host: &Arc<Host>,
         access: &Arc<AccessControl>,
     ) -> Arc<Queues> {
-        let coordinators = QueueCoordinators::new(config, groups);
+        let coordinators = QueueCoordinators::new(config, host);
         let led = SharePartitions::new(&coordinators, access);
         Arc::new(Queues {
             monitor: Monitor::new(config, &led),

@@ -16,11 +16,11 @@ use timberline_state::queues::PARTITIONS;
 
 use super::coordinators::command;
 use super::leader::SharePartitions;
-use crate::config::BrokerConfig;
+use crate::base::config::BrokerConfig;
+use crate::coordinator::StateMachineTopic;
 use crate::peer::calls;
-use crate::positions::{PositionQuery, fetch_positions};
-use crate::replicas::LocalReplicas;
-use crate::state_machines::StateMachineTopic;
+use crate::replication::positions::{PositionQuery, fetch_positions};
+use crate::replication::replicas::LocalReplicas;
 
 /// The pause after a pass is at least this multiple of its duration, up to a limit.
 const PAUSE_FACTOR: u32 = 4;

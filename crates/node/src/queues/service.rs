@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::coordinators::{MemoryUse, QUEUES_TOPIC, QueueCoordinators};
-use crate::state_machines::{
+use crate::coordinator::{
     Driver, Envelope, Handle, Host, Replay, Running, Service, StateMachineTopic, now,
 };
 
@@ -147,7 +147,7 @@ impl Service for QueueService {
     fn refresh(&mut self, driver: &mut Driver<ShareGroups>) {
         let now_ms = driver.now().mono_ms;
         let groups = driver.runner.machine();
-        groups.topics = self.shared.groups.topics();
+        groups.topics = self.shared.host.topics();
         if now_ms >= self.measure_ms || groups.is_empty() {
             self.measure_ms = now_ms + MEASURE_INTERVAL_MS;
             groups.lacks_memory = self.memory.set(groups.memory_bytes());

@@ -18,9 +18,9 @@ use timberline_state::topic::name::{CANARY, is_internal};
 use super::calls::access::subject;
 use super::{Call, Session};
 use crate::access::Entry;
-use crate::activity::Denial;
-use crate::config::Maybe;
-use crate::partition::TopicHandle;
+use crate::base::activity::Denial;
+use crate::base::config::Maybe;
+use crate::replication::partition::TopicHandle;
 
 /// The target of an operation.
 #[derive(Clone, Copy, Debug)]

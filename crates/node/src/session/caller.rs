@@ -10,9 +10,9 @@ use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::access::{Source, User, Validity};
-use crate::activity::ClientKey;
-use crate::addresses::as_reached;
-use crate::listen::Origin;
+use crate::base::activity::ClientKey;
+use crate::base::addresses::as_reached;
+use crate::base::listen::Origin;
 
 /// Maximum concurrent disk reads of one stream or connection.
 const DISK_READS_MAX: usize = 4;

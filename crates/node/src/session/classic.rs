@@ -17,7 +17,7 @@ impl Session {
             && self.may(Operation::Read, Resource::Group(group))
         {
             self.node
-                .coordinators
+                .groups
                 .histories
                 .record_reason(group, member, reason);
         }
@@ -39,7 +39,7 @@ impl Session {
         self.record_group(group);
         let _active = self.begin()?;
         self.node.controller.raise_level_for_groups().await;
-        let handle = self.node.coordinators.find(group).await?.require_local()?;
+        let handle = self.node.groups.find(group).await?.require_local()?;
         if matches!(&question, ClassicRequest::Join(join) if join.member.id.is_empty()) {
             self.check_not_queue(group).await?;
         }

@@ -13,8 +13,8 @@ use timberline_proto::v1::list_offsets_item::At;
 use timberline_proto::v1::{ListOffsetsItem, TopicRef};
 
 use super::{Operation, Session};
-use crate::cluster::terms::confirm_leadership;
-use crate::partition::Directory;
+use crate::replication::partition::Directory;
+use crate::replication::terms::confirm_leadership;
 
 /// How long a stream waits for confirmation that the metadata is current. Waiting blocks the
 /// stream's later requests.

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::{Call, Session};
+use crate::coordinator::Wait;
 use crate::peer::calls::Payload;
 
 /// Timeout for a call forwarded to a leader, in addition to the call's own wait.
@@ -23,10 +24,6 @@ pub(super) const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const CONTROLLER_WAIT: Duration = Duration::from_secs(5);
 /// Interval between attempts to reach the controller. A cluster change triggers one sooner.
 const CONTROLLER_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a call waits for a coordinator; a client waits longer.
-const COORDINATOR_WAIT: Duration = Duration::from_secs(5);
-/// Interval between attempts to reach the coordinator.
-const COORDINATOR_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for a call forwarded to a coordinator.
 const COORDINATOR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -54,11 +51,6 @@ fn coordinator_in(error: &ApiError) -> Option<i32> {
     error
         .detail(detail::COORDINATOR_ID)
         .filter(|_| error.reason == Some(Reason::NotCoordinator))
-}
-
-/// The deadline for finding a coordinator, starting now.
-pub(super) fn coordinator_deadline() -> Instant {
-    Instant::now() + COORDINATOR_WAIT
 }
 
 impl Session {
@@ -155,13 +147,10 @@ impl Session {
         request: &C,
         run_locally: impl AsyncFn(&Session, &C) -> Result<C::Response, ApiError>,
     ) -> Result<C::Response, ApiError> {
-        let deadline = coordinator_deadline();
+        let wait = Wait::of_client();
         loop {
             let response = run_locally(self, request).await;
-            if let Some(response) = self
-                .forward_if_redirected(request, response, deadline)
-                .await
-            {
+            if let Some(response) = self.forward_if_redirected(request, response, &wait).await {
                 return response;
             }
         }
@@ -173,20 +162,14 @@ impl Session {
         &self,
         request: &C,
         mut response: Result<C::Response, ApiError>,
-        deadline: Instant,
+        wait: &Wait,
     ) -> Option<Result<C::Response, ApiError>> {
         let elsewhere = response.as_ref().err().and_then(coordinator_in);
         if let Some(broker) = elsewhere.filter(|_| !self.is_from_peer()) {
             response = self.forward_to_coordinator(broker, request).await;
         }
-        let reason = response.as_ref().err().and_then(|error| error.reason);
-        // Only these errors guarantee that the call had no effect.
-        let retry = matches!(reason, Some(Reason::NotCoordinator | Reason::NoCoordinator));
-        if !retry || self.is_from_peer() || Instant::now() >= deadline {
-            return Some(response);
-        }
-        tokio::time::sleep(COORDINATOR_RETRY_INTERVAL).await;
-        None
+        let retries = !self.is_from_peer() && wait.retries(response.as_ref().err()).await;
+        (!retries).then_some(response)
     }
 
     /// Forwards a call to a coordinator's broker.

@@ -4,7 +4,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::Hello;
 
 use super::Session;
-use crate::config::BrokerConfig;
+use crate::base::config::BrokerConfig;
 
 /// The protocol version that this broker speaks.
 const PROTOCOL_VERSION: i32 = 1;

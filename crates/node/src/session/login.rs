@@ -9,7 +9,7 @@ use timberline_proto::v1::{ScramCredential, ScramMechanism};
 
 use super::{Session, blocking};
 use crate::access::{Entry, LOGIN, User, Validity, unauthenticated};
-use crate::clock;
+use crate::base::clock;
 
 /// Delay after a failed authentication, to slow down guessing.
 const FAILURE_DELAY: Duration = Duration::from_millis(300);

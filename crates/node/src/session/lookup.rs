@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::calls::describe::metadata;
 use super::{Operation, Resource, Session, blocking};
-use crate::api_errors;
+use crate::base::api_errors;
 use crate::session::confirm::is_known;
 
 impl Session {

@@ -13,8 +13,8 @@ use timberline_state::groups::subscription::Subscription;
 
 use super::calls::groups::convert;
 use super::{Operation, Resource, Session};
-use crate::coordinators::{Envelope, Handle, LinkReceiver, Reply, link};
-use crate::state_machines::fresh_id;
+use crate::coordinator::fresh_id;
+use crate::groups::{Envelope, Handle, LinkReceiver, Reply, link};
 
 /// A connected group member. After a disconnect, it can return until its session expires.
 pub struct Member {
@@ -132,7 +132,7 @@ impl Session {
 
     /// The group's coordinator, if it runs on this broker.
     async fn coordinator(&self, group: &Arc<str>) -> Result<Handle, ApiError> {
-        self.node.coordinators.find(group).await?.require_local()
+        self.node.groups.find(group).await?.require_local()
     }
 
     async fn join_by(

@@ -46,10 +46,10 @@ use timberline_proto::error::ApiError;
 use timberline_state::access::limit;
 use tonic::Code;
 
-use crate::api_errors::{self, prefer_storage_error};
-use crate::config::BrokerConfig;
-use crate::connected::{self, ConnectedClient, CountedConnection};
-use crate::lifecycle::{ActiveCall, Phase};
+use crate::base::api_errors::{self, prefer_storage_error};
+use crate::base::config::BrokerConfig;
+use crate::base::connected::{self, ConnectedClient, CountedConnection};
+use crate::base::lifecycle::{ActiveCall, Phase};
 use crate::node::Node;
 
 pub use access::{Operation, Resource};

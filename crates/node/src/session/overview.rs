@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::{Call, Operation, Resource, Session};
-use crate::config::BrokerConfig;
-use crate::positions::{self, Position, PositionQuery};
+use crate::base::config::BrokerConfig;
+use crate::replication::positions::{self, Position, PositionQuery};
 
 /// The cluster view of a caller with permission to describe the cluster.
 #[derive(Clone)]

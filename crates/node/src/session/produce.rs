@@ -10,13 +10,13 @@ use timberline_state::topic::config::TopicConfig;
 use tokio::sync::oneshot;
 
 use super::{Operation, Session};
-use crate::ack::{AckSink, Ticket};
-use crate::api_errors;
-use crate::config::BrokerConfig;
+use crate::base::api_errors;
+use crate::base::config::BrokerConfig;
 use crate::node::Node;
-use crate::partition::{Outcome, Partition, TopicHandle};
-use crate::shard::Work;
-use crate::trace::Arrived;
+use crate::replication::ack::{AckSink, Ticket};
+use crate::replication::partition::{Outcome, Partition, TopicHandle};
+use crate::replication::shard::Work;
+use crate::replication::trace::Arrived;
 
 /// The destination of a batch's result, once it is committed or has failed.
 #[derive(Debug)]

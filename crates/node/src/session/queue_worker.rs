@@ -24,10 +24,10 @@ use uuid::Uuid;
 use super::calls::fetch_once::plain_record;
 use super::calls::queues::check_id;
 use super::{Operation, Resource, Session};
-use crate::api_errors::from_record;
-use crate::partition::TopicHandle;
+use crate::base::api_errors::from_record;
+use crate::coordinator::{fresh_id, now};
 use crate::queues::leader::{Commit, Demand, Locked, SharePartition};
-use crate::state_machines::{fresh_id, now};
+use crate::replication::partition::TopicHandle;
 
 /// Maximum number of partitions per worker, and of topics per gRPC worker.
 const PARTITIONS_MAX: usize = 10_000;
@@ -498,7 +498,7 @@ impl QueueWorker {
                 .retain(|(_, result)| !(is_native && result.as_ref().is_err_and(is_temporary)));
             let mut until = started + limits.wait;
             if held.records > 0 && !is_native {
-                let host = &session.node.coordinators.host;
+                let host = &session.node.host;
                 let age = Duration::from_millis(now(host).mono_ms.saturating_sub(held.since_ms));
                 until = until.min(started + age.saturating_sub(started.elapsed()).max(POLL_MIN));
             }

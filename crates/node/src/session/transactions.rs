@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
@@ -20,8 +20,9 @@ use timberline_storage::ProducerView;
 use uuid::Uuid;
 
 use super::{Operation, Resource, Session};
-use crate::api_errors;
-use crate::partition::TopicHandle;
+use crate::base::api_errors;
+use crate::coordinator::Wait;
+use crate::replication::partition::TopicHandle;
 use crate::transactions::serial_number;
 
 /// A producer ID and epoch.
@@ -50,7 +51,6 @@ pub struct TransactionEnd {
 
 /// Timeout and retry interval for a transactional batch's coordinator request.
 const COORDINATOR_WAIT: Duration = Duration::from_secs(1);
-const COORDINATOR_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Session {
     /// Whether the feature level enables transactions, which implies that all brokers support them.
@@ -174,7 +174,7 @@ impl Session {
     ) -> Result<(), ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
         self.allow(Operation::Read, Resource::Group(group))?;
-        let part = self.node.coordinators.partition_of(group).await?;
+        let part = self.node.groups.partition_of(group).await?;
         let input = |call| Input::Add {
             call,
             name: id.into(),
@@ -196,11 +196,7 @@ impl Session {
         epochs: Epochs,
     ) -> Result<CommitResponse, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
-        let part = self
-            .node
-            .coordinators
-            .partition_of(&commit.group_id)
-            .await?;
+        let part = self.node.groups.partition_of(&commit.group_id).await?;
         let part = Participant::Offsets(part);
         let number = self.register(id, producer, &[part], epochs).await?;
         let request = pb::CommitInTransactionRequest {
@@ -240,18 +236,11 @@ impl Session {
             parts: participants_to(parts.iter()).parts,
             begins: epochs == Epochs::PerTransaction,
         };
-        let until = Instant::now() + COORDINATOR_WAIT;
+        let wait = Wait::of(COORDINATOR_WAIT);
         loop {
-            match self.node.transactions.register(request.clone()).await {
-                Err(reason)
-                    if matches!(
-                        reason.reason,
-                        Some(Reason::NoCoordinator | Reason::NotCoordinator)
-                    ) && Instant::now() < until =>
-                {
-                    tokio::time::sleep(COORDINATOR_RETRY_INTERVAL).await;
-                }
-                result => return result,
+            let result = self.node.transactions.register(request.clone()).await;
+            if !wait.retries(result.as_ref().err()).await {
+                return result;
             }
         }
     }

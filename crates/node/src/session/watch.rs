@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::calls::describe::{self, check_count};
 use super::{Operation, Resource, Session};
-use crate::lifecycle::{ActiveCall, Phase};
+use crate::base::lifecycle::{ActiveCall, Phase};
 
 /// Minimum interval between responses, which coalesces changes.
 const RESPONSE_INTERVAL_MIN: Duration = Duration::from_millis(50);

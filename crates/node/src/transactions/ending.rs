@@ -19,31 +19,30 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use uuid::Uuid;
 
 use super::{CONFIRM_TIMEOUT, Handle, malformed};
-use crate::api_errors;
+use crate::base::api_errors;
+use crate::base::backoff::Backoff;
 use crate::cluster::controller::Controller;
-use crate::coordinators::{Coordinators, GROUPS_TOPIC};
-use crate::leadership::Topology;
+use crate::coordinator::{Host, moving};
+use crate::groups::{GROUPS_TOPIC, GroupCoordinators};
 use crate::peer::calls;
-use crate::shard::Shards;
-use crate::state_machines::{Host, moving};
+use crate::replication::leadership::Topology;
+use crate::replication::shard::Shards;
 
 /// Timeout for a request to a participant's leader.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
-/// Initial and maximum delay of the exponential backoff.
-const BACKOFF: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(10), Duration::from_secs(1));
 
 /// Notifies all participants while the coordinator runs. The permit is released after the first
 /// attempt, so that a leaderless partition does not block other transactions.
 pub(super) async fn end(
     host: Arc<Host>,
-    groups: Arc<Coordinators>,
+    groups: Arc<GroupCoordinators>,
     coordinator: Handle,
     mut ending: EndOfTransaction,
     mut permit: Option<OwnedSemaphorePermit>,
 ) {
     let mut changes = host.controller.topology.changes();
-    let mut pause = BACKOFF;
+    let mut backoff = BACKOFF;
     loop {
         let mut done = try_once(&host.controller, &host.replicas.shards, &groups, &ending).await;
         drop(permit.take());
@@ -53,7 +52,7 @@ pub(super) async fn end(
             .retain(|part| done.binary_search(part).is_err());
         let is_over = ending.participants.is_empty();
         if !done.is_empty() {
-            pause = BACKOFF;
+            backoff.reset();
             let ended = Input::Ended {
                 name: Arc::clone(&ending.name),
                 number: ending.number,
@@ -66,10 +65,10 @@ pub(super) async fn end(
         if is_over || coordinator.is_closed() {
             return;
         }
+        let pause = backoff.next();
         tokio::time::sleep(pause).await;
         // Retry sooner if leadership changes.
         let _ = tokio::time::timeout(pause, changes.changed()).await;
-        pause = (2 * pause).min(BACKOFF_MAX);
     }
 }
 
@@ -77,7 +76,7 @@ pub(super) async fn end(
 async fn try_once(
     controller: &Controller,
     shards: &Shards,
-    groups: &Coordinators,
+    groups: &GroupCoordinators,
     ending: &EndOfTransaction,
 ) -> Vec<Participant> {
     let mut by_leader: BTreeMap<i32, Vec<Participant>> = BTreeMap::new();
@@ -149,7 +148,7 @@ async fn try_once(
 async fn send_to_leader(
     shards: &Shards,
     topology: &Topology,
-    groups: &Coordinators,
+    groups: &GroupCoordinators,
     leader: i32,
     request: pb::EndTransactionPartsRequest,
 ) -> Result<pb::EndTransactionPartsResponse, ApiError> {
@@ -167,7 +166,7 @@ async fn send_to_leader(
 pub(crate) async fn end_locally(
     shards: &Shards,
     topology: &Topology,
-    groups: &Coordinators,
+    groups: &GroupCoordinators,
     request: pb::EndTransactionPartsRequest,
 ) -> Result<pb::EndTransactionPartsResponse, ApiError> {
     let producer = identity_of(&request.producer.unwrap_or_default()).map_err(malformed)?;
@@ -208,7 +207,11 @@ pub(crate) async fn end_locally(
     })
 }
 
-async fn end_in_groups(groups: &Coordinators, number: i32, marker: Marker) -> Result<(), ApiError> {
+async fn end_in_groups(
+    groups: &GroupCoordinators,
+    number: i32,
+    marker: Marker,
+) -> Result<(), ApiError> {
     let coordinator = groups.running.at(number).ok_or_else(moving::<Groups>)?;
     let of = InTransaction {
         producer: marker.producer_id,

@@ -17,10 +17,11 @@ use tokio::sync::Notify;
 use super::ending::end_in_partitions;
 use super::task::coordinator_of;
 use super::{Machine, TRANSACTIONS_TOPIC, Transactions, malformed};
-use crate::lifecycle::Phase;
-use crate::partition::Partition;
+use crate::base::backoff::Backoff;
+use crate::base::lifecycle::Phase;
+use crate::coordinator::{Location, moving};
 use crate::peer::calls;
-use crate::state_machines::{Location, moving};
+use crate::replication::partition::Partition;
 
 /// The maximum transaction timeout divided by this gives the check interval, and the grace period
 /// beyond that timeout.
@@ -53,7 +54,8 @@ async fn check_periodically(
     every: Duration,
     min_age: Duration,
 ) {
-    let mut pause = every;
+    let mut backoff = Backoff::doubling(every, every);
+    let mut pause = backoff.next();
     loop {
         // After a coordinator has lost records, check transactions of any age. Repeat the check at
         // growing intervals, because their partitions may have no leader yet.
@@ -61,14 +63,15 @@ async fn check_periodically(
             .await
             .is_ok()
         {
-            pause = every / RECHECK_DIVISOR;
+            backoff = Backoff::doubling(every / RECHECK_DIVISOR, every);
+            pause = backoff.next();
         }
         let after = if pause < every {
             Duration::ZERO
         } else {
             min_age
         };
-        pause = (2 * pause).min(every);
+        pause = backoff.next();
         let Some(transactions) = transactions.upgrade() else {
             return;
         };

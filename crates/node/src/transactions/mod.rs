@@ -34,12 +34,12 @@ use timberline_state::transactions::{
 use tokio::sync::{Notify, oneshot};
 
 pub(crate) use self::task::serial_number;
-use crate::config::BrokerConfig;
-use crate::coordinators::Coordinators;
-use crate::peer::calls;
-use crate::state_machines::{
+use crate::base::config::BrokerConfig;
+use crate::coordinator::{
     self, Coordinator, Host, Location, Running, StateMachineTopic, moving, supervise,
 };
+use crate::groups::GroupCoordinators;
+use crate::peer::calls;
 
 /// The internal topic that stores transaction state.
 pub(crate) const TRANSACTIONS_TOPIC: StateMachineTopic = StateMachineTopic {
@@ -62,14 +62,14 @@ impl Coordinator for Machine {
     const ENTITY_NAME: &'static str = "the transactional ID";
 }
 
-type Envelope = state_machines::Envelope<Machine>;
-type Handle = state_machines::Handle<Machine>;
+type Envelope = coordinator::Envelope<Machine>;
+type Handle = coordinator::Handle<Machine>;
 
 /// All transaction coordinators of this broker.
 pub(crate) struct Transactions {
     pub(crate) host: Arc<Host>,
     /// Group coordinators, which participate in transactions that commit offsets.
-    groups: Arc<Coordinators>,
+    groups: Arc<GroupCoordinators>,
     settings: Arc<Settings>,
     running: Running<Machine>,
     /// For each partition of the transaction topic: the number of open or completing transactions,
@@ -86,7 +86,7 @@ impl Transactions {
     pub(crate) fn new(
         host: &Arc<Host>,
         config: &BrokerConfig,
-        groups: &Arc<Coordinators>,
+        groups: &Arc<GroupCoordinators>,
     ) -> Arc<Transactions> {
         Arc::new(Transactions {
             host: Arc::clone(host),

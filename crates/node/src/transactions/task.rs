@@ -10,9 +10,9 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::ending::end;
 use super::{Envelope, Handle, TRANSACTIONS_TOPIC, Transactions};
+use crate::base::log_limiter::LogLimiter;
 use crate::cluster::controller::Controller;
-use crate::log_limiter::LogLimiter;
-use crate::state_machines::{Driver, Host, Replay, Running, Service, StateMachineTopic, now};
+use crate::coordinator::{Driver, Host, Replay, Running, Service, StateMachineTopic, now};
 
 /// Maximum number of aborts whose markers are sent concurrently. Commits are already bounded
 /// because each has a waiting request, but any number of transactions may time out together.

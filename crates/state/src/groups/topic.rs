@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 /// The internal topic of groups.
-pub const TOPIC: &str = "__groups";
+pub const TOPIC: &str = timberline_proto::internal_topics::GROUPS;
 /// The partition count. It never changes, because groups are hashed to partitions.
 pub const PARTITIONS: i32 = 16;
 /// The minimum segment size: trimming deletes whole segments, and startup scans the newest one.

@@ -14,6 +14,6 @@ mod offsets;
 pub mod settings;
 
 /// The internal topic of the queue coordinators.
-pub const TOPIC: &str = "__timberline_queues";
+pub const TOPIC: &str = timberline_proto::internal_topics::QUEUES;
 /// The partition count. It never changes, because groups are hashed to partitions.
 pub const PARTITIONS: i32 = 16;

@@ -1,6 +1,7 @@
 //! Kafka's rules for topic names.
 
 use timberline_proto::error::{ApiError, Reason};
+pub use timberline_proto::internal_topics::{CANARY, is_internal, is_restored_internal};
 
 /// Longest name, in bytes, as in Kafka.
 pub const NAME_LEN_MAX: usize = 249;
@@ -38,31 +39,6 @@ pub fn check(name: &str) -> Result<(), ApiError> {
 /// rejects names that differ only in these characters.
 pub fn collision_key(name: &str) -> String {
     name.replace('.', "_")
-}
-
-/// The canary's internal topic. A client inside the broker writes to it as to a regular topic.
-pub const CANARY: &str = "__canary";
-
-/// Internal topics of Timberline, and names that Kafka tools treat as internal.
-const INTERNAL: [&str; 6] = [
-    crate::groups::topic::TOPIC,
-    CANARY,
-    "__consumer_offsets",
-    "__transaction_state",
-    "__share_group_state",
-    "__cluster_metadata",
-];
-/// The prefix reserved for future internal topics.
-const INTERNAL_PREFIX: &str = "__timberline";
-
-/// Whether the topic is reserved for the broker.
-pub fn is_internal(name: &str) -> bool {
-    INTERNAL.contains(&name) || name.starts_with(INTERNAL_PREFIX)
-}
-
-/// Whether this is an internal topic that a cluster restore replaces with the source's.
-pub fn is_restored_internal(name: &str) -> bool {
-    [crate::groups::topic::TOPIC, crate::queues::TOPIC].contains(&name)
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ const DUE_MAX: usize = 64;
 const SWEEP_INTERVAL_MS: u64 = 600_000;
 
 /// The internal topic of transactions.
-pub const TOPIC: &str = "__timberline_transactions";
+pub const TOPIC: &str = timberline_proto::internal_topics::TRANSACTIONS;
 /// The partition count. It never changes, because IDs are hashed to partitions.
 pub const PARTITIONS: i32 = 16;
 

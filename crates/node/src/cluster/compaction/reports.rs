@@ -5,8 +5,8 @@ use std::time::Duration;
 use timberline_proto::internal as pb;
 use timberline_storage::{CompactionReport, CompactionState, ReplicaId, Store};
 
-use crate::leadership::Topology;
 use crate::peer::calls;
+use crate::replication::leadership::Topology;
 
 /// Maximum replicas per request, so that the response fits in one message.
 const REPLICAS_MAX: usize = 4096;

@@ -13,10 +13,10 @@ use uuid::Uuid;
 
 use super::frames::{RESPONSE_TIMEOUT, chunk_of, take_frame};
 use super::{blocking, partition_of, still_damaged};
-use crate::api_errors;
+use crate::base::api_errors;
 use crate::cluster::compaction::reports::{report_from, report_to};
-use crate::leadership::Topology;
 use crate::peer::calls;
+use crate::replication::leadership::Topology;
 
 /// Replaces damaged segments that start below an offset, and returns the number of bytes received.
 /// Each chunk is fetched from the first broker that can supply it.

@@ -11,9 +11,9 @@ use timberline_storage::{FRAME_HEADER_LEN, FrameHeader, FramesOutcome, RaftLog};
 use uuid::Uuid;
 
 use super::blocking;
-use crate::api_errors;
-use crate::leadership::Topology;
+use crate::base::api_errors;
 use crate::peer::calls;
+use crate::replication::leadership::Topology;
 
 /// Maximum bytes per response.
 const CHUNK_BYTES: usize = 1 << 20;

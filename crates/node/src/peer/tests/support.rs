@@ -14,8 +14,8 @@ use tokio::runtime::Runtime;
 use uuid::Uuid;
 
 use super::super::*;
-use crate::lifecycle::Lifecycle;
-use crate::metrics::Metrics;
+use crate::base::lifecycle::Lifecycle;
+use crate::base::metrics::Metrics;
 
 pub(super) const CLUSTER: &str = "c1";
 /// A test fails if it waits longer than this.

@@ -8,7 +8,7 @@ use timberline_state::queues::delivery::DeadLetter;
 use uuid::Uuid;
 
 use super::read::LogReader;
-use crate::api_errors::from_record;
+use crate::base::api_errors::from_record;
 
 const PREFIX: &str = "__dlq.errors.";
 const TOPIC: &str = "__dlq.errors.topic";

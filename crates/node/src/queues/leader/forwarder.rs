@@ -17,17 +17,17 @@ use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use super::backoff::Backoff;
+use super::BACKOFF;
 use super::copies::{Copier, Origin};
 use super::partition::SharePartition;
 use super::read::with_log;
 use crate::access::AccessControl;
-use crate::ack::Ticket;
-use crate::api_errors;
-use crate::log_limiter::LogLimiter;
+use crate::base::api_errors;
+use crate::base::log_limiter::LogLimiter;
+use crate::coordinator::{Host, now};
 use crate::peer::calls;
-use crate::shard::Work;
-use crate::state_machines::{Host, now};
+use crate::replication::ack::Ticket;
+use crate::replication::shard::Work;
 
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ pub(super) async fn forward(share: &SharePartition, access: &AccessControl) -> I
         access,
         producer: None,
     };
-    let mut backoff = Backoff::new();
+    let mut backoff = BACKOFF;
     loop {
         let step = share.inner.lock().delivery.dead_letter_step();
         let Some(step) = step else {
@@ -63,7 +63,7 @@ pub(super) async fn forward(share: &SharePartition, access: &AccessControl) -> I
         let problem = error.map(|error| format!("cannot copy dead letters: {}", error.message));
         share.inner.lock().copy_problem.clone_from(&problem);
         let Some(problem) = problem else {
-            backoff = Backoff::new();
+            backoff.reset();
             continue;
         };
         if let Some(suppressed) = LOGGED.due(Arc::clone(&share.group)) {

@@ -11,9 +11,9 @@ use timberline_state::queues::settings::{QueueSettings, StartAt};
 
 use super::partition::SharePartition;
 use super::read::with_log;
-use crate::api_errors::{end_unknown, from_tier};
+use crate::base::api_errors::{end_unknown, from_tier};
+use crate::coordinator::now;
 use crate::queues::coordinators::{QueueCoordinators, command};
-use crate::state_machines::now;
 
 /// How long a load waits for current settings. Existing state is served without them.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);

@@ -5,9 +5,8 @@
 //!
 //! - `task`: timers, and the writes to the coordinator. `load`: the first read from the coordinator.
 //! - `cache`: the batches that are about to be delivered. `read`: reads them from the log.
-//! - `forwarder`: copies dead letters. `copies`: builds their batches. `backoff`: retry delays.
+//! - `forwarder`: copies dead letters. `copies`: builds their batches.
 
-mod backoff;
 mod cache;
 mod copies;
 mod forwarder;
@@ -18,6 +17,7 @@ mod task;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use timberline_proto::error::{ApiError, Reason};
@@ -31,10 +31,14 @@ pub use self::partition::Commit;
 pub(crate) use self::partition::{Demand, Locked, SharePartition};
 use super::coordinators::QueueCoordinators;
 use crate::access::AccessControl;
-use crate::partition::TopicHandle;
+use crate::base::backoff::Backoff;
+use crate::replication::partition::TopicHandle;
 
 /// Maximum number of share partitions that a broker has loaded.
 const LOADED_MAX: usize = 50_000;
+
+/// The delays before a call to the coordinator or a read is repeated.
+const BACKOFF: Backoff = Backoff::gradual(Duration::from_millis(5), Duration::from_secs(1));
 
 /// A group, a topic and a partition.
 type Key = (Arc<str>, Uuid, i32);

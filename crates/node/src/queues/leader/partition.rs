@@ -19,9 +19,9 @@ use timberline_state::queues::delivery::{
 use tokio::sync::{Notify, watch};
 
 use super::cache::Cache;
-use crate::lifecycle::Phase;
-use crate::partition::{Partition, TopicHandle};
-use crate::state_machines::{Host, leads, now};
+use crate::base::lifecycle::Phase;
+use crate::coordinator::{Host, leads, now};
+use crate::replication::partition::{Partition, TopicHandle};
 
 /// How long an acknowledgement waits for its commit. Kafka clients abandon a fetch five seconds
 /// after its wait, and their other requests are queued behind it.

@@ -10,8 +10,8 @@ use timberline_tier::History;
 
 use super::cache::Span;
 use super::partition::SharePartition;
-use crate::api_errors::{from_record, from_tier, task_ended};
-use crate::partition::Partition;
+use crate::base::api_errors::{from_record, from_tier, task_ended};
+use crate::replication::partition::Partition;
 
 /// Bytes read from the log at a time.
 const READ_BYTES: usize = 256 << 10;

@@ -9,17 +9,17 @@ use timberline_proto::internal as pb;
 use timberline_state::metadata::table::id_bytes;
 use tokio::time::{Instant, sleep};
 
-use super::backoff::Backoff;
+use super::BACKOFF;
 use super::forwarder::forward;
 use super::load::{load, settings_of};
 use super::partition::{SharePartition, reloaded};
 use super::read::with_log;
 use crate::access::AccessControl;
-use crate::api_errors;
-use crate::lifecycle::Phase;
-use crate::partition::Signal;
+use crate::base::api_errors;
+use crate::base::lifecycle::Phase;
+use crate::coordinator::leads;
 use crate::queues::coordinators::{MemoryUse, QueueCoordinators};
-use crate::state_machines::leads;
+use crate::replication::partition::Signal;
 
 /// Maximum number of changes per write.
 const WRITE_CHANGES_MAX: usize = 4_096;
@@ -96,7 +96,7 @@ async fn keep_time(share: &SharePartition, coordinators: &Arc<QueueCoordinators>
 
 /// Ends when the coordinator no longer accepts this load's writes.
 async fn load_and_write(share: &SharePartition, coordinators: &Arc<QueueCoordinators>) -> ApiError {
-    let mut backoff = Backoff::new();
+    let mut backoff = BACKOFF;
     let (delivery, lease) = loop {
         match load(share, coordinators).await {
             Ok(loaded) => break loaded,
@@ -161,7 +161,7 @@ async fn commit(
     coordinators: &Arc<QueueCoordinators>,
     write: pb::WriteDelivery,
 ) -> Option<bool> {
-    let mut backoff = Backoff::new();
+    let mut backoff = BACKOFF;
     loop {
         match coordinators.write(&share.group, write.clone()).await {
             Ok(reply) => return (!reply.is_fenced).then_some(reply.is_full),
@@ -176,7 +176,7 @@ async fn commit(
 
 /// Fills the cache.
 async fn read(share: &SharePartition) -> Infallible {
-    let mut backoff = Backoff::new();
+    let mut backoff = BACKOFF;
     loop {
         let wanted = {
             let mut inner = share.inner.lock();
@@ -214,7 +214,7 @@ async fn read(share: &SharePartition) -> Infallible {
         });
         match has_failed {
             true => backoff.wait().await,
-            false => backoff = Backoff::new(),
+            false => backoff.reset(),
         }
     }
 }

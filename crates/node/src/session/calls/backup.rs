@@ -1,4 +1,4 @@
-//! Restore points and restores. See `cluster::backup` and `cluster::restore`.
+//! Restore points and restores. See `crate::backup`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,10 +9,11 @@ use timberline_state::metadata::plan;
 use timberline_tier::Error;
 use timberline_tier::backup::{Archive, Cursor};
 
-use crate::api_errors::{from_tier, task_ended};
+use crate::backup::restore;
+use crate::backup::take;
+use crate::backup::{self, Options, why_disabled};
 use crate::backup::{describe_point, point_id};
-use crate::cluster::backup::{self, Options, take, why_disabled};
-use crate::cluster::restore;
+use crate::base::api_errors::{from_tier, task_ended};
 use crate::session::Session;
 
 /// A requested point is attempted again for this long, at the given interval.
@@ -25,11 +26,11 @@ pub(super) async fn list(
     session: &Session,
     _: v1::ListRestorePointsRequest,
 ) -> Result<v1::ListRestorePointsResponse, ApiError> {
-    let (node, replicas) = (&session.node, &session.node.replicas);
-    let mut problem = why_disabled(replicas).or_else(|| replicas.backup.error.lock().clone());
-    let needed = replicas.backup.needed.load_full();
+    let (node, backup) = (&session.node, &session.node.backup);
+    let mut problem = why_disabled(backup).or_else(|| backup.error.lock().clone());
+    let needed = backup.needed.load_full();
     if let Some(problem) = &mut problem
-        && needed.is_some_and(|needed| backup::horizon::is_last_point_outdated(replicas, &needed))
+        && needed.is_some_and(|needed| backup::horizon::is_last_point_outdated(backup, &needed))
     {
         *problem += ". Unless it is pinned, the last point loses the records that were deleted more than backup.retention ago";
     }
@@ -56,11 +57,11 @@ pub(super) async fn create(
     session: &Session,
     request: v1::CreateRestorePointRequest,
 ) -> Result<v1::CreateRestorePointResponse, ApiError> {
-    let (controller, replicas) = (
+    let (controller, backup) = (
         Arc::clone(&session.node.controller),
-        Arc::clone(&session.node.replicas),
+        Arc::clone(&session.node.backup),
     );
-    plan::pin_point(&replicas.metadata.table(), 0, request.pin)?;
+    plan::pin_point(&controller.metadata.table(), 0, request.pin)?;
     let options = Options {
         pin: request.pin,
         is_full: request.full,
@@ -68,10 +69,8 @@ pub(super) async fn create(
     let attempts = tokio::spawn(async move {
         let began = Instant::now();
         loop {
-            let taken = take(&controller, &replicas, options).await;
-            if taken.is_ok()
-                || why_disabled(&replicas).is_some()
-                || began.elapsed() > CREATE_RETRIES
+            let taken = take(&controller, &backup, options).await;
+            if taken.is_ok() || why_disabled(&backup).is_some() || began.elapsed() > CREATE_RETRIES
             {
                 return taken;
             }
@@ -111,7 +110,7 @@ pub(super) async fn discard(
     session: &Session,
     _: v1::DiscardRestorePointsRequest,
 ) -> Result<v1::DiscardRestorePointsResponse, ApiError> {
-    Box::pin(backup::discard(&session.node.replicas)).await?;
+    Box::pin(backup::discard(&session.node.backup)).await?;
     let table = session.node.metadata.table();
     Ok(v1::DiscardRestorePointsResponse {
         kept: table.backup().points().iter().map(describe_point).collect(),
@@ -194,6 +193,6 @@ pub(super) async fn restores(
 ) -> Result<v1::ListRestoresResponse, ApiError> {
     session.confirm_metadata().await?;
     Ok(v1::ListRestoresResponse {
-        topics: restore::statuses(&session.node.replicas).await,
+        topics: restore::statuses(&session.node.backup).await,
     })
 }

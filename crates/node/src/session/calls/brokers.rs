@@ -12,10 +12,10 @@ use uuid::Uuid;
 
 use super::describe::describe_cluster;
 use super::operations;
-use crate::api_errors;
+use crate::base::api_errors;
 use crate::node::Node;
-use crate::partition::METADATA;
 use crate::peer::Peers;
+use crate::replication::partition::METADATA;
 use crate::session::Session;
 
 /// The metadata group's name in the list of at-risk partitions. It is not a valid topic name.
@@ -65,7 +65,7 @@ pub(super) async fn cluster_info(
     let table = node.metadata.table();
     let cluster = describe_cluster(session, &table);
     let stats = node.replicas.store.stats();
-    let groups = session.node.coordinators.problems();
+    let groups = session.node.groups.problems();
     let damaged = groups.damaged.iter().take(DAMAGED_GROUPS_MAX);
     let damaged: Vec<String> = damaged.map(ToString::to_string).collect();
     let now_ms = node.clock.now_ms();

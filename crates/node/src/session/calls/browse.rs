@@ -14,8 +14,8 @@ use timberline_record::{Batch, BatchHeader, Header, Limits, Record};
 use timberline_storage::{OffsetBounds, RaftLog, remove_aborted};
 use timberline_tier::History;
 
-use crate::api_errors;
-use crate::partition::Partition;
+use crate::base::api_errors;
+use crate::replication::partition::Partition;
 use crate::session::{Operation, Session, blocking};
 
 /// Maximum headers shown per record, and bytes per header.

@@ -3,9 +3,9 @@
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
 
-use crate::config::{BrokerConfig, keys};
-use crate::debug::{is_secret, without_userinfo};
-use crate::partition::Directory;
+use crate::base::config::{BrokerConfig, keys};
+use crate::node::debug::{is_secret, without_userinfo};
+use crate::replication::partition::Directory;
 use crate::session::{Operation, Session};
 
 /// Maximum replicas per response.
@@ -123,7 +123,7 @@ pub(super) async fn replicas(
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{BrokerConfig, keys};
+    use crate::base::config::{BrokerConfig, keys};
 
     #[test]
     fn every_key_is_listed_with_its_value() {

@@ -6,7 +6,7 @@ use timberline_proto::v1::{AppendCopyRequest, AppendCopyResponse};
 use timberline_state::metadata::plan::COMPACTION_LEVEL;
 use tokio::sync::oneshot;
 
-use crate::api_errors;
+use crate::base::api_errors;
 use crate::session::produce::{check_batch, submit};
 use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Session};
 

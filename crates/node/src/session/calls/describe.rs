@@ -11,8 +11,8 @@ use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Broker, BrokerState, Replica, Table, Topic, id_bytes};
 use timberline_state::topic::name::is_internal;
 
-use crate::leadership::Topology;
-use crate::partition::Directory;
+use crate::replication::leadership::Topology;
+use crate::replication::partition::Directory;
 use crate::session::confirm::is_known;
 use crate::session::{Operation, Resource, Session};
 

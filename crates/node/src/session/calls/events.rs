@@ -4,7 +4,7 @@ use timberline_proto::error::ApiError;
 use timberline_proto::v1::{self, event::Kind as PeerCertificate};
 
 use super::operations;
-use crate::events::{EVENTS_MAX, Election, Event, Kind, Reason};
+use crate::base::events::{EVENTS_MAX, Election, Event, Kind, Reason};
 use crate::session::Session;
 use timberline_state::metadata::table::id_bytes;
 

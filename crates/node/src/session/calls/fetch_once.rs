@@ -9,9 +9,9 @@ use timberline_proto::v1::{self, FetchOnceRequest, FetchOnceResponse, Record, Re
 use timberline_record::{Batch, Limits};
 use tokio::time::{Instant, timeout_at};
 
-use crate::api_errors;
-use crate::lifecycle::{Lifecycle, Phase};
-use crate::partition::Signal;
+use crate::base::api_errors;
+use crate::base::lifecycle::{Lifecycle, Phase};
+use crate::replication::partition::Signal;
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::reader::{Isolation, ReadOptions, Reader};
 use crate::session::{Flow, Operation, Session, blocking};

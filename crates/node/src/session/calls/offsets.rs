@@ -11,11 +11,11 @@ use timberline_proto::v1::{
 use timberline_state::metadata::table::id_bytes;
 use timberline_tier::TimeLookup;
 
-use crate::api_errors;
+use crate::base::api_errors;
+use crate::replication::tier::Lookups;
 use crate::session::confirm::{is_known, may_be_stale};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::{Operation, Session, blocking};
-use crate::tier::Lookups;
 
 /// Maximum items per request.
 const LIST_ITEMS_MAX: usize = 100_000;

@@ -9,8 +9,8 @@ use timberline_state::metadata::table::{
 };
 use uuid::Uuid;
 
-use crate::leadership::Topology;
 use crate::node::Node;
+use crate::replication::leadership::Topology;
 use crate::session::Session;
 
 pub(super) async fn get(

@@ -16,10 +16,10 @@ use timberline_record::{BatchBuilder, BatchOptions, Header, ProducerStamp, parti
 use timberline_state::topic::config::TopicConfig;
 use tokio::sync::oneshot;
 
-use crate::api_errors;
-use crate::leadership::Topology;
+use crate::base::api_errors;
 use crate::node::Node;
-use crate::partition::{Outcome, Partition, TopicHandle};
+use crate::replication::leadership::Topology;
+use crate::replication::partition::{Outcome, Partition, TopicHandle};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::produce::{batch_limits, submit, too_large};
 use crate::session::{Flow, Operation, ProduceMode, ReplyTo, Session};

@@ -6,11 +6,11 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 use tokio::sync::oneshot;
 
-use crate::api_errors::from_tier;
-use crate::cluster::tiering::{self, identity};
+use crate::base::api_errors::from_tier;
+use crate::replication::tier::has_evicted;
 use crate::session::forward::leader_in;
 use crate::session::{Call, Operation, Session};
-use crate::tier::has_evicted;
+use crate::tiering::{self, identity};
 
 /// Timeout for the leader's response. One call may download a whole segment.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(120);
@@ -110,7 +110,7 @@ pub(super) async fn adopt_store(
     session: &Session,
     request: v1::AdoptStoreRequest,
 ) -> Result<v1::AdoptStoreResponse, ApiError> {
-    Box::pin(identity::adopt(&session.node.replicas, request)).await
+    Box::pin(identity::adopt(&session.node.backup, request)).await
 }
 
 pub(super) async fn verify_store(

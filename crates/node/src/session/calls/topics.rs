@@ -17,14 +17,14 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::describe::describe_topic;
-use crate::api_errors;
+use crate::base::api_errors;
 use crate::cluster::controller::Controller;
-use crate::metadata::frontend::Frontend;
 use crate::node::Node;
-use crate::partition::{Outcome, TopicHandle};
-use crate::replicas::LocalReplicas;
+use crate::replication::metadata::frontend::Frontend;
+use crate::replication::partition::{Outcome, TopicHandle};
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::shard::Work;
 use crate::session::{Operation, Session};
-use crate::shard::Work;
 
 pub(super) async fn create(
     session: &Session,
@@ -143,7 +143,6 @@ pub(super) async fn trim(
     session: &Session,
     request: v1::TrimTopicRequest,
 ) -> Result<v1::TrimTopicResponse, ApiError> {
-    let node = &session.node;
     plan::check_request_id(&request.request_id)?;
     let topic = session.topic(Operation::Delete, request.topic.as_ref())?;
     if request.partitions.len() > topic.partition_count() {
@@ -155,7 +154,7 @@ pub(super) async fn trim(
     let mut waiting = Vec::with_capacity(request.partitions.len());
     for item in &request.partitions {
         waiting.push(start_trim(
-            &node.replicas,
+            &session.node,
             &topic,
             item,
             request.validate_only,
@@ -281,12 +280,8 @@ fn info_by_id(node: &Node, id: Uuid) -> Option<TopicInfo> {
 type Trim = Result<Option<oneshot::Receiver<Outcome>>, ApiError>;
 
 /// Proposes a trim. Returns no receiver when only validating.
-fn start_trim(
-    replicas: &LocalReplicas,
-    topic: &TopicHandle,
-    item: &TrimPartition,
-    check_only: bool,
-) -> Trim {
+fn start_trim(node: &Node, topic: &TopicHandle, item: &TrimPartition, check_only: bool) -> Trim {
+    let (replicas, backup) = (&node.replicas, &node.backup);
     let partition = replicas.led_partition(topic, item.partition)?;
     let OffsetBounds {
         log_start,
@@ -307,8 +302,8 @@ fn start_trim(
     if check_only {
         return Ok(None);
     }
-    if replicas.backup.is_saving() {
-        replicas.backup.trimmed.lock().insert(partition.replica);
+    if backup.is_saving() {
+        backup.trimmed.lock().insert(partition.replica);
     }
     let (reply, receiver) = oneshot::channel();
     replicas.shards.submit(

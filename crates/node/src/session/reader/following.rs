@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use timberline_proto::error::ApiError;
 
-use crate::leadership::Topology;
-use crate::partition::{LocalReader, Partition, TopicHandle};
+use crate::replication::leadership::Topology;
+use crate::replication::partition::{LocalReader, Partition, TopicHandle};
 
 /// How long a reader may use a replica not known to be in sync. Covers an election and the new
 /// leader's first contact with its followers.

@@ -25,11 +25,11 @@ use uuid::Uuid;
 use self::following::{Following, redirect};
 use self::remote::RemoteRead;
 use super::{Operation, Resource, Session, blocking};
-use crate::activity::Fetcher;
-use crate::api_errors;
-use crate::cluster::terms::confirm_leadership;
-use crate::partition::{Partition, Signal, TopicHandle};
-use crate::replicas::LocalReplicas;
+use crate::base::activity::Fetcher;
+use crate::base::api_errors;
+use crate::replication::partition::{Partition, Signal, TopicHandle};
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::terms::confirm_leadership;
 
 /// Number of consecutive empty reads below the high watermark after which the reader fails. One can
 /// result from the log start moving during a read; repeated ones mean that data is missing.

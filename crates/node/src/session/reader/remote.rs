@@ -11,9 +11,9 @@ use timberline_tier::{Error, Fetched};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use crate::api_errors::{from_tier, task_ended};
-use crate::partition::{Partition, Signal};
-use crate::tier::Tier;
+use crate::base::api_errors::{from_tier, task_ended};
+use crate::replication::partition::{Partition, Signal};
+use crate::replication::tier::Tier;
 
 /// A failure is reported no sooner than this, because Kafka's clients retry at once.
 const FAILURE_DELAY: Duration = Duration::from_millis(100);

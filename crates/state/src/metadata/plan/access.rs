@@ -9,8 +9,6 @@ use crate::access::{
 };
 use crate::metadata::table::Table;
 
-/// The feature level that enables users and ACLs.
-pub const ACCESS_LEVEL: u32 = 2;
 /// Maximum ACLs per request.
 const ACLS_PER_REQUEST_MAX: usize = 10_000;
 

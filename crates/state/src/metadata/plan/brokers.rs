@@ -10,9 +10,6 @@ use crate::metadata::table::{
     operation_to, state_to,
 };
 
-/// The feature level that persists classic group generations and allows `cleanup.policy=compact`.
-pub const PERSISTED_GENERATIONS_LEVEL: u32 = 2;
-
 /// A broker's registration request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registration {

@@ -24,38 +24,18 @@ use super::table::{Broker, Table, Topic, id_bytes, topic_id};
 use crate::topic::config::Explicit;
 use crate::topic::{config, name, tiering};
 
-/// The feature level that allows trimming the metadata log up to a snapshot. Older brokers read it
-/// from the start.
-pub const METADATA_TRIM_LEVEL: u32 = 3;
-/// The feature level that enables transactions, whose markers older brokers cannot read.
-pub const TRANSACTIONS_LEVEL: u32 = 4;
-/// The feature level that enables compaction and offset gaps. Only an explicit command raises a
-/// cluster to it.
-pub const COMPACTION_LEVEL: u32 = 5;
-/// The feature level that enables tiered storage. Only an explicit command raises a cluster to it,
-/// because it includes compaction.
-pub const TIER_LEVEL: u32 = 6;
-/// The feature level that enables restore points and restores. Only an explicit command raises a
-/// cluster to it.
-pub const BACKUP_LEVEL: u32 = 7;
-/// The feature level that enables queues. Only an explicit command raises a cluster to it.
-pub const QUEUES_LEVEL: u32 = 8;
-/// The feature level that gives the store an identity, and permits gaps in manifests and version 2
-/// of the tier pointer. Only an explicit command raises a cluster to it.
-pub const STORE_LEVEL: u32 = 9;
-
-pub use access::{ACCESS_LEVEL, alter_acls, alter_quota, alter_user};
+pub use access::{alter_acls, alter_quota, alter_user};
 pub use backup::{check_empty, no_point, pin_point, restore_topics};
 pub use brokers::{
-    PERSISTED_GENERATIONS_LEVEL, Registration, begin_decommission, begin_drain,
-    directory_abandoned, known_broker, raise_feature_level, register_broker, remove_broker,
-    undrain,
+    Registration, begin_decommission, begin_drain, directory_abandoned, known_broker,
+    raise_feature_level, register_broker, remove_broker, undrain,
 };
 pub use operations::{cancel, finish_completed, known_operation, remaining};
 pub use partitions::{
     MovePartition, begin_balance, finish_reassign, grow, move_partition, new_leader, prefer,
     remove_tombstones, replace, roll_back,
 };
+pub use timberline_proto::levels::*;
 
 pub use queues::{check_queues_enabled, configure_group, dead_letter_topic};
 #[cfg(test)]

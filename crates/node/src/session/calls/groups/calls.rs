@@ -21,8 +21,8 @@ use timberline_state::groups::record::Committed;
 use timberline_state::metadata::table::id_bytes;
 
 use super::{convert, lag};
-use crate::coordinators::Handle;
-use crate::partition::Directory;
+use crate::groups::Handle;
+use crate::replication::partition::Directory;
 use crate::session::confirm::is_known;
 use crate::session::{Operation, Resource, Session};
 
@@ -229,7 +229,7 @@ pub(super) async fn list_locally(
     session: &Session,
     request: &ListGroupsRequest,
 ) -> Result<ListGroupsResponse, ApiError> {
-    let (node, coordinators) = (&session.node, &session.node.coordinators);
+    let (node, coordinators) = (&session.node, &session.node.groups);
     let active = coordinators.running.all();
     let requests = active.iter().map(async |(number, handle)| {
         let prefix = request.prefix.clone();
@@ -340,11 +340,7 @@ pub(super) async fn delete_group(
         .await?
     {
         GroupResponse::Done => {
-            session
-                .node
-                .coordinators
-                .histories
-                .remove(&request.group_id);
+            session.node.groups.histories.remove(&request.group_id);
             Ok(DeleteGroupResponse {})
         }
         other => Err(unexpected(other)),

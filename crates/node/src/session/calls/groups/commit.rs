@@ -16,10 +16,10 @@ use timberline_state::groups::parts::Tp;
 
 use super::calls::{check_count, unexpected};
 use super::{convert, lag};
-use crate::coordinators::Handle;
+use crate::coordinator::{Location, Queued};
+use crate::groups::Handle;
 use crate::session::confirm::is_known;
 use crate::session::{Call, Operation, Resource, Session};
-use crate::state_machines::{Location, Queued};
 
 /// The pending response to a queued commit.
 pub type QueuedCommit = BoxFuture<'static, Result<CommitResponse, ApiError>>;
@@ -39,7 +39,7 @@ impl Session {
                 return Some(self.counted_commit(request, started, async { Err(rejection) }));
             }
             check_group_id(&request.group_id).ok()?;
-            let found = self.node.coordinators.find(&request.group_id).await;
+            let found = self.node.groups.find(&request.group_id).await;
             let handle = found.and_then(Location::require_local).ok()?;
             let committing = queue(self, &handle, request, None).await.ok()?;
             Some(self.counted_commit(request, started, async move {

@@ -19,9 +19,9 @@ use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{id_bytes, topic_id};
 use uuid::Uuid;
 
-use crate::leadership::Topology;
 use crate::node::Node;
-use crate::partition::Directory;
+use crate::replication::leadership::Topology;
+use crate::replication::partition::Directory;
 use crate::session::hello::broker_hello;
 
 /// Converts a state machine error to an API error.

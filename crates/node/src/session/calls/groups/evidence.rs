@@ -17,10 +17,10 @@ use timberline_state::groups::core::api::{Description, GroupPhase};
 use timberline_state::groups::parts::{TopicId, Tp};
 
 use super::{calls, convert};
-use crate::activity::{Denial, GroupHistory};
-use crate::coordinators::Handle;
+use crate::base::activity::{Denial, GroupHistory};
 use crate::explain::{self, Evidence, PartitionEvidence};
-use crate::positions::{PositionQuery, fetch_positions};
+use crate::groups::Handle;
+use crate::replication::positions::{PositionQuery, fetch_positions};
 use crate::session::calls::transactions;
 use crate::session::{Operation, Resource, Session};
 
@@ -84,7 +84,7 @@ pub(super) async fn explain_group(
         }
         description => description?,
     };
-    let history = session.node.coordinators.histories.of(group);
+    let history = session.node.groups.histories.of(group);
     let mut partitions = partitions(session, &description, &history, &mut evidence);
     if description.summary.state != GroupPhase::Damaged {
         for tp in calls::pending(handle, &description.summary.group).await? {

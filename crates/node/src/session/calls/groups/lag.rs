@@ -16,9 +16,9 @@ use uuid::Uuid;
 
 use super::convert;
 use crate::node::Node;
-use crate::partition::Directory;
-use crate::positions::{Position, PositionQuery, fetch_positions};
-use crate::replicas::LocalReplicas;
+use crate::replication::partition::Directory;
+use crate::replication::positions::{Position, PositionQuery, fetch_positions};
+use crate::replication::replicas::LocalReplicas;
 
 /// Rejects items whose offset is past the partition's end. Queries the leader only if no local
 /// replica has reached the offset. Accepts the item if the leader is unreachable: the client may

@@ -25,10 +25,10 @@ use timberline_state::groups::topic::TOPIC;
 use tokio::time::Instant;
 
 pub(super) use self::evidence::activity;
-use crate::coordinators::Handle;
-use crate::session::forward::coordinator_deadline;
+use crate::coordinator::Wait;
+use crate::coordinator::{Location, OtherBroker, moving};
+use crate::groups::Handle;
 use crate::session::{Call, Session};
-use crate::state_machines::{Location, OtherBroker, moving};
 
 /// How long a listing waits for missing coordinators before reporting them. Must be shorter than
 /// client timeouts.
@@ -46,8 +46,8 @@ impl Session {
         work: impl AsyncFn(&Session, &Handle, &C) -> Result<C::Response, ApiError>,
     ) -> Result<C::Response, ApiError> {
         check_group_id(group).map_err(|error| convert::error(&error))?;
-        let coordinators = &self.node.coordinators;
-        let deadline = coordinator_deadline();
+        let coordinators = &self.node.groups;
+        let wait = Wait::of_client();
         loop {
             let result = match coordinators
                 .find(group)
@@ -68,7 +68,7 @@ impl Session {
                 }
                 Err(error) => Err(error),
             };
-            if let Some(result) = self.forward_if_redirected(request, result, deadline).await {
+            if let Some(result) = self.forward_if_redirected(request, result, &wait).await {
                 return result;
             }
         }
@@ -82,7 +82,7 @@ pub(super) async fn find_coordinator(
     check_group_id(&request.group_id).map_err(|error| convert::error(&error))?;
     session.record_group(&request.group_id);
     let node = &session.node;
-    let broker = match session.node.coordinators.find(&request.group_id).await? {
+    let broker = match session.node.groups.find(&request.group_id).await? {
         Location::Local(handle) => OtherBroker {
             id: node.topology.me(),
             address: session.address_for_caller(&node.addresses.grpc),
@@ -124,7 +124,7 @@ pub(super) async fn list(
         let mut response = calls::list_cluster_wide(session, &request).await?;
         let missing = session
             .node
-            .coordinators
+            .groups
             .missing_partitions(&response.coordinators);
         if missing.is_empty() {
             response.errors.clear();

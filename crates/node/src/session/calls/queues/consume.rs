@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{check_id, named};
-use crate::api_errors;
-use crate::lifecycle::Phase;
+use crate::base::api_errors;
+use crate::base::lifecycle::Phase;
 use crate::peer::CALL_BYTES_MAX;
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::queue_worker::not_held;

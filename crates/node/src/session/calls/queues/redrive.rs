@@ -13,8 +13,8 @@ use timberline_state::queues::settings::DEAD_LETTER_TOPIC;
 use uuid::Uuid;
 
 use super::named;
-use crate::positions::{PositionQuery, fetch_positions};
 use crate::queues::leader::Origin;
+use crate::replication::positions::{PositionQuery, fetch_positions};
 use crate::session::forward::{LEADER_RESPONSE_TIMEOUT, leader_in};
 use crate::session::{Operation, Session};
 

@@ -1,0 +1,42 @@
+//! Backup and restore metrics.
+
+use std::sync::atomic::Ordering;
+
+use crate::backup::Backup;
+use crate::backup::restore::local_progress;
+use crate::base::metrics::catalog::{
+    BACKUP_AGE, BACKUP_FAILURES, BACKUP_INTERVAL, BACKUP_PAUSE, BACKUP_POINTS, RESTORE_LOADING,
+    RESTORE_PENDING_BYTES,
+};
+use crate::base::metrics::text::Text;
+
+pub(crate) fn write(backup: &Backup, text: &mut Text) {
+    let replicas = &*backup.replicas;
+    if replicas.tier.store.is_some() {
+        let partitions = local_progress(backup).partitions;
+        text.unlabeled(
+            &RESTORE_LOADING,
+            partitions.iter().filter(|at| at.loading).count(),
+        );
+        text.unlabeled(
+            &RESTORE_PENDING_BYTES,
+            partitions.iter().map(|at| at.pending_bytes).sum::<u64>(),
+        );
+    }
+    if !backup.is_on() {
+        return;
+    }
+    let catalog = std::sync::Arc::clone(replicas.metadata.table().backup());
+    let age = backup.age(catalog.points().last(), replicas.clock.now_ms());
+    text.unlabeled(&BACKUP_AGE, age.as_secs_f64());
+    text.unlabeled(
+        &BACKUP_INTERVAL,
+        backup.settings.interval.duration().as_secs_f64(),
+    );
+    text.unlabeled(&BACKUP_POINTS, catalog.points().len());
+    text.unlabeled(&BACKUP_FAILURES, backup.failures.load(Ordering::Relaxed));
+    text.unlabeled(
+        &BACKUP_PAUSE,
+        backup.pause_us.load(Ordering::Relaxed) as f64 / 1e6,
+    );
+}

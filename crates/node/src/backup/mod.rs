@@ -1,0 +1,244 @@
+//! Takes restore points, expires them and restores from them. See ADR 0048.
+//!
+//! ```text
+//! controller   pause ─► resume ─► check coverage ─► save ─► write the point ─► commit it
+//! brokers      stop and cut   confirm leadership    upload, write a pack
+//! ```
+//!
+//! All brokers that lead a partition are paused at one moment, between the last response to `pause`
+//! and the first `resume`. Each cut is therefore what its log had committed at that moment.
+//!
+//! `schedule` decides when, `take` is the controller's part, `cuts` that of each broker, and `expiry`
+//! deletes. `horizon` tells the sweeps what to keep. This module has the state that they share.
+
+pub(crate) mod cuts;
+mod expiry;
+pub(crate) mod horizon;
+pub(crate) mod metrics;
+pub(crate) mod restore;
+mod schedule;
+mod take;
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
+use timberline_proto::{internal as pb, v1};
+use timberline_state::metadata::plan::BACKUP_LEVEL;
+use timberline_state::metadata::table::Catalog;
+use timberline_storage::ReplicaId;
+use timberline_tier::backup::{PointId, Retained};
+
+pub(crate) use self::expiry::discard;
+pub(crate) use self::take::{Options, take, why_disabled};
+use crate::base::config::BackupSection;
+use crate::cluster::controller::Controller;
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::shard::{Gate, LogCut};
+
+/// Cuts that are not saved within this time are abandoned.
+const CUTS_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// This broker's part in one attempt to take a restore point.
+pub(crate) struct Attempt {
+    pub(crate) nonce: u64,
+    pub(crate) began: Instant,
+    pub(crate) gate: Arc<Gate>,
+    pub(crate) cuts: Vec<LogCut>,
+}
+
+/// The points that determine what is retained.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Selection {
+    /// The oldest point of the unbroken sequence that the next point continues.
+    pub(crate) oldest: Option<PointId>,
+    /// The points before the sequence, and its later ones that are pinned or held.
+    pub(crate) kept: Vec<PointId>,
+    /// Without a sequence, the number of the last point that was added.
+    last_number: Option<u64>,
+}
+
+impl Selection {
+    pub(crate) fn of(catalog: &Catalog) -> Selection {
+        let (points, last_number) = (catalog.points(), catalog.last_number());
+        let is_next = |pair: &[pb::PointRef]| pair[0].number + 1 == pair[1].number;
+        let has_sequence = points.last().is_some_and(|last| last.number == last_number)
+            && !points.iter().all(|point| catalog.is_kept(point));
+        let mut start = match has_sequence {
+            true => (points.windows(2).rposition(|pair| !is_next(pair))).map_or(0, |at| at + 1),
+            false => points.len(),
+        };
+        // Kept points are read individually, so they need not hold back the deletions.
+        while start + 1 < points.len() && catalog.is_kept(&points[start]) {
+            start += 1;
+        }
+        let (kept, sequence) = points.split_at(start);
+        let later = sequence
+            .iter()
+            .skip(1)
+            .filter(|point| catalog.is_kept(point));
+        Selection {
+            oldest: sequence.first().map(point_id),
+            kept: kept.iter().chain(later).map(point_id).collect(),
+            last_number: (!has_sequence).then_some(last_number),
+        }
+    }
+
+    /// Whether a point that is being taken may need objects that these points do not.
+    pub(crate) fn is_open_ended(&self) -> bool {
+        self.oldest.is_none()
+    }
+
+    /// Whether no point has been added that needs other objects.
+    pub(crate) fn covers(&self, catalog: &Catalog) -> bool {
+        self.last_number
+            .is_none_or(|last| last == catalog.last_number())
+    }
+}
+
+/// What the selected points refer to.
+pub(crate) struct Needed {
+    pub(crate) selection: Selection,
+    pub(crate) retained: Retained,
+}
+
+pub(crate) struct Backup {
+    pub(crate) replicas: Arc<LocalReplicas>,
+    pub(crate) settings: BackupSection,
+    pub(crate) started: Instant,
+    /// The latest attempt, until its pack is being written.
+    pub(crate) attempt: Mutex<Option<Attempt>>,
+    /// The number of packs that are being written.
+    pub(crate) saving: AtomicUsize,
+    /// The replicas that a client has trimmed since the latest attempt began.
+    pub(crate) trimmed: Mutex<HashSet<ReplicaId>>,
+    /// The length of the last pause, in microseconds.
+    pub(crate) pause_us: AtomicU64,
+    /// What the restore points needed some time ago. `None` until they have been read.
+    pub(crate) needed: ArcSwapOption<Needed>,
+    /// On the controller: held during an attempt. Counts the recent pauses that timed out.
+    pub(crate) taking: tokio::sync::Mutex<u32>,
+    /// On the controller: why the last attempt failed, and the number of all failures.
+    pub(crate) error: Mutex<Option<String>>,
+    pub(crate) failures: AtomicU64,
+    /// Why a restored replica could not be loaded.
+    pub(crate) load_errors: Mutex<HashMap<ReplicaId, timberline_proto::error::ApiError>>,
+}
+
+impl Backup {
+    pub(crate) fn new(settings: &BackupSection, replicas: &Arc<LocalReplicas>) -> Backup {
+        Backup {
+            replicas: Arc::clone(replicas),
+            settings: settings.clone(),
+            started: Instant::now(),
+            attempt: Mutex::default(),
+            saving: AtomicUsize::new(0),
+            trimmed: Mutex::default(),
+            pause_us: AtomicU64::new(0),
+            needed: ArcSwapOption::empty(),
+            taking: tokio::sync::Mutex::new(0),
+            error: Mutex::default(),
+            failures: AtomicU64::new(0),
+            load_errors: Mutex::default(),
+        }
+    }
+
+    /// Whether this broker takes part in restore points.
+    pub(crate) fn is_on(&self) -> bool {
+        self.settings.enable
+            && self.replicas.tier.store.is_some()
+            && self.replicas.metadata.table().feature_level() >= BACKUP_LEVEL
+    }
+
+    /// Whether restore points exist or are being taken, so that deletions must consider them.
+    pub(crate) fn has_points(&self) -> bool {
+        self.is_on() || !self.replicas.metadata.table().backup().points().is_empty()
+    }
+
+    /// Takes and expires restore points until the broker stops.
+    pub(crate) async fn run(self: Arc<Self>, controller: Arc<Controller>, delete_delay: Duration) {
+        if let Some(store) = &self.replicas.tier.store {
+            let expiry = expiry::run(&controller, &self, store, delete_delay);
+            tokio::join!(schedule::run(&controller, &self), expiry);
+        }
+    }
+
+    /// Whether logs are being read as of their cuts, which a compaction decision would prevent.
+    pub(crate) fn is_saving(&self) -> bool {
+        let attempt = self.attempt.lock();
+        attempt
+            .as_ref()
+            .is_some_and(|attempt| attempt.began.elapsed() < CUTS_AGE_MAX)
+            || self.saving.load(Ordering::Relaxed) > 0
+    }
+
+    /// The age of the newest point, or without one the time since the broker started.
+    pub(crate) fn age(&self, newest: Option<&pb::PointRef>, now_ms: i64) -> Duration {
+        newest.map_or(self.started.elapsed(), |point| {
+            Duration::from_millis((now_ms - point.time_ms).max(0).unsigned_abs())
+        })
+    }
+}
+
+pub(crate) fn point_id(point: &pb::PointRef) -> PointId {
+    PointId {
+        number: point.number,
+        time_ms: point.time_ms,
+        nonce: point.nonce,
+    }
+}
+
+pub(crate) fn point_ref(id: PointId) -> pb::PointRef {
+    pb::PointRef {
+        number: id.number,
+        time_ms: id.time_ms,
+        nonce: id.nonce,
+        pinned: false,
+    }
+}
+
+pub(crate) fn describe_point(point: &pb::PointRef) -> v1::RestorePoint {
+    v1::RestorePoint {
+        number: point.number,
+        time_ms: point.time_ms,
+        pinned: point.pinned,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pb::metadata_command::Command;
+    use timberline_state::metadata::table::Table;
+
+    use super::*;
+
+    /// The numbers of the oldest point of the sequence and of the kept points.
+    fn select(pins: &[bool]) -> (Option<u64>, Vec<u64>) {
+        let mut table = Table::default();
+        for (number, pinned) in (1..).zip(pins) {
+            let point = pb::PointRef {
+                number,
+                pinned: *pinned,
+                ..pb::PointRef::default()
+            };
+            let command = pb::MetadataCommand {
+                command: Some(Command::AddPoint(point)),
+                ..pb::MetadataCommand::default()
+            };
+            table.apply(number, &command).unwrap();
+        }
+        let selection = Selection::of(table.backup());
+        let kept = selection.kept.iter().map(|point| point.number);
+        (selection.oldest.map(|point| point.number), kept.collect())
+    }
+
+    #[test]
+    fn the_sequence_begins_after_the_pinned_points() {
+        assert_eq!(select(&[true, true, false]), (Some(3), vec![1, 2]));
+        assert_eq!(select(&[true, false, true]), (Some(2), vec![1, 3]));
+        assert_eq!(select(&[true, true]), (None, vec![1, 2]));
+    }
+}

@@ -1,0 +1,310 @@
+//! The controller's part of a restore point: one attempt from the pause to the commit.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, join_all};
+use prost::Message;
+use timberline_proto::error::ApiError;
+use timberline_proto::internal::{self as pb, metadata_command::Command};
+use timberline_proto::internal_topics::is_backed_up;
+use timberline_state::metadata::plan::{self, BACKUP_LEVEL};
+use timberline_state::metadata::table::{Table, Topic, id_bytes};
+use timberline_tier::backup::{Archive, PackRef, PointInfo, SavedTopic};
+use timberline_tier::{Error, Store as _};
+use uuid::Uuid;
+
+use super::cuts::{self, failed, save_timeout};
+use crate::backup::Backup;
+use crate::backup::point_id;
+use crate::cluster::controller::Controller;
+use crate::peer::calls::{self, Payload, PeerCall};
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::tier::origins;
+
+/// The timeout of a pause. It doubles with each second one that times out, up to
+/// `backup.pause_max`.
+const PAUSE_TIMEOUT: Duration = Duration::from_millis(15);
+/// The time that a call gets in addition to its work.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Options {
+    pub(crate) pin: bool,
+    /// Refer to no earlier pack.
+    pub(crate) is_full: bool,
+}
+
+/// Why this cluster takes no restore points.
+pub(crate) fn why_disabled(backup: &Backup) -> Option<String> {
+    let replicas = &*backup.replicas;
+    let Some(store) = &replicas.tier.store else {
+        return Some("backup needs a store; set tier.url on all brokers".to_owned());
+    };
+    if !backup.settings.enable {
+        return Some("backup.enable is false".to_owned());
+    }
+    if store.is_contested.load(Ordering::Relaxed) {
+        return Some("a copy of this cluster uses the same tier.url".to_owned());
+    }
+    (!backup.is_on()).then(|| {
+        format!("backup requires feature level {BACKUP_LEVEL}; see `timberline cluster level`")
+    })
+}
+
+/// Makes one attempt to take a restore point. Runs on the controller.
+///
+/// # Errors
+/// `BACKUP_FAILED`, or an error of the metadata change.
+pub(crate) fn take<'a>(
+    controller: &'a Controller,
+    backup: &'a Backup,
+    options: Options,
+) -> BoxFuture<'a, Result<pb::PointRef, ApiError>> {
+    Box::pin(async move {
+        let mut timeouts = backup.taking.lock().await;
+        let taken = attempt(controller, backup, options, &mut timeouts).await;
+        *backup.error.lock() = taken.as_ref().err().map(|error| error.message.clone());
+        backup
+            .failures
+            .fetch_add(taken.is_err().into(), Ordering::Relaxed);
+        taken
+    })
+}
+
+async fn attempt(
+    controller: &Controller,
+    backup: &Backup,
+    options: Options,
+    timeouts: &mut u32,
+) -> Result<pb::PointRef, ApiError> {
+    let replicas = &*backup.replicas;
+    if let Some(reason) = why_disabled(backup) {
+        return Err(failed(reason));
+    }
+    let of_tier = |error: Error| failed(error.to_string());
+    // The brokers are not paused for a point that cannot be written.
+    let identified = &replicas.tier.configured()?.identified;
+    identified.confirm().await.map_err(of_tier)?;
+    let archive = Archive::own(&replicas.tier.bucket().map_err(of_tier)?);
+    let newest = controller
+        .metadata
+        .table()
+        .backup()
+        .points()
+        .last()
+        .copied();
+    // Only the packs of the last point are certain to be kept for the next one.
+    let last_number = controller.metadata.table().backup().last_number();
+    let previous = match newest.filter(|point| point.number == last_number && !options.is_full) {
+        Some(point) => archive.info(point_id(&point)).await.map(|info| info.packs),
+        None => Ok(Vec::new()),
+    };
+    let previous = match previous {
+        Err(Error::BadObject(_)) => Vec::new(),
+        packs => packs.map_err(of_tier)?,
+    };
+    let nonce = Uuid::new_v4().as_u64_pair().1;
+    let (table, brokers, time_ms) = cut(controller, backup, nonce, timeouts).await?;
+    let point = pb::PointRef {
+        number: last_number + 1,
+        time_ms,
+        nonce,
+        pinned: options.pin,
+    };
+    let saves = brokers.iter().map(|broker| {
+        let pack = previous.iter().find(|pack| pack.broker == *broker);
+        let request = pb::SaveRequest {
+            point: Some(point),
+            previous_pack: pack.map(PackRef::encode_to_vec).unwrap_or_default().into(),
+        };
+        let local = cuts::save(backup, request.clone()).boxed();
+        call(
+            replicas,
+            *broker,
+            (&calls::SAVE, request),
+            save_timeout(backup),
+            local,
+        )
+    });
+    let (mut packs, mut written) = (Vec::new(), Ok(()));
+    for response in join_all(saves.collect::<Vec<_>>()).await {
+        match response.and_then(|response| PackRef::from_bytes(response.pack)) {
+            Ok(pack) => packs.push(pack),
+            Err(error) => written = written.and(Err(error)),
+        }
+    }
+    if written.is_ok() {
+        let (info, users) = describe(&table, &point, packs.clone(), backup);
+        written = archive.publish(info, users).await.map_err(of_tier);
+    }
+    if written.is_err() && !packs.is_empty() {
+        // If this fails too, the objects are deleted after the next point.
+        let _ = archive.delete_attempt(point_id(&point), &packs).await;
+    }
+    let error = written.as_ref().err().map(|error| error.message.clone());
+    replicas.tier.set_point_error(error);
+    written?;
+    let commit = controller.metadata.change("", |table| {
+        plan::pin_point(table, 0, options.pin)?;
+        match table.backup().last_number() == last_number {
+            true => Ok(Command::AddPoint(point)),
+            false => Err(failed("another controller has taken a point")),
+        }
+    });
+    commit.await.map(|_| point)
+}
+
+/// Calls a broker, or runs `local` for this one.
+async fn call<Q: Message, R: Payload>(
+    replicas: &LocalReplicas,
+    broker: i32,
+    (call, request): (&PeerCall<Q, R>, Q),
+    timeout: Duration,
+    local: BoxFuture<'_, Result<R, ApiError>>,
+) -> Result<R, ApiError> {
+    let topology = &replicas.topology;
+    let response = match topology.peers().filter(|_| broker != topology.me()) {
+        Some(peers) => {
+            peers
+                .call(broker, call, &request, timeout + CALL_TIMEOUT)
+                .await
+        }
+        None => local.await,
+    };
+    response.map_err(|error| failed(format!("broker {broker}: {}", error.message)))
+}
+
+fn partitions(table: &Table) -> impl Iterator<Item = (&Topic, i32)> {
+    let topics = table.topics().filter(|topic| is_backed_up(&topic.name));
+    topics.flat_map(|topic| (0..topic.partitions.len() as i32).map(|number| (&**topic, number)))
+}
+
+/// Pauses the brokers. Returns the metadata, the brokers that have cuts, and the time.
+async fn cut(
+    controller: &Controller,
+    backup: &Backup,
+    nonce: u64,
+    timeouts: &mut u32,
+) -> Result<(Table, Vec<i32>, i64), ApiError> {
+    let replicas = &*backup.replicas;
+    // In this order, the table has at least this revision. It has no later one if the log has none.
+    let revision = *controller.metadata.revisions().borrow();
+    let table = controller.metadata.table().clone();
+    let (topology, me) = (&replicas.topology, replicas.topology.me());
+    let leaderless =
+        |topic: &Topic, number| failed(format!("{}/{number} has no stable leader", topic.name));
+    let mut brokers = BTreeSet::from([me]);
+    for (topic, number) in partitions(&table) {
+        let leader = topology.leader_of(topic.id, number);
+        brokers.insert(leader.ok_or_else(|| leaderless(topic, number))?.1);
+    }
+    let timeout =
+        (PAUSE_TIMEOUT * (1 << (*timeouts / 2).min(8))).min(backup.settings.pause_max.duration());
+    let request = pb::PauseRequest {
+        nonce,
+        timeout_ms: timeout.as_millis() as u32,
+    };
+    let pauses = brokers.iter().map(|broker| {
+        let local = cuts::pause(backup, request).boxed();
+        call(replicas, *broker, (&calls::PAUSE, request), timeout, local)
+    });
+    let paused = join_all(pauses.collect::<Vec<_>>()).await;
+    let (time_ms, request) = (replicas.clock.now_ms(), pb::ResumeRequest { nonce });
+    let others: Vec<_> = brokers
+        .iter()
+        .copied()
+        .filter(|broker| *broker != me)
+        .collect();
+    let resumes = others.iter().map(|broker| {
+        let local = std::future::pending().boxed();
+        call(
+            replicas,
+            *broker,
+            (&calls::RESUME, request),
+            Duration::ZERO,
+            local,
+        )
+    });
+    let (resumed, own) = tokio::join!(
+        join_all(resumes.collect::<Vec<_>>()),
+        cuts::resume(backup, request)
+    );
+    paused.into_iter().collect::<Result<(), _>>()?;
+    let (own, committed) = own?;
+    let mut responses = vec![(me, own)];
+    for (broker, response) in others.into_iter().zip(resumed) {
+        responses.push((broker, response?));
+    }
+    if responses.iter().any(|(_, response)| response.timed_out) {
+        *timeouts = timeouts.saturating_add(1).min(16);
+        return Err(failed(format!(
+            "the brokers could not be paused together within {timeout:?}; see backup.pause_max"
+        )));
+    }
+    *timeouts = timeouts.saturating_sub(2);
+    if committed != Some(revision) {
+        return Err(failed("the metadata changed during the pause"));
+    }
+    let topics = responses.iter().flat_map(|(_, response)| &response.topics);
+    let cut = topics.flat_map(|topic| {
+        topic
+            .partitions
+            .iter()
+            .map(|number| (&topic.topic_id[..], *number))
+    });
+    let cut: HashSet<_> = cut.collect();
+    if let Some((topic, number)) = partitions(&table)
+        .find(|(topic, number)| !cut.contains(&(&topic.id.as_bytes()[..], *number)))
+    {
+        return Err(leaderless(topic, number));
+    }
+    let with_cuts = responses
+        .iter()
+        .filter(|(_, response)| !response.topics.is_empty());
+    let brokers = with_cuts.map(|(broker, _)| *broker).collect();
+    Ok((table, brokers, time_ms))
+}
+
+/// The point's own object, and the users.
+fn describe(
+    table: &Table,
+    point: &pb::PointRef,
+    packs: Vec<PackRef>,
+    backup: &Backup,
+) -> (PointInfo, Option<bytes::Bytes>) {
+    let topics = table.topics().filter(|topic| is_backed_up(&topic.name));
+    let topics = topics.map(|topic| SavedTopic {
+        id: id_bytes(topic.id),
+        name: topic.name.clone(),
+        partitions: topic.partitions.len() as u32,
+        replication_factor: topic.min_replica_count() as u32,
+        config: topic.config.clone().into_iter().collect(),
+        origins: (topic.restore.as_deref().filter(|restore| !restore.copied))
+            .map(origins)
+            .unwrap_or_default(),
+    });
+    let image = table.snapshot();
+    let settings = pb::MetadataImage {
+        next_producer_id: image.next_producer_id,
+        acls: image.acls,
+        quotas: image.quotas,
+        group_configs: image.group_configs,
+        ..pb::MetadataImage::default()
+    };
+    let users = pb::MetadataImage {
+        users: image.users,
+        ..pb::MetadataImage::default()
+    };
+    let info = PointInfo {
+        id: point_id(point),
+        interval_ms: backup.settings.interval.0,
+        packs,
+        topics: topics.collect(),
+        settings: settings.into_bytes(),
+        secrets_crc: None,
+    };
+    (info, (!users.users.is_empty()).then(|| users.into_bytes()))
+}

@@ -1,0 +1,206 @@
+//! The recent membership changes and commit progress of the groups that this broker coordinates.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use timberline_state::groups::core::api::Measured;
+use timberline_state::groups::core::events::{Change, MembershipEvent};
+use timberline_state::groups::parts::Tp;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Rate, Recent};
+use crate::base::log_limiter::LogLimiter;
+
+/// Maximum number of membership changes kept per group.
+const EVENTS_MAX: usize = 32;
+/// Maximum characters kept of a reason that a client gives.
+const REASON_CHARS_MAX: usize = 120;
+/// A longer pause between commits is an idle period, not the group's commit interval.
+const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(90);
+
+/// A membership change.
+#[derive(Clone, Debug)]
+pub(crate) struct Event {
+    pub(crate) at: Instant,
+    pub(crate) membership: MembershipEvent,
+    /// The reason that the client gave, if any.
+    pub(crate) reason: Option<String>,
+}
+
+/// How the committed offset of a partition has moved.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Progress {
+    offset: i64,
+    /// When the offset was first seen. Many clients commit an unchanged offset periodically, so
+    /// the time of the last commit does not show progress.
+    pub(crate) moved_at: Instant,
+    /// The last two intervals between changes.
+    intervals: [Option<Duration>; 2],
+    rate: Rate,
+}
+
+impl Progress {
+    pub(crate) fn new(now: Instant, offset: i64) -> Progress {
+        Progress {
+            offset,
+            moved_at: now,
+            intervals: [None; 2],
+            rate: Rate::new(now, offset),
+        }
+    }
+
+    pub(crate) fn observe(mut self, now: Instant, offset: i64) -> Progress {
+        if offset < self.offset {
+            return Progress::new(now, offset);
+        }
+        if offset > self.offset {
+            self.intervals = [Some(now - self.moved_at), self.intervals[0]];
+            (self.offset, self.moved_at) = (offset, now);
+            self.rate.observe(now, offset);
+        }
+        self
+    }
+
+    /// How often the group commits new offsets, if it does so regularly.
+    pub(crate) fn commit_interval(&self) -> Option<Duration> {
+        let shortest = self.intervals.into_iter().min().flatten();
+        shortest.filter(|interval| *interval <= COMMIT_INTERVAL_MAX)
+    }
+
+    /// Offsets committed per second.
+    pub(crate) fn rate(&self) -> Option<f64> {
+        self.rate.per_second(self.moved_at, self.offset)
+    }
+
+    /// The oldest committed offset that is still remembered.
+    pub(crate) fn earlier_offset(&self) -> i64 {
+        self.rate.older.1
+    }
+}
+
+type ProgressByGroup = HashMap<Arc<str>, HashMap<Tp, Progress>>;
+
+/// The history of one group.
+#[derive(Default)]
+pub(crate) struct GroupHistory {
+    /// Oldest first.
+    pub(crate) events: Vec<Event>,
+    pub(crate) progress: HashMap<Tp, Progress>,
+}
+
+/// The histories of all groups.
+#[derive(Default)]
+pub(crate) struct Histories {
+    events: Mutex<Recent<Arc<str>, VecDeque<Event>, 512>>,
+    /// Reasons for imminent changes, by a hash of the group and member IDs.
+    reasons: Mutex<Recent<u64, String, 256>>,
+    /// By partition of the groups topic.
+    progress: Mutex<BTreeMap<i32, ProgressByGroup>>,
+    log: LogLimiter<(Arc<str>, Change)>,
+}
+
+fn member_key(group: &str, member: &str) -> u64 {
+    xxh3_64(format!("{group}\0{member}").as_bytes())
+}
+
+impl Histories {
+    /// Stores the reason that a member gives for the request it is about to make.
+    pub(crate) fn record_reason(&self, group: &str, member: &str, reason: &str) {
+        let visible = reason.chars().filter(|char| !char.is_control());
+        *self
+            .reasons
+            .lock()
+            .update(member_key(group, member), Instant::now()) =
+            visible.take(REASON_CHARS_MAX).collect();
+    }
+
+    /// Stores and logs a membership change.
+    pub(crate) fn record_event(&self, membership: MembershipEvent) {
+        let MembershipEvent {
+            group,
+            member,
+            client_id,
+            change,
+            ..
+        } = &membership;
+        let reason = self.reasons.lock().0.remove(&member_key(group, member));
+        let is_requested = matches!(change, Change::Left | Change::Rejoined);
+        let reason = reason
+            .map(|(_, reason)| reason)
+            .filter(|reason| is_requested && !reason.is_empty());
+        if let Some(suppressed) = self.log.due((Arc::clone(group), *change)) {
+            let (group, member, client_id) = (&**group, &**member, &**client_id);
+            let what = change.description();
+            match change.is_eviction() {
+                true => tracing::warn!(
+                    group,
+                    member,
+                    client_id,
+                    suppressed,
+                    "expelled a group member that {what}"
+                ),
+                false => tracing::info!(
+                    group,
+                    member,
+                    client_id,
+                    reason,
+                    suppressed,
+                    "group rebalance: a member {what}"
+                ),
+            }
+        }
+        let (mut all, at) = (self.events.lock(), Instant::now());
+        let events = all.update(Arc::clone(group), at);
+        if events.len() == EVENTS_MAX {
+            events.pop_front();
+        }
+        events.push_back(Event {
+            at,
+            membership,
+            reason,
+        });
+    }
+
+    /// Updates the progress of a coordinator's groups, and drops that of groups not in the sample.
+    pub(crate) fn record_offsets(&self, coordinator: i32, sample: Vec<Measured>) {
+        let (mut all, now) = (self.progress.lock(), Instant::now());
+        let mut before = all.remove(&coordinator).unwrap_or_default();
+        let update = |measured: Measured| {
+            let known = before.remove(&measured.group).unwrap_or_default();
+            let offsets = measured
+                .offsets
+                .into_iter()
+                .map(|(tp, offset)| match known.get(&tp) {
+                    Some(progress) => (tp, progress.observe(now, offset)),
+                    None => (tp, Progress::new(now, offset)),
+                });
+            (measured.group, offsets.collect())
+        };
+        all.insert(coordinator, sample.into_iter().map(update).collect());
+    }
+
+    /// Drops the membership changes of a deleted group.
+    pub(crate) fn remove(&self, group: &str) {
+        self.events.lock().0.remove(group);
+    }
+
+    pub(crate) fn of(&self, group: &str) -> GroupHistory {
+        let events = self
+            .events
+            .lock()
+            .0
+            .get(group)
+            .map(|(_, events)| events.clone());
+        let progress = self
+            .progress
+            .lock()
+            .values()
+            .find_map(|groups| groups.get(group).cloned());
+        GroupHistory {
+            events: events.unwrap_or_default().into(),
+            progress: progress.unwrap_or_default(),
+        }
+    }
+}

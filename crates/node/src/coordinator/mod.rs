@@ -1,0 +1,299 @@
+//! Runs the group, transaction and queue state machines on partitions that this broker leads.
+//!
+//! - This module turns inputs into log batches and releases their effects.
+//! - `routing`: locating and calling coordinators. `topic`: their internal topics. `view`: the topic
+//!   metadata that they see.
+//! - `supervisor`: one task per partition. `task`: startup and event loop.
+//! - `replay`: reading the log, and the damage policy.
+//!
+//! **Invariants.** An effect is released only after all preceding records are committed, and only
+//! in the term in which they were appended. Each state machine has at most one batch in flight.
+
+mod replay;
+mod routing;
+mod supervisor;
+mod task;
+mod topic;
+mod view;
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use timberline_proto::error::{ApiError, Reason};
+use timberline_record::{BatchBuilder, BatchOptions, Limits};
+use timberline_replica::WriteOptions;
+use timberline_state::groups::topics::Topics;
+use timberline_state::machine::{Now, Runner, StateMachine};
+use tokio::sync::oneshot;
+
+use crate::base::api_errors;
+use crate::base::lifecycle::Phase;
+use crate::cluster::controller::Controller;
+use crate::replication::ack::Ticket;
+use crate::replication::partition::{Budget, Outcome, Partition, Signal};
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::shard::Work;
+
+pub(crate) use self::replay::Replay;
+pub(crate) use self::routing::{
+    Coordinator, Envelope, Handle, Location, OtherBroker, Queued, Running, Wait, fresh_id, moving,
+};
+pub(crate) use self::supervisor::supervise;
+pub(crate) use self::task::Service;
+pub(crate) use self::topic::StateMachineTopic;
+
+/// Maximum size of a batch, and therefore of a record.
+const BATCH_BYTES_MAX: usize = 16 << 20;
+/// Delay before retrying a batch that exceeded the limit on unacknowledged bytes.
+const RETRY_OVERLOADED: Duration = Duration::from_millis(20);
+/// Interval between leadership checks when no signal arrives.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What state machines need from their broker.
+pub(crate) struct Host {
+    pub(crate) controller: Arc<Controller>,
+    pub(crate) replicas: Arc<LocalReplicas>,
+    pub(crate) budget: Arc<Budget>,
+    /// The origin of monotonic time.
+    started: Instant,
+    view: view::View,
+}
+
+impl Host {
+    pub(crate) fn new(
+        controller: &Arc<Controller>,
+        replicas: &Arc<LocalReplicas>,
+        budget: &Arc<Budget>,
+        started: Instant,
+    ) -> Arc<Host> {
+        Arc::new(Host {
+            controller: Arc::clone(controller),
+            replicas: Arc::clone(replicas),
+            budget: Arc::clone(budget),
+            started,
+            view: view::View::default(),
+        })
+    }
+
+    /// The current topic metadata, as the state machines see it.
+    pub(crate) fn topics(&self) -> Arc<Topics> {
+        let table = self.controller.metadata.table();
+        let revision = *self.controller.metadata.revisions().borrow();
+        self.view.at(revision, &table)
+    }
+}
+
+/// Drives a partition's state machine for one leadership term.
+pub(crate) struct Driver<M: StateMachine> {
+    pub(crate) host: Arc<Host>,
+    pub(crate) partition: Arc<Partition>,
+    term: u64,
+    pub(crate) runner: Runner<M>,
+    /// The batch awaiting commit.
+    in_flight: Option<oneshot::Receiver<Outcome>>,
+}
+
+impl<M: StateMachine> Driver<M> {
+    pub(crate) fn new(
+        host: &Arc<Host>,
+        partition: Arc<Partition>,
+        term: u64,
+        runner: Runner<M>,
+    ) -> Driver<M> {
+        Driver {
+            host: Arc::clone(host),
+            partition,
+            term,
+            runner,
+            in_flight: None,
+        }
+    }
+
+    pub(crate) fn now(&self) -> Now {
+        now(&self.host)
+    }
+
+    /// Applies an input. [`Driver::advance`] returns its effects.
+    pub(crate) fn input(&mut self, input: M::Input) {
+        self.runner.input(now(&self.host), input);
+    }
+
+    /// Fires due timers, appends the next batch and returns the released effects.
+    ///
+    /// # Errors
+    /// The reason the state machine must stop.
+    pub(crate) fn advance(&mut self) -> Result<Vec<M::Effect>, &'static str> {
+        self.runner.tick(now(&self.host));
+        if self.in_flight.is_none()
+            && let Some(batch) = self.runner.next_batch()
+        {
+            self.check_leads()?;
+            self.in_flight = Some(self.submit(batch));
+        }
+        self.check_leads()?;
+        Ok(self.runner.released().collect())
+    }
+
+    fn check_leads(&self) -> Result<(), &'static str> {
+        match leads(&self.partition, self.term) {
+            true => Ok(()),
+            false => Err("leadership was lost"),
+        }
+    }
+
+    /// Appends a batch, retrying while the broker is overloaded.
+    fn submit(&self, batch: Vec<Vec<u8>>) -> oneshot::Receiver<Outcome> {
+        let (sender, outcome) = oneshot::channel();
+        let host = Arc::clone(&self.host);
+        let (partition, term) = (Arc::clone(&self.partition), self.term);
+        tokio::spawn(async move {
+            let outcome = loop {
+                let error = match append(&host, &partition, &batch) {
+                    Ok(outcome) => match outcome.await {
+                        Ok(Err(error)) => *error,
+                        Ok(done) => break done,
+                        Err(_) => api_errors::draining(),
+                    },
+                    Err(error) => error,
+                };
+                // Only OVERLOADED guarantees that nothing was written and that a retry may succeed.
+                let again = error.reason == Some(Reason::Overloaded);
+                if !again || !leads(&partition, term) || sender.is_closed() {
+                    break Err(Box::new(error));
+                }
+                tokio::time::sleep(RETRY_OVERLOADED).await;
+            };
+            let _ = sender.send(outcome);
+        });
+        outcome
+    }
+
+    /// Waits for the in-flight batch's outcome, for [`Driver::batch_ended`]. Never resolves if
+    /// there is none.
+    pub(crate) async fn committed(&mut self) -> Outcome {
+        match &mut self.in_flight {
+            Some(outcome) => outcome
+                .await
+                .unwrap_or_else(|_| Err(Box::new(api_errors::draining()))),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// # Errors
+    /// The reason the state machine must stop.
+    pub(crate) fn batch_ended(&mut self, outcome: Outcome) -> Result<(), &'static str> {
+        self.in_flight = None;
+        let acked = match outcome {
+            Ok(acked) => acked,
+            Err(error) => {
+                self.log_rejection(&error);
+                return Err("a batch was not committed");
+            }
+        };
+        if let Some(log_start) = self.runner.batch_committed(acked.base_offset) {
+            // Ignore the result: the next snapshot trims again.
+            let (reply, _) = oneshot::channel();
+            let replica = self.partition.replica;
+            let before = Some(log_start);
+            let trim = Work::Trim {
+                replica,
+                before,
+                reply,
+            };
+            self.host.replicas.shards.submit(replica, trim);
+        }
+        Ok(())
+    }
+
+    fn log_rejection(&self, error: &ApiError) {
+        let number = self.partition.number;
+        match error.reason {
+            Some(Reason::NotLeader | Reason::NoLeader | Reason::Draining) => {
+                tracing::debug!(partition = number, %error, "a state machine's batch was rejected");
+            }
+            _ => {
+                tracing::warn!(partition = number, %error, "a state machine's batch was rejected");
+            }
+        }
+    }
+}
+
+/// Whether the local replica is still the leader in `term`.
+pub(crate) fn leads(partition: &Partition, term: u64) -> bool {
+    let leadership = partition.leader_state();
+    leadership.is_local && leadership.term == term
+}
+
+/// Waits until the local leader has committed an entry in its term. Returns false if it loses
+/// leadership.
+async fn await_term_commit<T>(
+    owner: &Weak<T>,
+    host: impl Fn(&T) -> &Arc<Host>,
+    partition: &Partition,
+    term: u64,
+) -> bool {
+    loop {
+        let runs = |shared: Arc<T>| host(&shared).controller.lifecycle.phase() < Phase::Stopped;
+        if !owner.upgrade().is_some_and(runs) {
+            return false;
+        }
+        let signal = Signal::new();
+        partition.waiters().register(&signal, 0);
+        if !leads(partition, term) {
+            return false;
+        }
+        if partition.leader_state().committed_in_term {
+            return true;
+        }
+        let _ = tokio::time::timeout(POLL_INTERVAL, signal.wait()).await;
+    }
+}
+
+/// The current time for state machines.
+pub(crate) fn now(host: &Host) -> Now {
+    Now {
+        mono_ms: host.started.elapsed().as_millis() as u64,
+        wall_ms: host.replicas.clock.now_ms(),
+        ages: host.replicas.clock.ages(),
+    }
+}
+
+/// Submits encoded records to the partition's shard. The receiver resolves on commit.
+///
+/// # Errors
+/// `OVERLOADED`, or an error from building the batch.
+fn append(
+    host: &Host,
+    partition: &Arc<Partition>,
+    records: &[Vec<u8>],
+) -> Result<oneshot::Receiver<Outcome>, ApiError> {
+    let options = BatchOptions {
+        limits: Limits {
+            max_batch_bytes: BATCH_BYTES_MAX,
+            ..Limits::default()
+        },
+        ..BatchOptions::default()
+    };
+    let mut builder = BatchBuilder::with_options(options);
+    let now_ms = host.replicas.clock.now_ms();
+    for record in records {
+        builder
+            .append(now_ms, None, Some(record), &[])
+            .map_err(|error| api_errors::from_record(&error))?;
+    }
+    let batch = builder
+        .build(None)
+        .map_err(|error| api_errors::from_record(&error))?;
+    let bytes = batch.bytes().len() as u64;
+    let permit = host.budget.reserve(partition, bytes)?;
+    let (sender, outcome) = oneshot::channel();
+    host.replicas.shards.submit(
+        partition.replica,
+        Work::Batch {
+            batch,
+            rules: WriteOptions::default(),
+            ticket: Ticket::for_broker(sender, permit, bytes),
+        },
+    );
+    Ok(outcome)
+}

@@ -1,0 +1,97 @@
+//! Rebuilds a coordinator's state from its log.
+//!
+//! **Damage policy**, the same for all coordinators: while another replica can repair a
+//! damaged range, the coordinator waits. Otherwise it skips the range and writes a snapshot of what
+//! remains, which also removes the damage from the log.
+
+use bytes::Bytes;
+use timberline_record::{Batch, BatchHeader, Limits};
+use timberline_storage::Error;
+
+use crate::replication::partition::Partition;
+
+/// Bytes read from the log at a time.
+const READ_BYTES: usize = 1 << 20;
+
+/// A coordinator's state while its log is being read.
+pub(crate) trait Replay: Send + 'static {
+    /// Applies the next committed record.
+    fn apply(&mut self, record: &[u8]);
+
+    /// Notes that an unknown number of records were lost at this point.
+    fn skip(&mut self, cause: &'static str);
+
+    /// Notes that the records so far were restored, at `now_ms`. The transaction log never is.
+    fn restored(&mut self, _committing: &[i64], _now_ms: i64) {}
+}
+
+/// Why a log cannot be read.
+pub(super) struct Unreadable {
+    pub(super) message: String,
+    /// Whether the log is damaged, in which case another replica may have the records.
+    pub(super) is_damage: bool,
+}
+
+/// Reads all committed records into `state`. Blocking.
+pub(super) fn replay<R: Replay>(
+    partition: &Partition,
+    mut state: R,
+    skip_damage: bool,
+    now_ms: i64,
+) -> Result<R, Unreadable> {
+    let (log, ends) = (&partition.log, partition.ends());
+    let mut restored = (partition.restored.as_ref()).filter(|at| at.end > ends.log_start);
+    let (start, end) = (ends.log_start, ends.high_watermark);
+    let mut reach = |state: &mut R, offset: i64| {
+        if let Some(restored) = restored.take_if(|restored| restored.end <= offset) {
+            state.restored(&restored.topic.committing, now_ms);
+        }
+    };
+    let mut cursor = log.records().cursor(start);
+    while cursor.offset() < end {
+        let offset = cursor.offset();
+        let unreadable = |cause: &dyn std::fmt::Display, is_damage| Unreadable {
+            message: format!("cannot read the coordinator's log at offset {offset}: {cause}"),
+            is_damage,
+        };
+        match log.records().read_blocking(&mut cursor, READ_BYTES) {
+            Ok(batches) if batches.is_empty() => {
+                return Err(unreadable(&"committed records are missing", false));
+            }
+            Ok(batches) => {
+                for batch in batches {
+                    let header = BatchHeader::decode(&batch);
+                    reach(
+                        &mut state,
+                        header.map_or(offset, |header| header.base_offset),
+                    );
+                    if apply_batch(&mut state, batch, start).is_err() {
+                        state.skip("a batch cannot be decoded");
+                    }
+                }
+            }
+            Err(Error::Damaged { to, .. }) if skip_damage && to > offset => {
+                state.skip("records are damaged");
+                cursor = log.records().cursor(to);
+            }
+            Err(error) => return Err(unreadable(&error, matches!(error, Error::Damaged { .. }))),
+        }
+    }
+    reach(&mut state, end);
+    Ok(state)
+}
+
+fn apply_batch(
+    state: &mut impl Replay,
+    batch: Bytes,
+    log_start: i64,
+) -> timberline_record::Result<()> {
+    for record in Batch::parse(batch)?.records(&Limits::stored())? {
+        let record = record?;
+        // The first batch may begin before the log start offset.
+        if record.offset >= log_start {
+            state.apply(&record.value.unwrap_or_default());
+        }
+    }
+    Ok(())
+}

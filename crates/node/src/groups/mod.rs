@@ -1,0 +1,186 @@
+//! Group coordinators: the tasks, queues and log that run the state machine in
+//! `timberline_state::groups`.
+//!
+//! This module locates coordinators. `task` runs one coordinator, `log` replays the internal topic,
+//! `link` queues messages for a member's stream, and `lag` samples the lag for the metrics.
+//!
+//! All queues are bounded: the coordinators' inboxes, the member queues and the queues of the state
+//! machine runner.
+
+pub(crate) mod lag;
+mod link;
+mod log;
+mod task;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use timberline_proto::error::ApiError;
+use timberline_state::groups::core::Groups;
+use timberline_state::groups::core::api::GroupResponse;
+use timberline_state::groups::limits::Settings;
+use tokio::sync::oneshot;
+
+use crate::base::activity::Histories;
+use crate::base::config::BrokerConfig;
+use crate::coordinator::{
+    self, Coordinator, Host, Location, Running, StateMachineTopic, leads, moving, supervise,
+};
+use crate::replication::terms::confirm_leadership;
+
+pub(crate) use self::link::{LinkReceiver, LinkSender, link};
+pub(crate) use self::log::GROUPS_TOPIC;
+
+/// Where the coordinator sends the result of processing an input.
+#[derive(Default)]
+pub(crate) enum Reply {
+    /// The sender for a newly opened member stream.
+    Link(LinkSender),
+    Call(oneshot::Sender<GroupResponse>),
+    #[default]
+    Nowhere,
+}
+
+impl From<oneshot::Sender<GroupResponse>> for Reply {
+    fn from(call: oneshot::Sender<GroupResponse>) -> Reply {
+        Reply::Call(call)
+    }
+}
+
+impl Coordinator for Groups {
+    type Response = GroupResponse;
+    type Reply = Reply;
+    const ENTITY_NAME: &'static str = "the group";
+}
+
+pub(crate) type Envelope = coordinator::Envelope<Groups>;
+pub(crate) type Handle = coordinator::Handle<Groups>;
+
+/// All coordinators of this broker.
+pub(crate) struct GroupCoordinators {
+    pub(crate) host: Arc<Host>,
+    settings: Arc<Settings>,
+    pub(crate) running: Running<Groups>,
+    pub(crate) histories: Histories,
+    creating: tokio::sync::Mutex<()>,
+    /// Groups awaiting repair, by partition. Partitions with no such groups are omitted.
+    damaged: Mutex<BTreeMap<i32, Vec<Arc<str>>>>,
+}
+
+/// Problems with the groups that this broker coordinates.
+#[derive(Default)]
+pub(crate) struct GroupProblems {
+    /// Partitions of the group topic whose log cannot be read. Their groups have no coordinator.
+    pub(crate) broken: Vec<i32>,
+    /// Groups that wait for a repair.
+    pub(crate) damaged: Vec<Arc<str>>,
+}
+
+impl GroupCoordinators {
+    pub(crate) fn new(host: &Arc<Host>, config: &BrokerConfig) -> Arc<GroupCoordinators> {
+        Arc::new(GroupCoordinators {
+            host: Arc::clone(host),
+            settings: Arc::new(config.group_settings()),
+            running: Running::default(),
+            histories: Histories::default(),
+            creating: tokio::sync::Mutex::default(),
+            damaged: Mutex::default(),
+        })
+    }
+
+    /// Problems to report to operators.
+    pub(crate) fn problems(&self) -> GroupProblems {
+        GroupProblems {
+            broken: self.running.unreadable().into_keys().collect(),
+            damaged: {
+                let damaged = self.damaged.lock();
+                let local = damaged
+                    .iter()
+                    .filter(|(number, _)| self.running.at(**number).is_some());
+                local.flat_map(|(_, groups)| groups).cloned().collect()
+            },
+        }
+    }
+
+    fn set_damaged(&self, number: i32, groups: Vec<Arc<str>>) {
+        let mut damaged = self.damaged.lock();
+        match groups.is_empty() {
+            true => damaged.remove(&number),
+            false => damaged.insert(number, groups),
+        };
+    }
+
+    /// The groups topic partition that stores a group. Creates the topic if necessary.
+    ///
+    /// # Errors
+    /// See [`GroupCoordinators::find`].
+    pub(crate) async fn partition_of(&self, group: &str) -> Result<i32, ApiError> {
+        self.find(group).await?;
+        let topic = GROUPS_TOPIC.find(&self.host.controller.metadata);
+        let (_, count) = topic.ok_or_else(moving::<Groups>)?;
+        Ok(StateMachineTopic::partition_of(group, count))
+    }
+
+    /// The groups topic partitions that are missing from the given list.
+    pub(crate) fn missing_partitions(&self, responded: &[i32]) -> Vec<i32> {
+        let count = GROUPS_TOPIC
+            .find(&self.host.controller.metadata)
+            .map_or(0, |(_, count)| count);
+        (0..count)
+            .filter(|number| !responded.contains(number))
+            .collect()
+    }
+
+    /// Confirms with a majority that this broker still leads the partition in `term`, so that its
+    /// coordinator's response was not stale.
+    pub(crate) async fn is_confirmed(&self, number: i32, term: u64) -> bool {
+        let host = &self.host;
+        let topic = GROUPS_TOPIC.find(&host.controller.metadata);
+        let partition = topic.and_then(|(topic, _)| host.controller.topology.hosted(topic, number));
+        match partition {
+            Some(partition) => {
+                let confirmed =
+                    confirm_leadership(&host.controller.topology, &[Arc::clone(&partition)]).await;
+                confirmed == [true] && leads(&partition, term)
+            }
+            None => false,
+        }
+    }
+
+    /// As [`GroupCoordinators::is_confirmed`], for the partition of a group.
+    pub(crate) async fn is_confirmed_for(&self, group: &str, term: u64) -> bool {
+        let Some((_, count)) = GROUPS_TOPIC.find(&self.host.controller.metadata) else {
+            return false;
+        };
+        self.is_confirmed(StateMachineTopic::partition_of(group, count), term)
+            .await
+    }
+
+    /// Locates a group's coordinator. Creates the groups topic if necessary.
+    ///
+    /// # Errors
+    /// `NO_COORDINATOR` while there is none, or any error from creating the topic.
+    pub(crate) async fn find(&self, group: &str) -> Result<Location<Groups>, ApiError> {
+        let host = &self.host;
+        let topic = match GROUPS_TOPIC.find(&host.controller.metadata) {
+            Some(known) => known,
+            None => {
+                let _guard = self.creating.lock().await;
+                let made = GROUPS_TOPIC.ensure(&host.controller).await?;
+                made.ok_or_else(moving::<Groups>)?
+            }
+        };
+        self.running.locate_key(
+            &host.replicas.store,
+            &host.controller.topology,
+            topic,
+            group,
+        )
+    }
+}
+
+/// Runs a coordinator for each groups topic partition that this broker leads.
+pub(crate) async fn run(coordinators: Arc<GroupCoordinators>) {
+    supervise::<task::GroupService>(coordinators).await;
+}

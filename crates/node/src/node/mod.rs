@@ -1,0 +1,144 @@
+//! A running broker: its components and entry points.
+
+pub(crate) mod canary;
+pub(crate) mod debug;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+
+use crate::access::AccessControl;
+use crate::backup::Backup;
+use crate::base::activity::ClientActivity;
+use crate::base::addresses::Addresses;
+use crate::base::clock::Clock;
+use crate::base::config::BrokerConfig;
+use crate::base::connected::ConnectedClients;
+use crate::base::lifecycle::{Lifecycle, UNREACHED};
+use crate::base::metrics::Metrics;
+use crate::cluster::controller::Controller;
+use crate::coordinator::Host;
+use crate::exporter::{Exporter, MetricsPage};
+use crate::groups::GroupCoordinators;
+use crate::queues::Queues;
+use crate::replication::leadership::Topology;
+use crate::replication::metadata::frontend::Frontend;
+use crate::replication::partition::Budget;
+use crate::replication::partition::Directory;
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::trace::Tracing;
+use crate::replication::transfer::OutgoingSnapshots;
+use crate::transactions::Transactions;
+
+/// The message in `/readyz` and the log when the disk is full.
+pub const DISK_IS_FULL: &str = "the disk is full: new records are rejected until there is space; consuming and deleting topics still work";
+
+/// Maximum concurrent forwarded long polls.
+pub(crate) const FORWARDED_POLLS_MAX: usize = 64;
+
+/// A running broker. Only the entry points (`session` and `server`) see all of it.
+pub struct Node {
+    pub(crate) config: Arc<BrokerConfig>,
+    pub(crate) metadata: Arc<Frontend>,
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) directory: Arc<Directory>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) controller: Arc<Controller>,
+    pub(crate) replicas: Arc<LocalReplicas>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) outgoing_snapshots: Arc<OutgoingSnapshots>,
+    pub(crate) addresses: Addresses,
+    /// The cluster ID, available even before it is recorded in the metadata.
+    pub(crate) cluster_id: String,
+    pub(crate) started: Instant,
+    /// The authentication, authorization and quota state.
+    pub(crate) access: Arc<AccessControl>,
+    /// Permits for forwarded long polls, each of which occupies a shared peer stream.
+    pub(crate) forwarded_polls: Semaphore,
+    pub(crate) tracing: Tracing,
+    /// Connected Kafka clients.
+    pub(crate) connected: Arc<ConnectedClients>,
+    pub(crate) host: Arc<Host>,
+    pub(crate) groups: Arc<GroupCoordinators>,
+    pub(crate) transactions: Arc<Transactions>,
+    pub(crate) queues: Arc<Queues>,
+    pub(crate) backup: Arc<Backup>,
+    pub(crate) exporter: Arc<Exporter>,
+    pub(crate) activity: ClientActivity,
+}
+
+impl Node {
+    /// The broker's configuration.
+    pub fn config(&self) -> &BrokerConfig {
+        &self.config
+    }
+
+    /// The broker's lifecycle state.
+    pub fn lifecycle(&self) -> &Arc<Lifecycle> {
+        &self.lifecycle
+    }
+
+    /// Whether peers respond to this broker but none has connected to it for some time.
+    pub fn is_unreached(&self) -> bool {
+        self.lifecycle.is_unreached.load(Ordering::Relaxed)
+    }
+
+    /// HOST:PORT advertised to clients.
+    pub fn grpc_address(&self) -> &str {
+        &self.addresses.grpc
+    }
+
+    /// The cluster ID, or an empty string until it is recorded in the metadata.
+    pub fn cluster_id(&self) -> String {
+        let table = self.metadata.table();
+        let cluster = table.cluster();
+        cluster
+            .map(|cluster| cluster.id.clone())
+            .unwrap_or_default()
+    }
+
+    /// The reason, if any, why the broker is not ready.
+    pub fn not_ready(&self) -> Option<String> {
+        use crate::base::lifecycle::Phase;
+        match self.lifecycle.phase() {
+            Phase::Starting => Some("starting".to_owned()),
+            Phase::Serving => match self.replicas.store.poisoned() {
+                Some(message) => Some(format!("read-only until a restart: {message}")),
+                None => self.not_ready_while_serving(),
+            },
+            Phase::HandingOver | Phase::Draining | Phase::Stopped => Some("draining".to_owned()),
+        }
+    }
+
+    /// The reason, if any, why a serving, writable broker is not ready.
+    pub(crate) fn not_ready_while_serving(&self) -> Option<String> {
+        match self.lifecycle.is_unreached.load(Ordering::Relaxed) {
+            true => Some(UNREACHED.to_owned()),
+            false => self
+                .lifecycle
+                .stalled()
+                .or_else(|| self.controller.missing_controller()),
+        }
+    }
+
+    /// Whether new records are rejected for lack of disk space ([`DISK_IS_FULL`]).
+    pub fn is_full(&self) -> bool {
+        self.replicas.store.is_full()
+    }
+
+    /// Returns a metrics endpoint's response, rendered after this call began. Returns `None` if the
+    /// broker is stopping.
+    pub async fn page(&self, endpoint: MetricsPage) -> Option<Bytes> {
+        self.exporter.get(endpoint).await
+    }
+
+    /// The Raft state of replicas without a known leader, one per line.
+    pub async fn replicas(&self) -> String {
+        debug::replicas(&self.replicas).await
+    }
+}

@@ -1,0 +1,127 @@
+//! Tracks damaged replicas: local ones found by reads and scans, and remote ones reported to the
+//! controller.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use timberline_proto::internal as pb;
+use timberline_storage::ReplicaId;
+use tokio::sync::Notify;
+use uuid::Uuid;
+
+use crate::base::backoff::Backoff;
+
+/// How long readers get a retriable error while a repair is pending.
+const REPAIR_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Backoff after a failed repair, doubled each time.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// How long a damage report stays valid.
+const REPORT_TTL: Duration = Duration::from_secs(5);
+
+/// Known replica damage, with at most one entry per replica.
+#[derive(Default)]
+pub(crate) struct Damage {
+    local: Mutex<HashMap<ReplicaId, LocalDamage>>,
+    detected: Notify,
+    reported: Mutex<BTreeMap<(Uuid, i32, i32), Instant>>,
+}
+
+struct LocalDamage {
+    since: Instant,
+    /// No peer could supply the missing data.
+    repair_failed: bool,
+    retry_at: Instant,
+    backoff: Backoff,
+}
+
+impl LocalDamage {
+    fn new() -> LocalDamage {
+        let now = Instant::now();
+        LocalDamage {
+            since: now,
+            repair_failed: false,
+            retry_at: now,
+            backoff: Backoff::doubling(RETRY_BACKOFF, RETRY_BACKOFF_MAX),
+        }
+    }
+}
+
+impl Damage {
+    /// Records damage in a local replica.
+    pub(crate) fn record(&self, replica: ReplicaId) {
+        self.local
+            .lock()
+            .entry(replica)
+            .or_insert_with(LocalDamage::new);
+        self.detected.notify_one();
+    }
+
+    /// Records damage and returns whether a repair can be expected soon.
+    pub(crate) fn expects_repair(&self, replica: ReplicaId) -> bool {
+        self.record(replica);
+        let local = self.local.lock();
+        local
+            .get(&replica)
+            .is_some_and(|damage| !damage.repair_failed && damage.since.elapsed() < REPAIR_WAIT_MAX)
+    }
+
+    /// Completes when damage is recorded.
+    pub(crate) async fn wait_for_damage(&self) {
+        self.detected.notified().await;
+    }
+
+    pub(crate) fn has(&self, replica: ReplicaId) -> bool {
+        self.local.lock().contains_key(&replica)
+    }
+
+    /// Whether a repair attempt is due.
+    pub(crate) fn is_due(&self, replica: ReplicaId) -> bool {
+        let mut local = self.local.lock();
+        let damage = local.entry(replica).or_insert_with(LocalDamage::new);
+        damage.retry_at <= Instant::now()
+    }
+
+    pub(crate) fn mark_repaired(&self, replica: ReplicaId) {
+        self.local.lock().remove(&replica);
+    }
+
+    /// Postpones the repair because no peer is available.
+    pub(crate) fn postpone(&self, replica: ReplicaId) {
+        let mut local = self.local.lock();
+        let damage = local.entry(replica).or_insert_with(LocalDamage::new);
+        damage.retry_at = Instant::now() + RETRY_BACKOFF;
+    }
+
+    pub(crate) fn mark_repair_failed(&self, replica: ReplicaId, why: &str) {
+        let mut local = self.local.lock();
+        let damage = local.entry(replica).or_insert_with(LocalDamage::new);
+        damage.repair_failed = true;
+        let again_in = damage.backoff.next();
+        tracing::warn!(%replica, why, ?again_in, "a damaged replica cannot be repaired now");
+        damage.retry_at = Instant::now() + again_in;
+    }
+
+    /// Records a broker's damage report on the controller.
+    pub(crate) fn record_report(&self, damaged: pb::DamagedReplicas) {
+        let now = Instant::now();
+        let mut reported = self.reported.lock();
+        reported.retain(|(_, _, broker), at| {
+            *broker != damaged.broker_id && now.duration_since(*at) < REPORT_TTL
+        });
+        for replica in damaged.replicas {
+            if let Ok(topic) = Uuid::from_slice(&replica.topic_id) {
+                reported.insert((topic, replica.partition, damaged.broker_id), now);
+            }
+        }
+    }
+
+    /// Whether the broker reported its replica as damaged. Known only on the controller.
+    pub(crate) fn is_reported(&self, topic: Uuid, number: i32, broker: i32) -> bool {
+        let reported = self.reported.lock();
+        reported
+            .get(&(topic, number, broker))
+            .is_some_and(|at| at.elapsed() < REPORT_TTL)
+    }
+}

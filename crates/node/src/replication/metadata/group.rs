@@ -1,0 +1,127 @@
+//! Bootstraps and opens Raft groups.
+
+use std::sync::Arc;
+
+use timberline_consensus::{ConfigEntry, Group, GroupOptions, Member, Timing};
+use timberline_storage::{
+    EntryKind, HardState, LogConfig, RaftLog, ReplicaSpec, TierUpdate, chain_seed,
+};
+use uuid::Uuid;
+
+use crate::Error;
+use crate::replication::partition::{METADATA_REPLICA, Restored};
+use timberline_replica::LogGroup;
+
+/// Writes the bootstrap entry to a log without members. The entry is committed immediately, because
+/// it is identical on all initial replicas and a group is bootstrapped only once.
+///
+/// # Errors
+/// The append failed.
+pub(crate) fn bootstrap_group(
+    log: &Arc<RaftLog>,
+    initial_members: Vec<Member>,
+    now_ms: i64,
+) -> Result<(), Error> {
+    if log.last_membership().0 > 0 {
+        return Ok(());
+    }
+    let term = log.hard_state().term.max(log.last_term()).max(1);
+    let payload = ConfigEntry::bootstrap(initial_members).encode();
+    let appended = log.append(term, EntryKind::Config, payload, now_ms)?;
+    log.set_hard_state(HardState {
+        term,
+        ..log.hard_state()
+    });
+    log.commit_to(appended.index);
+    Ok(())
+}
+
+/// Like [`bootstrap_group`], for a restored partition. A second entry holds its tier pointer.
+///
+/// # Errors
+/// An append failed.
+pub(super) fn bootstrap_restored(
+    log: &Arc<RaftLog>,
+    initial_members: Vec<Member>,
+    restored: &Restored,
+    now_ms: i64,
+) -> Result<(), Error> {
+    let term = restored.first_term();
+    if log.last_index() == 0 {
+        log.set_hard_state(HardState {
+            term,
+            ..log.hard_state()
+        });
+    }
+    bootstrap_group(log, initial_members, now_ms)?;
+    if let Some(pointer) = restored.pointer.filter(|_| log.commit_index() < 2) {
+        log.commit_to(1);
+        if log.last_index() == 1 {
+            let previous = log.tier();
+            log.append_tier(term, &TierUpdate { previous, pointer }, now_ms)?;
+        }
+        log.commit_to(2);
+    }
+    Ok(())
+}
+
+/// Accepts an unverified log as it is. Only for groups that never had other members.
+pub(super) fn trust(log: &Arc<RaftLog>) {
+    if log.unverified().is_some() {
+        log.commit_to(log.last_index());
+        log.trust_members();
+    }
+}
+
+/// Opens a replica's Raft group.
+///
+/// # Errors
+/// Fails if the log does not belong to a Raft group or its contents cannot be verified; the replica
+/// then does not participate (INV-6). The error is [`Error::Metadata`] for the metadata log and
+/// [`Error::Refused`] for a topic's log.
+pub(crate) fn open_group(log: &Arc<RaftLog>, node: u64, timing: Timing) -> Result<LogGroup, Error> {
+    let spec = log.spec();
+    let tag = chain_seed(spec.topic, spec.partition);
+    let options = GroupOptions {
+        node,
+        tag,
+        // Each voter campaigns in a fixed time slot. Randomness only staggers the elections of a
+        // broker's different groups.
+        seed: tag,
+        timing,
+    };
+    let rejected = match spec.replica == METADATA_REPLICA {
+        true => Error::Metadata,
+        false => Error::Refused,
+    };
+    if let Some(reason) = log.unverified() {
+        let reason = format!("replica {} cannot be verified: {reason}", spec.replica);
+        return Err(rejected(reason));
+    }
+    Group::open(options, Arc::clone(log))
+        .map_err(|error| rejected(format!("replica {}: {error}", spec.replica)))
+}
+
+/// The replica spec of the metadata log, which is the same on every broker.
+pub(crate) fn metadata_spec() -> ReplicaSpec {
+    ReplicaSpec {
+        replica: METADATA_REPLICA,
+        topic: Uuid::nil(),
+        partition: 0,
+    }
+}
+
+/// The metadata log's settings. Retention does not apply, and the log stays writable on a full disk
+/// so that space can be freed.
+pub(crate) fn metadata_log_config() -> LogConfig {
+    LogConfig {
+        // Startup reads the newest segments in full to find the last snapshot.
+        segment_bytes: 1 << 20,
+        segment_ms: u64::MAX,
+        retention_bytes: None,
+        retention_ms: None,
+        makes_space: true,
+        reuses_files: false,
+        ..LogConfig::default()
+    }
+}

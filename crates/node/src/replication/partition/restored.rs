@@ -1,0 +1,74 @@
+//! A partition that was created from a restore point.
+
+use std::sync::Arc;
+
+use timberline_proto::error::ApiError;
+use timberline_proto::internal as pb;
+use timberline_record::BatchHeader;
+use timberline_storage::TierPointer;
+
+use super::Partition;
+use crate::base::api_errors;
+
+/// The unchanging part of a partition's restore.
+pub(crate) struct Restored {
+    pub(crate) topic: Arc<pb::TopicRestore>,
+    pub(crate) log_start: i64,
+    /// The records below this offset come from the point.
+    pub(crate) end: i64,
+    /// The pointer with which the log started.
+    pub(crate) pointer: Option<TierPointer>,
+}
+
+impl Restored {
+    /// Returns `None` for a partition that was added after the restore.
+    pub(crate) fn of(topic: &Arc<pb::TopicRestore>, number: i32) -> Option<Box<Restored>> {
+        let partition = topic.partitions.get(usize::try_from(number).ok()?)?;
+        Some(Box::new(Restored {
+            topic: Arc::clone(topic),
+            log_start: partition.log_start,
+            end: partition.end,
+            pointer: TierPointer::from_bytes(&partition.pointer),
+        }))
+    }
+
+    /// The term of the log's first entry. It exceeds every term of the origins.
+    pub(crate) fn first_term(&self) -> u64 {
+        let origin = self.topic.origins.first();
+        origin.map_or(1, |origin| origin.below_term)
+    }
+}
+
+impl Partition {
+    /// Whether the log still lacks records of its restore point, or the markers that end their
+    /// transactions. Clients cannot use the partition until then.
+    pub(crate) fn is_loading(&self) -> bool {
+        self.restored.as_ref().is_some_and(|restored| {
+            let ends = self.ends();
+            ends.stable < restored.end || ends.log_start < restored.log_start
+        })
+    }
+
+    /// # Errors
+    /// `NO_LEADER` while [`Partition::is_loading`].
+    pub(crate) fn check_loaded(&self) -> Result<(), ApiError> {
+        match self.is_loading() {
+            true => Err(api_errors::loading()),
+            false => Ok(()),
+        }
+    }
+
+    /// Rejects an idempotent producer of the cluster that was restored, because acknowledged
+    /// records of it may be lost. The transaction coordinator rejects transactional ones.
+    ///
+    /// # Errors
+    /// `PRODUCER_FENCED`.
+    pub(crate) fn check_not_fenced(&self, batch: &BatchHeader) -> Result<(), ApiError> {
+        let restored = self.restored.as_ref();
+        let fenced = 0..restored.map_or(0, |restored| restored.topic.fenced_below);
+        if !fenced.contains(&batch.producer_id) {
+            return Ok(());
+        }
+        Err(api_errors::fenced_by_restore(batch.producer_id))
+    }
+}

@@ -1,0 +1,98 @@
+//! Stops all shards of a broker for a moment, so that no log commits anything while the cuts of a
+//! restore point are taken on every broker.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use timberline_storage::OffsetBounds;
+use tokio::sync::oneshot;
+
+use crate::replication::partition::Partition;
+
+/// The committed state of a log that this broker leads.
+pub(crate) struct LogCut {
+    pub(crate) partition: Arc<Partition>,
+    pub(crate) term: u64,
+    pub(crate) commit_index: u64,
+    pub(crate) bounds: OffsetBounds,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Closed,
+    Opened,
+    TimedOut,
+}
+
+/// Holds the shards until it is opened or its timeout has passed.
+pub(crate) struct Gate {
+    state: Mutex<State>,
+    changed: Condvar,
+    began: Instant,
+    timeout: Duration,
+}
+
+impl Gate {
+    pub(crate) fn new(timeout: Duration) -> Arc<Gate> {
+        Arc::new(Gate {
+            state: Mutex::new(State::Closed),
+            changed: Condvar::new(),
+            began: Instant::now(),
+            timeout,
+        })
+    }
+
+    /// Releases the shards. Returns whether none had resumed before, and the length of the pause.
+    pub(crate) fn open(&self) -> (bool, Duration) {
+        let before = std::mem::replace(&mut *self.state.lock(), State::Opened);
+        self.changed.notify_all();
+        (
+            before == State::Closed,
+            self.began.elapsed().min(self.timeout),
+        )
+    }
+}
+
+/// A request to one shard.
+pub(crate) struct Pause {
+    pub(super) gate: Arc<Gate>,
+    pub(super) cuts: oneshot::Sender<Vec<LogCut>>,
+}
+
+impl Pause {
+    /// Reports the cuts, and blocks the shard.
+    pub(super) fn wait(self, cuts: Vec<LogCut>) {
+        let gate = self.gate;
+        let _ = self.cuts.send(cuts);
+        let mut state = gate.state.lock();
+        let is_closed = |state: &mut State| *state == State::Closed;
+        (gate.changed).wait_while_until(&mut state, is_closed, gate.began + gate.timeout);
+        if *state == State::Closed {
+            *state = State::TimedOut;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_is_valid_only_if_no_shard_has_resumed() {
+        for (timeout, is_valid) in [(Duration::ZERO, false), (Duration::from_secs(3600), true)] {
+            let (gate, (cuts, reported)) = (Gate::new(timeout), oneshot::channel());
+            let pause = Pause {
+                gate: Arc::clone(&gate),
+                cuts,
+            };
+            let mut shard = Some(std::thread::spawn(move || pause.wait(Vec::new())));
+            reported.blocking_recv().unwrap();
+            if let Some(shard) = shard.take_if(|_| !is_valid) {
+                shard.join().unwrap();
+            }
+            assert_eq!(gate.open().0, is_valid);
+            shard.into_iter().for_each(|shard| shard.join().unwrap());
+        }
+    }
+}

@@ -1,0 +1,671 @@
+//! The startup sequence: opens the store, finds the cluster, replays the metadata and opens the
+//! replicas.
+
+use std::sync::Arc;
+use std::thread::JoinHandle as Thread;
+use std::time::{Duration, Instant};
+
+use timberline_consensus::{ConfigEntry, Member, Timing};
+use timberline_proto::internal::{self as pb};
+use timberline_state::metadata::plan::Bounds;
+use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, id_bytes};
+use timberline_storage::disk::Disk;
+use timberline_storage::{Opened, RaftLog, Running, Store, StoreOptions};
+use timberline_tier::Service;
+use timberline_tls::BrokerTls;
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+
+use super::identity::{check_identity, directory_of, known_cluster};
+use super::{Descriptors, RunningNode, Start};
+use crate::Error;
+use crate::access::AccessControl;
+use crate::backup::Backup;
+use crate::backup::restore;
+use crate::base::activity::ClientActivity;
+use crate::base::addresses::Addresses;
+use crate::base::clock::Clock;
+use crate::base::config::BrokerConfig;
+use crate::base::lifecycle::Lifecycle;
+use crate::base::listen::Listener;
+use crate::base::metrics::Metrics;
+use crate::cluster::bootstrap::{self, Discovery};
+use crate::cluster::controller::Controller;
+use crate::cluster::identity::{DirectoryHistory, Identity, OwnCluster};
+use crate::cluster::rollback::BootCheck;
+use crate::cluster::{clocks, control, repair};
+use crate::coordinator::Host;
+use crate::exporter::Exporter;
+use crate::groups::{self, GroupCoordinators};
+use crate::node::{FORWARDED_POLLS_MAX, Node};
+use crate::peer::{PeerHandler, PeerIdentity, Peers, VERSION_MAX};
+use crate::queues::Queues;
+use crate::replication::leadership::Topology;
+use crate::replication::metadata::backend::{Backend, Joining, ReplicaHost};
+use crate::replication::metadata::committed::Committed;
+use crate::replication::metadata::frontend::Frontend;
+use crate::replication::metadata::group::{bootstrap_group, metadata_log_config, metadata_spec};
+use crate::replication::partition::{
+    Budget, Directory, METADATA_REPLICA, Partition, cluster_id, metadata_node, metadata_node_of,
+};
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::shard::{Shards, TICK, shard_count};
+use crate::replication::tier::{self, Tier};
+use crate::replication::trace::Tracing;
+use crate::replication::transfer::OutgoingSnapshots;
+use crate::server::peer_calls::PeerCalls;
+use crate::tiering;
+use crate::transactions::{self, Transactions};
+
+/// Disk space reserved so that topics can be deleted when the disk is full.
+const SPARE_BYTES: u64 = 4 << 20;
+/// Retry interval for registration.
+const REGISTER_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a standalone broker waits at startup for its partitions to elect leaders.
+const STANDALONE_ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long startup waits for confirmation that the metadata is current. Without a majority, the
+/// broker serves only what it knows to be correct.
+const CONFIRM_WAIT: Duration = Duration::from_secs(5);
+
+/// The reason recorded for a newly created log that may replace one lost to disk damage.
+const LOGS_LOST: &str = "the list of logs was lost to damage, and this log may have been lost too";
+
+/// The components created before the metadata is read.
+struct BaseComponents {
+    tls: Option<Arc<BrokerTls>>,
+    config: BrokerConfig,
+    addresses: Addresses,
+    store: Store,
+    directory: Arc<Directory>,
+    topology: Arc<Topology>,
+    identity: Arc<Identity>,
+    peer_calls: Arc<PeerCalls>,
+    shards: Arc<Shards>,
+    clock: Arc<Clock>,
+    timing: Timing,
+    lifecycle: Arc<Lifecycle>,
+}
+
+/// Recovers the data directory and returns a broker that can serve requests.
+pub(super) async fn run(
+    start: Start,
+    addresses: Addresses,
+    peer_listener: Option<Listener>,
+) -> Result<RunningNode, Error> {
+    let Start {
+        config,
+        disk,
+        lifecycle,
+        metrics,
+        started,
+        tls,
+        ..
+    } = start;
+    let tier = tier::open_service(&config)?;
+    let opened = open_store(&config, disk).await?;
+    let clock = Arc::new(Clock::new(&opened.store, &opened.logs));
+    let basis = BaseComponents::new(
+        config,
+        (addresses, tls),
+        opened.store.clone(),
+        &metrics,
+        &clock,
+        &lifecycle,
+    )?;
+    let mut tasks = Vec::new();
+    if let (Some(peers), Some(listener)) = (basis.topology.peers(), peer_listener) {
+        peers.start(Arc::clone(&basis.peer_calls) as Arc<dyn PeerHandler>);
+        let serving = peers
+            .serve(listener)
+            .map_err(|error| Error::Start(error.to_string()))?;
+        tasks.push(tokio::spawn(async move {
+            if let Ok(Err(error)) = serving.await {
+                tracing::error!(%error, "the peer listener ended");
+            }
+        }));
+    }
+    let result = basis.replay(opened.logs, opened.report.ends_lost).await;
+    let (committed, log, backend, storage) = match result {
+        Ok(parts) => parts,
+        Err(error) => {
+            basis.abort_startup();
+            return Err(error);
+        }
+    };
+    let node = basis.assemble(&committed, log, tier, started, &metrics, &lifecycle)?;
+
+    basis.peer_calls.set_node(&node);
+    let identity = Arc::clone(&basis.identity);
+    tasks.push(tokio::spawn(Arc::clone(&node.topology).run_gossip()));
+    if let Some(peers) = node.topology.peers() {
+        let interval = TICK * timing(&node.config).heartbeat_ticks as u32;
+        let quiescence = TICK * timing(&node.config).quiescence_expiry_ticks as u32;
+        let store = node.replicas.store.clone();
+        let beating = peers
+            .clone()
+            .send_heartbeats(interval, quiescence, move || store.synced_group_commit());
+        tasks.push(tokio::spawn(beating));
+    }
+    tasks.push(tokio::spawn(Arc::clone(&node.controller).keep_current()));
+    tasks.push(tokio::spawn(clocks::run(
+        Arc::clone(&node.replicas),
+        Arc::clone(&node.config),
+        Arc::clone(&node.lifecycle),
+    )));
+    tasks.push(tokio::spawn(groups::run(Arc::clone(&node.groups))));
+    tasks.push(tokio::spawn(transactions::run(Arc::clone(
+        &node.transactions,
+    ))));
+    tasks.push(tokio::spawn(transactions::hanging::run(Arc::clone(
+        &node.transactions,
+    ))));
+    tasks.push(tokio::spawn(Arc::clone(&node.queues).run()));
+    tasks.push(tokio::spawn(Arc::clone(&node.exporter.group_lag).run()));
+    tasks.push(tokio::spawn(repair::run(
+        Arc::clone(&node.controller),
+        Arc::clone(&node.replicas),
+    )));
+    tasks.push(tokio::spawn(repair::scan_segments(
+        Arc::clone(&node.replicas.damage),
+        node.replicas.store.clone(),
+    )));
+    tasks.push(tokio::spawn(tiering::run(
+        Arc::clone(&node.controller),
+        Arc::clone(&node.backup),
+        Arc::clone(&node.config),
+    )));
+    let (controller, delay) = (Arc::clone(&node.controller), node.config.tier.delete_delay);
+    tasks.push(tokio::spawn(
+        Arc::clone(&node.backup).run(controller, delay.duration()),
+    ));
+    if node.replicas.tier.store.is_some() {
+        tasks.push(tokio::spawn(restore::run(
+            Arc::clone(&node.host),
+            Arc::clone(&node.backup),
+        )));
+    }
+    tasks.push(tokio::spawn(control::run(
+        Arc::clone(&node.controller),
+        Arc::clone(&node.replicas),
+        Arc::clone(&identity),
+        Arc::clone(&node.config),
+        Arc::clone(&node.outgoing_snapshots),
+        node.addresses.clone(),
+    )));
+    let running = RunningNode {
+        node: Arc::clone(&node),
+        committed,
+        backend,
+        storage,
+        tasks,
+    };
+    match wait_until_registered(&node, &identity).await {
+        Ok(()) => Ok(running),
+        Err(error) => {
+            running.abort_startup();
+            Err(error)
+        }
+    }
+}
+
+impl RunningNode {
+    /// Shuts down the components started so far.
+    fn abort_startup(self) {
+        self.tasks.iter().for_each(JoinHandle::abort);
+        let node = &self.node;
+        if let Some(peers) = node.topology.peers() {
+            peers.close();
+        }
+        self.committed.stop();
+        let _ = self.backend.join();
+        node.replicas.shards.stop();
+        let _ = self.storage.stop();
+    }
+}
+
+impl BaseComponents {
+    fn new(
+        config: BrokerConfig,
+        (addresses, tls): (Addresses, Option<Arc<BrokerTls>>),
+        store: Store,
+        metrics: &Arc<Metrics>,
+        clock: &Arc<Clock>,
+        lifecycle: &Arc<Lifecycle>,
+    ) -> Result<BaseComponents, Error> {
+        let me = config.broker.id;
+        let data = store.directory_id();
+        let count = shard_count(config.broker.shards);
+        let boot = Boot {
+            number: store.boot(),
+            id: rand::random::<u64>() | 1,
+        };
+        let peers = (!config.cluster.seeds.0.is_empty()).then(|| {
+            let identity = PeerIdentity {
+                broker_id: me,
+                rack: config.broker.rack.clone(),
+                directory: data,
+                boot: boot.number,
+                boot_id: boot.id,
+                recovered_group_commit: store.recovered_group_commit(),
+                address: addresses.peer.clone(),
+                listener: config.listen.peer,
+                version: VERSION_MAX,
+            };
+            let tls = tls.clone().filter(|_| config.tls.peer.dials());
+            Peers::new(identity, count as u16, tls)
+        });
+        let directory = Arc::new(Directory::default());
+        let topology = Topology::new(me, peers, Arc::clone(&directory));
+        let identity = pb::PeerIdentity {
+            broker_id: me,
+            rack: config.broker.rack.clone(),
+            directory_id: id_bytes(data),
+            grpc_address: addresses.grpc.clone(),
+            peer_address: addresses.peer.clone(),
+            http_address: addresses.http.clone(),
+            kafka: Some(addresses.kafka.clone().into()),
+            cluster_id: String::new(),
+            seeds: config.cluster.seeds.0.clone(),
+            feature_level_min: FEATURE_LEVEL_MIN,
+            feature_level_max: FEATURE_LEVEL_MAX,
+            ..pb::PeerIdentity::default()
+        };
+        let identity = Identity::new(identity, data, boot, Arc::clone(&topology));
+        let runtime = tokio::runtime::Handle::current();
+        let shards = Shards::start(count, timing(&config), metrics, &topology, clock, &runtime)
+            .map_err(|error| Error::System {
+                what: "starting the shard threads",
+                why: error.to_string(),
+            })?;
+        Ok(BaseComponents {
+            tls,
+            lifecycle: Arc::clone(lifecycle),
+            clock: Arc::clone(clock),
+            timing: timing(&config),
+            config,
+            addresses,
+            store,
+            directory,
+            peer_calls: PeerCalls::new(&identity, &topology, &shards),
+            topology,
+            identity,
+            shards,
+        })
+    }
+
+    fn abort_startup(&self) {
+        if let Some(peers) = self.topology.peers() {
+            peers.close();
+        }
+        self.shards.stop();
+    }
+
+    /// Discovers the cluster, replays the metadata log, reconciles local logs with it, and starts
+    /// the metadata backend. `ends_lost` means that damage may have removed or truncated logs.
+    async fn replay(
+        &self,
+        logs: Vec<Arc<RaftLog>>,
+        ends_lost: bool,
+    ) -> Result<(Arc<Committed>, Arc<RaftLog>, Thread<()>, Running), Error> {
+        let committed = Committed::new();
+        if ends_lost {
+            committed.mark_possibly_stale(LOGS_LOST.into());
+        }
+        let (metadata_logs, others): (Vec<Arc<RaftLog>>, Vec<Arc<RaftLog>>) = logs
+            .into_iter()
+            .partition(|log| log.spec().replica == METADATA_REPLICA);
+        let log = match metadata_logs.into_iter().next() {
+            Some(log) => log,
+            None => {
+                let spec = metadata_spec();
+                let log = self.store.create_replica(spec, metadata_log_config())?;
+                if ends_lost && self.topology.peers().is_some() {
+                    log.mark_tail_lost(LOGS_LOST.to_owned());
+                }
+                log
+            }
+        };
+        // A log found on disk has no settings.
+        log.set_config(metadata_log_config());
+        self.identity.set_metadata(&log);
+        tokio::try_join!(self.find_cluster(&log), self.compare_clocks())?;
+        let partition = Partition::new(Arc::clone(&log));
+        self.topology.set_metadata(&partition);
+        let mut backend = Backend {
+            broker_id: self.config.broker.id,
+            next_index: 1,
+            skipped_entries: false,
+            log: Arc::clone(&log),
+            store: self.store.clone(),
+            committed: Arc::clone(&committed),
+            directory: Arc::clone(&self.directory),
+            shards: Arc::clone(&self.shards) as Arc<dyn ReplicaHost>,
+            topology: Arc::clone(&self.topology),
+            has_peers: self.topology.peers().is_some(),
+            timing: self.timing,
+            defaults: self.config.topic_defaults(),
+            producer_expiry_ms: self.config.log.producer_expiry.0,
+            joining: Some(Joining {
+                node: self.identity.metadata_node(),
+                partition,
+            }),
+            is_admitted: false,
+            possible_loss: None,
+            injected_bug: None,
+        };
+        let blocking = tokio::task::spawn_blocking(move || {
+            backend.recover(others)?;
+            Ok::<_, Error>(backend)
+        });
+        let mut backend = blocking
+            .await
+            .map_err(|error| Error::Start(error.to_string()))??;
+        check_identity(
+            self.config.broker.id,
+            self.store.directory_id(),
+            &committed,
+            &log,
+        )?;
+        let was_registered = {
+            let table = committed.table.read();
+            table.has_directory(self.config.broker.id, self.store.directory_id())
+        };
+        self.identity.set_was_registered(was_registered);
+        let listener = Arc::clone(&self.shards) as Arc<dyn timberline_storage::Listener>;
+        let storage = self.store.start(listener)?;
+        backend.join();
+        let backend = std::thread::Builder::new()
+            .name("metadata".to_owned())
+            .spawn(move || backend.run())
+            .map_err(|error| Error::System {
+                what: "starting the metadata thread",
+                why: error.to_string(),
+            })?;
+        Ok((committed, log, backend, storage))
+    }
+
+    /// Polls the seeds' clocks before this broker leads any partition.
+    async fn compare_clocks(&self) -> Result<(), Error> {
+        if let Some(peers) = self.topology.peers() {
+            let seeds = &self.config.cluster.seeds.0;
+            clocks::poll_seeds(&self.clock, peers, seeds, self.config.broker.id).await;
+        }
+        Ok(())
+    }
+
+    /// Keeps the directory's existing cluster, or else bootstraps or joins one.
+    async fn find_cluster(&self, log: &Arc<RaftLog>) -> Result<(), Error> {
+        let directory = self.store.directory_id();
+        let me = Member {
+            node: metadata_node(directory),
+            broker: self.config.broker.id,
+        };
+        let seeds = &self.config.cluster.seeds.0;
+        if let Some((found, generation)) = known_cluster(log, directory)? {
+            self.identity
+                .set_metadata_node(metadata_node_of(directory, generation));
+            self.identity.set_own_cluster(found);
+            self.identity.set_history(DirectoryHistory::Known);
+            return match self.topology.peers() {
+                Some(peers) => bootstrap::check_seeds(&self.identity, peers, seeds).await,
+                None => Ok(()),
+            };
+        }
+        let Some(peers) = self.topology.peers() else {
+            let entry = ConfigEntry::bootstrap(vec![me]);
+            self.identity.set_own_cluster(OwnCluster {
+                cluster_id: cluster_id(&entry).to_string(),
+                bootstrap_entry: entry.encode(),
+            });
+            return bootstrap_group(log, vec![me], self.clock.now_ms());
+        };
+        let is_new = log.last_index() == 0 && log.unverified().is_none();
+        self.identity.set_history(match is_new {
+            true => DirectoryHistory::New,
+            false => DirectoryHistory::Hidden,
+        });
+        let report = |waits_for| self.lifecycle.set_wait_reason(waits_for);
+        match bootstrap::discover(&self.identity, peers, seeds, directory, report).await? {
+            // The repair will fetch this entry with the other lost entries.
+            Discovery::Bootstrap(_) if log.broken().is_some() => Ok(()),
+            // Use time 0, because the entry must be identical on all brokers.
+            Discovery::Bootstrap(entry) => bootstrap_group(log, entry.result.voters, 0),
+            Discovery::Joined => Ok(()),
+        }
+    }
+
+    /// Creates the components that depend on the metadata, each with the handles that it needs.
+    fn assemble(
+        &self,
+        committed: &Arc<Committed>,
+        log: Arc<RaftLog>,
+        tier: Option<Arc<Service>>,
+        started: Instant,
+        metrics: &Arc<Metrics>,
+        lifecycle: &Arc<Lifecycle>,
+    ) -> Result<Arc<Node>, Error> {
+        let config = Arc::new(self.config.clone());
+        let bounds = Bounds {
+            topic_partitions_max: config.limits.topic_partitions_max,
+            partitions_max: config.limits.partitions_max,
+            defaults: config.topic_defaults(),
+            has_tier: tier.is_some(),
+        };
+        let cluster_id = self.identity.identity().cluster_id;
+        let metadata = Frontend::new(
+            Arc::clone(committed),
+            Arc::clone(&self.topology),
+            log,
+            Arc::clone(&self.shards),
+            Arc::clone(&self.directory),
+            bounds,
+            config.log.metadata_image_commands,
+        );
+        let replicas = Arc::new(LocalReplicas {
+            directory: Arc::clone(&self.directory),
+            topology: Arc::clone(&self.topology),
+            store: self.store.clone(),
+            shards: Arc::clone(&self.shards),
+            clock: Arc::clone(&self.clock),
+            metadata: Arc::clone(&metadata),
+            damage: Arc::default(),
+            tier: Arc::new(Tier::new(&config, tier, &cluster_id)),
+            metrics: Arc::clone(metrics),
+        });
+        let controller = Arc::new(Controller {
+            topology: Arc::clone(&self.topology),
+            store: self.store.clone(),
+            clock: Arc::clone(&self.clock),
+            lifecycle: Arc::clone(&self.lifecycle),
+            metadata: Arc::clone(&metadata),
+            boot: BootCheck::new(self.identity.boot(), &replicas),
+            level_attempted_at: Default::default(),
+        });
+        let budget = Budget::new(
+            config.limits.broker_in_flight_bytes.0,
+            config.limits.partition_in_flight_bytes.0,
+        );
+        let host = Host::new(&controller, &replicas, &budget, started);
+        let backup = Arc::new(Backup::new(&config.backup, &replicas));
+        let coordinators = GroupCoordinators::new(&host, &config);
+        let transactions = Transactions::new(&host, &config, &coordinators);
+        let access = Arc::new(AccessControl::new(&config)?);
+        let queues = Queues::new(&config, &host, &access);
+        let node = Arc::new(Node {
+            access,
+            topology: Arc::clone(&self.topology),
+            directory: Arc::clone(&self.directory),
+            clock: Arc::clone(&self.clock),
+            lifecycle: Arc::clone(&self.lifecycle),
+            metrics: Arc::clone(metrics),
+            addresses: self.addresses.clone(),
+            cluster_id,
+            forwarded_polls: Semaphore::new(FORWARDED_POLLS_MAX),
+            outgoing_snapshots: Arc::new(OutgoingSnapshots::new(
+                config.cluster.transfer_rate.0,
+                Arc::clone(metrics),
+            )),
+            tracing: Tracing::new(&config),
+            connected: Arc::default(),
+            activity: ClientActivity::default(),
+            exporter: Exporter::new(
+                &config,
+                self.tls.clone(),
+                &coordinators,
+                &transactions,
+                &queues,
+                &backup,
+            ),
+            config,
+            metadata,
+            controller,
+            replicas,
+            budget,
+            groups: coordinators,
+            transactions,
+            queues,
+            backup,
+            host,
+            started,
+        });
+        let weak = Arc::downgrade(&node);
+        lifecycle.set_rejection_callback(Box::new(move |listener, peer, reason| {
+            if let Some(node) = weak.upgrade() {
+                node.access
+                    .audit_rejected_connection(listener, peer, reason);
+            }
+        }));
+        Ok(node)
+    }
+}
+
+/// Converts the configured Raft timeouts to ticks.
+fn timing(config: &BrokerConfig) -> Timing {
+    let ticks = |span: Duration| span.as_millis().div_ceil(TICK.as_millis()).max(1) as usize;
+    Timing::of(
+        ticks(config.cluster.election_timeout.duration()),
+        ticks(config.cluster.heartbeat_interval.duration()),
+    )
+}
+
+/// Waits until the broker is registered and its metadata is current. A standalone broker also waits
+/// until it leads its partitions.
+async fn wait_until_registered(node: &Arc<Node>, identity: &Arc<Identity>) -> Result<(), Error> {
+    if node.replicas.store.poisoned().is_some() {
+        return Ok(());
+    }
+    let reporting = async {
+        let Some(peers) = node.topology.peers() else {
+            return std::future::pending().await;
+        };
+        let report = |waits_for| node.lifecycle.set_wait_reason(waits_for);
+        bootstrap::report_waiting(identity, peers, &node.config.cluster.seeds.0, report).await
+    };
+    let known = tokio::select! {
+        known = wait_until_listed(node, identity) => known,
+        never = Box::pin(reporting) => match never {},
+    };
+    node.lifecycle.set_wait_reason(None);
+    known?;
+    if let Err(error) = node.controller.confirm(CONFIRM_WAIT).await {
+        tracing::warn!(%error, "serving with metadata that may be out of date; unknown resources are not reported as nonexistent");
+    }
+    if node.topology.peers().is_none() {
+        let all_elected = async {
+            let leads = || {
+                let topics = node.directory.topics();
+                let mut hosted = topics.iter().flat_map(|topic| topic.hosted());
+                node.metadata.is_controller()
+                    && hosted.all(|partition| partition.leader_state().committed_in_term)
+            };
+            // Poll, because a leader's first commit triggers no notification.
+            while !leads() {
+                tokio::time::sleep(REGISTER_RETRY_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(STANDALONE_ELECTION_TIMEOUT, all_elected).await;
+    }
+    Ok(())
+}
+
+/// Waits until the local metadata lists this broker and its data directory.
+async fn wait_until_listed(node: &Arc<Node>, identity: &Arc<Identity>) -> Result<(), Error> {
+    let me = node.config.broker.id;
+    let directory = node.replicas.store.directory_id();
+    loop {
+        let known = {
+            let table = node.metadata.table();
+            let known = table.brokers().get(&me);
+            if known.is_none() && identity.was_registered() {
+                return Err(Error::Removed { broker: me });
+            }
+            // The rest of the registration can be updated later.
+            known.is_some_and(|broker| broker.directory == directory) && table.cluster().is_some()
+        };
+        // A registered broker must check its boot before it registers again.
+        if known && identity.reports_boot() {
+            return Ok(());
+        }
+        let result = node
+            .controller
+            .register_anywhere(&identity.without_boot())
+            .await;
+        if known {
+            return Ok(());
+        }
+        if let Err(error) = result
+            && bootstrap::is_permanent(&error)
+        {
+            return Err(Error::NotLetIn(Box::new(error)));
+        }
+        tokio::time::sleep(REGISTER_RETRY_INTERVAL).await;
+    }
+}
+
+async fn open_store(config: &BrokerConfig, disk: Arc<dyn Disk>) -> Result<Opened, Error> {
+    let started = Instant::now();
+    let alone = config.cluster.seeds.0.is_empty();
+    let options = StoreOptions {
+        journal_bytes: config.storage.journal_bytes.0,
+        direct_sync_bytes: config.storage.direct_sync_bytes.0,
+        checkpoint_bytes: config.storage.checkpoint_bytes.0,
+        open_files_max: config.storage.open_files_max,
+        group_commit_interval: config.storage.sync_interval.duration(),
+        sync_threads: config.storage.sync_threads,
+        compaction_threads: config.compaction.threads,
+        compaction_memory_bytes: config.compaction.memory.0,
+        compaction_bytes_per_second: config.compaction.rate.0,
+        follower_cache_bytes: Some(config.storage.follower_cache_bytes.0),
+        pool_bytes: config.storage.pool_bytes.0,
+        spare_bytes: SPARE_BYTES,
+        alone,
+        tiered: !config.tier.url.is_empty(),
+        identify: alone.then(|| directory_of(config.broker.id)),
+        ..StoreOptions::default()
+    };
+    let options = Descriptors::of_process().limit_open_segments(config, options);
+    let dir = config.storage.data_dir.clone();
+    let open = move || Store::open(disk, &dir, options);
+    let opened = tokio::task::spawn_blocking(open)
+        .await
+        .map_err(|error| Error::Start(error.to_string()))??;
+    for what in &opened.report.damage {
+        tracing::error!(what, "the data directory is damaged");
+    }
+    if opened.report.ends_lost {
+        match alone {
+            true => tracing::error!(
+                "the last acknowledged records may be missing; serving the remaining data"
+            ),
+            false => tracing::error!(
+                "replicas may lack their last acknowledged records; they will rejoin after repair from their peers"
+            ),
+        }
+    }
+    let report = &opened.report;
+    tracing::info!(
+        directory = %opened.store.directory_id(), boot = opened.store.boot(), replicas = opened.logs.len(),
+        cycles = report.group_commits, bytes_read = report.bytes_scanned, took = ?started.elapsed(), "data directory opened"
+    );
+    Ok(opened)
+}

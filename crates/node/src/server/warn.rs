@@ -1,0 +1,50 @@
+//! Warnings about a broker that is ready but impaired.
+//!
+//! They are recomputed each time and have no side effects. Host limits are checked in
+//! `broker/host`.
+
+use timberline_state::topic::config;
+use timberline_storage::Store;
+
+use crate::base::api_errors::PERMISSION_ADVICE;
+use crate::base::config::BrokerConfig;
+use crate::base::lifecycle::Lifecycle;
+use crate::base::warnings::WarningSubject;
+use crate::replication::metadata::frontend::Frontend;
+use crate::replication::replicas::LocalReplicas;
+
+/// Raises the warnings that apply and clears the rest.
+pub(super) fn update(replicas: &LocalReplicas, config: &BrokerConfig, lifecycle: &Lifecycle) {
+    let warnings = &lifecycle.warnings;
+    warnings.set(WarningSubject::FailedWrites, failed_writes(&replicas.store));
+    warnings.set(
+        WarningSubject::BatchSize,
+        batch_size(config, &replicas.metadata),
+    );
+}
+
+fn failed_writes(store: &Store) -> Option<String> {
+    let failed = store.failed_writes();
+    let (count, error) = (failed.len(), failed.first()?);
+    Some(format!(
+        "the last write to {count} of its replicas has failed: {error}. Each new write retries; check dmesg, and {PERMISSION_ADVICE}"
+    ))
+}
+
+/// Warns if a topic was configured through a broker that accepts larger batches than this one.
+fn batch_size(config: &BrokerConfig, metadata: &Frontend) -> Option<String> {
+    const KEY: &str = "max.message.bytes";
+    let table = metadata.table();
+    let (topic, value) = table.topics().find_map(|topic| {
+        let value = topic.config.get(KEY)?;
+        let is_too_large = config::check(KEY, value, &metadata.bounds.defaults).is_err();
+        is_too_large.then_some((&topic.name, value))
+    })?;
+    let (limit, default) = (
+        config.limits.message_bytes_max,
+        metadata.bounds.defaults.max_message_bytes,
+    );
+    Some(format!(
+        "topic {topic} has {KEY}={value}, more than this broker's limits.message_bytes_max of {limit}: as a leader, this broker rejects batches above {default} bytes. Give all brokers the same limit"
+    ))
+}

@@ -1,0 +1,25 @@
+//! The feature levels. See `docs/upgrades.md`.
+
+/// The feature level that enables users and ACLs.
+pub const ACCESS_LEVEL: u32 = 2;
+/// The feature level that persists classic group generations and allows `cleanup.policy=compact`.
+pub const PERSISTED_GENERATIONS_LEVEL: u32 = 2;
+/// The feature level that allows trimming the metadata log up to a snapshot. Older brokers read it
+/// from the start.
+pub const METADATA_TRIM_LEVEL: u32 = 3;
+/// The feature level that enables transactions, whose markers older brokers cannot read.
+pub const TRANSACTIONS_LEVEL: u32 = 4;
+/// The feature level that enables compaction and offset gaps. Only an explicit command raises a
+/// cluster to it.
+pub const COMPACTION_LEVEL: u32 = 5;
+/// The feature level that enables tiered storage. Only an explicit command raises a cluster to it,
+/// because it includes compaction.
+pub const TIER_LEVEL: u32 = 6;
+/// The feature level that enables restore points and restores. Only an explicit command raises a
+/// cluster to it.
+pub const BACKUP_LEVEL: u32 = 7;
+/// The feature level that enables queues. Only an explicit command raises a cluster to it.
+pub const QUEUES_LEVEL: u32 = 8;
+/// The feature level that gives the store an identity, and permits gaps in manifests and version 2
+/// of the tier pointer. Only an explicit command raises a cluster to it.
+pub const STORE_LEVEL: u32 = 9;
