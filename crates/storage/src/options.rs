@@ -128,6 +128,9 @@ pub struct LogConfig {
     pub segment_ms: u64,
     /// Sealed segments beyond this total size in bytes are deleted. `None` means unlimited.
     pub retention_bytes: Option<u64>,
+    /// Segments with records below this offset do not count towards `retention_bytes` until
+    /// compaction has passed it. A restored log has values that its source had already removed.
+    pub superseded_below: i64,
     /// Segments are deleted this many ms after their newest record timestamp or last append,
     /// whichever is earlier. `None` means never.
     pub retention_ms: Option<u64>,
@@ -146,6 +149,7 @@ impl Default for LogConfig {
             segment_bytes: 128 << 20,
             segment_ms: 7 * 24 * 3_600_000,
             retention_bytes: None,
+            superseded_below: 0,
             retention_ms: Some(7 * 24 * 3_600_000),
             producer_expiry_ms: 24 * 3_600_000,
             makes_space: false,

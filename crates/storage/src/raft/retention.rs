@@ -43,7 +43,12 @@ impl RaftLog {
         // Evicted records may have later timestamps, but they were not appended later.
         let by_append_time = local_start > log_start;
         let limits = (config.retention_bytes, config.retention_ms);
-        let target = self.expired_below(ages, limits, by_append_time);
+        let counted_from = match config.superseded_below {
+            0 => 0,
+            below if self.compaction().reached.goal.compact_below >= below => 0,
+            below => below,
+        };
+        let target = self.expired_below(ages, limits, counted_from, by_append_time);
         target.filter(|target| *target > log_start)
     }
 
@@ -54,18 +59,21 @@ impl RaftLog {
         bytes: Option<u64>,
         ms: Option<u64>,
     ) -> Option<i64> {
-        self.expired_below(ages, (bytes, ms), false)
+        self.expired_below(ages, (bytes, ms), 0, false)
     }
 
     fn expired_below(
         &self,
         ages: &Ages,
         (retention_bytes, retention_ms): (Option<u64>, Option<u64>),
+        counted_from: i64,
         by_append_time: bool,
     ) -> Option<i64> {
         let state = self.state.lock();
         let files = self.segments.read();
-        let mut size: u64 = files.iter().map(|f| f.end()).sum();
+        let is_counted = |first_offset| first_offset >= counted_from;
+        let counted = files.iter().filter(|f| is_counted(f.first.next_offset));
+        let mut size: u64 = counted.map(|f| f.end()).sum();
         if retention_ms.is_some() {
             // Start ageing all future-dated segments now, instead of one after another.
             for (segment, next) in files.iter().zip(files.iter().skip(1)) {
@@ -81,8 +89,13 @@ impl RaftLog {
             if last.index > state.committed.index {
                 break;
             }
+            let bytes = if is_counted(segment.first.next_offset) {
+                segment.end()
+            } else {
+                0
+            };
             let too_large = next.is_some()
-                && retention_bytes.is_some_and(|max| size > max && size - segment.end() >= max);
+                && retention_bytes.is_some_and(|max| size > max && size - bytes >= max);
             let too_old = retention_ms.is_some_and(|max| {
                 let (appended_ms, end) = (last.time_ms, segment.end());
                 let too_old = segment.age.is_expired(ages, max, appended_ms, end);
@@ -94,7 +107,7 @@ impl RaftLog {
             if !too_large && !too_old {
                 break;
             }
-            size -= segment.end();
+            size -= bytes;
             target = Some(last.next_offset);
         }
         target

@@ -387,6 +387,47 @@ async fn a_topic_that_is_no_longer_compacted_is_saved_without_its_superseded_val
 }
 
 #[tokio::test]
+async fn superseded_values_of_a_restored_topic_do_not_count_towards_its_size() {
+    let site = Site::start(1, |_| {}).await;
+    let settings = [
+        ("cleanup.policy", "compact,delete"),
+        ("retention.bytes", "2500000"),
+        ("min.cleanable.dirty.ratio", "0.01"),
+    ];
+    site.create("t", &settings).await;
+    site.send([ProducerRecord::value("t", "cold").with_key("cold")])
+        .await;
+    let hot = |topic, offset| ProducerRecord::value(topic, value(offset)).with_key("hot");
+    for _ in 0..6 {
+        site.send((0..6).map(|offset| hot("t", offset))).await;
+        site.point(false).await;
+        let is_compacted = async || (site.read("t").await.len() <= 7).then_some(());
+        until("the compaction", is_compacted).await;
+    }
+    // The copy is then not compacted before retention has run.
+    let lag = [ConfigChange::set("min.compaction.lag.ms", "3600000")];
+    site.admin.alter_config("t", &lag, false).await.unwrap();
+    site.restore_topic("t", "copy", &site.point(false).await)
+        .await;
+    assert!(site.read("copy").await.len() > 20);
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert_eq!(site.read("copy").await[0], (0, Some("cold".to_owned())));
+
+    site.send((0..25).map(|offset| hot("copy", offset))).await;
+    until("new records count", async || {
+        let offsets = site
+            .admin
+            .describe_topic("copy")
+            .await
+            .ok()?
+            .partitions
+            .pop()?;
+        (offsets.log_start_offset > 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_restored_queue_continues_where_the_point_left_it() {
     let mut source = Site::start(3, |_| {}).await;
     source.create("dead", &[]).await;

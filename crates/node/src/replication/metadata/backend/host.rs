@@ -129,7 +129,12 @@ impl Backend {
     }
 
     /// The log configuration for one of the topic's partitions.
-    fn log_config(&self, config: &TopicConfig) -> LogConfig {
+    fn log_config(&self, config: &TopicConfig, topic: &Topic, number: i32) -> LogConfig {
+        let restore = topic
+            .restore
+            .as_ref()
+            .filter(|_| config.compaction.is_some());
+        let restored = restore.and_then(|restore| restore.partitions.get(number as usize));
         // Only closed segments can be evicted.
         let local_ms = config.tiering.local_ms.filter(|_| config.tiering.uploads());
         let roll_ms = local_ms.map_or(u64::MAX, |ms| ms.max(timberline_storage::ROLL_MS_MIN));
@@ -137,6 +142,7 @@ impl Backend {
             segment_bytes: config.segment_bytes,
             segment_ms: config.segment_ms.min(roll_ms),
             retention_bytes: config.retention_bytes,
+            superseded_below: restored.map_or(0, |restored| restored.end),
             retention_ms: config.retention_ms,
             producer_expiry_ms: self.producer_expiry_ms,
             makes_space: false,
@@ -152,7 +158,7 @@ impl Backend {
         replica: u64,
         on_disk: &mut HashMap<ReplicaId, Arc<RaftLog>>,
     ) -> Result<Option<Arc<Partition>>, Error> {
-        let config = self.log_config(&self.config_of(topic));
+        let config = self.log_config(&self.config_of(topic), topic, number);
         let spec = ReplicaSpec {
             replica: ReplicaId(replica),
             topic: topic.id,
@@ -345,7 +351,9 @@ impl Backend {
         };
         let config = self.config_of(topic);
         for partition in handle.hosted() {
-            partition.log.set_config(self.log_config(&config));
+            partition
+                .log
+                .set_config(self.log_config(&config, topic, partition.number));
         }
         handle.config.store(Arc::new(config));
     }
