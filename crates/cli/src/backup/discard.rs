@@ -50,7 +50,7 @@ pub(super) async fn run(args: DiscardArgs) -> Result<(), Failure> {
         match kept.len() {
             0 => format!("discarded {discarded}\n"),
             kept => format!(
-                "discarded {discarded}, and kept {kept}; unpin them, or delete the topics that are being restored from them, and repeat\n"
+                "discarded {discarded}, and kept {kept}; unpin them, or delete the topics that are being restored from them, and repeat. Below feature level 9, the point of a finished restore is kept too; see `timberline cluster level`\n"
             ),
         }
     })

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal::{self as pb, metadata_command::Command};
-use timberline_state::metadata::table::Catalog;
+use timberline_state::metadata::table::{Catalog, Table};
 use timberline_tier::Result;
 use timberline_tier::backup::{Archive, Retained};
 
@@ -158,9 +158,13 @@ async fn remove_former_sources(replicas: &LocalReplicas, last: u64) -> Result<()
         .iter()
         .filter(|at| at.number <= last && !at.pinned && !catalog.is_source(at));
     let lost_points: Vec<_> = unneeded.map(|point| point.number).collect();
-    if let Some(id) = replicas.store_id().filter(|_| !lost_points.is_empty()) {
-        let command = Command::SetStore(pb::SetStore { id, lost_points });
-        replicas.metadata.change("", |_| Ok(command)).await?;
+    if !lost_points.is_empty() && replicas.has_store_level() {
+        // A full store may have no ID, because its marker cannot be written.
+        let command = |table: &Table| {
+            let id = table.store_id().unwrap_or_default().to_owned();
+            Ok(Command::SetStore(pb::SetStore { id, lost_points }))
+        };
+        replicas.metadata.change("", command).await?;
     }
     Ok(())
 }
