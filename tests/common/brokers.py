@@ -102,10 +102,11 @@ class Cluster:
     def close(self) -> None:
         self.kill(*self.processes)
 
-    def run(self, *arguments: object, timeout_s: float = TIMEOUT_S) -> subprocess.CompletedProcess[str]:
+    def run(self, *arguments: object, timeout_s: float = TIMEOUT_S, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Runs a command of the CLI with the brokers' environment. Its error output is also appended to commands.log."""
         words, variables = [str(word) for word in arguments], environment(self.variables | {"TIMBERLINE_BOOTSTRAP": self.addresses(GRPC)})
-        result = subprocess.run([self.binary, *words], env=variables, capture_output=True, text=True, timeout=timeout_s, check=False)
+        command = [str(self.binary), *words]
+        result = subprocess.run(command, env=variables, input=stdin, capture_output=True, text=True, timeout=timeout_s, check=False)
         if result.stderr:
             with (self.directory / "commands.log").open("a") as log:
                 log.write(f"$ timberline {' '.join(words)}\n{result.stderr}")

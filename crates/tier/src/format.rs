@@ -91,6 +91,9 @@ pub struct Origin {
     /// Objects of earlier terms belong to this origin, or to one with a lower value.
     #[prost(uint64, tag = "4")]
     pub below_term: u64,
+    /// Later partitions were added after the restore, and have no objects there. `None` means all.
+    #[prost(uint32, optional, tag = "5")]
+    pub partitions: Option<u32>,
 }
 
 /// A reference to a segment object, a gap, or a page of such rows.

@@ -100,7 +100,11 @@ impl Objects {
     }
 
     pub(crate) fn with_origins(mut self, origins: &[Origin]) -> Result<Objects> {
-        for origin in origins {
+        let number = self.partition.1;
+        for origin in origins
+            .iter()
+            .filter(|at| at.partitions.is_none_or(|count| number < count))
+        {
             self.bucket.store.attach(&origin.url, &origin.cluster)?;
             let topic = Uuid::from_slice(&origin.topic).unwrap_or_default();
             let topic = topic_directory(&origin.cluster, topic);

@@ -109,3 +109,39 @@ def long_retention(case: Case) -> str:
     cluster.command("topic", "restore", "archived", "--at", f"@{pinned['time_ms']}", "--as", "archived")
     case.reader(archived).read_to("archived", archived.ends())
     return "only `backup discard` frees the store, and the pinned point can be restored"
+
+
+def formerly_compacted(case: Case) -> str:
+    cluster = case.start({**BACKUP, "backup.retention": "2s"})
+    cluster.create_topic("state", 1, {"cleanup.policy": "compact", "segment.bytes": 1 << 20, "min.compaction.lag.ms": 3_600_000})
+    lines = "".join(f"{key}:{'x' * 1000}\n" for key in range(6000))
+    check(cluster.run("produce", "state", "-K", ":", stdin=lines).returncode == 0, "produce failed")
+    events = case.evicted_topic(cluster, "events", 4 * MB)
+    create_point(cluster)
+    case.proxy.quota_bytes = 0
+    await_full(case, cluster)
+    cluster.command("topic", "config", "state", "--set", "cleanup.policy=delete")
+    cluster.command("topic", "trim", "state", "--before", 3000, "--yes")
+    lower_retention(case, events, MB)
+
+    def damaged() -> set[str]:
+        return {damage["topic"] for damage in verify_point(cluster, points(cluster)[-1])}
+
+    case.until("the last point to lose the deleted events", lambda: len(points(cluster)) == 1 and damaged())
+    case.throughout(DELETION_S, lambda: check(damaged() == {"events"}, "the point has lost records of a compacted topic"))
+    return "a topic that is compacted in the last point stays whole there"
+
+
+def held_point_before_level_9(case: Case) -> str:
+    cluster = case.start({**BACKUP, "cluster.founding_level": 8})
+    case.evicted_topic(cluster, "events", 2 * MB)
+    create_point(cluster)
+    case.proxy.quota_bytes = 0
+    await_full(case, cluster)
+    cluster.command("topic", "restore", "events", "--as", "copy")
+    cluster.command("topic", "delete", "copy", "--yes")
+    check("cluster level" in cluster.command("backup", "discard", "--yes"), "the command does not say how to give up the held point")
+    cluster.command("cluster", "level", "--raise", 9, "--yes")
+    cluster.command("backup", "discard", "--yes")
+    check(not points(cluster), "a point is left")
+    return "a full store without a marker can give up the point of an abandoned restore"

@@ -44,6 +44,8 @@ CASES: dict[str, Callable[[Case], str]] = {
     "denied-segment-reads": partial(permissions.failing_uploads, operation="get", suffix=".seg"),
     "denied-root-writes": partial(permissions.failing_uploads, operation="put", suffix=".root"),
     "denied-point-writes": permissions.failing_points,
+    "full-formerly-compacted": full.formerly_compacted,
+    "full-held-point": full.held_point_before_level_9,
     "restart-in-hang": outages.restart_in_hang,
     "late-packs": outages.late_packs,
     **SHORT,

@@ -8,6 +8,7 @@
 use timberline_tier::Horizon;
 
 use super::cuts::save_timeout;
+use super::restore::plan::{is_replayed, saved_config};
 use crate::backup::Backup;
 use crate::backup::{Needed, point_id};
 use crate::replication::partition::{Partition, TopicHandle};
@@ -39,10 +40,12 @@ pub(crate) fn basis(backup: &Backup, topic: &TopicHandle) -> Option<Basis> {
     let replicas = &*backup.replicas;
     let needed = backup.needed.load_full();
     let needed = needed.filter(|_| backup.has_points())?;
-    // A restore must read all records of these topics before it serves any.
-    let config = topic.config.load();
-    let is_replayed = config.compaction.is_some() || config.tiering.deletes_when_disabled;
-    let shrinks_last_point = !is_replayed && is_last_point_outdated(backup, &needed);
+    // A restore of such a topic would fail as a whole. It uses the settings in the point.
+    let must_stay_whole = || {
+        let saved = needed.retained.oldest_topic(topic.id);
+        saved.is_some_and(|saved| is_replayed(&saved_config(replicas, saved), false))
+    };
+    let shrinks_last_point = is_last_point_outdated(backup, &needed) && !must_stay_whole();
     let last_number = replicas.metadata.table().backup().last_number();
     (shrinks_last_point || needed.selection.is_open_ended()).then_some(Basis {
         last_number,

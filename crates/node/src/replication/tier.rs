@@ -167,6 +167,7 @@ pub(crate) fn origins(restore: &pb::TopicRestore) -> Vec<Origin> {
         cluster: origin.cluster_id.clone(),
         topic: origin.topic_id.clone(),
         below_term: origin.below_term,
+        partitions: origin.partitions,
     });
     origins.collect()
 }

@@ -117,6 +117,9 @@ pub struct RestoreOrigin {
     pub topic_id: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "4")]
     pub below_term: u64,
+    /// Later partitions were added after an earlier restore, and have no objects there.
+    #[prost(uint32, optional, tag = "5")]
+    pub partitions: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoredPartition {

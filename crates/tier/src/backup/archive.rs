@@ -294,8 +294,20 @@ impl Point {
     /// A topic's origins, with URLs that are valid wherever this point's is.
     pub fn origins(&self, topic: &SavedTopic) -> Vec<crate::Origin> {
         let mut origins = topic.origins.clone();
-        for origin in origins.iter_mut().filter(|origin| origin.url.is_empty()) {
-            origin.url.clone_from(&self.archive.url);
+        // A restored log begins with a term above those of its origins, and an added one does not.
+        let below_term = origins.first().map_or(0, |origin| origin.below_term);
+        let is_added = |number: &u32| {
+            let entry = self.logs.get(&(topic.uuid(), *number));
+            entry.is_some_and(|entry| entry.term < below_term)
+        };
+        let added = origins
+            .first()
+            .and_then(|_| (0..topic.partitions).find(is_added));
+        for origin in &mut origins {
+            origin.partitions = origin.partitions.into_iter().chain(added).min();
+            if origin.url.is_empty() {
+                origin.url.clone_from(&self.archive.url);
+            }
         }
         origins
     }

@@ -21,6 +21,7 @@ use crate::leader::Horizon;
 pub struct Retained {
     /// The oldest point of the sequence, and its pointers.
     oldest: Option<(u64, HashMap<PartitionId, TierPointer>)>,
+    oldest_topics: HashMap<Uuid, SavedTopic>,
     kept: HashMap<PartitionId, Vec<TierPointer>>,
     topics: HashSet<Uuid>,
     /// The names of packs and of objects with users.
@@ -82,6 +83,8 @@ impl Retained {
             retained.objects.insert(id.secrets_name(cluster));
             if Some(id) == oldest {
                 retained.oldest = Some((id.number, pointers));
+                let topics = point.info.topics.into_iter();
+                retained.oldest_topics = topics.map(|topic| (topic.uuid(), topic)).collect();
                 continue;
             }
             for (partition, pointer) in pointers.into_iter().filter(|(_, at)| at.has_objects()) {
@@ -126,6 +129,11 @@ impl Retained {
             wait_ms,
             ..Horizon::of(log)
         })
+    }
+
+    /// A topic as of the oldest point of the sequence.
+    pub fn oldest_topic(&self, topic: Uuid) -> Option<&SavedTopic> {
+        self.oldest_topics.get(&topic)
     }
 
     /// Whether one of the points that were read has the topic.

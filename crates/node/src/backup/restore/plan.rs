@@ -128,6 +128,19 @@ async fn committing(point: &Point) -> Result<Vec<(i64, Participant)>, Error> {
     Ok(try_join_all(logs).await?.concat())
 }
 
+/// A topic's settings as of a point.
+pub(in crate::backup) fn saved_config(replicas: &LocalReplicas, saved: &SavedTopic) -> TopicConfig {
+    let explicit = saved.config.clone().into_iter().collect();
+    TopicConfig::resolve(&explicit, &replicas.metadata.bounds.defaults)
+}
+
+/// Whether a restore reads all records of the topic before it serves any.
+pub(in crate::backup) fn is_replayed(config: &TopicConfig, stays_remote: bool) -> bool {
+    // Compaction needs local records, and the other setting would delete remote ones.
+    config.compaction.is_some() && !stays_remote
+        || !config.tiering.is_enabled && config.tiering.deletes_when_disabled
+}
+
 /// The command for one topic, without replicas. `template` has the values that all topics share.
 fn restored_topic(
     replicas: &LocalReplicas,
@@ -136,13 +149,8 @@ fn restored_topic(
     template: &pb::TopicRestore,
 ) -> Result<pb::CreateTopic, Error> {
     let is_groups = saved.name == GROUPS_TOPIC;
-    let config = TopicConfig::resolve(
-        &saved.config.clone().into_iter().collect(),
-        &replicas.metadata.bounds.defaults,
-    );
-    // Compaction needs local records, and the other setting would delete remote ones.
-    let is_local = config.compaction.is_some() && !template.stays_remote
-        || !config.tiering.is_enabled && config.tiering.deletes_when_disabled;
+    let config = saved_config(replicas, saved);
+    let is_local = is_replayed(&config, template.stays_remote);
     let (mut partitions, mut term) = (Vec::new(), 0);
     for number in 0..saved.partitions {
         let log = point.log(saved, number)?;
@@ -160,6 +168,7 @@ fn restored_topic(
         cluster: point.archive().cluster().to_owned(),
         topic: saved.id.clone(),
         below_term: term + TERM_STRIDE,
+        partitions: None,
     };
     let origins = [source].into_iter().chain(point.origins(saved));
     let origins = origins.map(|origin| pb::RestoreOrigin {
@@ -167,6 +176,7 @@ fn restored_topic(
         cluster_id: origin.cluster,
         topic_id: origin.topic,
         below_term: origin.below_term,
+        partitions: origin.partitions,
     });
     let committing = committing
         .iter()

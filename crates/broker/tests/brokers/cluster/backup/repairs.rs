@@ -177,3 +177,35 @@ async fn a_new_leader_uploads_a_lost_object_of_an_untiered_topic_again() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_partition_that_is_added_during_a_copy_has_no_origin() {
+    let site = Site::with_evicted_topic().await;
+    let point = site.point(false).await;
+    // The copies cannot end without this object.
+    std::fs::remove_file(&site.objects(".seg")[0]).unwrap();
+    site.restore_topic("t", "first", &point).await;
+    for (topic, from) in [("t", 100), ("first", 0)] {
+        site.admin.add_partitions(topic, 2, false).await.unwrap();
+        let record = |offset| ProducerRecord::value(topic, value(offset)).with_partition(1);
+        site.send((from..from + 12).map(record)).await;
+    }
+    // The second point has the added partition in a topic with two origins.
+    for (topic, copy) in [("first", "second"), ("second", "third")] {
+        let point = site.point(false).await;
+        let report = site.admin.verify_restore_point(point.number, false).await;
+        let damage = report.unwrap().damage;
+        assert!(damage.iter().all(|at| at.partition == 0), "{damage:?}");
+        site.restore_topic(topic, copy, &point).await;
+        let mut consumer = site
+            .client
+            .consumer(ConsumerOptions::default())
+            .await
+            .unwrap();
+        consumer.assign(copy, 1, Position::Earliest).await.unwrap();
+        for offset in 0..12 {
+            let next = tokio::time::timeout(TEST_TIMEOUT, consumer.recv()).await;
+            assert!(next.unwrap().unwrap().value.unwrap() == value(offset));
+        }
+    }
+}
