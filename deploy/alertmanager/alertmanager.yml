@@ -26,6 +26,13 @@ inhibit_rules:
   - source_matchers: ['alertname=~"TimberlineTierUnavailable|TimberlineTierConflict|TimberlineLeaderless|TimberlineNoController"']
     target_matchers: ['alertname="TimberlineBackupOld"']
     equal: [cluster]
+  # These alerts name the cause of a failing task.
+  - source_matchers: ['alertname=~"TimberlineTierUnavailable|TimberlineTierConflict|TimberlineTierDeletionsFail|TimberlineBackupOld"']
+    target_matchers: ['alertname="TimberlineTaskFails"', 'task=~"backup.*|store-.*|tiering"']
+    equal: [cluster]
+  - source_matchers: ['alertname="TimberlineNoController"']
+    target_matchers: ['alertname="TimberlineTaskFails"', 'task=~"metadata|retention|backup.*|canary"']
+    equal: [cluster]
   # Send only one lag alert per group.
   - source_matchers: ['alertname="TimberlineLagSeconds"']
     target_matchers: ['alertname="TimberlineLagGrowing"']

@@ -292,6 +292,29 @@ groups:
             A restore would lose everything written since that point.
           runbook_url: docs/runbook/BackupOld.md
 
+  # These cover the rest of `timberline cluster health`.
+  - name: timberline-health
+    rules:
+      - alert: TimberlineTaskFails
+        expr: timberline_task_failing_seconds > 600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The task {{ $labels.task }} fails on {{ $labels.instance }}'
+          description: 'The task has been failing for 15 minutes. timberline cluster health --tasks shows the cause.'
+          runbook_url: docs/runbook/TaskFails.md
+
+      - alert: TimberlineBrokerWarning
+        expr: timberline_warnings > 0
+        for: 60m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} has a warning'
+          description: 'The broker has had a warning for an hour. timberline cluster health shows it.'
+          runbook_url: docs/runbook/BrokerWarning.md
+
   - name: timberline-service
     rules:
       - alert: TimberlineProduceP99

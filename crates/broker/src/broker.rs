@@ -46,11 +46,11 @@ pub struct RunningBroker {
 
 /// The broker's components, in shutdown order.
 struct Components {
-    grpc: JoinHandle<Result<(), tonic::transport::Error>>,
+    grpc: JoinHandle<()>,
     running: RunningNode,
     /// The Kafka listeners, the canary, the health reporter, and the host and certificate monitors.
     tasks: Vec<JoinHandle<()>>,
-    http: JoinHandle<std::io::Result<()>>,
+    http: JoinHandle<()>,
     http_slot: Slot,
 }
 
@@ -139,7 +139,7 @@ impl Broker {
             started = Box::pin(RunningNode::start(start)) => started,
             never = Box::pin(grpc::reject_while_waiting(waiting.clone(), &grpc_listener)) => match never {},
             never = Box::pin(kafka::reject_while_waiting(waiting, &kafka, me)) => match never {},
-            never = host::watch_threads(Arc::clone(&lifecycle)) => match never {},
+            never = host::watch_threads(Arc::clone(&lifecycle), None) => match never {},
         };
         let running = match started {
             Ok(running) => running,
@@ -159,12 +159,24 @@ impl Broker {
         health.update().await;
         tracing::info!(%grpc_addr, %http_addr, kafka_addr = kafka_addr.map(tracing::field::display), took = ?started_at.elapsed(), "serving");
         let mut tasks = vec![
-            tokio::spawn(health.clone().update_periodically()),
-            tokio::spawn(canary::run(Arc::clone(&node), tls.clone())),
-            tokio::spawn(host::watch_threads(Arc::clone(&lifecycle)).map(drop)),
+            lifecycle.spawn("grpc-health", |task| {
+                health.clone().update_periodically(task)
+            }),
+            lifecycle.spawn("thread-pool", |task| {
+                host::watch_threads(Arc::clone(&lifecycle), Some(task)).map(drop)
+            }),
         ];
+        if node.config().canary.enabled {
+            tasks.push(lifecycle.spawn("canary", |task| {
+                canary::run(Arc::clone(&node), tls.clone(), task)
+            }));
+        }
         tasks.extend(kafka::serve(&node, &tls, kafka.open));
-        tasks.extend(tls.map(|tls| tokio::spawn(certificate::reload_periodically(tls, lifecycle))));
+        tasks.extend(tls.map(|tls| {
+            lifecycle.spawn("certificates", |task| {
+                certificate::reload_periodically(tls, Arc::clone(&lifecycle), task)
+            })
+        }));
         Ok(RunningBroker {
             node,
             own_host,
@@ -275,6 +287,26 @@ impl RunningBroker {
     /// The fatal error that made the broker stop serving permanently, if any.
     pub fn given_up(&self) -> Option<String> {
         self.node.lifecycle().fatal_error()
+    }
+
+    /// Whether [`RunningBroker::given_up`] is a defect of the broker, so that a restart may help.
+    /// Otherwise the broker was removed from its cluster.
+    pub fn has_internal_error(&self) -> bool {
+        self.node.lifecycle().internal_error().is_some()
+    }
+
+    /// Makes a background task appear to fail, or ends that. Returns whether the task exists.
+    #[cfg(feature = "task-faults")]
+    #[doc(hidden)]
+    pub fn inject_task_failure(&self, task: &str, why: Option<&str>) -> bool {
+        self.node.lifecycle().tasks.inject_failure(task, why)
+    }
+
+    /// Makes a background task panic.
+    #[cfg(feature = "task-faults")]
+    #[doc(hidden)]
+    pub fn inject_task_panic(&self, task: &str) {
+        (self.node.lifecycle().injected_panic).send_replace(task.to_owned());
     }
 
     async fn ended(&self) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use timberline_node::config::{AccessMode, BrokerConfig, TlsUse};
 use timberline_node::{Error, Lifecycle, OwnHost, WarningSubject, now_ms};
+use timberline_node::{Task, propagate_panic};
 use timberline_tls::{BrokerFiles, BrokerTls, ClientAuth};
 
 /// Interval between checks for changed files.
@@ -68,7 +69,14 @@ fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
 }
 
 /// Reloads renewed certificates without a restart.
-pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, lifecycle: Arc<Lifecycle>) {
+pub(crate) async fn reload_periodically(
+    tls: Arc<BrokerTls>,
+    lifecycle: Arc<Lifecycle>,
+    task: Task,
+) {
+    task.reports_every(CHECK_INTERVAL);
+    task.works();
+    let mut failure = None;
     let warnings = &lifecycle.warnings;
     loop {
         let valid = tls.validity_s();
@@ -76,20 +84,20 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, lifecycle: Arc<Life
         warnings.set(WarningSubject::CertificateExpiry, text);
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reader = Arc::clone(&tls);
-        match tokio::task::spawn_blocking(move || reader.reload()).await {
-            Ok(Ok(true)) => {
+        match propagate_panic(tokio::task::spawn_blocking(move || reader.reload()).await) {
+            Some(Ok(true)) => {
                 tracing::info!("reloaded the TLS files; the new certificates are used from now on");
-                warnings.set(WarningSubject::CertificateFiles, None);
+                failure = None;
             }
-            Ok(Ok(false)) => {}
-            Ok(Err(error)) => {
-                let text = format!(
+            Some(Ok(false)) => {}
+            Some(Err(error)) => {
+                failure = Some(format!(
                     "the new certificates cannot be used; the previous ones stay in effect: {error}"
-                );
-                warnings.set(WarningSubject::CertificateFiles, Some(text));
+                ));
             }
-            Err(_) => return,
+            None => return,
         }
+        task.report(failure.as_ref());
     }
 }
 

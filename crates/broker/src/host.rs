@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
+use timberline_node::Task;
 use timberline_node::config::{BrokerConfig, ByteSize, MEMORY_MIN, memory_limit};
 use timberline_node::{Lifecycle, WarningSubject, Warnings};
 use timberline_storage::disk::is_in_memory;
@@ -53,12 +54,17 @@ pub(crate) fn check_data_dir(config: &BrokerConfig, warnings: &Warnings) {
 
 /// Warns while the blocking pool lacks threads. The probe jobs also make the pool spawn a thread as
 /// soon as that is possible.
-pub(crate) async fn watch_threads(lifecycle: Arc<Lifecycle>) -> Infallible {
+pub(crate) async fn watch_threads(lifecycle: Arc<Lifecycle>, task: Option<Task>) -> Infallible {
     const WARNING: &str = "retention and disk reads wait for a thread; check the process limit (TasksMax=, ulimit -u)";
     loop {
         let job = tokio::task::spawn_blocking(|| ());
         tokio::time::sleep(THREAD_CHECK_INTERVAL).await;
         let text = (!job.is_finished()).then(|| WARNING.to_owned());
+        match (&task, &text) {
+            (Some(task), Some(text)) => task.fails_in_consequence(text),
+            (Some(task), None) => task.works(),
+            (None, _) => {}
+        }
         lifecycle.warnings.set(WarningSubject::Threads, text);
     }
 }

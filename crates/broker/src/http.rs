@@ -31,7 +31,7 @@ pub(crate) fn serve(
     access: &AccessSection,
     start: &WaitingStart,
     listener: Listener,
-) -> JoinHandle<std::io::Result<()>> {
+) -> JoinHandle<()> {
     let liveness = Arc::new(Liveness::default());
     let lifecycle = &start.lifecycle;
     let (start, of_probes) = (start.clone(), Arc::clone(lifecycle));
@@ -75,10 +75,10 @@ pub(crate) fn serve(
         .with_state(Arc::clone(slot))
         .into_make_service_with_connect_info::<Origin>();
     let stopped = lifecycle.reached(Phase::Stopped);
-    tokio::spawn(async move {
-        axum::serve(listener, router)
-            .with_graceful_shutdown(stopped)
-            .await
+    lifecycle.spawn("http-listener", |task| async move {
+        task.works();
+        let served = axum::serve(listener, router).with_graceful_shutdown(stopped);
+        task.report(served.await.err());
     })
 }
 

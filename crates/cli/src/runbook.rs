@@ -33,6 +33,8 @@ const PAGES: &[(&str, &str)] = &[
     page!("TierDeletionsFail"),
     page!("TierConflict"),
     page!("BackupOld"),
+    page!("TaskFails"),
+    page!("BrokerWarning"),
     page!("ProduceP99"),
     page!("RequestErrors"),
     page!("CanaryFails"),

@@ -407,9 +407,12 @@ fn require_kafka_listener(config: &BrokerConfig, broker: &RunningBroker) -> Resu
 async fn shut_down(broker: &RunningBroker) -> Result<(), Failure> {
     let stopped = broker.shutdown().await;
     stopped.map_err(|error| Failure::failed(format!("stopping: {error}")))?;
-    broker
-        .given_up()
-        .map_or(Ok(()), |cause| Err(Failure::removed(cause)))
+    match broker.given_up() {
+        Some(cause) if broker.has_internal_error() => Err(Failure::failed(cause)
+            .next("Start the broker again, and report this error with its log.")),
+        Some(cause) => Err(Failure::removed(cause)),
+        None => Ok(()),
+    }
 }
 
 /// Prints the listener addresses and data directory, ignoring output errors.

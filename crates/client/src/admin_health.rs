@@ -1,8 +1,11 @@
 //! The state of the cluster, and of each of its brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
+pub use timberline_proto::health::Problem as HealthProblem;
+use timberline_proto::health::problems;
 use timberline_proto::v1;
 use tonic::{Response, Status};
 
@@ -21,10 +24,62 @@ pub struct ClusterHealth {
     pub answered_by: Option<i32>,
     /// The reasons that running brokers are not ready, such as a stuck thread, by broker ID.
     pub not_ready: BTreeMap<i32, String>,
-    /// Human-readable warnings about each broker's host, addresses or certificate.
+    /// Human-readable warnings about each broker's host, addresses, certificate or failing tasks.
     pub warnings: BTreeMap<i32, Vec<String>>,
     /// Live brokers that did not respond to this client at their advertised addresses.
     pub silent: BTreeMap<i32, Error>,
+    /// What makes the cluster unhealthy, most severe first.
+    pub problems: Vec<HealthProblem>,
+    /// The background tasks of each broker that reports them.
+    pub tasks: BTreeMap<i32, Vec<TaskStatus>>,
+    /// The responses from which the problems are derived.
+    view: v1::ClusterInfoResponse,
+}
+
+/// A broker's background task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TaskStatus {
+    /// The task's name, such as `retention`.
+    pub name: String,
+    /// Its latest result.
+    pub state: TaskState,
+}
+
+/// The latest result of a background task.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TaskState {
+    /// There is none yet.
+    NotRun,
+    /// It has succeeded.
+    Working,
+    /// It fails.
+    #[non_exhaustive]
+    Failing {
+        /// The latest error.
+        cause: String,
+        /// For how long the task has been failing.
+        duration: Duration,
+    },
+    /// A state that this version does not know.
+    Unknown,
+}
+
+fn task_status(task: v1::TaskStatus) -> TaskStatus {
+    let state = match task.state() {
+        v1::TaskState::NotRun => TaskState::NotRun,
+        v1::TaskState::Working => TaskState::Working,
+        v1::TaskState::Failing => TaskState::Failing {
+            cause: task.cause,
+            duration: Duration::from_millis(task.failing_ms.max(0).unsigned_abs()),
+        },
+        v1::TaskState::Unspecified => TaskState::Unknown,
+    };
+    TaskStatus {
+        name: task.name,
+        state,
+    }
 }
 
 impl ClusterHealth {
@@ -45,6 +100,12 @@ impl ClusterHealth {
 
     fn add(&mut self, mut state: v1::BrokerStatus) {
         let id = id_of(&state);
+        let tasks = std::mem::take(&mut state.tasks);
+        if !tasks.is_empty() {
+            self.tasks
+                .insert(id, tasks.into_iter().map(task_status).collect());
+        }
+        self.view.brokers.push(state.clone());
         let not_ready = std::mem::take(&mut state.not_ready);
         if !not_ready.is_empty() {
             self.not_ready.insert(id, not_ready);
@@ -87,6 +148,8 @@ impl Admin {
             let mut health = self.fetch_cluster_view().await?;
             self.fetch_broker_states(health.live_brokers(), &mut health)
                 .await?;
+            health.view.brokers.sort_by_key(id_of);
+            health.problems = problems(&health.view);
             Ok(health)
         })
     }
@@ -99,6 +162,7 @@ impl Admin {
             .await?;
         let states = std::mem::take(&mut response.brokers);
         let mut health = ClusterHealth {
+            view: response.clone(),
             status: ClusterStatus::from(response),
             answered_by: states.first().map(id_of),
             ..ClusterHealth::default()

@@ -83,7 +83,7 @@ pub use admin_backup::{
     RestoreStatus, TopicRestore,
 };
 pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
-pub use admin_health::ClusterHealth;
+pub use admin_health::{ClusterHealth, HealthProblem, TaskState, TaskStatus};
 pub use admin_logs::COMPACTION_LEVEL;
 pub use admin_queues::{
     DEAD_LETTER_TOPIC, MissingOriginal, QUEUES_LEVEL, QueueDescription, QueueList, QueueMember,

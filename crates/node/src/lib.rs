@@ -10,7 +10,7 @@
 //!
 //! Each folder uses only those above it in this list, which `tests/docs/arrows.rs` enforces:
 //!
-//! - `base`: configuration, time, lifecycle, listeners, metrics and errors.
+//! - `base`: configuration, time, lifecycle, tasks, listeners, metrics and errors.
 //! - `access`: authorization and the audit trail. `peer`: connections between brokers.
 //! - `replication`: the local replicas, their shards, leadership and the metadata log.
 //! - `cluster`: discovery, the controller, and moving, repairing and compacting replicas.
@@ -58,6 +58,8 @@ pub use base::lifecycle::{ActiveCall, Lifecycle, Phase, StaleProducer};
 pub use base::listen::{Connection, Listener, Origin};
 pub use base::log_limiter::LogLimiter;
 pub use base::metrics::{Metrics, catalog::reference_markdown as metrics_reference};
+pub use base::supervisor::propagate_panic;
+pub use base::tasks::{Task, Tasks};
 pub use base::warnings::{WarningSubject, Warnings};
 #[cfg(feature = "simulation")]
 pub use cluster::simulated;

@@ -1,5 +1,6 @@
 //! Code generated from `/proto` by `generate`, message encoding (`codec`, `pieces`) and what
-//! brokers and clients share: error reasons (`error`), feature `levels` and `internal_topics`.
+//! brokers and clients share: error reasons (`error`), feature `levels`, `internal_topics` and the
+//! definition of `health`.
 //!
 //! Contains no broker logic or I/O. `storage` and `consensus` do not use it, which keeps the disk
 //! and replication formats independent of the API.
@@ -8,6 +9,7 @@
 pub mod codec;
 pub mod detail;
 pub mod error;
+pub mod health;
 pub mod internal_topics;
 pub mod levels;
 pub mod pieces;

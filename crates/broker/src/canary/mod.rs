@@ -20,30 +20,51 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 
-use probe::Probe;
-use timberline_node::{CanaryTopic, Node, Phase};
+use probe::{Outcome, Probe};
+use timberline_node::{CanaryTopic, Node, Phase, Task};
 use timberline_tls::BrokerTls;
 
 /// Interval between checks that every broker has a home partition.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Longer than any election.
+const OUTAGE_TOLERANCE: Duration = Duration::from_secs(10);
+
 /// Runs the canary until the broker starts draining.
-pub(crate) async fn run(node: Arc<Node>, tls: Option<Arc<BrokerTls>>) {
+pub(crate) async fn run(node: Arc<Node>, tls: Option<Arc<BrokerTls>>, task: Task) {
     let config = node.config();
     let uses = match config.canary.kafka {
         true => config.tls.kafka,
         false => config.tls.grpc,
     };
     let tls = tls.filter(|_| uses.dials());
-    if !node.config().canary.enabled {
-        return;
-    }
+    task.reports_every(CHECK_INTERVAL);
+    task.tolerates(OUTAGE_TOLERANCE);
     node.lifecycle().reached(Phase::Serving).await;
     let draining = node.lifecycle().reached(Phase::Draining);
     tokio::pin!(draining);
     let mut probes = Probes::default();
     loop {
-        probes.reconcile(&node, &tls).await;
+        let created = probes.reconcile(&node, &tls).await;
+        if probes.0.values().any(|(probe, _)| probe.is_finished()) {
+            return task.fails("a probe has panicked");
+        }
+        let outcomes: Vec<_> = probes
+            .0
+            .values()
+            .map(|(_, outcome)| outcome.lock().clone())
+            .collect();
+        match outcomes
+            .iter()
+            .flatten()
+            .filter_map(|outcome| outcome.clone().err())
+            .min()
+            .or(created.err())
+        {
+            Some(why) => task.fails(why),
+            None if outcomes.iter().all(Option::is_some) => task.works(),
+            None => task.waits(),
+        }
         tokio::select! {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
             () = &mut draining => return,
@@ -53,17 +74,19 @@ pub(crate) async fn run(node: Arc<Node>, tls: Option<Arc<BrokerTls>>) {
 
 /// One probe task per broker, aborted on drop.
 #[derive(Default)]
-struct Probes(HashMap<i32, AbortHandle>);
+struct Probes(HashMap<i32, (AbortHandle, Outcome)>);
 
 impl Probes {
     /// Ensures that every registered broker has a probe.
-    async fn reconcile(&mut self, node: &Arc<Node>, tls: &Option<Arc<BrokerTls>>) {
+    async fn reconcile(
+        &mut self,
+        node: &Arc<Node>,
+        tls: &Option<Arc<BrokerTls>>,
+    ) -> Result<(), String> {
         let topic = CanaryTopic::of(node);
-        if let Err(error) = topic.ensure().await {
-            tracing::debug!(%error, "the canary topic is not ready yet");
-        }
+        let created = topic.ensure().await;
         let brokers = topic.brokers();
-        self.0.retain(|broker, task| {
+        self.0.retain(|broker, (task, _)| {
             let stays = brokers.contains(broker);
             if !stays {
                 task.abort();
@@ -74,14 +97,18 @@ impl Probes {
         for &broker in &brokers {
             self.0.entry(broker).or_insert_with(|| {
                 let probe = Probe::new(&node.config().canary, topic.clone(), broker, tls.clone());
-                tokio::spawn(probe.run()).abort_handle()
+                let outcome = Arc::clone(&probe.outcome);
+                (tokio::spawn(probe.run()).abort_handle(), outcome)
             });
         }
+        created
+            .map(drop)
+            .map_err(|error| format!("the canary's topic is not ready: {error}"))
     }
 }
 
 impl Drop for Probes {
     fn drop(&mut self) {
-        self.0.values().for_each(AbortHandle::abort);
+        self.0.values().for_each(|(task, _)| task.abort());
     }
 }

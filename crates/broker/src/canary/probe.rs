@@ -25,12 +25,14 @@ use timberline_tls::{BrokerTls, Outgoing, dial};
 
 /// Delay between failed attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// An outage is logged once, when it has lasted longer than any election.
-const OUTAGE_LOG_DELAY: Duration = Duration::from_secs(10);
 /// How long a fetch waits for an acknowledged record to become readable.
 const READ_WAIT_MS: i64 = 500;
 
+/// The result of a probe's latest attempt, once there is one.
+pub(super) type Outcome = Arc<parking_lot::Mutex<Option<Result<(), String>>>>;
+
 pub(super) struct Probe {
+    pub(super) outcome: Outcome,
     interval: Duration,
     timeout: Duration,
     topic: CanaryTopic,
@@ -56,6 +58,7 @@ impl Probe {
     ) -> Probe {
         let (latency, unavailable) = topic.metrics(broker);
         Probe {
+            outcome: Outcome::default(),
             interval: config.interval.duration(),
             timeout: config.timeout.duration(),
             topic,
@@ -87,7 +90,7 @@ impl Probe {
     /// Retries until a round trip succeeds. Latency is measured from `due`.
     async fn attempt(&mut self, due: Instant) {
         let mut counted_to = due;
-        let (mut failed, mut is_logged) = (false, false);
+        let mut failed = false;
         loop {
             let tried = tokio::time::timeout(self.timeout, self.round_trip()).await;
             let done = matches!(tried, Ok(Ok(())));
@@ -98,6 +101,7 @@ impl Probe {
                 counted_to = now;
             }
             if done {
+                *self.outcome.lock() = Some(Ok(()));
                 self.latency.observe((now - due).as_secs_f64());
                 return;
             }
@@ -105,13 +109,10 @@ impl Probe {
                 Ok(Err(error)) => error.to_string(),
                 _ => format!("no response within {:?}", self.timeout),
             };
-            if now - due >= OUTAGE_LOG_DELAY && !std::mem::replace(&mut is_logged, true) {
-                tracing::warn!(
-                    broker = self.broker,
-                    why,
-                    "the canary cannot produce to and consume from a broker's partition"
-                );
-            }
+            *self.outcome.lock() = Some(Err(format!(
+                "the canary cannot produce to and consume from broker {}'s partition: {why}",
+                self.broker
+            )));
             tracing::debug!(broker = self.broker, why, "canary");
             failed = true;
             (self.channel, self.kafka) = (None, None);

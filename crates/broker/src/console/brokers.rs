@@ -159,6 +159,7 @@ pub(super) struct BrokerPage {
     /// Why the broker's roles and configuration could not be fetched.
     #[serde(skip_serializing_if = "Option::is_none")]
     silent: Option<String>,
+    tasks: Vec<super::health::TaskRow>,
     roles: Vec<RoleRow>,
     roles_count: i32,
     settings: Vec<Setting>,
@@ -255,6 +256,7 @@ pub(super) async fn details(
     });
     let at_risk = stop.at_risk.into_iter().take(AT_RISK_MAX);
     Ok(BrokerPage {
+        tasks: super::health::tasks(status.health.clone()),
         me: cluster.me(),
         write: cluster.config().console.write,
         sample_ms: SAMPLE_MS,

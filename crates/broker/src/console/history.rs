@@ -233,6 +233,12 @@ pub(super) struct BrokerHistory {
 }
 
 impl BrokerHistory {
+    /// The broker's health report, unless it has stopped responding or is too old to have one.
+    pub(super) fn health(&self) -> Option<&timberline_proto::v1::BrokerStatus> {
+        let is_recent = self.at?.elapsed() < Duration::from_millis(4 * SAMPLE_MS);
+        self.last.as_ref().filter(|_| is_recent)?.health.as_ref()
+    }
+
     pub(super) fn add(&mut self, now: Instant, status: pb::ConsoleStatusResponse) {
         let started = now_ms() - status.uptime_ms;
         // Estimates of the broker's start time vary with response latency, so ignore small

@@ -3,7 +3,7 @@
 //! - This module holds shared state and routing. `request` parses and checks requests, `response`
 //!   builds responses, and `assets` serves static files.
 //! - `view` selects a page's data from `racks`, `timeline`, `topics`, `groups`, `queues`,
-//!   `brokers` or `transactions`.
+//!   `brokers` or `transactions`. `health` adds the health reports.
 //! - `records` browses and produces records. `stream` sends server-sent events. `watch` collects
 //!   samples into `history`.
 //!
@@ -16,6 +16,7 @@
 mod assets;
 mod brokers;
 mod groups;
+mod health;
 mod history;
 mod queues;
 mod racks;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::Console;
 use super::brokers::Card;
 use super::timeline::TimelineEvent;
+use super::{Console, health};
 use timberline_node::Overview;
 use timberline_state::metadata::leaders;
 use timberline_state::metadata::leadership::Leadership;
@@ -34,6 +34,8 @@ pub(super) struct Page {
 /// Counts of cluster problems.
 #[derive(Serialize)]
 struct Health {
+    #[serde(flatten)]
+    report: health::Report,
     leaderless: usize,
     under_replicated: usize,
     brokers_down: usize,
@@ -158,6 +160,7 @@ impl PartitionView {
 }
 
 pub(super) fn page(console: &Console, cluster: &Overview, filter: &str) -> Page {
+    let report = health::report(cluster, &console.history);
     let live = cluster.live_brokers();
     let table = cluster.table();
     let mut counted: BTreeMap<i32, (usize, usize, usize)> = BTreeMap::new();
@@ -221,6 +224,7 @@ pub(super) fn page(console: &Console, cluster: &Overview, filter: &str) -> Page 
         controller: cluster.leadership().controller(),
         write: cluster.config().console.write,
         health: Health {
+            report,
             leaderless,
             under_replicated,
             brokers_down,

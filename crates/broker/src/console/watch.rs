@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::Console;
 use super::brokers::status;
 use super::history::{GROUPS_MAX, POLL_INTERVAL, POLLS_PER_SAMPLE, TOPICS_MAX};
-use timberline_node::{Overview, PositionQuery};
+use timberline_node::{Overview, PositionQuery, Task};
 
 /// Timeout for fetching a broker's events. Short, because viewers wait for it.
 const EVENTS_TIMEOUT: Duration = Duration::from_millis(400);
@@ -121,11 +121,13 @@ impl Console {
     pub(super) fn touch(self: &Arc<Self>) {
         *self.watchers.touched.lock() = Some(Instant::now());
         if !self.watchers.running.swap(true, Ordering::SeqCst) {
-            tokio::spawn(Arc::clone(self).sample_while_watched());
+            self.lifecycle.spawn_once("console", |task| {
+                Arc::clone(self).sample_while_watched(task)
+            });
         }
     }
 
-    async fn sample_while_watched(self: Arc<Self>) {
+    async fn sample_while_watched(self: Arc<Self>, task: Task) {
         let mut polls = 0;
         let mut tick = tokio::time::interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -155,6 +157,7 @@ impl Console {
             }
             if polls % POLLS_PER_SAMPLE == 0 {
                 self.sample(&cluster).await;
+                task.works();
             }
             polls += 1;
         }

@@ -9,6 +9,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use timberline_node::Node;
+use timberline_node::Task;
 
 /// Every service that has a status of its own.
 const SERVICES: &[&str] = &[
@@ -57,9 +58,11 @@ impl Health {
     }
 
     /// Updates the status periodically until dropped.
-    pub(crate) async fn update_periodically(self) {
+    pub(crate) async fn update_periodically(self, task: Task) {
+        task.reports_every(CHECK_INTERVAL);
         loop {
             self.update().await;
+            task.works();
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }

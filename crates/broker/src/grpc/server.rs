@@ -41,7 +41,7 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) fn serve(
     node: &Arc<Node>,
     listener: Listener,
-) -> Result<(Health, JoinHandle<Result<(), tonic::transport::Error>>), Error> {
+) -> Result<(Health, JoinHandle<()>), Error> {
     let limits = &node.config().limits;
     let services = Services(Arc::clone(node));
     let receive = limits.message_bytes_max.as_usize() + MESSAGE_OVERHEAD_BYTES;
@@ -96,6 +96,14 @@ pub(crate) fn serve(
         Some((Ok::<_, std::io::Error>(connection), listener))
     });
     let draining = node.lifecycle().reached(Phase::Draining);
-    let task = tokio::spawn(router.serve_with_incoming_shutdown(incoming, draining));
+    let task = node.lifecycle().spawn("grpc-listener", |task| async move {
+        task.works();
+        task.report(
+            router
+                .serve_with_incoming_shutdown(incoming, draining)
+                .await
+                .err(),
+        );
+    });
     Ok((Health::new(node, reporter), task))
 }

@@ -31,20 +31,21 @@ pub(super) struct Buffer {
 
 impl BufferPool {
     /// Creates a pool and the task that frees its unused buffers.
-    pub(super) fn start(bytes_max: usize) -> Arc<BufferPool> {
-        let pool = Arc::new(BufferPool {
+    pub(super) fn new(bytes_max: usize) -> Arc<BufferPool> {
+        Arc::new(BufferPool {
             bytes_max,
             free: Mutex::default(),
-        });
-        let weak = Arc::downgrade(&pool);
-        tokio::spawn(async move {
-            loop {
-                tokio::time::sleep(UNUSED_MAX).await;
-                let Some(pool) = weak.upgrade() else { return };
-                pool.evict(Instant::now());
-            }
-        });
-        pool
+        })
+    }
+
+    /// Frees the unused buffers, until it is aborted.
+    pub(super) async fn evict_periodically(self: Arc<Self>, task: timberline_node::Task) {
+        task.reports_every(UNUSED_MAX);
+        loop {
+            self.evict(Instant::now());
+            task.works();
+            tokio::time::sleep(UNUSED_MAX).await;
+        }
     }
 
     /// Returns an empty buffer with a capacity of at least `length` and less than twice that.
@@ -119,7 +120,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_buffer_is_reused_only_after_its_last_slice_is_dropped() {
-        let pool = BufferPool::start(4096);
+        let pool = BufferPool::new(4096);
         let mut buffer = pool.take(1000);
         buffer.bytes.extend(b"request");
         let address = buffer.bytes.as_ptr();
@@ -133,7 +134,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_pool_is_bounded_and_empties_when_idle() {
-        let pool = BufferPool::start(4096);
+        let pool = BufferPool::new(4096);
         drop([2048, 2048, 2048, 8192].map(|length| pool.take(length)));
         assert_eq!(pool.free.lock().bytes, 4096);
         pool.evict(Instant::now() + UNUSED_MAX);

@@ -159,7 +159,7 @@ pub(crate) fn serve(
     node: &Arc<Node>,
     tls: &Option<Arc<BrokerTls>>,
     open: Vec<(ListenerName, Listener, SocketAddr)>,
-) -> impl Iterator<Item = JoinHandle<()>> {
+) -> Vec<JoinHandle<()>> {
     let tls = tls.clone().filter(|_| node.config().tls.kafka.dials());
     let config = &node.config().kafka;
     let receive = usize::try_from(config.receive_bytes.0).unwrap_or(usize::MAX);
@@ -169,20 +169,26 @@ pub(crate) fn serve(
         node: Arc::clone(node),
         receive_budget: Arc::new(Semaphore::new(receive_max)),
         receive_max,
-        buffers: buffers::BufferPool::start(receive_max / 2),
+        buffers: buffers::BufferPool::new(receive_max / 2),
         members: groups::consumer::Members::default(),
         share_sessions: Arc::default(),
         unsupported_logged_at: parking_lot::Mutex::default(),
     });
-    open.into_iter().map(move |(name, listener, _)| {
+    let (lifecycle, pool) = (node.lifecycle(), Arc::clone(&server.buffers));
+    let mut tasks = vec![lifecycle.spawn("kafka-buffers", |task| pool.evict_periodically(task))];
+    for (name, listener, _) in open {
         let listener = listener.with_write_timeout(stall_timeout);
-        tokio::spawn(reachability::check(
-            Arc::clone(&server.node),
-            name,
-            tls.clone(),
-        ));
-        tokio::spawn(accept(Arc::clone(&server), name, listener))
-    })
+        tokio::spawn(reachability::check(Arc::clone(node), name, tls.clone()));
+        let task_name = match name {
+            ListenerName::Main => "kafka-listener",
+            ListenerName::External => "kafka-external-listener",
+        };
+        tasks.push(lifecycle.spawn(task_name, |task| {
+            task.works();
+            accept(Arc::clone(&server), name, listener)
+        }));
+    }
+    tasks
 }
 
 async fn accept(server: Arc<Server>, name: ListenerName, listener: Listener) {

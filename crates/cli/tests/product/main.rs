@@ -27,6 +27,7 @@ mod errors;
 mod gaps;
 mod group;
 mod harness;
+mod health;
 mod kill;
 mod leaderless;
 mod mirror;

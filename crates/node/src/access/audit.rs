@@ -7,6 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
@@ -16,6 +17,8 @@ use serde::Serialize;
 
 use crate::Error;
 use crate::base::clock;
+use crate::base::lifecycle::Lifecycle;
+use crate::base::tasks::Task;
 
 /// Maximum queued lines.
 const QUEUED_MAX: usize = 4096;
@@ -111,7 +114,7 @@ struct LoggedDenials {
 impl Audit {
     /// # Errors
     /// [`Error::System`] if the file cannot be written.
-    pub(crate) fn open(file: Option<&Path>) -> Result<Audit, Error> {
+    pub(crate) fn open(file: Option<&Path>, lifecycle: &Arc<Lifecycle>) -> Result<Audit, Error> {
         let failed = |error: std::io::Error| Error::System {
             what: "the audit trail (access.audit_file)",
             why: error.to_string(),
@@ -125,9 +128,12 @@ impl Audit {
             let path = path.to_owned();
             let file = options.open(&path).map_err(failed)?;
             let (sender, receiver) = sync_channel(QUEUED_MAX);
-            let writer = std::thread::Builder::new().name("audit".to_owned());
-            writer
-                .spawn(move || write(file, (&path, &options), &receiver))
+            let task = lifecycle.thread_task("audit");
+            task.works();
+            lifecycle
+                .spawn_thread("audit".to_owned(), move || {
+                    write(file, (&path, &options), &receiver, &task)
+                })
                 .map_err(failed)?;
             lines = Some(sender);
         }
@@ -230,8 +236,12 @@ impl Audit {
 }
 
 /// Writes lines until the broker stops.
-fn write(mut file: File, (path, options): (&Path, &OpenOptions), lines: &Receiver<String>) {
-    let mut was_ok = true;
+fn write(
+    mut file: File,
+    (path, options): (&Path, &OpenOptions),
+    lines: &Receiver<String>,
+    task: &Task,
+) {
     while let Ok(mut text) = lines.recv() {
         text.push('\n');
         for line in lines.try_iter().take(QUEUED_MAX) {
@@ -239,17 +249,11 @@ fn write(mut file: File, (path, options): (&Path, &OpenOptions), lines: &Receive
             text.push('\n');
         }
         // Reopen the file after log rotation.
-        if !path.exists()
-            && let Ok(new) = options.open(path)
-        {
-            file = new;
-        }
-        let written = file.write_all(text.as_bytes());
-        if let Err(error) = &written
-            && was_ok
-        {
-            tracing::error!(%error, "the audit trail cannot be written");
-        }
-        was_ok = written.is_ok();
+        let reopened = match path.exists() {
+            true => Ok(()),
+            false => options.open(path).map(|new| file = new),
+        };
+        let error = file.write_all(text.as_bytes()).and(reopened).err();
+        task.report(error.map(|error| format!("the audit trail cannot be written: {error}")));
     }
 }

@@ -20,6 +20,7 @@ use self::tokens::Tokens;
 use crate::Error;
 use crate::base::clock;
 use crate::base::config::{AccessMode, BrokerConfig};
+use crate::base::lifecycle::Lifecycle;
 
 pub(crate) use self::audit::{Audit, Entry, LOGIN, Source};
 pub(crate) use self::throttle::Throttles;
@@ -78,7 +79,10 @@ pub(crate) fn unauthenticated(reason: &str) -> ApiError {
 impl AccessControl {
     /// # Errors
     /// The audit trail cannot be written.
-    pub(crate) fn new(config: &BrokerConfig) -> Result<AccessControl, Error> {
+    pub(crate) fn new(
+        config: &BrokerConfig,
+        lifecycle: &std::sync::Arc<Lifecycle>,
+    ) -> Result<AccessControl, Error> {
         let access = &config.access;
         if access.mode == AccessMode::Enforce && access.super_users.0.is_empty() {
             tracing::warn!(
@@ -91,7 +95,7 @@ impl AccessControl {
             metrics_users: access.metrics_users.0.clone(),
             password_cache: PasswordCache::default(),
             hash_permits: Semaphore::new(1),
-            audit: Audit::open(access.audit_file.0.as_deref())?,
+            audit: Audit::open(access.audit_file.0.as_deref(), lifecycle)?,
             throttles: Throttles::default(),
             tokens: Tokens::load(access)?,
         })

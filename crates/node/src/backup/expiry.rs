@@ -15,10 +15,11 @@ use timberline_tier::backup::{Archive, Retained};
 
 use crate::backup::Backup;
 use crate::backup::{Needed, Selection, point_id};
+use crate::base::tasks::Task;
 use crate::cluster::controller::Controller;
 use crate::peer::calls;
 use crate::replication::replicas::LocalReplicas;
-use crate::replication::tier::{Cleanup, TierStore};
+use crate::replication::tier::Cleanup;
 
 /// There are this many rounds per `tier.delete_delay`, and at least one per maximum interval.
 const ROUNDS_PER_DELAY: u32 = 4;
@@ -36,25 +37,31 @@ struct Rounds {
 }
 
 /// Runs until the broker stops.
-pub(super) async fn run(
-    controller: &Controller,
-    backup: &Backup,
-    store: &TierStore,
-    delay: Duration,
-) {
+pub(super) async fn run(controller: &Controller, backup: &Backup, delay: Duration, task: &Task) {
     let replicas = &*backup.replicas;
+    let Some(store) = &replicas.tier.store else {
+        return;
+    };
     let (archive, mut rounds) = (Archive::own(&store.bucket), Rounds::default());
     loop {
         tokio::time::sleep(ROUND_INTERVAL_MAX.min(delay / ROUNDS_PER_DELAY)).await;
         let last = controller.metadata.table().backup().last_number();
-        if last == 0 && !backup.has_points() || !store.is_readable() {
+        if last == 0 && !backup.has_points() {
+            task.works();
+            continue;
+        }
+        if !store.is_readable() {
+            if store.is_probed() {
+                task.fails_in_consequence("the store is unavailable");
+            }
             continue;
         }
         let deletes =
             controller.metadata.is_controller() && !store.is_contested.load(Ordering::Relaxed);
-        if deletes && let Err(error) = expire(controller, backup).await {
-            tracing::warn!(%error, "could not expire restore points");
-        }
+        let expired = match deletes {
+            true => expire(controller, backup).await,
+            false => Ok(()),
+        };
         let catalog = Arc::clone(controller.metadata.table().backup());
         let result = match load(backup, &archive, &catalog).await {
             Ok(needed) => {
@@ -78,6 +85,12 @@ pub(super) async fn run(
             }
         }
         let error = result.err().map(|error| format!("restore points: {error}"));
+        match (&error, expired) {
+            (_, Err(error)) => task.fails(format!("cannot expire restore points: {error}")),
+            // The task that deletes objects has the warning.
+            (Some(error), _) => task.fails_in_consequence(error),
+            (None, _) => task.works(),
+        }
         replicas.tier.set_cleanup_error(Cleanup::Points, error);
     }
 }

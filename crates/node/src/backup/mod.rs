@@ -31,11 +31,12 @@ use timberline_state::metadata::plan::BACKUP_LEVEL;
 use timberline_state::metadata::table::Catalog;
 use timberline_storage::ReplicaId;
 use timberline_tier::backup::{PointId, Retained};
+use tokio::task::JoinHandle;
 
 pub(crate) use self::expiry::discard;
 pub(crate) use self::take::{Options, take, why_disabled};
-use crate::base::config::BackupSection;
-use crate::cluster::controller::Controller;
+use crate::base::config::{BackupSection, BrokerConfig};
+use crate::coordinator::Host;
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::shard::{Gate, LogCut};
 
@@ -158,14 +159,6 @@ impl Backup {
         self.is_on() || !self.replicas.metadata.table().backup().points().is_empty()
     }
 
-    /// Takes and expires restore points until the broker stops.
-    pub(crate) async fn run(self: Arc<Self>, controller: Arc<Controller>, delete_delay: Duration) {
-        if let Some(store) = &self.replicas.tier.store {
-            let expiry = expiry::run(&controller, &self, store, delete_delay);
-            tokio::join!(schedule::run(&controller, &self), expiry);
-        }
-    }
-
     /// Whether logs are being read as of their cuts, which a compaction decision would prevent.
     pub(crate) fn is_saving(&self) -> bool {
         let attempt = self.attempt.lock();
@@ -181,6 +174,38 @@ impl Backup {
             Duration::from_millis((now_ms - point.time_ms).max(0).unsigned_abs())
         })
     }
+}
+
+/// Starts the tasks, if there is a store.
+pub(crate) fn start(
+    host: &Arc<Host>,
+    backup: &Arc<Backup>,
+    config: &BrokerConfig,
+) -> Vec<JoinHandle<()>> {
+    if backup.replicas.tier.store.is_none() {
+        return Vec::new();
+    }
+    let (lifecycle, delay) = (
+        &host.controller.lifecycle,
+        config.tier.delete_delay.duration(),
+    );
+    let handles = || (Arc::clone(&host.controller), Arc::clone(backup));
+    let mut tasks = vec![
+        lifecycle.spawn("restore", |task| {
+            restore::run(Arc::clone(host), Arc::clone(backup), task)
+        }),
+        lifecycle.spawn("backup-expiry", |task| {
+            let (controller, backup) = handles();
+            async move { expiry::run(&controller, &backup, delay, &task).await }
+        }),
+    ];
+    if backup.settings.enable {
+        tasks.push(lifecycle.spawn("backup", |task| {
+            let (controller, backup) = handles();
+            async move { schedule::run(&controller, &backup, &task).await }
+        }));
+    }
+    tasks
 }
 
 pub(crate) fn point_id(point: &pb::PointRef) -> PointId {

@@ -19,6 +19,7 @@ use timberline_state::metadata::table::{Topic, id_bytes};
 
 use crate::backup::Backup;
 use crate::backup::describe_point;
+use crate::base::tasks::Task;
 use crate::coordinator::Host;
 use crate::peer::calls;
 use crate::replication::partition::Partition;
@@ -29,8 +30,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs until the broker stops.
-pub(crate) async fn run(host: Arc<Host>, backup: Arc<Backup>) {
-    tokio::join!(load::run(&host, &backup), finish(&backup));
+pub(crate) async fn run(host: Arc<Host>, backup: Arc<Backup>, task: Task) {
+    task.tolerates(Duration::from_secs(5));
+    tokio::join!(load::run(&host, &backup), finish(&backup, &task));
 }
 
 /// The restored topics for which `selects` holds.
@@ -152,10 +154,17 @@ pub(crate) async fn statuses(backup: &Backup) -> Vec<v1::RestoreStatus> {
 }
 
 /// On the controller, records which topics no longer need their origins, and resumes retention.
-async fn finish(backup: &Backup) {
+async fn finish(backup: &Backup, task: &Task) {
+    task.reports_every(CHECK_INTERVAL);
     let replicas = &*backup.replicas;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        let partitions = local_progress(backup).partitions.into_iter();
+        let errors = partitions.filter(|at| at.loading && !at.error.is_empty());
+        let error = errors.map(|at| at.error).min();
+        task.report(error.map(|error| {
+            format!("a partition cannot be restored (see `timberline backup status`): {error}")
+        }));
         if !replicas.metadata.is_controller() {
             continue;
         }

@@ -1,12 +1,11 @@
-//! Takes a restore point when one is due, and warns when none could be taken.
+//! Takes a restore point when one is due, and reports when none can be taken.
 
 use std::time::{Duration, Instant};
 
-use super::take::{Options, take};
+use super::take::{Options, take, why_disabled};
 use crate::backup::Backup;
 use crate::base::backoff::Backoff;
-use crate::base::log_limiter::LogLimiter;
-use crate::base::warnings::WarningSubject;
+use crate::base::tasks::Task;
 use crate::cluster::controller::Controller;
 use crate::replication::tier::TierStore;
 
@@ -18,10 +17,60 @@ const QUICK_RETRIES: u32 = 4;
 const WARNING_INTERVALS: u32 = 3;
 const WARNING_SLACK: Duration = Duration::from_secs(60);
 
+/// How long failed attempts are tolerated. Most are due to an election or a change of the metadata.
+const FAILURE_TOLERANCE: Duration = Duration::from_secs(10);
+/// A new cluster reaches its feature level within this time.
+const STARTUP: Duration = Duration::from_secs(5);
+
 /// Runs until the broker stops.
-pub(super) async fn run(controller: &Controller, backup: &Backup) {
+pub(super) async fn run(controller: &Controller, backup: &Backup, task: &Task) {
+    // An attempt may wait for uploads for several intervals.
+    let reports = async {
+        let mut failing_since = None;
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            report(backup, task, &mut failing_since);
+        }
+    };
+    tokio::join!(take_when_due(controller, backup), reports);
+}
+
+/// All brokers report overdue points, because backup may be off on the controller.
+fn report(backup: &Backup, task: &Task, failing_since: &mut Option<Instant>) {
+    let (replicas, uptime) = (&backup.replicas, backup.started.elapsed());
+    let newest = replicas.metadata.table().backup().points().last().copied();
+    let age = backup.age(newest.as_ref(), replicas.clock.now_ms());
+    let (interval, is_controller) = (
+        backup.settings.interval.duration(),
+        replicas.metadata.is_controller(),
+    );
+    let error = backup
+        .error
+        .lock()
+        .clone()
+        .filter(|_| is_controller && (newest.is_none() || age >= interval));
+    *failing_since = error
+        .as_ref()
+        .map(|_| failing_since.unwrap_or_else(Instant::now));
+    let is_overdue = age > WARNING_INTERVALS * interval + WARNING_SLACK;
+    if let Some(reason) = why_disabled(backup).filter(|_| uptime > STARTUP) {
+        task.fails(format!("no restore points are taken: {reason}"));
+    } else if is_overdue && (is_controller || uptime > WARNING_SLACK) {
+        let cause = error.unwrap_or_else(|| "see `timberline backup list`".to_owned());
+        task.fails(format!("restore points are overdue; {cause}"));
+    } else if let Some((error, since)) = error.zip(*failing_since)
+        && since.elapsed() > FAILURE_TOLERANCE
+    {
+        task.fails(format!("cannot take a restore point: {error}"));
+    } else if newest.is_some() && backup.is_on() && !is_overdue {
+        task.works();
+    } else {
+        task.waits();
+    }
+}
+
+async fn take_when_due(controller: &Controller, backup: &Backup) {
     let replicas = &*backup.replicas;
-    let failures = LogLimiter::<()>::default();
     let interval = backup.settings.interval.duration();
     let (mut pause, mut failed) = (CHECK_INTERVAL, 0_u32);
     let longest = (interval / 4).min(256 * CHECK_INTERVAL);
@@ -44,13 +93,6 @@ pub(super) async fn run(controller: &Controller, backup: &Backup) {
         if !is_ours {
             replicas.tier.set_point_error(None);
         }
-        // Other brokers warn too, because backup may be off on the controller.
-        let limit = WARNING_INTERVALS * interval + WARNING_SLACK;
-        let is_watching = is_ours || backup.is_on() && backup.started.elapsed() > WARNING_SLACK;
-        let is_old = is_watching && age > limit;
-        let warning =
-            is_old.then(|| "restore points are overdue; see `timberline backup list`".to_owned());
-        (controller.lifecycle.warnings).set(WarningSubject::Backup, warning);
         // A point from the future does not postpone the next one.
         let is_recent = age < interval
             && newest.is_some_and(|point| point.time_ms <= now_ms + interval.as_millis() as i64);
@@ -72,18 +114,13 @@ pub(super) async fn run(controller: &Controller, backup: &Backup) {
                 (pause, failed) = (pause.min(interval / 2), 0);
                 backoff.reset();
             }
-            Err(error) => {
+            Err(_) => {
                 // Each attempt delays writes, and compaction waits during it.
                 failed = failed.saturating_add(1);
                 if failed > QUICK_RETRIES {
                     pause = pause.max(backoff.next());
                 }
                 pause = pause.max(began.elapsed());
-                if age > 2 * interval
-                    && let Some(suppressed) = failures.due(())
-                {
-                    tracing::warn!(error = %error.message, suppressed, "could not take a restore point");
-                }
             }
         }
     }

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{Notify, watch};
 
+use crate::base::tasks::Tasks;
 use crate::base::warnings::Warnings;
 
 /// The broker's lifecycle phases, in order.
@@ -40,6 +41,13 @@ pub struct Lifecycle {
     stalled: watch::Sender<Option<String>>,
     /// Current warnings.
     pub warnings: Warnings,
+    /// The background tasks.
+    pub tasks: Tasks,
+    /// The fatal error, if it is a defect that a restart may clear.
+    internal_error: OnceLock<String>,
+    /// The name of a task that is to panic.
+    #[cfg(feature = "task-faults")]
+    pub injected_panic: watch::Sender<String>,
     /// Signaled once, to close all remaining connections.
     pub close_connections: Notify,
     /// The callback that records rejected connections.
@@ -62,6 +70,10 @@ impl Lifecycle {
             fatal_error: watch::Sender::new(None),
             stalled: watch::Sender::new(None),
             warnings: Warnings::default(),
+            tasks: Tasks::default(),
+            internal_error: OnceLock::new(),
+            #[cfg(feature = "task-faults")]
+            injected_panic: watch::Sender::default(),
             close_connections: Notify::new(),
             on_rejection: OnceLock::new(),
         })
@@ -157,6 +169,19 @@ impl Lifecycle {
                 self.enter(Phase::Draining);
             }
         }
+    }
+
+    /// Like [`Lifecycle::fail`], for a defect of the broker itself.
+    pub(super) fn fail_internally(&self, why: &str) {
+        if self.fatal_error().is_none() {
+            let _ = self.internal_error.set(why.to_owned());
+        }
+        self.fail(why);
+    }
+
+    /// The fatal error, if it is a defect of the broker itself.
+    pub fn internal_error(&self) -> Option<String> {
+        self.internal_error.get().cloned()
     }
 
     /// The fatal error, if any.

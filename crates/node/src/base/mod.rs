@@ -13,4 +13,6 @@ pub(crate) mod lifecycle;
 pub(crate) mod listen;
 pub(crate) mod log_limiter;
 pub(crate) mod metrics;
+pub(crate) mod supervisor;
+pub(crate) mod tasks;
 pub(crate) mod warnings;

@@ -10,8 +10,6 @@ use parking_lot::Mutex;
 pub enum WarningSubject {
     /// The expiry of the current certificate.
     CertificateExpiry,
-    /// Files of a new certificate.
-    CertificateFiles,
     /// The address advertised to gRPC clients.
     GrpcAddress,
     /// The address advertised to Kafka clients.
@@ -22,20 +20,16 @@ pub enum WarningSubject {
     FailedWrites,
     /// A topic that allows larger batches than this broker accepts.
     BatchSize,
-    /// A store for tiered storage that cannot be used.
-    TierStore,
-    /// Partitions that cannot be uploaded or evicted.
-    TierUploads,
-    /// Objects that cannot be deleted.
-    TierDeletions,
+    /// Topics that should be compacted, but are not.
+    Compaction,
+    /// Objects in the store that are lost or corrupt.
+    TierDamage,
     /// A store that rejects writes for lack of space.
     TierFull,
     /// A copy of this cluster that uses the same objects.
     TierCopy,
     /// Another cluster that uses the same `tier.url`.
     TierShared,
-    /// A newest restore point that is too old.
-    Backup,
     /// The memory limit.
     Memory,
     /// The address space limit.
@@ -46,7 +40,15 @@ pub enum WarningSubject {
     Threads,
 }
 
-/// The active warnings.
+/// Whether two texts differ in more than their numbers.
+pub(super) fn differs_in_words(one: &str, other: &str) -> bool {
+    let is_word = |c: &char| !c.is_ascii_hexdigit();
+    !one.chars()
+        .filter(is_word)
+        .eq(other.chars().filter(is_word))
+}
+
+/// The active warnings. Those about failing tasks are in [`super::tasks::Tasks`].
 #[derive(Default)]
 pub struct Warnings(Mutex<BTreeMap<WarningSubject, String>>);
 
@@ -66,9 +68,8 @@ impl Warnings {
 
     /// Like [`Warnings::set`], for a text whose numbers vary. A change of only those is not logged.
     pub(crate) fn update(&self, subject: WarningSubject, text: Option<String>) {
-        let words = |text: &str| text.replace(|c: char| c.is_ascii_hexdigit(), "");
         if let (Some(known), Some(text)) = (self.0.lock().get_mut(&subject), &text)
-            && words(known) == words(text)
+            && !differs_in_words(known, text)
         {
             return known.clone_from(text);
         }

@@ -10,6 +10,7 @@ use timberline_storage::Ages;
 use crate::base::clock::Clock;
 use crate::base::config::BrokerConfig;
 use crate::base::lifecycle::Lifecycle;
+use crate::base::tasks::Task;
 use crate::peer::Peers;
 use crate::replication::leadership::Topology;
 use crate::replication::replicas::LocalReplicas;
@@ -40,7 +41,9 @@ pub(crate) async fn run(
     replicas: Arc<LocalReplicas>,
     config: Arc<BrokerConfig>,
     lifecycle: Arc<Lifecycle>,
+    task: Task,
 ) {
+    task.reports_every(UPDATE_INTERVAL);
     let draining = lifecycle.reached(crate::base::lifecycle::Phase::Draining);
     tokio::pin!(draining);
     let mut settled = false;
@@ -61,6 +64,7 @@ pub(crate) async fn run(
             saved = ages;
             replicas.store.save_ages(ages);
         }
+        task.works();
         tokio::select! {
             () = tokio::time::sleep(UPDATE_INTERVAL) => {}
             () = &mut draining => return,

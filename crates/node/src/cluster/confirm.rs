@@ -20,6 +20,7 @@ use std::time::Duration;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 
+use crate::base::tasks::Task;
 use crate::cluster::controller::Controller;
 use crate::replication::terms::{RESPONSE_TIMEOUT, confirm_leadership, is_unsupported};
 
@@ -188,18 +189,25 @@ impl Controller {
 
     /// Periodically verifies that the local metadata is current, so that elections need not wait
     /// for that check.
-    pub(crate) async fn keep_current(self: Arc<Self>) {
+    pub(crate) async fn keep_current(self: Arc<Self>, task: Task) {
+        task.reports_every(RENEW_INTERVAL);
+        task.tolerates(Duration::from_secs(10));
         loop {
-            let renewed = self
-                .topology
-                .freshness()
+            let freshness = self.topology.freshness();
+            let pause = match freshness
                 .confirm_once(self.fetch_controller_revision())
                 .await
-                .is_ok();
-            let pause = if renewed {
-                RENEW_INTERVAL
-            } else {
-                RETRY_INTERVAL
+            {
+                Ok(_) => {
+                    task.works();
+                    RENEW_INTERVAL
+                }
+                Err(error) => {
+                    task.fails(format!(
+                        "this broker's metadata may be out of date: {error}"
+                    ));
+                    RETRY_INTERVAL
+                }
             };
             tokio::time::sleep(pause).await;
         }

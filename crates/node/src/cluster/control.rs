@@ -28,6 +28,7 @@ use super::reassign::{no_longer_needed, reassign_led, view};
 use super::{controller, members};
 use crate::base::addresses::Addresses;
 use crate::base::config::BrokerConfig;
+use crate::base::tasks::Task;
 use crate::cluster::controller::Controller;
 use crate::replication::partition::{METADATA, METADATA_REPLICA};
 use crate::replication::replicas::LocalReplicas;
@@ -47,56 +48,60 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum concurrent leadership transfers.
 const CONCURRENT_TRANSFERS: usize = 16;
 
-/// Runs reconciliation passes until the broker drains.
-pub(crate) async fn run(
-    controller: Arc<Controller>,
-    replicas: Arc<LocalReplicas>,
-    identity: Arc<Identity>,
-    config: Arc<BrokerConfig>,
-    outgoing_snapshots: Arc<OutgoingSnapshots>,
-    addresses: Addresses,
-) {
-    let mut changes = controller.topology.changes();
-    let mut revisions = controller.metadata.revisions();
-    let draining = controller
-        .lifecycle
-        .reached(crate::base::lifecycle::Phase::Draining);
-    let mut state = Reconciler {
-        membership: Membership::new(&identity),
-        controller,
-        replicas,
-        identity,
-        config,
-        outgoing_snapshots,
-        addresses,
-        missing_since: BTreeMap::new(),
-        leaders_at: None,
-        unknown: BTreeMap::new(),
-        reach: ReachabilityCheck::default(),
-        links: Links::default(),
-        cleanup: Cleanup::default(),
-        transfers: JoinSet::new(),
-    };
+impl Reconciler {
+    pub(crate) fn new(
+        controller: &Arc<Controller>,
+        replicas: &Arc<LocalReplicas>,
+        identity: &Arc<Identity>,
+        config: &Arc<BrokerConfig>,
+        outgoing_snapshots: &Arc<OutgoingSnapshots>,
+        addresses: &Addresses,
+    ) -> Reconciler {
+        Reconciler {
+            membership: Membership::new(identity),
+            controller: Arc::clone(controller),
+            replicas: Arc::clone(replicas),
+            identity: Arc::clone(identity),
+            config: Arc::clone(config),
+            outgoing_snapshots: Arc::clone(outgoing_snapshots),
+            addresses: addresses.clone(),
+            missing_since: BTreeMap::new(),
+            leaders_at: None,
+            unknown: BTreeMap::new(),
+            reach: ReachabilityCheck::default(),
+            links: Links::default(),
+            cleanup: Cleanup::default(),
+            transfers: JoinSet::new(),
+        }
+    }
 
-    tokio::pin!(draining);
-    loop {
-        state.reconcile().await;
-        let sooner = async {
+    /// Reconciles until the broker starts draining.
+    pub(crate) async fn run(mut self, task: Task) {
+        let mut changes = self.controller.topology.changes();
+        let mut revisions = self.controller.metadata.revisions();
+        let draining = (self.controller.lifecycle).reached(crate::base::lifecycle::Phase::Draining);
+        tokio::pin!(draining);
+        task.reports_every(RECONCILE_INTERVAL);
+        loop {
+            self.reconcile().await;
+            task.works();
+            let sooner = async {
+                tokio::select! {
+                    _ = changes.changed() => {}
+                    _ = revisions.changed() => {}
+                }
+                tokio::time::sleep(RECONCILE_DELAY).await;
+            };
             tokio::select! {
-                _ = changes.changed() => {}
-                _ = revisions.changed() => {}
+                () = sooner => {}
+                () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+                () = &mut draining => return,
             }
-            tokio::time::sleep(RECONCILE_DELAY).await;
-        };
-        tokio::select! {
-            () = sooner => {}
-            () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
-            () = &mut draining => return,
         }
     }
 }
 
-struct Reconciler {
+pub(crate) struct Reconciler {
     controller: Arc<Controller>,
     replicas: Arc<LocalReplicas>,
     identity: Arc<Identity>,

@@ -34,6 +34,7 @@ use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
 use crate::base::api_errors;
+use crate::base::tasks::Task;
 use crate::cluster::controller::Controller;
 use crate::peer::calls;
 use crate::replication::damage::Damage;
@@ -61,9 +62,17 @@ const DURABILITY_TIMEOUT: Duration = Duration::from_secs(30);
 const DURABILITY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Repairs damaged replicas until the broker stops.
-pub(crate) async fn run(controller: Arc<Controller>, replicas: Arc<LocalReplicas>) {
+pub(crate) async fn run(controller: Arc<Controller>, replicas: Arc<LocalReplicas>, task: Task) {
+    // Repairs may take any time, so silence is no failure.
     loop {
         let damaged = damaged(&replicas);
+        let mut replicas_left = damaged.iter().map(|log| log.spec().replica);
+        match replicas_left.find_map(|replica| replicas.damage.repair_failure(replica)) {
+            Some(why) => {
+                task.fails_in_consequence(format!("a damaged replica cannot be repaired: {why}"))
+            }
+            None => task.works(),
+        }
         if !damaged.is_empty() {
             report_damage(&controller, &replicas.damage, &damaged).await;
             let due = damaged.into_iter().filter(|log| {
@@ -501,12 +510,17 @@ async fn replace(
 }
 
 /// Scans all segments once after startup, to find damage before the data is needed.
-pub(crate) async fn scan_segments(damage: Arc<Damage>, store: Store) {
+pub(crate) async fn scan_segments(damage: Arc<Damage>, store: Store, task: Task) {
     tokio::time::sleep(SCAN_DELAY).await;
+    let mut failure = None;
     for log in store.logs() {
         let replica = log.spec().replica;
         // Scan the newest segments first, because a crash is most likely to damage them.
         for file in log.segments().file_ids().into_iter().rev() {
+            let is_present = || {
+                store.logs().iter().any(|at| Arc::ptr_eq(at, &log))
+                    && log.segments().file_ids().contains(&file)
+            };
             let log = Arc::clone(&log);
             let started = Instant::now();
             let mut read = 0;
@@ -520,8 +534,15 @@ pub(crate) async fn scan_segments(damage: Arc<Damage>, store: Store) {
             match gaps.await {
                 Ok(gaps) if gaps.is_empty() => {}
                 Ok(_) => damage.record(replica),
-                Err(error) => tracing::debug!(%replica, %error, "a segment could not be checked"),
+                // Retention or compaction may have removed the segment meanwhile.
+                Err(_) if !is_present() => {}
+                Err(error) => {
+                    failure = Some(format!(
+                        "a segment of replica {replica} could not be checked: {error}"
+                    ))
+                }
             }
         }
     }
+    task.report(failure);
 }

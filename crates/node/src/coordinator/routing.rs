@@ -25,6 +25,9 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay between attempts while there is no coordinator.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
+/// How long the health report shows a panic.
+const PANIC_REPORT_TIME: Duration = Duration::from_secs(600);
+
 /// A state machine that serves requests.
 pub(crate) trait Coordinator: StateMachine<Input: Send> + 'static {
     type Response: Send;
@@ -222,6 +225,7 @@ pub(crate) struct Running<M: Coordinator> {
     handles: Arc<Mutex<HashMap<i32, Handle<M>>>>,
     /// Partitions whose coordinator cannot start, with the error.
     unreadable: Mutex<BTreeMap<i32, String>>,
+    last_panic: Mutex<Option<(Instant, (i32, String))>>,
 }
 
 impl<M: Coordinator> Default for Running<M> {
@@ -229,6 +233,7 @@ impl<M: Coordinator> Default for Running<M> {
         Running {
             handles: Arc::default(),
             unreadable: Mutex::default(),
+            last_panic: Mutex::default(),
         }
     }
 }
@@ -254,6 +259,19 @@ impl<M: Coordinator> Running<M> {
     /// Partitions led by this broker whose log cannot be read, with the error.
     pub(crate) fn unreadable(&self) -> BTreeMap<i32, String> {
         self.unreadable.lock().clone()
+    }
+
+    pub(super) fn record_panic(&self, number: i32, message: String) {
+        *self.last_panic.lock() = Some((Instant::now(), (number, message)));
+    }
+
+    /// A partition whose coordinator cannot start or has recently panicked, with the error.
+    pub(super) fn failure(&self) -> Option<(i32, String)> {
+        let panic = self.last_panic.lock().clone();
+        let panic = panic.filter(|(at, _)| at.elapsed() < PANIC_REPORT_TIME);
+        self.unreadable()
+            .pop_first()
+            .or(panic.map(|(_, panic)| panic))
     }
 
     pub(crate) fn at(&self, number: i32) -> Option<Handle<M>> {

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 
 use super::task::{Service, run};
+use crate::base::tasks::Task;
 use crate::replication::partition::Directory;
 use crate::replication::partition::Partition;
 
@@ -16,12 +17,14 @@ use crate::replication::partition::Partition;
 const RESTART_DELAY: Duration = Duration::from_millis(20);
 /// Delay before restarting a task that panicked.
 const PANIC_RESTART_DELAY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Each partition's task and the term in which it started.
 type Tasks = HashMap<i32, (u64, JoinHandle<()>)>;
 
 /// Runs a coordinator for each partition of the service's topic that this broker leads.
-pub(crate) async fn supervise<S: Service>(owner: Arc<S::Shared>) {
+pub(crate) async fn supervise<S: Service>(owner: Arc<S::Shared>, task: Task) {
+    task.reports_every(REPORT_INTERVAL);
     let mut tasks = Tasks::new();
     let mut changes = S::host(&owner).controller.topology.changes();
     let mut revisions = S::host(&owner).controller.metadata.revisions();
@@ -31,7 +34,12 @@ pub(crate) async fn supervise<S: Service>(owner: Arc<S::Shared>) {
         let Some(owner) = Weak::upgrade(&weak) else {
             return;
         };
-        let begin = |partition, term| run::<S>(Weak::clone(&weak), partition, term).boxed();
+        let begin = |partition, term| contained::<S>(Weak::clone(&weak), partition, term).boxed();
+        task.report(
+            S::running(&owner)
+                .failure()
+                .map(|(number, why)| format!("{}/{number}: {why}", S::TOPIC.name)),
+        );
         let ended = start_missing(
             &S::host(&owner).replicas.directory,
             S::TOPIC.name,
@@ -50,8 +58,22 @@ pub(crate) async fn supervise<S: Service>(owner: Arc<S::Shared>) {
             changed = changes.changed() => if changed.is_err() { return },
             changed = revisions.changed() => if changed.is_err() { return },
             () = again => {}
+            () = tokio::time::sleep(REPORT_INTERVAL) => {}
             () = first_ended(&mut tasks) => {}
         }
+    }
+}
+
+/// Runs a coordinator. Its state is rebuilt from its log, so a panic only restarts it.
+async fn contained<S: Service>(owner: Weak<S::Shared>, partition: Arc<Partition>, term: u64) {
+    let number = partition.number;
+    if let Err(defect) = tokio::spawn(run::<S>(Weak::clone(&owner), partition, term)).await {
+        tracing::error!(partition = number, %defect, "a coordinator failed and will be restarted");
+        if let Some(owner) = owner.upgrade() {
+            S::running(&owner)
+                .record_panic(number, format!("its coordinator was restarted: {defect}"));
+        }
+        tokio::time::sleep(PANIC_RESTART_DELAY).await;
     }
 }
 
@@ -98,12 +120,6 @@ fn start_missing(
             continue;
         }
         let task = begin(partition, leadership.term);
-        let task = async move {
-            if let Err(defect) = tokio::spawn(task).await {
-                tracing::error!(partition = number, %defect, "a coordinator failed and will be restarted");
-                tokio::time::sleep(PANIC_RESTART_DELAY).await;
-            }
-        };
         tasks.insert(number, (leadership.term, tokio::spawn(task)));
     }
     ended

@@ -2,12 +2,13 @@
 //! before a rendering began share its result.
 //!
 //! - `scrape`, `detailed`, `kafka`: the endpoints. `process`: process metrics.
-//!   `replicas`: follower lag.
+//!   `replicas`: follower lag. `health`: tasks and warnings.
 //!
 //! Partition, disk and process values are read at scrape time. Unknown values are omitted.
 
 mod compaction;
 mod detailed;
+mod health;
 mod kafka;
 mod process;
 mod replicas;

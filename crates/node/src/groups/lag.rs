@@ -19,6 +19,7 @@ use uuid::Uuid;
 
 use crate::base::config::BrokerConfig;
 use crate::base::lifecycle::Phase;
+use crate::base::tasks::Task;
 use crate::groups::GroupCoordinators;
 use crate::replication::positions::{PositionQuery, fetch_positions};
 use crate::replication::replicas::LocalReplicas;
@@ -182,7 +183,7 @@ impl GroupLagMonitor {
     }
 
     /// Runs consumer lag updates until the broker stops.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>, task: Task) {
         let host = &self.coordinators.host;
         let stopped = host.controller.lifecycle.reached(Phase::Stopped);
         let updates = async {
@@ -193,6 +194,7 @@ impl GroupLagMonitor {
                     self.scraped.notified().await;
                 }
                 let sample = sample_lag(&self.coordinators, &self.config).await;
+                task.works();
                 let left_out = sample.active_omitted();
                 let before = self.last.lock().replace(Arc::new(sample));
                 if is_enabled

@@ -24,6 +24,7 @@ use tokio::sync::oneshot;
 
 use crate::base::activity::Histories;
 use crate::base::config::BrokerConfig;
+use crate::base::tasks::Task;
 use crate::coordinator::{
     self, Coordinator, Host, Location, Running, StateMachineTopic, leads, moving, supervise,
 };
@@ -181,6 +182,6 @@ impl GroupCoordinators {
 }
 
 /// Runs a coordinator for each groups topic partition that this broker leads.
-pub(crate) async fn run(coordinators: Arc<GroupCoordinators>) {
-    supervise::<task::GroupService>(coordinators).await;
+pub(crate) async fn run(coordinators: Arc<GroupCoordinators>, task: Task) {
+    supervise::<task::GroupService>(coordinators, task).await;
 }

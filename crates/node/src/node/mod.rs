@@ -2,6 +2,7 @@
 
 pub(crate) mod canary;
 pub(crate) mod debug;
+mod health;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -48,6 +48,11 @@ impl Drop for Link {
 }
 
 impl Link {
+    /// Whether a connection is no longer maintained, which only a panic can cause.
+    pub(super) fn has_ended(&self) -> bool {
+        self.tasks.iter().any(AbortHandle::is_finished)
+    }
+
     /// Starts connecting, on the current runtime.
     pub(super) fn start(peers: &Peers, broker: i32, address: &str) -> Link {
         let dead = Arc::new(Notify::new());

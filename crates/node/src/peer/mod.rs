@@ -64,6 +64,7 @@ use tokio::time::MissedTickBehavior;
 use uuid::Uuid;
 
 use crate::base::listen::Listener;
+use crate::base::tasks::Task;
 
 use connection::{Connection, ConnectionKind, unreachable};
 use lane::Lane;
@@ -369,11 +370,26 @@ impl Peers {
         interval: Duration,
         quiescence: Duration,
         synced_group_commit: impl Fn() -> u64,
+        task: Task,
     ) {
+        task.reports_every(interval);
         let mut ticker = tokio::time::interval(interval);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let now = ticker.tick().await.into_std();
+            if let Some(link) = self
+                .shared
+                .links
+                .load()
+                .values()
+                .find(|link| link.has_ended())
+            {
+                return task.fails(format!(
+                    "the task of the connection to {} has ended",
+                    link.address
+                ));
+            }
+            task.works();
             // Shards have their own timers, so a heartbeat may just miss an interval.
             let mut alive = self.shared.shard_liveness.within(interval * 3 / 2);
             alive.synced_group_commit = synced_group_commit();

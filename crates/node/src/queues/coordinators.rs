@@ -122,12 +122,6 @@ impl QueueCoordinators {
         QUEUES_TOPIC.find(&self.host.controller.metadata).is_some()
     }
 
-    /// A health warning for each coordinator on this broker that cannot read its log.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        let warning = |(partition, error)| format!("{TOPIC}/{partition}: {error}");
-        self.running.unreadable().into_iter().map(warning).collect()
-    }
-
     /// Handles commands for a local coordinator.
     ///
     /// # Errors

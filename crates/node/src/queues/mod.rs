@@ -25,6 +25,7 @@ use self::leader::SharePartitions;
 use self::monitor::Monitor;
 use crate::access::AccessControl;
 use crate::base::config::BrokerConfig;
+use crate::base::tasks::Task;
 use crate::coordinator::{Host, supervise};
 
 /// This broker's part in all queues.
@@ -52,9 +53,13 @@ impl Queues {
         })
     }
 
-    /// Runs the coordinators and their monitor.
-    pub(crate) async fn run(self: Arc<Self>) {
-        let coordinators = supervise::<service::QueueService>(Arc::clone(&self.coordinators));
-        tokio::join!(coordinators, self.monitor.run());
+    /// Runs the coordinators.
+    pub(crate) async fn run(self: Arc<Self>, task: Task) {
+        supervise::<service::QueueService>(Arc::clone(&self.coordinators), task).await;
+    }
+
+    /// Watches the queues that this broker coordinates.
+    pub(crate) async fn run_monitor(self: Arc<Self>, task: Task) {
+        self.monitor.run(&task).await;
     }
 }

@@ -17,6 +17,7 @@ use timberline_state::queues::PARTITIONS;
 use super::coordinators::command;
 use super::leader::SharePartitions;
 use crate::base::config::BrokerConfig;
+use crate::base::tasks::Task;
 use crate::coordinator::StateMachineTopic;
 use crate::peer::calls;
 use crate::replication::positions::{PositionQuery, fetch_positions};
@@ -116,10 +117,12 @@ impl Monitor {
         latest
     }
 
-    pub(super) async fn run(&self) {
+    pub(super) async fn run(&self, task: &Task) {
+        task.reports_every(PAUSE_MAX);
         loop {
             let started = Instant::now();
             Box::pin(self.pass()).await;
+            task.works();
             let pause = (started.elapsed() * PAUSE_FACTOR).clamp(self.interval, PAUSE_MAX);
             tokio::time::sleep(pause).await;
         }

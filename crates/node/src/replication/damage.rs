@@ -30,8 +30,8 @@ pub(crate) struct Damage {
 
 struct LocalDamage {
     since: Instant,
-    /// No peer could supply the missing data.
-    repair_failed: bool,
+    /// Why no peer could supply the missing data.
+    failure: Option<String>,
     retry_at: Instant,
     backoff: Backoff,
 }
@@ -41,7 +41,7 @@ impl LocalDamage {
         let now = Instant::now();
         LocalDamage {
             since: now,
-            repair_failed: false,
+            failure: None,
             retry_at: now,
             backoff: Backoff::doubling(RETRY_BACKOFF, RETRY_BACKOFF_MAX),
         }
@@ -62,9 +62,9 @@ impl Damage {
     pub(crate) fn expects_repair(&self, replica: ReplicaId) -> bool {
         self.record(replica);
         let local = self.local.lock();
-        local
-            .get(&replica)
-            .is_some_and(|damage| !damage.repair_failed && damage.since.elapsed() < REPAIR_WAIT_MAX)
+        local.get(&replica).is_some_and(|damage| {
+            damage.failure.is_none() && damage.since.elapsed() < REPAIR_WAIT_MAX
+        })
     }
 
     /// Completes when damage is recorded.
@@ -74,6 +74,11 @@ impl Damage {
 
     pub(crate) fn has(&self, replica: ReplicaId) -> bool {
         self.local.lock().contains_key(&replica)
+    }
+
+    /// Why the last repair of a replica failed.
+    pub(crate) fn repair_failure(&self, replica: ReplicaId) -> Option<String> {
+        self.local.lock().get(&replica)?.failure.clone()
     }
 
     /// Whether a repair attempt is due.
@@ -97,7 +102,7 @@ impl Damage {
     pub(crate) fn mark_repair_failed(&self, replica: ReplicaId, why: &str) {
         let mut local = self.local.lock();
         let damage = local.entry(replica).or_insert_with(LocalDamage::new);
-        damage.repair_failed = true;
+        damage.failure = Some(why.to_owned());
         let again_in = damage.backoff.next();
         tracing::warn!(%replica, why, ?again_in, "a damaged replica cannot be repaired now");
         damage.retry_at = Instant::now() + again_in;

@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::base::lifecycle::Lifecycle;
+use crate::base::tasks::Task;
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::shard::Shards;
 
@@ -38,15 +39,20 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// Describes any stalled threads. During startup only the runtime is checked.
+    /// Describes any stalled threads or ended tasks. During startup only the runtime is checked.
     pub fn check(&self, lifecycle: &Lifecycle) -> Option<String> {
         let workers = Worker::find_stalled(&mut self.workers.lock(), Instant::now());
-        in_one_line(lifecycle.stalled().into_iter().chain(workers))
+        let known = lifecycle
+            .internal_error()
+            .into_iter()
+            .chain(lifecycle.stalled());
+        in_one_line(known.chain(workers))
     }
 }
 
 /// Reports stalled threads to the lifecycle until aborted.
-pub(crate) async fn watch(replicas: Arc<LocalReplicas>, lifecycle: Arc<Lifecycle>) {
+pub(crate) async fn watch(replicas: Arc<LocalReplicas>, lifecycle: Arc<Lifecycle>, task: Task) {
+    task.reports_every(CHECK_INTERVAL);
     let mut loops = MonitoredThread::all(&replicas.shards);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -54,6 +60,7 @@ pub(crate) async fn watch(replicas: Arc<LocalReplicas>, lifecycle: Arc<Lifecycle
             .iter_mut()
             .filter_map(|thread| thread.check(&replicas));
         lifecycle.set_stalled(in_one_line(stuck));
+        task.works();
     }
 }
 

@@ -1,6 +1,6 @@
 //! Starts and stops a broker.
 //!
-//! This module runs the maintenance tasks. `recovery`: opens the store, cluster, metadata and
+//! `tasks`: the background tasks. `maintenance`: retention and checks. `recovery`: opens the store, cluster, metadata and
 //! replicas. `identity`: the data directory's owner. `descriptors`: open file limits. `stop`:
 //! shutdown. `warn`: runtime warnings. `peer_calls`: messages from other brokers. `last_resort`:
 //! offline recovery of a metadata log that has lost its majority.
@@ -8,40 +8,35 @@
 mod descriptors;
 mod identity;
 pub mod last_resort;
+mod maintenance;
 mod peer_calls;
 mod recovery;
 mod stop;
+mod tasks;
 mod warn;
 
 use std::sync::Arc;
 use std::thread::JoinHandle as Thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::future::BoxFuture;
 use timberline_state::metadata::table::KafkaAddresses;
+use timberline_storage::Running;
 use timberline_storage::disk::Disk;
-use timberline_storage::{Running, Store};
 use timberline_tls::{Accepts, BrokerTls, Purpose};
 use tokio::task::JoinHandle;
 
 use crate::Error;
 use crate::base::addresses::{Addresses, OwnHost};
 use crate::base::config::{BrokerConfig, TlsUse};
-use crate::base::lifecycle::{Lifecycle, Phase};
+use crate::base::lifecycle::Lifecycle;
 use crate::base::listen::Listener;
 use crate::base::metrics::Metrics;
-use crate::cluster::compaction;
-use crate::node::{DISK_IS_FULL, Node};
+use crate::node::Node;
 use crate::peer::PEER_CONNECTIONS_MAX;
-use crate::replication::live;
 use crate::replication::metadata::committed::Committed;
 
 pub use self::descriptors::Descriptors;
-
-/// How long each retention pass waits for confirmation that the metadata is current.
-const CONFIRM_WAIT: Duration = Duration::from_secs(5);
-/// Interval between checks that the data directory still exists.
-const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The inputs for starting a broker.
 pub struct Start {
@@ -122,14 +117,7 @@ impl RunningNode {
                 "this broker belongs to a cluster and cannot reach the other brokers: cluster.seeds is empty"
             );
         }
-        running.tasks.extend([
-            tokio::spawn(housekeep(Arc::clone(&node))),
-            tokio::spawn(live::watch(
-                Arc::clone(&node.replicas),
-                Arc::clone(&node.lifecycle),
-            )),
-            tokio::spawn(watch_directory(node)),
-        ]);
+        running.tasks.extend(tasks::start_maintenance(&node));
         Ok(running)
     }
 
@@ -151,65 +139,4 @@ pub fn listener_tls(
         purpose,
         plain: mode != TlsUse::Required,
     })
-}
-
-/// Periodically checks that the data directory has not been deleted, and updates the warnings.
-async fn watch_directory(node: Arc<Node>) {
-    let draining = node.lifecycle.reached(Phase::Draining);
-    tokio::pin!(draining);
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(DIRECTORY_CHECK_INTERVAL) => {}
-            () = &mut draining => return,
-        }
-        let store = node.replicas.store.clone();
-        let _ = tokio::task::spawn_blocking(move || store.check_directory()).await;
-        warn::update(&node.replicas, &node.config, &node.lifecycle);
-    }
-}
-
-/// Runs housekeeping for all partitions and their shared disk on one timer. Retention and
-/// compaction depend on topic configurations, so nothing is deleted unless those are confirmed to
-/// be current.
-async fn housekeep(node: Arc<Node>) {
-    let interval = node.config.log.housekeeping_interval.duration();
-    let mut is_full = false;
-    let mut compaction = compaction::CompactionPasses::default();
-    let draining = node.lifecycle.reached(Phase::Draining);
-    tokio::pin!(draining);
-    loop {
-        is_full = check_disk(&node.replicas.store, is_full).await;
-        tokio::select! {
-            () = tokio::time::sleep(interval) => {}
-            () = &mut draining => return,
-        }
-        let confirmed = node.controller.confirm(CONFIRM_WAIT).await;
-        if let Err(error) = &confirmed {
-            tracing::warn!(%error, "retention is postponed until the metadata is confirmed");
-        }
-        let is_confirmed = confirmed.is_ok();
-        node.replicas.shards.housekeep(confirmed.ok());
-        if is_confirmed {
-            let backup = Arc::clone(&node.backup);
-            let is_saving = move || backup.is_saving();
-            compaction.run(&node.replicas, Arc::new(is_saving)).await;
-        }
-    }
-}
-
-/// Returns whether the disk is full and logs any change.
-async fn check_disk(store: &Store, was_full: bool) -> bool {
-    let store = store.clone();
-    let check = move || {
-        store.refill_spare();
-        store.is_full()
-    };
-    let is_full = tokio::task::spawn_blocking(check).await;
-    let is_full = is_full.unwrap_or(was_full);
-    match (was_full, is_full) {
-        (false, true) => tracing::error!("{DISK_IS_FULL}"),
-        (true, false) => tracing::info!("the disk has space again: records are accepted"),
-        _ => {}
-    }
-    is_full
 }

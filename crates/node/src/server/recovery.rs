@@ -21,7 +21,6 @@ use super::{Descriptors, RunningNode, Start};
 use crate::Error;
 use crate::access::AccessControl;
 use crate::backup::Backup;
-use crate::backup::restore;
 use crate::base::activity::ClientActivity;
 use crate::base::addresses::Addresses;
 use crate::base::clock::Clock;
@@ -29,14 +28,15 @@ use crate::base::config::BrokerConfig;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::listen::Listener;
 use crate::base::metrics::Metrics;
+use crate::base::supervisor::propagate_panic;
 use crate::cluster::bootstrap::{self, Discovery};
+use crate::cluster::clocks;
 use crate::cluster::controller::Controller;
 use crate::cluster::identity::{DirectoryHistory, Identity, OwnCluster};
 use crate::cluster::rollback::BootCheck;
-use crate::cluster::{clocks, control, repair};
 use crate::coordinator::Host;
 use crate::exporter::Exporter;
-use crate::groups::{self, GroupCoordinators};
+use crate::groups::GroupCoordinators;
 use crate::node::{FORWARDED_POLLS_MAX, Node};
 use crate::peer::{PeerHandler, PeerIdentity, Peers, VERSION_MAX};
 use crate::queues::Queues;
@@ -54,8 +54,7 @@ use crate::replication::tier::{self, Tier};
 use crate::replication::trace::Tracing;
 use crate::replication::transfer::OutgoingSnapshots;
 use crate::server::peer_calls::PeerCalls;
-use crate::tiering;
-use crate::transactions::{self, Transactions};
+use crate::transactions::Transactions;
 
 /// Disk space reserved so that topics can be deleted when the disk is full.
 const SPARE_BYTES: u64 = 4 << 20;
@@ -118,16 +117,16 @@ pub(super) async fn run(
         let serving = peers
             .serve(listener)
             .map_err(|error| Error::Start(error.to_string()))?;
-        tasks.push(tokio::spawn(async move {
-            if let Ok(Err(error)) = serving.await {
-                tracing::error!(%error, "the peer listener ended");
-            }
+        tasks.push(lifecycle.spawn("peer-listener", |task| async move {
+            task.works();
+            task.report(propagate_panic(serving.await).and_then(Result::err));
         }));
     }
     let result = basis.replay(opened.logs, opened.report.ends_lost).await;
     let (committed, log, backend, storage) = match result {
         Ok(parts) => parts,
         Err(error) => {
+            tasks.iter().for_each(JoinHandle::abort);
             basis.abort_startup();
             return Err(error);
         }
@@ -136,62 +135,7 @@ pub(super) async fn run(
 
     basis.peer_calls.set_node(&node);
     let identity = Arc::clone(&basis.identity);
-    tasks.push(tokio::spawn(Arc::clone(&node.topology).run_gossip()));
-    if let Some(peers) = node.topology.peers() {
-        let interval = TICK * timing(&node.config).heartbeat_ticks as u32;
-        let quiescence = TICK * timing(&node.config).quiescence_expiry_ticks as u32;
-        let store = node.replicas.store.clone();
-        let beating = peers
-            .clone()
-            .send_heartbeats(interval, quiescence, move || store.synced_group_commit());
-        tasks.push(tokio::spawn(beating));
-    }
-    tasks.push(tokio::spawn(Arc::clone(&node.controller).keep_current()));
-    tasks.push(tokio::spawn(clocks::run(
-        Arc::clone(&node.replicas),
-        Arc::clone(&node.config),
-        Arc::clone(&node.lifecycle),
-    )));
-    tasks.push(tokio::spawn(groups::run(Arc::clone(&node.groups))));
-    tasks.push(tokio::spawn(transactions::run(Arc::clone(
-        &node.transactions,
-    ))));
-    tasks.push(tokio::spawn(transactions::hanging::run(Arc::clone(
-        &node.transactions,
-    ))));
-    tasks.push(tokio::spawn(Arc::clone(&node.queues).run()));
-    tasks.push(tokio::spawn(Arc::clone(&node.exporter.group_lag).run()));
-    tasks.push(tokio::spawn(repair::run(
-        Arc::clone(&node.controller),
-        Arc::clone(&node.replicas),
-    )));
-    tasks.push(tokio::spawn(repair::scan_segments(
-        Arc::clone(&node.replicas.damage),
-        node.replicas.store.clone(),
-    )));
-    tasks.push(tokio::spawn(tiering::run(
-        Arc::clone(&node.controller),
-        Arc::clone(&node.backup),
-        Arc::clone(&node.config),
-    )));
-    let (controller, delay) = (Arc::clone(&node.controller), node.config.tier.delete_delay);
-    tasks.push(tokio::spawn(
-        Arc::clone(&node.backup).run(controller, delay.duration()),
-    ));
-    if node.replicas.tier.store.is_some() {
-        tasks.push(tokio::spawn(restore::run(
-            Arc::clone(&node.host),
-            Arc::clone(&node.backup),
-        )));
-    }
-    tasks.push(tokio::spawn(control::run(
-        Arc::clone(&node.controller),
-        Arc::clone(&node.replicas),
-        Arc::clone(&identity),
-        Arc::clone(&node.config),
-        Arc::clone(&node.outgoing_snapshots),
-        node.addresses.clone(),
-    )));
+    tasks.extend(super::tasks::start(&node, &identity));
     let running = RunningNode {
         node: Arc::clone(&node),
         committed,
@@ -271,8 +215,7 @@ impl BaseComponents {
             ..pb::PeerIdentity::default()
         };
         let identity = Identity::new(identity, data, boot, Arc::clone(&topology));
-        let runtime = tokio::runtime::Handle::current();
-        let shards = Shards::start(count, timing(&config), metrics, &topology, clock, &runtime)
+        let shards = Shards::start(count, timing(&config), metrics, &topology, clock, lifecycle)
             .map_err(|error| Error::System {
                 what: "starting the shard threads",
                 why: error.to_string(),
@@ -374,9 +317,8 @@ impl BaseComponents {
         let listener = Arc::clone(&self.shards) as Arc<dyn timberline_storage::Listener>;
         let storage = self.store.start(listener)?;
         backend.join();
-        let backend = std::thread::Builder::new()
-            .name("metadata".to_owned())
-            .spawn(move || backend.run())
+        let backend = (self.lifecycle)
+            .spawn_thread("metadata".to_owned(), move || backend.run())
             .map_err(|error| Error::System {
                 what: "starting the metadata thread",
                 why: error.to_string(),
@@ -489,7 +431,7 @@ impl BaseComponents {
         let backup = Arc::new(Backup::new(&config.backup, &replicas));
         let coordinators = GroupCoordinators::new(&host, &config);
         let transactions = Transactions::new(&host, &config, &coordinators);
-        let access = Arc::new(AccessControl::new(&config)?);
+        let access = Arc::new(AccessControl::new(&config, lifecycle)?);
         let queues = Queues::new(&config, &host, &access);
         let node = Arc::new(Node {
             access,
@@ -540,7 +482,7 @@ impl BaseComponents {
 }
 
 /// Converts the configured Raft timeouts to ticks.
-fn timing(config: &BrokerConfig) -> Timing {
+pub(super) fn timing(config: &BrokerConfig) -> Timing {
     let ticks = |span: Duration| span.as_millis().div_ceil(TICK.as_millis()).max(1) as usize;
     Timing::of(
         ticks(config.cluster.election_timeout.duration()),

@@ -3,6 +3,9 @@
 //! They are recomputed each time and have no side effects. Host limits are checked in
 //! `broker/host`.
 
+use std::sync::Arc;
+
+use timberline_proto::levels::COMPACTION_LEVEL;
 use timberline_state::topic::config;
 use timberline_storage::Store;
 
@@ -11,12 +14,15 @@ use crate::base::config::BrokerConfig;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::warnings::WarningSubject;
 use crate::replication::metadata::frontend::Frontend;
+use crate::replication::partition::Partition;
 use crate::replication::replicas::LocalReplicas;
+use crate::replication::tier::has_evicted;
 
 /// Raises the warnings that apply and clears the rest.
 pub(super) fn update(replicas: &LocalReplicas, config: &BrokerConfig, lifecycle: &Lifecycle) {
     let warnings = &lifecycle.warnings;
     warnings.set(WarningSubject::FailedWrites, failed_writes(&replicas.store));
+    warnings.set(WarningSubject::Compaction, uncompacted(replicas));
     warnings.set(
         WarningSubject::BatchSize,
         batch_size(config, &replicas.metadata),
@@ -29,6 +35,29 @@ fn failed_writes(store: &Store) -> Option<String> {
     Some(format!(
         "the last write to {count} of its replicas has failed: {error}. Each new write retries; check dmesg, and {PERMISSION_ADVICE}"
     ))
+}
+
+/// Warns if a topic has `cleanup.policy=compact`, but compaction cannot run.
+fn uncompacted(replicas: &LocalReplicas) -> Option<String> {
+    let reasons = replicas.directory.topics().into_iter().filter_map(|topic| {
+        let config = topic.config.load();
+        config.compaction?;
+        let is_evicted = |at: &Arc<Partition>| at.leader_state().is_local && has_evicted(at);
+        let why = match replicas.compaction_policy(&config) {
+            None => format!(
+                "that requires feature level {COMPACTION_LEVEL}; see `timberline cluster level`"
+            ),
+            Some(_) if topic.hosted().iter().any(is_evicted) => {
+                "some of its records are only in the store".to_owned()
+            }
+            Some(_) => return None,
+        };
+        Some(format!(
+            "topic {} is not being compacted, because {why}",
+            topic.name
+        ))
+    });
+    reasons.min()
 }
 
 /// Warns if a topic was configured through a broker that accepts larger batches than this one.

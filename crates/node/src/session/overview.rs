@@ -65,6 +65,11 @@ impl Overview {
         self.0.node.topology.live_brokers()
     }
 
+    /// The response to `ClusterInfo`, without waiting for current metadata.
+    pub fn view(&self) -> timberline_proto::v1::ClusterInfoResponse {
+        super::calls::brokers::cluster_view(&self.0)
+    }
+
     /// Partition leaders and in-sync replicas.
     pub fn leadership(&self) -> &dyn Leadership {
         &*self.0.node.topology

@@ -4,7 +4,7 @@
 //! A pass finds the replicas that have work, without making requests. Each then gets a task, at
 //! most one at a time. The decisions themselves are in `timberline_tier`. `upkeep` does the work
 //! that belongs to no partition, with the `probe` and the store's `identity`. `verify` checks the
-//! store on request, and `report` raises warnings.
+//! store on request, and `report` updates the health report.
 
 pub(crate) mod identity;
 pub(crate) mod metrics;
@@ -24,7 +24,7 @@ use timberline_state::topic::name::is_internal;
 use timberline_storage::{ReplicaId, TierUpdate};
 use timberline_tier::{Error, Leader, Policy, Step};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 
 use crate::backup::Backup;
 use crate::backup::horizon::{self, Basis};
@@ -32,6 +32,8 @@ use crate::base::api_errors::{from_tier, task_ended};
 use crate::base::backoff::Backoff;
 use crate::base::config::BrokerConfig;
 use crate::base::log_limiter::LogLimiter;
+use crate::base::supervisor::propagate_panic;
+use crate::base::tasks::Task;
 use crate::cluster::controller::Controller;
 use crate::replication::partition::{Partition, TopicHandle};
 use crate::replication::replicas::LocalReplicas;
@@ -40,6 +42,8 @@ use crate::replication::tier::has_evicted;
 
 /// Longest interval between passes.
 const PASS_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Shortest interval between updates of the health report.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Memory for all uploads, in MiB. A large one holds up to three parts.
 const UPLOADS_MIB: usize = 72;
 const UPLOAD_MIB: std::ops::RangeInclusive<u64> = 2..=24;
@@ -80,20 +84,44 @@ struct TieredReplica {
 /// The tiered replicas. The value is `None` while the replica's task runs.
 type Replicas = HashMap<ReplicaId, Option<TieredReplica>>;
 
-/// Runs until the broker stops.
-pub(crate) async fn run(
-    controller: Arc<Controller>,
-    backup: Arc<Backup>,
-    config: Arc<BrokerConfig>,
-) {
-    let upkeep = upkeep::run(&controller, &backup, &config);
-    tokio::join!(
-        upkeep,
-        run_passes(Arc::clone(&controller), Arc::clone(&backup), &config)
-    );
+/// Starts the tasks. Without a store, only the one that reports tiered topics runs.
+pub(crate) fn start(
+    controller: &Arc<Controller>,
+    backup: &Arc<Backup>,
+    config: &Arc<BrokerConfig>,
+) -> Vec<JoinHandle<()>> {
+    let lifecycle = &controller.lifecycle;
+    let handles = || {
+        (
+            Arc::clone(controller),
+            Arc::clone(backup),
+            Arc::clone(config),
+        )
+    };
+    let mut tasks = vec![lifecycle.spawn("tiering", |task| {
+        let (controller, backup, config) = handles();
+        async move { run_passes(controller, backup, &config, &task).await }
+    })];
+    if backup.replicas.tier.store.is_some() {
+        tasks.push(lifecycle.spawn("store-probe", |task| {
+            let (controller, backup, config) = handles();
+            async move { probe::run(&controller, &backup.replicas, &config, &task).await }
+        }));
+        tasks.push(lifecycle.spawn("store-cleanup", |task| {
+            let (controller, backup, config) = handles();
+            async move { upkeep::run(&controller, &backup, &config, &task).await }
+        }));
+    }
+    tasks
 }
 
-async fn run_passes(controller: Arc<Controller>, backup: Arc<Backup>, config: &BrokerConfig) {
+async fn run_passes(
+    controller: Arc<Controller>,
+    backup: Arc<Backup>,
+    config: &BrokerConfig,
+    task: &Task,
+) {
+    task.reports_every(PASS_INTERVAL_MAX);
     let context = Arc::new(Context {
         controller,
         replicas: Arc::clone(&backup.replicas),
@@ -106,17 +134,31 @@ async fn run_passes(controller: Arc<Controller>, backup: Arc<Backup>, config: &B
         failures: LogLimiter::default(),
     });
     let (mut known, mut tasks) = (Replicas::new(), JoinSet::<TieredReplica>::new());
+    let mut reported_at = Instant::now();
     loop {
         let _ = tokio::time::timeout(context.interval, context.replicas.tier.wake.notified()).await;
-        while let Some(Ok(replica)) = tasks.try_join_next() {
+        while let Some(replica) = tasks.try_join_next().and_then(propagate_panic) {
             known.insert(replica.partition.replica, Some(replica));
+        }
+        if reported_at.elapsed() >= REPORT_INTERVAL {
+            reported_at = Instant::now();
+            let (context, task) = (Arc::clone(&context), task.clone());
+            let report = move || {
+                report::uploads(
+                    &context.backup,
+                    &context.controller.lifecycle.warnings,
+                    &task,
+                )
+            };
+            propagate_panic(spawn_blocking(report).await);
         }
         let hosted = context.tiered();
         if hosted.is_empty() && known.is_empty() {
             continue;
         }
         let passing = Arc::clone(&context);
-        let Ok((now_known, due)) = spawn_blocking(move || passing.pass(known, hosted)).await else {
+        let pass = spawn_blocking(move || passing.pass(known, hosted));
+        let Some((now_known, due)) = propagate_panic(pass.await) else {
             return;
         };
         known = now_known;

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::identity;
 use crate::base::config::BrokerConfig;
+use crate::base::tasks::Task;
 use crate::base::warnings::WarningSubject;
 use crate::cluster::controller::Controller;
 use crate::replication::replicas::LocalReplicas;
@@ -109,18 +110,23 @@ impl Probe<'_> {
 pub(super) async fn run(
     controller: &Controller,
     replicas: &LocalReplicas,
-    store: &TierStore,
     config: &BrokerConfig,
+    task: &Task,
 ) {
+    let Some(store) = &replicas.tier.store else {
+        return;
+    };
     // The first probe of a hung store lasts until `tier.timeout`.
     let first_response = async {
         tokio::time::sleep(STARTUP + FIRST_PROBE).await;
         if !store.is_probed() {
-            let warnings = &controller.lifecycle.warnings;
-            warnings.set(WarningSubject::TierStore, Some(SILENT.to_owned()));
+            task.fails(SILENT);
         }
     };
-    tokio::join!(first_response, repeat(controller, replicas, store, config));
+    tokio::join!(
+        first_response,
+        repeat(controller, replicas, store, config, task)
+    );
 }
 
 async fn repeat(
@@ -128,8 +134,10 @@ async fn repeat(
     replicas: &LocalReplicas,
     store: &TierStore,
     config: &BrokerConfig,
+    task: &Task,
 ) {
     let interval = INTERVAL_MAX.min(config.tier.delete_delay.duration() / PROBES_PER_DELAY);
+    task.reports_every(interval + config.tier.timeout.duration());
     let mut probe = Probe {
         controller,
         replicas,
@@ -153,7 +161,7 @@ async fn repeat(
         let warnings = &controller.lifecycle.warnings;
         let warning = availability.problem();
         let warning = warning.map(|cause| format!("tiered storage is unavailable: {cause}"));
-        warnings.update(WarningSubject::TierStore, warning);
+        task.report(warning);
         *store.availability.lock() = availability;
         if probe.claim.is_contested() {
             store.is_contested.store(true, Ordering::Relaxed);

@@ -1,19 +1,21 @@
 //! Tiered storage work that belongs to no partition: deleting the objects of deleted topics, and
-//! limiting the cache. It also runs the probes and the reports.
+//! limiting the cache.
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use timberline_tier::Bucket;
 use timberline_tier::backup::Archive;
 use uuid::Uuid;
 
-use super::probe::{self, warn_of_other_clusters};
+use super::probe::warn_of_other_clusters;
 use crate::backup::Backup;
 use crate::backup::{Selection, point_id};
 use crate::base::config::BrokerConfig;
+use crate::base::supervisor::propagate_panic;
+use crate::base::tasks::Task;
 use crate::cluster::controller::Controller;
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::tier::{Cleanup, TierStore};
@@ -24,20 +26,25 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 
 /// Runs until the broker stops.
-pub(super) async fn run(controller: &Controller, backup: &Backup, config: &BrokerConfig) {
+pub(super) async fn run(
+    controller: &Controller,
+    backup: &Backup,
+    config: &BrokerConfig,
+    task: &Task,
+) {
     let replicas = &*backup.replicas;
     let Some(store) = &replicas.tier.store else {
         return;
     };
     let delay = config.tier.delete_delay.duration();
-    let probes = probe::run(controller, replicas, store, config);
+    let has_purged = AtomicBool::new(false);
     let purges = async {
         let mut deleted = HashSet::new();
         loop {
             tokio::time::sleep(delay).await;
             let (bucket, directory) = (Arc::clone(&store.bucket), Arc::clone(&replicas.directory));
             let retain = move || bucket.retain_topics(|topic| directory.by_id(topic).is_some());
-            let _ = tokio::task::spawn_blocking(retain).await;
+            propagate_panic(tokio::task::spawn_blocking(retain).await);
             warn_of_other_clusters(controller, &store.bucket).await;
             let deletes =
                 controller.metadata.is_controller() && !store.is_contested.load(Ordering::Relaxed);
@@ -48,10 +55,16 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, config: &Broke
             };
             let error = purged.err().map(|error| format!("deleted topics: {error}"));
             replicas.tier.set_cleanup_error(Cleanup::Topics, error);
+            has_purged.store(true, Ordering::Relaxed);
         }
     };
-    let reports = super::report::run(backup, &controller.lifecycle.warnings);
-    tokio::join!(probes, purges, reports, share_disk(replicas, store));
+    let reports = async {
+        loop {
+            tokio::time::sleep(super::REPORT_INTERVAL).await;
+            super::report::deletions(replicas, store, task, has_purged.load(Ordering::Relaxed));
+        }
+    };
+    tokio::join!(purges, reports, share_disk(replicas, store));
 }
 
 /// Makes the cache give way to the logs.
@@ -65,7 +78,7 @@ async fn share_disk(replicas: &LocalReplicas, store: &TierStore) {
                 .map(|free| cache.share_disk(free))
         };
         if store.cache.stats().misses > 0 {
-            let _ = tokio::task::spawn_blocking(share).await;
+            propagate_panic(tokio::task::spawn_blocking(share).await);
         }
     }
 }

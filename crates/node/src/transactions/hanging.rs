@@ -19,6 +19,7 @@ use super::task::coordinator_of;
 use super::{Machine, TRANSACTIONS_TOPIC, Transactions, malformed};
 use crate::base::backoff::Backoff;
 use crate::base::lifecycle::Phase;
+use crate::base::tasks::Task;
 use crate::coordinator::{Location, moving};
 use crate::peer::calls;
 use crate::replication::partition::Partition;
@@ -32,9 +33,11 @@ const RECHECK_DIVISOR: u32 = 128;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks for hanging transactions until the broker stops.
-pub(crate) async fn run(transactions: Arc<Transactions>) {
+pub(crate) async fn run(transactions: Arc<Transactions>, task: Task) {
     let longest = Duration::from_millis(transactions.settings.timeout_max_ms.into());
     let every = (longest / TIMEOUT_DIVISOR).min(CHECK_INTERVAL_MAX);
+    // One failed check is normal during an election.
+    task.tolerates(every);
     let stopped = transactions
         .host
         .controller
@@ -43,7 +46,7 @@ pub(crate) async fn run(transactions: Arc<Transactions>) {
     let records_lost = Arc::clone(&transactions.records_lost);
     let transactions = Arc::downgrade(&transactions);
     tokio::select! {
-        () = check_periodically(transactions, &records_lost, every, longest + longest / TIMEOUT_DIVISOR) => {}
+        () = check_periodically(transactions, &records_lost, every, longest + longest / TIMEOUT_DIVISOR, &task) => {}
         () = stopped => {}
     }
 }
@@ -53,6 +56,7 @@ async fn check_periodically(
     records_lost: &Notify,
     every: Duration,
     min_age: Duration,
+    task: &Task,
 ) {
     let mut backoff = Backoff::doubling(every, every);
     let mut pause = backoff.next();
@@ -79,23 +83,29 @@ async fn check_periodically(
             .find(&transactions.host.controller.metadata)
             .is_none()
         {
+            task.works();
             continue;
         }
+        let mut failure = None;
         for topic in transactions.host.replicas.directory.topics() {
             for partition in topic.hosted() {
                 if partition.leader_state().is_local && partition.leader_state().committed_in_term {
-                    transactions.check_partition(&partition, after).await;
+                    failure = transactions
+                        .check_partition(&partition, after)
+                        .await
+                        .or(failure);
                 }
             }
         }
+        task.report(failure);
     }
 }
 
 impl Transactions {
-    async fn check_partition(&self, partition: &Arc<Partition>, after: Duration) {
+    async fn check_partition(&self, partition: &Arc<Partition>, after: Duration) -> Option<String> {
         let ends = partition.ends();
         if ends.stable >= ends.high_watermark || partition.is_loading() {
-            return;
+            return None;
         }
         let before_ms = self.host.replicas.clock.now_ms() - after.as_millis() as i64;
         let log = Arc::clone(&partition.log);
@@ -106,18 +116,24 @@ impl Transactions {
             open.retain(|one| started_at(one).is_some_and(|at| at < before_ms));
             open
         });
+        let mut failure = None;
         for producer in old.await.unwrap_or_default() {
             let part = Participant::Records(partition.topic, partition.number);
             match self.owner(producer.id, part).await {
                 Ok(Some(_)) => {}
                 Ok(None) => {
                     if let Err(error) = self.abort_hanging(partition, &producer).await {
-                        tracing::debug!(%error, "could not abort a hanging transaction");
+                        failure = Some(format!("cannot abort a hanging transaction: {error}"));
                     }
                 }
-                Err(error) => tracing::debug!(%error, "could not determine a transaction's owner"),
+                Err(error) => {
+                    failure = Some(format!(
+                        "cannot find out whether an old transaction hangs: {error}"
+                    ))
+                }
             }
         }
+        failure
     }
 
     /// Aborts a hanging transaction in one partition.

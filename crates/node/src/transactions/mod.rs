@@ -35,6 +35,7 @@ use tokio::sync::{Notify, oneshot};
 
 pub(crate) use self::task::serial_number;
 use crate::base::config::BrokerConfig;
+use crate::base::tasks::Task;
 use crate::coordinator::{
     self, Coordinator, Host, Location, Running, StateMachineTopic, moving, supervise,
 };
@@ -112,12 +113,6 @@ impl Transactions {
         let oldest = start_times.into_iter().flatten().min();
         let age_ms = oldest.map_or(0, |at| (self.host.replicas.clock.now_ms() - at).max(0));
         (counts.iter().sum(), age_ms as f64 / 1000.0)
-    }
-
-    /// A health warning for each coordinator on this broker that cannot read its log.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        let warning = |(partition, error)| format!("{TOPIC}/{partition}: {error}");
-        self.running.unreadable().into_iter().map(warning).collect()
     }
 
     /// Raises the feature level to exclude brokers without transaction support, and creates the
@@ -366,6 +361,6 @@ fn api_error(cause: TransactionRejection, settings: &Settings) -> ApiError {
 }
 
 /// Runs a coordinator for each transactions topic partition that this broker leads.
-pub(crate) async fn run(transactions: Arc<Transactions>) {
-    supervise::<task::TransactionService>(transactions).await;
+pub(crate) async fn run(transactions: Arc<Transactions>, task: Task) {
+    supervise::<task::TransactionService>(transactions, task).await;
 }

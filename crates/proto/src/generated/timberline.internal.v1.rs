@@ -294,6 +294,9 @@ pub struct ConsoleStatusResponse {
     pub kafka_clients: ::prost::alloc::vec::Vec<ConsoleKafkaClient>,
     #[prost(int32, tag = "14")]
     pub kafka_clients_count: i32,
+    /// The broker's health report. Older brokers omit it.
+    #[prost(message, optional, tag = "15")]
+    pub health: ::core::option::Option<super::super::v1::BrokerStatus>,
 }
 /// The connections of one client, grouped by its self-reported identity.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2321,7 +2321,7 @@ pub struct FragileRack {
     #[prost(int32, tag = "3")]
     pub partitions: i32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BrokerStatus {
     #[prost(message, optional, tag = "1")]
     pub broker: ::core::option::Option<BrokerInfo>,
@@ -2355,9 +2355,24 @@ pub struct BrokerStatus {
     /// Why `/readyz` fails although the broker is serving and writable. Otherwise empty.
     #[prost(string, tag = "11")]
     pub not_ready: ::prost::alloc::string::String,
-    /// Human-readable warnings about the broker's host, addresses or certificate.
+    /// Human-readable warnings about the broker's host, addresses, certificate or failing tasks.
     #[prost(string, repeated, tag = "12")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The background tasks, by name. Empty if the broker's version does not report them.
+    #[prost(message, repeated, tag = "13")]
+    pub tasks: ::prost::alloc::vec::Vec<TaskStatus>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TaskStatus {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(enumeration = "TaskState", tag = "2")]
+    pub state: i32,
+    /// Why the task fails, and for how long it has.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+    #[prost(int64, tag = "4")]
+    pub failing_ms: i64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MovePartitionRequest {
@@ -2839,6 +2854,39 @@ impl ConfigSource {
             "CONFIG_SOURCE_DEFAULT" => Some(Self::Default),
             "CONFIG_SOURCE_BROKER" => Some(Self::Broker),
             "CONFIG_SOURCE_TOPIC" => Some(Self::Topic),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TaskState {
+    Unspecified = 0,
+    /// The task has no result yet.
+    NotRun = 1,
+    Working = 2,
+    Failing = 3,
+}
+impl TaskState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TASK_STATE_UNSPECIFIED",
+            Self::NotRun => "TASK_STATE_NOT_RUN",
+            Self::Working => "TASK_STATE_WORKING",
+            Self::Failing => "TASK_STATE_FAILING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TASK_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "TASK_STATE_NOT_RUN" => Some(Self::NotRun),
+            "TASK_STATE_WORKING" => Some(Self::Working),
+            "TASK_STATE_FAILING" => Some(Self::Failing),
             _ => None,
         }
     }

@@ -68,6 +68,20 @@ function roles(data, context) {
         h("td", { "data-label": "size" }, bytes(one.bytes)))))));
 }
 
+const TASK_STATE = { working: "works", not_run: "has not run", unknown: "unknown" };
+
+function tasks(data) {
+  const failing = data.tasks.filter((one) => one.state === "failing").length;
+  return data.tasks.length > 0 && h("details", { class: "section", key: "tasks", open: failing > 0 },
+    h("summary", null, h("h2", null, "Background tasks"), h("span", { class: "quiet" }, `${count(failing)} of ${count(data.tasks.length)} failing`)),
+    h("table", { class: "stack" },
+      h("thead", null, h("tr", null, ["task", "state", "cause"].map((name) => h("th", { scope: "col" }, name)))),
+      h("tbody", null, data.tasks.map((one) => h("tr", { key: one.name },
+        h("th", { scope: "row" }, one.name),
+        h("td", { "data-label": "state" }, TASK_STATE[one.state] ?? h("span", { class: "badge bad" }, `failing for ${count(one.failing_s)} s`)),
+        h("td", { "data-label": "cause" }, one.cause || "–"))))));
+}
+
 function kafkaClients(data) {
   return h("details", { class: "section", key: "kafka clients", open: true },
     h("summary", null, h("h2", null, "Kafka clients"), h("span", { class: "quiet" }, data.kafka_clients_count === 0 ? "none connected" : count(data.kafka_clients_count))),
@@ -97,6 +111,7 @@ export function renderOne(data, context) {
       data.can_stop ? " Every partition would keep a majority." : ` These partitions would lose their majority: ${list(risk)}${more > 0 ? ` and ${count(more)} more` : ""}.`),
     data.write && drain(data, context),
     h("div", { class: "charts" }, chart("In", data.charts.bytes_in, perSecond, data.sample_ms), chart("Out", data.charts.bytes_out, perSecond, data.sample_ms), chart("Sync latency, p99", data.charts.sync_p99_ms, span, data.sample_ms)),
+    tasks(data),
     roles(data, context),
     kafkaClients(data),
     settings(data.settings, "this broker"),

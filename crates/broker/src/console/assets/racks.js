@@ -32,19 +32,28 @@ function troubles({ health, racks }) {
   if (health.under_replicated > 0) found.push(`${many(health.under_replicated, "partition")} under-replicated`);
   const unwritable = racks.flatMap((one) => one.brokers).filter((broker) => broker.writable === false);
   for (const broker of unwritable) found.push(`broker ${broker.id} rejects writes until it is restarted`);
-  return found;
+  return found.length > 0 ? found : health.problems.slice(0, 1);
+}
+
+// Says "healthy" only if every broker has reported, and none has anything to report.
+function withoutProblems({ warnings, unknown }) {
+  if (warnings.length > 0) return `the cluster is available, with ${many(warnings.length, "warning")}`;
+  return unknown.length > 0 ? `the health of ${list(unknown.map((id) => `broker ${id}`))} is unknown` : undefined;
 }
 
 function headline(data) {
   const found = troubles(data);
   const { health } = data;
   const bad = health.leaderless > 0;
-  const kind = bad ? "bad" : found.length > 0 ? "warn" : "good";
-  const sentence = found.length === 0 ? "The cluster is healthy" : found.join("; ");
+  const doubt = found.length > 0 ? found.join("; ") : withoutProblems(health);
+  const kind = bad ? "bad" : doubt ? "warn" : "good";
+  const sentence = doubt ?? "The cluster is healthy";
+  const report = [...health.problems, ...health.warnings.map((one) => `Broker ${one.broker}: ${one.text}`)];
   const why = health.fragile.map((one) => `without ${one.rack === "" ? `broker ${one.broker}` : rack(one.rack)} ${many(one.partitions, "partition")} would be unavailable`);
   return h("section", { class: `headline ${kind}`, "aria-live": "polite" },
     h("h1", null, h("span", { class: "sign", "aria-hidden": "true" }, kind === "good" ? "✓" : kind === "warn" ? "!" : "✕"),
       sentence.charAt(0).toUpperCase() + sentence.slice(1)),
+    report.length > 0 && h("ul", { id: "report" }, report.map((text) => h("li", null, text))),
     h("p", { id: "survives", class: health.survives ? "yes" : "no" },
       "Survives the loss of any one rack: ", h("b", null, health.survives ? "yes" : "no"),
       why.length > 0 && h("span", { class: "quiet" }, ` — ${why.join("; ")}`)));

@@ -19,6 +19,7 @@ use super::unfinished_replicas;
 use crate::backup::{Backup, point_id};
 use crate::base::api_errors::{from_tier, task_ended};
 use crate::base::log_limiter::LogLimiter;
+use crate::base::supervisor::propagate_panic;
 use crate::coordinator::{Host, leads};
 use crate::replication::ack::Ticket;
 use crate::replication::partition::{Outcome, Partition, Restored};
@@ -45,7 +46,7 @@ pub(super) async fn run(host: &Arc<Host>, backup: &Arc<Backup>) {
     );
     let mut revisions = replicas.metadata.revisions();
     loop {
-        while let Some(Ok(replica)) = tasks.try_join_next() {
+        while let Some(replica) = tasks.try_join_next().and_then(propagate_panic) {
             running.remove(&replica);
         }
         let mut loading = unfinished_replicas(replicas);

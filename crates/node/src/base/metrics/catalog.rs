@@ -186,6 +186,13 @@ metrics! {
     TIER_CACHE_HITS: Counter "timberline_tier_cache_hits_total" [] Broker ("1") "Reads of blocks that were cached or already being downloaded.";
     TIER_CACHE_MISSES: Counter "timberline_tier_cache_misses_total" [] Broker ("1") "Reads of blocks that started a download.";
 
+    // The health report.
+    TASK_WORKING: Gauge "timberline_task_working" ["task"] Broker ("about 30")
+        "1 if a background task works, and 0 if it fails. Absent until the task has a result. `timberline cluster health --tasks` shows the cause.";
+    TASK_FAILING: Gauge "timberline_task_failing_seconds" ["task"] Broker ("about 30") "How long a background task has been failing, or 0.";
+    WARNINGS: Gauge "timberline_warnings" [] Broker ("1")
+        "This broker's warnings in `timberline cluster health`, other than those about failing tasks.";
+
     // Backup and restore.
     BACKUP_AGE: Gauge "timberline_backup_age_seconds" [] Broker ("1")
         "Age of the newest restore point that this broker knows, or without one the time since the broker started. Like the other backup metrics, absent unless backup is enabled.";

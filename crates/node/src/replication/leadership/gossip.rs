@@ -9,6 +9,7 @@ use timberline_proto::internal as pb;
 use uuid::Uuid;
 
 use super::{Topology, leadership};
+use crate::base::tasks::Task;
 use crate::replication::partition::METADATA;
 
 /// Interval between checks of the controller and connections.
@@ -37,7 +38,8 @@ impl Topology {
 
     /// Monitors the controller and periodically resends leadership updates, because they can be
     /// lost silently.
-    pub(crate) async fn run_gossip(self: Arc<Self>) {
+    pub(crate) async fn run_gossip(self: Arc<Self>, task: Task) {
+        task.reports_every(CHECK_INTERVAL);
         let mut sent_at = Instant::now();
         let mut unknown = HashSet::new();
         let mut cut = BTreeSet::new();
@@ -45,6 +47,7 @@ impl Topology {
             tokio::time::sleep(CHECK_INTERVAL).await;
             self.check_connections(&mut cut);
             self.check_controller();
+            task.works();
             if sent_at.elapsed() < GOSSIP_INTERVAL {
                 continue;
             }

@@ -25,6 +25,7 @@ use timberline_storage::{Install, Listener, Marker, ReplicaId, SyncKind};
 use tokio::sync::oneshot;
 
 use crate::base::clock::Clock;
+use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
 use crate::peer::ShardHeartbeats;
 use crate::replication::ack::{Ticket, Wakes};
@@ -183,8 +184,9 @@ impl Shards {
         metrics: &Arc<Metrics>,
         topology: &Arc<Topology>,
         clock: &Arc<Clock>,
-        runtime: &tokio::runtime::Handle,
+        lifecycle: &Arc<Lifecycle>,
     ) -> std::io::Result<Arc<Shards>> {
+        let runtime = tokio::runtime::Handle::current();
         let mut inboxes = Vec::with_capacity(count);
         let mut threads = Vec::with_capacity(count);
         for number in 0..count {
@@ -203,11 +205,9 @@ impl Shards {
                 leaderships: Vec::new(),
             };
             let settings = Settings::new(topology.me(), timing);
-            threads.push(
-                std::thread::Builder::new()
-                    .name(format!("shard-{number}"))
-                    .spawn(move || run::Shard::new(settings, outside).run())?,
-            );
+            threads.push(lifecycle.spawn_thread(format!("shard-{number}"), move || {
+                run::Shard::new(settings, outside).run()
+            })?);
         }
         Ok(Arc::new(Shards {
             inboxes,

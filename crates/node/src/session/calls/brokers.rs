@@ -20,10 +20,6 @@ use crate::session::Session;
 
 /// The metadata group's name in the list of at-risk partitions. It is not a valid topic name.
 const METADATA_NAME: &str = "(the cluster's metadata)";
-/// Maximum damaged groups per response.
-const DAMAGED_GROUPS_MAX: usize = 100;
-/// How long producer evictions are reported after the last one.
-const EVICTION_REPORT_MS: i64 = 600_000;
 /// Maximum at-risk partitions per response.
 const AT_RISK_MAX: usize = 1000;
 
@@ -60,53 +56,27 @@ pub(super) async fn cluster_info(
     session: &Session,
     _: v1::ClusterInfoRequest,
 ) -> Result<v1::ClusterInfoResponse, ApiError> {
-    let node = &session.node;
-    node.controller.try_confirm_metadata().await;
+    session.node.controller.try_confirm_metadata().await;
+    Ok(cluster_view(session))
+}
+
+/// This broker's view of the cluster, with its own state.
+pub(in crate::session) fn cluster_view(session: &Session) -> v1::ClusterInfoResponse {
+    let (node, status) = (&session.node, session.node.status());
     let table = node.metadata.table();
     let cluster = describe_cluster(session, &table);
-    let stats = node.replicas.store.stats();
-    let groups = session.node.groups.problems();
-    let damaged = groups.damaged.iter().take(DAMAGED_GROUPS_MAX);
-    let damaged: Vec<String> = damaged.map(ToString::to_string).collect();
-    let now_ms = node.clock.now_ms();
-    let last_ms = stats.producer_dropped_ms;
-    let is_recent = last_ms.is_some_and(|at| now_ms.saturating_sub(at) <= EVICTION_REPORT_MS);
-    let evicted = if is_recent {
-        stats.producers_dropped
-    } else {
-        0
-    };
-    let brokers = cluster
-        .brokers
-        .iter()
-        .filter(|broker| broker.broker_id == node.config.broker.id);
-    let brokers = brokers.map(|broker| v1::BrokerStatus {
+    let own = (cluster.brokers.iter()).find(|broker| broker.broker_id == node.config.broker.id);
+    let own = own.map(|broker| v1::BrokerStatus {
         broker: Some(broker.clone()),
-        disk_free_bytes: stats.disk_free_bytes.unwrap_or(0) as i64,
-        disk_total_bytes: stats.disk_total_bytes.unwrap_or(0) as i64,
-        log_size_bytes: stats.log_bytes as i64,
-        uptime_ms: node.started.elapsed().as_millis() as i64,
-        writable: node.replicas.store.poisoned().is_none(),
-        damaged_partitions: Some(node.metadata.partition_counts().1 as i32),
-        damaged_groups: damaged.clone(),
-        unreadable_group_partitions: groups.broken.clone(),
-        producers_forgotten: evicted as i64,
-        not_ready: node.not_ready_while_serving().unwrap_or_default(),
-        warnings: [
-            node.lifecycle.warnings.all(),
-            session.node.transactions.warnings(),
-            node.queues.coordinators.warnings(),
-        ]
-        .concat(),
+        ..status
     });
-    let health = health(node, &table);
-    Ok(v1::ClusterInfoResponse {
-        brokers: brokers.collect(),
+    v1::ClusterInfoResponse {
+        brokers: own.into_iter().collect(),
         topics: table.topic_count() as i32,
         partitions: table.partition_count() as i32,
         cluster: Some(cluster),
-        ..health
-    })
+        ..health(node, &table)
+    }
 }
 
 pub(super) async fn drain(

@@ -33,6 +33,7 @@ pub(super) async fn status(
         syncs: syncs
             .map(|(seconds, count)| pb::ConsoleBucket { seconds, count })
             .collect(),
+        health: Some(node.status()),
         ..pb::ConsoleStatusResponse::default()
     };
     if request.detailed {

@@ -8,7 +8,7 @@
 
 pub(super) mod access;
 mod backup;
-mod brokers;
+pub(super) mod brokers;
 mod browse;
 mod console;
 mod copy;

@@ -1,0 +1,90 @@
+//! The node's background tasks. `docs/health.md` describes each.
+
+use std::sync::Arc;
+
+use tokio::task::JoinHandle;
+
+use super::{maintenance, recovery::timing};
+use crate::cluster::identity::Identity;
+use crate::cluster::{clocks, control, repair};
+use crate::node::Node;
+use crate::replication::live;
+use crate::replication::shard::TICK;
+use crate::{backup, groups, tiering, transactions};
+
+/// Starts the tasks that a broker needs to join its cluster.
+pub(super) fn start(node: &Arc<Node>, identity: &Arc<Identity>) -> Vec<JoinHandle<()>> {
+    let Node {
+        lifecycle,
+        config,
+        controller,
+        replicas,
+        ..
+    } = &**node;
+    let mut tasks = vec![
+        lifecycle.spawn("gossip", |task| node.topology.clone().run_gossip(task)),
+        lifecycle.spawn("metadata", |task| controller.clone().keep_current(task)),
+        lifecycle.spawn("clock", |task| {
+            clocks::run(replicas.clone(), config.clone(), lifecycle.clone(), task)
+        }),
+        lifecycle.spawn("reconciliation", |task| {
+            let state = control::Reconciler::new(
+                controller,
+                replicas,
+                identity,
+                config,
+                &node.outgoing_snapshots,
+                &node.addresses,
+            );
+            state.run(task)
+        }),
+        lifecycle.spawn("repair", |task| {
+            repair::run(controller.clone(), replicas.clone(), task)
+        }),
+        lifecycle.spawn_once("segment-scan", |task| {
+            repair::scan_segments(replicas.damage.clone(), replicas.store.clone(), task)
+        }),
+        lifecycle.spawn("groups", |task| groups::run(node.groups.clone(), task)),
+        lifecycle.spawn("group-lag", |task| {
+            node.exporter.group_lag.clone().run(task)
+        }),
+        lifecycle.spawn("transactions", |task| {
+            transactions::run(node.transactions.clone(), task)
+        }),
+        lifecycle.spawn("hanging-transactions", |task| {
+            transactions::hanging::run(node.transactions.clone(), task)
+        }),
+        lifecycle.spawn("queues", |task| node.queues.clone().run(task)),
+        lifecycle.spawn("queue-monitor", |task| {
+            node.queues.clone().run_monitor(task)
+        }),
+    ];
+    if let Some(peers) = node.topology.peers() {
+        let (timing, store) = (timing(config), replicas.store.clone());
+        let interval = TICK * timing.heartbeat_ticks as u32;
+        let quiescence = TICK * timing.quiescence_expiry_ticks as u32;
+        tasks.push(lifecycle.spawn("heartbeats", |task| {
+            let synced = move || store.synced_group_commit();
+            (peers.clone()).send_heartbeats(interval, quiescence, synced, task)
+        }));
+    }
+    tasks.extend(tiering::start(controller, &node.backup, config));
+    tasks.extend(backup::start(&node.host, &node.backup, config));
+    tasks
+}
+
+/// Starts the tasks that wait until the broker has joined.
+pub(super) fn start_maintenance(node: &Arc<Node>) -> [JoinHandle<()>; 3] {
+    let lifecycle = &node.lifecycle;
+    [
+        lifecycle.spawn("retention", |task| {
+            maintenance::housekeep(node.clone(), task)
+        }),
+        lifecycle.spawn("data-directory", |task| {
+            maintenance::watch_directory(node.clone(), task)
+        }),
+        lifecycle.spawn("thread-monitor", |task| {
+            live::watch(node.replicas.clone(), lifecycle.clone(), task)
+        }),
+    ]
+}
