@@ -118,7 +118,6 @@ pub struct Leader {
     eviction: evict::Eviction,
     /// The last root that was read for [`Rows::purged_below`], and that value.
     purged: Option<(ObjectId, i64)>,
-    /// No object has values that compaction has removed below this offset.
     compacted_below: i64,
     is_checked: bool,
     skipped: Vec<Range<i64>>,
@@ -163,6 +162,12 @@ impl Leader {
     /// The term in which pointers must be proposed.
     pub fn term(&self) -> u64 {
         self.term
+    }
+
+    /// With [`Policy::keeps_superseded`], no object has values that compaction has removed below this
+    /// offset.
+    pub fn compacted_below(&self) -> i64 {
+        self.compacted_below
     }
 
     /// The most urgent step that is due. Makes no requests, but may wait for the log's writer.
@@ -240,12 +245,14 @@ impl Leader {
     /// The end of the last compaction, if none will follow and the objects may be older.
     fn last_compaction(&self, policy: &Policy) -> Option<i64> {
         let state = self.remote.log.compaction();
-        let is_last = policy.keeps_superseded && policy.has_store_level && !state.is_due();
+        let is_last = policy.keeps_superseded && !state.is_due();
         Some(state.reached.goal.compact_below).filter(|at| is_last && *at > self.compacted_below)
     }
 
     /// Whether an object was written before the compaction that ended at `below`.
-    async fn predates_compaction(&self, pointer: &TierPointer, below: i64) -> Result<bool> {
+    async fn predates_compaction(&mut self, pointer: &TierPointer, below: i64) -> Result<bool> {
+        // Below feature level 9, only the objects that this leader has written since are known.
+        let may_be_stale = self.stale_test()?;
         let (objects, offsets) = (
             &self.remote.objects,
             pointer.log_start..below.min(pointer.uploaded),
@@ -256,8 +263,16 @@ impl Leader {
         let manifest = objects.manifest(pointer, Source::Cache).await?;
         for root_row in manifest.root_rows(offsets.clone()) {
             for row in manifest.expand(root_row, &offsets).await? {
-                let segment = objects.segment(&row, Source::Cache).await?;
-                if segment.index.compacted_below < Some(below) {
+                let compacted_below = async || {
+                    Ok::<_, Error>(
+                        objects
+                            .segment(&row, Source::Cache)
+                            .await?
+                            .index
+                            .compacted_below,
+                    )
+                };
+                if may_be_stale(&row) && compacted_below().await? < Some(below) {
                     return Ok(true);
                 }
             }
@@ -412,9 +427,13 @@ impl Leader {
     }
 
     async fn rewrite(&mut self, pointer: TierPointer, policy: &Policy) -> Result<TierPointer> {
-        let (log, objects) = (&self.remote.log, &self.remote.objects);
+        let log = &std::sync::Arc::clone(&self.remote.log);
         let purged_below = purged_below(log)?;
-        let known = objects.manifest(&pointer, Source::Cache).await?;
+        let known = self
+            .remote
+            .objects
+            .manifest(&pointer, Source::Cache)
+            .await?;
         self.purged = Some((pointer.root, known.purged_below()));
         if known.purged_below() == purged_below && !self.is_bloated(&pointer) {
             let Some(below) = self.last_compaction(policy) else {

@@ -21,7 +21,7 @@ use crate::replication::partition::{METADATA_REPLICA, Partition};
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::shard::{Gate, LogCut};
 use crate::replication::terms::confirm_leadership;
-use crate::replication::tier::Saved;
+use crate::replication::tier::{Saved, has_evicted};
 
 /// Interval between checks of an upload that a pack waits for.
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -95,10 +95,7 @@ pub(crate) async fn resume(
         false => Ok(Vec::new()),
     };
     if !is_valid || confirmed.is_err() {
-        backup
-            .attempt
-            .lock()
-            .take_if(|attempt| attempt.nonce == nonce);
+        abandon(backup, request);
     }
     let mut cuts = confirmed?;
     let metadata = cuts
@@ -123,6 +120,12 @@ pub(crate) async fn resume(
         with_attempt(backup, nonce, |attempt| attempt.cuts = cuts)?;
     }
     Ok((response, revision))
+}
+
+/// Drops the cuts of a failed attempt, for which compaction would otherwise wait.
+pub(crate) fn abandon(backup: &Backup, request: pb::ResumeRequest) {
+    let mut attempt = backup.attempt.lock();
+    attempt.take_if(|attempt| attempt.nonce == request.nonce);
 }
 
 async fn confirm(replicas: &LocalReplicas, mut cuts: Vec<LogCut>) -> Result<Vec<LogCut>, ApiError> {
@@ -262,8 +265,20 @@ async fn await_upload(
         !partition.log.tier().pointer.has_objects()
             || (replicas.tier).progress_of(partition, |progress| progress.checked == checked)
     };
-    // A rewrite can take long, so the tail goes into the pack meanwhile.
-    while !is_checked() || !cut.is_uploaded() && !replicas.tier.is_rewriting(partition) {
+    // A restored copy of a topic that is no longer compacted would keep superseded values.
+    let is_outdated = || {
+        let (log, topic) = (&partition.log, replicas.directory.by_id(partition.topic));
+        let uploaded = (replicas.tier).progress_of(partition, |progress| progress.compacted_below);
+        uploaded < log.compaction().reached.goal.compact_below
+            && log.tier().pointer.has_objects()
+            && !has_evicted(partition)
+            && topic.is_some_and(|topic| topic.config.load().compaction.is_none())
+    };
+    // Another rewrite can take long, so the tail goes into the pack meanwhile.
+    while !is_checked()
+        || is_outdated()
+        || !cut.is_uploaded() && !replicas.tier.is_rewriting(partition)
+    {
         let state = partition.leader_state();
         let problem = match replicas
             .tier

@@ -107,7 +107,11 @@ async fn attempt(
         packs => packs.map_err(of_tier)?,
     };
     let nonce = Uuid::new_v4().as_u64_pair().1;
-    let (table, brokers, time_ms) = cut(controller, backup, nonce, timeouts).await?;
+    let cut = cut(controller, backup, nonce, timeouts).await;
+    if cut.is_err() {
+        abandon(backup, pb::ResumeRequest { nonce }).await;
+    }
+    let (table, brokers, time_ms) = cut?;
     let point = pb::PointRef {
         number: last_number + 1,
         time_ms,
@@ -155,6 +159,29 @@ async fn attempt(
         }
     });
     commit.await.map(|_| point)
+}
+
+/// A broker that misses this call drops its cuts after a few seconds.
+async fn abandon(backup: &Backup, request: pb::ResumeRequest) {
+    let replicas = &*backup.replicas;
+    let calls = replicas
+        .topology
+        .connected_brokers()
+        .into_iter()
+        .map(|broker| {
+            let local = async move {
+                cuts::abandon(backup, request);
+                Ok(())
+            };
+            call(
+                replicas,
+                broker,
+                (&calls::ABANDON, request),
+                Duration::ZERO,
+                local.boxed(),
+            )
+        });
+    join_all(calls.collect::<Vec<_>>()).await;
 }
 
 /// Calls a broker, or runs `local` for this one.

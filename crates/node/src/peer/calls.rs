@@ -82,6 +82,8 @@ peer_calls! {
     PAUSE Pause "internal.Pause": pb::PauseRequest => ();
     /// Releases the shards, and returns the partitions that were cut.
     RESUME Resume "internal.Resume": pb::ResumeRequest => pb::ResumeResponse;
+    /// Drops the cuts of an attempt that has failed.
+    ABANDON Abandon "internal.AbandonCuts": pb::ResumeRequest => ();
     /// Writes the receiver's pack.
     SAVE Save "internal.SavePack": pb::SaveRequest => pb::SaveResponse;
     /// Asks whether backup is off on the receiver. Returns the reason if it is.

@@ -122,6 +122,8 @@ pub(crate) struct Progress {
     pub(crate) checked: Option<(u64, Option<String>)>,
     /// Whether all objects are being replaced after compaction.
     pub(crate) is_rewriting: bool,
+    /// See [`timberline_tier::Leader::compacted_below`].
+    pub(crate) compacted_below: i64,
     /// See [`timberline_tier::Leader::bytes_to_copy`].
     pub(crate) bytes_to_copy: Option<u64>,
 }

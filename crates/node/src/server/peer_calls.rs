@@ -207,6 +207,10 @@ impl PeerCalls {
                 let (response, _) = cuts::resume(&node.backup, request).await?;
                 Ok(encode(response))
             }
+            Inbound::Abandon(request, encode) => {
+                cuts::abandon(&node.backup, request);
+                Ok(encode(()))
+            }
             Inbound::Save(request, encode) => Box::pin(cuts::save(&node.backup, request))
                 .await
                 .map(encode),

@@ -287,7 +287,9 @@ impl TieredReplica {
                 },
             local_bytes: tiering.local_bytes,
             local_ms: tiering.local_ms,
-            retention_bytes: config.retention_bytes,
+            // The objects of a compacted branch have superseded values, which must not count.
+            retention_bytes: (config.retention_bytes)
+                .filter(|_| !has_restored_objects || config.compaction.is_none()),
             retention_ms: config.retention_ms,
         }
     }
@@ -336,7 +338,10 @@ impl TieredReplica {
         let leader = self.leader.as_ref().filter(|leader| leader.is_checked());
         let checked = leader.map(|leader| (leader.term(), self.store_id.clone()));
         let tier = &context.replicas.tier;
-        tier.update_progress(&self.partition, |progress| progress.checked = checked);
+        let compacted_below = leader.map_or(0, Leader::compacted_below);
+        tier.update_progress(&self.partition, |progress| {
+            (progress.checked, progress.compacted_below) = (checked, compacted_below);
+        });
     }
 
     fn may_evict(&self) -> bool {

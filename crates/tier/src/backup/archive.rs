@@ -195,7 +195,10 @@ impl Archive {
     }
 
     /// Like [`Archive::open`], but omits the logs of damaged packs, and returns the error of one.
-    pub(super) async fn open_readable(&self, id: PointId) -> Result<(Point, Option<Error>)> {
+    ///
+    /// # Errors
+    /// As [`Archive::info`].
+    pub async fn open_readable(&self, id: PointId) -> Result<(Point, Option<Error>)> {
         let info = self.info(id).await?;
         let reads =
             stream::iter(info.packs.clone()).map(|pack| async move { self.read_pack(&pack).await });

@@ -85,7 +85,7 @@ impl Leader {
     }
 
     /// Returns a test for objects that were written before the last compaction of their offsets.
-    fn stale_test(&mut self) -> Result<impl Fn(&Row) -> bool + use<>> {
+    pub(super) fn stale_test(&mut self) -> Result<impl Fn(&Row) -> bool + use<>> {
         let (state, bucket) = (self.remote.log.compaction(), &self.remote.objects.bucket);
         if state.is_due() {
             return Err(Error::Unavailable("compaction is catching up".into()));

@@ -111,23 +111,22 @@ async fn open(
 ) -> Result<SavedLog, Error> {
     let missing = || Error::BadObject("it lacks the topic".to_owned());
     let origin = restored.topic.origins.first().ok_or_else(missing)?;
-    let point = point.get_or_try_init(|| async {
-        let archive = Archive::of(
-            &host.replicas.tier.bucket()?,
-            &origin.url,
-            &origin.cluster_id,
-        )?;
-        archive
-            .open(point_id(&restored.topic.point.unwrap_or_default()))
-            .await
-    });
-    let point = point.await?;
-    let topic = point
-        .info()
-        .topics
-        .iter()
-        .find(|topic| topic.id == origin.topic_id);
-    point.log(topic.ok_or_else(missing)?, number.unsigned_abs())
+    let archive = Archive::of(
+        &host.replicas.tier.bucket()?,
+        &origin.url,
+        &origin.cluster_id,
+    )?;
+    let id = point_id(&restored.topic.point.unwrap_or_default());
+    let log = |point: &Point| {
+        let mut topics = point.info().topics.iter();
+        let topic = topics.find(|topic| topic.id == origin.topic_id);
+        point.log(topic.ok_or_else(missing)?, number.unsigned_abs())
+    };
+    match point.get_or_try_init(|| archive.open(id)).await {
+        // The damaged pack may have only other logs. It may also be put back, so this is not shared.
+        Err(error @ Error::BadObject(_)) => log(&archive.open_readable(id).await?.0).or(Err(error)),
+        point => log(point?),
+    }
 }
 
 async fn committed(outcome: oneshot::Receiver<Outcome>) -> Result<(), ApiError> {

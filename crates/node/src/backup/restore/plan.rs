@@ -346,7 +346,9 @@ pub(crate) async fn topic(
         false => find(replicas, &request.url).await?,
     };
     let id = select(&points, request.at_ms)?;
-    let point = archive.open(id).await.map_err(unreadable)?;
+    // A damaged pack matters only if it has one of the logs that are needed.
+    let (point, damage) = archive.open_readable(id).await.map_err(unreadable)?;
+    let unreadable = |error| unreadable(damage.clone().unwrap_or(error));
     let Some(saved) = point
         .info()
         .topics

@@ -146,3 +146,26 @@ async fn backup_needs_a_store_and_the_feature_level() {
         assert_eq!(site.objects(".point"), [] as [PathBuf; 0]);
     }
 }
+
+#[tokio::test]
+async fn failing_attempts_do_not_stop_compaction() {
+    let mut site = Site::start(3, |config| config.backup.interval = Span(1_000)).await;
+    let spread = NewTopic::new("spread", 3).replication_factor(1);
+    site.admin.create_topic(spread).await.unwrap();
+    // This broker rejects every pause.
+    let member = site.cluster.non_controller().await;
+    site.cluster.at_mut(member).stop().await;
+    site.cluster.at_mut(member).config.backup.enable = false;
+    site.cluster.at_mut(member).start().await.unwrap();
+    let settings = [
+        ("cleanup.policy", "compact"),
+        ("min.cleanable.dirty.ratio", "0.01"),
+    ];
+    site.create("t", &settings).await;
+    site.cluster.in_sync("t", 3).await;
+    transfer(&site.cluster, "t", site.cluster.controller().await).await;
+    site.send((0..11).map(|offset| ProducerRecord::value("t", value(offset)).with_key("a")))
+        .await;
+    let is_compacted = async || (site.read("t").await.len() <= 2).then_some(());
+    until("the compaction", is_compacted).await;
+}

@@ -353,7 +353,11 @@ async fn a_compacted_topic_has_its_state_at_the_point() {
 
 #[tokio::test]
 async fn a_topic_that_is_no_longer_compacted_is_saved_without_its_superseded_values() {
-    let site = Site::start(1, |_| {}).await;
+    end_compaction(Site::start(1, |_| {}).await).await;
+    end_compaction(Site::start(1, |config| config.cluster.founding_level = 8).await).await;
+}
+
+async fn end_compaction(site: Site) {
     let settings = [
         ("cleanup.policy", "compact"),
         ("min.compaction.lag.ms", "3600000"),
@@ -372,15 +376,7 @@ async fn a_topic_that_is_no_longer_compacted_is_saved_without_its_superseded_val
         Some(site.read("t").await).filter(|records| records.len() <= 2)
     })
     .await;
-    let earlier = site.objects(".root");
     set("cleanup.policy", "delete").await;
-    until("the new upload", async || {
-        site.objects(".root")
-            .pop()
-            .filter(|at| !earlier.contains(at))
-    })
-    .await;
-    site.point(false).await;
     site.restore_topic("t", "copy", &site.point(false).await)
         .await;
     assert!(site.read("copy").await == compacted);
@@ -412,6 +408,12 @@ async fn superseded_values_of_a_restored_topic_do_not_count_towards_its_size() {
     assert!(site.read("copy").await.len() > 20);
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(site.read("copy").await[0], (0, Some("cold".to_owned())));
+
+    let (branch, mut request) = (Site::start(1, |_| {}).await, site.request());
+    request.branch = true;
+    branch.admin.restore_cluster(request).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(branch.read("t").await[0], (0, Some("cold".to_owned())));
 
     site.send((0..25).map(|offset| hot("copy", offset))).await;
     until("new records count", async || {

@@ -209,3 +209,32 @@ async fn a_partition_that_is_added_during_a_copy_has_no_origin() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_lost_pack_affects_only_the_topics_that_it_has() {
+    let site = Site::start(3, keep_objects).await;
+    for (topic, leader) in [("one", 1), ("two", 2)] {
+        site.create(topic, &[]).await;
+        site.cluster.in_sync(topic, 3).await;
+        transfer(&site.cluster, topic, leader).await;
+    }
+    site.write("one", 0..1).await;
+    site.write("two", 0..3).await;
+    let point = site.point(false).await;
+    let size = |path: &PathBuf| path.metadata().unwrap().len() as usize;
+    for pack in site
+        .objects(".pack")
+        .iter()
+        .filter(|path| size(path) / VALUE_BYTES == 1)
+    {
+        std::fs::remove_file(pack).unwrap();
+    }
+    let error = site
+        .admin
+        .restore_topic(TopicRestore::new("one", "lost"))
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains(".pack"), "{error}");
+    site.restore_topic("two", "copy", &point).await;
+    site.check("copy", 0..3).await;
+}
