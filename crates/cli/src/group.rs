@@ -333,8 +333,21 @@ fn lags_in(group: &GroupDescription, topic: &str, partition: i32) -> bool {
         .any(|entry| entry.partition == partition && entry.topic == topic && entry.lag != Some(0))
 }
 
+/// The sum of the known lags, and a remark on the others.
+fn total_lag<'a>(partitions: impl Iterator<Item = &'a GroupPartition> + Clone) -> (i64, String) {
+    let remark = match partitions
+        .clone()
+        .filter(|entry| entry.error.is_some())
+        .count()
+    {
+        0 => String::new(),
+        unknown => format!(" (the lag of {} is unknown)", count(unknown, "partition")),
+    };
+    (partitions.filter_map(|entry| entry.lag).sum(), remark)
+}
+
 fn group_text(group: &GroupDescription, wide: bool) -> String {
-    let lag: i64 = group.partitions.iter().filter_map(|entry| entry.lag).sum();
+    let (lag, unknown) = total_lag(group.partitions.iter());
     let mut text = key_values(&[
         ("group", group.group.clone()),
         ("state", group.state.as_str().to_owned()),
@@ -342,7 +355,7 @@ fn group_text(group: &GroupDescription, wide: bool) -> String {
         ("coordinator", format!("broker {}", group.coordinator_id)),
         ("members", group.members.len().to_string()),
         ("partitions", group.partitions.len().to_string()),
-        ("lag", lag.to_string()),
+        ("lag", format!("{lag}{unknown}")),
     ]);
     if !group.members.is_empty() {
         let mut headers = vec!["MEMBER", "CLIENT", "ADDRESS", "CONNECTED", "HOLDS"];
@@ -475,13 +488,13 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
         .map(|entry| partition_value(entry))
         .collect();
     print(args.common.output, &values, || {
-        let lag: i64 = displayed.iter().filter_map(|entry| entry.lag).sum();
+        let (lag, unknown) = total_lag(displayed.iter().copied());
         let end = match args.watch {
             true => "\n",
             false => "",
         };
         format!(
-            "{}{} behind in {}, group {}\n{note}{end}",
+            "{}{} behind in {}{unknown}, group {}\n{note}{end}",
             lag_table(&displayed),
             count(lag, "record"),
             count(displayed.len(), "partition"),

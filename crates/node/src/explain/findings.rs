@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use timberline_proto::v1::{AffectedPartition, ExplainGroupResponse, GroupFinding};
 
-use super::{Cause, EVENT_WINDOW, Evidence, PartitionEvidence, REBALANCES_MIN, millis};
+use super::{Cause, EVENT_WINDOW, Evidence, PartitionEvidence, RESTARTS_MIN, millis};
 use crate::base::activity::Event;
 
 /// Maximum number of findings, of partitions per finding, and of similar lines of evidence.
 const FINDINGS_MAX: usize = 10;
 const PARTITIONS_MAX: usize = 20;
-const LINES_MAX: usize = 5;
+pub(super) const LINES_MAX: usize = 5;
 
-type Partitions<'a> = &'a [&'a PartitionEvidence];
+pub(super) type Partitions<'a> = &'a [&'a PartitionEvidence];
 
 /// Quotes a name for a POSIX shell.
 pub(super) fn quote(name: &str) -> String {
@@ -44,7 +44,7 @@ fn records(count: i64) -> String {
     format!("{count} record{}", if count == 1 { "" } else { "s" })
 }
 
-fn label(partition: &PartitionEvidence) -> String {
+pub(super) fn label(partition: &PartitionEvidence) -> String {
     format!("{}/{}", partition.topic, partition.number)
 }
 
@@ -57,7 +57,7 @@ fn labels(partitions: Partitions<'_>) -> String {
     }
 }
 
-fn lines(
+pub(super) fn lines(
     partitions: Partitions<'_>,
     describe: impl Fn(&PartitionEvidence) -> String,
 ) -> Vec<String> {
@@ -66,7 +66,7 @@ fn lines(
     partitions.iter().take(LINES_MAX).map(line).collect()
 }
 
-fn lag(partition: &PartitionEvidence) -> String {
+pub(super) fn lag(partition: &PartitionEvidence) -> String {
     let position = &partition.position;
     match &partition.error {
         Some(error) => error.message.clone(),
@@ -79,7 +79,7 @@ fn lag(partition: &PartitionEvidence) -> String {
     }
 }
 
-fn show_record(partition: &PartitionEvidence) -> String {
+pub(super) fn show_record(partition: &PartitionEvidence) -> String {
     let flags = format!(
         " --partition {} --from {} --count 1 -o json",
         partition.number, partition.position.next_record
@@ -87,7 +87,7 @@ fn show_record(partition: &PartitionEvidence) -> String {
     command("consume", &partition.topic, &flags)
 }
 
-fn finding(
+pub(super) fn finding(
     cause: &str,
     summary: String,
     evidence: Vec<String>,
@@ -105,7 +105,7 @@ fn finding(
 }
 
 impl Evidence {
-    fn event_lines(&self, events: &[&Event]) -> Vec<String> {
+    pub(super) fn event_lines(&self, events: &[&Event]) -> Vec<String> {
         let line = |event: &&Event| {
             let member = &event.membership;
             let reason = event.reason.as_ref().map(|reason| format!(" ({reason:?})"));
@@ -195,24 +195,8 @@ impl Evidence {
         finding("open_transaction", summary, evidence, advice, next)
     }
 
-    fn crash_loop(&self, partitions: Partitions<'_>) -> GroupFinding {
-        // The partition that stopped first is the likely culprit.
-        let mut partitions = partitions.to_vec();
-        partitions.sort_by_key(|partition| std::cmp::Reverse(partition.stalled_for().as_secs()));
-        let (first, restarts) = (partitions[0], self.restarts(partitions[0]));
-        let summary = format!(
-            "Consumers left and rejoined {} times without getting past offset {} of {}, which suggests a crash loop.",
-            restarts.len(),
-            first.position.next_record,
-            label(first)
-        );
-        let evidence = [lines(&partitions, lag), self.event_lines(&restarts)].concat();
-        let advice = "Check the application's log for a failure on this record or one soon after it, or for processing that exceeds max.poll.interval.ms. To skip the record, stop the consumers and use `timberline group seek`.";
-        finding("crash_loop", summary, evidence, advice, show_record(first))
-    }
-
     fn rebalances(&self) -> GroupFinding {
-        let mut events = self.disruptions(EVENT_WINDOW, REBALANCES_MIN);
+        let mut events = self.disruptions(EVENT_WINDOW, RESTARTS_MIN);
         let summary = match events[..] {
             [first, .., last] => format!(
                 "The group rebalanced at least {} times in {}, most recently because client {:?} {}.",
@@ -238,7 +222,8 @@ impl Evidence {
     }
 
     fn stalled_member(&self, member: usize, partitions: Partitions<'_>) -> GroupFinding {
-        let (member, first) = (&self.members[member], partitions[0]);
+        let (is_silent, member, first) =
+            (self.is_silent(member), &self.members[member], partitions[0]);
         let mut evidence = lines(partitions, |partition| match partition.last_fetch() {
             Some(fetch) if fetch.next_offset > partition.position.next_record => format!(
                 "{}; fetched up to offset {} as of {} ago, but not committed",
@@ -254,13 +239,9 @@ impl Evidence {
             member.address,
             span(millis(member.session_ms))
         ));
-        let state = match millis(member.silent_ms) {
-            silence
-                if silence >= self.max_delay.max(Duration::from_secs(10)) || !member.connected =>
-            {
-                "has stopped sending heartbeats and"
-            }
-            _ => "sends heartbeats but",
+        let state = match is_silent {
+            true => "has stopped sending heartbeats and",
+            false => "sends heartbeats but",
         };
         let summary = format!(
             "Client {:?} {state} has committed no progress on {} for {}.",
@@ -324,7 +305,47 @@ impl Evidence {
             Cause::AccessDenied => self.access_denied()?,
             Cause::OpenTransaction(producer) => self.open_transaction(producer, partitions),
             Cause::CrashLoop => self.crash_loop(partitions),
+            Cause::PollTimeout => self.poll_timeout(partitions),
+            Cause::DuplicateInstance => self.duplicate_instance()?,
+            Cause::RejectedJoin => self.rejected_join()?,
             Cause::Rebalances => self.rebalances(),
+            Cause::Unreadable => {
+                let evidence = lines(partitions, |partition| {
+                    partition
+                        .read_failure()
+                        .map_or_else(|| lag(partition), str::to_owned)
+                });
+                finding(
+                    "unreadable",
+                    format!("The broker cannot read the group's next records of {names}."),
+                    evidence,
+                    "Restore the store or the disk. The consumers then continue where they are, so do not move their offsets.",
+                    "timberline cluster health".to_owned(),
+                )
+            }
+            Cause::BeyondEnd => {
+                let evidence = lines(partitions, |partition| {
+                    let (committed, end) =
+                        (partition.committed.unwrap_or(0), partition.position.end);
+                    format!("the committed offset is {committed}, but the partition ends at {end}")
+                });
+                finding(
+                    "offset_beyond_end",
+                    format!(
+                        "The group's offset is beyond the end of {names}, so it may skip records."
+                    ),
+                    evidence,
+                    "Stop the consumers, and set the offset of the first record that they have not processed with `timberline group seek`.",
+                    command("group lag", &self.group, ""),
+                )
+            }
+            Cause::Unassigned => finding(
+                "unassigned",
+                format!("Members subscribe to the topic, but none is assigned {names}."),
+                lags,
+                "Clients notice added partitions only when they refresh their metadata, by default every five minutes; restart one to rebalance now. Also check that all members have the same subscription.",
+                command("group describe", &self.group, " -o wide"),
+            ),
             Cause::StalledMember(member) => self.stalled_member(member, partitions),
             Cause::GroupDamaged => {
                 let summary =
@@ -462,7 +483,17 @@ impl Evidence {
     fn notes(&self, causes: &BTreeMap<Cause, Vec<&PartitionEvidence>>) -> Vec<String> {
         let mut notes = self.gaps.clone();
         if let Some(unexplained) = causes.get(&Cause::Unknown) {
-            notes.extend(lines(unexplained, lag));
+            notes.extend(lines(unexplained, |partition| match partition.owner {
+                Some(owner) if partition.error.is_none() && !self.advances(partition) => {
+                    let guess = match partition.was_fetched() {
+                        _ if partition.is_one_behind() => "either is stuck on this record, or commits offsets that are one too low",
+                        true => "has fetched them",
+                        false => "was not seen to fetch them, so it is paused, blocked or unable to reach the leader",
+                    };
+                    format!("{}; client {:?} {guess}", lag(partition), self.members[owner].client_id)
+                }
+                _ => lag(partition),
+            }));
             notes.extend(self.event_lines(self.events.last().as_slice()));
         }
         let mut note = |text: &str, applies: &dyn Fn(&PartitionEvidence) -> bool| {

@@ -2,9 +2,10 @@
 //!
 //! Apart from an open transaction, each partition gets only the first [`Cause`] that applies, since
 //! a denied or throttled consumer also looks stalled or slow. `findings` describes each cause once.
-//! `queue` does the same for a queue.
+//! `members` has those about membership, and `queue` does the same for a queue.
 
 mod findings;
+mod members;
 mod queue;
 #[cfg(test)]
 mod tests;
@@ -19,7 +20,7 @@ use timberline_state::groups::core::api::{GroupPhase, MemberView};
 use timberline_state::groups::core::events::Change;
 
 pub(crate) use self::queue::diagnose_queue;
-use crate::base::activity::{Event, Progress};
+use crate::base::activity::{Event, Progress, Rejection};
 use crate::replication::positions::Position;
 
 /// Younger transactions are part of normal operation.
@@ -31,6 +32,8 @@ const QUIET_PERIOD_MIN: Duration = Duration::from_secs(60);
 /// The number of disruptions that count as repeated rebalances, and as a crash loop.
 const REBALANCES_MIN: usize = 3;
 const RESTARTS_MIN: usize = 2;
+/// A read that has failed or waited for this long is a cause.
+const READ_FAILURE_MIN: Duration = Duration::from_secs(3);
 /// A hot partition receives at least this multiple of the traffic of any other.
 const HOT_FACTOR: f64 = 3.0;
 
@@ -49,6 +52,7 @@ pub(crate) struct Evidence {
     pub(crate) partitions: Vec<PartitionEvidence>,
     /// Membership changes, oldest first.
     pub(crate) events: Vec<Event>,
+    pub(crate) rejections: Vec<Rejection>,
     pub(crate) activity: ConsumerActivityResponse,
     /// Reasons why the group cannot be declared healthy, although they are not causes of lag.
     pub(crate) gaps: Vec<String>,
@@ -61,6 +65,7 @@ pub(crate) struct PartitionEvidence {
     pub(crate) number: i32,
     /// An index into [`Evidence::members`].
     pub(crate) owner: Option<usize>,
+    pub(crate) is_subscribed: bool,
     pub(crate) committed: Option<i64>,
     /// A lower bound on the time since the committed offset changed.
     pub(crate) unchanged_for: Option<Duration>,
@@ -79,14 +84,20 @@ enum Cause {
     GroupDamaged,
     AccessDenied,
     NoLeader,
+    Unreadable,
     RecordsLost,
+    BeyondEnd,
+    DuplicateInstance,
+    RejectedJoin,
     /// With the producer ID.
     OpenTransaction(i64),
     PendingOffsets,
+    PollTimeout,
     CrashLoop,
     Rebalances,
     Quota,
     NoMembers,
+    Unassigned,
     /// With the member's index.
     StalledMember(usize),
     HotPartition,
@@ -113,6 +124,34 @@ impl PartitionEvidence {
 
     fn last_fetch(&self) -> Option<&FetchActivity> {
         self.fetches.iter().min_by_key(|fetch| fetch.idle_ms)
+    }
+
+    /// Whether the first uncommitted record was sent to a client.
+    fn was_fetched(&self) -> bool {
+        (self.fetches.iter()).any(|fetch| fetch.next_offset > self.position.next_record)
+    }
+
+    /// Whether everything but the last record is committed, as if the application committed each
+    /// record's own offset instead of the next one.
+    fn is_one_behind(&self) -> bool {
+        self.committed.is_some() && self.position.unread == 1 && self.was_fetched()
+    }
+
+    /// Why the broker cannot deliver the next records.
+    fn read_failure(&self) -> Option<&str> {
+        let is_lasting = |fetch: &&FetchActivity| millis(fetch.failing_ms) >= READ_FAILURE_MIN;
+        let latest = self.last_fetch().map(|fetch| fetch.next_offset);
+        let failing = self
+            .fetches
+            .iter()
+            .filter(|fetch| Some(fetch.next_offset) == latest);
+        let seen = failing
+            .filter(is_lasting)
+            .map(|fetch| fetch.failure.as_str())
+            .next();
+        let is_needed =
+            self.position.is_unreadable && self.position.unread > 0 && !self.was_fetched();
+        seen.or(is_needed.then_some("tiered storage fails to provide the records"))
     }
 
     /// The first offset that was deleted before the group read it.
@@ -145,6 +184,7 @@ impl Evidence {
             members: Vec::new(),
             partitions: Vec::new(),
             events: Vec::new(),
+            rejections: Vec::new(),
             activity: ConsumerActivityResponse::default(),
             gaps: Vec::new(),
         }
@@ -176,6 +216,7 @@ impl Evidence {
                 .any(|topic| **topic == partition.topic)
         };
         partition.owner.is_none()
+            && !partition.is_subscribed
             && self.phase == GroupPhase::Stable
             && !self.members.iter().any(subscribes)
     }
@@ -242,6 +283,12 @@ impl Evidence {
         })
     }
 
+    /// Whether a member has stopped sending heartbeats.
+    fn is_silent(&self, member: usize) -> bool {
+        let member = &self.members[member];
+        !member.connected || millis(member.silent_ms) >= self.max_delay.max(Duration::from_secs(10))
+    }
+
     /// The time since a current member joined, if that is remembered.
     fn member_age(&self, member: usize) -> Duration {
         let joins = self
@@ -294,21 +341,14 @@ impl Evidence {
         busy: &HashSet<usize>,
         denials: &[&AccessDenial],
     ) -> Option<Cause> {
-        if let Some(error) = &partition.error {
-            let is_leaderless = matches!(
-                error.reason,
-                Some(
-                    Reason::NoLeader
-                        | Reason::NotLeader
-                        | Reason::PeerUnreachable
-                        | Reason::Timeout
-                )
-            );
-            return Some(if is_leaderless {
-                Cause::NoLeader
-            } else {
-                Cause::Unknown
-            });
+        match partition.error.as_ref().map(|error| error.reason) {
+            Some(Some(Reason::NoLeader | Reason::NotLeader | Reason::PeerUnreachable)) => {
+                return Some(Cause::NoLeader);
+            }
+            Some(Some(Reason::DataDamaged)) => return Some(Cause::Unreadable),
+            _ if partition.read_failure().is_some() => return Some(Cause::Unreadable),
+            Some(_) => return Some(Cause::Unknown),
+            None => {}
         }
         if denials.iter().any(|denial| {
             denial
@@ -322,6 +362,9 @@ impl Evidence {
             return Some(Cause::RecordsLost);
         }
         let position = &partition.position;
+        if partition.committed > Some(position.end) {
+            return Some(Cause::BeyondEnd);
+        }
         let is_at_transaction = position
             .open_transaction
             .is_some_and(|open| open.offset == position.next_record);
@@ -329,8 +372,8 @@ impl Evidence {
         {
             return None;
         }
-        if !self.restarts(partition).is_empty() {
-            return Some(Cause::CrashLoop);
+        if let Some(cause) = self.cause_of_restarts(partition) {
+            return Some(cause);
         }
         if !self.activity.throttles.is_empty() && partition.owner.is_some() {
             return Some(Cause::Quota);
@@ -351,8 +394,19 @@ impl Evidence {
             _ if self.advances(partition) || stable_for < self.max_delay => Cause::Unknown,
             _ if self.phase != GroupPhase::Stable => Cause::Rebalances,
             _ if partition.has_pending_offset => Cause::PendingOffsets,
-            Some(owner) => Cause::StalledMember(owner),
-            None => Cause::Unknown,
+            Some(owner) if self.is_silent(owner) => Cause::StalledMember(owner),
+            // A client that fetches nothing may be unable to reach the leader.
+            Some(owner) if partition.was_fetched() && !partition.is_one_behind() => {
+                Cause::StalledMember(owner)
+            }
+            None if !partition.was_fetched()
+                || partition
+                    .last_fetch()
+                    .is_some_and(|at| millis(at.idle_ms) >= self.max_delay) =>
+            {
+                Cause::Unassigned
+            }
+            _ => Cause::Unknown,
         })
     }
 
@@ -411,7 +465,22 @@ impl Evidence {
         if !denials.is_empty() {
             causes.entry(Cause::AccessDenied).or_default();
         }
-        if !causes.contains_key(&Cause::CrashLoop) && self.rebalances_repeatedly() {
+        if !self.duplicates().is_empty() {
+            causes.entry(Cause::DuplicateInstance).or_default();
+        }
+        if !self.rejected_joins().is_empty() {
+            causes.entry(Cause::RejectedJoin).or_default();
+        }
+        let of_restarts = [
+            Cause::DuplicateInstance,
+            Cause::PollTimeout,
+            Cause::CrashLoop,
+        ];
+        let is_explained = of_restarts.iter().any(|cause| causes.contains_key(cause));
+        if is_explained {
+            // The restarts also hold up the partitions that nobody got to fetch.
+            causes.remove(&Cause::Rebalances);
+        } else if self.rebalances_repeatedly() {
             causes.entry(Cause::Rebalances).or_default();
         }
         if let Some(mut slow) = causes.remove(&Cause::SlowConsumers) {

@@ -38,6 +38,11 @@ fn group(stalled: u64) -> Evidence {
     evidence.partitions.push(PartitionEvidence {
         topic: "t".to_owned(),
         owner: Some(0),
+        is_subscribed: true,
+        fetches: vec![FetchActivity {
+            next_offset: 150,
+            ..FetchActivity::default()
+        }],
         committed: Some(100),
         unchanged_for: Some(seconds(stalled)),
         position: Position {
@@ -160,6 +165,7 @@ fn a_transaction_blocks_only_committed_readers_that_have_reached_it() {
             offset,
             age_ms: 60_000,
         });
+        partition.fetches.clear();
         partition.fetches.push(FetchActivity {
             read_committed,
             next_offset: offset,
@@ -176,6 +182,7 @@ fn the_time_to_catch_up_follows_from_both_rates() {
         let (now, partition) = (evidence.now, &mut evidence.partitions[0]);
         partition.unchanged_for = Some(Duration::ZERO);
         partition.progress = Some(Progress::new(now - seconds(10), 0).observe(now, 100));
+        partition.fetches.clear();
         partition.fetches.push(FetchActivity {
             write_rate: Some(write_rate),
             ..FetchActivity::default()
@@ -191,4 +198,75 @@ fn names_stay_arguments_in_suggested_commands() {
         findings::command("group lag", "--yes", " --watch"),
         "timberline group lag --watch -- --yes"
     );
+}
+
+#[test]
+fn the_application_is_blamed_only_for_records_that_it_received() {
+    type Change = fn(&mut PartitionEvidence);
+    let cases: [(Change, Cause); 8] = [
+        (|_| {}, Cause::StalledMember(0)),
+        (|at| at.fetches.clear(), Cause::Unknown),
+        (|at| at.position.unread = 1, Cause::Unknown),
+        (
+            |at| at.error = Some(ApiError::new(Reason::Timeout, "")),
+            Cause::Unknown,
+        ),
+        (|at| at.fetches[0].failing_ms = 5_000, Cause::Unreadable),
+        (
+            |at| (at.fetches, at.position.is_unreadable) = (Vec::new(), true),
+            Cause::Unreadable,
+        ),
+        (
+            |at| (at.fetches, at.owner) = (Vec::new(), None),
+            Cause::Unassigned,
+        ),
+        (
+            |at| (at.committed, at.position.unread) = (Some(201), 0),
+            Cause::BeyondEnd,
+        ),
+    ];
+    for (change, expected) in cases {
+        let mut evidence = group(1000);
+        change(&mut evidence.partitions[0]);
+        assert_eq!(causes(&evidence), [expected]);
+    }
+}
+
+#[test]
+fn a_record_is_suspected_only_if_restarted_members_received_it() {
+    let fenced = |evidence: &mut Evidence, instances: [&str; 2]| {
+        evidence
+            .rejections
+            .extend(instances.map(|instance| Rejection {
+                at: evidence.now,
+                ..Rejection::new(("app", ""), Some(instance), "fenced")
+            }));
+    };
+    let restarted = |change: &dyn Fn(&mut Evidence)| {
+        let mut evidence = group(1000);
+        add_events(
+            &mut evidence,
+            "owner",
+            &[800, 500, 200],
+            &[Change::Left, Change::Joined],
+        );
+        change(&mut evidence);
+        causes(&evidence)
+    };
+    assert_eq!(restarted(&|_| {}), [Cause::CrashLoop]);
+    assert_eq!(
+        restarted(&|at| at.partitions[0].fetches.clear()),
+        [Cause::Rebalances]
+    );
+    assert_eq!(
+        restarted(&|at| fenced(at, ["a", "a"])),
+        [Cause::DuplicateInstance]
+    );
+    // A rolling update fences each instance once.
+    assert_eq!(restarted(&|at| fenced(at, ["a", "b"])), [Cause::CrashLoop]);
+    let same_connection = |evidence: &mut Evidence| {
+        let events = evidence.events.iter_mut();
+        events.for_each(|event| event.membership.address = "10.0.0.1:1".into());
+    };
+    assert_eq!(restarted(&same_connection), [Cause::PollTimeout]);
 }

@@ -3,10 +3,12 @@
 //!
 //! This module locates coordinators. `task` runs one coordinator, `log` replays the internal topic,
 //! `link` queues messages for a member's stream, and `lag` samples the lag for the metrics.
+//! `claims` separates the IDs of consumer groups and queues.
 //!
 //! All queues are bounded: the coordinators' inboxes, the member queues and the queues of the state
 //! machine runner.
 
+mod claims;
 pub(crate) mod lag;
 mod link;
 mod log;
@@ -30,6 +32,7 @@ use crate::coordinator::{
 };
 use crate::replication::terms::confirm_leadership;
 
+pub(crate) use self::claims::{Claim, GroupKind};
 pub(crate) use self::link::{LinkReceiver, LinkSender, link};
 pub(crate) use self::log::GROUPS_TOPIC;
 
@@ -64,6 +67,7 @@ pub(crate) struct GroupCoordinators {
     settings: Arc<Settings>,
     pub(crate) running: Running<Groups>,
     pub(crate) histories: Histories,
+    pub(crate) claims: claims::Claims,
     creating: tokio::sync::Mutex<()>,
     /// Groups awaiting repair, by partition. Partitions with no such groups are omitted.
     damaged: Mutex<BTreeMap<i32, Vec<Arc<str>>>>,
@@ -85,6 +89,7 @@ impl GroupCoordinators {
             settings: Arc::new(config.group_settings()),
             running: Running::default(),
             histories: Histories::default(),
+            claims: claims::Claims::default(),
             creating: tokio::sync::Mutex::default(),
             damaged: Mutex::default(),
         })

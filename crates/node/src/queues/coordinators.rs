@@ -229,14 +229,20 @@ impl QueueCoordinators {
         self.send_when_ready(partition, command).await
     }
 
-    /// Whether a queue is known to have this ID. Consumer groups do not wait for a coordinator.
-    pub(crate) async fn exists(&self, group: &str) -> bool {
+    /// Whether a queue has this ID, if its coordinator responds soon.
+    pub(crate) async fn exists(&self, group: &str) -> Option<bool> {
+        if !self.is_in_use() {
+            return Some(false);
+        }
         let command = pb::QueueCommand {
             group_id: group.to_owned(),
             ..pb::QueueCommand::default()
         };
-        let check = || tokio::time::timeout(EXISTS_TIMEOUT, Box::pin(self.try_call(command)));
-        self.is_in_use() && matches!(check().await, Ok(Ok(_)))
+        let reply = tokio::time::timeout(EXISTS_TIMEOUT, Box::pin(self.try_call(command)));
+        match reply.await.ok()? {
+            Ok(_) => Some(true),
+            Err(error) => (error.reason == Some(Reason::UnknownGroup)).then_some(false),
+        }
     }
 
     /// Lists the queues of the given coordinators.

@@ -15,10 +15,7 @@ pub(crate) mod metrics;
 pub(crate) mod monitor;
 mod service;
 
-use std::collections::HashSet;
 use std::sync::Arc;
-
-use parking_lot::Mutex;
 
 pub(crate) use self::coordinators::{QUEUES_TOPIC, QueueCoordinators};
 use self::leader::SharePartitions;
@@ -33,8 +30,6 @@ pub(crate) struct Queues {
     pub(crate) coordinators: Arc<QueueCoordinators>,
     pub(crate) led: Arc<SharePartitions>,
     pub(crate) monitor: Monitor,
-    /// IDs that were found not to be queues when offsets were committed for them.
-    pub(crate) consumer_groups: Mutex<HashSet<String>>,
 }
 
 impl Queues {
@@ -47,7 +42,6 @@ impl Queues {
         let led = SharePartitions::new(&coordinators, access);
         Arc::new(Queues {
             monitor: Monitor::new(config, &led),
-            consumer_groups: Mutex::default(),
             coordinators,
             led,
         })

@@ -57,6 +57,8 @@ pub struct Position {
     pub open_transaction: Option<pb::OpenTransaction>,
     /// The size of the leader's replica.
     pub size_bytes: Option<u64>,
+    /// Whether tiered storage failed to provide the record. The age is then at most a lower bound.
+    pub is_unreadable: bool,
 }
 
 /// Returns the results in query order.
@@ -148,6 +150,7 @@ async fn fetch_from_leader(
                 unread: result.unread.unwrap_or(result.end_offset - from),
                 open_transaction: result.open_transaction,
                 size_bytes: result.size_bytes,
+                is_unreadable: result.is_unreadable,
                 log_start: result.log_start_offset,
                 end: result.end_offset,
                 age_ms: result.age_ms,
@@ -230,23 +233,29 @@ fn look_up(
     let ends = partition.authoritative_ends()?;
     let (log, history) = (&partition.log, lookups.history(&partition));
     let storage = |error| api_errors::from_tier(&error);
+    let has_failed = std::cell::Cell::new(false);
     let age_of = |offset| {
         let appended = match history.append_time_of(offset) {
             Err(error @ timberline_tier::Error::Local(_)) => return Err(storage(error)),
             // Lag is still reported while tiered storage fails, with a lower bound on its age.
-            Err(_) => history
-                .append_time_of(log.segments().local_start())
-                .ok()
-                .flatten(),
+            Err(_) => {
+                has_failed.set(true);
+                history
+                    .append_time_of(log.segments().local_start())
+                    .ok()
+                    .flatten()
+            }
             Ok(appended) => appended,
         };
         Ok::<_, ApiError>(appended.map(|at| (replicas.clock.now_ms() - at).max(0)))
     };
     let (mut unread, mut age_ms, mut open_transaction) = (None, None, None);
+    let mut is_unreadable = false;
     if let Some(offset) = item.age_of {
         // If the log cannot be read, the requester counts offsets instead.
         unread = partition::unread(&history, offset.max(ends.log_start), ends.high_watermark).ok();
         age_ms = age_of(unread.map_or(offset, |unread| unread.first))?;
+        is_unreadable = has_failed.get();
         if ends.stable < ends.high_watermark {
             let producers = log.producers().into_iter();
             let oldest = producers
@@ -272,6 +281,7 @@ fn look_up(
         open_transaction,
         size_bytes: Some(log.segments().size_bytes()),
         offset_at_time: item.timestamp_ms.map(|_| ends.high_watermark),
+        is_unreadable,
         error: None,
     };
     Ok((result, by_time))

@@ -9,6 +9,7 @@ use timberline_state::groups::core::classic::api::{ClassicRequest, Reply};
 
 use super::calls::groups::convert;
 use super::{Operation, Resource, Session};
+use crate::base::activity::Rejection;
 
 impl Session {
     /// Records the reason that a member gives for rejoining or leaving, before the request is sent.
@@ -21,6 +22,25 @@ impl Session {
                 .histories
                 .record_reason(group, member, reason);
         }
+    }
+
+    /// Records for `group explain` that a join was rejected or an instance ID is in use. Errors that
+    /// clients retry are ignored. The caller must have been authorized for the group.
+    pub fn record_rejection(&self, group: &str, instance: Option<&str>, error: &ApiError) {
+        let duplicate = match (error.reason, instance) {
+            (Some(Reason::InstanceFenced), Some(instance)) => Some(instance),
+            (
+                Some(Reason::InconsistentAssignor | Reason::GroupFull | Reason::InvalidArgument),
+                _,
+            ) => None,
+            _ => return,
+        };
+        let client = (self.caller.source().client, self.caller.address.as_str());
+        let rejection = Rejection::new(client, duplicate, &error.message);
+        self.node
+            .groups
+            .histories
+            .record_rejection(group, rejection);
     }
 
     /// Sends a request to the group's coordinator, which must be local.
@@ -40,18 +60,32 @@ impl Session {
         let _active = self.begin()?;
         self.node.controller.raise_level_for_groups().await;
         let handle = self.node.groups.find(group).await?.require_local()?;
-        if matches!(&question, ClassicRequest::Join(join) if join.member.id.is_empty()) {
-            self.check_not_queue(group).await?;
-        }
-        let group = Arc::from(group);
+        let (member, is_join) = match &question {
+            ClassicRequest::Join(join) => (Some(&join.member), true),
+            ClassicRequest::Sync { member, .. } | ClassicRequest::Heartbeat(member) => {
+                (Some(member), false)
+            }
+            ClassicRequest::Leave(_) => (None, false),
+        };
+        let instance = member.and_then(|member| member.instance.clone());
+        let _claim = match is_join {
+            true => self.claim_unless_known(&handle, group).await?,
+            false => None,
+        };
         let response = handle.call(|call| Input::Classic {
             call,
-            group,
+            group: Arc::from(group),
             request: question,
         });
         match response.await? {
             GroupResponse::Classic(reply) => Ok(reply),
-            GroupResponse::Failed(error) => Err(convert::error(&error)),
+            GroupResponse::Failed(error) => {
+                let error = convert::error(&error);
+                if is_join || error.reason == Some(Reason::InstanceFenced) {
+                    self.record_rejection(group, instance.as_deref(), &error);
+                }
+                Err(error)
+            }
             _ => Err(ApiError::new(
                 Reason::Internal,
                 "unexpected response from the coordinator",

@@ -23,6 +23,9 @@ pub struct Member {
     handle: Handle,
     link: u64,
     messages: LinkReceiver,
+    instance: Option<Arc<str>>,
+    /// Whether the coordinator has not responded to the join yet.
+    is_joining: bool,
 }
 
 impl Drop for Member {
@@ -92,14 +95,17 @@ impl Session {
         let mut join = convert::join(hello, self.caller.address.clone())?;
         join.votes = votes;
         let handle = self.coordinator(&join.group).await?;
+        let mut _claim = None;
         if join.returning.is_none() {
-            self.check_not_queue(&join.group).await?;
+            _claim = Some(self.claim_consumer_group(&handle, &join.group).await?);
             self.confirm_topics(&join.subscription).await?;
         }
         let group = Arc::clone(&join.group);
-        let join = Box::new(join);
+        let (instance, join) = (join.instance.clone(), Box::new(join));
         let input = |link| Input::Join { link, join };
-        self.join_by(group, handle, input).await
+        let mut member = self.join_by(group, handle, input).await?;
+        (member.instance, member.is_joining) = (instance, true);
+        Ok(member)
     }
 
     /// Resumes a membership after a coordinator change. If `owned` is `None`, the member owns the
@@ -152,6 +158,8 @@ impl Session {
             handle,
             link,
             messages,
+            instance: None,
+            is_joining: false,
         })
     }
 
@@ -179,6 +187,13 @@ impl Member {
             // The coordinator stepped down, or this member's queue overflowed.
             return MemberEvent::Last(go_away("the group's coordinator is moving"));
         };
+        let was_joining = std::mem::take(&mut self.is_joining);
+        if let Message::End(error) = &message {
+            let (error, instance) = (convert::error(error), self.instance.as_deref());
+            if was_joining || error.reason == Some(Reason::InstanceFenced) {
+                self.session.record_rejection(&self.group, instance, &error);
+            }
+        }
         let last = matches!(message, Message::End(_));
         match convert::message(&self.session.node, message, self.handle.term) {
             Some(kind) if last => MemberEvent::Last(kind),

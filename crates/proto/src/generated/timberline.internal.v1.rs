@@ -536,6 +536,9 @@ pub struct PositionsResult {
     pub open_transaction: ::core::option::Option<OpenTransaction>,
     #[prost(uint64, optional, tag = "9")]
     pub size_bytes: ::core::option::Option<u64>,
+    /// Tiered storage failed to provide the record at `age_of`, so `age_ms` is at most a lower bound.
+    #[prost(bool, tag = "10")]
+    pub is_unreadable: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenTransaction {
@@ -594,6 +597,11 @@ pub struct FetchActivity {
     /// Offsets appended to the partition per second.
     #[prost(double, optional, tag = "8")]
     pub write_rate: ::core::option::Option<f64>,
+    /// Why the broker cannot send the next records, and for how long it could not.
+    #[prost(string, tag = "9")]
+    pub failure: ::prost::alloc::string::String,
+    #[prost(int64, tag = "10")]
+    pub failing_ms: i64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AccessDenial {

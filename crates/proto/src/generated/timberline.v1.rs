@@ -5719,10 +5719,11 @@ pub struct GroupPartition {
     /// offsets remain. A large lag is an upper bound, because it may include such offsets.
     #[prost(int64, optional, tag = "10")]
     pub lag: ::core::option::Option<i64>,
-    /// Time since the first unconsumed record was appended. 0 if there is no lag.
+    /// Time since the first unconsumed record was appended. 0 if there is no lag, and absent if tiered
+    /// storage fails to provide the record.
     #[prost(int64, optional, tag = "11")]
     pub lag_ms: ::core::option::Option<i64>,
-    /// The reason why `end_offset` and `lag` are absent.
+    /// The reason why `lag` is absent: the end is unknown, or the committed offset is beyond it.
     #[prost(message, optional, tag = "12")]
     pub error: ::core::option::Option<ItemError>,
 }

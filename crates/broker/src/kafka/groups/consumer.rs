@@ -166,6 +166,12 @@ pub(in crate::kafka) async fn heartbeat(
     Ok(response.unwrap_or_else(|cause| {
         if allowed.is_ok() {
             client.members().remove(&name);
+            if request.member_epoch == JOIN_EPOCH {
+                let instance = request.instance_id.as_deref();
+                client
+                    .session
+                    .record_rejection(&request.group_id, instance, &cause);
+            }
         }
         let code = match cause.reason {
             Some(Reason::MemberFenced) => Code::FencedMemberEpoch,

@@ -12,6 +12,8 @@ const FETCHERS_MAX: usize = 32;
 const PER_CLIENT_MAX: usize = 8;
 /// How long a request for a deleted offset is remembered.
 const DELETED_TTL: Duration = Duration::from_secs(300);
+/// How long a failed read is reported after the client's last attempt.
+const FAILURE_TTL: Duration = Duration::from_secs(60);
 
 /// A client's connection that reads at one isolation level.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,6 +31,14 @@ struct Position {
     moved_at: Instant,
     deleted: Option<(Instant, i64)>,
     writes: Rate,
+    /// Why the records at `next` could not be sent.
+    failure: Option<Box<Failure>>,
+}
+
+struct Failure {
+    message: String,
+    since: Instant,
+    last: Instant,
 }
 
 /// A partition's readers. Allocates nothing until the partition is read.
@@ -62,6 +72,7 @@ impl Fetches {
                     next: from,
                     moved_at: now,
                     deleted: None,
+                    failure: None,
                     writes: Rate::new(now, end),
                 });
                 all.len() - 1
@@ -71,12 +82,32 @@ impl Fetches {
             position.start = from;
         }
         if from != position.next || to != from {
-            (position.next, position.moved_at) = (to, now);
+            (position.next, position.moved_at, position.failure) = (to, now, None);
         }
         if from < log_start {
             position.deleted = Some((now, from));
         }
         position.writes.observe(now, end);
+    }
+
+    /// Records why the last request of a known fetcher got no records. An error is not replaced by
+    /// `None`, which stands for a wait for the store.
+    pub(crate) fn record_failure(&self, fetcher: Fetcher, error: Option<&str>) {
+        let (mut all, now) = (self.0.lock(), Instant::now());
+        let Some(position) = all.iter_mut().find(|known| known.fetcher == fetcher) else {
+            return;
+        };
+        let failure = position.failure.get_or_insert_with(|| {
+            Box::new(Failure {
+                message: "tiered storage has not delivered the records".to_owned(),
+                since: now,
+                last: now,
+            })
+        });
+        failure.last = now;
+        if let Some(error) = error {
+            error.clone_into(&mut failure.message);
+        }
     }
 
     /// Reports the selected clients, without the topic and partition. `end` is the high watermark.
@@ -92,7 +123,10 @@ impl Fetches {
         let report = |position: &mut Position| {
             position.writes.observe(now, end);
             let deleted = position.deleted.filter(|(at, _)| now - *at <= DELETED_TTL);
+            let failure = (position.failure.as_ref()).filter(|at| now - at.last <= FAILURE_TTL);
             FetchActivity {
+                failure: failure.map(|at| at.message.clone()).unwrap_or_default(),
+                failing_ms: failure.map_or(0, |at| (now - at.since).as_millis() as i64),
                 read_committed: position.fetcher.read_committed,
                 start_offset: position.start,
                 next_offset: position.next,

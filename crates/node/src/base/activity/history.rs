@@ -15,6 +15,7 @@ use crate::base::log_limiter::LogLimiter;
 
 /// Maximum number of membership changes kept per group.
 const EVENTS_MAX: usize = 32;
+const REJECTIONS_MAX: usize = 8;
 /// Maximum characters kept of a reason that a client gives.
 const REASON_CHARS_MAX: usize = 120;
 /// A longer pause between commits is an idle period, not the group's commit interval.
@@ -27,6 +28,35 @@ pub(crate) struct Event {
     pub(crate) membership: MembershipEvent,
     /// The reason that the client gave, if any.
     pub(crate) reason: Option<String>,
+}
+
+/// A client that could not join a group, or was told that another one has its instance ID.
+#[derive(Clone, Debug)]
+pub(crate) struct Rejection {
+    pub(crate) at: Instant,
+    pub(crate) client_id: String,
+    pub(crate) address: String,
+    /// The instance ID, if another client has it.
+    pub(crate) duplicate: Option<String>,
+    pub(crate) message: String,
+}
+
+impl Rejection {
+    pub(crate) fn new(client: (&str, &str), duplicate: Option<&str>, message: &str) -> Rejection {
+        Rejection {
+            at: Instant::now(),
+            client_id: excerpt(client.0),
+            address: client.1.to_owned(),
+            duplicate: duplicate.map(excerpt),
+            message: excerpt(message),
+        }
+    }
+}
+
+/// The visible beginning of a client's text.
+fn excerpt(text: &str) -> String {
+    let visible = text.chars().filter(|char| !char.is_control());
+    visible.take(REASON_CHARS_MAX).collect()
 }
 
 /// How the committed offset of a partition has moved.
@@ -87,6 +117,7 @@ type ProgressByGroup = HashMap<Arc<str>, HashMap<Tp, Progress>>;
 pub(crate) struct GroupHistory {
     /// Oldest first.
     pub(crate) events: Vec<Event>,
+    pub(crate) rejections: Vec<Rejection>,
     pub(crate) progress: HashMap<Tp, Progress>,
 }
 
@@ -99,6 +130,8 @@ pub(crate) struct Histories {
     /// By partition of the groups topic.
     progress: Mutex<BTreeMap<i32, ProgressByGroup>>,
     log: LogLimiter<(Arc<str>, Change)>,
+    rejections: Mutex<Recent<Arc<str>, VecDeque<Rejection>, 512>>,
+    rejection_log: LogLimiter<Arc<str>>,
 }
 
 fn member_key(group: &str, member: &str) -> u64 {
@@ -108,12 +141,25 @@ fn member_key(group: &str, member: &str) -> u64 {
 impl Histories {
     /// Stores the reason that a member gives for the request it is about to make.
     pub(crate) fn record_reason(&self, group: &str, member: &str, reason: &str) {
-        let visible = reason.chars().filter(|char| !char.is_control());
         *self
             .reasons
             .lock()
-            .update(member_key(group, member), Instant::now()) =
-            visible.take(REASON_CHARS_MAX).collect();
+            .update(member_key(group, member), Instant::now()) = excerpt(reason);
+    }
+
+    /// Stores and logs a rejection. It replaces an earlier one of the same connection.
+    pub(crate) fn record_rejection(&self, group: &str, rejection: Rejection) {
+        if let Some(suppressed) = self.rejection_log.due(Arc::from(group)) {
+            let (client_id, why) = (&rejection.client_id, &rejection.message);
+            tracing::warn!(group, client_id, why, suppressed, "rejected a group member");
+        }
+        let mut all = self.rejections.lock();
+        let known = all.update(Arc::from(group), rejection.at);
+        known.retain(|earlier| earlier.address != rejection.address);
+        if known.len() == REJECTIONS_MAX {
+            known.pop_front();
+        }
+        known.push_back(rejection);
     }
 
     /// Stores and logs a membership change.
@@ -184,6 +230,7 @@ impl Histories {
     /// Drops the membership changes of a deleted group.
     pub(crate) fn remove(&self, group: &str) {
         self.events.lock().0.remove(group);
+        self.rejections.lock().0.remove(group);
     }
 
     pub(crate) fn of(&self, group: &str) -> GroupHistory {
@@ -198,7 +245,12 @@ impl Histories {
             .lock()
             .values()
             .find_map(|groups| groups.get(group).cloned());
+        let rejections = self.rejections.lock().0.get(group).cloned();
         GroupHistory {
+            rejections: rejections
+                .map(|(_, known)| known)
+                .unwrap_or_default()
+                .into(),
             events: events.unwrap_or_default().into(),
             progress: progress.unwrap_or_default(),
         }

@@ -175,6 +175,7 @@ calls! {
     "ResetQueue" local Read Group(&q.group_id), v1::ResetQueueRequest => v1::ResetOffsetsResponse, queues::reset;
     "DeleteQueue" local Delete Group(&q.group_id), v1::DeleteQueueRequest => v1::DeleteQueueResponse, queues::delete;
     "RedriveQueue" local Read Group(&q.group_id), v1::RedriveQueueRequest => v1::RedriveQueueResponse, queues::redrive::redrive;
+    "internal.CreateQueue" local Alter Cluster, pb::QueueCommand => pb::QueueReply, groups::create_queue;
     "internal.Reopen" local Read Group(&q.group_id), pb::ReopenRequest => pb::ReopenResponse, queues::redrive::reopen;
     // Transactions.
     "BeginProducer" local Write TransactionalId(&q.transactional_id), v1::BeginProducerRequest => v1::BeginProducerResponse, transactions::begin_producer;

@@ -342,8 +342,9 @@ impl Reader {
                 self.read_remote(remote, max_bytes)
             }
             Err(error) => {
-                self.record_fetch(offset);
-                Err(api_errors::from_storage(&error))
+                let error = api_errors::from_storage(&error);
+                self.record_failure(offset, Some(&error));
+                Err(error)
             }
         }
     }
@@ -388,9 +389,13 @@ impl Reader {
     fn read_remote(&mut self, remote: RemoteRead, max_bytes: usize) -> Result<Next, ApiError> {
         let (from, log) = (self.offset(), Arc::clone(&self.partition.log));
         self.waiting = false;
-        let mut loaded = match remote.poll().inspect_err(|_| self.record_fetch(from))? {
+        let mut loaded = match remote
+            .poll()
+            .inspect_err(|error| self.record_failure(from, Some(error)))?
+        {
             RemoteRead::Loaded(loaded) => loaded,
             loading => {
+                self.record_failure(from, None);
                 (self.remote, self.waiting) = (Some(loading), true);
                 return Ok(Next::Loading);
             }
@@ -477,6 +482,16 @@ impl Reader {
                 (from, self.offset()),
                 (log.segments().log_start(), log.records().high_watermark()),
             );
+        }
+    }
+
+    /// Records for `group explain` that a read has failed, or waits for the store.
+    fn record_failure(&self, from: i64, error: Option<&ApiError>) {
+        self.record_fetch(from);
+        let is_client_error = error.is_some_and(|at| at.reason == Some(Reason::OffsetOutOfRange));
+        if let Some(fetcher) = self.fetcher.filter(|_| !is_client_error) {
+            let message = error.map(|error| error.message.as_str());
+            self.partition.fetches.record_failure(fetcher, message);
         }
     }
 

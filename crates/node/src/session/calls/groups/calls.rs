@@ -16,13 +16,16 @@ use timberline_proto::v1::{
 };
 use timberline_state::groups::core::api::{Description, GroupResponse, Input};
 use timberline_state::groups::limits::ITEMS_MAX;
+use timberline_state::groups::parts::TopicId;
 use timberline_state::groups::parts::Tp;
 use timberline_state::groups::record::Committed;
 use timberline_state::metadata::table::id_bytes;
+use timberline_state::topic::name::is_internal;
 
 use super::{convert, lag};
 use crate::groups::Handle;
 use crate::replication::partition::Directory;
+use crate::replication::partition::TopicHandle;
 use crate::session::confirm::is_known;
 use crate::session::{Operation, Resource, Session};
 
@@ -141,6 +144,9 @@ pub(super) async fn reset_offsets(
     for item in &request.items {
         session.allow(Operation::Read, Resource::Named(item.topic.as_ref()))?;
     }
+    let _claim = session
+        .claim_consumer_group(handle, &request.group_id)
+        .await?;
     let before = match describe(handle, &request.group_id).await {
         Ok(description) if description.summary.members > 0 => {
             let members = description.summary.members;
@@ -297,10 +303,44 @@ pub(super) async fn describe_group(
     Ok(response)
 }
 
-/// Every partition that is assigned or has a committed offset.
+/// All partitions of the topics to which members subscribe, whether or not they are assigned.
+pub(super) fn subscribed_partitions(directory: &Directory, description: &Description) -> Vec<Tp> {
+    let members = || description.members.iter();
+    let names = members().flat_map(|member| &member.subscription.topics);
+    let names: BTreeSet<_> = names.filter(|name| !is_internal(name)).collect();
+    let named = names.into_iter().filter_map(|name| directory.by_name(name));
+    // A pattern's topics are known from the assignment.
+    let by_pattern = members().filter(|member| member.subscription.pattern.is_some());
+    let matched: BTreeSet<_> = by_pattern
+        .flat_map(|member| member.target.iter())
+        .map(|tp| tp.topic)
+        .collect();
+    let matched = matched
+        .into_iter()
+        .filter_map(|id| directory.by_id(convert::uuid(id)));
+    named
+        .chain(matched)
+        .flat_map(|topic| partitions_of(&topic))
+        .collect()
+}
+
+pub(super) fn partitions_of(topic: &TopicHandle) -> impl Iterator<Item = Tp> + use<> {
+    let id = TopicId(topic.id.as_u128());
+    (0..topic.partition_count() as u32).map(move |partition| Tp {
+        topic: id,
+        partition,
+    })
+}
+
+/// Every partition that is subscribed, assigned or has a committed offset.
 fn partitions(directory: &Directory, description: &Description) -> Vec<GroupPartition> {
     let mut all: std::collections::BTreeMap<Tp, (Option<&str>, Option<&Committed>)> =
         std::collections::BTreeMap::new();
+    all.extend(
+        subscribed_partitions(directory, description)
+            .into_iter()
+            .map(|tp| (tp, (None, None))),
+    );
     for member in &description.members {
         for tp in member.held.iter() {
             all.entry(tp).or_default().0 = Some(&member.id);

@@ -137,9 +137,15 @@ async fn queue(
             ));
         }
     };
-    if member.is_none() {
-        session.check_commit_not_to_queue(&request.group_id).await?;
-    }
+    // The coordinator handles its inputs in order, so the claim may end once the commit is queued.
+    let _claim = match member {
+        None => {
+            session
+                .claim_unless_known(handle, &request.group_id)
+                .await?
+        }
+        Some(_) => None,
+    };
     let known = |item: &v1::CommitItem| {
         is_known(&node.directory, item.topic.as_ref(), Some(item.partition))
     };

@@ -14,7 +14,7 @@ use timberline_proto::v1::{
 };
 use timberline_state::access::{AccessRequest, AclResource};
 use timberline_state::groups::core::api::{Description, GroupPhase};
-use timberline_state::groups::parts::{TopicId, Tp};
+use timberline_state::groups::parts::Tp;
 
 use super::{calls, convert};
 use crate::base::activity::{Denial, GroupHistory};
@@ -74,12 +74,14 @@ pub(super) async fn explain_group(
     let group = &request.group_id;
     let mut evidence = Evidence::new(group, max_delay(request)?, Instant::now());
     let description = match calls::describe(handle, group).await {
-        // A group whose first member is denied access never comes into existence.
+        // A group whose first member is denied access or rejected never comes into existence.
         Err(error) if error.reason == Some(Reason::UnknownGroup) => {
             add_activity(session, BTreeSet::new(), &mut evidence).await;
-            return match evidence.activity.denials.is_empty() {
+            evidence.rejections = session.node.groups.histories.of(group).rejections;
+            let explanation = explain::diagnose(&evidence);
+            return match explanation.findings.is_empty() {
                 true => Err(error),
-                false => Ok(explain::diagnose(&evidence)),
+                false => Ok(explanation),
             };
         }
         description => description?,
@@ -112,11 +114,11 @@ pub(super) async fn explain_group(
     add_positions(session, partitions, &mut evidence).await;
     evidence.phase = description.summary.state;
     evidence.members = description.members;
-    evidence.events = history.events;
+    (evidence.events, evidence.rejections) = (history.events, history.rejections);
     Ok(explain::diagnose(&evidence))
 }
 
-/// The visible partitions that are or recently were assigned, or have a committed offset.
+/// The visible partitions of the topics that the group reads, or has read.
 fn partitions(
     session: &Session,
     description: &Description,
@@ -125,6 +127,9 @@ fn partitions(
 ) -> BTreeMap<Tp, PartitionEvidence> {
     let (node, now) = (&session.node, evidence.now);
     let mut all = BTreeMap::<Tp, PartitionEvidence>::new();
+    for tp in calls::subscribed_partitions(&node.directory, description) {
+        all.entry(tp).or_default().is_subscribed = true;
+    }
     for (index, member) in description.members.iter().enumerate() {
         for tp in member.held.iter() {
             all.entry(tp).or_default().owner = Some(index);
@@ -147,18 +152,22 @@ fn partitions(
         .events
         .last()
         .filter(|_| description.summary.state != GroupPhase::Stable);
-    for topic in last
+    let recent = last.iter().flat_map(|event| &event.membership.topics);
+    let recent = recent.filter_map(|name| node.directory.by_name(name));
+    // Without members, only the offsets show which topics the group reads.
+    let committed = description
+        .offsets
         .iter()
-        .flat_map(|event| &event.membership.topics)
-        .filter_map(|name| node.directory.by_name(name))
+        .filter(|_| description.members.is_empty());
+    let committed: BTreeSet<_> = committed.map(|(tp, _)| convert::uuid(tp.topic)).collect();
+    let committed = committed
+        .into_iter()
+        .filter_map(|id| node.directory.by_id(id));
+    for tp in recent
+        .chain(committed)
+        .flat_map(|topic| calls::partitions_of(&topic))
     {
-        for partition in 0..topic.partition_count() as u32 {
-            all.entry(Tp {
-                topic: TopicId(topic.id.as_u128()),
-                partition,
-            })
-            .or_default();
-        }
+        all.entry(tp).or_default();
     }
     let mut names = HashMap::new();
     all.retain(|tp, partition| {
@@ -248,6 +257,7 @@ async fn add_positions(
     });
     let queries: Vec<_> = queries.collect();
     let positions = fetch_positions(&session.node.replicas, &queries).await;
+    let mut unread = Vec::new();
     for (mut partition, position) in partitions.into_values().zip(positions) {
         match position {
             Ok(position) => partition.position = position,
@@ -255,10 +265,20 @@ async fn add_positions(
         }
         if partition.owner.is_some()
             || partition.committed.is_some()
+            || partition.is_subscribed
             || !partition.fetches.is_empty()
         {
             evidence.partitions.push(partition);
+        } else if partition.position.unread > 0 || partition.error.is_some() {
+            unread.push(format!("{}/{}", partition.topic, partition.number));
         }
+    }
+    if let Some(first) = unread.first() {
+        let others = match unread.len() - 1 {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        evidence.gaps.push(format!("{first}{others}: there is no committed offset, so auto.offset.reset decides whether the existing records are read."));
     }
 }
 

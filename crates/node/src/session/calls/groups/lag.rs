@@ -90,12 +90,17 @@ pub(super) async fn add(replicas: &LocalReplicas, partitions: &mut [GroupPartiti
                 let lag = position.unread;
                 entry.log_start_offset = Some(position.log_start);
                 entry.end_offset = Some(position.end);
+                if let Some(offset) = entry.committed_offset.filter(|at| *at > position.end) {
+                    let end = position.end;
+                    entry.error = Some(convert::error(&Error::BeyondEnd { offset, end }).to_item());
+                    continue;
+                }
                 entry.lag = Some(lag);
-                entry.lag_ms = Some(if lag == 0 {
-                    0
-                } else {
-                    position.age_ms.unwrap_or(0)
-                });
+                entry.lag_ms = match lag {
+                    0 => Some(0),
+                    _ if position.is_unreadable => None,
+                    _ => Some(position.age_ms.unwrap_or(0)),
+                };
             }
             Err(error) => entry.error = Some(error.to_item()),
         }

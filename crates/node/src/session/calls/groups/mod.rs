@@ -4,6 +4,7 @@
 //! between API and state machine types.
 
 pub(super) mod calls;
+mod claims;
 pub(in crate::session) mod commit;
 pub(in crate::session) mod convert;
 mod evidence;
@@ -186,9 +187,18 @@ pub(super) async fn reset_offsets(
     request: ResetOffsetsRequest,
 ) -> Result<ResetOffsetsResponse, ApiError> {
     let group = &request.group_id;
-    session.check_not_queue(group).await?;
     session
         .coordinated(group, &request, false, calls::reset_offsets)
+        .await
+}
+
+pub(super) async fn create_queue(
+    session: &Session,
+    command: pb::QueueCommand,
+) -> Result<pb::QueueReply, ApiError> {
+    let group = &command.group_id;
+    session
+        .coordinated(group, &command, false, claims::create_queue)
         .await
 }
 
@@ -197,9 +207,22 @@ pub(super) async fn describe(
     request: DescribeGroupRequest,
 ) -> Result<DescribeGroupResponse, ApiError> {
     let group = &request.group_id;
-    session
+    match session
         .coordinated(group, &request, true, calls::describe_group)
         .await
+    {
+        Err(mut error)
+            if error.reason == Some(Reason::UnknownGroup) && session.is_from_client() =>
+        {
+            if session.node.queues.coordinators.exists(group).await == Some(true) {
+                error.message = format!(
+                    "`{group}` is a queue, not a consumer group; see `timberline queue describe`"
+                );
+            }
+            Err(error)
+        }
+        described => described,
+    }
 }
 
 pub(super) async fn explain(
@@ -212,6 +235,7 @@ pub(super) async fn explain(
         .coordinators
         .exists(&request.group_id)
         .await
+        == Some(true)
     {
         return evidence::explain_queue(session, &request).await;
     }

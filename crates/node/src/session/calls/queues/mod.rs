@@ -21,12 +21,10 @@ use timberline_state::queues::{PARTITIONS, TOPIC};
 use super::groups::{calls::check_count, convert, lag};
 use crate::queues::monitor::{add_lag, add_names};
 use crate::session::confirm::is_known;
-use crate::session::{Caller, Operation, Resource, Session};
+use crate::session::{Operation, Resource, Session};
 
 /// The heartbeat interval while a subscribed topic is unknown, because it may have just been created.
 const MISSING_TOPIC_HEARTBEAT_MS: u32 = 500;
-/// Maximum number of IDs that are remembered as consumer groups.
-const CONSUMER_GROUPS_MAX: usize = 10_000;
 
 pub(in crate::session) fn check_id(group: &str) -> Result<(), ApiError> {
     check_group_id(group).map_err(|error| convert::error(&error))
@@ -75,68 +73,12 @@ impl Session {
             reply => return reply,
         }
         plan::check_queues_enabled(&self.node.metadata.table())?;
-        self.check_not_consumer_group(group).await?;
         let command = pb::QueueCommand {
             group_id: group.to_owned(),
             create: true,
             kind,
         };
-        Box::pin(self.node.queues.coordinators.call(command)).await
-    }
-
-    async fn check_not_consumer_group(&self, group: &str) -> Result<(), ApiError> {
-        if self
-            .node
-            .directory
-            .by_name(timberline_state::groups::topic::TOPIC)
-            .is_none()
-        {
-            return Ok(());
-        }
-        let describe = v1::DescribeGroupRequest {
-            group_id: group.to_owned(),
-            no_lag: true,
-        };
-        match Session::new(&self.node, Caller::broker())
-            .call(describe)
-            .await
-        {
-            Err(error) if error.reason == Some(Reason::UnknownGroup) => Ok(()),
-            Err(error) => Err(error),
-            Ok(_) => {
-                let message = format!("`{group}` is a consumer group, not a queue");
-                Err(ApiError::new(Reason::WrongGroupType, message))
-            }
-        }
-    }
-
-    /// # Errors
-    /// `WRONG_GROUP_TYPE` if a queue has this ID.
-    pub(in crate::session) async fn check_not_queue(&self, group: &str) -> Result<(), ApiError> {
-        if !self.node.queues.coordinators.exists(group).await {
-            return Ok(());
-        }
-        let message = format!("`{group}` is a queue, not a consumer group");
-        Err(ApiError::new(Reason::WrongGroupType, message))
-    }
-
-    /// Like [`Session::check_not_queue`], but checks each ID only once. The first commit creates a
-    /// consumer group, after which no queue can take the ID.
-    pub(in crate::session) async fn check_commit_not_to_queue(
-        &self,
-        group: &str,
-    ) -> Result<(), ApiError> {
-        let queues = &self.node.queues;
-        if !queues.coordinators.is_in_use() || queues.consumer_groups.lock().contains(group) {
-            return Ok(());
-        }
-        self.check_not_queue(group).await?;
-        let mut known = queues.consumer_groups.lock();
-        if known.len() >= CONSUMER_GROUPS_MAX {
-            known.clear();
-        }
-        known.insert(group.to_owned());
-        Ok(())
+        self.create_queue(command).await
     }
 
     /// Authorizes a gRPC worker, and creates its queue if necessary.

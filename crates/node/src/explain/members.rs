@@ -1,0 +1,153 @@
+//! The causes that concern a group's members: why they leave and rejoin, or cannot join.
+
+use std::time::Duration;
+
+use timberline_proto::v1::GroupFinding;
+use timberline_state::groups::core::events::Change;
+
+use super::findings::{
+    LINES_MAX, Partitions, command, finding, label, lag, lines, show_record, span,
+};
+use super::{Cause, Evidence, PartitionEvidence};
+use crate::base::activity::{Event, Rejection};
+
+/// Older rejections are ignored.
+const REJECTION_WINDOW: Duration = Duration::from_secs(300);
+/// One rejection of an instance ID is normal if a new process starts before the old one has stopped.
+const DUPLICATES_MIN: usize = 2;
+
+impl Evidence {
+    /// Whether a member joined again without having been restarted.
+    fn has_survived(&self, departure: &Event) -> bool {
+        let gone = &departure.membership;
+        self.events.iter().any(|event| {
+            let new = &event.membership;
+            event.at >= departure.at
+                && new.change == Change::Joined
+                && !gone.address.is_empty()
+                && new.address == gone.address
+        })
+    }
+
+    fn is_poll_timeout(&self, departure: &Event) -> bool {
+        match (departure.membership.change, &departure.reason) {
+            (Change::PollTimeout, _) => true,
+            (Change::Left, Some(reason)) => reason.contains("poll timeout"),
+            // Most clients give no reason.
+            (Change::Left, None) => self.has_survived(departure),
+            _ => false,
+        }
+    }
+
+    /// Why members keep leaving while a partition makes no progress, if they do. A record is
+    /// suspected only if it was delivered and the members then restarted.
+    pub(super) fn cause_of_restarts(&self, partition: &PartitionEvidence) -> Option<Cause> {
+        let restarts = self.restarts(partition);
+        let most = |holds: &dyn Fn(&Event) -> bool| {
+            2 * restarts.iter().filter(|event| holds(event)).count() >= restarts.len()
+        };
+        Some(match () {
+            () if restarts.is_empty() => return None,
+            () if !self.duplicates().is_empty() => Cause::DuplicateInstance,
+            () if most(&|event| self.is_poll_timeout(event)) => Cause::PollTimeout,
+            () if partition.was_fetched() && !most(&|event| self.has_survived(event)) => {
+                Cause::CrashLoop
+            }
+            () => Cause::Rebalances,
+        })
+    }
+
+    fn recent_rejections(&self) -> impl Iterator<Item = &Rejection> {
+        let is_recent =
+            |at: &&Rejection| self.now.saturating_duration_since(at.at) <= REJECTION_WINDOW;
+        self.rejections.iter().filter(is_recent)
+    }
+
+    /// The rejections of running clients whose instance ID another client has.
+    pub(super) fn duplicates(&self) -> Vec<&Rejection> {
+        let fenced = || self.recent_rejections().filter(|at| at.duplicate.is_some());
+        let count = |one: &Rejection| fenced().filter(|at| at.duplicate == one.duplicate).count();
+        fenced().filter(|at| count(at) >= DUPLICATES_MIN).collect()
+    }
+
+    /// The other rejections, of clients that have not joined since.
+    pub(super) fn rejected_joins(&self) -> Vec<&Rejection> {
+        let has_joined = |rejection: &Rejection| {
+            self.events.iter().any(|event| {
+                event.at > rejection.at
+                    && event.membership.change == Change::Joined
+                    && *event.membership.client_id == rejection.client_id
+            })
+        };
+        let rejections = self.recent_rejections();
+        rejections
+            .filter(|at| at.duplicate.is_none() && !has_joined(at))
+            .collect()
+    }
+
+    fn rejection_lines(&self, rejections: &[&Rejection]) -> Vec<String> {
+        let line = |at: &&Rejection| {
+            let ago = span(self.now.saturating_duration_since(at.at));
+            format!(
+                "{ago} ago, client {:?} at {} was rejected: {}.",
+                at.client_id, at.address, at.message
+            )
+        };
+        rejections.iter().rev().take(LINES_MAX).map(line).collect()
+    }
+
+    pub(super) fn duplicate_instance(&self) -> Option<GroupFinding> {
+        let rejections = self.duplicates();
+        let instance = rejections.last()?.duplicate.as_ref()?;
+        Some(finding(
+            "duplicate_instance",
+            format!("Several running clients use the instance ID {instance:?}."),
+            self.rejection_lines(&rejections),
+            "Give each consumer its own group.instance.id.",
+            command("group describe", &self.group, " -o wide"),
+        ))
+    }
+
+    pub(super) fn rejected_join(&self) -> Option<GroupFinding> {
+        let rejections = self.rejected_joins();
+        let last = rejections.last()?;
+        Some(finding(
+            "rejected_join",
+            format!(
+                "Client {:?} could not join: {}.",
+                last.client_id, last.message
+            ),
+            self.rejection_lines(&rejections),
+            "Correct that client's settings. All members need a common partition.assignment.strategy, and unrelated applications need different group IDs.",
+            command("group describe", &self.group, " -o wide"),
+        ))
+    }
+
+    pub(super) fn poll_timeout(&self, partitions: Partitions<'_>) -> GroupFinding {
+        let restarts = self.restarts(partitions[0]);
+        let summary = format!(
+            "Consumers left and rejoined {} times without committing, as they do when processing takes longer than their maximum poll interval.",
+            restarts.len()
+        );
+        let evidence = [lines(partitions, lag), self.event_lines(&restarts)].concat();
+        let advice = "Lower max.poll.records, raise max.poll.interval.ms, or speed up processing.";
+        let next = command("group lag", &self.group, " --watch");
+        finding("poll_timeout", summary, evidence, advice, next)
+    }
+
+    pub(super) fn crash_loop(&self, partitions: Partitions<'_>) -> GroupFinding {
+        // The partition that stopped first is the likely culprit.
+        let mut partitions = partitions.to_vec();
+        partitions.sort_by_key(|partition| std::cmp::Reverse(partition.stalled_for().as_secs()));
+        let (first, restarts) = (partitions[0], self.restarts(partitions[0]));
+        let summary = format!(
+            "Consumers left and rejoined {} times without getting past offset {} of {}, which suggests a crash loop.",
+            restarts.len(),
+            first.position.next_record,
+            label(first)
+        );
+        let evidence = [lines(&partitions, lag), self.event_lines(&restarts)].concat();
+        let advice = "Find out from the application's log why it restarts. If it fails on this record or one soon after it, stop the consumers and move past that record with `timberline group seek`.";
+        finding("crash_loop", summary, evidence, advice, show_record(first))
+    }
+}
