@@ -2,10 +2,12 @@
 
 import json
 import os
+import select
 import subprocess
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from confluent_kafka import Consumer, KafkaException, Producer
@@ -30,11 +32,12 @@ def wait(what: str, condition: Callable[[], object]) -> None:
 
 
 class Case:
-    """`client` is `grpc`, or librdkafka's group protocol: `classic` or `consumer`."""
+    """`client` is `grpc`, `franz`, librdkafka's group protocol (`classic` or `consumer`), or that protocol after `java-`."""
 
     def __init__(self, scenario: str, client: str) -> None:
         self.name = name = f"{scenario}-{client}"
         self.client = client
+        self.protocol = "consumer" if client.endswith("consumer") else "classic"
         self.done = threading.Event()
         self.received = 0
         self.processes: list[subprocess.Popen[bytes]] = []
@@ -76,19 +79,28 @@ class Case:
         """Runs a member in the background, and restarts it when it exits."""
         self.repeat(lambda: self.member(**options))
 
-    def member(self, *, pause: float = 0, crashes: bool = False, lifetime: float = 3600, start: str = "beginning", committed: bool = True) -> None:
+    def member(
+        self, *, pause: float = 0, crashes: bool = False, lifetime: float = 3600, start: str = "beginning", committed: bool = True,
+        settings: dict[str, str] | None = None,
+    ) -> None:
         """Consumes with a pause after each record, or fails on the first record."""
         if self.client == "grpc":
             self.grpc_member(pause, crashes, lifetime, ["--from", start, *(["--committed"] if committed else [])])
             return
-        consumer = Consumer({
-            **self.as_user, "group.id": self.name, "group.protocol": self.client, "auto.offset.reset": start,
-            "isolation.level": "read_committed" if committed else "read_uncommitted", "enable.auto.offset.store": False,
-        })
+        settings = {
+            "group.id": self.name, "group.protocol": self.protocol, "auto.offset.reset": "latest" if start == "end" else "earliest",
+            "isolation.level": "read_committed" if committed else "read_uncommitted", **(settings or {}),
+        }
+        if self.client != self.protocol:
+            self.outside_member(pause, crashes, lifetime, settings)
+            return
+        consumer = Consumer({**self.as_user, **settings, "enable.auto.offset.store": False})
         consumer.subscribe([self.name])
         deadline = time.monotonic() + lifetime
         while not self.done.is_set() and time.monotonic() < deadline:
             record = consumer.poll(0.2)
+            if record is not None and (error := record.error()) and error.fatal():
+                break
             if record is None or record.error():
                 continue
             if crashes or self.done.wait(pause):
@@ -99,6 +111,32 @@ class Case:
             except KafkaException:
                 continue  # The partition was revoked.
         consumer.close()
+
+    def outside_member(self, pause: float, crashes: bool, lifetime: float, settings: dict[str, str]) -> None:
+        """Runs Member.java or franz/member.go."""
+        homes, user, password = os.environ["CLIENT_HOMES"], self.name, self.env["TIMBERLINE_PASSWORD"]
+        java = ["java", "-Xmx96m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{homes}/java/lib/*:{homes}/java/classes", "Member"]
+        settings = {
+            **settings, "bootstrap.servers": os.environ["KAFKA"], "security.protocol": "SASL_SSL", "sasl.mechanism": "PLAIN",
+            "ssl.truststore.type": "PEM", "ssl.truststore.location": os.environ["TIMBERLINE_TLS_CA"],
+            "sasl.jaas.config": f'org.apache.kafka.common.security.plain.PlainLoginModule required username="{user}" password="{password}";',
+        }
+        command = [*([f"{homes}/franz", "member"] if self.client == "franz" else java), *(f"{key}={value}" for key, value in settings.items())]
+        pipe = subprocess.PIPE
+        # The JVM needs some time to start.
+        deadline = time.monotonic() + lifetime + (0 if self.client == "franz" else 10)
+        with suppress(BrokenPipeError), subprocess.Popen(command, env=self.env, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0) as process:
+            self.processes.append(process)
+            assert process.stdin and process.stdout
+            while not self.done.is_set() and time.monotonic() < deadline:
+                if not select.select([process.stdout], [], [], 0.2)[0]:
+                    continue
+                if not process.stdout.readline() or crashes or self.done.wait(pause):
+                    break
+                self.received += 1
+                process.stdin.write(b"\n")
+            process.stdin.close()
+            process.wait(TIMEOUT_S)
 
     def grpc_member(self, pause: float, crashes: bool, lifetime: float, flags: list[str]) -> None:
         command = [TIMBERLINE, "consume", self.name, "--group", self.name, "--timeout", f"{lifetime}s", *flags]

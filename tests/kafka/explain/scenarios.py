@@ -6,9 +6,10 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 from case import TIMEOUT_S, Case, timberline, wait
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 
 def logged(*parts: str) -> bool:
@@ -139,6 +140,74 @@ def records_lost(case: Case) -> None:
     case.expect("records_lost", "at offset 0, but the log starts at 10")
 
 
+def unassigned(case: Case) -> None:
+    """Under the classic protocol, a client notices an added partition only when it refreshes its metadata."""
+    case.produce(1, 1)
+    case.start()
+    wait("both records", lambda: case.received >= 2)
+    case.expect_healthy(10)
+    timberline("topic", "add-partitions", case.name, "--total", "3")
+    timberline("produce", case.name, "--partition", "2", stdin="waiting\n" * 5)
+    case.expect("unassigned", f"{case.name}/2")
+    assert json.loads(timberline("group", "lag", case.name, "-o", "json"))[2]["lag"] == 5
+
+
+def offset_beyond_end(case: Case) -> None:
+    case.produce(3)
+    tool = Consumer({**case.as_admin, "group.id": case.name})
+    tool.commit(offsets=[TopicPartition(case.name, 0, 150)], asynchronous=False)
+    tool.close()
+    case.expect("offset_beyond_end", "offset is 150", "ends at 3")
+    assert "is unknown" in timberline("group", "lag", case.name)
+
+
+def duplicate_instance(case: Case) -> None:
+    case.produce(30)
+    for _ in range(2):
+        case.start(pause=1, lifetime=20, settings={"group.instance.id": "pod"})
+    assert "group seek" not in case.expect("duplicate_instance", '"pod"')["advice"]
+
+
+def poll_timeout(case: Case) -> None:
+    case.produce(30)
+    session = {"session.timeout.ms": "6000", "heartbeat.interval.ms": "1000"} if case.protocol == "classic" else {}
+    case.start(pause=10, settings={"max.poll.interval.ms": "6000", **session})
+    assert "group seek" not in case.expect("poll_timeout")["advice"]
+
+
+def rejected_join(case: Case) -> None:
+    case.produce(1, 1)
+    case.start(settings={"partition.assignment.strategy": "range"} if case.client == "classic" else {})
+    wait("both records", lambda: case.received >= 2)
+    assignor = "org.apache.kafka.clients.consumer.RoundRobinAssignor" if case.client == "java-classic" else "roundrobin"
+    settings = {"partition.assignment.strategy": assignor} if case.protocol == "classic" else {"group.remote.assignor": "unknown"}
+    case.start(lifetime=5, settings=settings)
+    case.expect("rejected_join", "assign")
+    assert logged(case.name, "rejected a group member")
+
+
+def unreadable(case: Case) -> None:
+    """The objects of evicted records are missing for a while."""
+    tiered = ("remote.storage.enable=true", "segment.bytes=1048576", "local.retention.bytes=0")
+    timberline("topic", "config", case.name, *(f"--set={setting}" for setting in tiered))
+    timberline("produce", case.name, "--partition", "0", stdin=("x" * 100_000 + "\n") * 40)
+
+    def described() -> Any:
+        return json.loads(timberline("topic", "describe", case.name, "-o", "json"))
+
+    wait("the eviction", lambda: described()["partitions"][0]["tier"]["local_start_offset"] >= 20)
+    directory = next(Path(os.environ["TIMBERLINE_DEV_DIR"]).glob(f"*/*/topics/{described()['id'].replace('-', '')}"))
+    objects = list(directory.glob("0/*.seg"))
+    for path in objects:
+        path.rename(path.with_suffix(".away"))
+    case.seek("--to", "beginning")
+    case.start()
+    case.expect("unreadable", f"{case.name}/0")
+    for path in objects:
+        path.with_suffix(".away").rename(path)
+    wait("all records", lambda: case.received >= 40)
+
+
 def no_leader(case: Case) -> None:
     case.produce(1, 1)
     case.start()
@@ -152,7 +221,7 @@ def no_leader(case: Case) -> None:
 
 
 def run(scenario: Callable[[Case], None], client: str) -> bool:
-    if sys.argv[1:] and scenario.__name__ not in sys.argv[1:]:
+    if sys.argv[1:] and scenario.__name__ not in sys.argv[1:] or client in IMPOSSIBLE.get(scenario, ()):
         return True
     case = Case(scenario.__name__, client)
     try:
@@ -165,9 +234,16 @@ def run(scenario: Callable[[Case], None], client: str) -> bool:
     return True
 
 
-CLIENTS = ["classic", "consumer", "grpc"]
+CLIENTS = os.environ["CLIENTS"].split()
+# The clients that cannot cause a situation, because the broker assigns their partitions or they lack the setting.
+IMPOSSIBLE = {
+    unassigned: ("consumer", "grpc", "java-consumer"),
+    duplicate_instance: ("grpc",),
+    poll_timeout: ("grpc", "franz"),
+    rejected_join: ("grpc",),
+}
 CONCURRENT = [stalled_member, healthy, idle, open_transaction, crash_loop, quota, rebalances, denied_topic, denied_group, hot_partition,
-              slow_consumers, records_lost, crash_before_commit]
+              slow_consumers, records_lost, crash_before_commit, unassigned, offset_beyond_end, duplicate_instance, poll_timeout, rejected_join, unreadable]
 with ThreadPoolExecutor(12) as pool:
     running = [pool.submit(run, scenario, client) for scenario in CONCURRENT for client in CLIENTS]
 sys.exit(not all([future.result() for future in running] + [run(no_leader, client) for client in CLIENTS]))

@@ -4,6 +4,7 @@
 //	franz read BOOTSTRAP TOPIC GROUP       until nothing came for five seconds
 //	franz transact BOOTSTRAP TOPIC FROM TO  the same numbers in transactions, some of which are aborted first
 //	franz steps BOOTSTRAP                  the client of scenarios/client.py
+//	franz member KEY=VALUE…                the client of explain/case.py
 //	franz load                             the client of `timberline drill --client`
 package main
 
@@ -36,6 +37,8 @@ func main() {
 		read(args[1], args[2], args[3])
 	case len(args) == 2 && args[0] == "steps":
 		steps(args[1])
+	case len(args) > 1 && args[0] == "member":
+		member(args[1:])
 	case len(args) == 1 && args[0] == "load":
 		load()
 	default:
