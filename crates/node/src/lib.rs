@@ -74,6 +74,7 @@ pub use replication::partition::{Acked, Outcome, Signal};
 pub use replication::positions::{Position, PositionQuery};
 pub use server::last_resort;
 pub use server::{Descriptors, RunningNode, Start, listener_tls};
+pub use session::audit::Change as AuditedChange;
 pub use session::{
     Call, Caller, EpochEnd, Epochs, Flow, Isolation, LockedRecords, Member, MemberEvent,
     MetadataRetry, Next, Operation, Overview, PendingScram, Prepared, ProduceMode,

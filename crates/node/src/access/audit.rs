@@ -35,6 +35,9 @@ const CONNECTIONS_PER_CLIENT_MAX: u32 = 5;
 /// Maximum number of authentications tracked for deduplication. Above this limit, some
 /// authentications are audited more than once.
 const LOGINS_MAX: usize = 10_000;
+/// Maximum number of commits from outside a group that are audited per connection and hour.
+const COMMITS_PER_WINDOW_MAX: u32 = 10;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The action name of a login.
 pub(crate) const LOGIN: &str = "log in";
 
@@ -62,6 +65,8 @@ pub(crate) struct Entry<'a> {
     #[serde(flatten)]
     source: Source<'a>,
     what: String,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    details: &'a str,
     outcome: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     why: &'a str,
@@ -87,10 +92,15 @@ impl<'a> Entry<'a> {
             user,
             source,
             what: action,
+            details: "",
             outcome,
             why: reason,
             left_out: 0,
         }
+    }
+
+    pub(crate) fn with_details(self, details: &'a str) -> Entry<'a> {
+        Entry { details, ..self }
     }
 }
 
@@ -101,6 +111,10 @@ pub(crate) struct Audit {
     logged: Mutex<LoggedDenials>,
     /// User and connection pairs whose login has been audited.
     logins: Mutex<HashSet<String>>,
+    /// For each group and connection: when its window began, and the commits audited since.
+    commits: Mutex<HashMap<String, (Instant, u32)>>,
+    /// The number of lines that are not written yet.
+    queued: Arc<AtomicU64>,
 }
 
 /// The denials logged in the current one-hour window.
@@ -119,7 +133,7 @@ impl Audit {
             what: "the audit trail (access.audit_file)",
             why: error.to_string(),
         };
-        let mut lines = None;
+        let (mut lines, queued) = (None, Arc::<AtomicU64>::default());
         if let Some(path) = file {
             let mut options = OpenOptions::new();
             options.create(true).append(true);
@@ -130,9 +144,10 @@ impl Audit {
             let (sender, receiver) = sync_channel(QUEUED_MAX);
             let task = lifecycle.thread_task("audit");
             task.works();
+            let queued = Arc::clone(&queued);
             lifecycle
                 .spawn_thread("audit".to_owned(), move || {
-                    write(file, (&path, &options), &receiver, &task)
+                    write(file, (&path, &options), &receiver, &queued, &task)
                 })
                 .map_err(failed)?;
             lines = Some(sender);
@@ -146,6 +161,8 @@ impl Audit {
                 counts: HashMap::new(),
             }),
             logins: Mutex::default(),
+            commits: Mutex::default(),
+            queued,
         })
     }
 
@@ -163,6 +180,31 @@ impl Audit {
         logins.insert(format!("{user} {address}"))
     }
 
+    /// Whether another commit from outside a group is to be audited for this connection.
+    pub(crate) fn admits_commit(&self, group: &str, connection: &str) -> bool {
+        let (mut commits, now) = (self.commits.lock(), Instant::now());
+        if commits.len() >= LOGINS_MAX {
+            commits.clear();
+        }
+        let group = xxhash_rust::xxh3::xxh3_64(group.as_bytes());
+        let window = commits
+            .entry(format!("{group} {connection}"))
+            .or_insert((now, 0));
+        if now - window.0 > LOG_WINDOW {
+            *window = (now, 0);
+        }
+        window.1 = window.1.saturating_add(1);
+        window.1 <= COMMITS_PER_WINDOW_MAX
+    }
+
+    /// Waits briefly until all lines are written, so that a shutdown loses none.
+    pub(crate) async fn flush(&self) {
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        while self.queued.load(Ordering::Relaxed) > 0 && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
     /// Records a denial in both the audit trail and the broker's log.
     pub(crate) fn record_denial(&self, entry: &Entry<'_>) {
         self.log_once(entry);
@@ -177,8 +219,10 @@ impl Audit {
             left_out,
             ..*entry
         };
+        self.queued.fetch_add(1, Ordering::Relaxed);
         let sent = serde_json::to_string(&entry).is_ok_and(|line| lines.try_send(line).is_ok());
         if !sent {
+            self.queued.fetch_sub(1, Ordering::Relaxed);
             self.dropped_lines
                 .fetch_add(left_out + 1, Ordering::Relaxed);
         }
@@ -240,6 +284,7 @@ fn write(
     mut file: File,
     (path, options): (&Path, &OpenOptions),
     lines: &Receiver<String>,
+    queued: &AtomicU64,
     task: &Task,
 ) {
     while let Ok(mut text) = lines.recv() {
@@ -254,6 +299,7 @@ fn write(
             false => options.open(path).map(|new| file = new),
         };
         let error = file.write_all(text.as_bytes()).and(reopened).err();
+        queued.fetch_sub(text.lines().count() as u64, Ordering::Relaxed);
         task.report(error.map(|error| format!("the audit trail cannot be written: {error}")));
     }
 }

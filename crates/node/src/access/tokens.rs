@@ -25,7 +25,7 @@ pub(crate) struct Tokens {
 
 fn read(file: &PathBuf) -> Result<TokenKeys, String> {
     let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
-    TokenKeys::read(&text)
+    TokenKeys::read(text.trim_start_matches('\u{feff}'))
 }
 
 impl Tokens {

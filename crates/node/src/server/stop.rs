@@ -79,6 +79,7 @@ impl RunningNode {
             storage,
             tasks,
         } = self;
+        node.access.audit.flush().await;
         let shards = Arc::clone(&node.replicas.shards);
         let stopped = tokio::task::spawn_blocking(move || {
             // Allow no appends after the last checkpoint, but still acknowledge what it makes

@@ -15,9 +15,7 @@ use timberline_state::metadata::plan;
 use timberline_state::metadata::table::{Cluster, topic_id};
 use timberline_state::topic::name::{CANARY, is_internal};
 
-use super::calls::access::subject;
-use super::{Call, Session};
-use crate::access::Entry;
+use super::Session;
 use crate::base::activity::Denial;
 use crate::base::config::Maybe;
 use crate::replication::partition::TopicHandle;
@@ -343,43 +341,6 @@ impl Session {
             });
         }
         Ok(topic)
-    }
-}
-
-impl Session {
-    /// Describes a change for the audit trail; `None` if the call needs no audit entry.
-    pub(super) fn describe_change<C: Call>(&self, request: &C) -> Option<String> {
-        let (operation, resource) = request.required_permission();
-        let changes = matches!(
-            operation,
-            Operation::Create | Operation::Delete | Operation::Alter | Operation::AlterConfigs
-        );
-        if !changes || self.is_from_peer() || !self.node.access.audit.is_on() {
-            return None;
-        }
-        let what = match resource {
-            Resource::Topic(name) | Resource::Group(name) | Resource::TransactionalId(name) => {
-                name.to_owned()
-            }
-            Resource::Named(reference) => {
-                let topic = self.node.directory.resolve(reference);
-                topic.map_or_else(|_| String::new(), |topic| topic.name.clone())
-            }
-            Resource::Cluster | Resource::Visible => subject(request),
-        };
-        Some(format!("{} {what}", C::NAME).trim_end().to_owned())
-    }
-
-    /// Audits a change and its outcome.
-    pub(super) fn audit_change(&self, subject: String, failed: Option<&ApiError>) {
-        let user = self.caller.user();
-        let user = user.as_ref().map_or("", |user| &*user.name);
-        let (outcome, reason) = match failed {
-            None => ("done", ""),
-            Some(error) => ("failed", error.message.as_str()),
-        };
-        let entry = Entry::new(user, self.caller.source(), subject, outcome, reason);
-        self.node.access.audit.write(&entry);
     }
 }
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_state::groups::core::api::{GroupResponse, Input};
 use timberline_state::groups::core::check_group_id;
-use timberline_state::groups::core::classic::api::{ClassicRequest, Reply};
+use timberline_state::groups::core::classic::api::{ClassicRequest, MemberIdentity, Reply};
 
+use super::audit::{Change, list};
 use super::calls::groups::convert;
 use super::{Operation, Resource, Session};
 use crate::base::activity::Rejection;
@@ -41,6 +42,45 @@ impl Session {
             .groups
             .histories
             .record_rejection(group, rejection);
+    }
+
+    /// Like [`Session::classic_request`], for an administrator who removes members. Is audited.
+    ///
+    /// # Errors
+    /// As [`Session::classic_request`].
+    pub async fn remove_members(
+        &self,
+        group: &str,
+        members: Vec<MemberIdentity>,
+    ) -> Result<Reply, ApiError> {
+        let change = self.begin_change("RemoveMembers", || {
+            let names = members
+                .iter()
+                .map(|at| at.instance.as_ref().unwrap_or(&at.id));
+            Some(Change {
+                objects: group.to_owned(),
+                details: list(names),
+            })
+        });
+        let reply = self
+            .classic_request(group, ClassicRequest::Leave(members))
+            .await;
+        let mut errors = Vec::new();
+        if let Ok(Reply::Left(results)) = &reply {
+            errors.extend(
+                results
+                    .iter()
+                    .map(|at| Some(convert::error(at.as_ref().err()?).to_item())),
+            );
+        }
+        if let Some(change) = change {
+            change.finish(
+                reply
+                    .as_ref()
+                    .map(|_| errors.iter().map(Option::as_ref).collect()),
+            );
+        }
+        reply
     }
 
     /// Sends a request to the group's coordinator, which must be local.

@@ -21,6 +21,7 @@
 //! forwarded only once.
 
 mod access;
+pub(crate) mod audit;
 mod caller;
 pub(crate) mod calls;
 mod classic;
@@ -88,6 +89,16 @@ pub trait Call: Message + Default + Clone + 'static {
         self,
         session: &Session,
     ) -> impl Future<Output = Result<Self::Response, ApiError>> + Send;
+
+    /// Describes the request for the audit trail, if it needs a line there.
+    fn describe_change(&self, _: &Session) -> Option<audit::Change> {
+        None
+    }
+
+    /// The error of each item of an audited call.
+    fn item_errors(_: &Self::Response) -> Vec<Option<&timberline_proto::v1::ItemError>> {
+        Vec::new()
+    }
 
     /// Implements [`Session::call`]. Boxed in this crate, so that calling crates need not compile
     /// every handler.
@@ -216,12 +227,12 @@ impl Session {
 
     async fn call_unboxed<C: Call>(&self, request: C) -> Result<C::Response, ApiError> {
         let started = Instant::now();
-        let change = self.describe_change(&request);
+        let change = self.begin_change(C::NAME, || request.describe_change(self));
         self.count_request(&request);
         let result = self.perform(request).await;
         self.count_response::<C>(&result, started);
         if let Some(change) = change {
-            self.audit_change(change, result.as_ref().err());
+            change.finish(result.as_ref().map(C::item_errors));
         }
         result.inspect_err(|error| tracing::debug!(api = C::NAME, %error, "refused"))
     }

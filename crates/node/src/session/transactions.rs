@@ -333,10 +333,21 @@ impl Session {
                 self.call(request).await.map(drop)
             }
             None => {
-                self.node
+                let change = self.begin_change("AbortTransaction", || {
+                    Some(super::audit::Change {
+                        objects: format!("{}/{}", topic.name, partition.number),
+                        details: format!("producer_id={producer}"),
+                    })
+                });
+                let aborted = self
+                    .node
                     .transactions
                     .abort_hanging(&partition, &open)
-                    .await
+                    .await;
+                if let Some(change) = change {
+                    change.finish(aborted.as_ref().map(|()| Vec::new()));
+                }
+                aborted
             }
         }
     }

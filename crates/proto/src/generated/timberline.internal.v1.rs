@@ -483,6 +483,22 @@ pub struct ConsoleBytes {
     #[prost(uint64, tag = "2")]
     pub size: u64,
 }
+/// Requests a part of one encoded record from the partition's leader.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordPartRequest {
+    #[prost(message, optional, tag = "1")]
+    pub fetch: ::core::option::Option<super::super::v1::FetchOnceRequest>,
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordPartResponse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub part: ::prost::bytes::Bytes,
+    /// 0 if there is no record.
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
+}
 /// Requests the start and end offsets of partitions that the receiver leads.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PositionsRequest {

@@ -237,13 +237,22 @@ pub(in crate::kafka) async fn leave(
     let leaving = members
         .iter()
         .map(|entry| named(&entry.member_id, entry.group_instance_id.as_ref(), -1));
-    let group_request = ClassicRequest::Leave(leaving.collect());
+    // An administrator knows no member ID of a static member, and Kafka's gives this reason.
+    let is_removal = members.iter().any(|member| {
+        member.member_id.is_empty()
+            || (member.reason.as_ref()).is_some_and(|reason| reason.contains("admin"))
+    });
+    let (session, group) = (&client.session, &request.group_id);
+    let reply = match is_removal {
+        true => session.remove_members(group, leaving.collect()).await,
+        false => {
+            session
+                .classic_request(group, ClassicRequest::Leave(leaving.collect()))
+                .await
+        }
+    };
     let mut response = leave_group::Response::default();
-    let codes: Result<Vec<i16>, Code> = match client
-        .session
-        .classic_request(&request.group_id, group_request)
-        .await
-    {
+    let codes: Result<Vec<i16>, Code> = match reply {
         Ok(Reply::Left(results)) => {
             let codes = results.into_iter().map(|result| match result {
                 Ok(()) => 0,

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use crate::e2e::support::*;
 
 /// Sends a request and returns the status, lowercased headers and body.
-async fn request(
+pub(crate) async fn request(
     address: SocketAddr,
     head: &str,
     headers: &[&str],

@@ -6,7 +6,7 @@ pub(crate) mod support;
 mod admin;
 mod bad_input;
 mod cluster;
-mod console;
+pub(crate) mod console;
 mod consume;
 pub(crate) mod disk;
 mod groups;

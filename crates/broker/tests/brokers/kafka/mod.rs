@@ -3,6 +3,7 @@
 
 mod access;
 mod admin;
+mod audit;
 mod bad_input;
 pub(crate) mod client;
 mod cluster;

@@ -1,7 +1,5 @@
 //! Manages users, ACLs and quotas.
 
-use std::any::Any;
-
 use timberline_proto::error::ApiError;
 use timberline_proto::internal::metadata_command::Command;
 use timberline_proto::v1::{self, AclOperation, AclResource, ScramInfo, UserInfo};
@@ -11,9 +9,6 @@ use timberline_state::metadata::table::Table;
 use uuid::Uuid;
 
 use crate::session::Session;
-
-/// Maximum ACLs shown in an audit entry.
-const AUDITED_ACLS_MAX: usize = 20;
 
 /// Raises the feature level before the first user or ACL is stored, because older brokers cannot
 /// read them.
@@ -175,42 +170,6 @@ pub(super) async fn explain(
         acl,
         why: explanation,
     })
-}
-
-/// Describes the target of a cluster-level call for the audit trail, without secrets.
-pub(in crate::session) fn subject(request: &dyn Any) -> String {
-    let describe_acls = |acls: &[v1::Acl]| {
-        let listed = acls
-            .iter()
-            .take(AUDITED_ACLS_MAX)
-            .filter_map(|acl| Acl::read(acl).ok());
-        let listed: Vec<String> = listed.map(|acl| acl.to_string()).collect();
-        let more = match acls.len() > AUDITED_ACLS_MAX {
-            true => format!(" and {} more", acls.len() - AUDITED_ACLS_MAX),
-            false => String::new(),
-        };
-        format!("[{}{more}]", listed.join(", "))
-    };
-    if let Some(entry) = request.downcast_ref::<v1::AlterUserRequest>() {
-        return entry.name.clone();
-    }
-    if let Some(entry) = request.downcast_ref::<v1::AlterAclsRequest>() {
-        return format!(
-            "+{} -{}",
-            describe_acls(&entry.add),
-            describe_acls(&entry.remove)
-        );
-    }
-    if let Some(entry) = request.downcast_ref::<v1::AlterQuotaRequest>() {
-        let quota = entry.quota.clone().unwrap_or_default();
-        let names = [quota.user, quota.client_id];
-        return names.into_iter().flatten().collect::<Vec<_>>().join(" ");
-    }
-    if let Some(entry) = request.downcast_ref::<v1::AdoptStoreRequest>() {
-        let (accept_loss, validate_only) = (entry.accept_loss, entry.validate_only);
-        return format!("accept_loss={accept_loss} validate_only={validate_only}");
-    }
-    String::new()
 }
 
 /// If the request names no host, finds one from which the operation would be allowed.

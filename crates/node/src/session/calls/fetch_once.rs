@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal as pb;
 use timberline_proto::v1::{self, FetchOnceRequest, FetchOnceResponse, Record, RecordHeader};
 use timberline_record::{Batch, Limits};
 use tokio::time::{Instant, timeout_at};
@@ -250,4 +251,27 @@ pub(in crate::session) fn plain_record(record: timberline_record::Record) -> Rec
         value: record.value,
         headers: headers.collect(),
     }
+}
+
+/// Returns a part of the encoded first record of a fetch. A whole one may not fit into a forwarded call.
+pub(super) async fn record_part(
+    session: &Session,
+    request: pb::RecordPartRequest,
+) -> Result<pb::RecordPartResponse, ApiError> {
+    const PART_BYTES: usize = crate::peer::CALL_BYTES_MAX / 2;
+    let fetch = FetchOnceRequest {
+        max_records: 1,
+        ..request.fetch.unwrap_or_default()
+    };
+    let record = fetch_locally(session, &fetch).await?.records.pop();
+    let encoded = bytes::Bytes::from(
+        record
+            .map(|record| record.encode_to_vec())
+            .unwrap_or_default(),
+    );
+    let start = encoded.len().min(request.start as usize);
+    Ok(pb::RecordPartResponse {
+        part: encoded.slice(start..encoded.len().min(start + PART_BYTES)),
+        total_bytes: encoded.len() as u64,
+    })
 }

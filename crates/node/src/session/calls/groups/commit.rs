@@ -32,6 +32,9 @@ impl Session {
         request: &'a CommitRequest,
     ) -> BoxFuture<'a, Option<QueuedCommit>> {
         Box::pin(async move {
+            if request.member_id.is_none() && self.is_audited() {
+                return None;
+            }
             let (started, active) = (Instant::now(), self.begin().ok()?);
             let (operation, resource) = request.required_permission();
             if let Err(rejection) = self.allow(operation, resource) {

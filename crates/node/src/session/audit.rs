@@ -1,0 +1,121 @@
+//! Records the calls that change something in the audit trail.
+//!
+//! **Invariant.** A change that may have taken effect has a line, even if its caller disconnects.
+
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::v1::ItemError;
+
+use super::Session;
+use crate::access::Entry;
+
+/// Maximum number of items that a line lists.
+const ITEMS_MAX: usize = 50;
+
+/// A request's description for the audit trail. It never contains secrets.
+#[derive(Default)]
+pub struct Change {
+    /// The objects that it affects.
+    pub(super) objects: String,
+    /// Its other arguments.
+    pub(super) details: String,
+}
+
+pub(super) fn list<T: std::fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
+    let mut items = items.into_iter();
+    let listed: Vec<_> = items
+        .by_ref()
+        .take(ITEMS_MAX)
+        .map(|item| item.to_string())
+        .collect();
+    match items.count() {
+        0 => format!("[{}]", listed.join(", ")),
+        more => format!("[{} and {more} more]", listed.join(", ")),
+    }
+}
+
+/// A change in progress. If it is dropped, its outcome is recorded as unknown.
+pub(super) struct PendingChange<'a> {
+    session: &'a Session,
+    what: String,
+    details: String,
+    outcome: (&'static str, String),
+}
+
+impl Session {
+    /// Whether this caller's changes are recorded here. The broker that received a forwarded call
+    /// records it.
+    pub(super) fn is_audited(&self) -> bool {
+        self.node.access.audit.is_on() && !self.is_from_peer() && !self.caller.is_broker
+    }
+
+    /// Begins a change. `describe` may return `None` if this request needs no line.
+    pub(super) fn begin_change(
+        &self,
+        call: &str,
+        describe: impl FnOnce() -> Option<Change>,
+    ) -> Option<PendingChange<'_>> {
+        let change = self.is_audited().then(describe).flatten()?;
+        Some(PendingChange {
+            session: self,
+            what: format!("{call} {}", change.objects).trim_end().to_owned(),
+            details: change.details,
+            outcome: (
+                "unknown",
+                "the caller did not wait for the result".to_owned(),
+            ),
+        })
+    }
+}
+
+impl PendingChange<'_> {
+    /// Records the result, given the error of each item that a response lists.
+    pub(super) fn finish(mut self, result: Result<Vec<Option<&ItemError>>, &ApiError>) {
+        self.outcome = match result {
+            Err(error)
+                if matches!(
+                    error.reason,
+                    Some(Reason::Timeout | Reason::PeerUnreachable)
+                ) =>
+            {
+                ("unknown", error.message.clone())
+            }
+            Err(error) => ("failed", error.message.clone()),
+            Ok(items) => match Vec::from_iter(items.iter().flatten()).as_slice() {
+                [] => ("done", String::new()),
+                failed @ [first, ..] => (
+                    if failed.len() == items.len() {
+                        "failed"
+                    } else {
+                        "done"
+                    },
+                    format!(
+                        "{} of {} items failed: {}",
+                        failed.len(),
+                        items.len(),
+                        first.message
+                    ),
+                ),
+            },
+        };
+    }
+}
+
+impl Drop for PendingChange<'_> {
+    fn drop(&mut self) {
+        let (caller, (outcome, why)) = (&self.session.caller, &self.outcome);
+        let user = caller.user();
+        let user = user.as_ref().map_or("", |user| &*user.name);
+        let entry = Entry::new(
+            user,
+            caller.source(),
+            std::mem::take(&mut self.what),
+            outcome,
+            why,
+        );
+        self.session
+            .node
+            .access
+            .audit
+            .write(&entry.with_details(&self.details));
+    }
+}

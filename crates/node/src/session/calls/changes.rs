@@ -1,0 +1,216 @@
+//! Describes each audited call. A call that the table marks as `Audited` does not compile without a
+//! description.
+
+use std::fmt::Display;
+
+use timberline_proto::v1::reset_offsets_item::To;
+use timberline_proto::v1::{ItemError, TopicRef, topic_ref};
+use timberline_proto::{internal as pb, v1};
+use timberline_state::access::Acl;
+
+use crate::node::debug::without_userinfo;
+use crate::session::audit::{Change, list};
+use crate::session::{Call, Session};
+
+pub(super) trait Audited: Call {
+    /// Returns `None` if this request needs no line.
+    fn change(&self, session: &Session) -> Option<Change>;
+
+    /// The error of each item, if items can fail separately.
+    fn items(_: &Self::Response) -> Vec<Option<&ItemError>> {
+        Vec::new()
+    }
+}
+
+/// The names of the options that are set.
+fn flags(options: &[(&str, bool)]) -> String {
+    let set = options.iter().filter(|(_, is_set)| *is_set);
+    set.map(|(name, _)| format!(" {name}")).collect()
+}
+
+fn dry(validate_only: bool) -> String {
+    flags(&[("validate_only", validate_only)])
+}
+
+fn optional(name: &str, value: Option<impl Display>) -> String {
+    value.map_or_else(String::new, |value| format!(" {name}={value}"))
+}
+
+fn topic(session: &Session, topic: Option<&TopicRef>) -> String {
+    match (
+        topic.and_then(|topic| topic.r#ref.as_ref()),
+        session.node.directory.resolve(topic),
+    ) {
+        (_, Ok(found)) => found.name.clone(),
+        (Some(topic_ref::Ref::Name(name)), _) => name.clone(),
+        (Some(topic_ref::Ref::Id(id)), _) => {
+            uuid::Uuid::from_slice(id).unwrap_or_default().to_string()
+        }
+        (None, _) => String::new(),
+    }
+}
+
+fn settings(changes: &[v1::ConfigChange]) -> String {
+    list(changes.iter().map(|change| match &change.value {
+        Some(value) => format!("{}={value}", change.key),
+        None => format!("unset {}", change.key),
+    }))
+}
+
+fn acls(acls: &[v1::Acl]) -> String {
+    list(acls.iter().filter_map(|acl| Acl::read(acl).ok()))
+}
+
+fn resets(session: &Session, items: &[v1::ResetOffsetsItem]) -> String {
+    list(items.iter().map(|item| {
+        let to = match item.to {
+            Some(To::Earliest(_)) => "earliest".to_owned(),
+            Some(To::Latest(_)) => "latest".to_owned(),
+            Some(To::TimestampMs(time)) => format!("time_ms={time}"),
+            Some(To::Offset(offset)) => format!("offset={offset}"),
+            Some(To::ShiftBy(count)) => format!("shift_by={count}"),
+            None => String::new(),
+        };
+        format!(
+            "{} {to}",
+            partitions(session, item.topic.as_ref(), &item.partitions)
+        )
+    }))
+}
+
+/// An empty list stands for all partitions.
+fn partitions(session: &Session, of: Option<&TopicRef>, numbers: &[i32]) -> String {
+    match numbers {
+        [] => topic(session, of),
+        _ => format!("{}/{}", topic(session, of), list(numbers)),
+    }
+}
+
+/// A URL without the parts that may be credentials.
+fn url(url: &str) -> Option<String> {
+    let url = url.split(['?', '#']).next().filter(|url| !url.is_empty())?;
+    Some(without_userinfo(url).to_string())
+}
+
+macro_rules! audited {
+    ($s:ident, $q:ident; $($request:ty => $objects:expr, $details:expr $(, $results:ident)?;)*) => {
+        $(impl Audited for $request {
+            #[allow(unused_variables, reason = "not every description needs both")]
+            fn change(&self, $s: &Session) -> Option<Change> {
+                let $q = self;
+                Some(Change { objects: $objects.to_string(), details: $details.trim().to_owned() })
+            }
+
+            $(fn items(response: &Self::Response) -> Vec<Option<&ItemError>> {
+                response.$results.iter().map(|item| item.error.as_ref()).collect()
+            })?
+        })*
+    };
+}
+
+audited! {
+    s, q;
+    v1::CreateTopicRequest => q.name, format!(
+        "partitions={} replication_factor={} {}{}", q.partitions, q.replication_factor,
+        list(q.config.iter().map(|(key, value)| format!("{key}={value}"))), dry(q.validate_only));
+    v1::DeleteTopicRequest => topic(s, q.topic.as_ref()), dry(q.validate_only);
+    v1::AddPartitionsRequest => topic(s, q.topic.as_ref()), format!("total={}{}", q.total, dry(q.validate_only));
+    v1::AlterConfigRequest => topic(s, q.topic.as_ref()), settings(&q.changes) + &dry(q.validate_only);
+    v1::TrimTopicRequest => topic(s, q.topic.as_ref()), list(q.partitions.iter().map(|item| {
+        format!("partition={}{}", item.partition, optional("before", item.before_offset))
+    })) + &dry(q.validate_only), results;
+    v1::SkipLostRecordsRequest => topic(s, q.topic.as_ref()), format!("partition={} from={} to={}", q.partition, q.from, q.to);
+
+    v1::DrainBrokerRequest => q.broker_id, "";
+    v1::UndrainBrokerRequest => q.broker_id, "";
+    v1::DecommissionBrokerRequest => q.broker_id, "";
+    v1::RemoveBrokerRequest => q.broker_id, "";
+    v1::SetFeatureLevelRequest => q.level, "";
+    v1::CancelOperationRequest => q.operation_id, "";
+    v1::MovePartitionRequest => format!("{}/{}", topic(s, q.topic.as_ref()), q.partition),
+        format!("brokers={}{}", list(&q.brokers), dry(q.validate_only));
+    v1::ForceRecoverPartitionRequest => format!("{}/{}", topic(s, q.topic.as_ref()), q.partition),
+        format!("lost={}{}{}", list(&q.lost), optional("take", q.take), dry(q.validate_only));
+    v1::BalanceRequest => "", dry(q.validate_only);
+    v1::TransferLeaderRequest => format!("{}/{}", topic(s, q.topic.as_ref()), q.partition), optional("broker", q.broker_id);
+    v1::ElectPreferredRequest => topic(s, q.topic.as_ref()), dry(q.validate_only);
+
+    v1::VerifyStoreRequest => "", "";
+    v1::AdoptStoreRequest => format!("accept_loss={} validate_only={}", q.accept_loss, q.validate_only),
+        optional("url", url(&s.node.config.tier.url));
+    v1::CreateRestorePointRequest => "", flags(&[("pin", q.pin), ("full", q.full)]);
+    v1::PinRestorePointRequest => q.number, format!("pinned={}", q.pinned);
+    v1::DiscardRestorePointsRequest => "", "";
+    v1::RestoreClusterRequest => url(&q.url).unwrap_or_default(), optional("at_ms", q.at_ms)
+        + &flags(&[("force", q.force), ("without_users", q.without_users), ("branch", q.branch)]);
+    v1::RestoreTopicRequest => format!("{} as {}", q.name, q.new_name), optional("at_ms", q.at_ms) + &optional("url", url(&q.url));
+
+    v1::ResetOffsetsRequest => q.group_id, resets(s, &q.items) + &dry(q.validate_only), results;
+    v1::DeleteGroupRequest => q.group_id, "";
+    v1::DeleteOffsetsRequest => q.group_id, list(q.topics.iter().map(|at| partitions(s, at.topic.as_ref(), &at.partitions))), results;
+    v1::RepairGroupRequest => q.group_id, dry(q.validate_only);
+    v1::AlterQueueConfigRequest => q.group_id, settings(&q.changes) + &dry(q.validate_only);
+    v1::ResetQueueRequest => q.group_id, resets(s, &q.items) + &dry(q.validate_only), results;
+    v1::DeleteQueueRequest => q.group_id, optional("topics", (!q.topics.is_empty()).then(|| list(&q.topics)));
+    v1::RedriveQueueRequest => q.group_id, format!("partition={}{}", q.partition, optional("end_offset", q.end_offset));
+    v1::AbortTransactionRequest => q.transactional_id, "";
+
+    v1::AlterUserRequest => q.name, flags(&[("sets a password", !q.set.is_empty()), ("removes a password", !q.remove.is_empty())]);
+    v1::AlterAclsRequest => format!("+{} -{}", acls(&q.add), acls(&q.remove)), "";
+}
+
+impl Audited for v1::AlterQuotaRequest {
+    fn change(&self, _: &Session) -> Option<Change> {
+        let quota = self.quota.clone().unwrap_or_default();
+        let limits = optional("produce_bytes", quota.produce_bytes)
+            + &optional("consume_bytes", quota.consume_bytes)
+            + &optional("request_micros", quota.request_micros);
+        Some(Change {
+            objects: Vec::from_iter([quota.user, quota.client_id].into_iter().flatten()).join(" "),
+            details: limits.trim().to_owned(),
+        })
+    }
+}
+
+impl Audited for pb::CreatePlacedTopicRequest {
+    fn change(&self, session: &Session) -> Option<Change> {
+        self.topic.clone().unwrap_or_default().change(session)
+    }
+}
+
+impl Audited for pb::AddPlacedPartitionsRequest {
+    fn change(&self, session: &Session) -> Option<Change> {
+        self.partitions.clone().unwrap_or_default().change(session)
+    }
+}
+
+/// Kafka's tools reset offsets with a commit from outside the group. Consumers that assign their own
+/// partitions commit in the same way all the time, so the number of lines is limited.
+impl Audited for v1::CommitRequest {
+    fn change(&self, session: &Session) -> Option<Change> {
+        let (audit, connection) = (&session.node.access.audit, &session.caller.address);
+        if self.member_id.is_some() || !audit.admits_commit(&self.group_id, connection) {
+            return None;
+        }
+        let item = |item: &v1::CommitItem| {
+            format!(
+                "{}/{} offset={}",
+                topic(session, item.topic.as_ref()),
+                item.partition,
+                item.offset
+            )
+        };
+        Some(Change {
+            objects: self.group_id.clone(),
+            details: list(self.items.iter().map(item)),
+        })
+    }
+
+    fn items(response: &v1::CommitResponse) -> Vec<Option<&ItemError>> {
+        response
+            .results
+            .iter()
+            .map(|item| item.error.as_ref())
+            .collect()
+    }
+}
