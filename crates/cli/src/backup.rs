@@ -102,7 +102,7 @@ struct VerifyArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct AtArgs {
-    /// Use the newest restore point at or before this time: RFC 3339 with a zone, @UNIX_MS, or
+    /// Use the newest restore point at or before this time: RFC 3339 with a zone, @UNIX_TIME, or
     /// relative such as -15m [default: the newest point].
     #[arg(long, value_name = "TIME", value_parser = parse_at, allow_hyphen_values = true)]
     pub(crate) at: Option<i64>,
@@ -174,10 +174,16 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
         Some(url) => args.store.open(url).await?.points(),
         None => args.common.admin().await?.list_restore_points().await?,
     };
+    // Only the cluster knows which points are pinned.
+    let knows_pins = args.url.is_none();
+    let mut listed: Vec<_> = points.iter().map(point_value).collect();
+    for point in listed.iter_mut().filter(|_| !knows_pins) {
+        point["pinned"] = Value::Null;
+    }
     let value = json!({
         "url": url,
         "problem": problem,
-        "points": points.iter().map(point_value).collect::<Vec<_>>(),
+        "points": listed,
     });
     print(args.common.output, &value, || {
         let is_shown = |(at, point): &(usize, &RestorePoint)| {
@@ -188,7 +194,11 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
             .enumerate()
             .filter(is_shown)
             .map(|(_, point)| {
-                let pinned = if point.pinned { "yes" } else { "" };
+                let pinned = match point.pinned {
+                    true => "yes",
+                    false if knows_pins => "",
+                    false => "unknown",
+                };
                 vec![
                     point.number.to_string(),
                     show_time(point.time_ms),

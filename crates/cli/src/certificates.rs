@@ -191,7 +191,8 @@ impl CertificateSpec<'_> {
 }
 
 fn read(file: &Path) -> Result<String, Failure> {
-    fs::read_to_string(file).map_err(|error| failed(format!("{}: {error}", file.display())))
+    let text = fs::read_to_string(file).map(|text| text.replace('\u{feff}', ""));
+    text.map_err(|error| failed(format!("{}: {error}", file.display())))
 }
 
 /// Generates all requested certificates or none, and returns the paths written.

@@ -106,6 +106,33 @@ mod tests {
         Ok(())
     }
 
+    /// Covers the messages that are written in place, in every crate.
+    #[test]
+    fn commands_named_in_the_source_exist() {
+        let mut paths = vec![std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..")];
+        let mut wrong = Vec::new();
+        while let Some(path) = paths.pop() {
+            if path.is_dir() && !path.ends_with("tests") && !path.ends_with("target") {
+                paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                let text = std::fs::read_to_string(&path).unwrap();
+                let code = text.split("#[cfg(test)]\nmod tests").next().unwrap();
+                let quoted = code.split("`timberline ").skip(1);
+                let quoted = quoted.filter_map(|rest| Some(rest.split_once('`')?.0));
+                for words in quoted.filter(|words| !words.starts_with('{') && !words.contains('\n'))
+                {
+                    let checked = check_suggested_command(&format!("timberline {words}"));
+                    wrong.extend(
+                        checked
+                            .err()
+                            .map(|error| format!("{}: {error}", path.display())),
+                    );
+                }
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:#?}");
+    }
+
     #[test]
     fn commands_suggested_by_errors_exist() {
         let brokers = timberline_client::Reason::ALL.iter();

@@ -8,7 +8,8 @@ use crate::failure::Failure;
 /// terminal. `noun` describes the expected input, e.g. `topic's name`.
 pub(crate) fn confirm(noun: &str, name: &str, action: &str) -> Result<(), Failure> {
     let mut errors = io::stderr();
-    let _ = write!(errors, "Type the {noun} to {action} ({name}): ");
+    let prompt = format!("Type the {noun} to {action} ({name}): ");
+    let _ = write!(errors, "{}", crate::output::printable_lines(&prompt));
     let _ = errors.flush();
     let mut line = String::new();
     let read = io::stdin().read_line(&mut line);

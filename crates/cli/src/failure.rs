@@ -206,7 +206,11 @@ impl Failure {
             text.push_str(&format!("\n  next: {next}"));
         }
         // Ignore a closed standard error.
-        let _ = writeln!(io::stderr(), "{text}");
+        let _ = writeln!(
+            io::stderr(),
+            "{}",
+            text.replace(|c: char| c != '\n' && c.is_control(), "\u{fffd}")
+        );
         ExitCode::from(self.code)
     }
 

@@ -112,7 +112,7 @@ struct LagArgs {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("where").required(true).args(["to", "by"]))]
 #[command(
-    after_help = "Examples:\n  timberline group seek billing --to beginning --dry-run\n  timberline group seek billing --topic orders --to -1h\n  timberline group seek billing --topic orders --partition 3 --to 150000\n  timberline group seek billing --by -100\n\nTO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_MS, or a relative time such as -15m."
+    after_help = "Examples:\n  timberline group seek billing --to beginning --dry-run\n  timberline group seek billing --topic orders --to -1h\n  timberline group seek billing --topic orders --partition 3 --to 150000\n  timberline group seek billing --by -100\n\nTO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m."
 )]
 struct SeekArgs {
     #[arg(add = ArgValueCandidates::new(groups))]
@@ -334,7 +334,7 @@ fn lags_in(group: &GroupDescription, topic: &str, partition: i32) -> bool {
 }
 
 /// The sum of the known lags, and a remark on the others.
-fn total_lag<'a>(partitions: impl Iterator<Item = &'a GroupPartition> + Clone) -> (i64, String) {
+fn known_lag<'a>(partitions: impl Iterator<Item = &'a GroupPartition> + Clone) -> (i64, String) {
     let remark = match partitions
         .clone()
         .filter(|entry| entry.error.is_some())
@@ -347,7 +347,7 @@ fn total_lag<'a>(partitions: impl Iterator<Item = &'a GroupPartition> + Clone) -
 }
 
 fn group_text(group: &GroupDescription, wide: bool) -> String {
-    let (lag, unknown) = total_lag(group.partitions.iter());
+    let (lag, unknown) = known_lag(group.partitions.iter());
     let mut text = key_values(&[
         ("group", group.group.clone()),
         ("state", group.state.as_str().to_owned()),
@@ -488,7 +488,7 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
         .map(|entry| partition_value(entry))
         .collect();
     print(args.common.output, &values, || {
-        let (lag, unknown) = total_lag(displayed.iter().copied());
+        let (lag, unknown) = known_lag(displayed.iter().copied());
         let end = match args.watch {
             true => "\n",
             false => "",

@@ -57,7 +57,32 @@ pub(crate) fn print(
         },
         Format::Yaml => yaml(value),
     };
-    print_text(&text)
+    print_text(&match format.is_table() {
+        true => printable_lines(&text),
+        false => escaped(&text),
+    })
+}
+
+/// Whether a character can control the terminal, or reorder the text around it.
+fn is_unsafe(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Like [`printable`], but keeps line breaks.
+pub(crate) fn printable_lines(text: &str) -> String {
+    text.replace(|c| c != '\n' && is_unsafe(c), "\u{fffd}")
+}
+
+/// Escapes the characters that JSON permits in strings, but a terminal interprets.
+fn escaped(json: &str) -> String {
+    json.chars()
+        .fold(String::with_capacity(json.len()), |mut text, character| {
+            match character != '\n' && is_unsafe(character) {
+                true => text.push_str(&format!("\\u{:04x}", u32::from(character))),
+                false => text.push(character),
+            }
+            text
+        })
 }
 
 /// Prints text as it is.
@@ -70,7 +95,7 @@ pub(crate) fn print_text(text: &str) -> Result<(), Failure> {
 
 /// Replaces control characters, so that text from other clients cannot control the terminal.
 pub(crate) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
+    text.replace(is_unsafe, "\u{fffd}")
 }
 
 fn pretty(value: &Value) -> String {
@@ -83,7 +108,7 @@ pub(crate) fn columns(headers: &[&str], right: &[&str], rows: Vec<Vec<String>>) 
     table.load_preset(presets::NOTHING);
     table.set_header(headers.iter().copied());
     for row in rows {
-        table.add_row(row);
+        table.add_row(row.iter().map(|cell| printable(cell)));
     }
     for (at, header) in headers.iter().enumerate() {
         if let Some(column) = table.column_mut(at) {
@@ -104,7 +129,7 @@ pub(crate) fn columns(headers: &[&str], right: &[&str], rows: Vec<Vec<String>>) 
 pub(crate) fn key_values(pairs: &[(&str, String)]) -> String {
     let width = pairs.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     pairs.iter().fold(String::new(), |mut text, (name, value)| {
-        let _ = writeln!(text, "{name:width$}  {value}");
+        let _ = writeln!(text, "{name:width$}  {}", printable(value));
         text
     })
 }
@@ -184,6 +209,19 @@ mod tests {
 - 7
 ";
         assert_eq!(yaml(&value), expected);
+    }
+
+    #[test]
+    fn a_name_cannot_control_the_terminal_or_add_a_line() {
+        let name = "a\u{1b}[2J\u{9b}\u{202e}\nb";
+        let shown = "a\u{fffd}[2J\u{fffd}\u{fffd}\u{fffd}b";
+        assert_eq!(
+            columns(&["N"], &[], vec![vec![name.into()]]),
+            format!("N\n{shown}\n")
+        );
+        assert_eq!(key_values(&[("n", name.into())]), format!("n  {shown}\n"));
+        let json = escaped(&pretty(&json!(name)));
+        assert!(json.is_ascii() && serde_json::from_str::<String>(&json).unwrap() == name);
     }
 
     #[test]

@@ -85,7 +85,7 @@ Examples:
   timberline queue reset emails --to end
   timberline queue reset emails --to -1h --dry-run
 
-TO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_MS, or a relative time such as -15m.")]
+TO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m.")]
 struct ResetArgs {
     #[arg(add = ArgValueCandidates::new(queues))]
     queue: String,

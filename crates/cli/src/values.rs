@@ -101,12 +101,12 @@ pub(crate) enum From {
     Time(i64),
 }
 
-/// Parses `beginning`, `end`, an offset or a time. A time is RFC 3339 with a zone, `@UNIX_MS`, or
+/// Parses `beginning`, `end`, an offset or a time. A time is RFC 3339 with a zone, `@UNIX_TIME`, or
 /// relative such as `-15m`.
 pub(crate) fn parse_from(text: &str) -> Result<From, String> {
     match text {
-        "beginning" => return Ok(From::Beginning),
-        "end" => return Ok(From::End),
+        "beginning" | "earliest" | "start" => return Ok(From::Beginning),
+        "end" | "latest" => return Ok(From::End),
         _ => {}
     }
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -118,7 +118,7 @@ pub(crate) fn parse_from(text: &str) -> Result<From, String> {
     parse_time(text, SystemTime::now()).map(From::Time)
 }
 
-/// Parses a time: RFC 3339 with a zone, `@UNIX_MS`, or relative such as `-15m`.
+/// Parses a time: RFC 3339 with a zone, `@UNIX_TIME`, or relative such as `-15m`.
 pub(crate) fn parse_at(text: &str) -> Result<i64, String> {
     parse_time(text, SystemTime::now())
         .map_err(|error| error.replace("beginning, end, an offset, or ", ""))
@@ -126,10 +126,10 @@ pub(crate) fn parse_at(text: &str) -> Result<i64, String> {
 
 /// Parses a TIME argument into milliseconds since the Unix epoch.
 fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
-    if let Some(ms) = text.strip_prefix('@') {
-        return ms
-            .parse()
-            .map_err(|_| format!("`{text}`: @ must be followed by milliseconds since 1970"));
+    if let Some(number) = text.strip_prefix('@') {
+        return parse_unix(number).ok_or_else(|| {
+            format!("`{text}`: @ must be followed by milliseconds since 1970, or by seconds in ten digits or with the unit s")
+        });
     }
     if let Some(ago) = text.strip_prefix('-') {
         let ago = humantime::parse_duration(ago)
@@ -138,9 +138,25 @@ fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
     }
     parse_rfc3339(text).ok_or_else(|| {
         format!(
-            "`{text}` is not beginning, end, an offset, or a time: RFC 3339 with a zone (2026-11-23T12:00:00Z, 2026-11-23T13:00:00+01:00), @UNIX_MS, or a relative time (-15m)"
+            "`{text}` is not beginning, end, an offset, or a time: RFC 3339 with a zone (2026-11-23T12:00:00Z, 2026-11-23T13:00:00+01:00), @UNIX_TIME, or a relative time (-15m)"
         )
     })
+}
+
+/// Ten digits are seconds, as `date +%s` prints them. As milliseconds they would mean 1970.
+fn parse_unix(text: &str) -> Option<i64> {
+    const SECONDS: std::ops::Range<i64> = 1_000_000_000..10_000_000_000;
+    // Later times are microseconds or nanoseconds.
+    const YEAR_10000_MS: i64 = 253_402_300_800_000;
+    let ms = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
+        (Some(ms), _) => return ms.parse().ok(),
+        (_, Some(seconds)) => seconds.parse::<i64>().ok()?.checked_mul(1000)?,
+        _ => text
+            .parse()
+            .ok()
+            .map(|at| if SECONDS.contains(&at) { at * 1000 } else { at })?,
+    };
+    (ms < YEAR_10000_MS).then_some(ms)
 }
 
 fn parse_rfc3339(text: &str) -> Option<i64> {
@@ -179,7 +195,7 @@ pub(crate) fn show_time(unix_ms: i64) -> String {
             let time = UNIX_EPOCH + Duration::from_millis(ms);
             humantime::format_rfc3339_millis(time).to_string()
         }
-        _ => format!("@{unix_ms}"),
+        _ => format!("@{unix_ms}ms"),
     }
 }
 
@@ -246,6 +262,12 @@ mod tests {
             ("0", From::Offset(0)),
             ("12345", From::Offset(12_345)),
             ("@1700000000000", From::Time(1_700_000_000_000)),
+            ("@1700000000", From::Time(1_700_000_000_000)),
+            ("@1700000000ms", From::Time(1_700_000_000)),
+            ("@5s", From::Time(5_000)),
+            ("@5", From::Time(5)),
+            ("earliest", From::Beginning),
+            ("latest", From::End),
             ("2023-11-14T22:13:20Z", From::Time(1_700_000_000_000)),
             ("2023-11-14T22:13:20.250Z", From::Time(1_700_000_000_250)),
             ("2023-11-14T23:13:20+01:00", From::Time(1_700_000_000_000)),

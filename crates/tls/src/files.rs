@@ -27,9 +27,14 @@ pub(crate) fn stamp(file: &Path) -> Stamp {
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, Error> {
-    std::fs::read(file).map_err(|source| Error::Read {
+    let bytes = std::fs::read(file).map_err(|source| Error::Read {
         file: file.to_owned(),
         source,
+    })?;
+    // Editors add a byte-order mark, which `cat` then leaves in the middle of a chain.
+    Ok(match String::from_utf8(bytes) {
+        Ok(text) => text.replace('\u{feff}', "").into_bytes(),
+        Err(binary) => binary.into_bytes(),
     })
 }
 

@@ -10,6 +10,7 @@ use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use timberline_proto::error::ApiError;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -36,6 +37,8 @@ struct EventStream {
     sent: Option<u64>,
     sent_at: Instant,
     greeted: bool,
+    /// Signals the changes since the last page was built.
+    changes: Option<watch::Receiver<u64>>,
 }
 
 /// Opens a server-sent event stream.
@@ -56,6 +59,7 @@ pub(super) fn open(
         sent: None,
         sent_at: Instant::now(),
         greeted: false,
+        changes: None,
     };
     let stream = futures::stream::unfold(live, |mut live| async move {
         let event = live.next().await?;
@@ -87,8 +91,21 @@ impl EventStream {
         let stopped = self.console.lifecycle.reached(Phase::Stopped);
         tokio::pin!(stopped);
         loop {
+            // A page with ages differs every time, so there is a pause after each, sent or not.
+            if let Some(changes) = &mut self.changes {
+                let sooner = async {
+                    // Also resolves when the broker stops.
+                    let _ = changes.changed().await;
+                    tokio::time::sleep(COALESCE_DELAY).await;
+                };
+                tokio::select! {
+                    () = sooner => {}
+                    () = tokio::time::sleep(self.view.refresh_interval()) => {}
+                    () = &mut stopped => return None,
+                }
+            }
             let cluster = self.viewer.overview().ok()?;
-            let mut changes = cluster.changes();
+            self.changes = Some(cluster.changes());
             let (name, data) = match self.view.json(&self.console, &cluster).await {
                 Ok(json) => ("page", json),
                 Err(error) => ("failed", encoded(&Failure::of(&error))),
@@ -101,16 +118,6 @@ impl EventStream {
             }
             if self.sent_at.elapsed() >= HEARTBEAT_INTERVAL {
                 return Some(event("beat", b"{}"));
-            }
-            let sooner = async {
-                // Also resolves when the broker stops.
-                let _ = changes.changed().await;
-                tokio::time::sleep(COALESCE_DELAY).await;
-            };
-            tokio::select! {
-                () = sooner => {}
-                () = tokio::time::sleep(self.view.refresh_interval()) => {}
-                () = &mut stopped => return None,
             }
         }
     }

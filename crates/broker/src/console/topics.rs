@@ -249,7 +249,10 @@ pub(super) async fn details(
         .flat_map(|(_, entry)| entry.replicas.iter().map(|(broker, ..)| *broker))
         .collect();
     let reported = replica_reports(cluster, &topic, &hosts, &live, from).await;
-    let config = config(cluster, name).await?;
+    let config = match cluster.may_describe_config(name) {
+        true => config(cluster, name).await?,
+        false => Vec::new(),
+    };
     let known = cluster.brokers();
     let rack = |id: &i32| {
         known

@@ -50,7 +50,7 @@ const OUTPUT_BYTES: usize = 256 << 10;
   timberline consume greetings --tail 10 --until-end --format '%p/%o %T %k=%v\n'
   timberline consume files --from beginning --until-end --raw | sha256sum
 
-FROM is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_MS, or a relative time such as -15m.
+FROM is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m.
 
 Placeholders: %t topic  %p partition  %o offset  %k key  %v value  %h headers (k=v,…)  %T timestamp in ms
   %D timestamp as a date  %K key length  %V value length  %% percent, and the escapes \n \t \r \0 \\ \xNN.

@@ -16,16 +16,21 @@ pub(super) fn remember(dir: &Path) {
     let _ = fs::write(path, dir.as_os_str().as_encoded_bytes());
 }
 
-/// Returns the default directory if it contains a cluster, otherwise the directory of the most
-/// recently started cluster.
+/// Returns the default directory or that of the most recently started cluster, preferring one whose
+/// brokers are running.
 pub(super) fn find(default: &Path) -> PathBuf {
-    let held = |dir: &Path| matches!(read(dir), Ok(Some(_)));
-    if held(default) {
-        return default.to_owned();
-    }
     let noted = state_file().and_then(|path| fs::read_to_string(path).ok());
-    let noted = noted.map(PathBuf::from).filter(|dir| held(dir));
-    noted.unwrap_or_else(|| default.to_owned())
+    let dirs = [default.to_owned()]
+        .into_iter()
+        .chain(noted.map(PathBuf::from));
+    let clusters = dirs.filter_map(|dir| Some((read(&dir).ok()??, dir)));
+    let found = clusters.min_by_key(|(cluster, _)| {
+        cluster
+            .brokers
+            .iter()
+            .all(|broker| broker.alive().is_none())
+    });
+    found.map_or_else(|| default.to_owned(), |(_, dir)| dir)
 }
 
 fn state_file() -> Option<PathBuf> {

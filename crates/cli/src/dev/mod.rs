@@ -171,7 +171,7 @@ async fn start(dir: &Path, args: &UpArgs) -> Result<Started, Failure> {
             ))
             .reason(ADDRESS_IN_USE)
             .next(
-                "Stop the process using that port, or choose other ports: `timberline dev up --base-port 8071`.",
+                "Stop the process using that port, or choose other ports, for example with `--base-port 8071`.",
             ));
         }
     }

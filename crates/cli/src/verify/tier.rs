@@ -109,7 +109,11 @@ fn table(checked: &[Checked]) -> String {
         show_size(sum(|report| report.bytes))
     );
     if rows.is_empty() {
-        return key_values(&[("checked", summary), ("damage", "none".to_owned())]);
+        let damage = match checked.is_empty() {
+            true => "unknown: no partition that you may read has objects in the store",
+            false => "none",
+        };
+        return key_values(&[("checked", summary), ("damage", damage.to_owned())]);
     }
     let damage = columns(
         &["TOPIC", "PARTITION", "OFFSETS", "DAMAGE"],

@@ -55,6 +55,11 @@ impl Overview {
         self.0.node.metadata.table()
     }
 
+    /// Whether the caller may see a topic's configuration.
+    pub fn may_describe_config(&self, topic: &str) -> bool {
+        self.0.may_describe_config(topic)
+    }
+
     /// The registered brokers.
     pub fn brokers(&self) -> Arc<BTreeMap<i32, Broker>> {
         self.0.node.topology.brokers()

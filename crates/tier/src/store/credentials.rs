@@ -1,5 +1,6 @@
 //! Reads credentials from the environment or from a file.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -25,7 +26,7 @@ pub(super) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 /// The named values of a source.
 pub(super) struct Values<'a> {
     environment: Environment<'a>,
-    file: Option<(&'a Path, String)>,
+    file: Option<(&'a Path, Vec<(String, String)>)>,
 }
 
 impl<'a> Values<'a> {
@@ -34,7 +35,16 @@ impl<'a> Values<'a> {
         environment: Environment<'a>,
     ) -> Result<Values<'a>, OpenError> {
         let file = match credentials {
-            Credentials::File(path) => Some((path.as_path(), read_private(path)?)),
+            Credentials::File(path) => {
+                let pairs = parse(&read_private(path)?);
+                let pairs = pairs.map_err(|why| {
+                    invalid(
+                        "tier.credentials_file",
+                        format!("{}: {why}", path.display()),
+                    )
+                })?;
+                Some((path.as_path(), pairs))
+            }
             _ => None,
         };
         Ok(Values { environment, file })
@@ -42,7 +52,8 @@ impl<'a> Values<'a> {
 
     pub(super) fn get(&self, name: &str) -> Result<Option<String>, OpenError> {
         let value = match &self.file {
-            Some((_, text)) => value_in(text, name),
+            Some((_, pairs)) => (pairs.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)))
+                .map(|(_, value)| value.clone()),
             None => (self.environment)(name),
         };
         let value = value.map(|value| value.trim().to_owned());
@@ -91,17 +102,74 @@ fn read_private(path: &Path) -> Result<String, OpenError> {
     std::fs::read_to_string(path).map_err(|error| failed(&error))
 }
 
-/// The value in the first `NAME = VALUE` line with this name, in any case.
-fn value_in(text: &str, name: &str) -> Option<String> {
-    let lines = text.trim_start_matches('\u{feff}').lines();
-    let mut pairs = lines.filter_map(|line| line.split_once('='));
-    let (_, value) = pairs.find(|(key, _)| key.trim().eq_ignore_ascii_case(name))?;
-    Some(value.trim().trim_matches('"').to_owned())
+/// The `NAME = VALUE` lines of an AWS credentials file, a shell script or a `.env` file. Of several
+/// profiles, only `[default]` counts.
+fn parse(text: &str) -> Result<Vec<(String, String)>, &'static str> {
+    let (mut profiles, mut profile) = (BTreeMap::<_, Vec<_>>::new(), "default");
+    for line in text
+        .trim_start_matches('\u{feff}')
+        .split(['\n', '\r'])
+        .map(str::trim)
+    {
+        if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            profile = name.trim().trim_start_matches("profile ").trim();
+        } else if let Some((name, value)) = line
+            .split_once('=')
+            .filter(|_| !line.starts_with(['#', ';']))
+        {
+            let name = name
+                .strip_prefix("export")
+                .filter(|rest| rest.starts_with([' ', '\t']))
+                .unwrap_or(name);
+            let pair = (name.trim().to_owned(), unquoted(value).to_owned());
+            profiles.entry(profile).or_default().push(pair);
+        }
+    }
+    match (profiles.remove("default"), profiles.len()) {
+        (Some(pairs), _) => Ok(pairs),
+        (None, 0 | 1) => Ok(profiles.into_values().flatten().collect()),
+        (None, _) => Err("it has several profiles, but none is named [default]"),
+    }
+}
+
+/// A value without its quotes or its trailing comment.
+fn unquoted(value: &str) -> &str {
+    let quoted = |quote| Some(value.trim_start().strip_prefix(quote)?.split_once(quote)?.0);
+    let comment = [" #", "\t#", " ;", "\t;"]
+        .iter()
+        .filter_map(|start| value.find(start))
+        .min();
+    (quoted('"').or_else(|| quoted('\''))).unwrap_or(value[..comment.unwrap_or(value.len())].trim())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn files_are_read_as_people_write_them() {
+        for text in [
+            "key=a+b/c=",
+            "export key='a+b/c='  # production",
+            "\u{feff}key = \"a+b/c=\"\r\n",
+            "# key = old\n; key = older\nkey = a+b/c= ; rotated",
+            "[work]\nkey = other\ntoken = other\n[default]\nkey = a+b/c=",
+            "[default] # mine\nkey = a+b/c=\n[profile work]\ntoken = other",
+            "[only]\nkey = a+b/c=",
+        ] {
+            assert_eq!(
+                parse(text).unwrap(),
+                [("key".to_owned(), "a+b/c=".to_owned())],
+                "{text}"
+            );
+        }
+        assert_eq!(parse("key=a#b;c").unwrap()[0].1, "a#b;c");
+        assert!(
+            parse("[one]\nkey=a\n[two]\nkey=b")
+                .unwrap_err()
+                .contains("[default]")
+        );
+    }
 
     #[test]
     fn a_credentials_file_must_be_private_and_complete() {

@@ -114,6 +114,6 @@ export function renderOne(data, context) {
     tasks(data),
     roles(data, context),
     kafkaClients(data),
-    settings(data.settings, "this broker"),
+    data.settings.length > 0 && settings(data.settings, "this broker"),
   ];
 }

@@ -53,6 +53,7 @@ function matrix(data, context) {
 }
 
 export function settings(entries, name) {
+  if (entries.length === 0) return h("p", { class: "quiet", key: "settings" }, `The configuration of ${name} is not shown; that requires the describe-configs permission.`);
   const changed = entries.filter((one) => one.changed);
   const row = (one) => h("tr", { key: one.key, class: one.changed ? "changed" : "" },
     h("th", { scope: "row" }, h("code", null, one.key)), h("td", { "data-label": "value" }, h("code", null, one.value), one.changed && h("span", { class: "badge" }, "set")),

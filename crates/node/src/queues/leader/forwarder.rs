@@ -37,6 +37,9 @@ const SEQUENCE_MAX: i32 = 1 << 30;
 /// A topic and a partition.
 type Destination = (Uuid, i32);
 
+/// Begins the description of every failure to copy dead letters.
+pub(crate) const COPY_PROBLEM: &str = "cannot copy dead letters";
+
 struct Forwarder<'a> {
     share: &'a SharePartition,
     access: &'a AccessControl,
@@ -60,7 +63,7 @@ pub(super) async fn forward(share: &SharePartition, access: &AccessControl) -> I
             continue;
         };
         let error = forwarder.perform(step).await.err();
-        let problem = error.map(|error| format!("cannot copy dead letters: {}", error.message));
+        let problem = error.map(|error| format!("{COPY_PROBLEM}: {}", error.message));
         share.inner.lock().copy_problem.clone_from(&problem);
         let Some(problem) = problem else {
             backoff.reset();

@@ -26,7 +26,7 @@ use timberline_state::queues::delivery::NotReopened;
 use uuid::Uuid;
 
 pub(crate) use self::copies::Origin;
-pub(crate) use self::forwarder::append;
+pub(crate) use self::forwarder::{COPY_PROBLEM, append};
 pub use self::partition::Commit;
 pub(crate) use self::partition::{Demand, Locked, SharePartition};
 use super::coordinators::QueueCoordinators;

@@ -19,6 +19,7 @@ use timberline_state::queues::settings::{DEAD_LETTER_TOPIC, KEYS};
 use timberline_state::queues::{PARTITIONS, TOPIC};
 
 use super::groups::{calls::check_count, convert, lag};
+use crate::queues::leader::COPY_PROBLEM;
 use crate::queues::monitor::{add_lag, add_names};
 use crate::session::confirm::is_known;
 use crate::session::{Operation, Resource, Session};
@@ -227,6 +228,29 @@ pub(super) async fn describe(
     }
     if !request.no_lag {
         add_lag(&node.replicas, std::slice::from_mut(&mut queue)).await;
+    }
+    let config = node.metadata.table().group_config(&request.group_id);
+    let may_see = |topic: &String| {
+        session.may_describe_topic(topic)
+            || session.may(
+                Operation::DescribeConfigs,
+                Resource::Group(&request.group_id),
+            )
+    };
+    if !config
+        .settings
+        .dead_letter_topic
+        .as_ref()
+        .is_none_or(may_see)
+    {
+        // The cause names the dead-letter topic.
+        for partition in queue
+            .partitions
+            .iter_mut()
+            .filter(|at| at.problem.starts_with(COPY_PROBLEM))
+        {
+            partition.problem = COPY_PROBLEM.to_owned();
+        }
     }
     Ok(queue)
 }
