@@ -119,6 +119,8 @@ pub struct Leader {
     /// The last root that was read for [`Rows::purged_below`], and that value.
     purged: Option<(ObjectId, i64)>,
     compacted_below: i64,
+    has_seen_compaction: bool,
+    has_failed_rewrite: bool,
     is_checked: bool,
     skipped: Vec<Range<i64>>,
     copy: copy::Progress,
@@ -152,6 +154,8 @@ impl Leader {
             eviction: evict::Eviction::default(),
             purged: None,
             compacted_below: 0,
+            has_seen_compaction: false,
+            has_failed_rewrite: false,
             is_checked: false,
             skipped: Vec::new(),
             copy: copy::Progress::default(),
@@ -164,8 +168,8 @@ impl Leader {
         self.term
     }
 
-    /// With [`Policy::keeps_superseded`], no object has values that compaction has removed below this
-    /// offset.
+    /// With [`Policy::keeps_superseded`], the leader has done what it can to replace the objects from
+    /// before a compaction up to this offset.
     pub fn compacted_below(&self) -> i64 {
         self.compacted_below
     }
@@ -173,6 +177,7 @@ impl Leader {
     /// The most urgent step that is due. Makes no requests, but may wait for the log's writer.
     pub fn next_step(&mut self, policy: &Policy, ages: &Ages) -> Option<Step> {
         self.observe_time(ages.now_ms);
+        self.has_seen_compaction |= !policy.keeps_superseded;
         let log = &self.remote.log;
         let (pointer, log_start) = (log.tier().pointer, log.segments().log_start());
         if pointer.has_objects() {
@@ -435,20 +440,44 @@ impl Leader {
             .manifest(&pointer, Source::Cache)
             .await?;
         self.purged = Some((pointer.root, known.purged_below()));
-        if known.purged_below() == purged_below && !self.is_bloated(&pointer) {
-            let Some(below) = self.last_compaction(policy) else {
+        let is_optional = known.purged_below() == purged_below && !self.is_bloated(&pointer);
+        let last = self.last_compaction(policy).filter(|_| is_optional);
+        if is_optional {
+            let Some(below) = last else {
                 return Ok(log.tier().pointer);
             };
-            if !self.predates_compaction(&pointer, below).await? {
+            // Below feature level 9, every leader would upload the log again.
+            let can_tell = policy.has_store_level || self.has_seen_compaction;
+            if !can_tell || !self.predates_compaction(&pointer, below).await? {
                 self.compacted_below = below;
                 return Ok(log.tier().pointer);
             }
         }
-        let rows = self
-            .upload_range(pointer.log_start..pointer.uploaded)
-            .await?;
-        self.write_manifest(Rows { rows, purged_below }, pointer)
-            .await
+        let offsets = pointer.log_start..pointer.uploaded;
+        if self.has_failed_rewrite && pointer.root.term < self.term {
+            // A sweep deletes only objects that are older than the root, and the leftovers of an
+            // earlier leader may take the space that this needs.
+            let (rows, purged_below) = (known.slice(offsets).await?, known.purged_below());
+            return self
+                .remote
+                .objects
+                .write_manifest(self.term, Rows { rows, purged_below }, pointer)
+                .await;
+        }
+        let rows = self.upload_range(offsets).await;
+        self.has_failed_rewrite = rows.is_err();
+        if let Some(below) = last.filter(|_| rows.is_err()) {
+            // Uploads and restore points must continue if the store has no room for a second copy.
+            self.compacted_below = below;
+        }
+        self.write_manifest(
+            Rows {
+                rows: rows?,
+                purged_below,
+            },
+            pointer,
+        )
+        .await
     }
 
     /// Uploads exactly these offsets from the local segments.

@@ -48,7 +48,7 @@ pub use leader::{Horizon, Leader, Policy, Step};
 pub use remote::{Fetched, Remote, Verified};
 pub use store::check::{Check, Checker};
 pub use store::credentials::Credentials;
-pub use store::identity::{Identified, Proof, marker_name};
+pub use store::identity::{Identified, Proof, marker_name, objects_up_to};
 pub use store::open::{Location, ServiceOptions};
 pub use store::request::{Operation, ServiceStats};
 pub use store::service::Service;

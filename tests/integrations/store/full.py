@@ -145,3 +145,18 @@ def held_point_before_level_9(case: Case) -> str:
     cluster.command("backup", "discard", "--yes")
     check(not points(cluster), "a point is left")
     return "a full store without a marker can give up the point of an abandoned restore"
+
+
+def no_room_for_a_second_copy(case: Case) -> str:
+    cluster = case.start(BACKUP)
+    config = {"cleanup.policy": "compact", "segment.bytes": 1 << 20, "min.compaction.lag.ms": 3_600_000, "min.cleanable.dirty.ratio": 0.01}
+    cluster.create_topic("state", 1, config)
+    lines = "".join(f"{key % 7000}:{'x' * 1000}\n" for key in range(9000))
+    check(cluster.run("produce", "state", "-K", ":", stdin=lines).returncode == 0, "produce failed")
+    create_point(cluster)
+    cluster.command("topic", "config", "state", "--set", "min.compaction.lag.ms=0")
+    case.until("compaction", lambda: cluster.partitions("state")[0]["compaction"]["saved_bytes"] > 0)
+    case.proxy.quota_bytes = case.proxy.used_bytes() + 3 * MB
+    cluster.command("topic", "config", "state", "--set", "cleanup.policy=delete")
+    case.until("a point", lambda: cluster.run("backup", "create").returncode == 0)
+    return "restore points continue if a topic cannot be uploaded again after its compaction"

@@ -45,6 +45,7 @@ CASES: dict[str, Callable[[Case], str]] = {
     "denied-root-writes": partial(permissions.failing_uploads, operation="put", suffix=".root"),
     "denied-point-writes": permissions.failing_points,
     "full-formerly-compacted": full.formerly_compacted,
+    "full-no-second-copy": full.no_room_for_a_second_copy,
     "full-held-point": full.held_point_before_level_9,
     "restart-in-hang": outages.restart_in_hang,
     "late-packs": outages.late_packs,

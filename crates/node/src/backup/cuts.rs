@@ -222,7 +222,7 @@ pub(crate) async fn save(
             cuts.into_iter().partition(|(_, cut)| cut.is_uploaded());
         for (partition, cut) in &large {
             uploader.update_progress(partition, |progress| {
-                progress.wanted_below = cut.bounds.stable
+                (progress.wanted_below, progress.is_awaited) = (cut.bounds.stable, true)
             });
         }
         // GroupCoordinators' logs come first, because they may be trimmed soon.
@@ -280,10 +280,9 @@ async fn await_upload(
         || !cut.is_uploaded() && !replicas.tier.is_rewriting(partition)
     {
         let state = partition.leader_state();
-        let problem = match replicas
-            .tier
-            .progress_of(partition, |progress| progress.error.clone())
-        {
+        let problem = match replicas.tier.progress_of(partition, |progress| {
+            progress.error.clone().filter(|_| !progress.is_awaited)
+        }) {
             _ if !state.is_local || state.term != cut.term => "has a new leader".to_owned(),
             Some(error) => format!("cannot be uploaded: {error}"),
             None if Instant::now() > deadline => "is still being uploaded".to_owned(),

@@ -122,6 +122,9 @@ pub(crate) struct Progress {
     pub(crate) checked: Option<(u64, Option<String>)>,
     /// Whether all objects are being replaced after compaction.
     pub(crate) is_rewriting: bool,
+    /// Whether no step has ended since a restore point began to wait. An earlier error may be that of
+    /// a step on which the point does not depend.
+    pub(crate) is_awaited: bool,
     /// See [`timberline_tier::Leader::compacted_below`].
     pub(crate) compacted_below: i64,
     /// See [`timberline_tier::Leader::bytes_to_copy`].

@@ -15,7 +15,7 @@ use timberline_proto::v1;
 use timberline_state::metadata::plan::STORE_LEVEL;
 use timberline_state::topic::name::is_internal;
 use timberline_tier::backup::Archive;
-use timberline_tier::{Claim, Proof, Store as _, marker_name};
+use timberline_tier::{Claim, Proof, Store as _, marker_name, objects_up_to};
 use uuid::Uuid;
 
 use crate::backup::Backup;
@@ -110,10 +110,9 @@ async fn evidence(
         let roots = roots.led.into_iter().chain(roots.followed);
         let roots: Vec<_> = roots.take(EVIDENCE_MAX).collect();
         // A lost root must not make the store look like another location.
-        let directory = roots.first().and_then(|root| root.rsplit_once('/'));
-        let directory = directory.map(|(directory, _)| format!("{directory}/"));
+        let older = roots.first().map(|root| objects_up_to(root));
         let names = point_names(replicas, store).into_iter();
-        names.chain(roots).chain(directory).collect::<Vec<_>>()
+        names.chain(roots).chain(older).collect::<Vec<_>>()
     };
     let local = sample(local_evidence(replicas));
     if !local.is_empty() {

@@ -299,7 +299,9 @@ impl TieredReplica {
         let (tier, id) = (&context.replicas.tier, self.partition.replica);
         let skips = tier.skips.lock().contains_key(&id);
         if tier.store.as_ref().is_some_and(|store| !store.is_probed())
-            || !skips && self.pause.is_some_and(|(_, until)| Instant::now() < until)
+            || !skips
+                && self.pause.is_some_and(|(_, until)| Instant::now() < until)
+                && !tier.progress_of(&self.partition, |progress| progress.is_awaited)
         {
             return false;
         }
@@ -572,7 +574,7 @@ impl TieredReplica {
                 let now = || error.as_ref().map(|_| (self.name(), Instant::now()));
                 progress.failing = since.or_else(now);
                 progress.error = error.map(|error| error.message);
-                progress.is_rewriting = false;
+                (progress.is_rewriting, progress.is_awaited) = (false, false);
                 progress.bytes_to_copy = self.leader.as_ref().and_then(Leader::bytes_to_copy);
             });
     }

@@ -145,7 +145,7 @@ impl Leader {
         Ok(())
     }
 
-    /// If there are gaps, returns the candidates that are known not to fill one. An object that
+    /// If there are gaps or damage, returns the candidates that are known not to fill one. An object that
     /// cannot be read may only be archived.
     async fn unrelated_to_gaps(
         &self,
@@ -165,6 +165,9 @@ impl Leader {
                     .map(|gap| (gap, pointer.root == current.root)),
             );
         }
+        // `Step::Skip` may take the records of a damaged object from the others.
+        let damage = self.remote.all_damage().into_iter();
+        lost.extend(damage.map(|damage| (Row::of_gap(damage.offsets), false)));
         if lost.is_empty() {
             return Ok(None);
         }

@@ -6,6 +6,7 @@
 //! **Invariant.** Elsewhere, nothing is written, listed or deleted, and no object is reported as
 //! missing (INV-16). Reads need no check, because their content is verified.
 
+use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use tokio::time::Instant;
 use super::service::Service;
 use super::{Listed, Store};
 use crate::error::{Error, Result};
+use crate::format::object_id;
 
 /// Requests that follow a check within this time share it. [`Store::confirm`] does not.
 const CHECK_AGE_MAX: Duration = Duration::from_secs(1);
@@ -32,13 +34,22 @@ pub enum Proof {
     /// It has no marker for this reason, and the cluster needs no object. Obsolete ones may be
     /// deleted, because that may make room for the marker.
     Unmarked(String),
-    /// It has at least one of these objects, or directories that end with `/`. If there are none, any location is accepted.
+    /// It has at least one of these objects; see also [`objects_up_to`]. If there are none, any
+    /// location is accepted.
     AnyOf(Vec<String>),
 }
 
 /// The name of a marker. It has the store's ID, so that a late write cannot replace another marker.
 pub fn marker_name(cluster: &str, store_id: &str) -> String {
     format!("{cluster}/stores/{store_id}")
+}
+
+const UP_TO: &str = "the objects up to ";
+
+/// A name for [`Proof::AnyOf`] that matches a root and the older objects of its partition. A newer
+/// object proves nothing, because its upload may have been in progress when a mount disappeared.
+pub fn objects_up_to(root: &str) -> String {
+    format!("{UP_TO}{root}")
 }
 
 struct Check {
@@ -88,9 +99,12 @@ impl Identified {
     /// # Errors
     /// The store's error.
     pub async fn has(&self, name: &str) -> Result<bool> {
-        if let Some(directory) = name.strip_suffix('/') {
-            let first = self.service.list(directory).next().await;
-            return first.transpose().map(|first| first.is_some());
+        if let Some(root) = name.strip_prefix(UP_TO) {
+            let (directory, _) = root.rsplit_once('/').unwrap_or_default();
+            let is_older =
+                |name: &str| object_id(name).is_some_and(|id| Some(id) <= object_id(root));
+            let listing = self.service.list(directory);
+            return listing.try_any(|at| ready(is_older(&at.name))).await;
         }
         match self.service.get(name, Some(0..1)).await {
             Ok(mut chunks) => chunks.next().await.transpose().map(|_| true),

@@ -190,3 +190,25 @@ async fn a_skip_first_uses_other_objects_with_the_same_records() {
     assert_eq!(tiered.verify(true).await, []);
     tiered.check(0..26).await;
 }
+
+#[tokio::test]
+async fn a_sweep_keeps_other_objects_with_the_records_of_a_damaged_one() {
+    let mut tiered = Tiered::start(1, |_| {}).await;
+    tiered.create(1, 1).await;
+    tiered.write(0, 0..26).await;
+    tiered.evicted(25).await;
+    tiered.cluster.at_mut(1).stop().await;
+    let objects = tiered.objects(".seg");
+    let orphan =
+        objects[1].file_name().unwrap().to_str().unwrap()[..17].to_owned() + "0000000000000000.seg";
+    std::fs::rename(&objects[1], objects[1].with_file_name(orphan)).unwrap();
+    tiered.restart().await;
+    tiered.until_damage(&[(5, 10)]).await;
+    tiered.trim(5).await;
+    until("a sweep", async || (!objects[0].exists()).then_some(())).await;
+    assert_eq!(
+        tiered.admin.skip_lost_records("t", 0, 5..26).await.unwrap(),
+        []
+    );
+    tiered.check(5..26).await;
+}

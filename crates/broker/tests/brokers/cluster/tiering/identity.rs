@@ -204,3 +204,22 @@ async fn a_partition_that_cannot_be_checked_prevents_adoption() {
     });
     assert_eq!(planned.await.incomplete_partitions, 1);
 }
+
+#[tokio::test]
+async fn an_upload_to_an_empty_mount_point_does_not_make_it_the_store() {
+    let mut tiered = Tiered::start(1, |config| config.cluster.founding_level = 8).await;
+    tiered.create(1, 1).await;
+    tiered.write(0, 0..11).await;
+    tiered.evicted(10).await;
+    // An upload that was in progress when the mount disappeared.
+    let object = tiered.objects(".seg").pop().unwrap();
+    let object = tiered
+        .path("empty")
+        .join(object.strip_prefix(tiered.path("store")).unwrap());
+    let name =
+        object.file_name().unwrap().to_str().unwrap()[..17].to_owned() + "ffffffffffffffff.seg";
+    std::fs::create_dir_all(object.parent().unwrap()).unwrap();
+    std::fs::write(object.with_file_name(name), "").unwrap();
+    tiered.point_at(1, "empty").await;
+    tiered.until_warned(1, "is not this cluster's store").await;
+}
