@@ -221,12 +221,6 @@ impl BatchHeader {
         self.attributes & CONTROL_BIT != 0
     }
 
-    /// Whether the base timestamp is compaction's delete horizon (KIP-534).
-    #[must_use]
-    pub fn has_delete_horizon(&self) -> bool {
-        self.attributes & DELETE_HORIZON_BIT != 0
-    }
-
     /// Offset of the last record, even if compaction has removed that record.
     #[must_use]
     pub fn last_offset(&self) -> Offset {

@@ -182,31 +182,24 @@ fn produce(records: u64, rounds: usize) -> anyhow::Result<()> {
     compare("produce", "MB/s", rounds, bare, candidate).map(drop)
 }
 
-/// Compares the broker's latency with that of a minimal relay that syncs one copy. The relay gives
-/// the lower bound set by the disk and loopback.
 fn latency(seconds: u64, rounds: usize) -> anyhow::Result<()> {
     const RATE: u64 = 20_000_000 / 1024;
-    let records = RATE * seconds;
-    let bytes = (records * 1024).to_string();
-    let (records, rate) = (records.to_string(), RATE.to_string());
-    let bare = || {
-        let load = [
-            "--copies", "1", "--batch", "1024", "--rate", "20", "--bytes", &bytes,
-        ];
-        let result = process::run(&process::sibling_binary("bare_relay")?, &load)?;
-        number(&result, &["latency_ms", "p99"])
-    };
-    let candidate = || {
+    let (records, rate) = ((RATE * seconds).to_string(), RATE.to_string());
+    let mut tails = Vec::new();
+    for _ in 0..rounds {
         let dir = bench_dir()?;
         let broker = Broker::start(dir.path())?;
         broker.client(&["topic", "create", "bench", "--partitions", "4"])?;
         let load = ["produce", "bench", "--records", &records, "--size", "1KiB"];
         let result = broker.bench(&[&load[..], &["--rate", &rate, "--linger", "0ms"]].concat())?;
         print_line(&latencies(&result));
-        number(&result, &["latency_ms", "p99"])
-    };
-    let (bare, candidate) = (("one bare copy", bare), ("timberline", candidate));
-    compare("p99 at 20 MB/s, linger 0", "ms", rounds, bare, candidate).map(drop)
+        tails.push(number(&result, &["latency_ms", "p99"])?);
+    }
+    print_line(&format!(
+        "p99 at 20 MB/s, linger 0: {} ms",
+        Spread::of(&mut tails)
+    ));
+    Ok(())
 }
 
 fn consume(records: u64, rounds: usize) -> anyhow::Result<()> {
