@@ -1,8 +1,5 @@
 //! Verifies that the simulator detects bugs injected into consensus, storage and replicas.
 
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use timberline_consensus::bugs::Bug as ConsensusBug;
 use timberline_replica::bugs::Bug as ReplicaBug;
 use timberline_storage::bugs::Bug as StorageBug;
@@ -11,7 +8,7 @@ use crate::world::{self, InjectedBug, Settings};
 
 /// The number of seeds within which a bug must be detected.
 const SEEDS: u64 = 150;
-/// The number of seeds for rarely triggered bugs, which are tested individually with `SIM_BUG`.
+/// The number of seeds for rarely triggered bugs, which run with their name or `rare` in `SIM_BUG`.
 const RARE_SEEDS: u64 = 600;
 /// Bugs that need a rare sequence of events. One example is a truncation during a slow sync,
 /// followed by a crash or a reachable old leader. Another is a leader rejecting a producer's first
@@ -62,7 +59,6 @@ fn find(injected_bug: InjectedBug) -> Option<(u64, String)> {
 
 #[test]
 fn injected_bugs_are_detected() {
-    std::panic::set_hook(Box::new(|_| {}));
     let consensus = ConsensusBug::ALL
         .iter()
         .copied()
@@ -71,37 +67,23 @@ fn injected_bugs_are_detected() {
     let replica = ReplicaBug::ALL.iter().copied().map(InjectedBug::Replica);
     let all: Vec<InjectedBug> = consensus.chain(storage).chain(replica).collect();
     let only = std::env::var("SIM_BUG").unwrap_or_default();
-    let wanted = |p: &&InjectedBug| match only.is_empty() {
-        true => !RARE.contains(p),
-        false => format!("{p:?}").contains(&only),
+    let is_selected = |bug: &InjectedBug| match only.as_str() {
+        "" => !RARE.contains(bug),
+        "rare" => RARE.contains(bug),
+        name => format!("{bug:?}").contains(name),
     };
-    let all: Vec<InjectedBug> = all.iter().filter(wanted).copied().collect();
-    let (next, missed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    std::thread::scope(|scope| {
-        for _ in 0..crate::THREADS {
-            scope.spawn(|| {
-                while let Some(&injected_bug) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    match find(injected_bug) {
-                        Some((seed, failure)) => {
-                            eprintln!("  {injected_bug:?}: seed {seed}: {failure:.160}")
-                        }
-                        None => {
-                            eprintln!("  {injected_bug:?}: missed");
-                            missed
-                                .lock()
-                                .expect("no thread panics here")
-                                .push(injected_bug);
-                        }
-                    }
-                }
-            });
-        }
-    });
-    let _ = std::panic::take_hook();
-    let missed = missed.into_inner().expect("no thread panicked");
+    let selected: Vec<InjectedBug> = all.iter().copied().filter(is_selected).collect();
     assert!(
-        all.len() >= 25 || !only.is_empty(),
-        "fewer than 25 mistakes are planted"
+        !selected.is_empty(),
+        "SIM_BUG={only} matches none of {all:?}"
     );
-    assert!(missed.is_empty(), "not found in {SEEDS} seeds: {missed:?}");
+    assert!(all.len() >= 25, "fewer than 25 bugs are injected");
+    let missed = crate::on_all_threads(0..selected.len() as u64, |at| {
+        let bug = selected[at as usize];
+        let (seed, failure) = find(bug).ok_or(bug)?;
+        eprintln!("  {bug:?}: seed {seed}: {failure:.160}");
+        Ok(())
+    });
+    let missed: Vec<InjectedBug> = missed.into_iter().filter_map(Result::err).collect();
+    assert!(missed.is_empty(), "not detected: {missed:?}");
 }

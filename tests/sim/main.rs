@@ -5,7 +5,7 @@
 //! cargo test -p timberline-tests --test sim                                    a few hundred seeds
 //! SIM_SEEDS=10000 cargo test --release -p timberline-tests --test sim -- --nocapture seeds
 //! SIM_SEED=17 cargo test -p timberline-tests --test sim -- --nocapture seeds   one seed, traced
-//! SIM_BUG=TellCut cargo test --release … -- --nocapture injected                one injected bug
+//! SIM_BUG=AcceptAll cargo test --release … -- --nocapture injected              one injected bug
 //! ```
 //!
 //! The *safety* phase runs at least 2,000 client operations under continuous faults. In the
@@ -43,6 +43,7 @@ mod queues;
 mod regressions;
 mod replicas;
 mod reuse;
+mod scenario;
 mod stats;
 mod tiering;
 mod transactions;
@@ -72,31 +73,20 @@ fn env(name: &str) -> Option<u64> {
 
 /// Runs seeds on all threads. Returns the total statistics and the failures by seed.
 fn run_all(from: u64, count: u64) -> (Stats, Vec<(u64, String)>) {
-    let next = AtomicU64::new(from);
-    let sums = Mutex::new((Stats::default(), Vec::new()));
-    std::thread::scope(|scope| {
-        for _ in 0..THREADS {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= from + count {
-                        return;
-                    }
-                    let outcome = world::run(seed, &Settings::default());
-                    let hollow = outcome.stats.missing_coverage();
-                    let mut sums = sums
-                        .lock()
-                        .expect("no thread panics while it holds the sums");
-                    sums.0.add(&outcome.stats);
-                    if let Some(reason) = outcome.failure.or(hollow) {
-                        eprintln!("seed {seed}: {reason:.600}");
-                        sums.1.push((seed, reason));
-                    }
-                }
-            });
+    let outcomes = on_all_threads(from..from + count, |seed| {
+        let outcome = world::run(seed, &Settings::default());
+        let failure = outcome.failure.or(outcome.stats.missing_coverage());
+        if let Some(reason) = &failure {
+            eprintln!("seed {seed}: {reason:.600}");
         }
+        (outcome.stats, failure)
     });
-    sums.into_inner().expect("no thread panicked")
+    let (mut total, mut failures) = (Stats::default(), Vec::new());
+    for (seed, (stats, failure)) in (from..).zip(outcomes) {
+        total.add(&stats);
+        failures.extend(failure.map(|reason| (seed, reason)));
+    }
+    (total, failures)
 }
 
 /// Runs `work` for each number on all threads, and returns the results in order.
@@ -148,10 +138,8 @@ fn seeds() {
     }
     let from = env("SIM_FROM").unwrap_or(0);
     let count = env("SIM_SEEDS").unwrap_or(SEEDS);
-    std::panic::set_hook(Box::new(|_| {}));
     let started = Instant::now();
     let (stats, failures) = run_all(from, count);
-    let _ = std::panic::take_hook();
     let elapsed = started.elapsed().as_secs_f64();
     eprintln!(
         "{count} seeds in {elapsed:.1} s, {:.0} an hour",

@@ -19,74 +19,42 @@ mod history;
 mod repair;
 mod ship;
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
-
 use timberline_node::simulated::Bug;
 
+use crate::scenario::{self, Scenario};
 use history::{History, Stats};
 
-/// The default number of seeds.
-const SEEDS: u64 = 100;
-/// The number of seeds within which an injected bug must be detected.
-const INJECTED_BUG_SEEDS: u64 = 100;
+impl Scenario for History {
+    type Stats = Stats;
+    const SEEDS: u64 = 100;
 
-/// Runs one seed. Returns its statistics and its failure, if any.
-fn run(seed: u64, injected_bug: Option<Bug>, verbose: bool) -> (Stats, Option<String>) {
-    let mut history = History::new(seed, injected_bug, verbose);
-    let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| history.run()));
-    let failure = match ended {
-        Ok(outcome) => outcome.err(),
-        Err(_) => Some("a panic".to_owned()),
-    };
-    let stats = history.stats;
-    if failure.is_some() {
-        // Leak the simulation state, because dropping a broken store may panic again.
-        std::mem::forget(history);
+    fn create(seed: u64, injected_bug: Option<Bug>, verbose: bool) -> History {
+        History::new(seed, injected_bug, verbose)
     }
-    (stats, failure)
+
+    fn simulate(&mut self) -> Result<(), String> {
+        self.run()
+    }
+
+    fn stats(&self) -> Stats {
+        self.stats
+    }
+
+    fn add(total: &mut Stats, stats: &Stats) {
+        total.add(stats);
+    }
+
+    fn is_covered(total: &Stats) -> bool {
+        total.is_full()
+    }
 }
 
 #[test]
 fn seeds() {
-    if let Some(seed) = crate::env("SIM_SEED") {
-        let (stats, failure) = run(seed, None, true);
-        eprintln!("{stats:?}");
-        assert_eq!(failure, None, "seed {seed}");
-        return;
-    }
-    let from = crate::env("SIM_FROM").unwrap_or(0);
-    let until = from + crate::env("SIM_SEEDS").unwrap_or(SEEDS);
-    let next = AtomicU64::new(from);
-    let met = Mutex::new((Stats::default(), Vec::new()));
-    std::thread::scope(|scope| {
-        for _ in 0..crate::THREADS {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= until {
-                        return;
-                    }
-                    let (stats, failure) = run(seed, None, false);
-                    let mut met = met.lock().unwrap_or_else(PoisonError::into_inner);
-                    met.0.add(&stats);
-                    met.1.extend(failure.map(|reason| (seed, reason)));
-                }
-            });
-        }
-    });
-    let (stats, failures) = met.into_inner().unwrap_or_else(PoisonError::into_inner);
-    eprintln!("{} histories: {stats:?}", until - from);
-    assert!(failures.is_empty(), "{failures:?}");
-    assert!(stats.is_full() || until - from < SEEDS, "hollow: {stats:?}");
+    scenario::seeds::<History>();
 }
 
 #[test]
 fn injected_bugs_are_detected() {
-    for bug in [Bug::GiveUp, Bug::DeleteUnknown, Bug::ForgetConfig] {
-        let mut found =
-            (0..INJECTED_BUG_SEEDS).filter_map(|seed| Some((seed, run(seed, Some(bug), false).1?)));
-        let (seed, failure) = found.next().unwrap_or_else(|| panic!("{bug:?} is missed"));
-        eprintln!("  {bug:?}: seed {seed}: {failure:.160}");
-    }
+    scenario::detects::<History>(&[Bug::GiveUp, Bug::DeleteUnknown, Bug::ForgetConfig]);
 }
