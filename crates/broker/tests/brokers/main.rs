@@ -5,3 +5,4 @@
 mod cluster;
 mod e2e;
 mod kafka;
+mod released_types;

@@ -3,4 +3,5 @@
 
 mod examples;
 mod harness;
+mod released_types;
 mod workers;
