@@ -89,9 +89,9 @@ sim SEEDS="2000":
 sim-seed SEED:
     SIM_SEED={{SEED}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture seeds
 
-# Checks that the simulator detects injected bugs. Rarely triggered bugs run only when named.
+# Checks that the simulator detects injected bugs. Rarely triggered bugs run only when named, or with `rare`.
 sim-bugs BUG="":
-    SIM_BUG={{BUG}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture injected
+    SIM_BUG={{BUG}} cargo test --release --locked -p timberline-tests --test sim -- --nocapture injected::
 
 # Regenerates the on-disk format fixtures. Update docs/storage-format.md in the same change.
 fixtures:
@@ -104,6 +104,10 @@ docs:
 # Runs the checks that a change must pass before merging.
 ci:
     bash .ci/run
+
+# Runs everything that CI omits, or the steps whose names contain a given word.
+long *WORDS:
+    bash .ci/long {{WORDS}}
 
 # Generates Rust code from the .proto files.
 proto:

@@ -93,9 +93,9 @@ fn cluster_retains_no_state_for_departed_clients() {
     assert!(rows.iter().any(|row| row["judged"] == false), "{report}");
 }
 
-/// An upgrade starts with an older binary that rejects newer flags.
+/// `tests/operations/upgrade` runs this drill with a real older binary.
 #[test]
-fn brokers_can_start_with_an_older_binary() {
+fn a_rolling_upgrade_omits_flags_that_the_old_binary_rejects() {
     let dir = tempfile::tempdir().unwrap();
     let older = dir.path().join("older");
     let program = env!("CARGO_BIN_EXE_timberline");

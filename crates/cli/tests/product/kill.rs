@@ -8,8 +8,8 @@ use rustix::process::{Pid, Signal, test_kill_process};
 use serde_json::Value;
 
 use crate::harness::{
-    Broker, binary, feed_through_two_kills, finish, random, run_drill, run_without_broker, signal,
-    spawn, wait_for,
+    Broker, binary, feed_through_two_kills, finish, finish_within, random, run_drill,
+    run_without_broker, signal, spawn, wait_for,
 };
 
 #[test]
@@ -159,7 +159,8 @@ fn bench_fails_promptly_when_the_broker_stays_down() {
         (!topic.bytes.is_empty()).then_some(())
     });
     broker.kill();
-    let ran = finish(bench).fails(
+    // The timeout is 5 s. Waiting for it once per queued batch would take far longer than this.
+    let ran = finish_within(bench, Duration::from_secs(30)).fails(
         4,
         &["records succeeded", "not acknowledged within 5s", "next:"],
     );

@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# Builds earlier releases from the repository's history. Source this file after packages.sh.
+
+# need_release COMMIT: sets RELEASE to the binary of that commit.
+need_release() {
+    local home=$TARGET/releases/$1
+    export RELEASE=$home/timberline
+    [ ! -x "$RELEASE" ] || return 0
+    git cat-file -e "$1^{commit}" 2>/dev/null || missing "this clone lacks the commit $1"
+    mkdir -p "$home/source"
+    git archive "$1" | tar -x -C "$home/source"
+    (cd "$home/source" && CARGO_TARGET_DIR=$home/build CARGO_INCREMENTAL=0 cargo build --quiet --locked --bin timberline --config profile.dev.debug=false)
+    mv "$home/build/debug/timberline" "$RELEASE"
+    rm -rf "$home/source" "$home/build"
+}
