@@ -116,8 +116,8 @@ impl Committed {
         }
     }
 
-    /// Whether a replica has a tombstone, or is both unknown and empty. An unknown, empty replica
-    /// results from stale metadata about a topic whose tombstones have expired.
+    /// Whether the metadata records a replica's deletion, or the replica is both unknown and empty.
+    /// The latter results from stale metadata about a topic whose deletion is no longer recorded.
     pub(super) fn may_delete(&self, store: &Store, replica: ReplicaId) -> bool {
         let table = self.table.read();
         if table.tombstones().contains_key(&replica.0) {

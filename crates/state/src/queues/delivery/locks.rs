@@ -68,7 +68,7 @@ pub struct Acquisition {
     pub reached_final_attempt: bool,
 }
 
-/// Who claims to hold records.
+/// The sender of an acknowledgement, which must hold the locks of its records.
 #[derive(Clone, Copy, Debug)]
 pub enum Holder {
     Worker(WorkerId),
