@@ -279,3 +279,13 @@ async fn lookups_of_local_records_need_no_store() {
     history.end_of_term(2).unwrap_err();
     history.offset_for_time(1_008).unwrap_err();
 }
+
+#[test]
+fn an_origin_with_a_partition_count_is_read() {
+    use prost::Message as _;
+
+    let stored = include_bytes!("fixtures/origin-v1/origin");
+    let origin = timberline_tier::Origin::decode(&stored[..]).unwrap();
+    assert_eq!((origin.below_term, origin.partitions), (5, Some(3)));
+    assert_eq!(origin.encode_to_vec(), stored);
+}
