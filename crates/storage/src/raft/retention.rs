@@ -71,9 +71,16 @@ impl RaftLog {
     ) -> Option<i64> {
         let state = self.state.lock();
         let files = self.segments.read();
-        let is_counted = |first_offset| first_offset >= counted_from;
-        let counted = files.iter().filter(|f| is_counted(f.first.next_offset));
-        let mut size: u64 = counted.map(|f| f.end()).sum();
+        // Segments without records do not count, because the entries of backup alone create some.
+        let counted_bytes = |at: usize| {
+            let first = files[at].first.next_offset;
+            let next = files.get(at + 1).map_or(&state.tail, |next| &next.first);
+            match first >= counted_from && first < next.next_offset {
+                true => files[at].end(),
+                false => 0,
+            }
+        };
+        let mut size: u64 = (0..files.len()).map(counted_bytes).sum();
         if retention_ms.is_some() {
             // Start ageing all future-dated segments now, instead of one after another.
             for (segment, next) in files.iter().zip(files.iter().skip(1)) {
@@ -89,11 +96,7 @@ impl RaftLog {
             if last.index > state.committed.index {
                 break;
             }
-            let bytes = if is_counted(segment.first.next_offset) {
-                segment.end()
-            } else {
-                0
-            };
+            let bytes = counted_bytes(at);
             let too_large = next.is_some()
                 && retention_bytes.is_some_and(|max| size > max && size - bytes >= max);
             let too_old = retention_ms.is_some_and(|max| {

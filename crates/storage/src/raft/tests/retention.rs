@@ -339,3 +339,21 @@ fn damage_before_the_read_range_is_ignored() {
     let whole = |from| log.replay_readable(from, |_| Ok(())).unwrap();
     assert_eq!((whole(1), whole(4), whole(5)), (false, false, true));
 }
+
+#[test]
+fn segments_without_records_do_not_count_towards_the_size() {
+    let opened = open(&FaultDisk::new(47));
+    let config = LogConfig {
+        retention_bytes: Some(2_000),
+        ..LogConfig::default()
+    };
+    let log = opened.store.create_replica(spec(1), config).unwrap();
+    log.append_batch(1, &batch(&["r"], 0, None), 0).unwrap();
+    for _ in 0..10 {
+        log.roll().unwrap();
+        log.append_log_start(1, 0, 0).unwrap();
+    }
+    commit_all(&opened.store, &log);
+    assert!(log.segments().count() > 10);
+    assert_eq!(log.retention_target(&Ages::at(1)), None);
+}
