@@ -304,8 +304,11 @@ impl Leader {
         let objects = &self.remote.objects;
         let written = std::mem::take(&mut *objects.written.lock());
         if prepared.is_err() && !written.is_empty() {
-            // If this fails too, a sweep deletes them after the next upload.
-            let _ = objects.bucket.store.delete(written).await;
+            // If this fails too, a sweep deletes them.
+            let is_left = objects.bucket.store.delete(written.clone()).await.is_err();
+            if is_left && self.sweeps.leftovers.len() < sweep::LEFTOVERS_MAX {
+                self.sweeps.leftovers.extend(written);
+            }
         }
         prepared
     }
@@ -464,20 +467,18 @@ impl Leader {
                 .write_manifest(self.term, Rows { rows, purged_below }, pointer)
                 .await;
         }
-        let rows = self.upload_range(offsets).await;
-        self.has_failed_rewrite = rows.is_err();
-        if let Some(below) = last.filter(|_| rows.is_err()) {
+        let rewritten = async {
+            let rows = self.upload_range(offsets).await?;
+            self.write_manifest(Rows { rows, purged_below }, pointer)
+                .await
+        };
+        let rewritten = rewritten.await;
+        self.has_failed_rewrite = rewritten.is_err();
+        if let Some(below) = last.filter(|_| rewritten.is_err()) {
             // Uploads and restore points must continue if the store has no room for a second copy.
             self.compacted_below = below;
         }
-        self.write_manifest(
-            Rows {
-                rows: rows?,
-                purged_below,
-            },
-            pointer,
-        )
-        .await
+        rewritten
     }
 
     /// Uploads exactly these offsets from the local segments.

@@ -393,14 +393,18 @@ impl Remote {
 
     /// The offset of the first batch below `end` with a term after `term`.
     pub(crate) async fn first_offset_after(&self, term: u64, end: i64) -> Result<Option<i64>> {
-        self.checked(self.search(
+        let found = self.checked(self.search(
             end,
             |_, last_term| last_term > term,
             |header, _, log_start| {
                 Ok((header.term > term).then_some(header.base_offset.max(log_start)))
             },
-        ))
-        .await
+        ));
+        match found.await {
+            // The term ends among the damaged offsets, so readers of other offsets need no more.
+            Err(Error::Damaged { to, .. }) => Ok(Some(to.min(end))),
+            found => found,
+        }
     }
 
     /// The largest timestamp in the objects that have retained records below `end`.

@@ -225,7 +225,7 @@ pub(crate) async fn save(
                 (progress.wanted_below, progress.is_awaited) = (cut.bounds.stable, true)
             });
         }
-        // GroupCoordinators' logs come first, because they may be trimmed soon.
+        // Coordinators' logs come first, because they may be trimmed soon.
         small.sort_by_key(|(_, cut)| !cut.is_state_log);
         small.into_iter().chain(large)
     });

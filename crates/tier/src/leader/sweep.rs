@@ -21,6 +21,8 @@ use crate::runtime::blocking;
 
 /// An unchanged partition is swept once in this many delays, for uploads that finished late.
 const IDLE_DELAYS: u64 = 24;
+/// No more leftovers are remembered beyond this number.
+pub(super) const LEFTOVERS_MAX: usize = 1024;
 
 /// The objects that a sweep must keep.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +56,11 @@ pub(super) struct Sweeps {
     pub(super) horizon: Option<(Horizon, u64)>,
     /// The last horizon, and when it was used.
     last: Option<(Horizon, u64)>,
+    /// The objects of failed steps whose deletion failed too, and since when they wait. A horizon
+    /// covers them only once the partition has a newer root.
+    pub(super) leftovers: Vec<String>,
+    leftovers_since_ms: Option<u64>,
+    are_leftovers_due: bool,
 }
 
 impl Leader {
@@ -67,6 +74,14 @@ impl Leader {
     ) -> bool {
         let key = |horizon: &Horizon| (horizon.oldest.root, horizon.oldest.log_start);
         let sweeps = &mut self.sweeps;
+        if self.remote.log.tier().pointer.has_objects() {
+            // A repair may have put them into the manifest.
+            sweeps.leftovers.clear();
+        }
+        let since = sweeps.leftovers_since_ms.unwrap_or(now_ms);
+        sweeps.leftovers_since_ms = (!sweeps.leftovers.is_empty()).then_some(since);
+        sweeps.are_leftovers_due =
+            sweeps.leftovers_since_ms.is_some() && now_ms >= since.saturating_add(delay_ms);
         let is_swept = |next: &Horizon| {
             sweeps.last.as_ref().is_some_and(|(last, at)| {
                 (key(last), &last.kept, last.shrunk) == (key(next), &next.kept, next.shrunk)
@@ -83,7 +98,7 @@ impl Leader {
         let is_due = |(horizon, since): &(Horizon, u64)| {
             now_ms >= (since.saturating_add(delay_ms)).saturating_add(horizon.wait_ms)
         };
-        sweeps.horizon.as_ref().is_some_and(is_due)
+        sweeps.are_leftovers_due || sweeps.horizon.as_ref().is_some_and(is_due)
     }
 
     /// Forgets the next horizon, because it no longer holds.
@@ -96,6 +111,12 @@ impl Leader {
     /// # Errors
     /// The store's error. Nothing is deleted unless the whole current manifest was read.
     pub async fn sweep(&mut self, now_ms: u64) -> Result<usize> {
+        if std::mem::take(&mut self.sweeps.are_leftovers_due) {
+            self.sweeps.leftovers_since_ms = None;
+            let store = &self.remote.objects.bucket.store;
+            store.delete(self.sweeps.leftovers.clone()).await?;
+            return Ok(std::mem::take(&mut self.sweeps.leftovers).len());
+        }
         let Some((horizon, _)) = self.sweeps.horizon.take() else {
             return Ok(0);
         };

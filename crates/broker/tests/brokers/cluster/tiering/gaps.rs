@@ -212,3 +212,27 @@ async fn a_sweep_keeps_other_objects_with_the_records_of_a_damaged_one() {
     );
     tiered.check(5..26).await;
 }
+
+#[tokio::test]
+async fn a_queue_delivers_the_records_before_a_lost_change_of_leader() {
+    use crate::cluster::queues::{connect, next, progress, worker};
+
+    let mut tiered = Tiered::start(1, |_| {}).await;
+    tiered.create(1, 1).await;
+    tiered.write(0, 0..7).await;
+    let first = worker(&connect(&tiered.cluster).await, "q").await;
+    next(&first).await.accept().await.unwrap();
+    progress(&tiered.admin, |at| at.start_offset == 1).await;
+    drop(first);
+    tiered.cluster.at_mut(1).stop().await;
+    tiered.restart().await;
+    tiered.write(0, 7..31).await;
+    tiered.evicted(25).await;
+    tiered.cluster.at_mut(1).stop().await;
+    for lost in &tiered.objects(".seg")[1..3] {
+        std::fs::remove_file(lost).unwrap();
+    }
+    tiered.restart().await;
+    let second = worker(&connect(&tiered.cluster).await, "q").await;
+    assert_eq!(next(&second).await.offset, 1);
+}
