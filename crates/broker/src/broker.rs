@@ -174,7 +174,7 @@ impl Broker {
         tasks.extend(kafka::serve(&node, &tls, kafka.open));
         tasks.extend(tls.map(|tls| {
             lifecycle.spawn("certificates", |task| {
-                certificate::reload_periodically(tls, Arc::clone(&lifecycle), task)
+                certificate::reload_periodically(tls, Arc::clone(&node), task)
             })
         }));
         Ok(RunningBroker {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use timberline_node::config::{AccessMode, BrokerConfig, TlsUse};
-use timberline_node::{Error, Lifecycle, OwnHost, WarningSubject, now_ms};
+use timberline_node::{Error, Node, OwnHost, WarningSubject, now_ms};
 use timberline_node::{Task, propagate_panic};
 use timberline_tls::{BrokerFiles, BrokerTls, ClientAuth};
 
@@ -68,20 +68,25 @@ fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
     hosts
 }
 
-/// Reloads renewed certificates without a restart.
-pub(crate) async fn reload_periodically(
-    tls: Arc<BrokerTls>,
-    lifecycle: Arc<Lifecycle>,
-    task: Task,
-) {
+/// Reloads renewed certificates and token keys without a restart.
+pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, task: Task) {
     task.reports_every(CHECK_INTERVAL);
     task.works();
     let mut failure = None;
-    let warnings = &lifecycle.warnings;
+    let warnings = &node.lifecycle().warnings;
     loop {
-        let valid = tls.validity_s();
-        let text = valid.and_then(|valid| expiry_warning(valid, now_ms() / 1000));
-        warnings.set(WarningSubject::CertificateExpiry, text);
+        let warning = |name, valid: Option<_>| expiry_warning(name, valid?, now_ms() / 1000);
+        let own = warning("this broker's certificate", tls.validity_s());
+        let issuer = warning(
+            "the CA of this broker's certificate",
+            tls.issuer_validity_s(),
+        );
+        warnings.set(
+            WarningSubject::CertificateExpiry,
+            own.into_iter()
+                .chain(issuer)
+                .reduce(|own, issuer| format!("{own}; {issuer}")),
+        );
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reader = Arc::clone(&tls);
         match propagate_panic(tokio::task::spawn_blocking(move || reader.reload()).await) {
@@ -97,13 +102,15 @@ pub(crate) async fn reload_periodically(
             }
             None => return,
         }
-        task.report(failure.as_ref());
+        let node = Arc::clone(&node);
+        let keys = tokio::task::spawn_blocking(move || node.reload_token_keys().err());
+        task.report(failure.clone().or(propagate_panic(keys.await).flatten()));
     }
 }
 
 /// Returns a warning if the certificate has less than 14 days and less than a fifth of its lifetime
 /// left, the same threshold as the alert. The text changes once a day, so it is logged daily.
-fn expiry_warning(valid_s: Range<i64>, now_s: i64) -> Option<String> {
+fn expiry_warning(name: &str, valid_s: Range<i64>, now_s: i64) -> Option<String> {
     let left_s = valid_s.end - now_s;
     let within = match left_s.abs() / DAY_S {
         0 => "a day".to_owned(),
@@ -111,11 +118,11 @@ fn expiry_warning(valid_s: Range<i64>, now_s: i64) -> Option<String> {
     };
     if left_s < 0 {
         return Some(format!(
-            "this broker's certificate has expired, less than {within} ago: new connections fail until it is renewed"
+            "{name} has expired, less than {within} ago: new connections fail until it is renewed"
         ));
     }
     let is_soon = left_s < (14 * DAY_S).min((valid_s.end - valid_s.start) / 5);
-    is_soon.then(|| format!("this broker's certificate expires within {within}"))
+    is_soon.then(|| format!("{name} expires within {within}"))
 }
 
 #[cfg(test)]
@@ -124,11 +131,11 @@ mod tests {
 
     #[test]
     fn warns_of_expiry_when_renewal_is_overdue() {
-        let year = |day: i64| expiry_warning(0..365 * DAY_S, day * DAY_S + 1);
+        let year = |day: i64| expiry_warning("it", 0..365 * DAY_S, day * DAY_S + 1);
         assert_eq!(year(350), None);
         assert!(year(351).unwrap().ends_with("expires within 14 days"));
         assert!(year(366).unwrap().contains("expired, less than 2 days ago"));
-        let day = |hour: i64| expiry_warning(0..DAY_S, hour * 3600);
+        let day = |hour: i64| expiry_warning("it", 0..DAY_S, hour * 3600);
         assert_eq!(day(19), None);
         assert!(day(20).unwrap().ends_with("expires within a day"));
     }

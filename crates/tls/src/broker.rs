@@ -90,6 +90,7 @@ struct Loaded {
     outgoing: ClientTls,
     chain: Vec<CertificateDer<'static>>,
     roots: Arc<RootCertStore>,
+    issuer_validity_s: Option<Range<i64>>,
 }
 
 /// A broker's TLS configuration.
@@ -131,6 +132,11 @@ impl BrokerTls {
     pub fn validity_s(&self) -> Option<Range<i64>> {
         let loaded = self.loaded.load();
         files::validity_s(loaded.chain.first()?)
+    }
+
+    /// The validity period of the certificate's CA that expires first, if the files have one.
+    pub fn issuer_validity_s(&self) -> Option<Range<i64>> {
+        self.loaded.load().issuer_validity_s.clone()
     }
 
     /// Reloads changed files for new connections, and returns whether it did. Never replaces a
@@ -250,7 +256,12 @@ impl Loaded {
         let caller = ClientTls::trusting(Arc::clone(&roots))?
             .with_client_auth_cert(chain.clone(), files::key(&files.key)?)
             .map_err(|error| unusable(&error))?;
+        let listed = files.ca.as_ref().map(|file| files::certificates(file));
         Ok(Loaded {
+            issuer_validity_s: files::issuer_validity_s(
+                &chain,
+                &listed.transpose()?.unwrap_or_default(),
+            ),
             servers: [grpc?, kafka?, http?, peer?],
             optional_client_verifier: visitors,
             outgoing: ClientTls::of(caller),
@@ -301,6 +312,7 @@ mod tests {
         let file = |name: &str| dir.path().join(name);
         let ca_key = KeyPair::generate().unwrap();
         let mut ca = CertificateParams::default();
+        ca.not_after = rcgen::date_time_ymd(2080, 1, 1);
         ca.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         write(&file("ca"), &ca.self_signed(&ca_key).unwrap().pem());
         let issuer = Issuer::new(ca, ca_key);
@@ -329,6 +341,7 @@ mod tests {
             server.session_storage.can_cache()
         };
         assert!(keeps_sessions(Purpose::Kafka) && !keeps_sessions(Purpose::Peer));
+        assert_eq!(tls.issuer_validity_s().unwrap().end, 3_471_292_800);
         let until = tls.validity_s();
         for (host, year) in [("broker.example", 2001), ("other.example", 2100)] {
             issue(host, year);

@@ -112,6 +112,29 @@ pub(crate) fn validity_s(certificate: &CertificateDer<'_>) -> Option<Range<i64>>
     Some(validity.not_before.timestamp()..validity.not_after.timestamp())
 }
 
+/// The validity period of the first CA to expire among those on which `chain` depends.
+pub(crate) fn issuer_validity_s(
+    chain: &[CertificateDer<'_>],
+    roots: &[CertificateDer<'_>],
+) -> Option<Range<i64>> {
+    let (_, last) = x509_parser::parse_x509_certificate(chain.last()?).ok()?;
+    let is_issuer = |root: &&CertificateDer<'_>| {
+        x509_parser::parse_x509_certificate(root)
+            .is_ok_and(|(_, root)| root.subject() == last.issuer())
+    };
+    // During a renewal, the file has both the old and the new certificate of the CA.
+    let root = roots
+        .iter()
+        .filter(is_issuer)
+        .filter_map(validity_s)
+        .max_by_key(|valid| valid.end);
+    chain[1..]
+        .iter()
+        .filter_map(validity_s)
+        .chain(root)
+        .min_by_key(|valid| valid.end)
+}
+
 /// The identity in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CertificateIdentity {

@@ -20,7 +20,13 @@ pub(crate) struct Tokens {
     file: PathBuf,
     expected: Expected,
     keys: ArcSwap<TokenKeys>,
-    last_check: Mutex<(Instant, Option<SystemTime>)>,
+    last_check: Mutex<Check>,
+}
+
+struct Check {
+    at: Instant,
+    changed_at: Option<SystemTime>,
+    result: Result<(), String>,
 }
 
 fn read(file: &PathBuf) -> Result<TokenKeys, String> {
@@ -48,9 +54,13 @@ impl Tokens {
                 audience: access.token_audience.clone(),
             },
             keys: ArcSwap::from_pointee(keys),
-            last_check: Mutex::new((Instant::now(), None)),
+            last_check: Mutex::new(Check {
+                at: Instant::now(),
+                changed_at: None,
+                result: Ok(()),
+            }),
         };
-        tokens.last_check.lock().1 = tokens.changed_at();
+        tokens.last_check.lock().changed_at = tokens.changed_at();
         Ok(Some(tokens))
     }
 
@@ -58,34 +68,56 @@ impl Tokens {
         std::fs::metadata(&self.file).ok()?.modified().ok()
     }
 
-    fn reload_if_changed(&self) {
-        let mut last_check = self.last_check.lock();
-        if last_check.0.elapsed() < CHECK_INTERVAL {
-            return;
-        }
-        let changed_at = self.changed_at();
-        let is_new =
-            std::mem::replace(&mut *last_check, (Instant::now(), changed_at)).1 != changed_at;
-        drop(last_check);
-        if !is_new {
-            return;
-        }
-        match read(&self.file) {
-            Ok(keys) => self.keys.store(Arc::new(keys)),
-            Err(why) => {
-                tracing::error!(
-                    why,
-                    "the new token keys cannot be used; the previous ones stay in effect"
-                );
+    /// # Errors
+    /// Why the file cannot be used. The previous keys then stay in effect.
+    pub(crate) fn reload_if_changed(&self) -> Result<(), String> {
+        let mut last = self.last_check.lock();
+        if last.at.elapsed() >= CHECK_INTERVAL {
+            let changed_at = self.changed_at();
+            if changed_at != last.changed_at || last.result.is_err() {
+                let keys = read(&self.file).map_err(|why| {
+                    format!(
+                        "the new token keys cannot be used; the previous ones stay in effect: {why}"
+                    )
+                });
+                last.result = keys.map(|keys| self.keys.store(Arc::new(keys)));
             }
+            (last.at, last.changed_at) = (Instant::now(), changed_at);
         }
+        last.result.clone()
     }
 
     /// # Errors
     /// [`BadToken`].
     pub(crate) fn check(&self, token: &str) -> Result<Bearer, BadToken> {
-        self.reload_if_changed();
+        // The task `certificates` reports a failure.
+        let _ = self.reload_if_changed();
         let now_s = clock::now_ms() / 1000;
         self.keys.load().check(token, &self.expected, now_s)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::config::Maybe;
+
+    #[test]
+    fn an_unusable_file_is_reported_until_it_is_repaired() {
+        let keys = r#"{"keys":[{"kty":"EC","crv":"P-256","kid":"a","x":"axfR8uEsQkf4vOblY6RA8ncDfYEt6zOg9KE5RdiYwpY","y":"T-NC4v4af5uO5-tKfA-eFivOM1drMV7Oy7ZAaDe_UfU"}]}"#;
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, keys).unwrap();
+        let access = AccessSection {
+            token_keys_file: Maybe(Some(file.path().to_owned())),
+            ..AccessSection::default()
+        };
+        let tokens = Tokens::load(&access).unwrap().unwrap();
+        for (text, is_usable) in [("<html>", false), ("<html>", false), (keys, true)] {
+            std::fs::write(&file, text).unwrap();
+            let mut last = tokens.last_check.lock();
+            (last.at, last.changed_at) = (last.at - CHECK_INTERVAL, None);
+            drop(last);
+            assert_eq!(tokens.reload_if_changed().is_ok(), is_usable);
+        }
     }
 }

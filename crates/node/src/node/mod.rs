@@ -84,6 +84,17 @@ impl Node {
         &self.lifecycle
     }
 
+    /// Reloads `access.token_keys_file` if it has changed. Blocking.
+    ///
+    /// # Errors
+    /// Why the file cannot be used.
+    pub fn reload_token_keys(&self) -> Result<(), String> {
+        self.access
+            .tokens
+            .as_ref()
+            .map_or(Ok(()), |tokens| tokens.reload_if_changed())
+    }
+
     /// Whether peers respond to this broker but none has connected to it for some time.
     pub fn is_unreached(&self) -> bool {
         self.lifecycle.is_unreached.load(Ordering::Relaxed)
