@@ -4,24 +4,23 @@
 //! count. Secrets are never written.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::{File, OpenOptions};
-use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use super::audit_file::AuditFile;
 use crate::Error;
 use crate::base::clock;
 use crate::base::lifecycle::Lifecycle;
-use crate::base::tasks::Task;
 
-/// Maximum queued lines.
+/// Maximum number of queued lines, and of their bytes.
 const QUEUED_MAX: usize = 4096;
+const QUEUED_BYTES_MAX: u64 = 32 << 20;
 /// Maximum number of distinct denials written to the broker's log per hour. Each denial is logged
 /// once.
 const LOGGED_MAX: usize = 1000;
@@ -113,7 +112,7 @@ pub(crate) struct Audit {
     logins: Mutex<HashSet<String>>,
     /// For each group and connection: when its window began, and the commits audited since.
     commits: Mutex<HashMap<String, (Instant, u32)>>,
-    /// The number of lines that are not written yet.
+    /// The number of bytes that are not written yet.
     queued: Arc<AtomicU64>,
 }
 
@@ -135,19 +134,14 @@ impl Audit {
         };
         let (mut lines, queued) = (None, Arc::<AtomicU64>::default());
         if let Some(path) = file {
-            let mut options = OpenOptions::new();
-            options.create(true).append(true);
-            #[cfg(unix)]
-            std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-            let path = path.to_owned();
-            let file = options.open(&path).map_err(failed)?;
+            let file = AuditFile::open(path).map_err(failed)?;
             let (sender, receiver) = sync_channel(QUEUED_MAX);
             let task = lifecycle.thread_task("audit");
             task.works();
             let queued = Arc::clone(&queued);
             lifecycle
                 .spawn_thread("audit".to_owned(), move || {
-                    write(file, (&path, &options), &receiver, &queued, &task)
+                    file.write_all(&receiver, &queued, &task)
                 })
                 .map_err(failed)?;
             lines = Some(sender);
@@ -219,10 +213,11 @@ impl Audit {
             left_out,
             ..*entry
         };
-        self.queued.fetch_add(1, Ordering::Relaxed);
-        let sent = serde_json::to_string(&entry).is_ok_and(|line| lines.try_send(line).is_ok());
-        if !sent {
-            self.queued.fetch_sub(1, Ordering::Relaxed);
+        let line = serde_json::to_string(&entry).unwrap_or_default() + "\n";
+        let bytes = line.len() as u64;
+        let has_room = self.queued.fetch_add(bytes, Ordering::Relaxed) < QUEUED_BYTES_MAX;
+        if !has_room || lines.try_send(line).is_err() {
+            self.queued.fetch_sub(bytes, Ordering::Relaxed);
             self.dropped_lines
                 .fetch_add(left_out + 1, Ordering::Relaxed);
         }
@@ -276,30 +271,5 @@ impl Audit {
             );
         }
         is_new
-    }
-}
-
-/// Writes lines until the broker stops.
-fn write(
-    mut file: File,
-    (path, options): (&Path, &OpenOptions),
-    lines: &Receiver<String>,
-    queued: &AtomicU64,
-    task: &Task,
-) {
-    while let Ok(mut text) = lines.recv() {
-        text.push('\n');
-        for line in lines.try_iter().take(QUEUED_MAX) {
-            text.push_str(&line);
-            text.push('\n');
-        }
-        // Reopen the file after log rotation.
-        let reopened = match path.exists() {
-            true => Ok(()),
-            false => options.open(path).map(|new| file = new),
-        };
-        let error = file.write_all(text.as_bytes()).and(reopened).err();
-        queued.fetch_sub(text.lines().count() as u64, Ordering::Relaxed);
-        task.report(error.map(|error| format!("the audit trail cannot be written: {error}")));
     }
 }

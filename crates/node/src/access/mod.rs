@@ -4,6 +4,7 @@
 //! Only `session::access` requests authorization decisions.
 
 mod audit;
+mod audit_file;
 mod throttle;
 mod tokens;
 

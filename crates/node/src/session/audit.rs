@@ -8,9 +8,6 @@ use timberline_proto::v1::ItemError;
 use super::Session;
 use crate::access::Entry;
 
-/// Maximum number of items that a line lists.
-const ITEMS_MAX: usize = 50;
-
 /// A request's description for the audit trail. It never contains secrets.
 #[derive(Default)]
 pub struct Change {
@@ -21,16 +18,8 @@ pub struct Change {
 }
 
 pub(super) fn list<T: std::fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
-    let mut items = items.into_iter();
-    let listed: Vec<_> = items
-        .by_ref()
-        .take(ITEMS_MAX)
-        .map(|item| item.to_string())
-        .collect();
-    match items.count() {
-        0 => format!("[{}]", listed.join(", ")),
-        more => format!("[{} and {more} more]", listed.join(", ")),
-    }
+    let listed = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
+    format!("[{}]", listed.join(", "))
 }
 
 /// A change in progress. If it is dropped, its outcome is recorded as unknown.

@@ -71,6 +71,12 @@ fn must_be_audited(call: &str, exempt: &[&str]) -> bool {
     !exempt.contains(&call) && !READING.iter().any(|start| call.starts_with(start))
 }
 
+fn configure(config: &mut timberline_broker::BrokerConfig) {
+    config.access.audit_file = Maybe(Some(config.storage.data_dir.with_extension("audit")));
+    config.listen.kafka = Maybe("127.0.0.1:0".parse().ok());
+    config.console.write = true;
+}
+
 struct Audited {
     broker: TestBroker,
     file: PathBuf,
@@ -79,12 +85,7 @@ struct Audited {
 
 impl Audited {
     async fn start() -> Audited {
-        let broker = TestBroker::with(|config| {
-            config.access.audit_file = Maybe(Some(config.storage.data_dir.with_extension("audit")));
-            config.listen.kafka = Maybe("127.0.0.1:0".parse().ok());
-            config.console.write = true;
-        });
-        let broker = broker.await;
+        let broker = TestBroker::with(configure).await;
         let file = broker.dir.with_extension("audit");
         broker.topic("orders", 1, &[]).await;
         let mut audited = Audited {
@@ -107,8 +108,13 @@ impl Audited {
             ..Default::default()
         };
         self.broker.admin().cancel_operation(end).await.unwrap_err();
+        let began = std::time::Instant::now();
         loop {
             let text = std::fs::read_to_string(&self.file).unwrap();
+            assert!(
+                began.elapsed().as_secs() < 30,
+                "the last line is missing: {text}"
+            );
             let lines = text
                 .lines()
                 .skip(self.seen)
@@ -215,9 +221,9 @@ async fn every_kafka_call_that_changes_something_is_audited_with_its_objects() {
     }
     check!(create_topics 4, "CreateTopic new"; topics: [name: "new", num_partitions: 1, replication_factor: 1i16]);
     check!(create_partitions 1, "AddPartitions new total=2"; topics: [name: "new", count: 2, assignments: None]);
-    check!(alter_configs 1, "AlterConfig new ["; resources: [resource_type: 2i8, resource_name: "new"]);
     check!(incremental_alter_configs 0, "AlterConfig new [retention.ms=5]";
         resources: [resource_type: 2i8, resource_name: "new", configs: [name: "retention.ms", value: ("5".to_owned())]]);
+    check!(alter_configs 1, "AlterConfig new ["; resources: [resource_type: 2i8, resource_name: "new"]);
     check!(delete_topics 1, "DeleteTopic new"; topic_names: (vec!["new".to_owned()]));
     check!(delete_records 1, "TrimTopic orders [partition=0 before=0]"; topics: [name: "orders", partitions: [offset: 0]]);
     check!(alter_partition_reassignments 0, "MovePartition orders/0 brokers=[2]";
@@ -230,18 +236,21 @@ async fn every_kafka_call_that_changes_something_is_audited_with_its_objects() {
     check!(delete_groups 1, "DeleteGroup billing"; groups_names: (vec!["billing".to_owned()]));
     check!(alter_share_group_offsets 0, "ResetQueue jobs [orders/[0] offset=0]"; group_id: "jobs", topics: [topic_name: "orders", partitions: [start_offset: 0]]);
     check!(delete_share_group_offsets 0, "DeleteQueue jobs topics=[orders]"; group_id: "jobs", topics: [topic_name: "orders"]);
-    check!(alter_client_quotas 0, "AlterQuota alice produce_bytes=9000";
+    check!(alter_client_quotas 0, "AlterQuota user=\"alice\" produce_bytes=9000";
         entries: [entity: [entity_type: "user", entity_name: ("alice".to_owned())], ops: [key: "producer_byte_rate", value: 9000.0]]);
     check!(alter_user_scram_credentials 0, "AlterUser alice removes"; deletions: [name: "alice", mechanism: 1i8]);
     // Without access control, these two are rejected before they are translated.
     audited
         .broker
-        .restart_with(|config| config.access.mode = timberline_broker::config::AccessMode::Log)
+        .restart_with(|config| {
+            configure(config);
+            config.access.mode = timberline_broker::config::AccessMode::Log;
+        })
         .await;
     client = Client::connect(audited.broker.broker().kafka_addr().unwrap()).await;
-    check!(create_acls 1, "AlterAcls +[allow alice";
+    check!(create_acls 1, "AlterAcls +[alice may read topic orders] -[]";
         creations: [resource_type: 2i8, resource_name: "orders", resource_pattern_type: 3i8, principal: "User:alice", host: "*", operation: 3i8, permission_type: 3i8]);
-    check!(delete_acls 1, "AlterAcls +[] -[allow alice";
+    check!(delete_acls 1, "AlterAcls +[] -[alice may read topic orders]";
         filters: [resource_type_filter: 1i8, resource_name_filter: None, pattern_type_filter: 1i8, principal_filter: None, host_filter: None, operation: 1i8, permission_type: 1i8]);
 
     let served = include_str!("../../../../../docs/kafka-apis.md").lines();
@@ -304,4 +313,27 @@ async fn every_http_route_that_changes_something_is_audited() {
         .await;
         assert_eq!(audited.new_lines().await, [line]);
     }
+}
+
+#[tokio::test]
+async fn a_line_lists_every_object_and_follows_a_replaced_file() {
+    let mut audited = Audited::start().await;
+    let rotated = audited.file.with_extension("rotated");
+    std::fs::rename(&audited.file, &rotated).unwrap();
+    std::fs::write(&audited.file, "").unwrap();
+    std::fs::remove_file(rotated).unwrap();
+    audited.seen = 0;
+    let request = timberline_proto::v1::DeleteQueueRequest {
+        group_id: "jobs".into(),
+        topics: (0..200).map(|number| format!("topic-{number}")).collect(),
+    };
+    let address = format!("http://{}", audited.broker.broker().grpc_addr());
+    let service = timberline_proto::v1::queue_service_client::QueueServiceClient::connect(address);
+    service
+        .await
+        .unwrap()
+        .delete_queue(request)
+        .await
+        .unwrap_err();
+    assert!(audited.new_lines().await[0].ends_with("topic-198, topic-199]"));
 }

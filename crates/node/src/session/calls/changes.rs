@@ -152,7 +152,8 @@ audited! {
     v1::AlterQueueConfigRequest => q.group_id, settings(&q.changes) + &dry(q.validate_only);
     v1::ResetQueueRequest => q.group_id, resets(s, &q.items) + &dry(q.validate_only), results;
     v1::DeleteQueueRequest => q.group_id, optional("topics", (!q.topics.is_empty()).then(|| list(&q.topics)));
-    v1::RedriveQueueRequest => q.group_id, format!("partition={}{}", q.partition, optional("end_offset", q.end_offset));
+    v1::RedriveQueueRequest => q.group_id, format!("partition={}{}{}", q.partition, optional("end_offset", q.end_offset), flags(&[
+        ("republish", q.missing() == v1::MissingOriginal::Republish), ("skip_missing", q.missing() == v1::MissingOriginal::Skip)]));
     v1::AbortTransactionRequest => q.transactional_id, "";
 
     v1::AlterUserRequest => q.name, flags(&[("sets a password", !q.set.is_empty()), ("removes a password", !q.remove.is_empty())]);
@@ -162,11 +163,14 @@ audited! {
 impl Audited for v1::AlterQuotaRequest {
     fn change(&self, _: &Session) -> Option<Change> {
         let quota = self.quota.clone().unwrap_or_default();
+        let quoted = |name: Option<String>| name.map(|name| format!("{name:?}"));
+        let objects =
+            optional("user", quoted(quota.user)) + &optional("client_id", quoted(quota.client_id));
         let limits = optional("produce_bytes", quota.produce_bytes)
             + &optional("consume_bytes", quota.consume_bytes)
             + &optional("request_micros", quota.request_micros);
         Some(Change {
-            objects: Vec::from_iter([quota.user, quota.client_id].into_iter().flatten()).join(" "),
+            objects: objects.trim().to_owned(),
             details: limits.trim().to_owned(),
         })
     }
