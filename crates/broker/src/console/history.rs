@@ -152,7 +152,9 @@ pub(super) fn lag_of(group: &DescribeGroupResponse) -> (Option<i64>, Option<i64>
     if records == Some(0) && known().count() < group.partitions.len() {
         return (None, None);
     }
-    (records, known().filter_map(|entry| entry.lag_ms).max())
+    let oldest = known().filter_map(|entry| entry.lag_ms).max();
+    let are_ages_known = group.partitions.iter().all(|entry| entry.lag_ms.is_some());
+    (records, oldest.filter(|ms| *ms > 0 || are_ages_known))
 }
 
 impl GroupHistory {

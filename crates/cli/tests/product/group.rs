@@ -296,3 +296,20 @@ fn missing_topic_is_reported_once() {
         .fails(1, &["UNKNOWN_TOPIC"]);
     assert_eq!(ran.out, "");
 }
+
+#[test]
+fn the_lag_of_a_stopped_group_includes_partitions_without_a_commit() {
+    let broker = Broker::start();
+    broker.run(&["topic", "create", "t", "-p", "1"]).ok();
+    broker
+        .run(&["group", "seek", "g", "--topic", "t", "--to", "end"])
+        .ok();
+    broker
+        .run(&["topic", "add-partitions", "t", "--total", "2"])
+        .ok();
+    broker
+        .run_with(&["produce", "t", "--partition", "1"], "a\nb\n")
+        .ok();
+    let lag = broker.run(&["group", "lag", "g"]).ok().out;
+    assert!(lag.contains("2 records behind in 2 partitions"), "{lag}");
+}

@@ -162,3 +162,38 @@ fn a_damaged_record_is_reported_and_not_delivered() {
         .ok();
     assert_eq!(finish(worker).ok().out, "first\nlast\n");
 }
+
+#[test]
+fn records_in_an_added_partition_are_lag() {
+    let broker = Broker::start();
+    broker.run(&["queue", "create", "q"]).ok();
+    broker
+        .run(&["topic", "add-partitions", "q", "--total", "2"])
+        .ok();
+    broker
+        .run_with(&["produce", "q", "--partition", "1"], "a\nb\n")
+        .ok();
+    assert_eq!(describe(&broker, "q")["partitions"][1]["lag"], 2);
+    wait_for("the diagnosis", || {
+        let explained = broker.run(&["group", "explain", "q", "--max-delay", "1ms"]);
+        explained.out.contains("no_workers").then_some(())
+    });
+}
+
+#[test]
+fn a_queue_with_the_id_of_a_consumer_group_creates_nothing() {
+    let broker = Broker::start();
+    broker.run(&["topic", "create", "t"]).ok();
+    broker
+        .run(&["group", "seek", "billing", "--topic", "t", "--to", "end"])
+        .ok();
+    let create = [
+        "queue",
+        "create",
+        "billing",
+        "--dead-letters",
+        "billing-dead",
+    ];
+    broker.run(&create).fails(1, &["WRONG_GROUP_TYPE"]);
+    assert!(!broker.run(&["topic", "list"]).ok().out.contains("billing"));
+}

@@ -70,6 +70,19 @@ impl Evidence {
         fenced().filter(|at| count(at) >= DUPLICATES_MIN).collect()
     }
 
+    /// Describes the latest rejection of an instance ID, if there are too few for a finding.
+    pub(super) fn single_duplicate(&self) -> Option<String> {
+        let last = self
+            .recent_rejections()
+            .filter(|at| at.duplicate.is_some())
+            .last();
+        let last = last.filter(|_| self.duplicates().is_empty())?;
+        let line = self.rejection_lines(&[last]).pop()?;
+        Some(format!(
+            "{line} Unless it was being replaced, give it its own group.instance.id."
+        ))
+    }
+
     /// The other rejections, of clients that have not joined since.
     pub(super) fn rejected_joins(&self) -> Vec<&Rejection> {
         let has_joined = |rejection: &Rejection| {

@@ -319,7 +319,7 @@ impl Evidence {
         let open = partition.position.open_transaction?;
         let mut fetches = partition.fetches.iter();
         let waits = fetches.any(|fetch| fetch.read_committed && fetch.next_offset == open.offset);
-        let may_wait = partition.fetches.is_empty()
+        let may_wait = partition.fetches.is_empty() && !self.members.is_empty()
             || partition.fetches.iter().any(|fetch| fetch.read_committed);
         let next = partition.position.next_record;
         let is_blocked = may_wait && next == open.offset || waits && next < open.offset;
@@ -497,5 +497,7 @@ impl Evidence {
 }
 
 pub(crate) fn diagnose(evidence: &Evidence) -> ExplainGroupResponse {
-    findings::report(evidence, &evidence.causes())
+    let mut explanation = findings::report(evidence, &evidence.causes());
+    explanation.notes.extend(evidence.single_duplicate());
+    explanation
 }

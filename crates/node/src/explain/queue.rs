@@ -9,7 +9,7 @@ use timberline_proto::v1::{
     AffectedPartition, DescribeQueueResponse, ExplainGroupResponse, GroupFinding, QueuePartition,
 };
 
-use super::findings::{quote, span};
+use super::findings::{command, span};
 use super::millis;
 
 /// Maximum number of partitions that a finding lists, and of those with a line of evidence.
@@ -108,7 +108,7 @@ impl Cause {
             Cause::AccessDenied => "timberline acl list".to_owned(),
             Cause::Quota => "timberline quota list".to_owned(),
             Cause::OpenTransaction => "timberline transaction list".to_owned(),
-            _ => format!("timberline queue describe {}", quote(group)),
+            _ => command("queue describe", group, ""),
         }
     }
 }

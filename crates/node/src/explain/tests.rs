@@ -168,7 +168,7 @@ fn a_transaction_blocks_only_committed_readers_that_have_reached_it() {
         partition.fetches.clear();
         partition.fetches.push(FetchActivity {
             read_committed,
-            next_offset: offset,
+            next_offset: if read_committed { offset } else { 200 },
             ..FetchActivity::default()
         });
         assert_eq!(causes(&evidence), expected);
@@ -269,4 +269,18 @@ fn a_record_is_suspected_only_if_restarted_members_received_it() {
         events.for_each(|event| event.membership.address = "10.0.0.1:1".into());
     };
     assert_eq!(restarted(&same_connection), [Cause::PollTimeout]);
+}
+
+#[test]
+fn a_transaction_is_not_blamed_for_a_group_without_consumers() {
+    let mut evidence = group(60);
+    (evidence.phase, evidence.members) = (GroupPhase::Empty, Vec::new());
+    let partition = &mut evidence.partitions[0];
+    (partition.owner, partition.fetches) = (None, Vec::new());
+    partition.position.open_transaction = Some(OpenTransaction {
+        producer_id: 7,
+        offset: 100,
+        age_ms: 60_000,
+    });
+    assert_eq!(causes(&evidence), [Cause::NoMembers]);
 }

@@ -41,8 +41,33 @@ pub(crate) fn add_names(replicas: &LocalReplicas, queue: &mut DescribeQueueRespo
     (queue.partitions).sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
 }
 
-/// Adds end offsets, lag and ages from the partitions' leaders.
+/// Adds the partitions of the queue's topics that have no state yet. They have no totals.
+fn add_unread_partitions(replicas: &LocalReplicas, queue: &mut DescribeQueueResponse) {
+    let mut unread = Vec::new();
+    for known in queue.partitions.chunk_by(|a, b| a.topic_id == b.topic_id) {
+        let topic = replicas.directory.by_id_bytes(&known[0].topic_id);
+        let numbers = 0..topic.map_or(0, |topic| topic.partition_count() as i32);
+        let is_missing = |number: &i32| {
+            known
+                .binary_search_by_key(number, |at| at.partition)
+                .is_err()
+        };
+        unread.extend(numbers.filter(is_missing).map(|partition| QueuePartition {
+            topic_id: known[0].topic_id.clone(),
+            topic: known[0].topic.clone(),
+            partition,
+            ..QueuePartition::default()
+        }));
+    }
+    queue.partitions.extend(unread);
+    (queue.partitions).sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+}
+
+/// Adds end offsets, lag and ages from the partitions' leaders. Must follow [`add_names`].
 pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueueResponse]) {
+    for queue in queues.iter_mut() {
+        add_unread_partitions(replicas, queue);
+    }
     let query = |partition: &QueuePartition| PositionQuery {
         topic: topic_id(&partition.topic_id).unwrap_or_default(),
         partition: partition.partition,
@@ -62,6 +87,9 @@ pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueu
                     continue;
                 }
             };
+            if partition.totals.is_none() {
+                partition.start_offset = position.log_start;
+            }
             let unfinished = position.end - partition.start_offset - partition.finished_ahead;
             let retained = position.end - position.log_start;
             // Transaction markers are finished only when a worker reaches them.

@@ -27,7 +27,11 @@ async fn partitions(
         .session
         .call(DescribeQueueRequest { group_id, no_lag })
         .await?;
-    Ok(queue.partitions)
+    // As in Kafka, a partition without state has no start offset.
+    let partitions = queue.partitions.into_iter();
+    Ok(partitions
+        .filter(|partition| partition.totals.is_some())
+        .collect())
 }
 
 fn described(known: &QueuePartition) -> describe::ResponsePartition {

@@ -14,6 +14,7 @@ use timberline_proto::v1::{
     ListGroupsResponse, RepairGroupRequest, RepairGroupResponse, ResetOffsetsRequest,
     ResetOffsetsResponse,
 };
+use timberline_state::groups::core::api::GroupPhase;
 use timberline_state::groups::core::api::{Description, GroupResponse, Input};
 use timberline_state::groups::limits::ITEMS_MAX;
 use timberline_state::groups::parts::TopicId;
@@ -23,6 +24,7 @@ use timberline_state::metadata::table::id_bytes;
 use timberline_state::topic::name::is_internal;
 
 use super::{convert, lag};
+use crate::base::activity::GroupHistory;
 use crate::groups::Handle;
 use crate::replication::partition::Directory;
 use crate::replication::partition::TopicHandle;
@@ -280,6 +282,14 @@ pub(super) async fn describe_group(
 ) -> Result<DescribeGroupResponse, ApiError> {
     let node = &session.node;
     let description = describe(handle, &request.group_id).await?;
+    let former = match request.no_lag || !description.members.is_empty() {
+        true => Vec::new(),
+        false => former_partitions(
+            &node.directory,
+            &description,
+            &node.groups.histories.of(&request.group_id),
+        ),
+    };
     let members = description.members.iter();
     let summary = convert::summary(&node.topology, &description.summary);
     let mut response = DescribeGroupResponse {
@@ -292,7 +302,7 @@ pub(super) async fn describe_group(
         members: members
             .map(|entry| convert::member(&node.directory, entry))
             .collect(),
-        partitions: partitions(&node.directory, &description),
+        partitions: partitions(&node.directory, &description, former),
     };
     response
         .partitions
@@ -333,12 +343,17 @@ pub(super) fn partitions_of(topic: &TopicHandle) -> impl Iterator<Item = Tp> + u
 }
 
 /// Every partition that is subscribed, assigned or has a committed offset.
-fn partitions(directory: &Directory, description: &Description) -> Vec<GroupPartition> {
+fn partitions(
+    directory: &Directory,
+    description: &Description,
+    former: Vec<Tp>,
+) -> Vec<GroupPartition> {
     let mut all: std::collections::BTreeMap<Tp, (Option<&str>, Option<&Committed>)> =
         std::collections::BTreeMap::new();
     all.extend(
         subscribed_partitions(directory, description)
             .into_iter()
+            .chain(former)
             .map(|tp| (tp, (None, None))),
     );
     for member in &description.members {
@@ -440,4 +455,29 @@ pub(super) async fn delete_offsets(
         }
         other => Err(unexpected(other)),
     }
+}
+
+/// All partitions of the topics that the group has read, if its members do not show them.
+pub(super) fn former_partitions(
+    directory: &Directory,
+    description: &Description,
+    history: &GroupHistory,
+) -> Vec<Tp> {
+    // Members may have left before their first commit.
+    let last = history
+        .events
+        .last()
+        .filter(|_| description.summary.state != GroupPhase::Stable);
+    let recent = last.iter().flat_map(|event| &event.membership.topics);
+    let recent = recent.filter_map(|name| directory.by_name(name));
+    let committed = description
+        .offsets
+        .iter()
+        .filter(|_| description.members.is_empty());
+    let committed: BTreeSet<_> = committed.map(|(tp, _)| convert::uuid(tp.topic)).collect();
+    let committed = committed.into_iter().filter_map(|id| directory.by_id(id));
+    recent
+        .chain(committed)
+        .flat_map(|topic| partitions_of(&topic))
+        .collect()
 }

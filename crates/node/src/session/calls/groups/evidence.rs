@@ -109,6 +109,11 @@ pub(super) async fn explain_group(
             .take(1)
             .map(|topic| format!("The subscribed topic {topic:?} does not exist.")),
     );
+    if partitions.is_empty() && evidence.gaps.is_empty() && !description.members.is_empty() {
+        evidence
+            .gaps
+            .push("The members' subscriptions match no topic.".to_owned());
+    }
     topics.extend(partitions.values().map(|partition| partition.topic.clone()));
     add_activity(session, topics, &mut evidence).await;
     add_positions(session, partitions, &mut evidence).await;
@@ -147,26 +152,7 @@ fn partitions(
         partition.unchanged_for = Some(since_commit.max(since_move));
         partition.progress = progress;
     }
-    // Members may have left before their first commit.
-    let last = history
-        .events
-        .last()
-        .filter(|_| description.summary.state != GroupPhase::Stable);
-    let recent = last.iter().flat_map(|event| &event.membership.topics);
-    let recent = recent.filter_map(|name| node.directory.by_name(name));
-    // Without members, only the offsets show which topics the group reads.
-    let committed = description
-        .offsets
-        .iter()
-        .filter(|_| description.members.is_empty());
-    let committed: BTreeSet<_> = committed.map(|(tp, _)| convert::uuid(tp.topic)).collect();
-    let committed = committed
-        .into_iter()
-        .filter_map(|id| node.directory.by_id(id));
-    for tp in recent
-        .chain(committed)
-        .flat_map(|topic| calls::partitions_of(&topic))
-    {
+    for tp in calls::former_partitions(&node.directory, description, history) {
         all.entry(tp).or_default();
     }
     let mut names = HashMap::new();
