@@ -81,9 +81,13 @@ mod tests {
 
     /// Checks that the command and its flags exist, ignoring placeholders.
     fn check_suggested_command(line: &str) -> Result<(), String> {
-        let tree = Cli::command();
+        let mut tree = Cli::command();
+        // Propagates global flags to subcommands.
+        tree.build();
         let mut command = &tree;
         for word in line.split_whitespace().skip(1) {
+            // Of alternatives such as `kill|pause`, the first is checked.
+            let word = word.split('|').next().unwrap_or(word);
             let flag = word.strip_prefix("--");
             let found = match flag {
                 Some("help" | "version") => true,

@@ -206,11 +206,7 @@ impl Failure {
             text.push_str(&format!("\n  next: {next}"));
         }
         // Ignore a closed standard error.
-        let _ = writeln!(
-            io::stderr(),
-            "{}",
-            text.replace(|c: char| c != '\n' && c.is_control(), "\u{fffd}")
-        );
+        let _ = writeln!(io::stderr(), "{}", crate::output::printable_lines(&text));
         ExitCode::from(self.code)
     }
 

@@ -238,17 +238,18 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     if !args.yes {
         confirm("queue", queue, "forget which of its records are finished")?;
     }
-    match admin.delete_queue(queue, args.topic.as_slice()).await {
+    let existed = match admin.delete_queue(queue, args.topic.as_slice()).await {
         // Settings may precede a queue, and outlive one that a Kafka client deleted.
-        Err(error) if error.reason() == Some(Reason::UnknownGroup) && !settings.is_empty() => {}
-        deleted => deleted.map_err(failure)?,
-    }
+        Err(error) if error.reason() == Some(Reason::UnknownGroup) && !settings.is_empty() => false,
+        deleted => deleted.map(|()| true).map_err(failure)?,
+    };
     if !settings.is_empty() {
         admin.alter_queue_config(queue, &settings).await?;
     }
     let value = json!({"queue": queue, "topic": args.topic, "deleted": true});
     print(args.common.output, &value, || match &args.topic {
         Some(topic) => format!("deleted the progress of queue {queue} in {topic}\n"),
-        None => format!("deleted queue {queue}\n"),
+        None if existed => format!("deleted queue {queue}\n"),
+        None => format!("deleted the settings for {queue}; there was no such queue\n"),
     })
 }

@@ -277,7 +277,7 @@ mod tests {
         }
         for text in [
             "",
-            "start",
+            "first",
             "-1",
             "2023-11-14T22:13:20",
             "2023-11-14",
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(show_size(1023), "1023 B");
         assert_eq!(show_size(1536), "1.5 KiB");
         assert_eq!(show_time(1_700_000_000_250), "2023-11-14T22:13:20.250Z");
-        assert_eq!(show_time(-5), "@-5");
+        assert_eq!(show_time(-5), "@-5ms");
     }
 
     #[test]

@@ -6,8 +6,8 @@ use clap::Args;
 use clap_complete::ArgValueCandidates;
 use serde_json::{Value, json};
 use timberline_client::{
-    Admin, ConfigChange, ConfigEntry, ConfigSource, DEAD_LETTER_TOPIC, Error, NewTopic, Reason,
-    ResetTarget,
+    Admin, ApiError, ConfigChange, ConfigEntry, ConfigSource, DEAD_LETTER_TOPIC, Error, NewTopic,
+    Reason, ResetTarget,
 };
 
 use super::failure;
@@ -237,6 +237,13 @@ pub(super) async fn create(mut args: CreateArgs) -> Result<(), Failure> {
         Err(error) if error.reason() == Some(Reason::UnknownGroup) => None,
         described => Some(described?.partitions),
     };
+    if known.is_none() && admin.describe_group(queue, false).await.is_ok() {
+        let message = format!("`{queue}` is a consumer group, not a queue");
+        return Err(failure(Error::from(ApiError::new(
+            Reason::WrongGroupType,
+            message,
+        ))));
+    }
     let mut created = Vec::from_iter(args.settings.apply(&admin, queue, &[]).await?);
     let mut targets = Vec::new();
     for topic in args

@@ -52,8 +52,10 @@ impl<'a> Values<'a> {
 
     pub(super) fn get(&self, name: &str) -> Result<Option<String>, OpenError> {
         let value = match &self.file {
-            Some((_, pairs)) => (pairs.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)))
-                .map(|(_, value)| value.clone()),
+            Some((_, pairs)) => (pairs
+                .iter()
+                .rfind(|(key, _)| key.eq_ignore_ascii_case(name)))
+            .map(|(_, value)| value.clone()),
             None => (self.environment)(name),
         };
         let value = value.map(|value| value.trim().to_owned());
