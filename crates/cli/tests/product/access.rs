@@ -235,6 +235,14 @@ fn pages_require_authentication_but_probes_do_not() {
     };
     admin.run(&broker, &["topic", "create", "t"], "").ok();
     admin.run(&broker, &["produce", "t"], "1\n").ok();
+    // A topic's page needs no right to its configuration.
+    for acl in [["describe", "cluster"], ["read", "topic:t"]] {
+        admin
+            .run(&broker, &["acl", "add", "client", acl[0], acl[1]], "")
+            .ok();
+    }
+    let page = https_get(http, &certs, "/console/api/topics/t", Some("client"));
+    assert!(page.starts_with("HTTP/1.1 200"), "{page}");
     let read = ["consume", "t", "--group", "takeover", "--count", "1"];
     admin.run(&broker, &read, "").ok();
     wait_for("the group in the metrics", || {
@@ -395,4 +403,30 @@ fn a_queue_needs_permissions_for_its_group_its_topic_and_its_dead_letters() {
         alice("consume dead --from beginning -n 1").ok().out,
         "secret\n"
     );
+
+    // A user without rights to the settings does not learn the dead-letter topic's name.
+    for command in [
+        "topic create layoffs",
+        "queue configure jobs --set errors.deadletterqueue.topic.name=layoffs",
+        "topic delete layoffs --yes",
+        "produce jobs",
+        work,
+    ] {
+        admin(command);
+    }
+    wait_for("the copy fails", || {
+        admin("queue describe jobs")
+            .out
+            .contains("layoffs")
+            .then_some(())
+    });
+    let created = admin("user create bob -o json").json();
+    admin("acl add bob describe group:jobs topic:jobs");
+    for command in ["queue describe jobs", "group explain jobs"] {
+        let shown = run_as(("bob", created["password"].as_str().unwrap()), command);
+        assert!(
+            shown.out.contains("jobs") && !shown.out.contains("layoffs"),
+            "{shown:?}"
+        );
+    }
 }

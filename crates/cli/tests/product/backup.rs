@@ -90,6 +90,18 @@ fn a_deleted_topic_is_restored_and_damage_is_found() {
 
     let url = broker.run(&["backup", "list", "-o", "json"]).ok().json()["url"].clone();
     let url = url.as_str().unwrap();
+    // Only the cluster knows the pins.
+    let listed = run_without_broker(["backup", "list", url, "-o", "json"])
+        .ok()
+        .json();
+    assert!(
+        listed["points"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|point| point["pinned"].is_null()),
+        "{listed}"
+    );
     broker
         .run(&["cluster", "restore", url])
         .fails(1, &["not empty"]);

@@ -94,6 +94,14 @@ async fn offsets_reused_after_unclean_recovery_are_delivered() {
     let survivor = coordinator[0];
     let hosts = [lost[0], lost[1], survivor];
     let moved = site.admin.move_partition("t", 0, &hosts, false).await;
+    // The partition may have been placed there already.
+    let moved =
+        moved.or_else(
+            |error| match error.to_string().contains("already on those brokers") {
+                true => Ok(None),
+                false => Err(error),
+            },
+        );
     if let Some(operation) = moved.unwrap() {
         until("the partition has moved", async || {
             let operation = site.admin.operation(&operation.operation_id).await.ok()?;

@@ -359,3 +359,79 @@ async fn a_call_whose_record_another_call_took_gets_the_next() {
     let record = timeout(TEST_TIMEOUT, waiting).await.unwrap().unwrap();
     assert_eq!((held.offset, record.offset), (0, 1));
 }
+
+#[tokio::test]
+async fn a_queue_and_a_consumer_group_never_get_the_same_id() {
+    let site = Site::start(3, &[]).await;
+    let (admin, targets) = (
+        &site.admin,
+        [ResetTarget {
+            topic: "t".to_owned(),
+            partitions: Vec::new(),
+            to: ResetTo::Earliest,
+        }],
+    );
+    for number in 0..40 {
+        let id = format!("both-{number}");
+        let (queue, group) = tokio::join!(
+            admin.reset_queue(&id, &targets, false),
+            admin.reset_group_offsets(&id, &targets, false)
+        );
+        let errors = [queue.err(), group.err()].into_iter().flatten();
+        let reasons: Vec<_> = errors.map(|error| error.reason()).collect();
+        assert_eq!(reasons, [Some(Reason::WrongGroupType)], "{id}");
+    }
+}
+
+#[tokio::test]
+async fn a_page_that_always_differs_is_sent_with_pauses() {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+    let site = Site::start(1, &[]).await;
+    site.write(&["a", "b"]).await;
+    let worker = site.worker().await;
+    // The page has this record's age in milliseconds.
+    let _locked = next(&worker).await;
+    let address = site.cluster.at(1).broker().http_addr();
+    let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+    let request = format!("GET /console/api/live/queues/q HTTP/1.1\r\nHost: {address}\r\n\r\n");
+    let began = std::time::Instant::now();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let (mut lines, mut pages) = (BufReader::new(stream).lines(), 0);
+    while pages < 6 {
+        let line = timeout(TEST_TIMEOUT, lines.next_line())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
+        pages += usize::from(line.starts_with("event: page"));
+    }
+    // A lower bound holds on a machine of any speed.
+    assert!(began.elapsed() >= Duration::from_secs(1));
+}
+
+#[tokio::test]
+async fn every_console_exports_a_large_record() {
+    let site = Site::start(3, &[]).await;
+    let limit = [ConfigChange::set("max.message.bytes", "10000000")];
+    site.admin.alter_config("t", &limit, false).await.unwrap();
+    let value = "a".repeat(5_000_000);
+    until("the leader accepts the record", async || {
+        let producer = site
+            .client
+            .producer(ProducerOptions::default())
+            .await
+            .ok()?;
+        producer
+            .send(ProducerRecord::value("t", value.clone()))
+            .await
+            .ok()?
+            .await
+            .ok()
+    })
+    .await;
+    for broker in site.cluster.up() {
+        let (status, body) = broker.http("/console/api/topics/t/records/0/0").await;
+        assert!(status == 200 && body.len() > value.len(), "{body:.200}");
+    }
+}
