@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use super::identity::{check_identity, directory_of, known_cluster};
+use super::tasks::timing;
 use super::{Descriptors, RunningNode, Start};
 use crate::Error;
 use crate::access::AccessControl;
@@ -49,7 +50,7 @@ use crate::replication::partition::{
     Budget, Directory, METADATA_REPLICA, Partition, cluster_id, metadata_node, metadata_node_of,
 };
 use crate::replication::replicas::LocalReplicas;
-use crate::replication::shard::{Shards, TICK, shard_count};
+use crate::replication::shard::{Shards, shard_count};
 use crate::replication::tier::{self, Tier};
 use crate::replication::trace::Tracing;
 use crate::replication::transfer::OutgoingSnapshots;
@@ -479,15 +480,6 @@ impl BaseComponents {
         }));
         Ok(node)
     }
-}
-
-/// Converts the configured Raft timeouts to ticks.
-pub(super) fn timing(config: &BrokerConfig) -> Timing {
-    let ticks = |span: Duration| span.as_millis().div_ceil(TICK.as_millis()).max(1) as usize;
-    Timing::of(
-        ticks(config.cluster.election_timeout.duration()),
-        ticks(config.cluster.heartbeat_interval.duration()),
-    )
 }
 
 /// Waits until the broker is registered and its metadata is current. A standalone broker also waits

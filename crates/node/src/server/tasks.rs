@@ -1,10 +1,13 @@
 //! The node's background tasks. `docs/health.md` describes each.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use timberline_consensus::Timing;
 use tokio::task::JoinHandle;
 
-use super::{maintenance, recovery::timing};
+use super::maintenance;
+use crate::base::config::BrokerConfig;
 use crate::cluster::identity::Identity;
 use crate::cluster::{clocks, control, repair};
 use crate::node::Node;
@@ -87,4 +90,13 @@ pub(super) fn start_maintenance(node: &Arc<Node>) -> [JoinHandle<()>; 3] {
             live::watch(node.replicas.clone(), lifecycle.clone(), task)
         }),
     ]
+}
+
+/// Converts the configured Raft timeouts to ticks.
+pub(super) fn timing(config: &BrokerConfig) -> Timing {
+    let ticks = |span: Duration| span.as_millis().div_ceil(TICK.as_millis()).max(1) as usize;
+    Timing::of(
+        ticks(config.cluster.election_timeout.duration()),
+        ticks(config.cluster.heartbeat_interval.duration()),
+    )
 }
