@@ -17,6 +17,7 @@ use super::audit_file::AuditFile;
 use crate::Error;
 use crate::base::clock;
 use crate::base::lifecycle::Lifecycle;
+use crate::base::tasks::Task;
 
 /// Maximum number of queued lines, and of their bytes.
 const QUEUED_MAX: usize = 4096;
@@ -105,7 +106,7 @@ impl<'a> Entry<'a> {
 
 /// The audit trail writer.
 pub(crate) struct Audit {
-    lines: Option<SyncSender<String>>,
+    lines: Option<(SyncSender<String>, Task)>,
     dropped_lines: AtomicU64,
     logged: Mutex<LoggedDenials>,
     /// User and connection pairs whose login has been audited.
@@ -139,12 +140,12 @@ impl Audit {
             let task = lifecycle.thread_task("audit");
             task.works();
             let queued = Arc::clone(&queued);
+            lines = Some((sender, task.clone()));
             lifecycle
                 .spawn_thread("audit".to_owned(), move || {
                     file.write_all(&receiver, &queued, &task)
                 })
                 .map_err(failed)?;
-            lines = Some(sender);
         }
         Ok(Audit {
             lines,
@@ -206,7 +207,9 @@ impl Audit {
     }
 
     pub(crate) fn write(&self, entry: &Entry<'_>) {
-        let Some(lines) = &self.lines else { return };
+        let Some((lines, task)) = &self.lines else {
+            return;
+        };
         let left_out = self.dropped_lines.swap(0, Ordering::Relaxed);
         let entry = Entry {
             what: entry.what.clone(),
@@ -217,6 +220,7 @@ impl Audit {
         let bytes = line.len() as u64;
         let has_room = self.queued.fetch_add(bytes, Ordering::Relaxed) < QUEUED_BYTES_MAX;
         if !has_room || lines.try_send(line).is_err() {
+            task.fails("the audit trail cannot be written fast enough, so lines are dropped");
             self.queued.fetch_sub(bytes, Ordering::Relaxed);
             self.dropped_lines
                 .fetch_add(left_out + 1, Ordering::Relaxed);

@@ -48,12 +48,16 @@ impl AuditFile {
         queued: &Arc<AtomicU64>,
         task: &Task,
     ) {
+        task.reports_every(RETRY_INTERVAL);
         let mut is_failing = false;
         loop {
             if self.pending.is_empty() {
                 let first = match lines.recv_timeout(RETRY_INTERVAL) {
                     Err(RecvTimeoutError::Disconnected) => return,
-                    Err(RecvTimeoutError::Timeout) if !is_failing => continue,
+                    Err(RecvTimeoutError::Timeout) if !is_failing => {
+                        task.works();
+                        continue;
+                    }
                     first => first.ok(),
                 };
                 let batch = first.into_iter().chain(lines.try_iter().take(LINES_MAX));

@@ -122,7 +122,8 @@ pub(crate) fn without_userinfo(value: &str) -> String {
     let Some((scheme, rest)) = value.split_once("://") else {
         return value.to_owned();
     };
-    let authority = rest.find(['/', '"']).unwrap_or(rest.len());
+    // A secret key may contain slashes.
+    let authority = rest.find('"').unwrap_or(rest.len());
     match rest[..authority].rfind('@') {
         Some(at) => format!("{scheme}://(redacted)@{}", &rest[at + 1..]),
         None => value.to_owned(),

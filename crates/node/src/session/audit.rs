@@ -7,6 +7,7 @@ use timberline_proto::v1::ItemError;
 
 use super::Session;
 use crate::access::Entry;
+use crate::node::debug::without_userinfo;
 
 /// A request's description for the audit trail. It never contains secrets.
 #[derive(Default)]
@@ -20,6 +21,19 @@ pub struct Change {
 pub(super) fn list<T: std::fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
     let listed = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
     format!("[{}]", listed.join(", "))
+}
+
+/// Removes the parts of every URL in a text that may be credentials.
+pub(super) fn without_url_secrets(text: &str) -> String {
+    let redact = |word: &str| match word.contains("://") {
+        true => without_userinfo(word)
+            .split(['?', '#'])
+            .next()
+            .unwrap_or_default()
+            .to_owned(),
+        false => word.to_owned(),
+    };
+    Vec::from_iter(text.split(' ').map(redact)).join(" ")
 }
 
 /// A change in progress. If it is dropped, its outcome is recorded as unknown.
@@ -43,6 +57,11 @@ impl Session {
         call: &str,
         describe: impl FnOnce() -> Option<Change>,
     ) -> Option<PendingChange<'_>> {
+        let call = match call {
+            "internal.CreatePlacedTopic" => "CreateTopic",
+            "internal.AddPlacedPartitions" => "AddPartitions",
+            call => call,
+        };
         let change = self.is_audited().then(describe).flatten()?;
         Some(PendingChange {
             session: self,
@@ -92,19 +111,32 @@ impl PendingChange<'_> {
 impl Drop for PendingChange<'_> {
     fn drop(&mut self) {
         let (caller, (outcome, why)) = (&self.session.caller, &self.outcome);
-        let user = caller.user();
+        let (user, why) = (caller.user(), without_url_secrets(why));
         let user = user.as_ref().map_or("", |user| &*user.name);
         let entry = Entry::new(
             user,
             caller.source(),
             std::mem::take(&mut self.what),
             outcome,
-            why,
+            &why,
         );
         self.session
             .node
             .access
             .audit
             .write(&entry.with_details(&self.details));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_lose_their_credentials() {
+        assert_eq!(
+            without_url_secrets("why? s3://key:a/b@bucket/old and az://c/d?sig=e fail"),
+            "why? s3://(redacted)@bucket/old and az://c/d fail"
+        );
     }
 }

@@ -224,6 +224,10 @@ async fn every_kafka_call_that_changes_something_is_audited_with_its_objects() {
     check!(incremental_alter_configs 0, "AlterConfig new [retention.ms=5]";
         resources: [resource_type: 2i8, resource_name: "new", configs: [name: "retention.ms", value: ("5".to_owned())]]);
     check!(alter_configs 1, "AlterConfig new ["; resources: [resource_type: 2i8, resource_name: "new"]);
+    check!(incremental_alter_configs 0, "AlterConfig new [ssl.key.password=(redacted)]";
+        resources: [resource_type: 2i8, resource_name: "new", configs: [name: "ssl.key.password", value: ("secret".to_owned())]]);
+    check!(create_topics 4, "CreateTopic placed assignments=[[1]]";
+        topics: [name: "placed", num_partitions: (-1), replication_factor: (-1i16), assignments: [broker_ids: (vec![1])]]);
     check!(delete_topics 1, "DeleteTopic new"; topic_names: (vec!["new".to_owned()]));
     check!(delete_records 1, "TrimTopic orders [partition=0 before=0]"; topics: [name: "orders", partitions: [offset: 0]]);
     check!(alter_partition_reassignments 0, "MovePartition orders/0 brokers=[2]";
@@ -261,6 +265,7 @@ async fn every_kafka_call_that_changes_something_is_audited_with_its_objects() {
         .collect();
     expected.sort_unstable();
     tested.sort_unstable();
+    tested.dedup();
     assert_eq!(tested, expected);
 }
 

@@ -8,8 +8,7 @@ use timberline_proto::v1::{ItemError, TopicRef, topic_ref};
 use timberline_proto::{internal as pb, v1};
 use timberline_state::access::Acl;
 
-use crate::node::debug::without_userinfo;
-use crate::session::audit::{Change, list};
+use crate::session::audit::{Change, list, without_url_secrets};
 use crate::session::{Call, Session};
 
 pub(super) trait Audited: Call {
@@ -50,9 +49,29 @@ fn topic(session: &Session, topic: Option<&TopicRef>) -> String {
     }
 }
 
+/// A mistaken setting may be a client's password, so only the values of known keys are shown.
+fn setting(key: &str, value: &str) -> String {
+    let is_queue_key = key.starts_with("share.") || key.starts_with("errors.");
+    match is_queue_key || timberline_state::topic::config::key(key).is_ok() {
+        true => format!("{key}={value}"),
+        false => format!("{key}=(redacted)"),
+    }
+}
+
+fn assignments(lists: &[pb::ReplicaAssignment]) -> String {
+    format!(
+        "assignments={}",
+        list(lists.iter().map(|at| list(&at.brokers)))
+    )
+}
+
+fn initial_settings(topic: &v1::CreateTopicRequest) -> String {
+    list(topic.config.iter().map(|(key, value)| setting(key, value))) + &dry(topic.validate_only)
+}
+
 fn settings(changes: &[v1::ConfigChange]) -> String {
     list(changes.iter().map(|change| match &change.value {
-        Some(value) => format!("{}={value}", change.key),
+        Some(value) => setting(&change.key, value),
         None => format!("unset {}", change.key),
     }))
 }
@@ -88,8 +107,7 @@ fn partitions(session: &Session, of: Option<&TopicRef>, numbers: &[i32]) -> Stri
 
 /// A URL without the parts that may be credentials.
 fn url(url: &str) -> Option<String> {
-    let url = url.split(['?', '#']).next().filter(|url| !url.is_empty())?;
-    Some(without_userinfo(url).to_string())
+    (!url.is_empty()).then(|| without_url_secrets(url))
 }
 
 macro_rules! audited {
@@ -111,8 +129,7 @@ macro_rules! audited {
 audited! {
     s, q;
     v1::CreateTopicRequest => q.name, format!(
-        "partitions={} replication_factor={} {}{}", q.partitions, q.replication_factor,
-        list(q.config.iter().map(|(key, value)| format!("{key}={value}"))), dry(q.validate_only));
+        "partitions={} replication_factor={} {}", q.partitions, q.replication_factor, initial_settings(q));
     v1::DeleteTopicRequest => topic(s, q.topic.as_ref()), dry(q.validate_only);
     v1::AddPartitionsRequest => topic(s, q.topic.as_ref()), format!("total={}{}", q.total, dry(q.validate_only));
     v1::AlterConfigRequest => topic(s, q.topic.as_ref()), settings(&q.changes) + &dry(q.validate_only);
@@ -123,7 +140,7 @@ audited! {
 
     v1::DrainBrokerRequest => q.broker_id, "";
     v1::UndrainBrokerRequest => q.broker_id, "";
-    v1::DecommissionBrokerRequest => q.broker_id, "";
+    v1::DecommissionBrokerRequest => q.broker_id, dry(q.validate_only);
     v1::RemoveBrokerRequest => q.broker_id, "";
     v1::SetFeatureLevelRequest => q.level, "";
     v1::CancelOperationRequest => q.operation_id, "";
@@ -177,14 +194,24 @@ impl Audited for v1::AlterQuotaRequest {
 }
 
 impl Audited for pb::CreatePlacedTopicRequest {
-    fn change(&self, session: &Session) -> Option<Change> {
-        self.topic.clone().unwrap_or_default().change(session)
+    fn change(&self, _: &Session) -> Option<Change> {
+        let topic = self.topic.as_ref()?;
+        Some(Change {
+            objects: topic.name.clone(),
+            details: format!(
+                "{} {}",
+                assignments(&self.assignments),
+                initial_settings(topic)
+            ),
+        })
     }
 }
 
 impl Audited for pb::AddPlacedPartitionsRequest {
     fn change(&self, session: &Session) -> Option<Change> {
-        self.partitions.clone().unwrap_or_default().change(session)
+        let mut change = self.partitions.as_ref()?.change(session)?;
+        change.details += &format!(" {}", assignments(&self.assignments));
+        Some(change)
     }
 }
 
