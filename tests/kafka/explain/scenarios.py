@@ -39,6 +39,7 @@ def healthy(case: Case) -> None:
 def idle(case: Case) -> None:
     """A consumer that starts at the end has old records before it, and only an aborted one after it."""
     case.produce(5, 5)
+    case.seek("--to", "end")
     case.start(start="end")
     transaction = begin(case, timeout_ms=3000)
     wait("the timeout in the log", lambda: logged(f"writer-{case.name}", "exceeded its timeout"))
@@ -196,7 +197,7 @@ def unreadable(case: Case) -> None:
         return json.loads(timberline("topic", "describe", case.name, "-o", "json"))
 
     wait("the eviction", lambda: described()["partitions"][0]["tier"]["local_start_offset"] >= 20)
-    directory = next(Path(os.environ["TIMBERLINE_DEV_DIR"]).glob(f"*/*/topics/{described()['id'].replace('-', '')}"))
+    directory = next(Path(os.environ["TIMBERLINE_DEV_DIR"]).glob(f"*/*/topics/{described()['topic_id'].replace('-', '')}"))
     objects = list(directory.glob("0/*.seg"))
     for path in objects:
         path.rename(path.with_suffix(".away"))

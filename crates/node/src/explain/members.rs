@@ -24,7 +24,7 @@ impl Evidence {
             let new = &event.membership;
             event.at >= departure.at
                 && new.change == Change::Joined
-                && !gone.address.is_empty()
+                && gone.address.parse::<std::net::SocketAddr>().is_ok()
                 && new.address == gone.address
         })
     }

@@ -319,8 +319,7 @@ impl Evidence {
         let open = partition.position.open_transaction?;
         let mut fetches = partition.fetches.iter();
         let waits = fetches.any(|fetch| fetch.read_committed && fetch.next_offset == open.offset);
-        let may_wait = partition.fetches.is_empty() && !self.members.is_empty()
-            || partition.fetches.iter().any(|fetch| fetch.read_committed);
+        let may_wait = partition.fetches.iter().any(|fetch| fetch.read_committed);
         let next = partition.position.next_record;
         let is_blocked = may_wait && next == open.offset || waits && next < open.offset;
         // A group that advances regularly is used to waiting for its producer's transactions.
@@ -365,9 +364,11 @@ impl Evidence {
         if partition.committed > Some(position.end) {
             return Some(Cause::BeyondEnd);
         }
-        let is_at_transaction = position
-            .open_transaction
-            .is_some_and(|open| open.offset == position.next_record);
+        // The fetches of a group without members may be those of a client that has exited.
+        let is_at_transaction = !self.members.is_empty()
+            && position
+                .open_transaction
+                .is_some_and(|open| open.offset == position.next_record);
         if position.unread == 0 || is_at_transaction && self.blocking_producer(partition).is_some()
         {
             return None;

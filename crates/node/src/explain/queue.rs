@@ -141,7 +141,9 @@ fn cause_of(
         "key_order" => Cause::KeyOrder,
         _ if is_late(partition.open_transaction_ms) => Cause::OpenTransaction,
         _ if partition.retrying > 0 => Cause::Retrying,
-        _ if partition.locked > 0 && partition.finished_ahead > lag => Cause::SlowRecord,
+        _ if partition.locked > 0 && partition.finished_ahead > lag - partition.locked => {
+            Cause::SlowRecord
+        }
         _ => Cause::SlowWorkers,
     })
 }
@@ -303,6 +305,10 @@ mod tests {
         assert_eq!(causes(|at| at.limit = "key_order".into()), ["key_order"]);
         assert_eq!(
             causes(|at| (at.locked, at.finished_ahead) = (1, 500)),
+            ["slow_record"]
+        );
+        assert_eq!(
+            causes(|at| (at.lag, at.locked, at.finished_ahead) = (Some(1), 1, 1)),
             ["slow_record"]
         );
         assert_eq!(

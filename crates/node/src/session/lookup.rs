@@ -15,6 +15,11 @@ use crate::base::api_errors;
 use crate::session::confirm::is_known;
 
 impl Session {
+    /// The caller's IP address and port.
+    pub fn caller_address(&self) -> &str {
+        &self.caller.address
+    }
+
     /// Returns the local, possibly stale metadata, for clients that accept it while the cluster has
     /// no majority.
     ///

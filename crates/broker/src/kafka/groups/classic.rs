@@ -61,7 +61,7 @@ pub(in crate::kafka) async fn join(
         member: named(&request.member_id, request.group_instance_id.as_ref(), -1),
         new_id: new_id.into(),
         client_id: client.short_name().into(),
-        address: client.host.as_str().into(),
+        address: client.session.caller_address().into(),
         session_ms: request.session_timeout_ms.into(),
         rebalance_ms: super::rebalance_timeout_ms(rebalance_ms),
         kind: request.protocol_type.as_str().into(),

@@ -249,6 +249,11 @@ async fn add_positions(
             Ok(position) => partition.position = position,
             Err(error) => partition.error = Some(error),
         }
+        // A new leader cannot tell a start at the end from a consumer that never commits.
+        let has_skipped = |fetch: &FetchActivity| fetch.start_offset > partition.position.log_start;
+        if partition.committed.is_none() && partition.fetches.iter().any(has_skipped) {
+            unread.push(format!("{}/{}", partition.topic, partition.number));
+        }
         if partition.owner.is_some()
             || partition.committed.is_some()
             || partition.is_subscribed
