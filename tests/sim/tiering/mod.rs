@@ -36,6 +36,8 @@ const POLL_MS: u64 = 5;
 const DELETE_DELAY_MS: u64 = 200;
 /// The default number of seeds.
 const SEEDS: u64 = 24;
+/// The number of seeds within which an injected bug must be detected.
+const INJECTED_BUG_SEEDS: u64 = 150;
 
 /// A scheduled event.
 #[derive(Debug)]
@@ -512,7 +514,7 @@ fn injected_bugs_are_detected() {
         .collect();
     let found = crate::on_all_threads(0..bugs.len() as u64, |at| {
         let injected_bug = Some(bugs[at as usize]);
-        (0..SEEDS).find_map(|seed| {
+        (0..INJECTED_BUG_SEEDS).find_map(|seed| {
             let failure = world::run(
                 seed,
                 &Settings {

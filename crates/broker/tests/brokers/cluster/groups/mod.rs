@@ -207,7 +207,15 @@ async fn any_broker_serves_group_calls_and_reports_lag() {
         let lags: Vec<_> = lags
             .map(|entry| (entry.lag, entry.lag_ms.map(|ms| ms > 0)))
             .collect();
-        assert_eq!(lags, [(Some(6), Some(true)), (Some(0), Some(false))]);
+        // The last partition has no committed offset.
+        assert_eq!(
+            lags,
+            [
+                (Some(6), Some(true)),
+                (Some(0), Some(false)),
+                (Some(10), Some(true))
+            ]
+        );
         let listed = until("a list of all coordinators", async || {
             let listed = groups(to()).list_groups(ListGroupsRequest::default()).await;
             Some(listed.unwrap().into_inner()).filter(|listed| listed.errors.is_empty())
