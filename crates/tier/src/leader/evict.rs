@@ -2,7 +2,8 @@
 //!
 //! **Invariant.** Eviction does not change what consumers read (INV-17). Backup's objects may have
 //! records that compaction has removed since, so those are uploaded again first. Backup also cuts
-//! segments into small objects, which are merged because a replay would wait for each of them.
+//! segments into several objects. These are merged, because retention removes evicted records by
+//! object, and a replay would wait for each of them.
 
 use std::ops::Range;
 
@@ -19,7 +20,7 @@ use crate::format::Row;
 pub(super) struct Eviction {
     /// The offsets to upload again first, and whether eviction can proceed without that.
     merge: Option<(Range<i64>, bool)>,
-    /// Small objects below this offset stay as they are, because merging them has failed.
+    /// Objects below this offset stay as they are, because merging them has failed.
     unmerged_below: i64,
     /// A finished compaction decision, and an ID below those of all objects written since.
     compacted: Option<(u64, ObjectId)>,
@@ -150,15 +151,13 @@ impl Leader {
         Ok(pointer)
     }
 
-    /// The offsets of a segment's objects, if they are small on average.
+    /// The offsets of a segment's objects, if there are several.
     fn fragments(&self, rows: &[Row], segment: &Range<i64>) -> Option<Range<i64>> {
         let from = segment.start.max(self.eviction.unmerged_below);
         let is_within = |row: &&Row| row.first >= from && row.next <= segment.end;
         let rows: Vec<_> = rows.iter().filter(is_within).collect();
         let (first, last) = (rows.first()?, rows.last()?);
-        let average = rows.iter().map(|row| row.bytes).sum::<u64>() / rows.len() as u64;
-        let is_small = average < self.remote.objects.bucket.options.part_bytes as u64;
-        (rows.len() > 1 && is_small).then_some(first.first..last.next)
+        (rows.len() > 1).then_some(first.first..last.next)
     }
 
     /// Replaces the objects that [`Leader::evict`] has stopped at.

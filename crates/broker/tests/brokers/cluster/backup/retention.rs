@@ -136,3 +136,14 @@ async fn the_small_objects_of_restore_points_are_merged_before_eviction() {
     site.restore_topic("t", "before", &point).await;
     site.check("before", 0..14).await;
 }
+
+#[tokio::test]
+async fn a_point_does_not_divide_a_large_segment_for_retention() {
+    let site = Site::start(1, |_| {}).await;
+    site.create("t", &[("segment.bytes", "20100000")]).await;
+    site.set("t", &EVICTED).await;
+    site.write("t", 0..50).await;
+    site.point(false).await;
+    site.write("t", 50..101).await;
+    assert_eq!(site.until_evicted("t", 100).await, 1);
+}
