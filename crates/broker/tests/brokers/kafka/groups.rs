@@ -114,6 +114,7 @@ async fn a_classic_group_is_seen_by_the_other_protocol_with_its_offsets_and_lag(
         (&*seen.assignor, &*seen.members[0].client_id),
         ("range", "a-test")
     );
+    assert_eq!(seen.members[0].client_address, "127.0.0.1");
     let partition = &seen.partitions[0];
     assert_eq!((&*partition.member_id, partition.lag), (&*member, Some(2)));
 }

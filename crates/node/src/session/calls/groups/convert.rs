@@ -1,5 +1,6 @@
 //! Conversions between API types and group state machine types.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
@@ -311,11 +312,16 @@ pub(in crate::session) fn summary(topology: &Topology, summary: &Summary) -> Gro
 pub(in crate::session) fn member(directory: &Directory, member: &MemberView) -> GroupMember {
     let topics = member.subscription.topics.iter();
     let pattern = member.subscription.pattern.as_deref();
+    // Classic members are described without a port, as in Kafka.
+    let client_address = match member.address.parse::<SocketAddr>() {
+        Ok(address) if member.classic.is_some() => address.ip().to_string(),
+        _ => member.address.to_string(),
+    };
     GroupMember {
         member_id: member.id.to_string(),
         instance_id: member.instance.as_deref().map(str::to_owned),
         client_id: member.client_id.to_string(),
-        client_address: member.address.to_string(),
+        client_address,
         rack: member.rack.to_string(),
         member_epoch: member.epoch,
         subscription: Some(v1::Subscription {
