@@ -8,6 +8,7 @@ use timberline_proto::v1::group_service_client::GroupServiceClient;
 use timberline_proto::v1::{DescribeGroupRequest, GroupState, ListGroupsRequest};
 
 use super::client::Client;
+use crate::cluster::support::until;
 use crate::e2e::support::{TestBroker, batch};
 
 /// A JoinGroup request that subscribes to one topic.
@@ -451,6 +452,16 @@ async fn a_new_group_with_members_of_both_protocols_outlives_its_coordinator() {
     assert_eq!(response.topics[0].partitions[0].error_code, 0);
     let first = old.call(&join("g", "", "t"), 7).await;
     old.send(&join("g", &first.member_id, "t"), 7).await;
+    until("the classic member has joined", async || {
+        let query = DescribeGroupRequest {
+            group_id: "g".to_owned(),
+            ..DescribeGroupRequest::default()
+        };
+        let mut groups = GroupServiceClient::new(broker.channel.clone());
+        let seen = groups.describe_group(query).await.ok()?;
+        seen.into_inner().members.pop()
+    })
+    .await;
     let heartbeat_request = consumer_group_heartbeat::Request {
         group_id: "g".to_owned(),
         member_id: "new".to_owned(),
