@@ -1,7 +1,8 @@
 //! Runs a broker as a child process.
 
 use std::fs::{File, OpenOptions};
-use std::net::SocketAddr;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -43,6 +44,24 @@ pub struct BrokerSpec {
 }
 
 impl BrokerSpec {
+    /// A single broker on free ports.
+    ///
+    /// # Errors
+    /// Fails if there are not enough free ports.
+    pub fn single(data_dir: PathBuf, log: PathBuf) -> Result<BrokerSpec> {
+        Ok(BrokerSpec {
+            id: 1,
+            rack: None,
+            seeds: Vec::new(),
+            addresses: BrokerAddresses::free()?,
+            peer_advertise: None,
+            data_dir,
+            log,
+            flags: Vec::new(),
+            certificates: None,
+        })
+    }
+
     /// The command-line arguments.
     pub fn arguments(&self) -> Vec<String> {
         let addresses = &self.addresses;
@@ -80,6 +99,18 @@ impl BrokerSpec {
     /// # Errors
     /// [`Error::Io`] if the binary or log file cannot be opened.
     pub fn start(&self, program: &Path) -> Result<BrokerProcess> {
+        self.start_with(program, &[])
+    }
+
+    /// Like [`start`](Self::start), with additional environment variables.
+    ///
+    /// # Errors
+    /// As for [`start`](Self::start).
+    pub fn start_with(
+        &self,
+        program: &Path,
+        variables: &[(String, String)],
+    ) -> Result<BrokerProcess> {
         let output = open_log(&self.log)?;
         let errors = output
             .try_clone()
@@ -93,6 +124,7 @@ impl BrokerSpec {
         }
         let mut child = command
             .args(self.arguments())
+            .envs(variables.iter().cloned())
             .stdin(Stdio::null())
             .stdout(output)
             .stderr(errors)
@@ -104,7 +136,7 @@ impl BrokerSpec {
                 child: Some(child),
                 identity,
                 log: self.log.clone(),
-                grpc: self.addresses.grpc,
+                addresses: self.addresses,
                 certificates: self.certificates.clone(),
             }),
             Err(error) => {
@@ -124,7 +156,7 @@ pub struct BrokerProcess {
     child: Option<Child>,
     identity: ProcessIdentity,
     log: PathBuf,
-    grpc: SocketAddr,
+    addresses: BrokerAddresses,
     certificates: Option<PathBuf>,
 }
 
@@ -145,7 +177,7 @@ impl BrokerProcess {
     }
 
     async fn probe(&self) -> Result<Client> {
-        let options = probe_options(self.grpc, self.certificates.as_deref())?;
+        let options = probe_options(self.addresses.grpc, self.certificates.as_deref())?;
         Ok(Client::connect(options).await?)
     }
 
@@ -166,6 +198,22 @@ impl BrokerProcess {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Blocks until `/readyz` succeeds. The HTTP listener must not use TLS.
+    ///
+    /// # Errors
+    /// [`Error::Process`] if the broker exits or is not ready in time.
+    pub fn block_until_ready(&mut self, timeout: Duration) -> Result<()> {
+        let begun = Instant::now();
+        while !is_ready(self.addresses.http).unwrap_or(false) {
+            self.check_alive()?;
+            if begun.elapsed() > timeout {
+                return Err(self.failed("the broker did not become ready".to_owned()));
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        Ok(())
     }
 
     /// # Errors
@@ -265,6 +313,15 @@ impl Drop for BrokerProcess {
             let _ = child.wait();
         }
     }
+}
+
+fn is_ready(http: SocketAddr) -> std::io::Result<bool> {
+    let mut stream = TcpStream::connect(http)?;
+    stream.set_read_timeout(Some(Duration::from_secs(1)))?;
+    stream.write_all(b"GET /readyz HTTP/1.1\r\nhost: broker\r\nconnection: close\r\n\r\n")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response.starts_with("HTTP/1.1 200"))
 }
 
 /// Client options for a readiness check.

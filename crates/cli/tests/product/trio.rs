@@ -1,10 +1,11 @@
 //! Three brokers as processes, each of which can be started again with another configuration.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 
 use tempfile::TempDir;
+use timberline_workload::{BrokerAddresses, BrokerProcess, BrokerSpec};
 
 use crate::dev::base_port;
 use crate::harness::{CommandOutput, binary, run, wait_for};
@@ -13,7 +14,7 @@ use crate::harness::{CommandOutput, binary, run, wait_for};
 pub(crate) struct Trio {
     dir: TempDir,
     port: u16,
-    brokers: BTreeMap<u16, Child>,
+    brokers: BTreeMap<u16, BrokerProcess>,
 }
 
 impl Trio {
@@ -30,51 +31,48 @@ impl Trio {
         trio
     }
 
-    fn address(&self, id: u16, listener: u16) -> String {
-        format!("127.0.0.1:{}", self.port + (id - 1) * 10 + listener)
-    }
-
-    fn all(&self, listener: u16) -> String {
-        [1, 2, 3].map(|id| self.address(id, listener)).join(",")
+    fn addresses(&self, id: u16) -> BrokerAddresses {
+        BrokerAddresses::from_base(self.port, usize::from(id) - 1).unwrap()
     }
 
     /// Kills a broker.
-    #[track_caller]
     pub(crate) fn kill(&mut self, id: u16) {
-        if let Some(mut broker) = self.brokers.remove(&id) {
-            broker.kill().unwrap();
-            broker.wait().unwrap();
-        }
+        self.brokers.remove(&id);
     }
 
     /// Starts a stopped broker with the given environment.
     #[track_caller]
     pub(crate) fn restart(&mut self, id: u16, environment: &[(String, String)]) {
         let log = self.dir.path().join(format!("{id}.log"));
-        let log = File::options().create(true).append(true).open(log).unwrap();
-        let data = self.data_dir(id);
-        let mut command = binary();
-        command
-            .arg("server")
-            .env("TIMBERLINE_BROKER__ID", id.to_string())
-            .env("TIMBERLINE_BROKER__RACK", id.to_string())
-            .env("TIMBERLINE_STORAGE__DATA_DIR", data)
-            .env("TIMBERLINE_CLUSTER__SEEDS", self.all(1))
-            .env("TIMBERLINE_LISTEN__GRPC", self.address(id, 0))
-            .env("TIMBERLINE_LISTEN__PEER", self.address(id, 1))
-            .env("TIMBERLINE_LISTEN__HTTP", self.address(id, 2))
-            .env("TIMBERLINE_LISTEN__KAFKA", self.address(id, 3))
-            .envs(environment.iter().cloned())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log);
-        self.brokers.insert(id, command.spawn().unwrap());
+        let spec = BrokerSpec {
+            id: id.into(),
+            rack: Some(id.to_string()),
+            seeds: [1, 2, 3].map(|id| self.addresses(id).peer).into(),
+            addresses: BrokerAddresses {
+                kafka: None,
+                ..self.addresses(id)
+            },
+            ..BrokerSpec::single(self.data_dir(id), log).unwrap()
+        };
+        let program = Path::new(env!("CARGO_BIN_EXE_timberline"));
+        // Unlike a flag, this can be overridden by the test's variables.
+        let kafka = self.addresses(id).kafka.unwrap().to_string();
+        let variables = [
+            &[("TIMBERLINE_LISTEN__KAFKA".to_owned(), kafka)],
+            environment,
+        ]
+        .concat();
+        let broker = spec.start_with(program, &variables).unwrap();
+        self.brokers.insert(id, broker);
     }
 
     /// Builds a command that connects to these brokers.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
+        let grpc = [1, 2, 3].map(|id| self.addresses(id).grpc.to_string());
         let mut command = binary();
-        command.args(args).env("TIMBERLINE_BOOTSTRAP", self.all(0));
+        command
+            .args(args)
+            .env("TIMBERLINE_BOOTSTRAP", grpc.join(","));
         command
     }
 
@@ -113,15 +111,6 @@ impl Trio {
     pub(crate) fn log(&self, id: u16) -> String {
         let log = self.dir.path().join(format!("{id}.log"));
         std::fs::read_to_string(log).unwrap()
-    }
-}
-
-impl Drop for Trio {
-    fn drop(&mut self) {
-        for broker in self.brokers.values_mut() {
-            let _ = broker.kill();
-            let _ = broker.wait();
-        }
     }
 }
 

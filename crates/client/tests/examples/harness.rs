@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 use timberline_client::{Client, ClientOptions, NewTopic, ProducerOptions, ProducerRecord};
+use timberline_workload::{BrokerProcess, BrokerSpec};
 use tokio::task::JoinHandle;
 
 /// Timeout for every wait in these tests.
@@ -148,7 +149,8 @@ impl Drop for Process {
 /// A broker that stores its data in a temporary directory. A killed group member keeps its
 /// partitions for one second.
 pub(crate) struct Broker {
-    process: Option<Process>,
+    process: BrokerProcess,
+    spec: BrokerSpec,
     dir: TempDir,
     grpc: String,
     started: usize,
@@ -156,40 +158,25 @@ pub(crate) struct Broker {
 
 impl Broker {
     pub(crate) fn start() -> Broker {
-        let mut broker = Broker {
-            process: None,
-            dir: TempDir::new().unwrap(),
-            grpc: "127.0.0.1:0".to_owned(),
+        let dir = TempDir::new().unwrap();
+        let mut spec = BrokerSpec::single(dir.path().join("data"), dir.path().join("log")).unwrap();
+        spec.flags = vec!["--set=groups.session_timeout=1s".to_owned()];
+        let mut process = spec.start(&timberline()).unwrap();
+        process.block_until_ready(TIMEOUT).unwrap();
+        Broker {
+            process,
+            grpc: spec.addresses.grpc.to_string(),
+            spec,
+            dir,
             started: 0,
-        };
-        broker.spawn();
-        broker
-    }
-
-    fn spawn(&mut self) {
-        let mut server = command(&timberline());
-        server
-            .arg("server")
-            .arg("--data-dir")
-            .arg(self.path("data"))
-            .args(["--grpc-listen", &self.grpc, "--http-listen", "127.0.0.1:0"])
-            .env("TIMBERLINE_GROUPS__SESSION_TIMEOUT", "1s");
-        let process = Process::start(server, self.out("broker"));
-        let line = wait_for("the broker to serve", || {
-            let output = process.output();
-            let mut lines = output.lines();
-            let line = lines.find(|line| line.contains("gRPC") && line.contains("127.0.0.1:"));
-            line.filter(|_| output.contains("  data "))
-                .map(str::to_owned)
-        });
-        self.grpc = line.split_whitespace().nth(1).unwrap().to_owned();
-        self.process = Some(process);
+        }
     }
 
     /// Kills the broker and restarts it on the same port.
     pub(crate) fn kill_and_restart(&mut self) {
-        self.process.take().unwrap().kill();
-        self.spawn();
+        self.process.kill().unwrap();
+        self.process = self.spec.start(&timberline()).unwrap();
+        self.process.block_until_ready(TIMEOUT).unwrap();
     }
 
     /// Returns a path in the broker's temporary directory.

@@ -11,6 +11,7 @@ use timberline_client::{
     Client, ClientOptions, ConsumedRecord, ConsumerOptions, GroupDescription, Isolation, NewTopic,
     Position, ProducerOptions, ProducerRecord,
 };
+use timberline_workload::{BrokerProcess, BrokerSpec};
 
 /// Timeout for every wait in these tests.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -146,49 +147,23 @@ impl Drop for Process {
 /// A broker in a temporary directory, in which the examples run too. A killed worker holds its
 /// partitions for 2 s.
 pub(crate) struct Broker {
-    process: Option<Process>,
+    process: BrokerProcess,
+    spec: BrokerSpec,
     address: String,
     pub(crate) client: Client,
     pub(crate) directory: TempDir,
-}
-
-async fn serve(directory: &Path, address: &str) -> (Process, String) {
-    let args = [
-        "server",
-        "--data-dir",
-        "data",
-        "--grpc-listen",
-        address,
-        "--http-listen",
-        "127.0.0.1:0",
-        "--kafka-listen",
-        "127.0.0.1:0",
-    ];
-    let process = Process::start(
-        &timberline(),
-        &args,
-        &[("TIMBERLINE_GROUPS__SESSION_TIMEOUT", "2s")],
-        directory,
-    );
-    until("the broker serves", async || {
-        process.output().contains("  data ")
-    })
-    .await;
-    let output = process.output();
-    let line = output
-        .lines()
-        .find(|line| line.contains("gRPC") && line.contains("127.0.0.1:"));
-    (
-        process,
-        line.unwrap().split_whitespace().nth(1).unwrap().to_owned(),
-    )
 }
 
 impl Broker {
     /// Starts a broker with these topics and partition counts.
     pub(crate) async fn start(topics: &[(&str, i32)]) -> Broker {
         let directory = TempDir::new().unwrap();
-        let (process, address) = serve(directory.path(), "127.0.0.1:0").await;
+        let path = |name| directory.path().join(name);
+        let mut spec = BrokerSpec::single(path("data"), path("broker.log")).unwrap();
+        spec.flags = vec!["--set=groups.session_timeout=2s".to_owned()];
+        let mut process = spec.start(&timberline()).unwrap();
+        process.wait_ready(TIMEOUT).await.unwrap();
+        let address = spec.addresses.grpc.to_string();
         let client = Client::connect(ClientOptions::default().bootstrap([&address]))
             .await
             .unwrap();
@@ -200,7 +175,8 @@ impl Broker {
                 .unwrap();
         }
         Broker {
-            process: Some(process),
+            process,
+            spec,
             address,
             client,
             directory,
@@ -209,8 +185,9 @@ impl Broker {
 
     /// Kills the broker and restarts it on the same port.
     pub(crate) async fn kill_and_restart(&mut self) {
-        self.process.take().unwrap().kill();
-        self.process = Some(serve(self.directory.path(), &self.address).await.0);
+        self.process.kill().unwrap();
+        self.process = self.spec.start(&timberline()).unwrap();
+        self.process.wait_ready(TIMEOUT).await.unwrap();
     }
 
     /// Starts an example with frequent checkpoints into `snapshots`; other arguments are separated
