@@ -77,35 +77,47 @@ impl Session {
 
 impl PendingChange<'_> {
     /// Records the result, given the error of each item that a response lists.
-    pub(super) fn finish(mut self, result: Result<Vec<Option<&ItemError>>, &ApiError>) {
-        self.outcome = match result {
-            Err(error)
-                if matches!(
-                    error.reason,
-                    Some(Reason::Timeout | Reason::PeerUnreachable)
-                ) =>
-            {
-                ("unknown", error.message.clone())
-            }
-            Err(error) => ("failed", error.message.clone()),
-            Ok(items) => match Vec::from_iter(items.iter().flatten()).as_slice() {
-                [] => ("done", String::new()),
-                failed @ [first, ..] => (
-                    if failed.len() == items.len() {
-                        "failed"
-                    } else {
-                        "done"
-                    },
-                    format!(
-                        "{} of {} items failed: {}",
-                        failed.len(),
-                        items.len(),
-                        first.message
-                    ),
-                ),
-            },
-        };
+    pub(super) fn finish(mut self, result: Result<Vec<Option<ItemError>>, &ApiError>) {
+        self.outcome = outcome(result);
     }
+}
+
+fn outcome(result: Result<Vec<Option<ItemError>>, &ApiError>) -> (&'static str, String) {
+    let items = match result {
+        Err(error) if may_have_effect(error) => return ("unknown", error.message.clone()),
+        Err(error) => return ("failed", error.message.clone()),
+        Ok(items) => items,
+    };
+    let errors = Vec::from_iter(items.iter().flatten().map(ApiError::from_item));
+    let uncertain = errors.iter().find(|error| may_have_effect(error));
+    let Some(first) = uncertain.or(errors.first()) else {
+        return ("done", String::new());
+    };
+    let outcome = match uncertain {
+        Some(_) => "unknown",
+        None if errors.len() == items.len() => "failed",
+        None => "done",
+    };
+    let (failed, all) = (errors.len(), items.len());
+    (
+        outcome,
+        format!("{failed} of {all} items failed: {}", first.message),
+    )
+}
+
+/// Whether the error can follow the proposal of a change, which a later leader may commit.
+fn may_have_effect(error: &ApiError) -> bool {
+    matches!(
+        error.reason,
+        Some(
+            Reason::Timeout
+                | Reason::PeerUnreachable
+                | Reason::NotLeader
+                | Reason::NoLeader
+                | Reason::Draining
+                | Reason::StoragePoisoned
+        )
+    )
 }
 
 impl Drop for PendingChange<'_> {
@@ -131,6 +143,22 @@ impl Drop for PendingChange<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_change_that_a_later_leader_may_commit_has_not_failed() {
+        let item = |reason| Some(ApiError::new(reason, "why").to_item());
+        let lost = ApiError::new(Reason::NoLeader, "why");
+        assert_eq!(outcome(Err(&lost)).0, "unknown");
+        assert_eq!(
+            outcome(Ok(vec![None, item(Reason::NotLeader)])).0,
+            "unknown"
+        );
+        assert_eq!(outcome(Ok(vec![item(Reason::UnknownTopic)])).0, "failed");
+        assert_eq!(
+            outcome(Ok(vec![None, item(Reason::UnknownTopic)])).0,
+            "done"
+        );
+    }
 
     #[test]
     fn urls_lose_their_credentials() {

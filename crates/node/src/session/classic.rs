@@ -74,11 +74,7 @@ impl Session {
             );
         }
         if let Some(change) = change {
-            change.finish(
-                reply
-                    .as_ref()
-                    .map(|_| errors.iter().map(Option::as_ref).collect()),
-            );
+            change.finish(reply.as_ref().map(|_| errors.clone()));
         }
         reply
     }

@@ -96,7 +96,7 @@ pub trait Call: Message + Default + Clone + 'static {
     }
 
     /// The error of each item of an audited call.
-    fn item_errors(_: &Self::Response) -> Vec<Option<&timberline_proto::v1::ItemError>> {
+    fn item_errors(_: &Self::Response) -> Vec<Option<timberline_proto::v1::ItemError>> {
         Vec::new()
     }
 

@@ -3,6 +3,7 @@
 
 use std::fmt::Display;
 
+use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::reset_offsets_item::To;
 use timberline_proto::v1::{ItemError, TopicRef, topic_ref};
 use timberline_proto::{internal as pb, v1};
@@ -16,7 +17,7 @@ pub(super) trait Audited: Call {
     fn change(&self, session: &Session) -> Option<Change>;
 
     /// The error of each item, if items can fail separately.
-    fn items(_: &Self::Response) -> Vec<Option<&ItemError>> {
+    fn items(_: &Self::Response) -> Vec<Option<ItemError>> {
         Vec::new()
     }
 }
@@ -119,8 +120,8 @@ macro_rules! audited {
                 Some(Change { objects: $objects.to_string(), details: $details.trim().to_owned() })
             }
 
-            $(fn items(response: &Self::Response) -> Vec<Option<&ItemError>> {
-                response.$results.iter().map(|item| item.error.as_ref()).collect()
+            $(fn items(response: &Self::Response) -> Vec<Option<ItemError>> {
+                response.$results.iter().map(|item| item.error.clone()).collect()
             })?
         })*
     };
@@ -150,7 +151,7 @@ audited! {
         format!("lost={}{}{}", list(&q.lost), optional("take", q.take), dry(q.validate_only));
     v1::BalanceRequest => "", dry(q.validate_only);
     v1::TransferLeaderRequest => format!("{}/{}", topic(s, q.topic.as_ref()), q.partition), optional("broker", q.broker_id);
-    v1::ElectPreferredRequest => topic(s, q.topic.as_ref()), dry(q.validate_only);
+    v1::ElectPreferredRequest => topic(s, q.topic.as_ref()), dry(q.validate_only), moves;
 
     v1::VerifyStoreRequest => "", "";
     v1::AdoptStoreRequest => format!("accept_loss={} validate_only={}", q.accept_loss, q.validate_only),
@@ -169,12 +170,37 @@ audited! {
     v1::AlterQueueConfigRequest => q.group_id, settings(&q.changes) + &dry(q.validate_only);
     v1::ResetQueueRequest => q.group_id, resets(s, &q.items) + &dry(q.validate_only), results;
     v1::DeleteQueueRequest => q.group_id, optional("topics", (!q.topics.is_empty()).then(|| list(&q.topics)));
-    v1::RedriveQueueRequest => q.group_id, format!("partition={}{}{}", q.partition, optional("end_offset", q.end_offset), flags(&[
-        ("republish", q.missing() == v1::MissingOriginal::Republish), ("skip_missing", q.missing() == v1::MissingOriginal::Skip)]));
     v1::AbortTransactionRequest => q.transactional_id, "";
 
     v1::AlterUserRequest => q.name, flags(&[("sets a password", !q.set.is_empty()), ("removes a password", !q.remove.is_empty())]);
     v1::AlterAclsRequest => format!("+{} -{}", acls(&q.add), acls(&q.remove)), "";
+}
+
+impl Audited for v1::RedriveQueueRequest {
+    fn change(&self, _: &Session) -> Option<Change> {
+        let missing = flags(&[
+            (
+                "republish",
+                self.missing() == v1::MissingOriginal::Republish,
+            ),
+            ("skip_missing", self.missing() == v1::MissingOriginal::Skip),
+        ]);
+        let end = optional("end_offset", self.end_offset);
+        Some(Change {
+            objects: self.group_id.clone(),
+            details: format!("partition={}{end}{missing}", self.partition),
+        })
+    }
+
+    fn items(response: &v1::RedriveQueueResponse) -> Vec<Option<ItemError>> {
+        let handled = response.reopened + response.republished + response.skipped;
+        let mut items = vec![None; handled as usize];
+        if !response.stopped.is_empty() {
+            let stopped = ApiError::new(Reason::InvalidArgument, response.stopped.clone());
+            items.push(Some(stopped.to_item()));
+        }
+        items
+    }
 }
 
 impl Audited for v1::AlterQuotaRequest {
@@ -237,11 +263,11 @@ impl Audited for v1::CommitRequest {
         })
     }
 
-    fn items(response: &v1::CommitResponse) -> Vec<Option<&ItemError>> {
+    fn items(response: &v1::CommitResponse) -> Vec<Option<ItemError>> {
         response
             .results
             .iter()
-            .map(|item| item.error.as_ref())
+            .map(|item| item.error.clone())
             .collect()
     }
 }

@@ -62,7 +62,7 @@ macro_rules! audit {
             Audited::change(self, session)
         }
 
-        fn item_errors(response: &Self::Response) -> Vec<Option<&v1::ItemError>> {
+        fn item_errors(response: &Self::Response) -> Vec<Option<v1::ItemError>> {
             <Self as Audited>::items(response)
         }
     };
