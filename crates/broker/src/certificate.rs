@@ -44,6 +44,22 @@ pub(crate) fn load(
     Ok(Some(Arc::new(loaded)))
 }
 
+/// A warning if clients must use TLS at an advertised name that the certificate lacks.
+fn name_warning(config: &BrokerConfig, tls: &BrokerTls) -> Option<String> {
+    let listen = &config.listen;
+    let listeners = [
+        (config.tls.grpc, &listen.grpc_advertise),
+        (config.tls.kafka, &listen.kafka_advertise),
+        (config.tls.kafka, &listen.kafka_external_advertise),
+    ];
+    listeners.into_iter().find_map(|(uses, advertised)| {
+        let host = advertised.rsplit_once(':')?.0.trim_matches(['[', ']']);
+        (uses == TlsUse::Required && tls.lacks_name(host)).then(|| {
+            format!("this broker's certificate is not valid for its advertised name {host}, so clients that verify it cannot connect")
+        })
+    })
+}
+
 /// The configured host names and addresses of this broker.
 fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
     let listen = &config.listen;
@@ -86,6 +102,10 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, ta
             own.into_iter()
                 .chain(issuer)
                 .reduce(|own, issuer| format!("{own}; {issuer}")),
+        );
+        warnings.set(
+            WarningSubject::CertificateName,
+            name_warning(node.config(), &tls),
         );
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reader = Arc::clone(&tls);

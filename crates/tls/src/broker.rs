@@ -9,7 +9,9 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
+use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
@@ -126,6 +128,16 @@ impl BrokerTls {
         let loaded = self.loaded.load();
         let mut hosts = self.files.hosts.iter();
         hosts.find_map(|host| loaded.check(&self.files, host).err())
+    }
+
+    /// Whether the certificate lacks a host's name, so that clients refuse it whatever CA they trust.
+    pub fn lacks_name(&self, host: &str) -> bool {
+        let loaded = self.loaded.load();
+        let certificate = loaded.chain.first().map(ParsedCertificate::try_from);
+        match (certificate, ServerName::try_from(host)) {
+            (Some(Ok(certificate)), Ok(host)) => verify_server_name(&certificate, &host).is_err(),
+            _ => false,
+        }
     }
 
     /// The certificate's validity period, in seconds since the Unix epoch.
@@ -336,6 +348,7 @@ mod tests {
         });
         let tls = tls.unwrap();
         assert!(tls.rejection_reason().is_none() && !tls.reload().unwrap());
+        assert!(tls.lacks_name("other.example") && !tls.lacks_name("broker.example"));
         let keeps_sessions = |purpose: Purpose| {
             let server = &tls.loaded.load().servers[purpose as usize];
             server.session_storage.can_cache()

@@ -21,6 +21,7 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 
 use probe::{Outcome, Probe};
+use timberline_node::config::AccessMode;
 use timberline_node::{CanaryTopic, Node, Phase, Task};
 use timberline_tls::BrokerTls;
 
@@ -30,6 +31,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longer than any election.
 const OUTAGE_TOLERANCE: Duration = Duration::from_secs(10);
 
+const ANONYMOUS: &str = "the canary fails, and cannot log in because its listener does not use TLS; enable TLS there, or change canary.kafka";
+
 /// Runs the canary until the broker starts draining.
 pub(crate) async fn run(node: Arc<Node>, tls: Option<Arc<BrokerTls>>, task: Task) {
     let config = node.config();
@@ -38,6 +41,7 @@ pub(crate) async fn run(node: Arc<Node>, tls: Option<Arc<BrokerTls>>, task: Task
         false => config.tls.grpc,
     };
     let tls = tls.filter(|_| uses.dials());
+    let is_anonymous = tls.is_none() && config.access.mode == AccessMode::Enforce;
     task.reports_every(CHECK_INTERVAL);
     task.tolerates(OUTAGE_TOLERANCE);
     node.lifecycle().reached(Phase::Serving).await;
@@ -61,6 +65,9 @@ pub(crate) async fn run(node: Arc<Node>, tls: Option<Arc<BrokerTls>>, task: Task
             .min()
             .or(created.err())
         {
+            Some(_) if is_anonymous && outcomes.iter().flatten().all(Result::is_err) => {
+                task.fails(ANONYMOUS);
+            }
             Some(why) => task.fails(why),
             None if outcomes.iter().all(Option::is_some) => task.works(),
             None => task.waits(),

@@ -25,6 +25,9 @@ use timberline_tls::{BrokerTls, Outgoing, dial};
 
 /// Delay between failed attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// After this time, the pause between retries grows up to [`RETRY_INTERVAL_MAX`].
+const EXACT_FOR: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// How long a fetch waits for an acknowledged record to become readable.
 const READ_WAIT_MS: i64 = 500;
 
@@ -116,7 +119,9 @@ impl Probe {
             tracing::debug!(broker = self.broker, why, "canary");
             failed = true;
             (self.channel, self.kafka) = (None, None);
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            // The end of a long outage need not be timed exactly.
+            let pause = (now - due).saturating_sub(EXACT_FOR) / 4;
+            tokio::time::sleep(pause.clamp(RETRY_INTERVAL, RETRY_INTERVAL_MAX)).await;
         }
     }
 

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 pub enum WarningSubject {
     /// The expiry of the current certificate.
     CertificateExpiry,
+    /// An advertised name that the certificate lacks.
+    CertificateName,
     /// The address advertised to gRPC clients.
     GrpcAddress,
     /// The address advertised to Kafka clients.

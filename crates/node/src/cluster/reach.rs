@@ -52,7 +52,16 @@ impl ReachabilityCheck {
         let text = other.map(|(other, _)| {
             format!("Kafka clients of broker {other} cannot reach this broker or the partitions that it leads; set listen.kafka to an address that they can reach")
         });
-        warnings.set(WarningSubject::KafkaAddress, text);
+        // Brokers on several hosts all have the default address if Kafka's protocol is unused.
+        let is_shared = |own: &str, other: &str| own == other && scope(own) >= scope(address);
+        let twin = others().find(|(_, broker)| {
+            is_shared(&addresses.kafka.main, &broker.kafka.main)
+                || is_shared(&addresses.kafka.external, &broker.kafka.external)
+        });
+        let twin = twin.map(|(other, _)| {
+            format!("broker {other} advertises the same address to Kafka clients, so they reach only one of the two; give each broker its own")
+        });
+        warnings.set(WarningSubject::KafkaAddress, twin.or(text));
     }
 
     fn check_inbound_streams(&mut self, lifecycle: &Lifecycle, topology: &Topology) {
