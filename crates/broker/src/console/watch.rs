@@ -227,6 +227,7 @@ impl Console {
                     partition,
                     age_of: None,
                     time_ms: None,
+                    counts_aborted: false,
                 }));
             }
         }

@@ -563,6 +563,8 @@ pub(super) fn report(
             delay.max(partition.delay()),
         )
     });
+    let all = evidence.partitions.iter();
+    let unattended = all.map(|partition| partition.position.unread).sum::<i64>() - lag;
     let (status, summary) = match findings.first() {
         Some(first) => ("problem", first.summary.clone()),
         None if !causes.is_empty() => (
@@ -575,6 +577,13 @@ pub(super) fn report(
         None if !evidence.gaps.is_empty() => (
             "unknown",
             "No lag was found, but the group could not be examined fully.".to_owned(),
+        ),
+        None if unattended > 0 => (
+            "unknown",
+            format!(
+                "The group has not read {} in topics to which no member subscribes. Start their consumer, or delete their offsets if they are no longer needed.",
+                records(unattended)
+            ),
         ),
         None if lag == 0 => ("healthy", "The group has no unread records.".to_owned()),
         None => (

@@ -1,7 +1,7 @@
 //! Diagnoses why a queue lags. Each partition gets the first cause that applies to it.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use timberline_proto::internal::ConsumerActivityResponse;
@@ -115,6 +115,7 @@ impl Cause {
 
 fn cause_of(
     partition: &QueuePartition,
+    has_busy_worker: bool,
     activity: &ConsumerActivityResponse,
     max_delay: Duration,
 ) -> Option<Cause> {
@@ -134,7 +135,7 @@ fn cause_of(
         _ if !partition.problem.is_empty() => Cause::Unreadable,
         _ if !is_late(partition.oldest_ms) => return None,
         _ if partition.workers == 0 && is_denied => Cause::AccessDenied,
-        _ if partition.workers == 0 && partition.locked == 0 => Cause::NoWorkers,
+        _ if partition.workers == 0 && !has_busy_worker => Cause::NoWorkers,
         _ if !activity.throttles.is_empty() => Cause::Quota,
         "unfinished" | "memory" => Cause::UnfinishedLimit,
         "locks" => Cause::LockLimit,
@@ -216,8 +217,12 @@ pub(crate) fn diagnose_queue(
     mut gaps: Vec<String>,
 ) -> ExplainGroupResponse {
     let mut by_cause = BTreeMap::<Cause, Vec<&QueuePartition>>::new();
+    // A worker that is busy with a record of one partition does not fetch from the others.
+    let busy = queue.partitions.iter().filter(|at| at.locked > 0);
+    let busy: BTreeSet<&str> = busy.map(|at| at.topic.as_str()).collect();
     for partition in &queue.partitions {
-        if let Some(cause) = cause_of(partition, activity, max_delay) {
+        let has_busy_worker = busy.contains(partition.topic.as_str());
+        if let Some(cause) = cause_of(partition, has_busy_worker, activity, max_delay) {
             by_cause.entry(cause).or_default().push(partition);
         }
     }

@@ -141,6 +141,16 @@ fn a_rolling_restart_is_not_a_problem() {
 }
 
 #[test]
+fn unread_records_without_a_subscriber_are_not_healthy() {
+    let mut evidence = group(0);
+    for partition in &mut evidence.partitions {
+        (partition.owner, partition.is_subscribed) = (None, false);
+        (partition.topic, partition.position.unread) = ("abandoned".to_owned(), 500);
+    }
+    assert_eq!(diagnose(&evidence).status, "unknown");
+}
+
+#[test]
 fn a_new_member_gets_time_to_commit() {
     let mut evidence = group(1000);
     add_events(&mut evidence, "owner", &[3], &[Change::Joined]);

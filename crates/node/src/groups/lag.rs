@@ -283,6 +283,7 @@ async fn collect_group_metrics(
             partition: tp.partition as i32,
             age_of: Some(*committed),
             time_ms: None,
+            counts_aborted: false,
         })
         .collect();
     let mut responses = fetch_positions(replicas, &queries).await.into_iter();
@@ -302,7 +303,9 @@ async fn collect_group_metrics(
             let Some(topic) = name_of(Uuid::from_u128(tp.topic.0)) else {
                 continue;
             };
+            // An offset beyond the end says nothing about what was read.
             let position = response.and_then(Result::ok);
+            let position = position.filter(|position| *committed <= position.end);
             pairs.push(PartitionOffset {
                 topic,
                 number: tp.partition.to_string(),

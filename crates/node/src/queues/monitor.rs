@@ -68,14 +68,19 @@ pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueu
     for queue in queues.iter_mut() {
         add_unread_partitions(replicas, queue);
     }
-    let query = |partition: &QueuePartition| PositionQuery {
+    let query = |partition: &QueuePartition, counts_aborted| PositionQuery {
         topic: topic_id(&partition.topic_id).unwrap_or_default(),
         partition: partition.partition,
         age_of: Some(partition.start_offset),
         time_ms: None,
+        counts_aborted,
     };
-    let partitions = queues.iter().flat_map(|queue| &queue.partitions);
-    let queries: Vec<_> = partitions.map(query).collect();
+    let mut queries = Vec::new();
+    for queue in queues.iter() {
+        let config = replicas.metadata.table().group_config(&queue.group_id);
+        let partitions = queue.partitions.iter();
+        queries.extend(partitions.map(|at| query(at, !config.settings.read_committed)));
+    }
     let mut positions = fetch_positions(replicas, &queries).await.into_iter();
     for queue in queues {
         let config = replicas.metadata.table().group_config(&queue.group_id);
@@ -93,18 +98,16 @@ pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueu
             let unfinished = position.end - partition.start_offset - partition.finished_ahead;
             let retained = position.end - position.log_start;
             // Transaction markers are finished only when a worker reaches them.
-            let lag = if position.unread == 0 {
-                0
-            } else {
-                unfinished.min(retained).max(0)
-            };
+            let lag = unfinished.min(retained).min(position.unread).max(0);
             partition.log_start_offset = Some(position.log_start);
             partition.end_offset = Some(position.end);
             partition.lag = Some(lag);
             partition.oldest_ms = Some(position.age_ms.filter(|_| lag > 0).unwrap_or(0));
+            let taken = partition.finished_ahead + partition.locked + partition.retrying;
+            let reached = position.next_record.max(partition.start_offset + taken);
             let open = position
                 .open_transaction
-                .filter(|_| config.settings.read_committed);
+                .filter(|open| config.settings.read_committed && open.offset <= reached);
             partition.open_transaction_ms = open.map(|open| open.age_ms);
         }
     }

@@ -36,6 +36,8 @@ pub struct PositionQuery {
     pub age_of: Option<i64>,
     /// Requests the first offset at or after this time, in ms since the epoch.
     pub time_ms: Option<i64>,
+    /// Whether records of aborted transactions count as unread.
+    pub counts_aborted: bool,
 }
 
 /// The leader's response.
@@ -114,6 +116,7 @@ async fn fetch_from_leader(
         partition: question.partition,
         age_of: question.age_of,
         timestamp_ms: question.time_ms,
+        counts_aborted: question.counts_aborted,
     });
     let request = pb::PositionsRequest {
         items: items.collect(),
@@ -253,7 +256,8 @@ fn look_up(
     let mut is_unreadable = false;
     if let Some(offset) = item.age_of {
         // If the log cannot be read, the requester counts offsets instead.
-        unread = partition::unread(&history, offset.max(ends.log_start), ends.high_watermark).ok();
+        let offsets = offset.max(ends.log_start)..ends.high_watermark;
+        unread = partition::unread(&history, offsets, item.counts_aborted).ok();
         age_ms = age_of(unread.map_or(offset, |unread| unread.first))?;
         is_unreadable = has_failed.get();
         if ends.stable < ends.high_watermark {

@@ -518,6 +518,9 @@ pub struct PositionsItem {
     /// Also the first record whose timestamp is at or after this.
     #[prost(int64, optional, tag = "4")]
     pub timestamp_ms: ::core::option::Option<i64>,
+    /// Records of aborted transactions count as unread.
+    #[prost(bool, tag = "5")]
+    pub counts_aborted: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PositionsResponse {

@@ -11165,7 +11165,7 @@ pub struct QueuePartition {
     pub dead_letters_pending: i64,
     #[prost(message, optional, tag = "9")]
     pub totals: ::core::option::Option<QueueTotals>,
-    /// The workers that fetch from this partition.
+    /// The workers that fetch from this partition. At least 1 shortly after a `Receive` call.
     #[prost(int32, tag = "10")]
     pub workers: i32,
     /// The limit that holds back records: `locks`, `unfinished`, `memory` or `key_order`. Otherwise
@@ -11180,7 +11180,7 @@ pub struct QueuePartition {
     /// The high watermark.
     #[prost(int64, optional, tag = "14")]
     pub end_offset: ::core::option::Option<i64>,
-    /// The number of unfinished offsets below `end_offset`, in any state.
+    /// The number of unfinished records below `end_offset`, in any state. Transaction markers may count.
     #[prost(int64, optional, tag = "15")]
     pub lag: ::core::option::Option<i64>,
     /// Time since the oldest unfinished record was appended. 0 if there is no lag.

@@ -27,6 +27,9 @@ use crate::replication::partition::{Partition, TopicHandle};
 /// after its wait, and their other requests are queued behind it.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a `Receive` call counts as a worker after its end.
+const RECEIVER_TIME: Duration = Duration::from_secs(5);
+
 /// The error for operations that were pending when the state was dropped.
 pub(super) fn reloaded() -> ApiError {
     let message = "the queue's state was reloaded; the outcome is unknown";
@@ -50,6 +53,8 @@ pub(super) struct Inner {
     has_ended: bool,
     pub(super) cache: Cache,
     workers: HashMap<WorkerId, Attached>,
+    /// When a worker last left with its locks, as each `Receive` call does.
+    received_at: Option<std::time::Instant>,
     waiting: VecDeque<WorkerId>,
     /// The numbers of exchanges with the coordinator that are requested, begun and completed.
     pub(super) requested: u64,
@@ -82,8 +87,11 @@ impl Inner {
     pub(super) fn status(&self) -> pb::LeaderStatus {
         let natives = self.workers.values().filter(|worker| worker.is_native);
         let problem = self.copy_problem.as_ref().or(self.read_problem.as_ref());
+        let has_received = self
+            .received_at
+            .is_some_and(|at| at.elapsed() < RECEIVER_TIME);
         pb::LeaderStatus {
-            workers: self.workers.len() as i32,
+            workers: (self.workers.len() as i32).max(has_received.into()),
             native_workers: natives.count() as i32,
             locked: self.delivery.locked(),
             limit: self
@@ -238,6 +246,7 @@ impl SharePartition {
             has_ended: false,
             cache: Cache::default(),
             workers: HashMap::new(),
+            received_at: None,
             waiting: VecDeque::new(),
             requested: 0,
             begun: 0,
@@ -350,6 +359,9 @@ impl SharePartition {
         self.edit(|inner, now| {
             inner.stop_waiting(worker);
             inner.workers.remove(&worker);
+            if parting == Parting::KeepsLocks {
+                inner.received_at = Some(std::time::Instant::now());
+            }
             inner.delivery.detach(now, worker, parting);
             self.commit(inner.delivery.barrier(), inner.request_synchronization())
         })

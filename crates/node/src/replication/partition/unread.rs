@@ -1,6 +1,8 @@
 //! Counts the records after an offset. Not every offset is one: there are also transaction
 //! markers, aborted records and offsets that compaction removed.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use timberline_proto::error::ApiError;
 use timberline_record::{Batch, BatchHeader, Limits};
@@ -25,8 +27,12 @@ pub(crate) struct Unread {
     pub(crate) count: i64,
 }
 
-/// Finds the records in `from..end`, including those of open transactions. Blocking.
-pub(crate) fn unread(history: &History, from: i64, end: i64) -> Result<Unread, ApiError> {
+/// Finds the records at the offsets, including those of open transactions. Blocking.
+pub(crate) fn unread(
+    history: &History,
+    Range { start: from, end }: Range<i64>,
+    counts_aborted: bool,
+) -> Result<Unread, ApiError> {
     let mut cursor = history.cursor(from);
     let (mut first, mut count, mut bytes) = (None, 0, 0);
     loop {
@@ -49,7 +55,9 @@ pub(crate) fn unread(history: &History, from: i64, end: i64) -> Result<Unread, A
             });
         }
         bytes += batches.iter().map(Bytes::len).sum::<usize>();
-        remove_aborted(aborted, &mut batches);
+        if !counts_aborted {
+            remove_aborted(aborted, &mut batches);
+        }
         for batch in batches {
             let found = records_from(batch, from).map_err(|error| from_record(&error))?;
             if found.count > 0 && found.first < end {

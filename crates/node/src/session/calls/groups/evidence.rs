@@ -239,6 +239,7 @@ async fn add_positions(
             partition: partition.number,
             age_of: Some(partition.committed.or(start).unwrap_or(0)),
             time_ms: None,
+            counts_aborted: false,
         }
     });
     let queries: Vec<_> = queries.collect();

@@ -65,6 +65,7 @@ fn position_query(topic: Uuid, partition: i32) -> PositionQuery {
         partition,
         age_of: None,
         time_ms: None,
+        counts_aborted: false,
     }
 }
 

@@ -156,6 +156,7 @@ pub(in crate::session::calls) async fn redrive(
         partition,
         age_of: None,
         time_ms: None,
+        counts_aborted: false,
     };
     let ends = fetch_positions(&session.node.replicas, &[query])
         .await
