@@ -165,7 +165,7 @@ def offset_beyond_end(case: Case) -> None:
 def duplicate_instance(case: Case) -> None:
     case.produce(30)
     for _ in range(2):
-        case.start(pause=1, lifetime=20, settings={"group.instance.id": "pod"})
+        case.start(pause=0 if case.protocol == "consumer" else 1, lifetime=20, settings={"group.instance.id": "pod"})
     assert "group seek" not in case.expect("duplicate_instance", '"pod"')["advice"]
 
 
@@ -245,6 +245,7 @@ IMPOSSIBLE = {
 }
 CONCURRENT = [stalled_member, healthy, idle, open_transaction, crash_loop, quota, rebalances, denied_topic, denied_group, hot_partition,
               slow_consumers, records_lost, crash_before_commit, unassigned, offset_beyond_end, duplicate_instance, poll_timeout, rejected_join, unreadable]
-with ThreadPoolExecutor(12) as pool:
+# Many JVMs at once would starve the brokers.
+with ThreadPoolExecutor(5 if "franz" in CLIENTS else 12) as pool:
     running = [pool.submit(run, scenario, client) for scenario in CONCURRENT for client in CLIENTS]
 sys.exit(not all([future.result() for future in running] + [run(no_leader, client) for client in CLIENTS]))
