@@ -91,6 +91,14 @@ async def compacted_ends_in_commit(log: Log) -> None:
     await log.compact()
 
 
+@shape(short=True)
+async def compacted_marker_in_middle(log: Log) -> None:
+    await log.create(compacted=True)
+    await log.commit("a=1 b=1")
+    await log.write("c=1")
+    await log.compact()
+
+
 @shape(4)  # inside the removed transaction
 async def compacted_ends_in_abort(log: Log) -> None:
     await log.create(compacted=True)

@@ -218,7 +218,7 @@ pub(crate) async fn run(args: ConsumeArgs) -> Result<(), Failure> {
         received_at: Instant::now(),
         ends: HashMap::new(),
         begun: HashSet::new(),
-        unfinished: HashSet::new(),
+        unfinished: HashMap::new(),
         remaining: args.count.unwrap_or(u64::MAX),
         printer: Printer::new(&args),
         signals: listen_while_writing()?,
@@ -245,8 +245,9 @@ struct Reading<'a> {
     ends: HashMap<i32, i64>,
     /// Partitions from which records have been read.
     begun: HashSet<i32>,
-    /// With --committed: the partition and producer of each partly printed transaction.
-    unfinished: HashSet<(i32, i64)>,
+    /// With --committed: the partition and producer of each partly printed transaction, and an
+    /// offset below which it has ended. Compaction may have removed its marker.
+    unfinished: HashMap<(i32, i64), i64>,
     /// Number of records left to read.
     remaining: u64,
     printer: Printer<'a>,
@@ -362,7 +363,7 @@ impl Reading<'_> {
             .transactional_producer()
             .filter(|_| self.args.committed)
             .map(|producer| (partition, producer));
-        let is_begun = transaction.is_some_and(|key| self.unfinished.contains(&key));
+        let is_begun = transaction.is_some_and(|key| self.unfinished.contains_key(&key));
         for record in batch.records() {
             let record = match record {
                 Ok(record) => record,
@@ -377,8 +378,10 @@ impl Reading<'_> {
             }
             self.printer.print(batch.topic(), partition, &record)?;
             self.remaining -= 1;
-            if !is_begun {
-                self.unfinished.extend(transaction);
+            if !is_begun && let Some(key) = transaction {
+                // A broker delivers a transaction's records only after its marker is committed.
+                let ended = self.consumer.high_watermark(batch.topic(), partition);
+                self.unfinished.insert(key, ended.unwrap_or(i64::MAX));
             }
         }
         if let Some(key) = transaction
@@ -386,11 +389,10 @@ impl Reading<'_> {
         {
             self.unfinished.remove(&key);
         }
+        let mut unfinished = self.unfinished.iter();
         if batch.next_offset() >= end
-            && self
-                .unfinished
-                .iter()
-                .all(|(number, _)| *number != partition)
+            && unfinished
+                .all(|((number, _), ended)| *number != partition || batch.next_offset() >= *ended)
         {
             self.finish(partition)?;
         }
@@ -440,7 +442,8 @@ impl Reading<'_> {
     /// Resumes at `to`, or finishes the partition if that is past its range.
     async fn resume_at(&mut self, partition: i32, to: i64) -> Result<(), Failure> {
         // The skipped range may contain markers.
-        self.unfinished.retain(|(number, _)| *number != partition);
+        self.unfinished
+            .retain(|(number, _), _| *number != partition);
         if self.ends.get(&partition).is_none_or(|&end| to >= end) {
             return self.finish(partition);
         }
