@@ -98,6 +98,10 @@ pub(crate) fn open_group(log: &Arc<RaftLog>, node: u64, timing: Timing) -> Resul
         let reason = format!("replica {} cannot be verified: {reason}", spec.replica);
         return Err(rejected(reason));
     }
+    // A crash may have kept the bootstrap entry but not the commit index.
+    if log.commit_index() == 0 && log.last_membership().0 > 0 {
+        log.commit_to(1);
+    }
     Group::open(options, Arc::clone(log))
         .map_err(|error| rejected(format!("replica {}: {error}", spec.replica)))
 }
@@ -123,5 +127,29 @@ pub(crate) fn metadata_log_config() -> LogConfig {
         makes_space: true,
         reuses_files: false,
         ..LogConfig::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use timberline_storage::disk::RealDisk;
+    use timberline_storage::{JOURNAL_BYTES_MIN, Store, StoreOptions};
+
+    use super::*;
+
+    #[test]
+    fn a_bootstrap_entry_without_its_commit_index_is_committed() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions {
+            journal_bytes: JOURNAL_BYTES_MIN,
+            ..StoreOptions::default()
+        };
+        let opened = Store::open(Arc::new(RealDisk::new()), dir.path(), options).unwrap();
+        let log = (opened.store).create_replica(metadata_spec(), LogConfig::default());
+        let (log, only) = (log.unwrap(), Member { node: 7, broker: 1 });
+        let entry = ConfigEntry::bootstrap(vec![only]).encode();
+        log.append(1, EntryKind::Config, entry, 0).unwrap();
+        let group = open_group(&log, 7, Timing::of(10, 1)).unwrap();
+        assert_eq!(group.membership().voters, [only]);
     }
 }
