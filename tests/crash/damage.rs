@@ -161,6 +161,9 @@ impl Sim {
         loop {
             match self.try_open() {
                 Ok(opened) => return self.opened(opened),
+                Err(Error::Unreadable { .. }) if !self.options.accept_read_errors => {
+                    self.options.accept_read_errors = true;
+                }
                 // A previously scheduled fault or crash occurred.
                 Err(error) if self.write_failed() || self.disk.crashed() => {
                     self.note(format!("recovery: {error}"));

@@ -20,6 +20,7 @@ mod pool;
 mod regressions;
 mod sim;
 mod transactions;
+mod unreadable;
 mod workload;
 
 use std::time::Instant;

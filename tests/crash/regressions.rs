@@ -414,6 +414,7 @@ fn unreadable_journal_sector_hides_no_later_group_commit() {
         .disk
         .bad_sector(&journal, sector)
         .expect("it is there");
+    bench.options.accept_read_errors = true;
     let opened = bench.try_open().expect("the directory opens");
     assert!(opened.report.ends_lost, "{:?}", opened.report);
     assert!(opened.logs[0].broken().is_some());

@@ -105,6 +105,7 @@ impl Broker {
         let (grpc_listener, grpc_addr) = grpc.await?;
         let grpc_listener = grpc_listener
             .with_descriptors_below(descriptors.for_clients())
+            .with_close_on_withdrawal()
             .with_tls(listener_tls(&tls, Purpose::Grpc, config.tls.grpc));
         let http = open(
             (listen.http, "listen.http"),

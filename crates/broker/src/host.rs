@@ -9,7 +9,7 @@ use rustix::process::{Resource, getrlimit};
 use timberline_node::Task;
 use timberline_node::config::{BrokerConfig, ByteSize, MEMORY_MIN, memory_limit};
 use timberline_node::{Lifecycle, WarningSubject, Warnings};
-use timberline_storage::disk::is_in_memory;
+use timberline_storage::disk::{ignores_syncs, is_in_memory};
 
 /// Interval between checks that the blocking pool runs jobs.
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ pub(crate) fn check_limits(warnings: &Warnings) {
     warnings.set(WarningSubject::FileSize, text);
 }
 
-/// Warns if the data directory, which must exist, is on an in-memory file system.
+/// Warns if the data directory, which must exist, is on a file system whose syncs prove nothing.
 pub(crate) fn check_data_dir(config: &BrokerConfig, warnings: &Warnings) {
     let dir = &config.storage.data_dir;
     let text = is_in_memory(dir).then(|| {
@@ -48,6 +48,12 @@ pub(crate) fn check_data_dir(config: &BrokerConfig, warnings: &Warnings) {
         format!(
             "the data directory is in memory: all records in {dir} are lost when the machine stops"
         )
+    });
+    let text = text.or_else(|| {
+        let (option, dir) = (ignores_syncs(dir)?, dir.display());
+        Some(format!(
+            "the data directory is mounted with `{option}`: a power loss can destroy acknowledged records in {dir}"
+        ))
     });
     warnings.set(WarningSubject::DataDir, text);
 }

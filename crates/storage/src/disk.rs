@@ -33,7 +33,7 @@ use bytes::Bytes;
 
 #[cfg(feature = "fault-disk")]
 pub use fault::{FaultDisk, HeldSlices};
-pub use real::{RealDisk, is_in_memory};
+pub use real::{RealDisk, ignores_syncs, is_in_memory};
 
 /// The size in bytes of a write that is atomic under power loss.
 pub const SECTOR: usize = 512;
@@ -218,14 +218,18 @@ pub trait MappedFile: Send + Sync + Debug {
     /// copy.
     ///
     /// The caller guarantees that the range lies within the file, has been written, and is not
-    /// written again while the slice lives. If another process wrote the range, it must first be
-    /// verified with [`DiskFile::read_at`], because accessing an unreadable sector through the map
-    /// kills the process.
+    /// written again while the slice lives. The range must first be loaded with
+    /// [`MappedFile::load`], because accessing an unreadable sector through the map kills the
+    /// process.
     ///
     /// # Panics
     /// If the range exceeds the map. Callers compute positions themselves and never use unchecked
     /// positions from stored data.
     fn bytes(self: Arc<Self>, from: u64, len: usize) -> Bytes;
+
+    /// Brings the range into memory. Fails with EIO where an access would kill the process, and
+    /// with another error if the kernel cannot tell.
+    fn load(&self, from: u64, len: usize) -> io::Result<()>;
 
     /// Length of the map in bytes, which may exceed the file's.
     fn len(&self) -> u64;

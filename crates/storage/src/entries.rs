@@ -14,7 +14,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
-use crate::files::segment::Segment;
+use crate::files::segment::{Segment, WINDOW_BYTES_MAX};
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::frame::{FRAME_HEADER_LEN, FrameHeader};
 use crate::ids::FileId;
@@ -233,7 +233,7 @@ impl EntryReader {
             });
         }
         let want = (walk.remaining_bytes as u64).saturating_add(WINDOW_EXTRA_BYTES);
-        let window = segment.window(&self.segments.shared, walk.pos, want)?;
+        let window = segment.window(&self.segments.shared, walk.pos, want.min(WINDOW_BYTES_MAX))?;
         if window.is_empty() {
             return Ok(Some(ColdTask::Verify { pos: walk.pos }));
         }
@@ -245,6 +245,9 @@ impl EntryReader {
             let mut frame = window.slice(rest..window.len().min(rest + len));
             if frame.len() < len && rest == 0 {
                 frame = segment.window(&self.segments.shared, walk.pos, len as u64)?;
+                if frame.is_empty() {
+                    return Ok(Some(ColdTask::Verify { pos: walk.pos }));
+                }
                 if frame.len() < len {
                     return Err(bad());
                 }

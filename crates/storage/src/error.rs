@@ -87,6 +87,17 @@ pub enum Error {
         /// The check that failed.
         why: String,
     },
+    /// A read failed, and continuing without the data could lose acknowledged entries. Nothing was
+    /// given up, so the operation succeeds once the disk works again.
+    #[error(
+        "{what} cannot be read (input/output error), and acknowledged records may depend on it. Check the disk. To give up what cannot be read, create the file {} and start the broker", .signal.display()
+    )]
+    Unreadable {
+        /// The affected file.
+        what: String,
+        /// The file with which an operator accepts the loss.
+        signal: PathBuf,
+    },
     /// The entry is larger than a frame can be.
     #[error("an entry of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
@@ -157,6 +168,11 @@ impl Error {
         matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 
+    /// Whether the device could not read a sector.
+    pub(crate) fn is_read_error(&self) -> bool {
+        matches!(self, Error::Io { source, .. } if is_unreadable(source))
+    }
+
     /// Wraps an I/O error with a description of the operation.
     pub(crate) fn io(context: impl Into<String>) -> impl FnOnce(io::Error) -> Error {
         let context = context.into();
@@ -191,7 +207,7 @@ pub(crate) fn full_or(
     }
 }
 
-/// Treats an unreadable sector as empty, so that it fails the checksum like any other damage.
+/// Treats an unreadable sector as empty. Only for data that can be derived again.
 pub(crate) fn unreadable_is_empty(error: std::io::Error) -> std::io::Result<usize> {
     if is_unreadable(&error) {
         Ok(0)
@@ -240,6 +256,9 @@ pub enum FrameFault {
     /// The frame does not continue the entry before it.
     #[error("does not continue the entry before it")]
     Chain,
+    /// The device cannot read the frame. Unlike the other faults, this one may pass.
+    #[error("the disk cannot read it (input/output error)")]
+    Unreadable,
     /// The file ends inside the frame.
     #[error("the file ends inside the frame")]
     Short,

@@ -2,6 +2,7 @@
 //! the failure status. This layer knows nothing about logs.
 
 pub(crate) mod age;
+pub(crate) mod bad_sectors;
 pub(crate) mod descriptors;
 pub(crate) mod dirs;
 pub(crate) mod failed_writes;
@@ -28,6 +29,9 @@ use crate::files::pool::Pool;
 use crate::files::spare::{Allowance, Spare};
 use crate::ids::{FileId, ReplicaId, ReplicaSpec};
 use crate::options::StoreOptions;
+
+/// The file with which an operator accepts read errors for one start.
+pub(crate) const ACCEPT_READ_ERRORS: &str = "accept-read-errors";
 
 /// Receives durability notifications on storage threads. Implementations must not block or call
 /// back into the log.
@@ -242,6 +246,22 @@ impl Shared {
             self.poison(error.to_string());
         }
         result
+    }
+
+    /// The error for a read that must not be given up without consent.
+    pub(crate) fn unreadable(&self, what: impl Into<String>) -> Error {
+        Error::Unreadable {
+            what: what.into(),
+            signal: self.dir.join(ACCEPT_READ_ERRORS),
+        }
+    }
+
+    /// Fails unless recovery may continue without `what`, which the disk cannot read.
+    pub(crate) fn give_up(&self, what: impl Into<String>) -> Result<()> {
+        match self.options.accept_read_errors {
+            true => Ok(()),
+            false => Err(self.unreadable(what)),
+        }
     }
 
     pub(crate) fn has_bug(&self, bug: Bug) -> bool {

@@ -57,6 +57,9 @@ pub struct StoreOptions {
     /// Whether the logs have no other replicas. Recovery then accepts a log with a lost tail as it
     /// is.
     pub alone: bool,
+    /// Whether recovery continues without data that the disk cannot read, instead of failing with
+    /// [`Error::Unreadable`](crate::Error::Unreadable).
+    pub accept_read_errors: bool,
     /// Whether logs may be tiered. If both checkpoint tables are lost, recovery then searches the
     /// segments for tier entries.
     pub tiered: bool,
@@ -89,6 +92,7 @@ impl Default for StoreOptions {
             pool_step_bytes: 2 << 20,
             spare_bytes: 0,
             alone: false,
+            accept_read_errors: false,
             tiered: false,
             directory_id: None,
             identify: None,

@@ -186,6 +186,12 @@ impl LogParts {
     }
 }
 
+/// The highest log start offset that the entries set, or 0.
+pub(crate) fn proposed_start(entries: &VecDeque<Entry>) -> i64 {
+    let start = |entry: &Entry| Some(entry.log_start?.min(entry.position.next_offset));
+    entries.iter().filter_map(start).max().unwrap_or(0)
+}
+
 impl RaftLog {
     pub(crate) fn new(
         shared: &Arc<Shared>,
@@ -208,6 +214,7 @@ impl RaftLog {
         let records = Arc::new(Records::new(&segments));
         records.publish(parts.committed.next_offset, parts.producers.committed());
         records.withhold_below(parts.compaction.withheld_below());
+        records.set_proposed_start(proposed_start(&parts.entries));
         let log = RaftLog {
             spec,
             shared: shared.clone(),

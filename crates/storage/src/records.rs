@@ -38,6 +38,8 @@ pub struct Records {
     last_abort: AtomicI64,
     /// Records below this offset are withheld from readers (INV-13).
     withheld_below: AtomicI64,
+    /// The highest log start offset in the log's entries, committed or not.
+    proposed_start: AtomicI64,
 }
 
 impl Records {
@@ -49,6 +51,7 @@ impl Records {
             stable: AtomicI64::new(0),
             last_abort: AtomicI64::new(-1),
             withheld_below: AtomicI64::new(0),
+            proposed_start: AtomicI64::new(0),
         }
     }
 
@@ -63,6 +66,17 @@ impl Records {
 
     pub(crate) fn withhold_below(&self, offset: i64) {
         self.withheld_below.store(offset, Ordering::Release);
+    }
+
+    pub(crate) fn set_proposed_start(&self, offset: i64) {
+        self.proposed_start.store(offset, Ordering::Release);
+    }
+
+    /// The log start offset that applies once all entries are committed. Another leader may have
+    /// acknowledged that trim already.
+    pub fn proposed_start(&self) -> i64 {
+        let proposed = self.proposed_start.load(Ordering::Acquire);
+        proposed.max(self.segments.log_start())
     }
 
     /// The current bounds. A follower's may lag those of the leader.

@@ -11,12 +11,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::disk::OpenMode;
-use crate::error::{Error, Result, full_or};
-use crate::files::segment::{DamagedRange, Segment};
+use crate::error::{Error, FrameFault, Result, full_or, unreadable_is_empty};
+use crate::files::bad_sectors::overwrite;
+use crate::files::segment::{DamagedRange, PAGE, Segment};
 use crate::format::effects::{Effects, Payload, validate_frame};
 use crate::format::file_header::{FIRST_FRAME, FileHeader, HeaderFault};
 use crate::format::footer::Footer;
-use crate::format::frame::{EntryKind, FRAME_HEADER_LEN, FrameHeader};
+use crate::format::frame::{EntryKind, FrameHeader};
 use crate::format::index::SparseIndex;
 use crate::format::position::LogPosition;
 use crate::ids::FileId;
@@ -118,8 +119,9 @@ pub fn check_file(log: &Arc<RaftLog>, id: FileId, each_read: impl FnMut(u64)) ->
         false => find_gaps(log, &segment, &last, each_read)?,
     };
     // Intact frames do not prove that a compacted segment has the right records, so only a
-    // repair clears its damage.
-    if gaps.is_empty() && (segment.kind.has_entries() || segment.damage().is_empty()) {
+    // repair clears damage other than read errors.
+    let has_passed = segment.damage().iter().all(|damage| damage.is_read_error);
+    if gaps.is_empty() && (segment.kind.has_entries() || has_passed) {
         restore_header_and_footer(log, &segment, &last)?;
         segment.set_verified(FIRST_FRAME, last.pos);
         segment.clear_damage();
@@ -179,6 +181,7 @@ fn find_gaps(
             each_read(header.frame_len());
             continue;
         }
+        let fault = whole.err().unwrap_or(FrameFault::Chain);
         let known = scan.header(pos)?.ok();
         let known = known.filter(|header| before.is_continued_by(header));
         let (to, end, until) = if let Some(header) = known {
@@ -209,7 +212,8 @@ fn find_gaps(
         segment.add_damage(DamagedRange {
             pos: (pos, to),
             offsets: (before.next_offset, end.next_offset),
-            reason: format!("{} at {pos}", segment.name()),
+            reason: format!("{} at {pos}: {fault}", segment.name()),
+            is_read_error: fault == FrameFault::Unreadable,
         });
         gaps.push(Gap {
             file: segment.id,
@@ -283,15 +287,18 @@ pub fn repair_gap(
         ));
     }
     let file = open_for_repair(log, &segment)?;
-    let mut pos = gap.pos.0;
+    let mut bytes = Vec::with_capacity((end - gap.pos.0) as usize);
     for (header, payload) in frames {
-        let padding = header.frame_len() as usize - FRAME_HEADER_LEN - payload.len();
-        let bufs: [&[u8]; 3] = [&header.encode(), payload, &[0; 8][..padding]];
-        let io = Error::io(format!("repairing {}", segment.name()));
-        file.write_at(pos, &bufs)
-            .map_err(|error| full_or(error, header.frame_len(), io))?;
-        pos += header.frame_len();
+        let frame_end = bytes.len() + header.frame_len() as usize;
+        bytes.extend_from_slice(&header.encode());
+        bytes.extend_from_slice(payload);
+        bytes.resize(frame_end, 0);
     }
+    // Appends must not change the last page meanwhile.
+    let no_appends = (end + PAGE > segment.end()).then(|| log.state.lock());
+    let io = Error::io(format!("repairing {}", segment.name()));
+    overwrite(&*file, gap.pos.0, &bytes).map_err(|error| full_or(error, end - gap.pos.0, io))?;
+    drop(no_appends);
     (gap.pos.0, gap.before) = (end, before);
     restore_producers(log, frames);
     if filled {
@@ -358,12 +365,16 @@ fn restore_header_and_footer(
 ) -> Result<()> {
     let disk = &log.shared.disk;
     let io = || Error::io(format!("repairing {}", segment.name()));
-    let file = disk.open(&segment.path, OpenMode::Existing).map_err(io())?;
+    let file = disk.open(&segment.path, OpenMode::ReadOnly).map_err(io())?;
+    let writable = || disk.open(&segment.path, OpenMode::Existing).map_err(io());
     let mut head = [0; FIRST_FRAME as usize];
-    let read = file.read_at(0, &mut head).map_err(io())?;
+    let read = file.read_at(0, &mut head).or_else(unreadable_is_empty);
     let mut wrote = false;
-    if FileHeader::decode(&head[..read]) == Err(HeaderFault::Bad) {
-        file.write_at(0, &[&header_of(log, segment).encode()])
+    if FileHeader::decode(&head[..read.map_err(io())?]) == Err(HeaderFault::Bad) {
+        let mut header = header_of(log, segment).encode().to_vec();
+        header.resize(FIRST_FRAME as usize, 0);
+        writable()?
+            .write_at(0, &[&header])
             .map_err(|error| full_or(error, FIRST_FRAME, io()))?;
         wrote = true;
     }
@@ -377,7 +388,13 @@ fn restore_header_and_footer(
         let (producers, membership) = footer
             .map(|footer| (footer.producers, footer.membership))
             .unwrap_or_default();
-        let index = log.segments().rebuild_index(segment)?;
+        let (index, is_whole) = log.segments().scan_segment(segment)?;
+        if !is_whole {
+            return Err(Error::corrupt(
+                segment.name(),
+                "it can be read only at times",
+            ));
+        }
         let footer = Footer {
             first: segment.first,
             last: *last,
@@ -386,7 +403,11 @@ fn restore_header_and_footer(
             kind: segment.kind,
             membership,
         };
-        let bytes = footer.encode();
+        let (bytes, file) = (footer.encode(), writable()?);
+        // The old footer's pages may be unreadable.
+        let len = file.len().map_err(io())?;
+        file.set_len(len.min(last.pos.next_multiple_of(PAGE)))
+            .map_err(io())?;
         file.write_at(last.pos, &[&bytes])
             .map_err(|error| full_or(error, bytes.len() as u64, io()))?;
         file.set_len(last.pos + bytes.len() as u64).map_err(io())?;

@@ -118,6 +118,20 @@ impl SegmentList {
         damage.map(|d| d.offsets.0..d.offsets.1).collect()
     }
 
+    /// Checks that the damaged records at `offset` may be given up for good.
+    ///
+    /// # Errors
+    /// [`Error::Unreadable`] for a read error that the operator has not accepted.
+    pub fn give_up(&self, offset: i64) -> Result<()> {
+        let files = self.files.read();
+        let is_unreadable = |file: &&Arc<Segment>| {
+            let damage = file.damage_of_offset(offset);
+            damage.is_some_and(|damage| damage.is_read_error)
+        };
+        let file = files.iter().find(is_unreadable);
+        file.map_or(Ok(()), |file| self.shared.give_up(file.name()))
+    }
+
     pub(super) fn file_after(&self, segment: &Segment) -> Option<Arc<Segment>> {
         let files = self.files.read();
         let at = files.iter().position(|f| f.id == segment.id);
@@ -257,6 +271,7 @@ impl SegmentSpan {
             pos: (FIRST_FRAME, self.last.pos),
             offsets: (self.segment.first.next_offset, self.last.next_offset),
             reason: format!("{}: {reason}", self.segment.name()),
+            is_read_error: false,
         }
     }
 }

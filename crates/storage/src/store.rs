@@ -19,6 +19,7 @@ use uuid::Uuid;
 
 use crate::disk::{DirLock, Disk, OpenMode};
 use crate::error::{Error, Result};
+use crate::files::ACCEPT_READ_ERRORS;
 use crate::files::Shared;
 use crate::files::spare::{Allowance, is_full};
 use crate::ids::{ReplicaId, ReplicaSpec};
@@ -126,9 +127,12 @@ impl Store {
     ///
     /// # Errors
     /// [`Error::Locked`], [`Error::NewerFormat`], [`Error::Corrupt`] (the directory is left
-    /// unchanged), I/O errors.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: StoreOptions) -> Result<Opened> {
+    /// unchanged), [`Error::Unreadable`], I/O errors.
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, mut options: StoreOptions) -> Result<Opened> {
         create_all(&*disk, dir)?;
+        let signal = dir.join(ACCEPT_READ_ERRORS);
+        let is_signaled = disk.open(&signal, OpenMode::ReadOnly).is_ok();
+        options.accept_read_errors |= is_signaled;
         loop {
             let lock = disk.lock(dir).map_err(|e| match e.kind() {
                 std::io::ErrorKind::WouldBlock => Error::Locked {
@@ -158,6 +162,10 @@ impl Store {
                         ) => {}
                 Err(error) => return Err(error),
                 Ok(opened) => {
+                    if is_signaled {
+                        let removed = disk.remove_file(&signal).and_then(|()| disk.sync_dir(dir));
+                        removed.map_err(Error::io(format!("removing {}", signal.display())))?;
+                    }
                     shared.refill_spare();
                     return Ok(opened);
                 }

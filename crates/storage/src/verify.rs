@@ -184,7 +184,10 @@ impl Verifier<'_> {
         for name in TABLES {
             let slot = match self.open(&self.dir.join(name)) {
                 Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => None,
-                other => Table::read(&*other?, false)?,
+                other => match Table::read(&*other?, false) {
+                    Err(error) if error.is_read_error() => None,
+                    table => table?,
+                },
             };
             match slot {
                 Some(table) => tables.push(table),
@@ -202,7 +205,7 @@ impl Verifier<'_> {
             self.damaged(metadata_file_damage(self.dir.join(TABLES[0]), what));
             let directory = self.identity()?.unwrap_or_default();
             self.report.directory = directory;
-            return lost::table(self.disk, present, directory, None, 0, false);
+            return lost::table(self.disk, present, directory, None, 0, false, &|_| Ok(()));
         };
         self.report.directory = table.directory;
         if self.identity()? != Some(table.directory) {

@@ -113,8 +113,15 @@ impl Client {
     fn live(&self, known: &GetMetadataResponse) -> Vec<Endpoint> {
         let brokers = self.session.brokers();
         let reported = known.cluster.iter().flat_map(|cluster| &cluster.brokers);
-        let live =
-            reported.filter(|entry| entry.live || entry.broker_id == self.session.local_broker().0);
+        let leads = |id| {
+            let mut partitions = known.topics.iter().flat_map(|topic| &topic.partitions);
+            partitions.any(|partition| partition.leader_id == Some(id))
+        };
+        let is_useful = |id| !self.session.has_disk_failed(id) || leads(id);
+        let live = reported.filter(|entry| {
+            entry.live && is_useful(entry.broker_id)
+                || entry.broker_id == self.session.local_broker().0
+        });
         live.filter_map(|entry| self.endpoint(entry.broker_id, brokers.get(&entry.broker_id)?))
             .collect()
     }

@@ -57,7 +57,7 @@ impl From<&'static str> for End {
 pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connection: Connection) {
     let peer = connection.peer();
     let session = Session::new(&server.node, Caller::client(Some(&connection.origin())));
-    let draining = session.draining();
+    let (draining, withdrawn) = (session.draining(), session.withdrawn());
     let client = Arc::new(Client {
         server: Arc::clone(&server),
         session,
@@ -97,7 +97,11 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
         }
     };
     let both = pin!(both);
-    wakeups::combine_per_poll(client.busy.measure(both)).await;
+    tokio::select! {
+        () = wakeups::combine_per_poll(client.busy.measure(both)) => {}
+        // Unlike an error code, this makes every client look up leaders and coordinators again.
+        () = withdrawn => tracing::debug!(%peer, "connection closed: the disk hangs"),
+    }
 }
 
 /// Reads requests until the connection ends.

@@ -39,6 +39,7 @@ pub(crate) fn from_storage(error: &timberline_storage::Error) -> ApiError {
         Error::Damaged { from, to, .. } => ApiError::new(Reason::DataDamaged, error.to_string())
             .with("damaged_from", from)
             .with("damaged_to", to),
+        Error::Unreadable { .. } => ApiError::new(Reason::DataDamaged, error.to_string()),
         Error::Uncleaned { .. } => {
             ApiError::new(Reason::NoLeader, error.to_string()).with_retry_after(RETRY_AFTER_FULL)
         }
@@ -139,6 +140,12 @@ pub(crate) fn end_unknown() -> ApiError {
         "the partition's leader has not confirmed its end offset yet",
     )
     .with_retry_after(RETRY_AFTER_TRANSFER)
+}
+
+/// The error returned while a replica does not know whether a trim is committed.
+pub(crate) fn start_unknown() -> ApiError {
+    let message = "the partition's start offset is not confirmed yet";
+    ApiError::new(Reason::NoLeader, message).with_retry_after(RETRY_AFTER_TRANSFER)
 }
 
 /// `NO_LEADER` for a partition that is being restored, which all clients retry.

@@ -39,6 +39,8 @@ pub struct Lifecycle {
     fatal_error: watch::Sender<Option<String>>,
     /// A description of the stalled threads.
     stalled: watch::Sender<Option<String>>,
+    /// Whether clients are sent to other brokers because the disk hangs.
+    withdrawn: watch::Sender<bool>,
     /// Current warnings.
     pub warnings: Warnings,
     /// The background tasks.
@@ -69,6 +71,7 @@ impl Lifecycle {
             wait_reason: watch::Sender::new(None),
             fatal_error: watch::Sender::new(None),
             stalled: watch::Sender::new(None),
+            withdrawn: watch::Sender::new(false),
             warnings: Warnings::default(),
             tasks: Tasks::default(),
             internal_error: OnceLock::new(),
@@ -153,7 +156,25 @@ impl Lifecycle {
 
     /// Describes the stalled threads.
     pub(crate) fn stalled(&self) -> Option<String> {
-        self.stalled.borrow().clone()
+        let withdrawn = || self.withdrawn.borrow().then(|| WITHDRAWN.to_owned());
+        self.stalled.borrow().clone().or_else(withdrawn)
+    }
+
+    pub(crate) fn set_withdrawn(&self, now: bool) {
+        let changed = (self.withdrawn).send_if_modified(|was| std::mem::replace(was, now) != now);
+        match (changed, now) {
+            (true, true) => tracing::error!("{WITHDRAWN}"),
+            (true, false) => tracing::info!("clients are served again"),
+            (false, _) => {}
+        }
+    }
+
+    /// Completes as soon as the broker is withdrawn or is not, as `wanted`.
+    pub fn withdrawn(&self, wanted: bool) -> impl Future<Output = ()> + Send + 'static {
+        let mut receiver = self.withdrawn.subscribe();
+        async move {
+            let _ = receiver.wait_for(|now| *now == wanted).await;
+        }
     }
 
     /// Drains the broker because of a fatal error. Only the first reason is kept.
@@ -256,6 +277,8 @@ impl Drop for StaleProducer {
         self.0.stale_producers.send_modify(|count| *count -= 1);
     }
 }
+
+const WITHDRAWN: &str = "the disk does not respond, so clients are sent to other brokers";
 
 /// The status message of a broker that no peer connects to.
 pub(crate) const UNREACHED: &str = "this broker reaches other brokers, but none of them connects to it: see listen.peer_advertise, and this host's firewall";

@@ -57,6 +57,7 @@ pub struct Listener {
     /// File descriptors at or above this number are reserved for other uses.
     descriptors_below: usize,
     /// Maximum connections per IP address. With 0, only the listener's total limit applies.
+    closes_on_withdrawal: bool,
     address_max: usize,
     by_address: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
@@ -118,6 +119,7 @@ impl Listener {
             tls: None,
             failures: Arc::default(),
             descriptors_below: usize::MAX,
+            closes_on_withdrawal: false,
             address_max: 0,
             by_address: Arc::default(),
         };
@@ -174,6 +176,12 @@ impl Listener {
         drop(all);
         let all = Arc::clone(&self.by_address);
         Some(Some(AddressSlot { address, all }))
+    }
+
+    /// Closes the open connections when the broker withdraws. Their calls may never complete.
+    pub fn with_close_on_withdrawal(mut self) -> Listener {
+        self.closes_on_withdrawal = true;
+        self
     }
 
     /// Sets whether TLS and plaintext connections are accepted.
@@ -279,6 +287,18 @@ pub struct Connection {
     _slot: Slot,
 }
 
+/// Completes when the broker closes a connection.
+async fn closing(lifecycle: Arc<Lifecycle>, on_withdrawal: bool) {
+    let withdraws = async {
+        lifecycle.withdrawn(false).await;
+        lifecycle.withdrawn(true).await;
+    };
+    tokio::select! {
+        () = lifecycle.close_connections.notified() => {}
+        () = withdraws, if on_withdrawal => {}
+    }
+}
+
 /// The permits that count a connection against the listener's limits.
 type Slot = (OwnedSemaphorePermit, Option<AddressSlot>);
 
@@ -300,7 +320,7 @@ impl Connection {
             first_bytes: listener.first_bytes,
             write_timeout: listener.write_timeout,
             stalled: None,
-            close_signal: Box::pin(async move { lifecycle.close_connections.notified().await }),
+            close_signal: Box::pin(closing(lifecycle, listener.closes_on_withdrawal)),
             connections: listener.connections.clone(),
             _slot: slot,
         }

@@ -212,6 +212,7 @@ fn status_request(me: &pb::PeerIdentity, seed: &str) -> pb::StatusRequest {
     pb::StatusRequest {
         asker: Some(me.clone()),
         seed: seed.to_owned(),
+        damaged_broker_id: None,
     }
 }
 

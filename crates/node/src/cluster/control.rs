@@ -108,7 +108,7 @@ pub(crate) struct Reconciler {
     config: Arc<BrokerConfig>,
     outgoing_snapshots: Arc<OutgoingSnapshots>,
     addresses: Addresses,
-    /// When each missing broker was first seen disconnected. Tracked only on the controller.
+    /// When each missing broker was first seen unusable. Tracked only on the controller.
     missing_since: BTreeMap<i32, Instant>,
     leaders_at: Option<Instant>,
     membership: Membership,
@@ -187,7 +187,7 @@ impl Reconciler {
     }
 
     async fn control(&mut self, voters: &BTreeSet<i32>) {
-        let live = self.controller.topology.live_brokers();
+        let live = self.controller.topology.usable_brokers();
         let lost = self.lost_brokers(&live);
         let now_ms = self.replicas.clock.now_ms();
         while self.transfers.try_join_next().is_some() {}
@@ -244,7 +244,7 @@ impl Reconciler {
         }
     }
 
-    /// Brokers that have been disconnected long enough for their replicas to be rebuilt elsewhere.
+    /// Brokers that have been unusable long enough for their replicas to be rebuilt elsewhere.
     fn lost_brokers(&mut self, live: &BTreeSet<i32>) -> BTreeSet<i32> {
         let brokers = self.controller.topology.brokers();
         self.missing_since

@@ -121,6 +121,7 @@ impl Links {
     ) {
         let (topology, peers, seed) = (Arc::clone(topology), peers.clone(), seed.to_owned());
         let request = pb::StatusRequest {
+            damaged_broker_id: None,
             asker: Some(me.clone()),
             seed: seed.clone(),
         };

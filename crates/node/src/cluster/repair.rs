@@ -147,6 +147,10 @@ async fn repair_replica(replicas: &LocalReplicas, log: Arc<RaftLog>) {
     let others = others(&replicas.metadata, &replicas.topology, &log);
     let has_help = log.broken().is_none()
         || tail_source(&replicas.metadata, &replicas.topology, &log, &others).is_some();
+    if log.broken().is_none() && others.is_empty() && has_passed(&replicas.damage, &log).await {
+        tracing::info!(%replica, "a damaged replica can be read again");
+        return replicas.damage.mark_repaired(replica);
+    }
     if others.is_empty() || !has_help {
         return replicas.damage.postpone(replica);
     }
@@ -161,6 +165,22 @@ async fn repair_replica(replicas: &LocalReplicas, log: Arc<RaftLog>) {
             .damage
             .mark_repair_failed(replica, &error.to_string()),
     }
+}
+
+/// Reads the damaged segments again, and returns whether the log is now intact.
+async fn has_passed(damage: &Damage, log: &Arc<RaftLog>) -> bool {
+    if !damage.is_recheck_due(log.spec().replica) {
+        return false;
+    }
+    let mut files = log.segments().file_ids();
+    files.retain(|file| !log.segments().is_intact(*file));
+    let is_quarantined = !files.is_empty();
+    for file in files {
+        let log = Arc::clone(log);
+        // The damage stays recorded after an error.
+        let _ = blocking(move || check_file(&log, file, |_| {})).await;
+    }
+    is_quarantined && log.segments().quarantined().is_empty() && log.unverified().is_none()
 }
 
 /// The live brokers that have another replica, leader first.
@@ -369,6 +389,25 @@ async fn fill_from(
         }
     }
     Ok(())
+}
+
+/// Whether other brokers can now supply the lost end of every log of a broker.
+pub(crate) fn can_repair(replicas: &LocalReplicas, broker: i32) -> bool {
+    let (table, topology) = (replicas.metadata.table(), &replicas.topology);
+    let has_source = |(topic, number), members: Vec<i32>| {
+        let is_led = topology
+            .leader_of(topic, number)
+            .is_some_and(|(_, id)| id != broker);
+        let is_other = |id: &i32| *id != broker && topology.is_live(*id);
+        !members.contains(&broker) || is_led || members.len() == 2 && members.iter().any(is_other)
+    };
+    let brokers: Vec<i32> = table.brokers().keys().copied().collect();
+    (topology.freshness().is_current() || brokers.len() == 2)
+        && has_source(METADATA, brokers)
+        && table.partitions().all(|(topic, number, partition)| {
+            let members = partition.replicas.iter().map(|replica| replica.broker);
+            has_source((topic.id, number), members.collect())
+        })
 }
 
 /// Whether a partition is known to have exactly two replicas.

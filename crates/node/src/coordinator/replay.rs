@@ -2,7 +2,8 @@
 //!
 //! **Damage policy**, the same for all coordinators: while another replica can repair a
 //! damaged range, the coordinator waits. Otherwise it skips the range and writes a snapshot of what
-//! remains, which also removes the damage from the log.
+//! remains, which also removes the damage from the log. A read error may pass, so it is skipped only
+//! with the operator's consent.
 
 use bytes::Bytes;
 use timberline_record::{Batch, BatchHeader, Limits};
@@ -71,6 +72,8 @@ pub(super) fn replay<R: Replay>(
                 }
             }
             Err(Error::Damaged { to, .. }) if skip_damage && to > offset => {
+                let accepted = log.segments().give_up(offset);
+                accepted.map_err(|error| unreadable(&error, true))?;
                 state.skip("records are damaged");
                 cursor = log.records().cursor(to);
             }

@@ -296,7 +296,7 @@ impl<M: Coordinator> Running<M> {
         topic: Uuid,
         number: i32,
     ) -> Result<Location<M>, ApiError> {
-        if let Some(handle) = self.at(number) {
+        if let Some(handle) = self.at(number).filter(|_| !topology.is_withdrawn()) {
             return Ok(Location::Local(handle));
         }
         if let Some(error) = self.unreadable.lock().get(&number) {

@@ -63,7 +63,7 @@ impl StateMachineTopic {
         &self,
         controller: &Controller,
     ) -> Result<(), ApiError> {
-        let live = controller.topology.live_brokers();
+        let live = controller.topology.usable_brokers();
         let config = (self.config)();
         let new = NewTopic {
             assignments: &[],

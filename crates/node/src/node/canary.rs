@@ -122,7 +122,7 @@ fn is_large_enough(table: &Table) -> bool {
 /// # Errors
 /// The metadata change failed.
 pub(crate) async fn create_or_grow(controller: &Controller) -> Result<(), ApiError> {
-    let live = controller.topology.live_brokers();
+    let live = controller.topology.usable_brokers();
     let config = CONFIG.map(|(key, value)| (key.to_owned(), value.to_owned()));
     let config = HashMap::from(config);
     let id = Uuid::new_v4();

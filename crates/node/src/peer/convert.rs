@@ -190,6 +190,7 @@ pub(super) fn to_wire(
         shard_beats: shard_heartbeats.to_wire(),
         synced_cycle: shard_heartbeats.synced_group_commit,
         connected,
+        disk_failed: false,
     }
 }
 
@@ -374,6 +375,8 @@ pub(super) struct Received {
     pub(super) shard_heartbeats: ShardHeartbeats,
     /// The sender's connected brokers. Empty if not reported.
     pub(super) connected: Vec<i32>,
+    /// Reported with `connected`.
+    pub(super) disk_failed: bool,
 }
 
 /// Decodes a hello and verifies its checksum, if present.
@@ -419,6 +422,7 @@ pub(super) fn read_batch(bytes: Bytes, checksum: Option<u32>) -> Result<Received
         shard_heartbeats,
         leaderships: batch.leaderships,
         connected: batch.connected,
+        disk_failed: batch.disk_failed,
     })
 }
 

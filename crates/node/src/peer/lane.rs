@@ -70,6 +70,8 @@ struct Queue {
     was_active: bool,
     /// The list of brokers that this broker is connected to, waiting to be sent.
     connected: Vec<i32>,
+    /// Sent with `connected`.
+    disk_failed: bool,
     bytes: usize,
     /// The capacity of a bulk send queue.
     window: SendWindow,
@@ -123,6 +125,7 @@ impl Lane {
             gossip: VecDeque::new(),
             shard_heartbeats: ShardHeartbeats::default(),
             connected: Vec::new(),
+            disk_failed: false,
             was_active: false,
             bytes: 0,
             window: SendWindow::new(),
@@ -247,12 +250,12 @@ impl Lane {
     }
 
     /// Queues the list of brokers that this broker is connected to, replacing any queued list.
-    pub(super) fn offer_connected(&self, brokers: Vec<i32>) {
+    pub(super) fn offer_connected(&self, brokers: Vec<i32>, disk_failed: bool) {
         let mut queue = self.queue.lock();
         if queue.down {
             return;
         }
-        queue.connected = brokers;
+        (queue.connected, queue.disk_failed) = (brokers, disk_failed);
         wake(queue);
     }
 
@@ -330,15 +333,20 @@ impl Lane {
                 taken
             }
         };
+        let disk_failed = queue.disk_failed;
         drop(queue);
         self.notify_capacity(capacity_available);
         self.counters.sent(taken.envelopes.len());
-        Poll::Ready(Some(to_wire(
+        let batch = to_wire(
             taken.envelopes,
             taken.gossip,
             taken.shard_heartbeats,
             taken.connected,
-        )))
+        );
+        Poll::Ready(Some(pb::PeerBatch {
+            disk_failed,
+            ..batch
+        }))
     }
 }
 

@@ -142,6 +142,22 @@ pub(crate) struct PeerState {
     pub(crate) last_error: Option<ApiError>,
 }
 
+/// Like [`Peers::status`], for a broker that has no identity yet.
+///
+/// # Errors
+/// Same as [`Peers::status`].
+pub(crate) async fn ask_status(
+    address: &str,
+    tls: Option<&Arc<BrokerTls>>,
+    request: pb::StatusRequest,
+) -> Result<pb::StatusResponse, ApiError> {
+    let transport = (None, tls.map(|tls| tls.caller()));
+    call(address, STATUS_TIMEOUT, transport, async |mut client| {
+        client.status(request).await
+    })
+    .await
+}
+
 /// A connection for fetching segments from one broker.
 pub(crate) struct SegmentConnection {
     address: String,
@@ -417,11 +433,11 @@ impl Peers {
         }
     }
 
-    /// Reports this broker's connections to all peers. Never blocks.
-    pub(crate) fn report_connected(&self, brokers: &BTreeSet<i32>) {
+    /// Reports this broker's connections and the state of its disk to all peers. Never blocks.
+    pub(crate) fn report_connected(&self, brokers: &BTreeSet<i32>, disk_failed: bool) {
         for link in self.shared.links.load().values() {
             let brokers = brokers.iter().copied().collect();
-            link.priority_lane().offer_connected(brokers);
+            link.priority_lane().offer_connected(brokers, disk_failed);
         }
     }
 
@@ -434,13 +450,7 @@ impl Peers {
         address: &str,
         request: pb::StatusRequest,
     ) -> Result<pb::StatusResponse, ApiError> {
-        call(
-            address,
-            STATUS_TIMEOUT,
-            (None, self.tls()),
-            async |mut client| client.status(request).await,
-        )
-        .await
+        ask_status(address, self.shared.tls.as_ref(), request).await
     }
 
     /// Like [`Peers::status`], but uses the existing connection to a known broker.

@@ -34,6 +34,9 @@ struct LocalDamage {
     failure: Option<String>,
     retry_at: Instant,
     backoff: Backoff,
+    /// When to check again whether a read error has passed, if no peer can help.
+    recheck_at: Instant,
+    rechecks: Backoff,
 }
 
 impl LocalDamage {
@@ -44,6 +47,8 @@ impl LocalDamage {
             failure: None,
             retry_at: now,
             backoff: Backoff::doubling(RETRY_BACKOFF, RETRY_BACKOFF_MAX),
+            recheck_at: now,
+            rechecks: Backoff::doubling(RETRY_BACKOFF, RETRY_BACKOFF_MAX),
         }
     }
 }
@@ -86,6 +91,17 @@ impl Damage {
         let mut local = self.local.lock();
         let damage = local.entry(replica).or_insert_with(LocalDamage::new);
         damage.retry_at <= Instant::now()
+    }
+
+    /// Whether to read the damaged segments again. If so, schedules the next check.
+    pub(crate) fn is_recheck_due(&self, replica: ReplicaId) -> bool {
+        let mut local = self.local.lock();
+        let damage = local.entry(replica).or_insert_with(LocalDamage::new);
+        let is_due = damage.recheck_at <= Instant::now();
+        if is_due {
+            damage.recheck_at = Instant::now() + damage.rechecks.next();
+        }
+        is_due
     }
 
     pub(crate) fn mark_repaired(&self, replica: ReplicaId) {

@@ -1,4 +1,4 @@
-//! Detects stalled threads, for `/livez` and `/readyz`.
+//! Detects stalled threads, for `/livez` and `/readyz`, and withdraws a broker whose disk hangs.
 //!
 //! Once a second, a ping is put in the work queue of each shard, the metadata thread and the
 //! flusher. A thread is stalled if its ping stays pending beyond a limit. The runtime's workers,
@@ -60,7 +60,27 @@ pub(crate) async fn watch(replicas: Arc<LocalReplicas>, lifecycle: Arc<Lifecycle
             .iter_mut()
             .filter_map(|thread| thread.check(&replicas));
         lifecycle.set_stalled(in_one_line(stuck));
+        if replicas.topology.peers().is_some() {
+            withdraw_if_hung(&replicas, &lifecycle, &loops);
+        }
         task.works();
+    }
+}
+
+/// Tells the peers about a failed disk, and hands over to them while it hangs.
+fn withdraw_if_hung(replicas: &LocalReplicas, lifecycle: &Lifecycle, loops: &[MonitoredThread]) {
+    // The metadata thread also has long work to do on a healthy disk.
+    let hung = loops.iter().filter(|thread| {
+        thread.pending_for >= STALL_TIMEOUT && !matches!(thread.kind, Kind::Metadata)
+    });
+    let (hangs, topology) = (hung.count() > 0, &replicas.topology);
+    topology.set_disk_failed(topology.me(), hangs || replicas.store.poisoned().is_some());
+    let is_withdrawn = topology.withdraw_if(hangs);
+    lifecycle.set_withdrawn(is_withdrawn);
+    for thread in loops.iter().filter(|_| is_withdrawn) {
+        if let (Kind::Shard(number), Duration::ZERO) = (thread.kind, thread.pending_for) {
+            replicas.shards.resign(number);
+        }
     }
 }
 

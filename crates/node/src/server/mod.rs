@@ -9,6 +9,7 @@ mod descriptors;
 mod identity;
 pub mod last_resort;
 mod maintenance;
+mod open;
 mod peer_calls;
 mod recovery;
 mod stop;

@@ -338,8 +338,9 @@ impl PeerHandler for PeerCalls {
         self.topology.receive_claims(from, leaderships);
     }
 
-    fn connections_reported(&self, from: i32, brokers: BTreeSet<i32>) {
+    fn connections_reported(&self, from: i32, brokers: BTreeSet<i32>, disk_failed: bool) {
         self.topology.record_connected(from, brokers);
+        self.topology.set_disk_failed(from, disk_failed);
     }
 
     fn connected(&self, broker: i32) {
@@ -446,6 +447,8 @@ impl PeerHandler for PeerCalls {
             has_lost_cluster: past == Some(DirectoryHistory::Hidden),
             // The peer server fills this in.
             asker_runs: false,
+            can_repair: (request.damaged_broker_id.zip(self.node().ok()))
+                .is_some_and(|(broker, node)| repair::can_repair(&node.replicas, broker)),
         })
     }
 

@@ -9,16 +9,16 @@ use timberline_consensus::{ConfigEntry, Member, Timing};
 use timberline_proto::internal::{self as pb};
 use timberline_state::metadata::plan::Bounds;
 use timberline_state::metadata::table::{Boot, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, id_bytes};
-use timberline_storage::disk::Disk;
-use timberline_storage::{Opened, RaftLog, Running, Store, StoreOptions};
+use timberline_storage::{RaftLog, Running, Store};
 use timberline_tier::Service;
 use timberline_tls::BrokerTls;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use super::identity::{check_identity, directory_of, known_cluster};
+use super::identity::{check_identity, known_cluster};
+use super::open::open_store;
 use super::tasks::timing;
-use super::{Descriptors, RunningNode, Start};
+use super::{RunningNode, Start};
 use crate::Error;
 use crate::access::AccessControl;
 use crate::backup::Backup;
@@ -57,8 +57,6 @@ use crate::replication::transfer::OutgoingSnapshots;
 use crate::server::peer_calls::PeerCalls;
 use crate::transactions::Transactions;
 
-/// Disk space reserved so that topics can be deleted when the disk is full.
-const SPARE_BYTES: u64 = 4 << 20;
 /// Retry interval for registration.
 const REGISTER_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a standalone broker waits at startup for its partitions to elect leaders.
@@ -102,7 +100,7 @@ pub(super) async fn run(
         ..
     } = start;
     let tier = tier::open_service(&config)?;
-    let opened = open_store(&config, disk).await?;
+    let opened = open_store(&config, disk, tls.as_ref(), &lifecycle).await?;
     let clock = Arc::new(Clock::new(&opened.store, &opened.logs));
     let basis = BaseComponents::new(
         config,
@@ -554,52 +552,4 @@ async fn wait_until_listed(node: &Arc<Node>, identity: &Arc<Identity>) -> Result
         }
         tokio::time::sleep(REGISTER_RETRY_INTERVAL).await;
     }
-}
-
-async fn open_store(config: &BrokerConfig, disk: Arc<dyn Disk>) -> Result<Opened, Error> {
-    let started = Instant::now();
-    let alone = config.cluster.seeds.0.is_empty();
-    let options = StoreOptions {
-        journal_bytes: config.storage.journal_bytes.0,
-        direct_sync_bytes: config.storage.direct_sync_bytes.0,
-        checkpoint_bytes: config.storage.checkpoint_bytes.0,
-        open_files_max: config.storage.open_files_max,
-        group_commit_interval: config.storage.sync_interval.duration(),
-        sync_threads: config.storage.sync_threads,
-        compaction_threads: config.compaction.threads,
-        compaction_memory_bytes: config.compaction.memory.0,
-        compaction_bytes_per_second: config.compaction.rate.0,
-        follower_cache_bytes: Some(config.storage.follower_cache_bytes.0),
-        pool_bytes: config.storage.pool_bytes.0,
-        spare_bytes: SPARE_BYTES,
-        alone,
-        tiered: !config.tier.url.is_empty(),
-        identify: alone.then(|| directory_of(config.broker.id)),
-        ..StoreOptions::default()
-    };
-    let options = Descriptors::of_process().limit_open_segments(config, options);
-    let dir = config.storage.data_dir.clone();
-    let open = move || Store::open(disk, &dir, options);
-    let opened = tokio::task::spawn_blocking(open)
-        .await
-        .map_err(|error| Error::Start(error.to_string()))??;
-    for what in &opened.report.damage {
-        tracing::error!(what, "the data directory is damaged");
-    }
-    if opened.report.ends_lost {
-        match alone {
-            true => tracing::error!(
-                "the last acknowledged records may be missing; serving the remaining data"
-            ),
-            false => tracing::error!(
-                "replicas may lack their last acknowledged records; they will rejoin after repair from their peers"
-            ),
-        }
-    }
-    let report = &opened.report;
-    tracing::info!(
-        directory = %opened.store.directory_id(), boot = opened.store.boot(), replicas = opened.logs.len(),
-        cycles = report.group_commits, bytes_read = report.bytes_scanned, took = ?started.elapsed(), "data directory opened"
-    );
-    Ok(opened)
 }

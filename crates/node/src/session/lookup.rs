@@ -43,6 +43,11 @@ impl Session {
         self.node.topology.is_live(broker)
     }
 
+    /// Whether a broker has reported that its disk hangs or accepts no writes.
+    pub fn has_disk_failed(&self, broker: i32) -> bool {
+        self.node.topology.has_disk_failed(broker)
+    }
+
     /// This broker's ID and Kafka addresses, which may be newer than those in the metadata.
     pub fn local_broker(&self) -> (i32, &KafkaAddresses) {
         (self.node.topology.me(), &self.node.addresses.kafka)

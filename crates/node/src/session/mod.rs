@@ -289,6 +289,11 @@ impl Session {
         self.node.lifecycle.reached(Phase::Draining)
     }
 
+    /// Resolves while the disk hangs and other brokers have taken over.
+    pub fn withdrawn(&self) -> impl Future<Output = ()> + Send + 'static {
+        self.node.lifecycle.withdrawn(true)
+    }
+
     /// Records how long a produce stream was paused by backpressure.
     pub fn record_backpressure(&self, span: Duration) {
         self.node.metrics.throttled_produce(span);

@@ -1530,6 +1530,9 @@ pub struct PeerBatch {
     /// With `shard_beats`: the sender's last synced group commit. 0 if not reported.
     #[prost(uint64, tag = "7")]
     pub synced_cycle: u64,
+    /// With `connected`: the sender's disk hangs or accepts no writes.
+    #[prost(bool, tag = "8")]
+    pub disk_failed: bool,
 }
 /// A partition's leader. The report with the highest term wins.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1712,6 +1715,9 @@ pub struct StatusRequest {
     /// The seed address that the requester dialed, as configured. Empty if the receiver is not a seed.
     #[prost(string, tag = "2")]
     pub seed: ::prost::alloc::string::String,
+    /// The requester's ID, if it cannot read a part of its data directory.
+    #[prost(int32, optional, tag = "3")]
+    pub damaged_broker_id: ::core::option::Option<i32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusResponse {
@@ -1739,6 +1745,9 @@ pub struct StatusResponse {
     /// Another broker using the requester's data directory, or a copy, is connected to the responder.
     #[prost(bool, tag = "8")]
     pub asker_runs: bool,
+    /// Other brokers can supply the metadata and every partition of `damaged_broker_id`.
+    #[prost(bool, tag = "9")]
+    pub can_repair: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardRequest {

@@ -22,7 +22,7 @@ pub(super) struct Input {
 impl Input {
     pub(super) fn open(log: &RaftLog, file: SegmentSpan) -> Result<Input> {
         let first = file.segment.first;
-        let handle = match file.segment.handle(&log.shared) {
+        let handle = match file.segment.read_handle(&log.shared) {
             Err(_) if file.segment.is_deleted() => Err(Error::Released {
                 what: file.segment.name(),
             }),

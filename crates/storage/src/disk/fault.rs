@@ -159,7 +159,8 @@ impl FaultDisk {
         self.inject(Fault::SyncLies, path_part, 0);
     }
 
-    /// Reads of the sector fail with EIO until [`FaultDisk::heal`].
+    /// Reads of the sector, and writes of a part of it, fail with EIO until [`FaultDisk::heal`] or
+    /// a write of the whole sector.
     pub fn bad_sector(&self, path: &Path, sector: u64) -> io::Result<()> {
         self.change(path, |file| file.bad.insert(sector)).map(drop)
     }
@@ -490,6 +491,18 @@ impl MappedFile for FaultMap {
             held.0.push((Arc::clone(&self), from, bytes.clone()));
         }
         bytes
+    }
+
+    fn load(&self, from: u64, len: usize) -> io::Result<()> {
+        let is_bad = self.handle.with(|state, ino| {
+            let file = state.tree.file(ino)?;
+            let is_past_end = from + len as u64 > file.len().next_multiple_of(PAGE);
+            Ok(is_past_end || file.overlaps_bad_sector(from, len))
+        });
+        match is_bad {
+            Ok(true) => Err(rustix::io::Errno::IO.into()),
+            _ => Ok(()),
+        }
     }
 
     fn len(&self) -> u64 {

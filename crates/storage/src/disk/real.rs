@@ -180,6 +180,28 @@ pub fn is_in_memory(path: &Path) -> bool {
     rustix::fs::statfs(path).is_ok_and(|stat| matches!(stat.f_type as u32, TMPFS | RAMFS))
 }
 
+/// The mount option with which the file system of a path ignores syncs or does not flush the drive.
+pub fn ignores_syncs(path: &Path) -> Option<&'static str> {
+    let mount = rustix::fs::statx(rustix::fs::CWD, path, AtFlags::empty(), StatxFlags::MNT_ID);
+    let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
+    unsafe_option(&mounts, mount.ok()?.stx_mnt_id)
+}
+
+fn unsafe_option(mounts: &str, mount_id: u64) -> Option<&'static str> {
+    let id = format!("{mount_id} ");
+    let line = mounts.lines().find(|line| line.starts_with(&id))?;
+    let options = line.rsplit(' ').next()?;
+    [
+        "volatile",
+        "fsync=volatile",
+        "nobarrier",
+        "barrier=0",
+        "fsync_mode=nobarrier",
+    ]
+    .into_iter()
+    .find(|name| options.split(',').any(|option| option == *name))
+}
+
 /// An open file. Each direct read opens its own descriptor, because only recovery and scrubbing use
 /// direct reads, and a permanent second descriptor would halve the number of segments that can be
 /// open.
@@ -421,6 +443,14 @@ impl MappedFile for Mapping {
     fn bytes(self: Arc<Self>, from: u64, len: usize) -> Bytes {
         let range = map_range(self.len(), from, len);
         self.slice(range)
+    }
+
+    fn load(&self, from: u64, len: usize) -> io::Result<()> {
+        let range = map_range(self.len(), from, len);
+        retry(|| self.populate(range.clone())).map_err(|error| match Errno::from_io_error(&error) {
+            Some(Errno::FAULT) => Errno::IO.into(),
+            _ => error,
+        })
     }
 
     fn len(&self) -> u64 {

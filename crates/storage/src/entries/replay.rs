@@ -76,7 +76,7 @@ impl EntryReader {
                 what: damage.reason,
             });
         }
-        let handle = segment.handle(&self.segments.shared)?;
+        let handle = segment.read_handle(&self.segments.shared)?;
         // Read the end once, because the writer may append concurrently.
         let end = segment.end();
         let mut scan = segment.scan(&*handle.file, end, false);
@@ -103,6 +103,10 @@ impl EntryReader {
                 if hits && !skip {
                     return Err(damaged());
                 }
+                let shared = &self.segments.shared;
+                if fault == FrameFault::Unreadable && (is_wanted || hits) && shared.options.alone {
+                    shared.give_up(segment.name())?;
+                }
                 whole &= !(is_wanted || hits);
                 match next {
                     Some((at, _)) => pos = at,
@@ -110,7 +114,7 @@ impl EntryReader {
                 }
             }
             let Ok((header, payload)) = scan.frame(pos)? else {
-                break;
+                return Err(self.segments.shared.unreadable(segment.name()));
             };
             if header.index > to {
                 break;

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::disk::{DiskFile, MappedFile, OpenMode};
-use crate::error::{Error, Result, full_or};
+use crate::error::{Error, Result, full_or, is_unreadable, unreadable_is_empty};
 use crate::files::Shared;
 use crate::files::age::SegmentAge;
 use crate::files::trusted::TrustedFrom;
@@ -34,6 +34,9 @@ pub(crate) const PAGE: u64 = 4096;
 static ZEROS: [u8; PAGE as usize] = [0; PAGE as usize];
 /// First extent reserved for a new segment, in bytes.
 const EXTENT_MIN: u64 = 16 << 10;
+/// Maximum size of a read through the map, unless one frame is larger. If the read fails, one cold
+/// read covers its range.
+pub(crate) const WINDOW_BYTES_MAX: u64 = 4 << 20;
 /// The growth step of a map in bytes. Each map stays alive as long as its slices do.
 const MAP_STEP: u32 = 64 << 20;
 /// Largest extent reserved at a time, in bytes.
@@ -45,13 +48,31 @@ pub(crate) struct DamagedRange {
     pub(crate) pos: (u64, u64),
     pub(crate) offsets: (i64, i64),
     pub(crate) reason: String,
+    /// Whether the disk failed to read the range, which may be intact.
+    pub(crate) is_read_error: bool,
 }
 
 /// An open file and its memory map, which is created on demand.
 #[derive(Debug)]
 pub(crate) struct Handle {
     pub(crate) file: Arc<dyn DiskFile>,
+    is_writable: bool,
     map: OnceLock<Arc<dyn MappedFile>>,
+}
+
+impl Handle {
+    fn new(file: Arc<dyn DiskFile>, is_writable: bool) -> Arc<Handle> {
+        Arc::new(Handle {
+            file,
+            is_writable,
+            map: OnceLock::new(),
+        })
+    }
+
+    /// A handle of the same file that creates another map.
+    fn unmapped(&self) -> Arc<Handle> {
+        Handle::new(self.file.clone(), self.is_writable)
+    }
 }
 
 /// Tracks live maps for [`Segment::is_truncated_range_mapped`] and
@@ -199,10 +220,7 @@ impl Segment {
                 map_len,
             )
         };
-        *segment.handle.lock() = Some(Arc::new(Handle {
-            file,
-            map: OnceLock::new(),
-        }));
+        *segment.handle.lock() = Some(Handle::new(file, true));
         Ok(segment)
     }
 
@@ -220,10 +238,7 @@ impl Segment {
         // New slices use a new map and end before the truncation point.
         let mut handle = self.handle.lock();
         if let Some(open) = handle.as_ref() {
-            *handle = Some(Arc::new(Handle {
-                file: open.file.clone(),
-                map: OnceLock::new(),
-            }));
+            *handle = Some(open.unmapped());
         }
         drop(handle);
         let mut maps = self.maps.lock();
@@ -359,32 +374,44 @@ impl Segment {
         }
     }
 
-    /// Returns the file handle, opening the file if necessary.
+    /// Returns a handle for writing, opening the file if necessary.
     pub(crate) fn handle(self: &Arc<Self>, shared: &Shared) -> Result<Arc<Handle>> {
+        self.open(shared, OpenMode::Existing)
+    }
+
+    /// Returns a handle for reading, which also works on a read-only file system.
+    pub(crate) fn read_handle(self: &Arc<Self>, shared: &Shared) -> Result<Arc<Handle>> {
+        self.open(shared, OpenMode::ReadOnly)
+    }
+
+    fn open(self: &Arc<Self>, shared: &Shared, mode: OpenMode) -> Result<Arc<Handle>> {
         self.used.store(true, Ordering::Relaxed);
+        let is_writable = mode != OpenMode::ReadOnly;
         let open = self.handle.lock().clone();
-        let handle = match open {
+        let handle = match open.filter(|handle| handle.is_writable || !is_writable) {
             Some(handle) => handle,
             None => {
                 // Open outside the lock, because other segments may need to be closed first.
                 let file = shared
-                    .open(&self.path, OpenMode::Existing)
+                    .open(&self.path, mode)
                     .inspect_err(|error| {
                         if error.kind() == std::io::ErrorKind::NotFound && !self.is_deleted() {
                             shared.saw_missing_file.store(true, Ordering::Release);
                         }
                     })
                     .map_err(Error::io(format!("opening {}", self.name())))?;
-                let opened = Handle {
-                    file,
-                    map: OnceLock::new(),
-                };
-                let mut slot = self.handle.lock();
-                Arc::clone(slot.get_or_insert_with(|| Arc::new(opened)))
+                self.install_handle(Handle::new(file, is_writable))
             }
         };
         self.register_open(shared);
         Ok(handle)
+    }
+
+    /// Keeps `handle` open unless another one permits as much. Returns the one that is kept.
+    fn install_handle(&self, handle: Arc<Handle>) -> Arc<Handle> {
+        let mut slot = self.handle.lock();
+        slot.take_if(|open| handle.is_writable && !open.is_writable);
+        Arc::clone(slot.get_or_insert(handle))
     }
 
     fn register_open(self: &Arc<Self>, shared: &Shared) {
@@ -435,9 +462,10 @@ impl Segment {
             .is_some_and(|h| h.map.get().is_some())
     }
 
-    /// Returns the bytes of a range that this process wrote or verified.
+    /// Returns the bytes of a range that this process wrote or verified. The result is empty if the
+    /// disk cannot read them now; the range must then be verified again.
     pub(crate) fn slice(self: &Arc<Self>, shared: &Shared, from: u64, len: usize) -> Result<Bytes> {
-        let handle = self.handle(shared)?;
+        let handle = self.read_handle(shared)?;
         let map = match handle.map.get() {
             Some(map) => map.clone(),
             // Previously verified bytes are unavailable while the file is being recreated.
@@ -450,10 +478,13 @@ impl Segment {
             }
             None => {
                 let map = match handle.file.map(self.map_len.load(Ordering::Acquire)) {
+                    // Once ext4 is read-only, it does not map a file that is open for writing.
                     Err(error)
                         if matches!(
                             error.kind(),
-                            ErrorKind::OutOfMemory | ErrorKind::Unsupported
+                            ErrorKind::OutOfMemory
+                                | ErrorKind::Unsupported
+                                | ErrorKind::ReadOnlyFilesystem
                         ) =>
                     {
                         return self.copy(&*handle.file, from, len);
@@ -467,14 +498,18 @@ impl Segment {
                 map
             }
         };
-        Ok(map.bytes(from, len))
+        match map.load(from, len) {
+            Ok(()) => Ok(map.bytes(from, len)),
+            Err(error) if is_unreadable(&error) => Ok(Bytes::new()),
+            Err(_) => self.copy(&*handle.file, from, len),
+        }
     }
 
     /// The fallback for [`Segment::slice`] without a map. A concurrent truncation may shorten the
     /// result.
     fn copy(&self, file: &dyn DiskFile, from: u64, len: usize) -> Result<Bytes> {
         let mut bytes = vec![0; len];
-        let read = file.read_at(from, &mut bytes);
+        let read = file.read_at(from, &mut bytes).or_else(unreadable_is_empty);
         bytes.truncate(read.map_err(|error| Error::io(format!("reading {}", self.name()))(error))?);
         Ok(bytes.into())
     }
@@ -559,15 +594,12 @@ impl Segment {
                 (pos + len).next_multiple_of(u64::from(MAP_STEP)),
                 Ordering::Release,
             );
-            *self.handle.lock() = Some(Arc::new(Handle {
-                file: handle.file.clone(),
-                map: OnceLock::new(),
-            }));
+            *self.handle.lock() = Some(handle.unmapped());
         }
         self.end.store(pos + len, Ordering::Release);
         // Restore the handle if it was closed concurrently. Unsynced bytes need the descriptor that
         // wrote them.
-        self.handle.lock().get_or_insert(handle);
+        self.install_handle(handle);
         self.register_open(shared);
         Ok(())
     }
@@ -606,7 +638,14 @@ impl Segment {
 
     /// Returns the end of the range from `pos` that may be served from the map.
     pub(crate) fn trusted_until(&self, pos: u64) -> u64 {
-        let end = self.end();
+        let end = {
+            let damaged = self.damaged.lock();
+            // A missing file stays readable while it is open.
+            let later = damaged
+                .iter()
+                .filter(|d| d.pos.1 > pos && d.pos.1 < u64::MAX);
+            later.map(|d| d.pos.0).fold(self.end(), u64::min)
+        };
         let own_from = self.trusted_from.get();
         if pos >= own_from {
             return end;
@@ -642,6 +681,7 @@ impl Segment {
             pos: (0, u64::MAX),
             offsets: (self.first.next_offset, end_offset),
             reason: format!("{} is missing", self.name()),
+            is_read_error: false,
         });
     }
 

@@ -3,10 +3,8 @@
 //! Used for unverified data in recovery, cold reads, replay and verification. Also finds the next
 //! intact frame after damage.
 
-use std::io;
-
-use crate::disk::DiskFile;
-use crate::error::{Error, FrameFault, Result};
+use crate::disk::{DiskFile, SECTOR};
+use crate::error::{Error, FrameFault, Result, is_unreadable};
 use crate::format::frame::{FRAME_HEADER_LEN, FrameHeader};
 
 /// The size of each read, in bytes.
@@ -15,7 +13,6 @@ const READ_AHEAD: usize = 1 << 20;
 /// the allocator retains their buffer memory.
 const SMALL_READ_AHEAD: usize = 64 << 10;
 const SMALL_FILE_BYTES: u64 = 4 << 20;
-const EIO: i32 = 5;
 
 /// Reads frames of one file.
 pub(crate) struct FrameScan<'a> {
@@ -28,6 +25,8 @@ pub(crate) struct FrameScan<'a> {
     first_index: Option<u64>,
     buf: Vec<u8>,
     buf_at: u64,
+    /// Reading ahead has failed below this position. A drive may need seconds for each failure.
+    exact_below: u64,
 }
 
 impl<'a> FrameScan<'a> {
@@ -41,6 +40,7 @@ impl<'a> FrameScan<'a> {
             first_index: None,
             buf: Vec::new(),
             buf_at: 0,
+            exact_below: 0,
         }
     }
 
@@ -63,8 +63,9 @@ impl<'a> FrameScan<'a> {
             return Ok(Err(FrameFault::Short));
         }
         let len = FRAME_HEADER_LEN + header.payload_len as usize;
-        let Some(bytes) = self.load(pos, len)? else {
-            return Ok(Err(FrameFault::Payload));
+        let bytes = match self.load(pos, len, FrameFault::Payload)? {
+            Ok(bytes) => bytes,
+            Err(fault) => return Ok(Err(fault)),
         };
         let payload = &bytes[FRAME_HEADER_LEN..];
         Ok(header.check_payload(payload).map(|()| (header, payload)))
@@ -85,11 +86,8 @@ impl<'a> FrameScan<'a> {
         if pos + FRAME_HEADER_LEN as u64 > self.end {
             return Ok(Err(FrameFault::Short));
         }
-        let header = match self.load(pos, FRAME_HEADER_LEN)? {
-            Some(bytes) => FrameHeader::decode(bytes),
-            None => Err(FrameFault::Header),
-        };
-        Ok(match header {
+        let bytes = self.load(pos, FRAME_HEADER_LEN, FrameFault::Header)?;
+        Ok(match bytes.and_then(FrameHeader::decode) {
             Ok(header) if Some(header.index) <= self.first_index => Err(FrameFault::Chain),
             other => other,
         })
@@ -108,7 +106,12 @@ impl<'a> FrameScan<'a> {
         let len = self.file.len();
         let len = len.map_err(Error::io(format!("reading {}", self.name)))?;
         while at + FRAME_HEADER_LEN as u64 <= self.end.min(len) {
-            if let Ok(header) = self.header(at)? {
+            let header = self.header(at)?;
+            if header == Err(FrameFault::Unreadable) {
+                at = (at + 1).next_multiple_of(SECTOR as u64);
+                continue;
+            }
+            if let Ok(header) = header {
                 let plausible = header.index > index && header.index - index <= (at - pos) / 8;
                 if plausible && self.frame(at)?.is_ok() && self.is_continued(at, &header)? {
                     return Ok(Some((at, header)));
@@ -131,22 +134,31 @@ impl<'a> FrameScan<'a> {
         }))
     }
 
-    /// Returns `len` bytes at `pos`, or `None` if the device cannot read them.
-    fn load(&mut self, pos: u64, len: usize) -> Result<Option<&[u8]>> {
+    /// Returns `len` bytes at `pos`. The fault is `if_short` if the file ends before them.
+    fn load(
+        &mut self,
+        pos: u64,
+        len: usize,
+        if_short: FrameFault,
+    ) -> Result<Result<&[u8], FrameFault>> {
         let have = self.buf_at..self.buf_at + self.buf.len() as u64;
         if !(have.contains(&pos) && pos + len as u64 <= have.end) {
             let ahead = match self.end <= SMALL_FILE_BYTES {
+                _ if pos < self.exact_below => len,
                 true => SMALL_READ_AHEAD,
                 false => READ_AHEAD,
             };
             let ahead = (self.end - pos).min(ahead.max(len) as u64) as usize;
-            if !self.fill(pos, ahead)? && !self.fill(pos, len)? {
-                self.buf.clear();
-                return Ok(None);
+            if !self.fill(pos, ahead)? {
+                self.exact_below = self.exact_below.max(pos + ahead as u64);
+                if ahead == len || !self.fill(pos, len)? {
+                    self.buf.clear();
+                    return Ok(Err(FrameFault::Unreadable));
+                }
             }
         }
         let from = (pos - self.buf_at) as usize;
-        Ok(self.buf.get(from..from + len))
+        Ok(self.buf.get(from..from + len).ok_or(if_short))
     }
 
     fn fill(&mut self, pos: u64, len: usize) -> Result<bool> {
@@ -166,8 +178,4 @@ impl<'a> FrameScan<'a> {
             Err(e) => Err(Error::io(format!("reading {}", self.name))(e)),
         }
     }
-}
-
-fn is_unreadable(error: &io::Error) -> bool {
-    error.raw_os_error() == Some(EIO)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use crate::disk::DiskFile;
-use crate::error::{Error, Result, full_or, unreadable_is_empty};
+use crate::error::{Error, Result, full_or};
 use crate::format::codec::{Malformed, Put, Reader, versioned_crc};
 use crate::format::decision::CompactionState;
 use crate::format::kind::SegmentKind;
@@ -170,7 +170,18 @@ impl Table {
     /// already be reserved. Errors cannot be retried.
     pub(crate) fn put(slot: &dyn DiskFile, bytes: &[u8]) -> Result<()> {
         let context = || Error::io("writing the checkpoint table");
-        slot.write_at(0, &[bytes]).map_err(context())?;
+        // Writing part of a page would first read it, which fails on a bad sector.
+        let mut pages = bytes.to_vec();
+        let room = slot.len().map_err(context())? as usize;
+        pages.resize(
+            bytes
+                .len()
+                .next_multiple_of(4096)
+                .min(room)
+                .max(bytes.len()),
+            0,
+        );
+        slot.write_at(0, &[&pages]).map_err(context())?;
         slot.sync().map_err(context())
     }
 
@@ -395,7 +406,7 @@ fn read_checked(
         } else {
             file.read_device_at(at, buf)
         };
-        read.or_else(unreadable_is_empty).map_err(context())
+        read.map_err(context())
     };
     let mut head = [0; HEAD_LEN];
     if read(0, &mut head)? != HEAD_LEN {

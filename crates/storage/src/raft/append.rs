@@ -10,6 +10,7 @@ use super::tail::{HEAD_MAX, MemoryGuard};
 use super::{Entry, LogState, Pending, RaftLog};
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
+use crate::files::bad_sectors::is_blocked;
 use crate::files::segment::Segment;
 use crate::files::spare::Allowance;
 use crate::format::decision::Decision;
@@ -257,9 +258,15 @@ impl RaftLog {
         // Nothing has been written yet, so failing to open the segment does not poison the
         // directory.
         let handle = segment.handle(&self.shared)?;
-        // A partial write is fatal: it cannot be undone, and its position cannot be reused.
-        self.shared
-            .fatal(segment.append(&self.shared, handle, bufs, len))?;
+        match segment.append(&self.shared, Arc::clone(&handle), bufs, len) {
+            Err(error) if error.is_read_error() && is_blocked(&*handle.file, pos) => {
+                // The next append starts a segment.
+                state.tail_closed = true;
+                return Err(error);
+            }
+            // A partial write is fatal: it cannot be undone, and its position cannot be reused.
+            written => self.shared.fatal(written)?,
+        }
         // `head` contains either the batch header or none of the payload.
         let payload = match &head[FRAME_HEADER_LEN..] {
             [] => Payload::whole(&parts.body),
@@ -346,6 +353,10 @@ impl RaftLog {
             decision: effects.decision,
             tier: effects.tier,
         });
+        if effects.log_start.is_some() {
+            self.records
+                .set_proposed_start(super::proposed_start(&state.entries));
+        }
         state.tail = position;
         self.segments.set_end(position.next_offset);
     }

@@ -53,6 +53,7 @@ impl RaftLog {
             file.truncate_at(committed.pos);
         }
         state.entries.clear();
+        self.records.set_proposed_start(0);
         state.unsynced.discard();
         state.unsynced.pending_syncs.clear();
         state.seals.complete.clear();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use super::{LogState, RaftLog};
 use crate::Ages;
 use crate::error::{Error, Result, full_or};
+use crate::files::bad_sectors::is_blocked;
 use crate::files::segment::Segment;
 use crate::format::footer::Footer;
 use crate::format::index::SparseIndex;
@@ -232,6 +233,15 @@ impl PendingSeal {
             Some(index) => index,
             None => self.log.segments().load_index(segment)?,
         };
+        let unreadable = || Error::Damaged {
+            from: segment.first.next_offset,
+            to: self.file.last.next_offset,
+            what: format!("{} cannot be read", segment.name()),
+        };
+        // The index may omit frames that can be read later.
+        if segment.damage().iter().any(|damage| damage.is_read_error) {
+            return Err(unreadable());
+        }
         let footer = Footer {
             first: segment.first,
             last: self.file.last,
@@ -245,8 +255,14 @@ impl PendingSeal {
         let end = self.file.last.pos + bytes.len() as u64;
         let file = &segment.handle(shared)?.file;
         let what = || Error::io(format!("sealing {}", segment.name()));
-        file.write_at(self.file.last.pos, &[&bytes])
-            .map_err(|e| full_or(e, bytes.len() as u64, what()))?;
+        match file.write_at(self.file.last.pos, &[&bytes]) {
+            Err(_) if is_blocked(&**file, self.file.last.pos) => {
+                // Quarantine the range, so that it is repaired.
+                self.log.segments().rebuild_index(segment)?;
+                return Err(unreadable());
+            }
+            written => written.map_err(|e| full_or(e, bytes.len() as u64, what()))?,
+        }
         file.set_len(end).map_err(what())?;
         segment.sync(shared)?;
         segment.synced_to(segment.end());

@@ -36,6 +36,8 @@ impl RaftLog {
         {
             state.entries.pop_back();
         }
+        self.records
+            .set_proposed_start(super::proposed_start(&state.entries));
         state.tail = state.entries.back().map_or(state.committed, |e| e.position);
         if !self.shared.has_bug(Bug::KeepTerms) {
             state

@@ -115,7 +115,7 @@ impl Export {
                 segments.confirmed(segment, index.by_offset(self.next_offset))?
             }
         };
-        let handle = segment.handle(&segments.shared)?;
+        let handle = segment.read_handle(&segments.shared)?;
         let mut scan = segment.scan(&*handle.file, self.span.last.pos, false);
         while pos < self.span.last.pos && self.next_offset < self.offsets.end {
             let Ok((header, payload)) = scan.frame(pos)? else {

@@ -1,9 +1,8 @@
 //! Reads committed batches as zero-copy slices of the memory map.
 //!
 //! A reader advances with a [`Cursor`]. Ranges that this process wrote or verified are served
-//! immediately. Other ranges return a [`ColdRead`], which verifies them with blocking file reads,
-//! because an unreadable sector would kill the process if accessed through the map. Damage is
-//! recorded and reported with its range.
+//! immediately. Other ranges, and those whose pages cannot be loaded, return a [`ColdRead`], which
+//! verifies them with blocking file reads. Damage is recorded and reported with its range.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +11,7 @@ use bytes::Bytes;
 
 use crate::bugs::Bug;
 use crate::error::{Error, Result};
-use crate::files::segment::{DamagedRange, Segment};
+use crate::files::segment::{DamagedRange, Segment, WINDOW_BYTES_MAX};
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::frame::{FRAME_HEADER_LEN, FrameHeader};
 use crate::records::Records;
@@ -114,23 +113,21 @@ impl Records {
                 Err(_) if !batches.is_empty() => break,
                 Err(error) => return Err(error),
             };
-            match step {
+            let (segment, task) = match step {
                 Step::At(segment, pos) => {
-                    self.walk(
-                        cursor,
-                        &segment,
-                        pos,
-                        end,
-                        &mut remaining_bytes,
-                        &mut batches,
-                    )?;
+                    let remaining = &mut remaining_bytes;
+                    match self.walk(cursor, &segment, pos, end, remaining, &mut batches)? {
+                        Some(task) => (segment, task),
+                        None => continue,
+                    }
                 }
                 Step::End => break,
-                Step::Cold(..) if !batches.is_empty() => break,
-                Step::Cold(segment, task) => {
-                    return Ok(ReadOutcome::Cold(self.segments.cold(segment, task)));
-                }
+                Step::Cold(segment, task) => (segment, task),
+            };
+            if !batches.is_empty() {
+                break;
             }
+            return Ok(ReadOutcome::Cold(self.segments.cold(segment, task)));
         }
         Ok(ReadOutcome::Batches(batches))
     }
@@ -172,6 +169,11 @@ impl Records {
                     let trusted = segment.trusted_until(pos);
                     while pos < trusted {
                         let bytes = segment.slice(&self.segments.shared, pos, FRAME_HEADER_LEN)?;
+                        if bytes.is_empty() {
+                            let task = ColdTask::Verify { pos };
+                            self.segments.cold(segment.clone(), task).run()?;
+                            break;
+                        }
                         let Ok(header) = FrameHeader::decode(&bytes) else {
                             return Err(corrupt_after_verification(&segment, pos, cursor.offset));
                         };
@@ -293,6 +295,7 @@ impl Records {
         }
     }
 
+    /// Reads one window of frames, or returns the task that must run first.
     fn walk(
         &self,
         cursor: &mut Cursor,
@@ -301,12 +304,12 @@ impl Records {
         limit: i64,
         remaining_bytes: &mut usize,
         batches: &mut Vec<Bytes>,
-    ) -> Result<()> {
+    ) -> Result<Option<ColdTask>> {
         let trusted = segment.trusted_until(pos);
         let want = (*remaining_bytes as u64).saturating_add(64 << 10);
         let mut window_at = pos;
-        let mut window = segment.window(&self.segments.shared, pos, want)?;
-        while pos < trusted {
+        let mut window = segment.window(&self.segments.shared, pos, want.min(WINDOW_BYTES_MAX))?;
+        while pos < trusted && !window.is_empty() {
             let rest = &window[(pos - window_at) as usize..];
             let Ok(header) = FrameHeader::decode(rest) else {
                 if rest.len() < FRAME_HEADER_LEN && window_at < pos {
@@ -328,6 +331,9 @@ impl Records {
                 if end > window_at + window.len() as u64 {
                     window = segment.window(&self.segments.shared, pos, end - pos)?;
                     window_at = pos;
+                    if window.is_empty() {
+                        break;
+                    }
                     if (window.len() as u64) < end - pos {
                         return Err(corrupt_after_verification(segment, pos, cursor.offset));
                     }
@@ -346,7 +352,7 @@ impl Records {
             }
         }
         cursor.at = Some((segment.clone(), pos));
-        Ok(())
+        Ok(window.is_empty().then_some(ColdTask::Verify { pos }))
     }
 }
 

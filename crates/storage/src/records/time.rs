@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use timberline_record::{Batch, Limits};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, FrameFault, Result};
 use crate::files::segment::Segment;
 use crate::format::effects::Payload;
 use crate::format::frame::FrameHeader;
@@ -15,12 +15,21 @@ use crate::segments::retry_if_replaced;
 
 impl Records {
     /// Returns the offset and timestamp of the first readable record at or after `timestamp_ms`, if
-    /// any. Blocking, because a segment may need indexing.
+    /// any. If damage directly precedes it, the result is the first damaged offset, so that a
+    /// consumer does not skip records that match. Blocking, because a segment may need indexing.
     ///
     /// # Errors
     /// I/O errors, and [`Error::Damaged`] if the matching batch is unreadable.
     pub fn offset_for_time(&self, timestamp_ms: i64) -> Result<Option<(i64, i64)>> {
-        retry_if_replaced(|| self.find_by_time(timestamp_ms))
+        let mut found = retry_if_replaced(|| self.find_by_time(timestamp_ms))?;
+        for damage in self.segments.quarantined().iter().rev() {
+            let from = damage.start.max(self.segments.log_start());
+            let next = found.map_or(self.high_watermark(), |(offset, _)| offset);
+            if from < next && next <= damage.end {
+                found = Some((from, timestamp_ms));
+            }
+        }
+        Ok(found)
     }
 
     fn find_by_time(&self, timestamp_ms: i64) -> Result<Option<(i64, i64)>> {
@@ -89,14 +98,14 @@ impl Records {
         from: u64,
         timestamp_ms: i64,
     ) -> Result<Option<(i64, i64)>> {
-        let handle = segment.handle(&self.segments.shared)?;
+        let handle = segment.read_handle(&self.segments.shared)?;
         let end = segment.end();
         let mut scan = segment.scan(&*handle.file, end, false);
         let mut pos = from;
         while pos < end {
             let (header, payload) = match scan.frame(pos)? {
                 Ok(frame) => frame,
-                Err(_) => match segment.damage_at(pos).filter(|d| d.pos.1 > pos) {
+                Err(fault) => match segment.damage_at(pos).filter(|d| d.pos.1 > pos) {
                     Some(damage) => {
                         pos = damage.pos.1;
                         continue;
@@ -104,7 +113,16 @@ impl Records {
                     None => {
                         self.segments.rebuild_index(segment)?;
                         if segment.damage_at(pos).is_none() {
-                            return Ok(None);
+                            // The error has passed, or the segment was truncated.
+                            let name = segment.name();
+                            return match fault {
+                                FrameFault::Unreadable => Err(Error::Damaged {
+                                    from: segment.first.next_offset,
+                                    to: segment.first.next_offset,
+                                    what: format!("{name} at {pos}: {fault}"),
+                                }),
+                                _ => Ok(None),
+                            };
                         }
                         continue;
                     }

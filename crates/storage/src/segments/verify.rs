@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::error::{Error, FrameFault, Result};
-use crate::files::segment::{DamagedRange, Segment};
+use crate::files::segment::{DamagedRange, Segment, WINDOW_BYTES_MAX};
 use crate::format::effects::Payload;
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::footer::Footer;
@@ -12,9 +12,6 @@ use crate::format::frame::FrameHeader;
 use crate::format::index::{IndexEntry, PayloadSummary, SparseIndex};
 use crate::format::scan::FrameScan;
 use crate::segments::SegmentList;
-
-/// Bytes verified by one cold read.
-const VERIFY_BYTES: u64 = 4 << 20;
 
 /// A blocking task that verifies a range of a segment so that the range can be read.
 #[derive(Debug)]
@@ -66,13 +63,13 @@ impl SegmentList {
 
     /// Verifies the segment's frames, starting at `pos`.
     fn verify(&self, segment: &Arc<Segment>, pos: u64) -> Result<()> {
-        let handle = segment.handle(&self.shared)?;
+        let handle = segment.read_handle(&self.shared)?;
         // Read the end once, because the writer may append concurrently.
         let end = segment.end();
         let mut scan = segment.scan(&*handle.file, end, false);
         let mut at = pos;
         let mut last: Option<FrameHeader> = None;
-        while at < end && at - pos < VERIFY_BYTES {
+        while at < end && at - pos < WINDOW_BYTES_MAX {
             let fault = match scan.frame(at)? {
                 Ok((header, _)) => {
                     let follows = match &last {
@@ -122,6 +119,7 @@ impl SegmentList {
             pos: (at, pos_to),
             offsets: (from, to.max(from)),
             reason: format!("{} at {at}: {fault}", segment.name()),
+            is_read_error: fault == FrameFault::Unreadable,
         })
     }
 
@@ -129,7 +127,7 @@ impl SegmentList {
     /// segment.
     pub(crate) fn load_index(&self, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
         if segment.is_sealed() {
-            let handle = segment.handle(&self.shared)?;
+            let handle = segment.read_handle(&self.shared)?;
             let footer = Footer::read(&*handle.file, &segment.name())?;
             if let Some(footer) = footer.filter(|f| f.first == segment.first) {
                 segment.install_index(&footer.index, segment.end());
@@ -141,8 +139,13 @@ impl SegmentList {
 
     /// Scans a whole segment to index it, verify it and record any damage.
     pub(crate) fn rebuild_index(&self, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
-        let handle = segment.handle(&self.shared)?;
-        let mut end = segment.end();
+        self.scan_segment(segment).map(|(index, _)| index)
+    }
+
+    /// Like [`SegmentList::rebuild_index`]. Also returns whether the index covers every frame.
+    pub(crate) fn scan_segment(&self, segment: &Arc<Segment>) -> Result<(Arc<SparseIndex>, bool)> {
+        let handle = segment.read_handle(&self.shared)?;
+        let (mut end, mut is_whole) = (segment.end(), true);
         let mut scan = segment.scan(&*handle.file, end, false);
         let mut index = SparseIndex::new();
         let (mut pos, mut good_from) = (FIRST_FRAME, FIRST_FRAME);
@@ -172,6 +175,7 @@ impl SegmentList {
                         pos += header.frame_len();
                     }
                     Err(fault) => {
+                        is_whole = false;
                         segment.set_verified(good_from, pos);
                         let damage = self.damage_from(
                             segment,
@@ -206,7 +210,7 @@ impl SegmentList {
             }
             segment.set_verified(good_from, pos.min(end));
             if segment.install_index(&index, end) || segment.end() < end {
-                return Ok(Arc::new(index));
+                return Ok((Arc::new(index), is_whole));
             }
             // Index the frames that were appended during the scan.
             end = segment.end();
@@ -224,7 +228,7 @@ impl SegmentList {
         let Some(entry) = entry else {
             return Ok(FIRST_FRAME);
         };
-        let handle = segment.handle(&self.shared)?;
+        let handle = segment.read_handle(&self.shared)?;
         let mut scan = segment.scan(&*handle.file, segment.end(), false);
         let confirmed = scan
             .header(entry.pos)?

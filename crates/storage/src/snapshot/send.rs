@@ -69,7 +69,7 @@ impl Snapshot {
         for (file, last) in files.iter().zip(&ends) {
             let (footer_len, footer_crc) = match file.is_sealed() {
                 true => {
-                    let handle = file.handle(&log.shared)?;
+                    let handle = file.read_handle(&log.shared)?;
                     Footer::extent(&*handle.file, file.end(), &file.name())?.unwrap_or_default()
                 }
                 false => (0, 0),
@@ -97,7 +97,7 @@ impl Snapshot {
                 mid_segment_boundary.end.membership.clone()
             }
             None => {
-                let footer = Footer::read(&*last.handle(&log.shared)?.file, &last.name())?;
+                let footer = Footer::read(&*last.read_handle(&log.shared)?.file, &last.name())?;
                 footer.map(|f| f.membership).unwrap_or_default()
             }
         };
@@ -159,10 +159,16 @@ impl Snapshot {
         };
         let mut bytes = vec![0; in_file];
         let read = file
-            .handle(&self.log.shared)
+            .read_handle(&self.log.shared)
             .and_then(|handle| {
                 let context = Error::io(format!("reading {}", file.name()));
                 handle.file.read_at(pos, &mut bytes).map_err(context)
+            })
+            .inspect_err(|error| {
+                if error.is_read_error() {
+                    // Quarantine the range, so that it is repaired.
+                    let _ = self.log.segments().rebuild_index(file);
+                }
             })
             .map_err(|error| self.released(file).unwrap_or(error))?;
         if read < bytes.len() {

@@ -14,6 +14,9 @@
 //! last intact frame. If other replicas exist, the log stays out of service until one of them
 //! supplies the missing entries.
 //!
+//! A read error may pass, so nothing is concluded from one without consent: recovery fails, and has
+//! changed nothing that a later attempt needs (ADR 0052).
+//!
 //! The cost is proportional to the bytes written since the last checkpoint. Unchanged replicas are
 //! loaded from their table rows.
 
@@ -204,12 +207,19 @@ fn read_directory_state(
             shared.dir.join(name).display()
         ))),
     };
-    let mut tables = Vec::new();
+    let (mut tables, mut unreadable) = (Vec::new(), None);
     for name in format::TABLES {
         let Some(slot) = open(name)? else {
             continue;
         };
-        tables.extend(Table::read(&*slot, from_cache)?.map(|table| (name, table)));
+        match Table::read(&*slot, from_cache) {
+            Err(error) if error.is_read_error() => {
+                let name = shared.dir.join(name).display().to_string();
+                report.damage.push(format!("{name} cannot be read"));
+                unreadable = Some(name);
+            }
+            table => tables.extend(table?.map(|table| (name, table))),
+        }
         // The checkpoint table that will be overwritten next must not be the only durable one.
         slot.sync()
             .map_err(Error::io("syncing the checkpoint tables"))?;
@@ -218,6 +228,9 @@ fn read_directory_state(
     let journal = open(format::JOURNAL)?;
     let newest = tables.into_iter().max_by_key(|(_, table)| table.generation);
     let rebuilt = newest.is_none();
+    if let Some(name) = unreadable.filter(|_| rebuilt) {
+        shared.give_up(name)?;
+    }
     let identity = match (&newest, identity) {
         (None, None) => lost::identify(shared, listing)?,
         _ => identity,
@@ -233,7 +246,8 @@ fn read_directory_state(
             let bytes = format::journal_bytes(shared);
             // An unfinished snapshot installation may have allocated higher IDs.
             let (disk, is_tiered) = (&*shared.disk, shared.options.tiered);
-            let mut table = lost::table(disk, &listing.files, directory, ring, bytes, is_tiered)?;
+            let (files, give_up) = (&listing.files, |name: &str| shared.give_up(name));
+            let mut table = lost::table(disk, files, directory, ring, bytes, is_tiered, &give_up)?;
             table.next_file = listing.max_id() + 1;
             (format::TABLES[0], table)
         }
@@ -287,7 +301,13 @@ fn read_directory_state(
         table.boot,
         scan_options,
     )?;
-    if let Some((_, reason)) = &scan.damaged {
+    // Nothing follows the checkpoint table of a clean shutdown.
+    if scan.is_unreadable && (!table.clean || report.table_lost) {
+        let name = shared.dir.join(format::JOURNAL).display().to_string();
+        shared.give_up(&name)?;
+        report.damage.push(format!("{name} cannot be read"));
+        report.ends_lost = true;
+    } else if let Some((_, reason)) = &scan.damaged {
         // The lost group commits may have affected any log.
         report
             .damage

@@ -52,6 +52,12 @@ impl Mapping {
         })
     }
 
+    /// Maps the pages of a range. Reports EFAULT instead of raising SIGBUS. Kernels before 5.14
+    /// report EINVAL.
+    pub(crate) fn populate(&self, range: Range<usize>) -> io::Result<()> {
+        (self.raw).advise_range(Advice::PopulateRead, range.start, range.len())
+    }
+
     /// Applies `advice` to the mapped part of the range. Errors are harmless and ignored.
     pub(crate) fn hint(&self, from: u64, len: usize, advice: Advice) {
         let from = usize::try_from(from).map_or(self.len, |from| from.min(self.len));

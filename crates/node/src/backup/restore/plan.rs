@@ -213,7 +213,7 @@ async fn commit(
     request_id: &str,
     restore: pb::RestoreTopics,
 ) -> Result<Uuid, ApiError> {
-    let (metadata, live) = (&replicas.metadata, replicas.topology.live_brokers());
+    let (metadata, live) = (&replicas.metadata, replicas.topology.usable_brokers());
     let plan = |table: &_| plan::restore_topics(table, restore, &live, &metadata.bounds);
     metadata.change(request_id, plan).await
 }

@@ -20,7 +20,8 @@ const GOSSIP_INTERVAL: Duration = Duration::from_secs(5);
 impl Topology {
     pub(super) fn report_connected(&self) {
         if let Some(peers) = &self.peers {
-            peers.report_connected(self.connections.read().connected());
+            let disk_failed = self.has_disk_failed(self.me);
+            peers.report_connected(self.connections.read().connected(), disk_failed);
         }
     }
 

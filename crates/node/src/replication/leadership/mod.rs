@@ -2,12 +2,13 @@
 //! metadata log.
 //!
 //! `freshness` tracks whether the local metadata is current, `connections` tracks which brokers are
-//! connected, and `gossip` sends this state to peers.
+//! connected, `disks` tracks whose disks have failed, and `gossip` sends this state to peers.
 //!
 //! **Invariants.** Of two claims to a partition's leadership, the higher term wins. This state is
 //! never persisted.
 
 mod connections;
+mod disks;
 mod freshness;
 mod gossip;
 #[cfg(test)]
@@ -71,6 +72,7 @@ pub(crate) struct Topology {
     metadata: OnceLock<(Arc<Partition>, LocalReader)>,
     events: Arc<Events>,
     freshness: MetadataFreshness,
+    disks: disks::Disks,
     /// The broker is stopping and accepts no new leadership.
     leaving: AtomicBool,
 }
@@ -90,6 +92,7 @@ impl Topology {
             metadata: OnceLock::new(),
             events: Arc::default(),
             freshness: MetadataFreshness::default(),
+            disks: disks::Disks::default(),
             leaving: AtomicBool::new(false),
         })
     }
@@ -470,7 +473,7 @@ impl Topology {
     pub(crate) fn check_leads(&self, partition: &Partition) -> Result<(), ApiError> {
         partition.check_open()?;
         let lead = partition.leader_state();
-        match lead.is_local {
+        match lead.is_local && !self.is_withdrawn() {
             true => Ok(()),
             false => Err(self.not_leader(partition.topic, partition.number, Some(lead))),
         }

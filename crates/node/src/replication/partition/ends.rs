@@ -24,4 +24,19 @@ impl Partition {
             false => Ok(self.ends()),
         }
     }
+
+    /// Checks that the records from `offset` on are not deleted by a trim that is in the log, and
+    /// that an earlier leader may have acknowledged.
+    ///
+    /// # Errors
+    /// `NO_LEADER` until this replica knows whether the trim is committed.
+    pub(crate) fn check_not_trimmed(&self, offset: i64) -> Result<(), ApiError> {
+        let doubtful = self.log.segments().log_start()..self.log.records().proposed_start();
+        let leadership = self.leader_state();
+        let is_current = leadership.is_local && leadership.committed_in_term;
+        match doubtful.contains(&offset) && !is_current {
+            true => Err(api_errors::start_unknown()),
+            false => Ok(()),
+        }
+    }
 }

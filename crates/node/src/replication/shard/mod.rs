@@ -321,6 +321,13 @@ impl Shards {
         }
     }
 
+    /// Makes one shard transfer the leadership of its partitions.
+    pub(crate) fn resign(&self, shard: usize) {
+        if let Some(inbox) = self.inboxes.get(shard) {
+            let _ = inbox.push(Work::Resign);
+        }
+    }
+
     /// The number of shards.
     pub(crate) fn count(&self) -> usize {
         self.inboxes.len()

@@ -159,7 +159,7 @@ pub(super) async fn can_stop(
     let table = node.metadata.table();
     plan::known_broker(&table, request.broker_id)?;
     // The leader may not have noticed yet that a broker is offline.
-    let live = node.topology.live_brokers();
+    let live = node.topology.usable_brokers();
     let in_sync = |topic, number| -> Vec<i32> {
         let known = node.topology.in_sync(topic, number).into_iter();
         known.filter(|id| live.contains(id)).collect()

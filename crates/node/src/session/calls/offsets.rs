@@ -168,7 +168,10 @@ fn look_up(
     let partition = session.node.replicas.readable(&topic, item.partition)?;
     let log = &partition.log;
     let ends = match item.at {
-        Some(At::Earliest(true) | At::EarliestLocal(true)) => partition.ends(),
+        Some(At::Earliest(true) | At::EarliestLocal(true)) => {
+            partition.check_not_trimmed(log.segments().log_start())?;
+            partition.ends()
+        }
         _ => partition.authoritative_ends()?,
     };
     let (local_start, uploaded) = (log.segments().local_start(), log.tier().pointer.uploaded);

@@ -74,7 +74,7 @@ fn describe_operation(topology: &Topology, table: &Table, operation: &Operation)
         0
     } else {
         let leaders = leaders(table, topology);
-        let live = topology.live_brokers();
+        let live = topology.usable_brokers();
         plan::remaining(table, operation, &leaders, &live) as u64
     };
     let ended = operation.ended.as_ref();

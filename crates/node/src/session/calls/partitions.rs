@@ -124,7 +124,7 @@ pub(super) async fn elect_preferred(
             leaders.retain(|(topic, _), _| *topic == only);
         }
         let in_sync = |topic, number| node.topology.in_sync(topic, number);
-        let live = node.topology.live_brokers();
+        let live = node.topology.usable_brokers();
         let planned = leaders::leader_moves(&table, &leaders, in_sync, &live);
         let named = planned
             .iter()
@@ -158,7 +158,7 @@ pub(super) async fn balance(
     request: v1::BalanceRequest,
 ) -> Result<v1::BalanceResponse, ApiError> {
     let node = &session.node;
-    let live = node.topology.live_brokers();
+    let live = node.topology.usable_brokers();
     let (moves, orders) = {
         let table = node.metadata.table();
         let orders = leaders::balance_preferred(&table).len();

@@ -56,7 +56,7 @@ async fn create_at(
         .with_field("name"));
     }
     let keeps = needs_retention_level(node, request.config.iter())?;
-    let live = node.topology.live_brokers();
+    let live = node.topology.usable_brokers();
     let new = NewTopic {
         name: &request.name,
         partitions: request.partitions,
@@ -122,7 +122,7 @@ async fn grow_at(
     assignments: &[pb::ReplicaAssignment],
 ) -> Result<v1::AddPartitionsResponse, ApiError> {
     let node = &session.node;
-    let live = node.topology.live_brokers();
+    let live = node.topology.usable_brokers();
     let plan = |table: &_| {
         let topic = plan::resolve(table, request.topic.as_ref())?;
         let bounds = &node.metadata.bounds;

@@ -322,6 +322,7 @@ impl Reader {
         if offset >= self.end() {
             return Ok(self.wait(signal, key));
         }
+        partition.check_not_trimmed(offset)?;
         if max_bytes == 0 {
             return Ok(Next::HeldBack);
         }

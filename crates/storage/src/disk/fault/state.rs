@@ -486,6 +486,9 @@ impl DiskState {
             }
             let at = pos + done as u64;
             let n = (SECTOR - (at % SECTOR as u64) as usize).min(bytes.len() - done);
+            if n < SECTOR && self.tree.file(ino)?.bad.contains(&sector_of(at)) {
+                break Err(Errno::IO.into());
+            }
             let needs = self.missing_bytes(ino, at, at + n as u64)?;
             if needs > free {
                 break Err(Errno::NOSPC.into());
@@ -496,6 +499,7 @@ impl DiskState {
             free -= needs;
             let file = self.tree.file_mut(ino)?;
             file.write_within(at, &bytes[done..done + n]);
+            file.bad.remove(&sector_of(at));
             self.stats.sectors_written += 1;
             done += n;
             written += 1;

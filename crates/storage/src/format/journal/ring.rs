@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use crate::disk::DiskFile;
-use crate::error::{Error, Result, is_unreadable, unreadable_is_empty};
+use crate::error::{Error, Result, is_unreadable};
 use crate::format::journal::encoding::{self, BLOCK, GroupCommitHeader};
 
 /// The number of bytes zero-filled ahead of the head before the ring first wraps around.
@@ -39,6 +39,8 @@ struct Window<'a> {
     /// The absolute journal position at which the window starts.
     at: u64,
     bytes: Vec<u8>,
+    /// The absolute positions of the blocks that could not be read. They are zeros in `bytes`.
+    unreadable: Vec<u64>,
 }
 
 impl Window<'_> {
@@ -49,7 +51,7 @@ impl Window<'_> {
             self.bytes
                 .resize(len.max(READ_BYTES).min(self.ring.len) as usize, 0);
             self.at = at;
-            self.ring.get(at, &mut self.bytes, self.from_cache)?;
+            self.unreadable = self.ring.get(at, &mut self.bytes, self.from_cache)?;
         }
         let from = (at - self.at) as usize;
         Ok(&self.bytes[from..from + len as usize])
@@ -65,6 +67,13 @@ impl Window<'_> {
         }
         let bytes = self.get(at, header.len)?;
         Ok(encoding::is_intact(bytes).then_some((header, bytes)))
+    }
+
+    /// After a failed [`Window::commit_at`]: whether a read error may hide group commit `seq`.
+    fn may_hide(&mut self, at: u64, seq: u64) -> Result<bool> {
+        let header = encoding::peek(self.get(at, BLOCK)?).filter(|header| header.seq == seq);
+        let range = at..at + header.map_or(BLOCK, |header| header.len);
+        Ok(self.unreadable.iter().any(|block| range.contains(block)))
     }
 }
 
@@ -82,6 +91,8 @@ pub(crate) struct Scan {
     /// The position and description of the first group commit that is missing although a later one
     /// proves it was synced. Later ones are still in `commits`.
     pub(crate) damaged: Option<(u64, String)>,
+    /// Whether a block that may belong to a group commit could not be read.
+    pub(crate) is_unreadable: bool,
 }
 
 impl Ring {
@@ -172,43 +183,37 @@ impl Ring {
             .map_err(Error::io("writing the journal"))
     }
 
-    fn get(&self, at: u64, bytes: &mut [u8], from_cache: bool) -> Result<()> {
-        let at = at % self.len;
-        let until_wrap = ((self.len - at) as usize).min(bytes.len());
-        let (head, rest) = bytes.split_at_mut(until_wrap);
-        for (at, part) in [(at, head), (0, rest)] {
-            if part.is_empty() {
-                continue;
-            }
-            let read = self.read_part(at, part, from_cache)?;
-            part[read..].fill(0);
-        }
-        Ok(())
-    }
-
-    /// Reads a range, substituting zeros for each unreadable block so that the other blocks remain
-    /// usable.
-    fn read_part(&self, at: u64, part: &mut [u8], from_cache: bool) -> Result<usize> {
-        let read = |at, part: &mut [u8]| {
-            if from_cache {
-                self.file.read_at(at, part)
-            } else {
-                self.file.read_device_at(at, part)
+    /// Reads whole blocks at an absolute position. Substitutes zeros for unreadable blocks, so that
+    /// the others remain usable, and returns their positions.
+    fn get(&self, at: u64, bytes: &mut [u8], from_cache: bool) -> Result<Vec<u64>> {
+        let is_read = |at: u64, part: &mut [u8]| {
+            let read = match from_cache {
+                true => self.file.read_at(at % self.len, part),
+                false => self.file.read_device_at(at % self.len, part),
+            };
+            part[*read.as_ref().unwrap_or(&0)..].fill(0);
+            match read {
+                Err(error) if !is_unreadable(&error) => {
+                    Err(Error::io("reading the journal")(error))
+                }
+                read => Ok(read.is_ok()),
             }
         };
-        match read(at, part) {
-            Err(e) if is_unreadable(&e) => {}
-            other => return other.map_err(Error::io("reading the journal")),
+        let until_wrap = ((self.len - at % self.len) as usize).min(bytes.len());
+        let (head, rest) = bytes.split_at_mut(until_wrap);
+        let mut unreadable = Vec::new();
+        for (at, part) in [(at, head), (at + until_wrap as u64, rest)] {
+            if part.is_empty() || is_read(at, part)? {
+                continue;
+            }
+            let blocks = part.chunks_mut(BLOCK as usize);
+            for (at, block) in (at..).step_by(BLOCK as usize).zip(blocks) {
+                if !is_read(at, block)? {
+                    unreadable.push(at);
+                }
+            }
         }
-        let mut at = at;
-        for block in part.chunks_mut(BLOCK as usize) {
-            let got = read(at, block)
-                .or_else(unreadable_is_empty)
-                .map_err(Error::io("reading the journal"))?;
-            block[got..].fill(0);
-            at += block.len() as u64;
-        }
-        Ok(part.len())
+        Ok(unreadable)
     }
 
     /// Reads group commits starting at `from`. Sequence numbers must be consecutive, and boot
@@ -250,6 +255,7 @@ impl Ring {
             from_cache: options.from_cache,
             at: 0,
             bytes: Vec::new(),
+            unreadable: Vec::new(),
         }
     }
 
@@ -257,6 +263,7 @@ impl Ring {
         let mut window = self.window(options);
         while scan.head - from < self.len {
             let Some((header, bytes)) = window.commit_at(scan.head)? else {
+                scan.is_unreadable |= window.may_hide(scan.head, scan.seq + 1)?;
                 break;
             };
             let follows = header.seq == scan.seq + 1 && header.boot >= scan.boot;

@@ -10,8 +10,9 @@ use uuid::Uuid;
 
 use super::{RecoveryReport, open_file};
 use crate::disk::{DiskFile, OpenMode};
-use crate::error::{Error, Result, full_or};
+use crate::error::{Error, Result, full_or, is_unreadable};
 use crate::files::Shared;
+use crate::files::bad_sectors::overwrite;
 use crate::format::codec::{Put, Reader, versioned_crc};
 use crate::format::table::Table;
 use crate::options::JOURNAL_BYTES_MIN;
@@ -35,9 +36,11 @@ pub(crate) fn open_or_create(shared: &Shared, report: &mut RecoveryReport) -> Re
     match shared.disk.open(&path, OpenMode::Existing) {
         Ok(file) => {
             let mut bytes = [0; IDENTITY_LEN];
-            let read = file
-                .read_at(0, &mut bytes)
-                .map_err(Error::io(format!("reading {}", path.display())))?;
+            let read = match file.read_at(0, &mut bytes) {
+                // The checkpoint tables have the ID too.
+                Err(error) if is_unreadable(&error) && holds_data(shared) => return Ok(None),
+                read => read.map_err(Error::io(format!("reading {}", path.display())))?,
+            };
             let unwritten = read < IDENTITY_LEN || bytes == [0; IDENTITY_LEN];
             if unwritten && !holds_data(shared) {
                 // Power was lost while the directory was being created.
@@ -87,16 +90,16 @@ fn read_identity(bytes: &[u8; IDENTITY_LEN], name: &str) -> Result<Uuid> {
 fn holds_data(shared: &Shared) -> bool {
     let used = |name: &&str| {
         let file = shared.disk.open(&shared.dir.join(name), OpenMode::ReadOnly);
-        file.is_ok_and(|file| match Table::read(&*file, false) {
-            Ok(Some(table)) => table.generation > 1,
-            Ok(None) => false,
-            Err(_) => true,
-        })
+        match file.map(|file| Table::read(&*file, false)) {
+            Ok(Ok(table)) => table.is_some_and(|table| table.generation > 1),
+            Ok(Err(_)) => true,
+            Err(error) => error.kind() != ErrorKind::NotFound,
+        }
     };
-    let has_segments = shared
-        .disk
-        .list(&shared.logs_dir())
-        .is_ok_and(|l| !l.is_empty());
+    let has_segments = match shared.disk.list(&shared.logs_dir()) {
+        Ok(entries) => !entries.is_empty(),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    };
     has_segments || TABLES.iter().any(used)
 }
 
@@ -159,9 +162,7 @@ pub(super) fn write_identity(shared: &Shared, directory: Uuid) -> Result<()> {
         .disk
         .sync_dir(&shared.dir)
         .map_err(io("its entries"))?;
-    identity
-        .write_at(0, &[&bytes])
-        .map_err(io("the identity"))?;
+    overwrite(&*identity, 0, &bytes).map_err(io("the identity"))?;
     identity.sync().map_err(io("the identity"))?;
     shared.disk.sync_dir(&shared.dir).map_err(io("its entries"))
 }

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::files::{Listing, Paths};
 use super::replica::{Replay, empty_row};
 use crate::disk::{Disk, OpenMode};
-use crate::error::{Error, Result, unreadable_is_empty};
+use crate::error::{Error, Result, is_unreadable};
 use crate::files::Shared;
 use crate::format::decision::Decision;
 use crate::format::effects::{Effects, Payload};
@@ -51,18 +51,26 @@ impl FoundFile {
     }
 }
 
+/// Fails unless the file with this name may be ignored because it cannot be read.
+pub(crate) type GiveUp<'a> = &'a dyn Fn(&str) -> Result<()>;
+
 /// All segments with intact headers, in creation order.
-fn files(disk: &dyn Disk, paths: &Paths, footers: bool) -> Result<Vec<FoundFile>> {
+fn files(
+    disk: &dyn Disk,
+    paths: &Paths,
+    footers: bool,
+    give_up: GiveUp<'_>,
+) -> Result<Vec<FoundFile>> {
     let mut found = Vec::new();
     for path in paths.values() {
         let name = path.display().to_string();
         let io = || Error::io(format!("reading {name}"));
         let file = disk.open(path, OpenMode::ReadOnly).map_err(io())?;
         let mut bytes = [0; ENCODED_LEN];
-        let read = file
-            .read_at(0, &mut bytes)
-            .or_else(unreadable_is_empty)
-            .map_err(io())?;
+        let read = match file.read_at(0, &mut bytes) {
+            Err(error) if is_unreadable(&error) => give_up(&name).map(|()| 0)?,
+            read => read.map_err(io())?,
+        };
         match FileHeader::decode(&bytes[..read]) {
             Ok(header) => found.push(FoundFile {
                 header,
@@ -96,7 +104,9 @@ pub(super) fn reconstruct_records(
 ) -> Result<()> {
     // The replay state also reflects snapshots installed since the checkpoint.
     replay.table_is_later = true;
-    for file in files(&*shared.disk, &listing.files, false)? {
+    for file in files(&*shared.disk, &listing.files, false, &|name| {
+        shared.give_up(name)
+    })? {
         let header = file.header;
         // An older segment that no replica lists is obsolete. A snapshot segment is live only with
         // its install record; otherwise it may be merely staged.
@@ -119,7 +129,9 @@ pub(super) fn identify(shared: &Shared, listing: &Listing) -> Result<Option<Uuid
         return Ok(None);
     };
     let mut directory = None;
-    for found in files(&*shared.disk, &listing.files, false)? {
+    for found in files(&*shared.disk, &listing.files, false, &|name| {
+        shared.give_up(name)
+    })? {
         if found.header.spec.replica != identify.replica {
             continue;
         }
@@ -145,9 +157,10 @@ pub(crate) fn table(
     journal: Option<Ring>,
     journal_bytes: u64,
     is_tiered: bool,
+    give_up: GiveUp<'_>,
 ) -> Result<Table> {
     let mut logs: BTreeMap<ReplicaId, Vec<FoundFile>> = BTreeMap::new();
-    for file in files(disk, paths, true)? {
+    for file in files(disk, paths, true, give_up)? {
         let replica_files = logs.entry(file.header.spec.replica).or_default();
         replica_files.push(file);
     }

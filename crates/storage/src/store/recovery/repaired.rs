@@ -6,7 +6,7 @@ use super::{RecoveryReport, verify_row};
 use crate::error::Result;
 use crate::format::frame::EntryKind;
 use crate::format::membership::Membership;
-use crate::raft::RaftLog;
+use crate::raft::{RaftLog, proposed_start};
 
 /// Rebuilds terms, membership and producer state from the repaired segments. The log must not
 /// be written concurrently. Returns false and changes nothing if verification fails. Blocking.
@@ -44,6 +44,8 @@ pub fn verify_repaired(log: &Arc<RaftLog>) -> Result<bool> {
     }
     let mut state = log.state.lock();
     state.producers.reapply(&outcome.entries);
+    log.records()
+        .set_proposed_start(proposed_start(&outcome.entries));
     state.entries = outcome.entries;
     state.terms = outcome.terms;
     state.memberships = outcome.memberships;

@@ -8,9 +8,10 @@ use super::RecoveryReport;
 use super::files::Listing;
 use super::walk::{self, Link};
 use crate::bugs::Bug;
-use crate::disk::OpenMode;
-use crate::error::{Error, Result};
+use crate::disk::{DiskFile, OpenMode};
+use crate::error::{Error, Result, is_unreadable};
 use crate::files::Shared;
+use crate::files::bad_sectors::overwrite;
 use crate::files::segment::Segment;
 use crate::format::codec::Reader;
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
@@ -176,7 +177,13 @@ impl<'a> Replay<'a> {
         }
         let path = self.shared.install_path(&replayed.row.spec, file);
         let row = match self.shared.disk.open(&path, OpenMode::Existing) {
-            Ok(handle) => TableReplica::read_install(&*handle, file)?,
+            Ok(handle) => match TableReplica::read_install(&*handle, file) {
+                Err(error) if error.is_read_error() => {
+                    self.shared.give_up(path.display().to_string())?;
+                    None
+                }
+                row => row?,
+            },
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
             Err(e) => return Err(Error::io(format!("opening {}", path.display()))(e)),
         };
@@ -417,6 +424,13 @@ impl<'a> ReplicaReplay<'a> {
         report: &mut RecoveryReport,
     ) -> Result<()> {
         let io = || Error::io(format!("restoring {}", segment.name()));
+        let write = |file: &dyn DiskFile, pos, bytes: &[u8]| match file.write_at(pos, &[bytes]) {
+            Err(error) if is_unreadable(&error) => {
+                shared.give_up(segment.name())?;
+                overwrite(file, pos, bytes).map_err(io())
+            }
+            written => written.map_err(io()),
+        };
         if link.header.is_some() {
             // The directory entry may be cached but not durable.
             if let Some(dir) = segment.path.parent() {
@@ -433,13 +447,13 @@ impl<'a> ReplicaReplay<'a> {
                 .disk
                 .open(&segment.path, OpenMode::CreateOrOpen)
                 .map_err(io())?;
-            file.write_at(0, &[&header.encode()]).map_err(io())?;
+            write(&*file, 0, &header.encode())?;
         } else if let Some(header) = &link.header {
             let file = shared
                 .disk
                 .open(&segment.path, OpenMode::Existing)
                 .map_err(io())?;
-            file.write_at(0, &[&header.encode()]).map_err(io())?;
+            write(&*file, 0, &header.encode())?;
         }
         let mut ranges = Ranges::default();
         let mut wrote = false;
@@ -447,7 +461,7 @@ impl<'a> ReplicaReplay<'a> {
             let end = pos + bytes.len() as u64;
             if end <= link.end {
                 let handle = segment.handle(shared)?;
-                handle.file.write_at(*pos, &[bytes]).map_err(io())?;
+                write(&*handle.file, *pos, bytes)?;
                 ranges.add(*pos, end);
                 report.frames += 1;
                 wrote = true;
@@ -523,6 +537,8 @@ impl<'a> ReplicaReplay<'a> {
         if !shared.has_bug(Bug::CommitBeyondEnd) {
             hard = bounded(hard, &outcome.tail);
         }
+        // The entry is committed again once a repair has restored its effects.
+        hard.commit = hard.commit.min(outcome.known_until);
         let mut entries = outcome.entries;
         let mut committed = self.row.committed;
         let mut log_start = self.row.log_start;

@@ -66,6 +66,8 @@ pub(crate) struct Outcome {
     pub(crate) broken: Option<String>,
     /// Set if terms or config entries were lost.
     pub(crate) unverified: Option<String>,
+    /// The index before the first unreadable entry that a repair is to restore, or `u64::MAX`.
+    pub(crate) known_until: u64,
 }
 
 struct Walker<'a> {
@@ -84,6 +86,7 @@ struct Walker<'a> {
     memberships: Memberships,
     broken: Option<String>,
     unverified: Option<String>,
+    known_until: u64,
 }
 
 /// Scans the log of one replica.
@@ -118,6 +121,7 @@ pub(crate) fn walk(
         memberships: Memberships::new(row.membership.clone()),
         broken: None,
         unverified: None,
+        known_until: u64::MAX,
     };
     while walker.file()? {}
     Ok(Outcome {
@@ -126,6 +130,7 @@ pub(crate) fn walk(
         terms: walker.terms,
         memberships: walker.memberships,
         unverified: walker.unverified,
+        known_until: walker.known_until,
         broken: walker.broken,
     })
 }
@@ -184,6 +189,9 @@ impl Walker<'_> {
                 header.check_follows(index, offset, chain)?;
                 Ok((header, Effects::of(&header, Payload::whole(payload))))
             });
+            if matches!(checked, Err(FrameFault::Unreadable)) {
+                self.unreadable(segment)?;
+            }
             match checked {
                 Ok((header, effects)) => {
                     self.report.bytes_scanned += header.frame_len();
@@ -210,6 +218,25 @@ impl Walker<'_> {
             }
         }
         Ok(true)
+    }
+
+    /// Gives up the next entry for now. It may have ended a transaction or trimmed the log.
+    fn unreadable(&mut self, segment: &Segment) -> Result<()> {
+        self.shared.give_up(segment.name())?;
+        let reason = format!(
+            "{} at {}: {}",
+            segment.name(),
+            self.pos,
+            FrameFault::Unreadable
+        );
+        if self.report.ends_lost {
+            self.report.damage.push(reason.clone());
+        }
+        if !self.shared.options.alone {
+            self.known_until = self.known_until.min(self.position.index);
+            self.unverified.get_or_insert(reason);
+        }
+        Ok(())
     }
 
     /// Whether no intact frame follows. If the log's end is unknown, this position is the end.
@@ -271,7 +298,7 @@ impl Walker<'_> {
         } else if let Some((at, header)) = scan.next_intact(pos, self.position.index)? {
             self.pos = at;
             let lost_to = header.base_offset;
-            self.quarantine(segment, (pos, at), (from, lost_to), reason);
+            self.quarantine(segment, (pos, at), (from, lost_to), reason, fault);
             let effects = scan
                 .frame(at)?
                 .map(|(header, payload)| Effects::of(&header, Payload::whole(payload)));
@@ -302,15 +329,24 @@ impl Walker<'_> {
             (pos, self.pos),
             (from, self.position.next_offset),
             reason,
+            fault,
         );
         Ok(true)
     }
 
-    fn quarantine(&self, segment: &Segment, pos: (u64, u64), offsets: (i64, i64), reason: String) {
+    fn quarantine(
+        &self,
+        segment: &Segment,
+        pos: (u64, u64),
+        offsets: (i64, i64),
+        reason: String,
+        fault: FrameFault,
+    ) {
         segment.add_damage(DamagedRange {
             pos,
             offsets,
             reason,
+            is_read_error: fault == FrameFault::Unreadable,
         });
     }
 

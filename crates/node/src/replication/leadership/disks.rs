@@ -1,0 +1,56 @@
+//! Tracks the brokers whose disks hang or accept no writes. They stay connected, so that they can
+//! report their state, but count as down wherever replicas and leaders are placed.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::RwLock;
+
+use super::Topology;
+
+#[derive(Default)]
+pub(super) struct Disks {
+    failed: RwLock<BTreeSet<i32>>,
+    is_withdrawn: AtomicBool,
+}
+
+impl Topology {
+    /// Records the state of a broker's disk, and reports a change of the local one to the peers.
+    pub(crate) fn set_disk_failed(&self, broker: i32, has_failed: bool) {
+        let changed = match has_failed {
+            true => self.disks.failed.write().insert(broker),
+            false => self.disks.failed.write().remove(&broker),
+        };
+        if changed {
+            if broker == self.me {
+                self.report_connected();
+            }
+            self.changed();
+        }
+    }
+
+    pub(crate) fn has_disk_failed(&self, broker: i32) -> bool {
+        self.disks.failed.read().contains(&broker)
+    }
+
+    /// The live brokers whose disks work.
+    pub(crate) fn usable_brokers(&self) -> BTreeSet<i32> {
+        let mut live = self.live_brokers();
+        live.retain(|broker| !self.has_disk_failed(*broker));
+        live
+    }
+
+    /// Records whether the local disk hangs, and returns [`Topology::is_withdrawn`].
+    pub(crate) fn withdraw_if(&self, hangs: bool) -> bool {
+        let can_be_spared = || self.usable_brokers().len() * 2 > self.brokers().len();
+        let is_withdrawn = hangs && can_be_spared();
+        (self.disks.is_withdrawn).store(is_withdrawn, Ordering::Relaxed);
+        is_withdrawn
+    }
+
+    /// Whether this broker sends its clients away, because its disk hangs while a majority works.
+    /// Its replicas may be unable to notice that they no longer lead.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.disks.is_withdrawn.load(Ordering::Relaxed)
+    }
+}
