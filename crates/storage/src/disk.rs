@@ -218,14 +218,16 @@ pub trait MappedFile: Send + Sync + Debug {
     /// copy.
     ///
     /// The caller guarantees that the range lies within the file, has been written, and is not
-    /// written again while the slice lives. The range must first be loaded with
-    /// [`MappedFile::load`], because accessing an unreadable sector through the map kills the
-    /// process.
+    /// written again while the slice lives. The range must be resident or loaded, because accessing
+    /// an unreadable sector through the map kills the process.
     ///
     /// # Panics
     /// If the range exceeds the map. Callers compute positions themselves and never use unchecked
     /// positions from stored data.
     fn bytes(self: Arc<Self>, from: u64, len: usize) -> Bytes;
+
+    /// Whether the range can be accessed without reading the disk.
+    fn is_resident(&self, from: u64, len: usize) -> bool;
 
     /// Brings the range into memory. Fails with EIO where an access would kill the process, and
     /// with another error if the kernel cannot tell.

@@ -168,6 +168,9 @@ impl EntryReader {
             });
         }
         let header = segment.slice(&self.segments.shared, entry.pos, FRAME_HEADER_LEN)?;
+        if header.is_empty() {
+            return Ok(Start::Cold(segment, ColdTask::Verify { pos: entry.pos }));
+        }
         let confirmed = FrameHeader::decode(&header).is_ok_and(|h| entry.confirmed_by(&h));
         Ok(if confirmed {
             Start::At(segment, entry.pos)

@@ -29,7 +29,7 @@ use crate::raft::{LogParts, RaftLog};
 use crate::store::checkpoint::Checkpoints;
 use crate::store::group_commit::{Journal, JournalCounters};
 use crate::store::recovery::RecoveryReport;
-use crate::store::recovery::format::JOURNAL;
+use crate::store::recovery::format::{IDENTITY, JOURNAL};
 
 /// Bytes of reserved space to release for each recovery attempt.
 const RECOVERY_SPARE_STEP: u64 = 1 << 20;
@@ -313,6 +313,17 @@ impl Store {
     /// must not block and is dropped during shutdown. A caller should have at most one pending.
     pub fn probe_flusher(&self, callback: impl FnOnce() + Send + 'static) {
         self.scheduler().probe_flusher(Box::new(callback));
+    }
+
+    /// Reads one block from the device, and returns when it has responded in any way. Blocking.
+    pub fn probe_device(&self) {
+        let shared = self.shared();
+        if let Ok(file) = shared
+            .disk
+            .open(&shared.dir.join(IDENTITY), OpenMode::ReadOnly)
+        {
+            let _ = file.read_device_at(0, &mut [0]);
+        }
     }
 
     /// Returns current statistics without waiting for writers. Visits all logs, so avoid calling it

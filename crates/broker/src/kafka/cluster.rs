@@ -510,6 +510,10 @@ async fn coordinator(client: &Client, key: String, kind: i8) -> find_coordinator
     let coordinator = match coordinator {
         Ok(coordinator) => coordinator,
         Err(cause) => {
+            // Otherwise the client would keep asking this broker.
+            if !client.session.follows_metadata() {
+                client.close_after_response.store(true, Ordering::Relaxed);
+            }
             let code = match cause.reason {
                 Some(Reason::InvalidArgument) if kind == KEY_TYPE_GROUP => Code::InvalidGroupId,
                 // The internal topic cannot be created yet.

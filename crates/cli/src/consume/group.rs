@@ -208,7 +208,8 @@ impl Member<'_> {
 
     /// Updates `starting_since`.
     fn update_starting_since(&mut self) {
-        match self.consumer.starting().is_empty() {
+        let is_connected = self.consumer.membership().borrow().connected;
+        match is_connected && self.consumer.starting().is_empty() {
             true => self.starting_since = None,
             false => _ = self.starting_since.get_or_insert_with(Instant::now),
         }

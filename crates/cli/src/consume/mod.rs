@@ -498,6 +498,9 @@ impl Outages {
         let last = self.updates.borrow();
         let cause = last.as_ref().map(|outage| cause_of(&outage.error));
         let cause = cause.unwrap_or_else(|| {
+            if let (Some(group), []) = (&args.group, missing) {
+                return format!("group {group} has no reachable coordinator");
+            }
             let partitions: Vec<String> = missing.iter().map(i32::to_string).collect();
             let cause = match unreachable {
                 Some(error) => format!("is not read: {}", cause_of(error)),

@@ -23,7 +23,6 @@ use tokio::sync::oneshot::error::TryRecvError;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::tasks::Task;
 use crate::replication::replicas::LocalReplicas;
-use crate::replication::shard::Shards;
 
 /// Interval between checks for stalled threads.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +52,7 @@ impl Liveness {
 /// Reports stalled threads to the lifecycle until aborted.
 pub(crate) async fn watch(replicas: Arc<LocalReplicas>, lifecycle: Arc<Lifecycle>, task: Task) {
     task.reports_every(CHECK_INTERVAL);
-    let mut loops = MonitoredThread::all(&replicas.shards);
+    let mut loops = MonitoredThread::all(&replicas);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let stuck = loops
@@ -98,6 +97,8 @@ enum Kind {
     Shard(usize),
     Metadata,
     Flusher,
+    /// A read of the device, which shows a hang while nothing is written.
+    Device,
 }
 
 /// A monitored thread.
@@ -111,9 +112,10 @@ struct MonitoredThread {
 }
 
 impl MonitoredThread {
-    fn all(shards: &Shards) -> Vec<MonitoredThread> {
-        let shards = (0..shards.count()).map(Kind::Shard);
-        let kinds = shards.chain([Kind::Metadata, Kind::Flusher]);
+    fn all(replicas: &LocalReplicas) -> Vec<MonitoredThread> {
+        let shards = (0..replicas.shards.count()).map(Kind::Shard);
+        let device = replicas.topology.peers().map(|_| Kind::Device);
+        let kinds = shards.chain([Kind::Metadata, Kind::Flusher]).chain(device);
         let new = |kind| MonitoredThread {
             kind,
             response: None,
@@ -135,6 +137,7 @@ impl MonitoredThread {
             Kind::Shard(number) => (format!("shard {number}"), STALL_TIMEOUT),
             Kind::Metadata => ("the metadata thread".to_owned(), STALL_TIMEOUT),
             Kind::Flusher => ("the flusher".to_owned(), FLUSHER_STALL_TIMEOUT),
+            Kind::Device => ("a read of the disk".to_owned(), FLUSHER_STALL_TIMEOUT),
         };
         (self.pending_for >= limit).then(|| stall_message(&name, self.pending_for))
     }
@@ -147,6 +150,16 @@ impl MonitoredThread {
             Kind::Flusher => replicas.store.probe_flusher(move || {
                 let _ = reply.send(());
             }),
+            Kind::Device => {
+                let store = replicas.store.clone();
+                // The blocking pool may be busy. If no thread starts, the ping is dropped.
+                let _ = std::thread::Builder::new()
+                    .name("disk-probe".to_owned())
+                    .spawn(move || {
+                        store.probe_device();
+                        let _ = reply.send(());
+                    });
+            }
         }
         (self.response, self.pending_for) = (Some(response), Duration::ZERO);
     }

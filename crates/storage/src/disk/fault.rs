@@ -493,6 +493,10 @@ impl MappedFile for FaultMap {
         bytes
     }
 
+    fn is_resident(&self, from: u64, len: usize) -> bool {
+        self.load(from, len).is_ok()
+    }
+
     fn load(&self, from: u64, len: usize) -> io::Result<()> {
         let is_bad = self.handle.with(|state, ino| {
             let file = state.tree.file(ino)?;

@@ -445,6 +445,10 @@ impl MappedFile for Mapping {
         self.slice(range)
     }
 
+    fn is_resident(&self, from: u64, len: usize) -> bool {
+        Mapping::is_resident(self, map_range(self.len(), from, len))
+    }
+
     fn load(&self, from: u64, len: usize) -> io::Result<()> {
         let range = map_range(self.len(), from, len);
         retry(|| self.populate(range.clone())).map_err(|error| match Errno::from_io_error(&error) {

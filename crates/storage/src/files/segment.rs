@@ -8,9 +8,11 @@
 //!   because a write-back error would be lost.
 
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -37,6 +39,8 @@ const EXTENT_MIN: u64 = 16 << 10;
 /// Maximum size of a read through the map, unless one frame is larger. If the read fails, one cold
 /// read covers its range.
 pub(crate) const WINDOW_BYTES_MAX: u64 = 4 << 20;
+/// How long a cold read shows that the disk responds.
+const JUST_VERIFIED_FOR: Duration = Duration::from_secs(1);
 /// The growth step of a map in bytes. Each map stays alive as long as its slices do.
 const MAP_STEP: u32 = 64 << 20;
 /// Largest extent reserved at a time, in bytes.
@@ -120,6 +124,8 @@ pub(crate) struct Segment {
     /// page cache.
     trusted_from: TrustedFrom,
     verified: Mutex<Ranges>,
+    /// The range that was verified last, and when.
+    last_verified: Mutex<Option<(Range<u64>, Instant)>>,
     damaged: Mutex<Vec<DamagedRange>>,
     index: Mutex<Option<Arc<SparseIndex>>>,
     handle: Mutex<Option<Arc<Handle>>>,
@@ -161,6 +167,7 @@ impl Segment {
             follower: AtomicBool::new(false),
             trusted_from: TrustedFrom::new(end),
             verified: Mutex::default(),
+            last_verified: Mutex::default(),
             damaged: Mutex::default(),
             index: Mutex::new(None),
             handle: Mutex::new(None),
@@ -462,8 +469,8 @@ impl Segment {
             .is_some_and(|h| h.map.get().is_some())
     }
 
-    /// Returns the bytes of a range that this process wrote or verified. The result is empty if the
-    /// disk cannot read them now; the range must then be verified again.
+    /// Returns the bytes of a range that this process wrote or verified. The result is empty if they
+    /// are not in memory; the range must then be verified again.
     pub(crate) fn slice(self: &Arc<Self>, shared: &Shared, from: u64, len: usize) -> Result<Bytes> {
         let handle = self.read_handle(shared)?;
         let map = match handle.map.get() {
@@ -498,6 +505,13 @@ impl Segment {
                 map
             }
         };
+        if map.is_resident(from, len) {
+            return Ok(map.bytes(from, len));
+        }
+        // Do not wait for the disk here, unless a cold read did not bring the pages into memory.
+        if !self.was_just_verified(from) {
+            return Ok(Bytes::new());
+        }
         match map.load(from, len) {
             Ok(()) => Ok(map.bytes(from, len)),
             Err(error) if is_unreadable(&error) => Ok(Bytes::new()),
@@ -660,6 +674,12 @@ impl Segment {
 
     pub(crate) fn set_verified(&self, from: u64, to: u64) {
         self.verified.lock().add(from, to);
+        *self.last_verified.lock() = Some((from..to, Instant::now()));
+    }
+
+    fn was_just_verified(&self, pos: u64) -> bool {
+        let last = self.last_verified.lock().clone();
+        last.is_some_and(|(range, at)| range.contains(&pos) && at.elapsed() < JUST_VERIFIED_FOR)
     }
 
     pub(crate) fn damage_at(&self, pos: u64) -> Option<DamagedRange> {

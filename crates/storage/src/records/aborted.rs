@@ -136,7 +136,8 @@ impl Records {
 fn check_intact_from(file: &Segment, from: i64) -> Result<()> {
     match file.damage().into_iter().find(|item| item.offsets.1 > from) {
         Some(damage) => Err(Error::Damaged {
-            from: damage.offsets.0,
+            // The earlier records cannot be served either, because a marker may be among the damage.
+            from: damage.offsets.0.min(from),
             to: damage.offsets.1,
             what: damage.reason,
         }),

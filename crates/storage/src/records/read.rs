@@ -1,7 +1,7 @@
 //! Reads committed batches as zero-copy slices of the memory map.
 //!
 //! A reader advances with a [`Cursor`]. Ranges that this process wrote or verified are served
-//! immediately. Other ranges, and those whose pages cannot be loaded, return a [`ColdRead`], which
+//! immediately. Other ranges, and those that have left the page cache, return a [`ColdRead`], which
 //! verifies them with blocking file reads. Damage is recorded and reported with its range.
 
 use std::sync::Arc;
@@ -272,11 +272,11 @@ impl Records {
             }
         } else if !self.segments.shared.has_bug(Bug::TrustIndex) {
             // Check the index entry against the frame before using it.
-            let header = FrameHeader::decode(&segment.slice(
-                &self.segments.shared,
-                entry.pos,
-                FRAME_HEADER_LEN,
-            )?);
+            let header = segment.slice(&self.segments.shared, entry.pos, FRAME_HEADER_LEN)?;
+            if header.is_empty() {
+                return Ok(Step::Cold(segment, ColdTask::Verify { pos: entry.pos }));
+            }
+            let header = FrameHeader::decode(&header);
             let confirmed =
                 header.is_ok_and(|h| h.base_offset == entry.offset && h.index == entry.index);
             if !confirmed {

@@ -52,6 +52,21 @@ impl Mapping {
         })
     }
 
+    /// Whether all pages of a range are in the page cache.
+    pub(crate) fn is_resident(&self, range: Range<usize>) -> bool {
+        assert!(range.end <= self.len, "{range:?} exceeds the map");
+        let page = rustix::param::page_size();
+        let from = range.start / page * page;
+        let mut pages = vec![0; (range.end - from).div_ceil(page)];
+        // SAFETY: the range lies in the mapping and is not accessed. `pages` has the one byte per
+        // page that the call writes.
+        let status = unsafe {
+            let start = self.raw.as_mut_ptr().add(from);
+            libc::mincore(start.cast(), range.end - from, pages.as_mut_ptr())
+        };
+        status == 0 && pages.iter().all(|page| page & 1 == 1)
+    }
+
     /// Maps the pages of a range. Reports EFAULT instead of raising SIGBUS. Kernels before 5.14
     /// report EINVAL.
     pub(crate) fn populate(&self, range: Range<usize>) -> io::Result<()> {

@@ -127,6 +127,12 @@ async fn a_broker_with_a_dead_disk_gets_no_replicas_and_loses_its_own() {
     .await;
     other.admin().create_topic(create("u", 4, 1)).await.unwrap();
     assert_eq!(avoids("u").await, Some(true));
+    let request = GetMetadataRequest {
+        topics: vec![by_name("t")],
+        ..Default::default()
+    };
+    let outdated = cluster.at(dead).metadata().get_metadata(request).await;
+    assert!(outdated.is_err());
 }
 
 async fn check_hung_disk(thread: &'static str) {
@@ -164,7 +170,11 @@ async fn check_hung_disk(thread: &'static str) {
 
 #[tokio::test]
 async fn a_broker_whose_disk_hangs_sends_its_clients_away() {
-    tokio::join!(check_hung_disk("shard-"), check_hung_disk("flusher"));
+    tokio::join!(
+        check_hung_disk("shard-"),
+        check_hung_disk("flusher"),
+        check_hung_disk("disk-probe")
+    );
 }
 
 #[tokio::test]

@@ -40,10 +40,14 @@ impl Topology {
         live
     }
 
+    /// Whether the local disk has failed while a majority works. The local metadata then falls behind.
+    pub(crate) fn is_out_of_service(&self) -> bool {
+        self.has_disk_failed(self.me) && self.usable_brokers().len() * 2 > self.brokers().len()
+    }
+
     /// Records whether the local disk hangs, and returns [`Topology::is_withdrawn`].
     pub(crate) fn withdraw_if(&self, hangs: bool) -> bool {
-        let can_be_spared = || self.usable_brokers().len() * 2 > self.brokers().len();
-        let is_withdrawn = hangs && can_be_spared();
+        let is_withdrawn = hangs && self.is_out_of_service();
         (self.disks.is_withdrawn).store(is_withdrawn, Ordering::Relaxed);
         is_withdrawn
     }

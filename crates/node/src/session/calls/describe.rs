@@ -33,6 +33,9 @@ pub(super) async fn get_metadata(
         false if !all_known(&node.directory, &request.topics, request.partitions) => {
             node.controller.await_current_metadata().await?;
         }
+        false if node.topology.is_out_of_service() && session.is_from_client() => {
+            node.controller.check_follows_metadata()?;
+        }
         // A known topic may have gained partitions, but leader discovery must not depend on a
         // controller.
         false if !node.topology.freshness().is_current() => {

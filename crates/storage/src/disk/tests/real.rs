@@ -29,6 +29,17 @@ fn child_gets_lock(path: &Path) -> bool {
 }
 
 #[test]
+fn a_page_that_would_raise_sigbus_is_neither_resident_nor_loaded() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = RealDisk::new().open(&dir.path().join("f"), OpenMode::CreateNew);
+    let file = file.unwrap();
+    file.write_at(0, &[&[1; 100]]).unwrap();
+    let map = file.map(1 << 20).unwrap();
+    assert!(map.is_resident(10, 90) && !map.is_resident(10, 1 << 19));
+    assert!(map.load(10, 1 << 19).is_err());
+}
+
+#[test]
 fn a_second_process_is_locked_out() {
     let disk = RealDisk::new();
     if let Some(path) = std::env::var_os(LOCK_PATH) {
