@@ -232,12 +232,17 @@ class Partition:
         fresh = {entry.offset for entry in missing} - self.removed
         self.effects.update({Effect.COMPACTION if offset in obsolete else Effect.TOMBSTONE_REMOVAL for offset in fresh})
 
+    def largest_segment_bytes(self) -> int:
+        """Compaction merges a segment of up to half of `segment.bytes` with the next one."""
+        limit = self.settings.segment_bytes
+        return limit * 3 // 2 if self.compactable_below > 0 else limit
+
     def pending_cleanup(self) -> str | None:
         """Describes a liveness promise that did not hold in the last read."""
         settings, offsets = self.settings, {entry.offset for entry in self.visible}
         if settings.deletes:
             size = sum(entry.record.value_bytes for entry in self.visible)
-            if settings.retention_bytes >= 0 and size > settings.retention_bytes + settings.segment_bytes:
+            if settings.retention_bytes >= 0 and size > settings.retention_bytes + self.largest_segment_bytes():
                 return f"retention.bytes={settings.retention_bytes} is exceeded by more than a segment: {size} bytes are retained"
             if 0 <= settings.retention_ms < HOUR_MS and offsets and not self.is_restored:
                 return f"retention.ms={settings.retention_ms} has not deleted offsets {ranges(offsets)}"
@@ -257,7 +262,7 @@ class Partition:
         size = 0
         for entry in reversed(self.visible):
             size += entry.record.value_bytes
-            if size > settings.local_retention_bytes + settings.segment_bytes:
+            if size > settings.local_retention_bytes + self.largest_segment_bytes():
                 return entry.offset + 1
         return 0
 
