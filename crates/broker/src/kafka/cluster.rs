@@ -89,8 +89,13 @@ impl Client {
         match tokio::time::timeout(CONFIRM_TIMEOUT, call).await {
             Ok(Ok(known)) => Ok((known, true)),
             Ok(Err(cause)) if cause.reason != Some(Reason::NoLeader) => Err(cause),
-            // Close the connection, or the client would keep querying this broker.
-            Ok(Err(cause)) if !self.session.follows_metadata() => Err(cause),
+            // An error closes the connection, so that the client tries another broker.
+            Ok(Err(_)) if !self.session.follows_metadata() => {
+                let known = self.session.metadata_of_controller(query, CONFIRM_TIMEOUT);
+                let known = known.await?;
+                self.close_after_response.store(true, Ordering::Relaxed);
+                Ok((known, false))
+            }
             Ok(Err(_)) | Err(_) => Ok((self.session.local_metadata(query)?, false)),
         }
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use timberline_proto::error::ApiError;
+use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{GetMetadataRequest, GetMetadataResponse, TopicRef, topic_ref};
 use timberline_state::metadata::table::{Broker, KafkaAddresses};
 use tokio::sync::watch;
@@ -31,6 +32,22 @@ impl Session {
     ) -> Result<GetMetadataResponse, ApiError> {
         self.allow(Operation::Describe, Resource::Visible)?;
         metadata(self, &request.topics, request.no_topics)
+    }
+
+    /// Returns the controller's metadata, for a broker that no longer follows it.
+    ///
+    /// # Errors
+    /// `NO_LEADER` without another broker as the controller, or any error from the call.
+    pub async fn metadata_of_controller(
+        &self,
+        request: &GetMetadataRequest,
+        timeout: Duration,
+    ) -> Result<GetMetadataResponse, ApiError> {
+        let topology = &self.node.topology;
+        let controller = topology.controller().filter(|id| *id != topology.me());
+        let controller = controller
+            .ok_or_else(|| ApiError::new(Reason::NoLeader, "no other broker is the controller"))?;
+        self.forward_to_broker(controller, request, timeout).await
     }
 
     /// The registered brokers.

@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use super::damage::{await_repaired, segments};
 use crate::cluster::support::*;
 use crate::e2e::stall::Gate;
+use crate::kafka::client::Client;
 
 const JOURNAL: &str = "/data/journal";
 
@@ -133,6 +134,8 @@ async fn a_broker_with_a_dead_disk_gets_no_replicas_and_loses_its_own() {
     };
     let outdated = cluster.at(dead).metadata().get_metadata(request).await;
     assert!(outdated.is_err());
+    let mut kafka = Client::connect(cluster.at(dead).broker().kafka_addr().unwrap()).await;
+    assert_eq!(kafka.topic("u").await.partitions.len(), 4);
 }
 
 async fn check_hung_disk(thread: &'static str) {

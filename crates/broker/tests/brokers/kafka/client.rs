@@ -74,7 +74,7 @@ impl Client {
     }
 
     /// Returns a topic's metadata, creating the topic if it does not exist.
-    pub(super) async fn topic(&mut self, name: &str) -> metadata::MetadataResponseTopic {
+    pub(crate) async fn topic(&mut self, name: &str) -> metadata::MetadataResponseTopic {
         let request = metadata::Request {
             topics: Some(vec![metadata::MetadataRequestTopic {
                 name: Some(name.to_owned()),
