@@ -216,9 +216,25 @@ pub(crate) fn unreadable_is_empty(error: std::io::Error) -> std::io::Result<usiz
     }
 }
 
+/// Whether the device or the file system could not supply the data. A direct read gets the block
+/// layer's own codes, such as `ENODATA` for a medium error, and a failed checksum has its own too.
 pub(crate) fn is_unreadable(error: &std::io::Error) -> bool {
-    const EIO: i32 = 5;
-    error.raw_os_error() == Some(EIO)
+    use rustix::io::Errno;
+    let codes = [
+        Errno::IO,
+        Errno::BADMSG,
+        Errno::ILSEQ,
+        Errno::TIMEDOUT,
+        #[cfg(target_os = "linux")]
+        Errno::NODATA,
+        #[cfg(target_os = "linux")]
+        Errno::NOLINK,
+        #[cfg(target_os = "linux")]
+        Errno::REMOTEIO,
+        #[cfg(target_os = "linux")]
+        Errno::UCLEAN,
+    ];
+    Errno::from_io_error(error).is_some_and(|code| codes.contains(&code))
 }
 
 /// Whether a call failed because the process or host ran out of file descriptors. Such a call had

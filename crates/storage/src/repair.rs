@@ -122,7 +122,11 @@ pub fn check_file(log: &Arc<RaftLog>, id: FileId, each_read: impl FnMut(u64)) ->
     // repair clears damage other than read errors.
     let has_passed = segment.damage().iter().all(|damage| damage.is_read_error);
     if gaps.is_empty() && (segment.kind.has_entries() || has_passed) {
-        restore_header_and_footer(log, &segment, &last)?;
+        match log.shared.poisoned() {
+            // A read-only broker must serve the records again, too.
+            Some(_) if has_passed => drop(scan_whole(log, &segment)?),
+            _ => restore_header_and_footer(log, &segment, &last)?,
+        }
         segment.set_verified(FIRST_FRAME, last.pos);
         segment.clear_damage();
     }
@@ -356,6 +360,17 @@ fn header_of(log: &RaftLog, segment: &Segment) -> FileHeader {
     }
 }
 
+/// Builds the index of a segment whose frames were just found intact.
+fn scan_whole(log: &RaftLog, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
+    match log.segments().scan_segment(segment)? {
+        (index, true) => Ok(index),
+        _ => Err(Error::corrupt(
+            segment.name(),
+            "it can be read only at times",
+        )),
+    }
+}
+
 /// Restores the header and footer of a segment with intact frames. No acknowledged data depends
 /// on either.
 fn restore_header_and_footer(
@@ -388,13 +403,7 @@ fn restore_header_and_footer(
         let (producers, membership) = footer
             .map(|footer| (footer.producers, footer.membership))
             .unwrap_or_default();
-        let (index, is_whole) = log.segments().scan_segment(segment)?;
-        if !is_whole {
-            return Err(Error::corrupt(
-                segment.name(),
-                "it can be read only at times",
-            ));
-        }
+        let index = scan_whole(log, segment)?;
         let footer = Footer {
             first: segment.first,
             last: *last,

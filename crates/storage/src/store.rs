@@ -29,7 +29,7 @@ use crate::raft::{LogParts, RaftLog};
 use crate::store::checkpoint::Checkpoints;
 use crate::store::group_commit::{Journal, JournalCounters};
 use crate::store::recovery::RecoveryReport;
-use crate::store::recovery::format::{IDENTITY, JOURNAL};
+use crate::store::recovery::format::{IDENTITY, JOURNAL, TABLES};
 
 /// Bytes of reserved space to release for each recovery attempt.
 const RECOVERY_SPARE_STEP: u64 = 1 << 20;
@@ -315,15 +315,15 @@ impl Store {
         self.scheduler().probe_flusher(Box::new(callback));
     }
 
-    /// Reads one block from the device, and returns when it has responded in any way. Blocking.
-    pub fn probe_device(&self) {
+    /// Reads a block from the device. Returns false if it fails to supply any of a few, so that one
+    /// bad sector does not count. Blocking.
+    pub fn probe_device(&self) -> bool {
         let shared = self.shared();
-        if let Ok(file) = shared
-            .disk
-            .open(&shared.dir.join(IDENTITY), OpenMode::ReadOnly)
-        {
-            let _ = file.read_device_at(0, &mut [0]);
-        }
+        [IDENTITY].into_iter().chain(TABLES).any(|name| {
+            let file = shared.disk.open(&shared.dir.join(name), OpenMode::ReadOnly);
+            let read = file.and_then(|file| file.read_device_at(0, &mut [0]));
+            !read.is_err_and(|error| crate::error::is_unreadable(&error))
+        })
     }
 
     /// Returns current statistics without waiting for writers. Visits all logs, so avoid calling it

@@ -13,6 +13,7 @@
 //! `/readyz` and the metrics.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -97,7 +98,7 @@ enum Kind {
     Shard(usize),
     Metadata,
     Flusher,
-    /// A read of the device, which shows a hang while nothing is written.
+    /// A read of the device, which shows a hang or a dead disk while nothing is written.
     Device,
 }
 
@@ -106,6 +107,8 @@ struct MonitoredThread {
     kind: Kind,
     /// The response to the last ping.
     response: Option<oneshot::Receiver<()>>,
+    /// Whether the last read of the device has failed, which counts as no response.
+    has_failed: Arc<AtomicBool>,
     /// How long the ping has been pending. Derived from the number of checks, so that pausing the
     /// whole process does not count as a stall.
     pending_for: Duration,
@@ -114,11 +117,11 @@ struct MonitoredThread {
 impl MonitoredThread {
     fn all(replicas: &LocalReplicas) -> Vec<MonitoredThread> {
         let shards = (0..replicas.shards.count()).map(Kind::Shard);
-        let device = replicas.topology.peers().map(|_| Kind::Device);
-        let kinds = shards.chain([Kind::Metadata, Kind::Flusher]).chain(device);
+        let kinds = shards.chain([Kind::Metadata, Kind::Flusher, Kind::Device]);
         let new = |kind| MonitoredThread {
             kind,
             response: None,
+            has_failed: Arc::default(),
             pending_for: Duration::ZERO,
         };
         kinds.map(new).collect()
@@ -128,8 +131,13 @@ impl MonitoredThread {
     fn check(&mut self, replicas: &LocalReplicas) -> Option<String> {
         // A dropped ping counts as a response: the thread is shutting down.
         let response = self.response.as_mut().map(oneshot::Receiver::try_recv);
-        if response != Some(Err(TryRecvError::Empty)) {
+        let is_pending = response == Some(Err(TryRecvError::Empty));
+        let has_failed = !is_pending && self.has_failed.swap(false, Ordering::Relaxed);
+        if !is_pending {
             self.ping(replicas);
+        }
+        if !is_pending && !has_failed {
+            self.pending_for = Duration::ZERO;
             return None;
         }
         self.pending_for += CHECK_INTERVAL;
@@ -139,7 +147,13 @@ impl MonitoredThread {
             Kind::Flusher => ("the flusher".to_owned(), FLUSHER_STALL_TIMEOUT),
             Kind::Device => ("a read of the disk".to_owned(), FLUSHER_STALL_TIMEOUT),
         };
-        (self.pending_for >= limit).then(|| stall_message(&name, self.pending_for))
+        (self.pending_for >= limit).then(|| match has_failed {
+            true => format!(
+                "the disk has failed all reads for {} s",
+                self.pending_for.as_secs()
+            ),
+            false => stall_message(&name, self.pending_for),
+        })
     }
 
     fn ping(&mut self, replicas: &LocalReplicas) {
@@ -151,17 +165,17 @@ impl MonitoredThread {
                 let _ = reply.send(());
             }),
             Kind::Device => {
-                let store = replicas.store.clone();
+                let (store, has_failed) = (replicas.store.clone(), Arc::clone(&self.has_failed));
                 // The blocking pool may be busy. If no thread starts, the ping is dropped.
                 let _ = std::thread::Builder::new()
                     .name("disk-probe".to_owned())
                     .spawn(move || {
-                        store.probe_device();
+                        has_failed.store(!store.probe_device(), Ordering::Relaxed);
                         let _ = reply.send(());
                     });
             }
         }
-        (self.response, self.pending_for) = (Some(response), Duration::ZERO);
+        self.response = Some(response);
     }
 }
 

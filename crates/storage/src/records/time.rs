@@ -1,9 +1,10 @@
 //! Offset lookup by timestamp and by leader epoch.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use timberline_record::{Batch, Limits};
+use timberline_record::{Batch, BatchHeader, Limits};
 
 use crate::error::{Error, FrameFault, Result};
 use crate::files::segment::Segment;
@@ -13,10 +14,13 @@ use crate::format::index::PayloadSummary;
 use crate::records::Records;
 use crate::segments::retry_if_replaced;
 
+/// Maximum number of markers that a lookup reads after a damaged range.
+const MARKERS_SKIPPED_MAX: usize = 1024;
+
 impl Records {
     /// Returns the offset and timestamp of the first readable record at or after `timestamp_ms`, if
-    /// any. If damage directly precedes it, the result is the first damaged offset, so that a
-    /// consumer does not skip records that match. Blocking, because a segment may need indexing.
+    /// any. If earlier damaged records may match, the result is the first damaged offset, so that a
+    /// consumer does not skip them. Blocking, because a segment may need indexing.
     ///
     /// # Errors
     /// I/O errors, and [`Error::Damaged`] if the matching batch is unreadable.
@@ -25,11 +29,33 @@ impl Records {
         for damage in self.segments.quarantined().iter().rev() {
             let from = damage.start.max(self.segments.log_start());
             let next = found.map_or(self.high_watermark(), |(offset, _)| offset);
-            if from < next && next <= damage.end {
+            if from < next.min(damage.end) && self.may_match(damage.end..next, timestamp_ms) {
                 found = Some((from, timestamp_ms));
             }
         }
         Ok(found)
+    }
+
+    /// Whether damaged records may have this timestamp or a later one. `after` has the offsets from
+    /// the end of the damage to the first match. Only a record there that was appended before the
+    /// time counts as evidence that they do not.
+    fn may_match(&self, after: Range<i64>, timestamp_ms: i64) -> bool {
+        let mut cursor = self.cursor(after.start);
+        for _ in 0..MARKERS_SKIPPED_MAX {
+            let offset = cursor.offset();
+            let read = (offset < after.end).then(|| self.read_blocking(&mut cursor, 1).ok());
+            let batch = read
+                .flatten()
+                .and_then(|batches| batches.into_iter().next());
+            let Some(header) = batch.and_then(|batch| BatchHeader::decode(&batch).ok()) else {
+                return true;
+            };
+            if !header.is_control() && header.record_count > 0 {
+                let frame = self.frame_of(offset).ok().flatten();
+                return frame.is_none_or(|frame| frame.append_time_ms >= timestamp_ms);
+            }
+        }
+        true
     }
 
     fn find_by_time(&self, timestamp_ms: i64) -> Result<Option<(i64, i64)>> {

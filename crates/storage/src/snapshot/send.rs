@@ -61,7 +61,12 @@ impl Snapshot {
     /// # Errors
     /// [`Error::Refused`] if too many snapshots are held, I/O errors.
     pub fn take(log: &Arc<RaftLog>, index: u64) -> Result<Option<Snapshot>> {
-        let Some(pinned) = pin(log, index)? else {
+        Snapshot::take_from(log, index, true)
+    }
+
+    /// Without `uses_footer`, only the boundary that is kept in memory is used.
+    fn take_from(log: &Arc<RaftLog>, index: u64, uses_footer: bool) -> Result<Option<Snapshot>> {
+        let Some(pinned) = pin(log, index, uses_footer)? else {
             return Ok(None);
         };
         let (files, ends) = (pinned.files, pinned.ends);
@@ -101,9 +106,15 @@ impl Snapshot {
                 footer.map(|f| f.membership).unwrap_or_default()
             }
         };
-        // A footer written after a restart contains neither membership nor producers.
+        // The footer is unreadable, or was written after a restart or a repair, and so contains
+        // neither membership nor producers. The commit index becomes the boundary.
         if membership.index == 0 {
-            return Ok(None);
+            drop(pinned.pin);
+            log.set_boundary_at_commit();
+            return match uses_footer {
+                true => Snapshot::take_from(log, index, false),
+                false => Ok(None),
+            };
         }
         let end = ends.last().map_or(0, |last| last.next_offset);
         let first = files.first().map_or(0, |f| f.first.next_offset);
@@ -220,7 +231,7 @@ impl Snapshot {
 }
 
 /// Pins the segments with readable data up to the boundary.
-fn pin(log: &RaftLog, index: u64) -> Result<Option<Pinned>> {
+fn pin(log: &RaftLog, index: u64, uses_footer: bool) -> Result<Option<Pinned>> {
     let mut state = log.state.lock();
     if state.removed {
         return Err(Error::Refused("the replica was removed".into()));
@@ -233,7 +244,8 @@ fn pin(log: &RaftLog, index: u64) -> Result<Option<Pinned>> {
     };
     let mut ends: Vec<_> = (0..files.len()).filter_map(end_of).collect();
     let sealed = ends.iter().position(|end| end.index == index);
-    let sealed = sealed.filter(|&at| index <= state.committed.index && files[at].is_sealed());
+    let sealed =
+        sealed.filter(|&at| uses_footer && index <= state.committed.index && files[at].is_sealed());
     let mid_segment_boundary = state.seals.mid_segment_boundary.as_ref();
     let mid_segment_boundary = mid_segment_boundary
         .filter(|m| sealed.is_none() && m.end.last.index == index)

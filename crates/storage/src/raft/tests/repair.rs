@@ -299,3 +299,65 @@ fn log_with_lost_tail_accepts_only_refills() {
     assert_eq!((log.broken(), log.unverified()), (None, None));
     assert_eq!(log.last_chain(), whole.last_chain());
 }
+
+/// A log whose record `n` has the timestamp `n`, and whose second half of record 10 is unreadable.
+/// The records were appended at `appended_ms`.
+fn with_unreadable_record(disk: &FaultDisk, appended_ms: fn(i64) -> i64) -> (Store, Arc<RaftLog>) {
+    let store = open(disk).store;
+    let log = store.create_replica(spec(1), LogConfig::default()).unwrap();
+    for n in 0..20 {
+        let value = format!("record-{n}-{}", "x".repeat(9_000));
+        let batch = batch(&[&value], n, None);
+        log.append_batch(1, &batch, appended_ms(n)).unwrap();
+    }
+    run_pending_work(&store);
+    log.commit_to(log.last_index());
+    log.close_active(log.last_index()).unwrap();
+    run_pending_work(&store);
+    while let Some(seal) = store.begin_seal() {
+        store.run_seal(seal).unwrap();
+    }
+    store.checkpoint_now(false).unwrap();
+    let path = segments(disk).remove(0);
+    let bytes = disk.raw(&path).unwrap();
+    let at = bytes.windows(10).position(|text| text == b"record-10-");
+    disk.bad_sector(&path, (at.unwrap() as u64 + 4_500) / 512)
+        .unwrap();
+    disk.evict_clean();
+    let gaps = check_file(&log, log.segments().file_ids()[0], |_| {});
+    assert_eq!(gaps.unwrap().len(), 1);
+    (store, log)
+}
+
+#[test]
+fn a_lookup_by_time_skips_damage_only_if_later_records_are_too_old() {
+    let cases: [(fn(i64) -> i64, i64); 2] = [(|n| n, 15), (|_| 100, 10)];
+    for (appended_ms, expected) in cases {
+        let (_store, log) = with_unreadable_record(&FaultDisk::new(1), appended_ms);
+        let offset = |ms| log.records().offset_for_time(ms).unwrap().unwrap().0;
+        assert_eq!((offset(5), offset(10), offset(15)), (5, 10, expected));
+    }
+}
+
+#[test]
+fn a_read_only_store_serves_a_range_again_once_it_can_be_read() {
+    let disk = FaultDisk::new(1);
+    let (store, log) = with_unreadable_record(&disk, |n| n);
+    disk.fail_next_sync("table");
+    store.checkpoint_now(false).unwrap_err();
+    disk.heal(&segments(&disk)[0]).unwrap();
+    disk.inject(crate::disk::fault::Fault::WriteError, ".seg", 0);
+    check_file(&log, log.segments().file_ids()[0], |_| {}).unwrap();
+    assert_eq!(values(&log, 0).len(), 20);
+}
+
+#[test]
+fn a_disk_fails_its_probe_only_if_no_block_can_be_read() {
+    let disk = FaultDisk::new(1);
+    let store = open(&disk).store;
+    for name in ["identity", "table.0", "table.1"] {
+        assert!(store.probe_device());
+        disk.bad_sector(&Path::new("/data").join(name), 0).unwrap();
+    }
+    assert!(!store.probe_device());
+}

@@ -638,3 +638,27 @@ fn snapshot_repairs_a_log_and_damage_is_not_sent() {
     Install::apply(&log, install).unwrap();
     check_installed(&log, &from, longer.manifest().last().index);
 }
+
+#[test]
+fn an_unreadable_footer_moves_the_boundary_to_the_commit_index() {
+    for has_later_entries in [true, false] {
+        let disk = FaultDisk::new(1);
+        let (store, log) = leader(&disk);
+        if !has_later_entries {
+            log.close_active(log.last_index()).unwrap();
+            seal_all(&store);
+        }
+        store.checkpoint_now(false).unwrap();
+        let mut segments = disk.files();
+        segments.retain(|(path, _)| path.extension().is_some_and(|end| end == "seg"));
+        segments.sort();
+        let (path, len) = &segments[segments.len() - 2];
+        disk.bad_sector(path, (len - 1) / 512).unwrap();
+        disk.evict_clean();
+
+        let first = Snapshot::take(&log, log.boundary().unwrap().index).unwrap();
+        assert_eq!(first.is_none(), has_later_entries);
+        assert_eq!(log.boundary().unwrap().index, log.commit_index());
+        assert_eq!(newest(&log).manifest().membership, AFTER);
+    }
+}

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::RecoveryReport;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, is_unreadable};
 use crate::files::Shared;
 use crate::ids::FileId;
 
@@ -33,7 +33,14 @@ pub(crate) fn list(shared: &Shared, report: &mut RecoveryReport) -> Result<Listi
     // Mark `logs/` for syncing, because a topic directory from the previous run may not be durable
     // yet.
     shared.dirs.changed(&logs);
-    let context = |path: &PathBuf| Error::io(format!("listing {}", path.display()));
+    // No consent helps with an unreadable directory, because no file can be repaired in it.
+    let context = |path: &PathBuf| {
+        let name = path.display().to_string();
+        move |error: std::io::Error| match is_unreadable(&error) {
+            true => shared.unreadable(format!("the directory {name}")),
+            false => Error::io(format!("listing {name}"))(error),
+        }
+    };
     let topics = match shared.disk.list(&logs) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
             shared.disk.create_dir(&logs).map_err(context(&logs))?;
@@ -48,7 +55,8 @@ pub(crate) fn list(shared: &Shared, report: &mut RecoveryReport) -> Result<Listi
             report.foreign.push(dir.display().to_string());
             continue;
         }
-        for entry in shared.disk.list(&dir).map_err(context(&dir))? {
+        let entries = shared.disk.list(&dir).map_err(context(&dir))?;
+        for entry in entries {
             let path = dir.join(&entry.name);
             match parse(&entry.name).filter(|_| !entry.is_dir) {
                 Some((id, true)) => {
