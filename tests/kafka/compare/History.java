@@ -67,6 +67,11 @@ final class History {
     /** Returns whether the operation succeeded. {@code name} identifies it in the list of known differences. */
     private boolean compare(String name, Object details, Operation operation) throws Exception {
         String expected = operation.apply(kafka), actual = operation.apply(timberline);
+        // Kafka verifies concurrent writes in one batch, and picks one of these codes by the version of the batch's first request.
+        var rejections = List.of("INVALID_TXN_STATE", "TRANSACTION_ABORTABLE");
+        for (int again = 0; again < 2 && !expected.equals(actual) && rejections.containsAll(List.of(expected, actual)); again++) {
+            expected = operation.apply(kafka);
+        }
         trace.add(name + " " + details + ": " + expected);
         if (!expected.equals(actual) && knownDifferences.stream().noneMatch((name + ": " + actual + " instead of " + expected)::matches)) {
             throw new Difference(name + " " + details + "\n  Kafka       " + expected + "\n  Timberline  " + actual);

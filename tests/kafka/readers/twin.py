@@ -71,7 +71,7 @@ class Queries:
             changes = await self.broker.cli("group", "seek", group, "--topic", self.topic, "--partition", 0, "--to", position)
             yield f"group seek to {position}", [change["offset"] for change in changes]
             started = time.time()
-            (partition,) = (await self.broker.cli("group", "describe", group))["partitions"]
+            partition = (await self.broker.cli("group", "describe", group))["partitions"][0]
             yield f"group describe at {position}", {field: partition[field] for field in ("committed", "log_start", "end", "lag")}
             yield f"plausible lag in time at {position}", self.is_age_plausible(partition, started, time.time())
             explanation = json.dumps(await self.broker.cli("group", "explain", group, "--max-delay", "1ms"))
