@@ -1,27 +1,28 @@
-//! `timberline backup`. `restore` has the commands that restore, and `store` reads a backup without
-//! a cluster.
+//! `timberline backup`. `restore` has the commands that restore, `plan` shows what they will do, and
+//! `positions` moves a group to a point. `store` reads a backup without a cluster.
 
 mod discard;
+mod list;
+mod plan;
+pub(crate) mod positions;
 pub(crate) mod restore;
 pub(crate) mod store;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use timberline_client::{BackupReport, Reason, RestorePoint, RestorePoints};
+use timberline_client::{BackupReport, PointChoice, Reason, RestorePoint};
+use timberline_tier::backup::{PointId, PointList, PointStatus};
 
 use self::store::StoreArgs;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{columns, key_values, print};
-use crate::values::{count, parse_at, show_size, show_time};
-
-/// The table lists this many of the newest points, besides the oldest and the pinned ones.
-const NEWEST_SHOWN: usize = 10;
+use crate::values::{count, parse_point, show_size, show_time};
 
 /// List, take, pin, verify and discard restore points.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "To restore, see `timberline cluster restore`, `timberline topic restore` and `timberline branch`."
+    after_help = "To restore, see `timberline cluster restore`, `timberline cluster rollback`, `timberline topic restore` and `timberline branch`."
 )]
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
@@ -30,7 +31,7 @@ pub(crate) struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 enum BackupCommand {
-    List(ListArgs),
+    List(list::ListArgs),
     Create(CreateArgs),
     /// Keep a restore point and its records until it is unpinned.
     Pin(PinArgs),
@@ -39,26 +40,10 @@ enum BackupCommand {
     Discard(discard::DiscardArgs),
     Verify(VerifyArgs),
     Status(restore::StatusArgs),
+    ResumeRetention(restore::RetentionArgs),
 }
 
-/// List the restore points.
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  timberline backup list\n  timberline backup list s3://backups/prod --all"
-)]
-struct ListArgs {
-    /// Read this store instead of asking the cluster. It does not show pins.
-    url: Option<String>,
-    /// Show every point, as JSON always does.
-    #[arg(long)]
-    all: bool,
-    #[command(flatten)]
-    store: StoreArgs,
-    #[command(flatten)]
-    common: AdminArgs,
-}
-
-/// Take a restore point now.
+/// Take a restore point now (exit code 3 if it lacks an object that cannot be uploaded again).
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  timberline backup create --pin")]
 struct CreateArgs {
@@ -102,28 +87,28 @@ struct VerifyArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct AtArgs {
-    /// Use the newest restore point at or before this time: RFC 3339 with a zone, @UNIX_TIME, or
-    /// relative such as -15m [default: the newest point].
-    #[arg(long, value_name = "TIME", value_parser = parse_at, allow_hyphen_values = true)]
-    pub(crate) at: Option<i64>,
+    /// A restore point's number, or a time that selects the newest point at or before it: RFC 3339
+    /// with a zone, @UNIX_TIME, or relative such as -15m [default: the newest point].
+    #[arg(long, value_name = "POINT|TIME", value_parser = parse_point, allow_hyphen_values = true)]
+    at: Option<PointChoice>,
+}
+
+impl AtArgs {
+    pub(crate) fn choice(&self) -> PointChoice {
+        self.at.unwrap_or_default()
+    }
 }
 
 pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
     match args.command {
-        BackupCommand::List(args) => list(args).await,
-        BackupCommand::Create(args) => {
-            let admin = args.common.admin().await?;
-            show(
-                &args.common,
-                "created",
-                &admin.create_restore_point(args.pin, args.full).await?,
-            )
-        }
+        BackupCommand::List(args) => list::run(args).await,
+        BackupCommand::Create(args) => create(args).await,
         BackupCommand::Pin(args) => pin(args, true).await,
         BackupCommand::Unpin(args) => pin(args, false).await,
         BackupCommand::Discard(args) => discard::run(args).await,
         BackupCommand::Verify(args) => verify(args).await,
         BackupCommand::Status(args) => restore::status(args).await,
+        BackupCommand::ResumeRetention(args) => restore::resume_retention(args).await,
     }
 }
 
@@ -164,92 +149,58 @@ async fn pin(args: PinArgs, pinned: bool) -> Result<(), Failure> {
     )
 }
 
-async fn list(args: ListArgs) -> Result<(), Failure> {
-    let RestorePoints {
-        points,
-        url,
-        problem,
-        ..
-    } = match &args.url {
-        Some(url) => args.store.open(url).await?.points(),
-        None => args.common.admin().await?.list_restore_points().await?,
-    };
-    // Only the cluster knows which points are pinned.
-    let knows_pins = args.url.is_none();
-    let mut listed: Vec<_> = points.iter().map(point_value).collect();
-    for point in listed.iter_mut().filter(|_| !knows_pins) {
-        point["pinned"] = Value::Null;
+async fn create(args: CreateArgs) -> Result<(), Failure> {
+    let admin = args.common.admin().await?;
+    let point = admin.create_restore_point(args.pin, args.full).await?;
+    show(&args.common, "created", &point)?;
+    match point.damaged {
+        false => Ok(()),
+        true => Err(
+            Failure::unhealthy("the point lacks records whose only object is lost")
+                .next("`timberline backup list` names them; see `timberline explain TierDamaged`.")
+                .reason(Reason::DataDamaged.as_str()),
+        ),
     }
-    let value = json!({
-        "url": url,
-        "problem": problem,
-        "points": listed,
-    });
-    print(args.common.output, &value, || {
-        let is_shown = |(at, point): &(usize, &RestorePoint)| {
-            args.all || point.pinned || *at == 0 || at + NEWEST_SHOWN >= points.len()
-        };
-        let rows = points
-            .iter()
-            .enumerate()
-            .filter(is_shown)
-            .map(|(_, point)| {
-                let pinned = match point.pinned {
-                    true => "yes",
-                    false if knows_pins => "",
-                    false => "unknown",
-                };
-                vec![
-                    point.number.to_string(),
-                    show_time(point.time_ms),
-                    pinned.to_owned(),
-                ]
-            });
-        let rows: Vec<_> = rows.collect();
-        let hint = if rows.len() < points.len() {
-            "; --all lists them"
-        } else {
-            ""
-        };
-        let mut head = vec![("points", format!("{}{hint}", points.len()))];
-        head.extend((!url.is_empty()).then(|| ("url", url.clone())));
-        head.extend(problem.clone().map(|problem| ("problem", problem)));
-        match rows.is_empty() {
-            true => key_values(&head),
-            false => format!(
-                "{}\n{}",
-                key_values(&head),
-                columns(&["POINT", "TIME", "PINNED"], &["POINT"], rows)
-            ),
-        }
-    })
 }
 
-fn select(points: &[RestorePoint], at_ms: Option<i64>) -> Result<RestorePoint, Failure> {
-    let found = points
+/// Selects one of the cluster's points.
+fn select(points: &[RestorePoint], choice: PointChoice) -> Result<RestorePoint, Failure> {
+    let status = |point: &RestorePoint| PointStatus {
+        // A point is abandoned before the next one that is not is taken.
+        abandoned_ms: match point.abandoned {
+            true => (points
+                .iter()
+                .find(|at| at.number > point.number && !at.abandoned))
+            .map_or(i64::MAX, |next| next.time_ms),
+            false => 0,
+        },
+        ..PointStatus::of(PointId {
+            number: point.number,
+            time_ms: point.time_ms,
+            nonce: 0,
+        })
+    };
+    let list = PointList {
+        points: points.iter().map(status).collect(),
+        has_status: true,
+    };
+    let number = store::select(&list, choice)?.id.number;
+    Ok(points
         .iter()
-        .rfind(|point| at_ms.is_none_or(|at_ms| point.time_ms <= at_ms));
-    found.copied().ok_or_else(|| {
-        let cause = match points.first() {
-            Some(oldest) => format!("that time is before the oldest {}", point_name(oldest)),
-            None => "there is no restore point yet".to_owned(),
-        };
-        Failure::failed(cause)
-            .reason(Reason::NoRestorePoint.as_str())
-            .next(Reason::NoRestorePoint.advice())
-    })
+        .copied()
+        .find(|at| at.number == number)
+        .unwrap_or_default())
 }
 
 async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let (point, report) = match &args.url {
         Some(url) => {
             let backup = args.store.open(url).await?;
-            let point = select(&backup.points().points, args.at.at)?;
-            (point, backup.verify(&point, args.deep).await?)
+            backup.verify(args.at.choice(), args.deep).await?
         }
         None => {
             let admin = args.common.admin().await?;
-            let point = select(&admin.list_restore_points().await?.points, args.at.at)?;
+            let point = select(&admin.list_restore_points().await?.points, args.at.choice())?;
             (
                 point,
                 admin.verify_restore_point(point.number, args.deep).await?,
@@ -269,7 +220,7 @@ async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     match report.damage.len() {
         0 => Ok(()),
         damaged => Err(Failure::unhealthy(count(damaged, "damaged range"))
-            .next("Restore from an earlier point. If the cluster is running, run `timberline verify tier --deep` and then `timberline backup create --full`.")
+            .next("Restore from an earlier point. If the cluster is running, `timberline backup verify --deep` without a URL makes it upload again what it still has.")
             .reason(Reason::DataDamaged.as_str())),
     }
 }

@@ -33,6 +33,7 @@ enum ClusterCommand {
     Level(level::LevelArgs),
     AdoptStore(adopt_store::AdoptArgs),
     Restore(restore::ClusterArgs),
+    Rollback(restore::RollbackArgs),
     ForceRecover(unclean_recovery::ClusterArgs),
 }
 
@@ -72,6 +73,7 @@ pub(crate) async fn run(args: ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Level(args) => level::run(args).await,
         ClusterCommand::AdoptStore(args) => adopt_store::run(args).await,
         ClusterCommand::Restore(args) => restore::cluster(args).await,
+        ClusterCommand::Rollback(args) => restore::rollback(args).await,
         ClusterCommand::ForceRecover(args) => unclean_recovery::cluster(&args),
     }
 }

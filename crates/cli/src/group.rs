@@ -13,16 +13,18 @@ use futures::{StreamExt, stream};
 use serde_json::{Value, json};
 use timberline_client::{
     Admin, ApiError, GroupDescription, GroupMember, GroupPartition, GroupSummary, Isolation,
-    Position, Reason, ResetOutcome, ResetTarget, ResetTo, TopicPartition, TopicSelection,
+    PointChoice, Position, Reason, ResetOutcome, ResetTarget, ResetTo, TopicPartition,
+    TopicSelection,
 };
 
+use crate::backup::positions;
 use crate::complete::{groups, topics};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{Format, columns, key_values, print};
 use crate::signals::Signals;
-use crate::values::{From, count, parse_duration, parse_from, show_time};
+use crate::values::{From, count, parse_duration, parse_from, parse_point, show_time};
 use crate::waiting::{open_transaction, transaction_note};
 
 /// The number of groups that a wide listing describes at a time.
@@ -110,9 +112,9 @@ struct LagArgs {
 
 /// Reset a group's offsets. The group must have no members, and is created if it does not exist.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("where").required(true).args(["to", "by"]))]
+#[command(group = ArgGroup::new("where").required(true).args(["to", "by", "to_point"]))]
 #[command(
-    after_help = "Examples:\n  timberline group seek billing --to beginning --dry-run\n  timberline group seek billing --topic orders --to -1h\n  timberline group seek billing --topic orders --partition 3 --to 150000\n  timberline group seek billing --by -100\n\nTO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m."
+    after_help = "Examples:\n  timberline group seek billing --to beginning --dry-run\n  timberline group seek billing --topic orders --to -1h\n  timberline group seek billing --topic orders --partition 3 --to 150000\n  timberline group seek billing --by -100\n  timberline group seek billing --to-point -2h\n\nTO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m."
 )]
 struct SeekArgs {
     #[arg(add = ArgValueCandidates::new(groups))]
@@ -123,6 +125,9 @@ struct SeekArgs {
     /// Shift the committed offsets by N; negative values move backwards.
     #[arg(long, value_name = "N", allow_hyphen_values = true)]
     by: Option<i64>,
+    /// Use the offsets that the group had at this restore point: a number or a time.
+    #[arg(long, value_name = "POINT|TIME", value_parser = parse_point, allow_hyphen_values = true, conflicts_with = "committed")]
+    to_point: Option<PointChoice>,
     /// Reset only this topic; repeatable [default: all topics with committed offsets].
     #[arg(long = "topic", value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
     topics: Vec<String>,
@@ -505,6 +510,15 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
 
 async fn seek(args: SeekArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
+    if let Some(point) = args.to_point {
+        let (group, selected) = (
+            (&*args.group, false),
+            (&args.topics[..], &args.partitions[..]),
+        );
+        let targets = positions::targets(&admin, group, point, selected).await?;
+        let outcomes = admin.reset_group_offsets(&args.group, &targets, args.dry_run);
+        return print_reset(args.common.output, outcomes.await?, args.dry_run);
+    }
     let to = match (args.to, args.by) {
         (Some(to), _) => to.reset_to(),
         (None, Some(by)) => ResetTo::ShiftBy(by),

@@ -13,16 +13,17 @@ use clap::{Args, Subcommand};
 use clap_complete::ArgValueCandidates;
 use serde_json::json;
 use timberline_client::{
-    Admin, ConfigChange, ConfigSource, Error, MissingOriginal, Reason, ResetTarget,
+    Admin, ConfigChange, ConfigSource, Error, MissingOriginal, PointChoice, Reason, ResetTarget,
 };
 
+use crate::backup::positions;
 use crate::complete::{queues, topics};
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::group::print_reset;
 use crate::output::{print, printable};
-use crate::values::{From, count, parse_from};
+use crate::values::{From, count, parse_from, parse_point};
 
 /// Create, work on and inspect job queues (Kafka's share groups).
 ///
@@ -84,14 +85,18 @@ struct RedriveArgs {
 Examples:
   timberline queue reset emails --to end
   timberline queue reset emails --to -1h --dry-run
+  timberline queue reset emails --to-point -2h
 
 TO is beginning, end, an offset, or a time: RFC 3339 with a zone, @UNIX_TIME, or a relative time such as -15m.")]
 struct ResetArgs {
     #[arg(add = ArgValueCandidates::new(queues))]
     queue: String,
     /// The new position: beginning, end, OFFSET or TIME.
-    #[arg(long, value_name = "TO", value_parser = parse_from, allow_hyphen_values = true)]
-    to: From,
+    #[arg(long, value_name = "TO", value_parser = parse_from, allow_hyphen_values = true, required_unless_present = "to_point")]
+    to: Option<From>,
+    /// Start at the first record that was unfinished at this restore point: a number or a time.
+    #[arg(long, value_name = "POINT|TIME", value_parser = parse_point, allow_hyphen_values = true, conflicts_with = "to")]
+    to_point: Option<PointChoice>,
     /// Reset only this topic; repeatable [default: all topics of the queue].
     #[arg(long = "topic", value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
     topics: Vec<String>,
@@ -216,13 +221,27 @@ async fn redrive(args: RedriveArgs) -> Result<(), Failure> {
 
 async fn reset(args: ResetArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let target = |topic| ResetTarget {
-        topic,
-        partitions: args.partitions.clone(),
-        to: args.to.reset_to(),
+    let targets = match args.to {
+        Some(to) => {
+            let target = |topic| ResetTarget {
+                topic,
+                partitions: args.partitions.clone(),
+                to: to.reset_to(),
+            };
+            let topics = topics_of(&admin, &args.queue, args.topics.clone()).await?;
+            topics.into_iter().map(target).collect()
+        }
+        None => {
+            let (point, selected) = (args.to_point, (&args.topics[..], &args.partitions[..]));
+            positions::targets(
+                &admin,
+                (&args.queue, true),
+                point.unwrap_or_default(),
+                selected,
+            )
+            .await?
+        }
     };
-    let topics = topics_of(&admin, &args.queue, args.topics.clone()).await?;
-    let targets: Vec<_> = topics.into_iter().map(target).collect();
     let outcomes = admin.reset_queue(&args.queue, &targets, args.dry_run).await;
     print_reset(args.common.output, outcomes.map_err(failure)?, args.dry_run)
 }

@@ -4,6 +4,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use timberline_broker::config::ByteSize;
+use timberline_client::PointChoice;
 use timberline_client::{Codec, ResetTo};
 
 /// Parses a size such as `64KiB`. The default unit is bytes.
@@ -118,10 +119,22 @@ pub(crate) fn parse_from(text: &str) -> Result<From, String> {
     parse_time(text, SystemTime::now()).map(From::Time)
 }
 
-/// Parses a time: RFC 3339 with a zone, `@UNIX_TIME`, or relative such as `-15m`.
-pub(crate) fn parse_at(text: &str) -> Result<i64, String> {
-    parse_time(text, SystemTime::now())
-        .map_err(|error| error.replace("beginning, end, an offset, or ", ""))
+/// Parses the number of a restore point, or a TIME.
+pub(crate) fn parse_point(text: &str) -> Result<PointChoice, String> {
+    /// Higher numbers are Unix times.
+    const NUMBERS: std::ops::Range<u64> = 0..1_000_000_000;
+    let mut choice = PointChoice::default();
+    let time = match text.parse::<u64>() {
+        Ok(number) if NUMBERS.contains(&number) => {
+            choice.number = Some(number);
+            return Ok(choice);
+        }
+        Ok(_) => parse_time(&format!("@{text}"), SystemTime::now()),
+        Err(_) => parse_time(text, SystemTime::now()),
+    };
+    let explain = |error: String| error.replace("beginning, end, an offset,", "a point's number");
+    choice.at_ms = Some(time.map_err(explain)?);
+    Ok(choice)
 }
 
 /// Parses a TIME argument into milliseconds since the Unix epoch.
@@ -131,7 +144,7 @@ fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
             format!("`{text}`: @ must be followed by milliseconds since 1970, or by seconds in ten digits or with the unit s")
         });
     }
-    if let Some(ago) = text.strip_prefix('-') {
+    if let Some(ago) = text.strip_prefix('-').or_else(|| text.strip_suffix(" ago")) {
         let ago = humantime::parse_duration(ago)
             .map_err(|error| format!("`{text}`: expected a relative time such as -15m: {error}"))?;
         return Ok(unix_ms(now).saturating_sub(i64::try_from(ago.as_millis()).unwrap_or(i64::MAX)));
@@ -159,29 +172,40 @@ fn parse_unix(text: &str) -> Option<i64> {
     (ms < YEAR_10000_MS).then_some(ms)
 }
 
+/// Also accepts a space before the time or the zone, a time without seconds, `UTC`, and offsets such
+/// as `+0100` and `+01`.
 fn parse_rfc3339(text: &str) -> Option<i64> {
-    let (local, offset_minutes) = match text.strip_suffix(['Z', 'z']) {
-        Some(local) => (local, 0),
-        None => {
-            let (local, zone) = text.split_at_checked(text.len().checked_sub(6)?)?;
-            let sign = match zone.as_bytes()[0] {
-                b'+' => 1,
-                b'-' => -1,
-                _ => return None,
+    let (date, rest) = text
+        .split_once(['T', 't', ' '])
+        .filter(|(date, _)| date.len() == 10)?;
+    let (time, zone) = rest.split_at(rest.find(|at: char| !"0123456789:.,".contains(at))?);
+    let offset_minutes = match zone.trim_start() {
+        "Z" | "z" | "UTC" | "GMT" => 0,
+        zone => {
+            let (sign, digits) = zone.split_at_checked(1)?;
+            let sign = [("+", 1), ("-", -1)].iter().find(|at| at.0 == sign)?.1;
+            let (hours, minutes) = digits.split_at_checked(2)?;
+            let minutes = match minutes {
+                "" => "00",
+                _ => minutes.strip_prefix(':').unwrap_or(minutes),
             };
-            let (hours, minutes) = zone[1..].split_once(':')?;
-            let (hours, minutes): (i64, i64) = (hours.parse().ok()?, minutes.parse().ok()?);
-            if !(0..24).contains(&hours) || !(0..60).contains(&minutes) {
-                return None;
-            }
-            (local, sign * (hours * 60 + minutes))
+            let number = |part: &str, end: i64| {
+                let is_valid = part.len() == 2 && part.bytes().all(|at| at.is_ascii_digit());
+                part.parse::<i64>().ok().filter(|at| is_valid && *at < end)
+            };
+            sign * (number(hours, 24)? * 60 + number(minutes, 60)?)
         }
     };
-    let utc = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
-    Some(unix_ms(utc) - offset_minutes * 60_000)
+    let seconds = if time.len() == "HH:MM".len() {
+        ":00"
+    } else {
+        ""
+    };
+    let local = format!("{date}T{}{seconds}Z", time.replace(',', "."));
+    Some(unix_ms(humantime::parse_rfc3339(&local).ok()?) - offset_minutes * 60_000)
 }
 
-fn unix_ms(time: SystemTime) -> i64 {
+pub(crate) fn unix_ms(time: SystemTime) -> i64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
@@ -245,6 +269,40 @@ impl From {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_point_is_chosen_by_its_number_or_by_any_usual_spelling_of_a_time() {
+        assert_eq!(parse_point("42").unwrap().number, Some(42));
+        for text in [
+            "2026-12-29T09:24:00Z",
+            "2026-12-29 09:24:00Z",
+            "2026-12-29T09:24Z",
+            "2026-12-29 09:24:00 UTC",
+            "2026-12-29 10:24:00 +0100",
+            "2026-12-29 10:24:00.000+01",
+            "2026-12-29T03:54:00,000-05:30",
+            "1798536240",
+            "@1798536240000",
+        ] {
+            let choice = parse_point(text).unwrap();
+            assert_eq!(
+                (choice.at_ms, choice.number),
+                (Some(1_798_536_240_000), None),
+                "{text}"
+            );
+        }
+        assert!(parse_point("15m ago").is_ok());
+        for text in [
+            "2026-12-29 09:24:00",
+            "2026-12-29",
+            "2026-12-29 09:24 CET",
+            "2026-12-29T09:24+1",
+            "09:24Z",
+            "é",
+        ] {
+            assert!(parse_point(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn password_is_the_first_line_without_bom() {

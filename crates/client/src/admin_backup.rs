@@ -1,13 +1,17 @@
-//! [`Admin`] support for restore points and restores.
+//! [`Admin`] support for restore points.
+
+use std::collections::BTreeMap;
 
 use futures::future::BoxFuture;
 use timberline_proto::v1;
 
-use crate::admin::{Admin, request_id};
+use crate::admin::Admin;
 use crate::error::Result;
 
 /// The feature level required for backup and restore.
 pub const BACKUP_LEVEL: u32 = timberline_proto::levels::BACKUP_LEVEL;
+/// The feature level required for rollbacks, and for recording the state of restore points.
+pub const VERIFIED_BACKUP_LEVEL: u32 = timberline_proto::levels::VERIFIED_BACKUP_LEVEL;
 
 /// The state of a whole cluster at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -19,14 +23,24 @@ pub struct RestorePoint {
     pub time_ms: i64,
     /// Whether the point is exempt from expiry.
     pub pinned: bool,
+    /// When all its objects were last found, in Unix milliseconds. This and the following fields
+    /// require [`VERIFIED_BACKUP_LEVEL`], and a [`Restore`] omits them.
+    pub verified_ms: Option<i64>,
+    /// Whether the point is known to lack an object.
+    pub damaged: bool,
+    /// Whether a rollback has undone what the point shows.
+    pub abandoned: bool,
 }
 
-fn point_of(point: Option<v1::RestorePoint>) -> RestorePoint {
+pub(crate) fn point_of(point: Option<v1::RestorePoint>) -> RestorePoint {
     let point = point.unwrap_or_default();
     RestorePoint {
         number: point.number,
         time_ms: point.time_ms,
         pinned: point.pinned,
+        verified_ms: point.verified_ms,
+        damaged: !point.damage.is_empty(),
+        abandoned: point.abandoned,
     }
 }
 
@@ -40,6 +54,10 @@ pub struct RestorePoints {
     pub url: String,
     /// Why no points are taken, or why the last attempt failed.
     pub problem: Option<String>,
+    /// What the damaged points lack, by number.
+    pub damage: BTreeMap<u64, String>,
+    /// The URLs of the other clusters whose objects a point needs, by number.
+    pub sources: BTreeMap<u64, Vec<String>>,
 }
 
 /// The result of checking a restore point.
@@ -70,101 +88,6 @@ pub struct BackupDamage {
     pub what: String,
 }
 
-/// The arguments of [`Admin::restore_cluster`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ClusterRestore {
-    /// The source's `tier.url`, optionally followed by `/` and its cluster ID.
-    pub url: String,
-    /// Use the newest point at or before this time, in Unix milliseconds.
-    pub at_ms: Option<i64>,
-    /// Proceed even if the source may still be running.
-    pub force: bool,
-    /// Do not read or restore the users.
-    pub without_users: bool,
-    /// Restore a branch: omit users, ACLs and quotas, never apply time-based retention, and leave
-    /// the uploaded records in the source.
-    pub branch: bool,
-    /// For a branch: copy the uploaded records nevertheless.
-    pub download: bool,
-}
-
-impl ClusterRestore {
-    /// Restores the newest point at a URL.
-    pub fn new(url: impl Into<String>) -> ClusterRestore {
-        ClusterRestore {
-            url: url.into(),
-            ..ClusterRestore::default()
-        }
-    }
-}
-
-/// The arguments of [`Admin::restore_topic`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TopicRestore {
-    /// The topic's name in the point.
-    pub name: String,
-    /// The name of the topic to create.
-    pub new_name: String,
-    /// As [`ClusterRestore::at_ms`].
-    pub at_ms: Option<i64>,
-    /// Another cluster's backup, as [`ClusterRestore::url`].
-    pub url: Option<String>,
-}
-
-impl TopicRestore {
-    /// Restores a topic from this cluster's newest point.
-    pub fn new(name: impl Into<String>, new_name: impl Into<String>) -> TopicRestore {
-        TopicRestore {
-            name: name.into(),
-            new_name: new_name.into(),
-            ..TopicRestore::default()
-        }
-    }
-}
-
-/// The point that a restore uses.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Restore {
-    /// The point.
-    pub point: RestorePoint,
-    /// The ID of the cluster that took it.
-    pub source_cluster_id: String,
-}
-
-fn restore_of(response: v1::RestoreResponse) -> Restore {
-    Restore {
-        point: point_of(response.point),
-        source_cluster_id: response.source_cluster_id,
-    }
-}
-
-/// The progress of a restored topic.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RestoreStatus {
-    /// The topic's name.
-    pub topic: String,
-    /// Where it comes from.
-    pub from: Restore,
-    /// The number of restored partitions.
-    pub partitions: i32,
-    /// How many of them cannot be used yet, or have no leader.
-    pub loading_partitions: i32,
-    /// An upper bound of the bytes that only the source has.
-    pub pending_bytes: i64,
-    /// Whether the topic is complete, and no longer depends on the source.
-    pub copied: bool,
-    /// Whether time-based retention does not apply yet.
-    pub retention_paused: bool,
-    /// Why a partition makes no progress.
-    pub error: Option<String>,
-    /// Whether the error is a missing or corrupt object.
-    pub damaged: bool,
-}
-
 pub(crate) fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
 }
@@ -180,6 +103,7 @@ macro_rules! call {
         $admin.client.call($name, make).await?
     }};
 }
+pub(crate) use call;
 
 impl Admin {
     /// Lists the cluster's restore points.
@@ -194,7 +118,16 @@ impl Admin {
                 list_restore_points,
                 v1::ListRestorePointsRequest {}
             );
+            let (mut damage, mut sources) = (BTreeMap::new(), BTreeMap::new());
+            for point in &response.points {
+                damage.extend(non_empty(point.damage.clone()).map(|what| (point.number, what)));
+                if !point.sources.is_empty() {
+                    sources.insert(point.number, point.sources.clone());
+                }
+            }
             Ok(RestorePoints {
+                damage,
+                sources,
                 points: response
                     .points
                     .into_iter()
@@ -289,82 +222,6 @@ impl Admin {
                     return Ok(report);
                 }
             }
-        })
-    }
-
-    /// Starts restoring another cluster into this empty one. Repeating the call has no effect. See
-    /// [`Admin::list_restores`] for the progress.
-    ///
-    /// # Errors
-    /// `RESTORE_REJECTED`, `NO_RESTORE_POINT`.
-    pub fn restore_cluster(&self, restore: ClusterRestore) -> BoxFuture<'_, Result<Restore>> {
-        Box::pin(async move {
-            let request = v1::RestoreClusterRequest {
-                url: restore.url,
-                at_ms: restore.at_ms,
-                force: restore.force,
-                without_users: restore.without_users,
-                branch: restore.branch,
-                download: restore.download,
-            };
-            Ok(restore_of(call!(
-                self,
-                "RestoreCluster",
-                restore_cluster,
-                request
-            )))
-        })
-    }
-
-    /// Creates a topic with the records and offsets that a topic had at a restore point.
-    ///
-    /// # Errors
-    /// `RESTORE_REJECTED`, `NO_RESTORE_POINT`, `TOPIC_EXISTS`, `INVALID_TOPIC_NAME`.
-    pub fn restore_topic(&self, restore: TopicRestore) -> BoxFuture<'_, Result<Restore>> {
-        Box::pin(async move {
-            let request = v1::RestoreTopicRequest {
-                request_id: request_id(),
-                name: restore.name,
-                new_name: restore.new_name,
-                at_ms: restore.at_ms,
-                url: restore.url.unwrap_or_default(),
-            };
-            Ok(restore_of(call!(
-                self,
-                "RestoreTopic",
-                restore_topic,
-                request
-            )))
-        })
-    }
-
-    /// Reports the progress of every restored topic, including `__groups`.
-    ///
-    /// # Errors
-    /// `NO_LEADER` if there is no controller.
-    pub fn list_restores(&self) -> BoxFuture<'_, Result<Vec<RestoreStatus>>> {
-        Box::pin(async move {
-            let response = call!(
-                self,
-                "ListRestores",
-                list_restores,
-                v1::ListRestoresRequest {}
-            );
-            let statuses = response.topics.into_iter().map(|status| RestoreStatus {
-                topic: status.topic,
-                from: Restore {
-                    point: point_of(status.point),
-                    source_cluster_id: status.source_cluster_id,
-                },
-                partitions: status.partitions,
-                loading_partitions: status.loading_partitions,
-                pending_bytes: status.pending_bytes,
-                copied: status.copied,
-                retention_paused: status.retention_paused,
-                error: non_empty(status.error),
-                damaged: status.damaged,
-            });
-            Ok(statuses.collect())
         })
     }
 }

@@ -40,6 +40,7 @@ mod admin_groups;
 mod admin_health;
 mod admin_logs;
 mod admin_queues;
+mod admin_restore;
 mod admin_tier;
 mod admin_transactions;
 mod backoff;
@@ -79,8 +80,7 @@ pub use crate::types::CompactionStatus;
 pub use admin::{Admin, TopicStorage, TrimTarget};
 pub use admin_access::{AccessDecision, Acl, AclOperation, AclResource, Quota, UsageLimits};
 pub use admin_backup::{
-    BACKUP_LEVEL, BackupDamage, BackupReport, ClusterRestore, Restore, RestorePoint, RestorePoints,
-    RestoreStatus, TopicRestore,
+    BACKUP_LEVEL, BackupDamage, BackupReport, RestorePoint, RestorePoints, VERIFIED_BACKUP_LEVEL,
 };
 pub use admin_explain::{AffectedPartition, GroupExplanation, GroupFinding};
 pub use admin_health::{ClusterHealth, HealthProblem, TaskState, TaskStatus};
@@ -88,6 +88,10 @@ pub use admin_logs::COMPACTION_LEVEL;
 pub use admin_queues::{
     DEAD_LETTER_TOPIC, MissingOriginal, QUEUES_LEVEL, QueueDescription, QueueList, QueueMember,
     QueuePartition, Redrive,
+};
+pub use admin_restore::{
+    ClusterRestore, PlannedTopic, PointChoice, Restore, RestorePlan, RestoreRequest, RestoreStatus,
+    Rollback, SavedPosition, SavedPositions, TopicRestore,
 };
 pub use admin_tier::{
     AdoptedStore, BrokerStoreReport, STORE_LEVEL, StoreCheck, StoreReport, TIER_LEVEL, TierDamage,

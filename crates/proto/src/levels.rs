@@ -23,3 +23,6 @@ pub const QUEUES_LEVEL: u32 = 8;
 /// The feature level that gives the store an identity, and permits gaps in manifests and version 2
 /// of the tier pointer. Only an explicit command raises a cluster to it.
 pub const STORE_LEVEL: u32 = 9;
+/// The feature level that records the state of restore points, keeps the points of an abandoned
+/// history, and permits rollbacks. Only an explicit command raises a cluster to it.
+pub const VERIFIED_BACKUP_LEVEL: u32 = 10;

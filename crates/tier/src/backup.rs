@@ -5,16 +5,21 @@
 //! own object lists the packs and the topics.
 //!
 //! `pack` writes packs, `archive` lists, writes and reads points, `saved` reads and replays one log
-//! of a point, and `retained` decides what expiry may delete. The caller chooses the cuts.
+//! of a point, and `retained` decides what expiry may delete. `list` chooses a point, and `inventory`
+//! checks that its objects exist. The caller chooses the cuts.
 
 mod archive;
 mod format;
+mod inventory;
+mod list;
 mod pack;
 mod retained;
 mod saved;
 
 pub use archive::{Archive, Checked, Cursor, Point};
-pub use format::{PackRef, PointId, PointInfo, SavedTopic};
+pub use format::{PackRef, PointId, PointInfo, PointStatus, SavedTopic};
+pub use inventory::{Inventory, Loss};
+pub use list::{Choice, PointList};
 pub use pack::{Cut, TAIL_BYTES_MAX};
 pub use retained::Retained;
 pub use saved::{SavedLog, final_markers};

@@ -198,12 +198,8 @@ impl Leader {
             if !self.is_checked || evict::lacks_summary(&pointer, policy) {
                 return Some(Step::Check);
             }
-            for damage in damage {
-                let from = damage.offsets.start.max(log.segments().local_start());
-                let offsets = from..damage.offsets.end.min(pointer.uploaded);
-                if log.export_committed(offsets.clone()).is_some() {
-                    return Some(Step::Replace(offsets));
-                }
+            if let Some(offsets) = self.remote.replaceable() {
+                return Some(Step::Replace(offsets));
             }
             if objects.bucket.searches.lock().contains(&objects.partition) {
                 return Some(Step::Search);

@@ -121,6 +121,12 @@ impl Objects {
         found.map(|(_, directory)| directory)
     }
 
+    /// Whether an object is in another directory. A cluster that restored one of its own points below
+    /// feature level 10 shares the directory with its origin.
+    pub(crate) fn is_elsewhere(&self, id: ObjectId) -> bool {
+        (self.origin_of(id)).is_some_and(|directory| *directory != self.directory)
+    }
+
     /// Checks that the store of a missing object is there. Another cluster's store has no marker
     /// that this cluster knows, so an empty mount point would look like a total loss.
     pub(crate) async fn confirm_origin(&self, row: &Row) -> Result<()> {

@@ -180,6 +180,21 @@ impl Remote {
             .collect()
     }
 
+    /// The first damaged offsets that can be uploaded again. May wait for the log's writer.
+    pub(crate) fn replaceable(&self) -> Option<Range<i64>> {
+        let log = &self.log;
+        self.all_damage().into_iter().find_map(|damage| {
+            let from = damage.offsets.start.max(log.segments().local_start());
+            let offsets = from..damage.offsets.end.min(log.tier().pointer.uploaded);
+            log.export_committed(offsets.clone()).map(|_| offsets)
+        })
+    }
+
+    /// Whether there is damage that the leader can repair. May wait for the log's writer.
+    pub fn needs_repair(&self) -> bool {
+        self.damage().is_some_and(|damage| damage.is_manifest) || self.replaceable().is_some()
+    }
+
     /// Changes the known damage, if there is any.
     pub(crate) fn update_damage(&self, update: impl FnOnce(&mut KnownDamage)) {
         if let Some(known) = self
@@ -446,6 +461,30 @@ impl Remote {
             verified.next_offset = None;
         }
         Ok(verified)
+    }
+
+    /// Reads the objects with these offsets, or without any the manifest, and records their damage.
+    ///
+    /// # Errors
+    /// The store's error.
+    pub async fn examine(&self, offsets: Range<i64>) -> Result<()> {
+        let record = |error| self.record_damage(&error).map(drop).ok_or(error);
+        let examined = async {
+            let view = self.view(Source::Store).await?;
+            let retained = match offsets.is_empty() {
+                true => view.offsets.clone(),
+                false => offsets.start.max(view.offsets.start)..offsets.end.min(view.offsets.end),
+            };
+            for root_row in view.manifest.root_rows(retained.clone()) {
+                let rows = view.manifest.expand(root_row, &retained).await?;
+                for row in rows.iter().filter(|_| !offsets.is_empty()) {
+                    let errors = self.objects.verify(row, true).await;
+                    errors.into_iter().try_for_each(record)?;
+                }
+            }
+            Ok(())
+        };
+        examined.await.or_else(record)
     }
 
     async fn verify_rows(&self, offset: i64, is_deep: bool, verified: &mut Verified) -> Result<()> {

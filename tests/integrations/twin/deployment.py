@@ -158,7 +158,7 @@ class Deployment(contextlib.ExitStack):
         self.cluster.variables = variables if offset_s else {}
         self.restart(Kind.RESTART, self.cluster.brokers)
         for partition in self.partitions.values():
-            partition.time_retention_paused_until = 0
+            partition.retention_pause_max_s = 0
 
     def take_point(self, step: int, pins: bool) -> None:
         point = self.query("backup", "create", *(["--pin"] if pins else []))
@@ -169,7 +169,7 @@ class Deployment(contextlib.ExitStack):
     def restore(self, source: str, point_step: int, step: int) -> None:
         point, topic = self.points[point_step], f"{source}.from-step-{point_step}.in-step-{step}"
         partition = copy.deepcopy(point.partitions[source])
-        partition.time_retention_paused_until = time.monotonic() + BACKUP_RETENTION_S
+        partition.restored_at, partition.retention_pause_max_s = time.monotonic(), BACKUP_RETENTION_S
         with checking(topic):
             restored = self.query("topic", "restore", source, "--at", f"@{point.time_ms}", "--as", topic)["point"]
             check(restored["number"] == point.number, f"point {restored['number']} was restored instead of point {point.number}")

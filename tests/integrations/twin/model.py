@@ -69,7 +69,8 @@ class Partition:
         # The offsets that compaction has removed, and those of them that must be absent from every read.
         self.removed: set[int] = set()
         self.durably_removed: set[int] = set()
-        self.time_retention_paused_until = 0.0
+        # After a restore, retention.ms is paused for as long, but at most for the second value.
+        self.restored_at = self.retention_pause_max_s = 0.0
         self.is_restored = False
         self.visible: list[Entry] = []
         self.effects: Counter[Effect] = Counter()
@@ -135,7 +136,7 @@ class Partition:
     def start_for_age(self, limit_ms: int) -> int:
         """Returns the highest log start offset that keeps the records that are younger than `limit_ms`."""
         now = time.monotonic() + CLOCK_TOLERANCE_S
-        if limit_ms < 0 or now < self.time_retention_paused_until:
+        if limit_ms < 0 or now < self.restored_at + min(limit_ms / 1000, self.retention_pause_max_s):
             return 0
         expired = [entry.offset for entry in self.entries.values() if now - entry.sent_at >= limit_ms / 1000]
         return expired[-1] + 1 if expired else 0

@@ -129,6 +129,7 @@ impl World {
                         timeout_ms,
                         returning: None,
                         is_admitted: false,
+                        lowest_id: 0,
                     };
                     Step::Request(caller, input)
                 });

@@ -255,6 +255,10 @@ service! {
     verify_restore_point(VerifyRestorePointRequest) -> VerifyRestorePointResponse;
     restore_cluster(RestoreClusterRequest) -> RestoreResponse;
     restore_topic(RestoreTopicRequest) -> RestoreResponse;
+    roll_back_cluster(RollBackClusterRequest) -> RestoreResponse;
+    plan_restore(PlanRestoreRequest) -> RestorePlan;
+    resume_retention(ResumeRetentionRequest) -> ResumeRetentionResponse;
+    get_saved_positions(GetSavedPositionsRequest) -> GetSavedPositionsResponse;
     list_restores(ListRestoresRequest) -> ListRestoresResponse;
 }
 

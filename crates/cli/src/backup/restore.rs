@@ -1,18 +1,23 @@
-//! `timberline cluster restore`, `topic restore` and `backup status`.
+//! `timberline cluster restore`, `cluster rollback`, `topic restore`, and the commands of `backup` for
+//! restored topics.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
-use timberline_client::{Admin, ClusterRestore, Reason, Restore, RestoreStatus, TopicRestore};
+use timberline_client::{
+    Admin, ClusterRestore, Error, PointChoice, Reason, Restore, RestorePlan, RestoreRequest,
+    RestoreStatus, Rollback, TopicRestore,
+};
 
 use super::store::absolute_url;
-use super::{AtArgs, point_name, point_value};
+use super::{AtArgs, plan, point_name, point_value};
+use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
 use crate::output::{Format, columns, print, printable};
-use crate::values::{count, show_size, show_time};
+use crate::values::{count, parse_point, show_size, show_time};
 
 /// The interval between status requests grows from the first value to the second.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -23,10 +28,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// Returns once all partitions can be used. Older records are read from the source until the brokers
 /// have copied them. The restore continues if this command or a broker is interrupted; run the
-/// command again to see its progress. The source's objects are never changed.
+/// command again, or `timberline backup status`, to see its progress. If the newest point lacks
+/// objects, the newest complete one is used. The source's objects are never changed.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  timberline cluster restore s3://backups/prod\n  timberline cluster restore s3://backups/prod --at 2026-11-23T12:00:00Z --wait"
+    after_help = "Examples:\n  timberline cluster restore s3://backups/prod --dry-run\n  timberline cluster restore s3://backups/prod --at 2026-11-23T12:00:00Z --wait"
 )]
 pub(crate) struct ClusterArgs {
     /// The source's tier.url, optionally followed by /CLUSTER-ID. The brokers read it with their own
@@ -41,7 +47,30 @@ pub(crate) struct ClusterArgs {
     #[arg(long)]
     without_users: bool,
     #[command(flatten)]
-    follow: FollowArgs,
+    options: Options,
+}
+
+/// Replace all topics, group offsets and queues with those of one of this cluster's restore points.
+///
+/// The present state is saved in a pinned point first, so that another rollback can undo this one.
+/// Topics that were created after the point are deleted, and running producers are fenced. Users,
+/// ACLs and quotas stay as they are. No restore point is changed.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  timberline cluster rollback --at -2h --dry-run\n  timberline cluster rollback --at 1412"
+)]
+pub(crate) struct RollbackArgs {
+    /// A restore point's number, or a time that selects the newest point at or before it.
+    #[arg(long, value_name = "POINT|TIME", value_parser = parse_point, allow_hyphen_values = true)]
+    at: PointChoice,
+    /// Do not save the present state, for example because a partition has no leader.
+    #[arg(long)]
+    force: bool,
+    /// Skip the confirmation prompt.
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    options: Options,
 }
 
 /// Create a topic with the records that a topic had at a restore point, even a deleted one.
@@ -61,6 +90,32 @@ pub(crate) struct TopicArgs {
     #[arg(long, value_name = "URL")]
     from: Option<String>,
     #[command(flatten)]
+    options: Options,
+}
+
+/// Let retention.ms apply to restored records now. Those that are older are deleted.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  timberline backup resume-retention clicks")]
+pub(super) struct RetentionArgs {
+    /// The restored topics.
+    #[arg(value_name = "TOPIC", required_unless_present = "all")]
+    topics: Vec<String>,
+    /// All restored topics.
+    #[arg(long, conflicts_with = "topics")]
+    all: bool,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+#[derive(Debug, Args)]
+struct Options {
+    /// Show the point, its contents and what will differ, without restoring it.
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
+    /// Put all records of the topics that are not tiered on the brokers' disks before serving any.
+    #[arg(long)]
+    download: bool,
+    #[command(flatten)]
     follow: FollowArgs,
 }
 
@@ -73,7 +128,8 @@ pub(super) struct StatusArgs {
 
 #[derive(Debug, Args)]
 struct FollowArgs {
-    /// Wait until all records have been copied, so that the source is no longer needed.
+    /// Wait until all records have been copied and are in a new restore point, so that the source
+    /// is no longer needed.
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
@@ -81,25 +137,168 @@ struct FollowArgs {
 }
 
 pub(crate) async fn cluster(args: ClusterArgs) -> Result<(), Failure> {
-    let admin = args.follow.common.admin().await?;
-    let mut request = ClusterRestore::new(absolute_url(&args.url));
-    (request.at_ms, request.force, request.without_users) =
-        (args.at.at, args.force, args.without_users);
-    let restore = admin.restore_cluster(request).await?;
-    let topics = follow(&admin, args.follow.wait, |topic| topic.from == restore).await?;
-    report(args.follow.common.output, &restore, &topics)
+    let (mut request, point) = (
+        ClusterRestore::new(absolute_url(&args.url)),
+        args.at.choice(),
+    );
+    (request.at_ms, request.number) = (point.at_ms, point.number);
+    (request.force, request.without_users) = (args.force, args.without_users);
+    request.download = args.options.download;
+    run(RestoreRequest::Cluster(request), &args.options).await
 }
 
 pub(crate) async fn topic(args: TopicArgs) -> Result<(), Failure> {
-    let admin = args.follow.common.admin().await?;
-    let mut request = TopicRestore::new(args.topic, &args.new_name);
-    (request.at_ms, request.url) = (args.at.at, args.from.as_deref().map(absolute_url));
-    let restore = admin.restore_topic(request).await?;
-    let topics = follow(&admin, args.follow.wait, |topic| {
-        topic.topic == args.new_name
-    })
-    .await?;
-    report(args.follow.common.output, &restore, &topics)
+    let (mut request, point) = (
+        TopicRestore::new(args.topic, args.new_name),
+        args.at.choice(),
+    );
+    (request.at_ms, request.number) = (point.at_ms, point.number);
+    (request.url, request.download) = (
+        args.from.as_deref().map(absolute_url),
+        args.options.download,
+    );
+    run(RestoreRequest::Topic(request), &args.options).await
+}
+
+pub(crate) async fn rollback(args: RollbackArgs) -> Result<(), Failure> {
+    let (mut rollback, options) = (Rollback::default(), &args.options);
+    (rollback.point, rollback.download) = (args.at, options.download);
+    let mut request = RestoreRequest::Rollback(rollback);
+    if options.dry_run {
+        return run(request, options).await;
+    }
+    let admin = options.follow.common.admin().await?;
+    let planned = admin.plan_restore(&request).await?;
+    say(&match args.yes {
+        true => plan::notes(&planned),
+        false => plan::table(&planned),
+    });
+    select(&mut request, &planned)?;
+    if !args.yes {
+        confirm("word", "rollback", "replace all topics and positions")?;
+    }
+    if !args.force {
+        let saved = admin.create_restore_point(true, false).await.map_err(|error| {
+            Failure::from(error)
+                .while_doing("saving the present state")
+                .next("Nothing was changed. Use --force to give up what was written since the newest point.")
+        })?;
+        say(&format!(
+            "pinned {}, which has the present state; `timberline cluster rollback --at {number}` returns to it, and `timberline backup unpin {number}` releases it\n",
+            point_name(&saved),
+            number = saved.number
+        ));
+    }
+    start(&admin, request, &planned.notes, &options.follow).await
+}
+
+/// Writes to standard error, unless that is closed.
+fn say(text: &str) {
+    let _ = write!(io::stderr(), "{text}");
+}
+
+fn is_unsupported(error: &Error) -> bool {
+    matches!(error, Error::Api(error) if error.reason == Some(Reason::NotSupported) || error.reason.is_none())
+}
+
+/// Describes the restore, and makes it use the point that was described. `None` for older brokers.
+pub(crate) async fn prepare(
+    admin: &Admin,
+    request: &mut RestoreRequest,
+) -> Result<Option<RestorePlan>, Failure> {
+    let planned = match admin.plan_restore(request).await {
+        Err(error) if is_unsupported(&error) => return Ok(None),
+        planned => planned?,
+    };
+    say(&plan::notes(&planned));
+    select(request, &planned)?;
+    Ok(Some(planned))
+}
+
+/// Makes the request use the planned point. An incomplete one must have been named.
+fn select(request: &mut RestoreRequest, planned: &RestorePlan) -> Result<(), Failure> {
+    let (point, chosen) = (planned.point, request.point());
+    if point.damaged && chosen.number.is_none() && chosen.at_ms != Some(point.time_ms) {
+        return Err(Failure::unhealthy(format!("{} is incomplete, and no other can take its place", point_name(&point)))
+            .reason(Reason::DataDamaged.as_str())
+            .next(format!("Choose a point by its number. `--at {}` restores what this one has, and stops at the lost object.", point.number)));
+    }
+    request.set_point(&point);
+    Ok(())
+}
+
+async fn run(mut request: RestoreRequest, options: &Options) -> Result<(), Failure> {
+    let common = &options.follow.common;
+    let admin = common.admin().await?;
+    if options.dry_run {
+        let planned = admin.plan_restore(&request).await?;
+        let text = || plan::table(&planned) + "dry run: nothing was changed\n";
+        print(common.output, &plan::value(&planned), text)?;
+        return select(&mut request, &planned);
+    }
+    let notes = prepare(&admin, &mut request)
+        .await?
+        .unwrap_or_default()
+        .notes;
+    start(&admin, request, &notes, &options.follow).await
+}
+
+async fn start(
+    admin: &Admin,
+    request: RestoreRequest,
+    notes: &[String],
+    args: &FollowArgs,
+) -> Result<(), Failure> {
+    let new_name = match &request {
+        RestoreRequest::Topic(request) => Some(request.new_name.clone()),
+        _ => None,
+    };
+    let restore = admin.restore(request).await?;
+    let selects = |topic: &RestoreStatus| match &new_name {
+        Some(name) => topic.topic == *name,
+        None => topic.from == restore,
+    };
+    let topics = follow(admin, args.wait, selects).await?;
+    report(args.common.output, &restore, &topics, notes)?;
+    if args.wait {
+        explain_sources(admin).await?;
+    }
+    Ok(())
+}
+
+/// Says what still depends on a source after a wait.
+async fn explain_sources(admin: &Admin) -> Result<(), Failure> {
+    let listed = admin.list_restore_points().await?;
+    if let Some(problem) = listed.problem.filter(|_| listed.points.is_empty()) {
+        say(&format!(
+            "note: this cluster has no backup of its own: {}\n",
+            printable(&problem)
+        ));
+    }
+    if !listed.sources.is_empty() {
+        let points = count(listed.sources.len(), "older restore point");
+        say(&format!(
+            "note: the source is still needed for {points}; see `timberline backup list`\n"
+        ));
+    }
+    Ok(())
+}
+
+pub(super) async fn resume_retention(args: RetentionArgs) -> Result<(), Failure> {
+    let topics = args
+        .common
+        .admin()
+        .await?
+        .resume_retention(args.topics)
+        .await?;
+    print(
+        args.common.output,
+        &json!({"topics": topics}),
+        || match topics.len() {
+            0 => "retention was not paused\n".to_owned(),
+            resumed => format!("resumed retention in {}\n", count(resumed, "topic")),
+        },
+    )
 }
 
 pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
@@ -110,6 +309,9 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
     };
     let value = json!({"topics": topics.iter().map(status_value).collect::<Vec<_>>()});
     print(args.follow.common.output, &value, || table(&topics))?;
+    if args.follow.wait {
+        explain_sources(&admin).await?;
+    }
     check_intact(&topics)
 }
 
@@ -128,7 +330,7 @@ fn check_intact(topics: &[RestoreStatus]) -> Result<(), Failure> {
     );
     Err(Failure::unhealthy(cause)
         .reason(Reason::DataDamaged.as_str())
-        .next("The restore continues if the object is put back. Otherwise delete the topic, or restore an earlier time into a new cluster."))
+        .next("The restore continues if the object is put back. Otherwise delete the restored topics, and restore an earlier time."))
 }
 
 /// Waits until the selected topics can be used, or are copied. Prints progress to standard error.
@@ -141,8 +343,9 @@ pub(crate) async fn follow(
     loop {
         let mut topics = admin.list_restores().await?;
         topics.retain(&selects);
+        let is_done = |topic: &RestoreStatus| topic.copied && !topic.awaits_point;
         let loading = sum(&topics, |topic| topic.loading_partitions.into());
-        if loading == 0 && (!until_copied || topics.iter().all(|topic| topic.copied)) {
+        if loading == 0 && (!until_copied || topics.iter().all(is_done)) {
             return Ok(topics);
         }
         check_intact(&topics)?;
@@ -150,6 +353,10 @@ pub(crate) async fn follow(
         let error = topics
             .iter()
             .find_map(|topic| Some(format!("; {}, {}", topic.topic, topic.error.as_ref()?)));
+        let error = match topics.iter().all(|topic| topic.copied) {
+            true => Some("; waiting for a restore point, see `timberline backup list`".to_owned()),
+            false => error,
+        };
         let line = format!(
             "{} of {} ready, {} to copy{}",
             all - loading,
@@ -176,6 +383,7 @@ fn status_value(topic: &RestoreStatus) -> Value {
         "pending_bytes": topic.pending_bytes,
         "copied": topic.copied,
         "retention_paused": topic.retention_paused,
+        "awaits_point": topic.awaits_point,
         "error": topic.error,
     })
 }
@@ -195,11 +403,17 @@ pub(crate) fn summary(restore: &Restore, topics: &[RestoreStatus]) -> String {
     )
 }
 
-fn report(output: Format, restore: &Restore, topics: &[RestoreStatus]) -> Result<(), Failure> {
+fn report(
+    output: Format,
+    restore: &Restore,
+    topics: &[RestoreStatus],
+    notes: &[String],
+) -> Result<(), Failure> {
     let value = json!({
         "point": point_value(&restore.point),
         "source_cluster_id": restore.source_cluster_id,
         "topics": topics.iter().map(status_value).collect::<Vec<_>>(),
+        "notes": notes,
     });
     print(output, &value, || {
         let mut text = summary(restore, topics);
@@ -210,7 +424,7 @@ fn report(output: Format, restore: &Restore, topics: &[RestoreStatus]) -> Result
             );
         }
         if topics.iter().any(|topic| topic.retention_paused) {
-            text += "retention.ms applies again after backup.retention, a day by default; raise it to keep older records\n";
+            text += "restored records are kept for retention.ms from now, but at most for backup.retention; raise retention.ms to keep them longer\n";
         }
         text
     })
@@ -222,6 +436,7 @@ fn table(topics: &[RestoreStatus]) -> String {
     }
     let rows = topics.iter().map(|topic| {
         let state = match topic.loading_partitions {
+            _ if topic.copied && topic.awaits_point => "copied",
             _ if topic.copied => "complete",
             0 => "serving",
             _ => "loading",

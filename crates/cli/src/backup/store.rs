@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use timberline_client::{BackupDamage, BackupReport, Reason, RestorePoint, RestorePoints};
-use timberline_tier::backup::{Archive, Cursor, PointId};
+use timberline_client::{
+    BackupDamage, BackupReport, PointChoice, Reason, RestorePoint, RestorePoints,
+};
+use timberline_tier::backup::{Archive, Choice, Cursor, PointId, PointList, PointStatus};
 use timberline_tier::{Credentials, Error, Location, ServiceOptions};
 
 use crate::failure::Failure;
@@ -110,40 +112,82 @@ impl StoreArgs {
             ..Location::new(absolute_url(url))
         };
         let archive = Archive::find(&location, "").await.map_err(failure)?;
-        let points = archive.points().await.map_err(failure)?;
-        Ok(Backup { archive, points })
+        let list = archive.list(now_ms()).await.map_err(failure)?;
+        Ok(Backup { archive, list })
     }
+}
+
+fn now_ms() -> i64 {
+    crate::values::unix_ms(std::time::SystemTime::now())
+}
+
+/// The newest point that the choice selects.
+pub(super) fn select(list: &PointList, choice: PointChoice) -> Result<PointStatus, Failure> {
+    let (at_ms, number) = (choice.at_ms, choice.number);
+    let selected = list
+        .select(Choice { at_ms, number }, now_ms())
+        .map_err(|error| {
+            let reason = Reason::NoRestorePoint;
+            Failure::failed(error.to_string())
+                .reason(reason.as_str())
+                .next(reason.advice())
+        })?;
+    Ok(selected.first().copied().cloned().unwrap_or_default())
+}
+
+fn point_of(status: &PointStatus) -> RestorePoint {
+    let mut point = RestorePoint::default();
+    (point.number, point.time_ms) = (status.id.number, status.id.time_ms);
+    (point.pinned, point.abandoned) = (status.is_pinned, status.abandoned_ms > 0);
+    point.verified_ms = Some(status.verified_ms).filter(|ms| *ms > 0);
+    point.damaged = !status.damage.is_empty();
+    point
 }
 
 /// One cluster's restore points in a store.
 pub(crate) struct Backup {
     archive: Archive,
-    points: Vec<PointId>,
+    list: PointList,
 }
 
 impl Backup {
-    pub(crate) fn points(&self) -> RestorePoints {
+    pub(super) fn has_status(&self) -> bool {
+        self.list.has_status
+    }
+
+    pub(super) fn points(&self) -> RestorePoints {
         let mut listed = RestorePoints::default();
         listed.url = self.archive.url_with_cluster();
-        for id in &self.points {
-            let mut point = RestorePoint::default();
-            (point.number, point.time_ms) = (id.number, id.time_ms);
-            listed.points.push(point);
+        for status in &self.list.points {
+            listed.points.push(point_of(status));
+            if !status.damage.is_empty() {
+                listed
+                    .damage
+                    .insert(status.id.number, status.damage.clone());
+            }
+            if !status.sources.is_empty() {
+                listed
+                    .sources
+                    .insert(status.id.number, status.sources.clone());
+            }
         }
         listed
     }
 
-    /// Skips the users if a bucket policy denies access to them.
     pub(super) async fn verify(
         &self,
-        point: &RestorePoint,
+        choice: PointChoice,
         is_deep: bool,
-    ) -> Result<BackupReport, Failure> {
+    ) -> Result<(RestorePoint, BackupReport), Failure> {
+        let status = select(&self.list, choice)?;
+        Ok((point_of(&status), self.check(status.id, is_deep).await?))
+    }
+
+    /// Skips the users if a bucket policy denies access to them.
+    async fn check(&self, id: PointId, is_deep: bool) -> Result<BackupReport, Failure> {
         let (mut report, mut next) = (BackupReport::default(), Some(Cursor::default()));
-        let mut ids = self.points.iter().copied();
-        let id = ids.find(|id| (id.number, id.time_ms) == (point.number, point.time_ms));
         let opened = async {
-            let point = self.archive.open(id.unwrap_or_default()).await?;
+            let point = self.archive.open(id).await?;
             match point.users().await {
                 Err(error @ Error::BadObject(_)) => Err(error),
                 _ => Ok(point),

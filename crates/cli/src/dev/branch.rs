@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use timberline_client::{Client, ClusterRestore};
+use timberline_client::{Client, ClusterRestore, RestoreRequest};
 
 use super::state::read;
 use super::{UpArgs, absolute, announce, start};
 use crate::backup::AtArgs;
-use crate::backup::restore::{follow, summary};
+use crate::backup::restore::{follow, prepare, summary};
 use crate::backup::store::{StoreArgs, absolute_url};
 use crate::failure::Failure;
 use crate::output::print_text;
@@ -62,7 +62,12 @@ pub(crate) async fn run(args: BranchArgs) -> Result<(), Failure> {
     }
     // A restored branch needs the store only for records that it has not copied.
     let source = std::fs::read_to_string(&marker).unwrap_or_default();
-    let wanted = (args.at.at).map_or_else(|| url.clone(), |at_ms| format!("{url}\n{at_ms}"));
+    let point = args.at.choice();
+    let wanted = match (point.at_ms, point.number) {
+        (Some(at_ms), _) => format!("{url}\n{at_ms}"),
+        (None, Some(number)) => format!("{url}\npoint {number}"),
+        (None, None) => url.clone(),
+    };
     let is_restored = source == wanted || source.lines().next() == Some(&wanted);
     if !is_restored {
         // Report a wrong URL or key before anything is created.
@@ -87,13 +92,16 @@ pub(crate) async fn run(args: BranchArgs) -> Result<(), Failure> {
     let restore = async {
         let admin = Client::connect(options).await?.admin();
         let mut request = ClusterRestore::new(&url);
-        (request.at_ms, request.branch, request.download) = (args.at.at, true, args.download);
+        (request.at_ms, request.number) = (point.at_ms, point.number);
+        (request.branch, request.download) = (true, args.download);
         if is_restored {
             return follow(&admin, false, |_| true)
                 .await
                 .map(|topics| (None, topics));
         }
-        let restore = admin.restore_cluster(request).await?;
+        let mut request = RestoreRequest::Cluster(request);
+        prepare(&admin, &mut request).await?;
+        let restore = admin.restore(request).await?;
         std::fs::write(&marker, &wanted).map_err(io_failure)?;
         Ok((Some(restore), follow(&admin, false, |_| true).await?))
     };

@@ -197,3 +197,46 @@ fn a_transaction_may_begin_in_a_segment_object_and_end_in_a_pack() {
     // This command waits for the marker of every producer whose records it has printed.
     assert!(broker.run(&["consume", "u", "-e", "--committed"]).ok().out == lines);
 }
+
+/// The commands of "Undo a bad deployment" and "Roll a cluster back" in `docs/backup.md`.
+#[test]
+fn a_bad_deployment_is_undone_by_topic_or_by_a_rollback() {
+    let dir = tempfile::tempdir().unwrap();
+    let broker = broker_with_store(dir.path());
+    let run = |line: &str| broker.run(&Vec::from_iter(line.split(' '))).ok();
+    run("topic create orders -p 1");
+    broker.run_with(&["produce", "orders"], "a\nb\nc\n").ok();
+    run("group seek billing --topic orders --to 2");
+    run("queue reset emails --topic orders --to 1");
+    let point = wait_for("a point", || {
+        let ran = broker.run(&["backup", "create", "--pin", "-o", "json"]);
+        (ran.code == 0).then(|| ran.json()["number"].to_string())
+    });
+    let deploy = || {
+        broker.run_with(&["produce", "orders"], "garbage\n").ok();
+        run("group seek billing --to end");
+        run("queue reset emails --to end");
+    };
+    let check = || {
+        assert_eq!(run("consume orders --until-end").out, "a\nb\nc\n");
+        assert_eq!(run("group lag billing -o json").json()[0]["committed"], 2);
+        assert_eq!(run("queue describe emails -o json").json()["lag"], 2);
+    };
+
+    deploy();
+    run("topic delete orders --yes");
+    run(&format!("topic restore orders --as orders --at {point}"));
+    run(&format!("group seek billing --to-point {point}"));
+    run(&format!("queue reset emails --to-point {point}"));
+    check();
+
+    deploy();
+    run("topic create later -p 1");
+    let plan = run(&format!("cluster rollback --at {point} --dry-run")).out;
+    assert!(plan.contains("are deleted: later"), "{plan}");
+    assert!(run("consume orders --until-end").out.contains("garbage"));
+    run(&format!("cluster rollback --at {point} --yes --wait"));
+    check();
+    let listed = run("backup list").out;
+    assert!(listed.contains("abandoned"), "{listed}");
+}

@@ -1,11 +1,11 @@
 //! A broker's part of a restore point: it cuts the logs that it leads, and saves them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
@@ -28,6 +28,8 @@ const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A pack may take this many intervals, and at least the minimum.
 const SAVE_INTERVALS: u32 = 5;
 const SAVE_TIMEOUT_MIN: Duration = Duration::from_secs(30);
+/// Logs whose damage is examined at a time.
+const CONCURRENT_CHECKS: usize = 8;
 
 pub(super) fn failed(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::BackupFailed, message.into())
@@ -216,6 +218,12 @@ pub(crate) async fn save(
         };
         cuts.push((partition, cut));
     }
+    examine(replicas, &cuts, &request.repairs)
+        .await
+        .map_err(of_tier)?;
+    let logs: Vec<_> = (cuts.iter())
+        .map(|(partition, cut)| (Arc::clone(partition), cut.remote.clone()))
+        .collect();
     let uploader = Arc::clone(tier);
     let cuts = tokio::task::spawn_blocking(move || {
         let (mut small, large): (Vec<_>, Vec<_>) =
@@ -248,9 +256,53 @@ pub(crate) async fn save(
         .filter(|pack| pack.bytes > 0);
     let archive = Archive::own(&tier.bucket().map_err(of_tier)?);
     let pack = archive.write_pack((point, replicas.topology.me()), previous, cuts.boxed());
-    Ok(pb::SaveResponse {
-        pack: pack.await.map_err(of_tier)?.encode_to_vec().into(),
-    })
+    let pack = pack.await.map_err(of_tier)?.encode_to_vec().into();
+    let damage = logs.iter().find_map(|(partition, remote)| {
+        let (damage, topic) = (
+            remote.damage()?,
+            replicas.topology.topic_name(partition.topic),
+        );
+        let offsets = if damage.is_manifest {
+            0..0
+        } else {
+            damage.offsets
+        };
+        Some(pb::PointDamage {
+            what: format!("{topic}/{}: {}", partition.number, damage.what),
+            topic_id: id_bytes(partition.topic),
+            partition: partition.number.unsigned_abs(),
+            from: offsets.start,
+            to: offsets.end,
+        })
+    });
+    Ok(pb::SaveResponse { pack, damage })
+}
+
+/// Has the leaders look at damage in earlier points, so that they repair what they can.
+async fn examine(
+    replicas: &LocalReplicas,
+    cuts: &[(Arc<Partition>, Cut)],
+    damage: &[pb::PointDamage],
+) -> Result<(), Error> {
+    let offsets: HashMap<_, _> = (damage.iter())
+        .map(|at| ((&at.topic_id[..], at.partition), at.from..at.to))
+        .collect();
+    let checks = cuts.iter().filter_map(|(partition, cut)| {
+        let log = (
+            &partition.topic.as_bytes()[..],
+            partition.number.unsigned_abs(),
+        );
+        let offsets = offsets.get(&log)?.clone();
+        Some(async move {
+            cut.remote.examine(offsets).await?;
+            (replicas.tier).update_progress(partition, |progress| {
+                (progress.checked, progress.is_awaited) = (None, true)
+            });
+            Ok(())
+        })
+    });
+    let checks = stream::iter(checks.collect::<Vec<_>>()).buffered(CONCURRENT_CHECKS);
+    checks.boxed().try_collect().await
 }
 
 async fn await_upload(
@@ -276,6 +328,7 @@ async fn await_upload(
     };
     // Another rewrite can take long, so the tail goes into the pack meanwhile.
     while !is_checked()
+        || cut.remote.needs_repair()
         || is_outdated()
         || !cut.is_uploaded() && !replicas.tier.is_rewriting(partition)
     {

@@ -14,7 +14,7 @@ use timberline_tier::Result;
 use timberline_tier::backup::{Archive, Retained};
 
 use crate::backup::Backup;
-use crate::backup::{Needed, Selection, point_id};
+use crate::backup::{Needed, Selection, history, point_id};
 use crate::base::tasks::Task;
 use crate::cluster::controller::Controller;
 use crate::peer::calls;
@@ -58,13 +58,19 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, delay: Duratio
         }
         let deletes =
             controller.metadata.is_controller() && !store.is_contested.load(Ordering::Relaxed);
+        if deletes && let Err(error) = history::adopt_abandoned(controller, backup).await {
+            task.fails(format!("cannot list the restore points: {}", error.message));
+            continue;
+        }
         let expired = match deletes {
             true => expire(controller, backup).await,
             false => Ok(()),
         };
         let catalog = Arc::clone(controller.metadata.table().backup());
         let result = match load(backup, &archive, &catalog).await {
-            Ok(needed) => {
+            Ok(None) if deletes => delete_expired(&archive, &catalog).await,
+            Ok(None) => Ok(()),
+            Ok(Some(needed)) => {
                 let damage = needed.retained.damage().cloned().map_or(Ok(()), Err);
                 match deletes {
                     true => rounds
@@ -95,12 +101,20 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, delay: Duratio
     }
 }
 
-/// Reads what the points need, unless that is known.
-async fn load(backup: &Backup, archive: &Archive, catalog: &Catalog) -> Result<Arc<Needed>> {
+/// Reads what the points need, unless that is known. `None` stands for everything.
+async fn load(
+    backup: &Backup,
+    archive: &Archive,
+    catalog: &Catalog,
+) -> Result<Option<Arc<Needed>>> {
     let (selection, known) = (Selection::of(catalog), &backup.needed);
+    if selection.is_too_large() {
+        known.store(None);
+        return Ok(None);
+    }
     let is_current = |at: &Arc<Needed>| at.selection == selection && at.retained.damage().is_none();
     if let Some(needed) = known.load_full().filter(is_current) {
-        return Ok(needed);
+        return Ok(Some(needed));
     }
     let retained = Retained::load(archive, selection.oldest, &selection.kept).await;
     let needed = retained.map(|retained| {
@@ -111,7 +125,14 @@ async fn load(backup: &Backup, archive: &Archive, catalog: &Catalog) -> Result<A
     });
     // An outdated result could lack the deleted topics of a newly pinned point.
     known.store(needed.as_ref().ok().cloned());
-    needed
+    needed.map(Some)
+}
+
+/// Deletes the own objects of the points that have left the catalog.
+async fn delete_expired(archive: &Archive, catalog: &Catalog) -> Result<()> {
+    let points: Vec<_> = catalog.points().iter().map(point_id).collect();
+    let deleted = archive.delete_points(catalog.last_number(), &points).await;
+    deleted.map(drop)
 }
 
 impl Rounds {
@@ -127,8 +148,7 @@ impl Rounds {
         if is_swept && self.obsolete.is_none() {
             return Ok(());
         }
-        let points: Vec<_> = catalog.points().iter().map(point_id).collect();
-        let deleted = archive.delete_points(catalog.last_number(), &points).await;
+        let deleted = delete_expired(archive, catalog).await;
         let due = self.obsolete.as_ref();
         if let Some((needed, last, _)) = due.filter(|(.., since)| since.elapsed() >= delay) {
             archive.delete_packs(*last, &needed.retained).await?;
@@ -138,7 +158,7 @@ impl Rounds {
             self.swept = Some(needed.selection.clone());
             self.obsolete = Some((needed, catalog.last_number(), Instant::now()));
         }
-        deleted.map(drop)
+        deleted
     }
 }
 
@@ -209,7 +229,10 @@ async fn expire(controller: &Controller, backup: &Backup) -> Result<(), String> 
     );
     let (points, retention_ms) = (catalog.points(), backup.settings.retention.0);
     let is_off = !points.is_empty() && is_off_everywhere(backup).await;
-    let candidates = &points[..points.len().saturating_sub((!is_off).into())];
+    // After a rollback, the newest point that counts is not the last one.
+    let newest = catalog.newest().or(points.last()).filter(|_| !is_off);
+    let candidates = &points
+        [..points.partition_point(|at| newest.is_none_or(|newest| at.number < newest.number))];
     let mut old = candidates
         .iter()
         .filter(|point| ages.is_over(point.time_ms, retention_ms));

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use crate::backup::Backup;
 use crate::backup::restore::local_progress;
 use crate::base::metrics::catalog::{
-    BACKUP_AGE, BACKUP_FAILURES, BACKUP_INTERVAL, BACKUP_PAUSE, BACKUP_POINTS, RESTORE_LOADING,
-    RESTORE_PENDING_BYTES,
+    BACKUP_AGE, BACKUP_DAMAGED, BACKUP_FAILURES, BACKUP_INTERVAL, BACKUP_PAUSE, BACKUP_POINTS,
+    RESTORE_LOADING, RESTORE_PENDING_BYTES,
 };
 use crate::base::metrics::text::Text;
 
@@ -27,13 +27,18 @@ pub(crate) fn write(backup: &Backup, text: &mut Text) {
         return;
     }
     let catalog = std::sync::Arc::clone(replicas.metadata.table().backup());
-    let age = backup.age(catalog.points().last(), replicas.clock.now_ms());
+    let age = backup.age(&catalog, replicas.clock.now_ms());
     text.unlabeled(&BACKUP_AGE, age.as_secs_f64());
     text.unlabeled(
         &BACKUP_INTERVAL,
         backup.settings.interval.duration().as_secs_f64(),
     );
     text.unlabeled(&BACKUP_POINTS, catalog.points().len());
+    if replicas.has_point_states() {
+        let states = (catalog.points().iter()).filter_map(|point| catalog.state(point.number));
+        let damaged = states.filter(|state| state.damage.is_some());
+        text.unlabeled(&BACKUP_DAMAGED, damaged.count());
+    }
     text.unlabeled(&BACKUP_FAILURES, backup.failures.load(Ordering::Relaxed));
     text.unlabeled(
         &BACKUP_PAUSE,

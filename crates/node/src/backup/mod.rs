@@ -9,15 +9,18 @@
 //! and the first `resume`. Each cut is therefore what its log had committed at that moment.
 //!
 //! `schedule` decides when, `take` is the controller's part, `cuts` that of each broker, and `expiry`
-//! deletes. `horizon` tells the sweeps what to keep. This module has the state that they share.
+//! deletes. `horizon` tells the sweeps what to keep. `verify` checks the points, and `history` finds
+//! those that a rollback has abandoned. This module has the state that they share.
 
 pub(crate) mod cuts;
 mod expiry;
+pub(crate) mod history;
 pub(crate) mod horizon;
 pub(crate) mod metrics;
 pub(crate) mod restore;
 mod schedule;
 mod take;
+pub(crate) mod verify;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -30,11 +33,11 @@ use timberline_proto::{internal as pb, v1};
 use timberline_state::metadata::plan::BACKUP_LEVEL;
 use timberline_state::metadata::table::Catalog;
 use timberline_storage::ReplicaId;
-use timberline_tier::backup::{PointId, Retained};
+use timberline_tier::backup::{PointId, PointStatus, Retained};
 use tokio::task::JoinHandle;
 
 pub(crate) use self::expiry::discard;
-pub(crate) use self::take::{Options, take, why_disabled};
+pub(crate) use self::take::{Options, take, why_disabled, why_not_configured};
 use crate::base::config::{BackupSection, BrokerConfig};
 use crate::coordinator::Host;
 use crate::replication::replicas::LocalReplicas;
@@ -42,6 +45,8 @@ use crate::replication::shard::{Gate, LogCut};
 
 /// Cuts that are not saved within this time are abandoned.
 const CUTS_AGE_MAX: Duration = Duration::from_secs(5);
+/// See [`Selection::is_too_large`].
+const KEPT_POINTS_MAX: usize = 256;
 
 /// This broker's part in one attempt to take a restore point.
 pub(crate) struct Attempt {
@@ -49,6 +54,12 @@ pub(crate) struct Attempt {
     pub(crate) began: Instant,
     pub(crate) gate: Arc<Gate>,
     pub(crate) cuts: Vec<LogCut>,
+}
+
+/// What the newest point lacks.
+pub(crate) struct Repairs {
+    pub(crate) has_lost_pack: bool,
+    pub(crate) logs: Vec<pb::PointDamage>,
 }
 
 /// The points that determine what is retained.
@@ -88,6 +99,12 @@ impl Selection {
         }
     }
 
+    /// Whether reading all kept points would cost too much, as after a rollback from a copy of the
+    /// data directories. Nothing is deleted until enough of them have expired.
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.kept.len() > KEPT_POINTS_MAX
+    }
+
     /// Whether a point that is being taken may need objects that these points do not.
     pub(crate) fn is_open_ended(&self) -> bool {
         self.oldest.is_none()
@@ -125,6 +142,12 @@ pub(crate) struct Backup {
     /// On the controller: why the last attempt failed, and the number of all failures.
     pub(crate) error: Mutex<Option<String>>,
     pub(crate) failures: AtomicU64,
+    /// On the controller: the term and the store whose points are known to be in the catalog.
+    pub(crate) history: Mutex<Option<(u64, Option<String>)>>,
+    /// On the controller: what the next point must write again.
+    pub(crate) repairs: Mutex<Option<Arc<Repairs>>>,
+    /// On the controller: damage that `backup verify` has found since the last check.
+    pub(crate) reported: Mutex<Vec<pb::PointDamage>>,
     /// Why a restored replica could not be loaded.
     pub(crate) load_errors: Mutex<HashMap<ReplicaId, timberline_proto::error::ApiError>>,
 }
@@ -143,6 +166,9 @@ impl Backup {
             taking: tokio::sync::Mutex::new(0),
             error: Mutex::default(),
             failures: AtomicU64::new(0),
+            history: Mutex::default(),
+            repairs: Mutex::default(),
+            reported: Mutex::default(),
             load_errors: Mutex::default(),
         }
     }
@@ -168,12 +194,17 @@ impl Backup {
             || self.saving.load(Ordering::Relaxed) > 0
     }
 
-    /// The age of the newest point, or without one the time since the broker started.
-    pub(crate) fn age(&self, newest: Option<&pb::PointRef>, now_ms: i64) -> Duration {
-        newest.map_or(self.started.elapsed(), |point| {
-            Duration::from_millis((now_ms - point.time_ms).max(0).unsigned_abs())
-        })
+    /// The age of the newest point that can be restored. Without one, the time for which that is
+    /// known to be so.
+    pub(crate) fn age(&self, catalog: &Catalog, now_ms: i64) -> Duration {
+        let age = |point| age_of(point, now_ms);
+        let oldest = || catalog.points().first().map(age).unwrap_or_default();
+        (catalog.newest_intact().map(age)).unwrap_or_else(|| self.started.elapsed().max(oldest()))
     }
+}
+
+pub(crate) fn age_of(point: &pb::PointRef, now_ms: i64) -> Duration {
+    Duration::from_millis((now_ms - point.time_ms).max(0).unsigned_abs())
 }
 
 /// Starts the tasks, if there is a store.
@@ -197,6 +228,10 @@ pub(crate) fn start(
         lifecycle.spawn("backup-expiry", |task| {
             let (controller, backup) = handles();
             async move { expiry::run(&controller, &backup, delay, &task).await }
+        }),
+        lifecycle.spawn("backup-verify", |task| {
+            let (controller, backup) = handles();
+            async move { verify::run(&controller, &backup, &task).await }
         }),
     ];
     if backup.settings.enable {
@@ -230,6 +265,20 @@ pub(crate) fn describe_point(point: &pb::PointRef) -> v1::RestorePoint {
         number: point.number,
         time_ms: point.time_ms,
         pinned: point.pinned,
+        ..v1::RestorePoint::default()
+    }
+}
+
+/// A point with everything that is known about it.
+pub(crate) fn describe_status(status: PointStatus) -> v1::RestorePoint {
+    v1::RestorePoint {
+        number: status.id.number,
+        time_ms: status.id.time_ms,
+        pinned: status.is_pinned,
+        verified_ms: Some(status.verified_ms).filter(|ms| *ms > 0),
+        damage: status.damage,
+        abandoned: status.abandoned_ms > 0,
+        sources: status.sources,
     }
 }
 

@@ -1,21 +1,27 @@
 //! Restores clusters and topics from restore points.
 //!
-//! One metadata command creates the topics (`plan`). Each leader then completes its log (`load`),
+//! One metadata command creates the topics (`plan`) from a point (`source`), with some `differences`.
+//! Each leader then completes its log (`load`),
 //! and `tiering` copies the uploaded objects. All progress is in the logs, so a restore
 //! continues after any failure. This module collects the progress and records its end.
 
+mod differences;
 mod load;
 pub(crate) mod plan;
+pub(crate) mod positions;
+mod source;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use timberline_proto::error::Reason;
+use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_proto::v1;
+use timberline_state::metadata::plan::unknown_topic_named;
 use timberline_state::metadata::table::{Topic, id_bytes};
+use timberline_state::topic::config::TopicConfig;
 
 use crate::backup::Backup;
 use crate::backup::describe_point;
@@ -128,6 +134,7 @@ async fn statuses_of(backup: &Backup, topics: &[Arc<Topic>]) -> Vec<v1::RestoreS
             partitions: restore.partitions.len() as i32,
             copied: restore.copied,
             retention_paused: restore.retention_paused,
+            awaits_point: awaits_point(backup, topic),
             ..v1::RestoreStatus::default()
         };
         for number in (0..status.partitions).filter(|_| !restore.copied) {
@@ -145,6 +152,52 @@ async fn statuses_of(backup: &Backup, topics: &[Arc<Topic>]) -> Vec<v1::RestoreS
         Some(status)
     };
     topics.iter().filter_map(status).collect()
+}
+
+/// Whether the newest point lacks a restored topic, or needs the cluster that it comes from.
+fn awaits_point(backup: &Backup, topic: &Topic) -> bool {
+    let replicas = &*backup.replicas;
+    let catalog = Arc::clone(replicas.metadata.table().backup());
+    let origins = || topic.restore.iter().flat_map(|restore| &restore.origins);
+    let is_origin = |url: &String| origins().any(|origin| url.ends_with(&origin.cluster_id));
+    let has_topic = |newest: &pb::PointRef| {
+        // After the clock was set back, the times tell nothing.
+        (newest.time_ms >= topic.created_at_ms || topic.created_at_ms > replicas.clock.now_ms())
+            && (catalog.state(newest.number)).is_none_or(|at| !at.sources.iter().any(is_origin))
+    };
+    backup.is_on() && !catalog.newest().is_some_and(has_topic)
+}
+
+/// Whether all restores are complete, and a point should be taken so that their sources can go.
+pub(super) fn wants_point(backup: &Backup) -> bool {
+    let topics = restored_topics(&backup.replicas, |_| true);
+    let is_copied = |topic: &Arc<Topic>| topic.restore.as_ref().is_some_and(|at| at.copied);
+    topics.iter().all(is_copied) && topics.iter().any(|topic| awaits_point(backup, topic))
+}
+
+/// Ends the pause of retention in these topics, or in all if there are none. Returns those that had
+/// one.
+///
+/// # Errors
+/// `UNKNOWN_TOPIC`, or an error of the metadata change.
+pub(crate) async fn resume_retention(
+    replicas: &LocalReplicas,
+    names: &[String],
+) -> Result<Vec<String>, ApiError> {
+    let is_unknown = |name: &&String| replicas.metadata.table().topic_named(name).is_none();
+    if let Some(name) = names.iter().find(is_unknown) {
+        return Err(unknown_topic_named(name));
+    }
+    let mut paused = restored_topics(replicas, |restore| restore.retention_paused);
+    paused.retain(|topic| names.is_empty() || names.contains(&topic.name));
+    if !paused.is_empty() {
+        let command = Command::UpdateRestores(pb::UpdateRestores {
+            retention_resumed: paused.iter().map(|topic| id_bytes(topic.id)).collect(),
+            ..pb::UpdateRestores::default()
+        });
+        replicas.metadata.change("", |_| Ok(command)).await?;
+    }
+    Ok(paused.iter().map(|topic| topic.name.clone()).collect())
 }
 
 /// The progress of all restored topics.
@@ -170,8 +223,11 @@ async fn finish(backup: &Backup, task: &Task) {
         }
         let mut update = pb::UpdateRestores::default();
         let topics = restored_topics(replicas, |restore| !restore.copied);
+        let mut loading = HashSet::new();
         if !topics.is_empty() {
             let statuses = statuses_of(backup, &topics).await;
+            let unusable = statuses.iter().filter(|at| at.loading_partitions > 0);
+            loading.extend(unusable.map(|status| status.topic.clone()));
             let copied = topics.iter().zip(statuses);
             let copied = copied
                 .filter(|(_, status)| status.loading_partitions == 0 && status.pending_bytes == 0);
@@ -181,9 +237,12 @@ async fn finish(backup: &Backup, task: &Task) {
         let paused = restored_topics(replicas, |restore| {
             restore.retention_paused && !restore.is_branch
         });
-        let due = paused
-            .iter()
-            .filter(|topic| ages.is_over(topic.created_at_ms, pause_ms));
+        // A longer pause would also keep the records that were written after the restore.
+        let due = paused.iter().filter(|topic| {
+            let config = TopicConfig::resolve(&topic.config, &replicas.metadata.bounds.defaults);
+            let pause_ms = config.retention_ms.map_or(pause_ms, |ms| ms.min(pause_ms));
+            ages.is_over(topic.created_at_ms, pause_ms) && !loading.contains(&topic.name)
+        });
         update.retention_resumed = due.map(|topic| id_bytes(topic.id)).collect();
         if update != pb::UpdateRestores::default() {
             let change = replicas

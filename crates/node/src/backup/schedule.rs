@@ -1,9 +1,10 @@
 //! Takes a restore point when one is due, and reports when none can be taken.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::take::{Options, take, why_disabled};
-use crate::backup::Backup;
+use crate::backup::{Backup, age_of, restore};
 use crate::base::backoff::Backoff;
 use crate::base::tasks::Task;
 use crate::cluster::controller::Controller;
@@ -38,8 +39,9 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, task: &Task) {
 /// All brokers report overdue points, because backup may be off on the controller.
 fn report(backup: &Backup, task: &Task, failing_since: &mut Option<Instant>) {
     let (replicas, uptime) = (&backup.replicas, backup.started.elapsed());
-    let newest = replicas.metadata.table().backup().points().last().copied();
-    let age = backup.age(newest.as_ref(), replicas.clock.now_ms());
+    let catalog = Arc::clone(replicas.metadata.table().backup());
+    let newest = catalog.newest_intact();
+    let age = backup.age(&catalog, replicas.clock.now_ms());
     let (interval, is_controller) = (
         backup.settings.interval.duration(),
         replicas.metadata.is_controller(),
@@ -78,16 +80,10 @@ async fn take_when_due(controller: &Controller, backup: &Backup) {
     loop {
         tokio::time::sleep(pause).await;
         pause = CHECK_INTERVAL;
-        let newest = controller
-            .metadata
-            .table()
-            .backup()
-            .points()
-            .last()
-            .copied();
+        let newest = controller.metadata.table().backup().newest().copied();
         let now_ms = replicas.clock.now_ms();
         let (age, is_ours) = (
-            backup.age(newest.as_ref(), now_ms),
+            newest.map_or(Duration::ZERO, |point| age_of(&point, now_ms)),
             backup.is_on() && controller.metadata.is_controller(),
         );
         if !is_ours {
@@ -96,7 +92,8 @@ async fn take_when_due(controller: &Controller, backup: &Backup) {
         // A point from the future does not postpone the next one.
         let is_recent = age < interval
             && newest.is_some_and(|point| point.time_ms <= now_ms + interval.as_millis() as i64);
-        if !is_ours || is_recent {
+        let is_wanted = || backup.repairs.lock().is_some() || restore::wants_point(backup);
+        if !is_ours || is_recent && !is_wanted() {
             pause = pause.min(if is_ours { interval - age } else { pause });
             continue;
         }

@@ -1,6 +1,7 @@
 //! The controller's part of a restore point: one attempt from the pause to the commit.
 
 use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use uuid::Uuid;
 
 use super::cuts::{self, failed, save_timeout};
 use crate::backup::Backup;
-use crate::backup::point_id;
+use crate::backup::{history, point_id};
 use crate::cluster::controller::Controller;
 use crate::peer::calls::{self, Payload, PeerCall};
 use crate::replication::replicas::LocalReplicas;
@@ -37,15 +38,21 @@ pub(crate) struct Options {
     pub(crate) is_full: bool,
 }
 
+/// Why this broker's configuration turns backup off.
+pub(crate) fn why_not_configured(backup: &Backup) -> Option<String> {
+    let reason = match backup.replicas.tier.store {
+        None => "backup needs a store; set tier.url on all brokers",
+        Some(_) if !backup.settings.enable => "backup.enable is false",
+        Some(_) => return None,
+    };
+    Some(reason.to_owned())
+}
+
 /// Why this cluster takes no restore points.
 pub(crate) fn why_disabled(backup: &Backup) -> Option<String> {
-    let replicas = &*backup.replicas;
-    let Some(store) = &replicas.tier.store else {
-        return Some("backup needs a store; set tier.url on all brokers".to_owned());
+    let (None, Some(store)) = (why_not_configured(backup), &backup.replicas.tier.store) else {
+        return why_not_configured(backup);
     };
-    if !backup.settings.enable {
-        return Some("backup.enable is false".to_owned());
-    }
     if store.is_contested.load(Ordering::Relaxed) {
         return Some("a copy of this cluster uses the same tier.url".to_owned());
     }
@@ -64,8 +71,7 @@ pub(crate) fn take<'a>(
     options: Options,
 ) -> BoxFuture<'a, Result<pb::PointRef, ApiError>> {
     Box::pin(async move {
-        let mut timeouts = backup.taking.lock().await;
-        let taken = attempt(controller, backup, options, &mut timeouts).await;
+        let taken = attempt(controller, backup, options).await;
         *backup.error.lock() = taken.as_ref().err().map(|error| error.message.clone());
         backup
             .failures
@@ -78,7 +84,6 @@ async fn attempt(
     controller: &Controller,
     backup: &Backup,
     options: Options,
-    timeouts: &mut u32,
 ) -> Result<pb::PointRef, ApiError> {
     let replicas = &*backup.replicas;
     if let Some(reason) = why_disabled(backup) {
@@ -88,6 +93,10 @@ async fn attempt(
     // The brokers are not paused for a point that cannot be written.
     let identified = &replicas.tier.configured()?.identified;
     identified.confirm().await.map_err(of_tier)?;
+    history::adopt_abandoned(controller, backup).await?;
+    let timeouts = &mut *backup.taking.lock().await;
+    let repairs = backup.repairs.lock().clone();
+    let is_full = options.is_full || repairs.as_ref().is_some_and(|at| at.has_lost_pack);
     let archive = Archive::own(&replicas.tier.bucket().map_err(of_tier)?);
     let newest = controller
         .metadata
@@ -98,7 +107,7 @@ async fn attempt(
         .copied();
     // Only the packs of the last point are certain to be kept for the next one.
     let last_number = controller.metadata.table().backup().last_number();
-    let previous = match newest.filter(|point| point.number == last_number && !options.is_full) {
+    let previous = match newest.filter(|point| point.number == last_number && !is_full) {
         Some(point) => archive.info(point_id(&point)).await.map(|info| info.packs),
         None => Ok(Vec::new()),
     };
@@ -123,6 +132,7 @@ async fn attempt(
         let request = pb::SaveRequest {
             point: Some(point),
             previous_pack: pack.map(PackRef::encode_to_vec).unwrap_or_default().into(),
+            repairs: (repairs.iter().flat_map(|at| &at.logs).cloned()).collect(),
         };
         let local = cuts::save(backup, request.clone()).boxed();
         call(
@@ -134,14 +144,28 @@ async fn attempt(
         )
     });
     let (mut packs, mut written) = (Vec::new(), Ok(()));
+    let mut state = pb::PointState {
+        number: point.number,
+        ..pb::PointState::default()
+    };
     for response in join_all(saves.collect::<Vec<_>>()).await {
-        match response.and_then(|response| PackRef::from_bytes(response.pack)) {
+        let pack = response.and_then(|response| {
+            state.damage = state.damage.take().or(response.damage);
+            PackRef::from_bytes(response.pack)
+        });
+        match pack {
             Ok(pack) => packs.push(pack),
             Err(error) => written = written.and(Err(error)),
         }
     }
     if written.is_ok() {
+        let others = (packs.iter()).filter(|pack| pack.broker != replicas.topology.me());
+        let read = archive.check_packs(others.copied().collect()).await;
+        written = read.map_err(of_tier);
+    }
+    if written.is_ok() {
         let (info, users) = describe(&table, &point, packs.clone(), backup);
+        state.sources = info.sources(&replicas.tier.configured()?.location.url, archive.cluster());
         written = archive.publish(info, users).await.map_err(of_tier);
     }
     if written.is_err() && !packs.is_empty() {
@@ -151,14 +175,27 @@ async fn attempt(
     let error = written.as_ref().err().map(|error| error.message.clone());
     replicas.tier.set_point_error(error);
     written?;
+    let has_state = state.damage.is_some() || !state.sources.is_empty();
+    let command = match has_state && replicas.has_point_states() {
+        true => Command::UpdatePoints(pb::UpdatePoints {
+            points: vec![point],
+            last_number: point.number,
+            states: vec![state],
+        }),
+        false => Command::AddPoint(point),
+    };
     let commit = controller.metadata.change("", |table| {
         plan::pin_point(table, 0, options.pin)?;
         match table.backup().last_number() == last_number {
-            true => Ok(Command::AddPoint(point)),
+            true => Ok(command),
             false => Err(failed("another controller has taken a point")),
         }
     });
-    commit.await.map(|_| point)
+    commit.await?;
+    let is_done =
+        |pending: &mut Arc<_>| repairs.as_ref().is_some_and(|at| Arc::ptr_eq(at, pending));
+    backup.repairs.lock().take_if(is_done);
+    Ok(point)
 }
 
 /// A broker that misses this call drops its cuts after a few seconds.
@@ -332,6 +369,7 @@ fn describe(
         topics: topics.collect(),
         settings: settings.into_bytes(),
         secrets_crc: None,
+        defaults: backup.replicas.metadata.bounds.defaults.values(),
     };
     (info, (!users.users.is_empty()).then(|| users.into_bytes()))
 }

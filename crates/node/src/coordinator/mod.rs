@@ -34,7 +34,7 @@ use crate::replication::partition::{Budget, Outcome, Partition, Signal};
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::shard::Work;
 
-pub(crate) use self::replay::Replay;
+pub(crate) use self::replay::{Replay, renewed_ids};
 pub(crate) use self::routing::{
     Coordinator, Envelope, Handle, Location, OtherBroker, Queued, Running, Wait, fresh_id, moving,
 };

@@ -5,8 +5,13 @@
 //! remains, which also removes the damage from the log. A read error may pass, so it is skipped only
 //! with the operator's consent.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use timberline_proto::internal as pb;
 use timberline_record::{Batch, BatchHeader, Limits};
+use timberline_state::groups::parts::TopicId;
+use timberline_state::metadata::table::topic_id;
 use timberline_storage::Error;
 
 use crate::replication::partition::Partition;
@@ -23,7 +28,14 @@ pub(crate) trait Replay: Send + 'static {
     fn skip(&mut self, cause: &'static str);
 
     /// Notes that the records so far were restored, at `now_ms`. The transaction log never is.
-    fn restored(&mut self, _committing: &[i64], _now_ms: i64) {}
+    fn restored(&mut self, _restore: &pb::TopicRestore, _now_ms: i64) {}
+}
+
+/// The new IDs of the topics that were restored together with a coordinator's log.
+pub(crate) fn renewed_ids(restore: &pb::TopicRestore) -> BTreeMap<TopicId, TopicId> {
+    let id = |bytes: &Bytes| TopicId(topic_id(bytes).unwrap_or_default().as_u128());
+    let pairs = restore.renewed.iter();
+    (pairs.map(|topic| (id(&topic.saved_id), id(&topic.topic_id)))).collect()
 }
 
 /// Why a log cannot be read.
@@ -45,7 +57,7 @@ pub(super) fn replay<R: Replay>(
     let (start, end) = (ends.log_start, ends.high_watermark);
     let mut reach = |state: &mut R, offset: i64| {
         if let Some(restored) = restored.take_if(|restored| restored.end <= offset) {
-            state.restored(&restored.topic.committing, now_ms);
+            state.restored(&restored.topic, now_ms);
         }
     };
     let mut cursor = log.records().cursor(start);

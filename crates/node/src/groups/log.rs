@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use timberline_proto::internal as pb;
 use timberline_state::groups::core::Replay;
 use timberline_state::groups::limits::Settings;
 use timberline_state::groups::record::Record;
@@ -70,8 +71,9 @@ impl coordinator::Replay for GroupReplay {
         self.state.skip(cause);
     }
 
-    fn restored(&mut self, committing: &[i64], now_ms: i64) {
+    fn restored(&mut self, restore: &pb::TopicRestore, now_ms: i64) {
         self.is_restored = true;
-        self.state.restored(committing, now_ms);
+        self.state.restored(&restore.committing, now_ms);
+        self.state.renew_topics(&coordinator::renewed_ids(restore));
     }
 }

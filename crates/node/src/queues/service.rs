@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::coordinators::{MemoryUse, QUEUES_TOPIC, QueueCoordinators};
+use crate::coordinator::renewed_ids;
 use crate::coordinator::{
     Driver, Envelope, Handle, Host, Replay, Running, Service, StateMachineTopic, now,
 };
@@ -43,9 +44,10 @@ impl Replay for QueueReplay {
         self.flaw.get_or_insert(cause);
     }
 
-    fn restored(&mut self, _: &[i64], now_ms: i64) {
+    fn restored(&mut self, restore: &pb::TopicRestore, now_ms: i64) {
         self.is_restored = true;
         self.state.replay_restore(now_ms);
+        self.state.renew_topics(&renewed_ids(restore));
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
-use timberline_state::metadata::plan::{COMPACTION_LEVEL, STORE_LEVEL};
+use timberline_state::metadata::plan::{COMPACTION_LEVEL, STORE_LEVEL, VERIFIED_BACKUP_LEVEL};
 use timberline_state::topic::config::TopicConfig;
 use timberline_storage::{CompactionPolicy, Store};
 
@@ -133,6 +133,11 @@ impl LocalReplicas {
     /// Whether the cluster has the feature level that gives the store an identity.
     pub(crate) fn has_store_level(&self) -> bool {
         self.metadata.table().feature_level() >= STORE_LEVEL
+    }
+
+    /// Whether the catalog records the state of restore points.
+    pub(crate) fn has_point_states(&self) -> bool {
+        self.metadata.table().feature_level() >= VERIFIED_BACKUP_LEVEL
     }
 
     /// # Errors

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use crate::backup::cuts;
 use crate::backup::restore;
-use crate::backup::why_disabled;
+use crate::backup::why_not_configured;
 use crate::base::clock;
 use crate::cluster::compaction::reports;
 use crate::cluster::controller::register;
@@ -215,7 +215,7 @@ impl PeerCalls {
                 .await
                 .map(encode),
             Inbound::WhyNoBackup((), encode) => {
-                let reason = why_disabled(&node.backup).filter(|_| !node.backup.is_on());
+                let reason = why_not_configured(&node.backup);
                 Ok(encode(Text(reason.unwrap_or_default())))
             }
             Inbound::RestoreProgress((), encode) => {

@@ -23,7 +23,7 @@ use super::{Operation, Resource, Session};
 use crate::base::api_errors;
 use crate::coordinator::Wait;
 use crate::replication::partition::TopicHandle;
-use crate::transactions::serial_number;
+use crate::transactions::{lowest_producer_id, serial_number};
 
 /// A producer ID and epoch.
 pub type ProducerIdentity = Identity;
@@ -90,20 +90,34 @@ impl Session {
         returning: Option<Identity>,
     ) -> Result<Identity, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
-        // The coordinator does not know a restored cluster's old producers, and would renew them.
-        let catalog = Arc::clone(self.node.metadata.table().backup());
-        let fenced = 0..catalog.restored_from().map_or(0, |from| from.fenced_below);
-        if let Some(old) = returning.filter(|old| fenced.contains(&serial_number(old.id))) {
-            return Err(api_errors::fenced_by_restore(old.id));
-        }
+        returning.map_or(Ok(()), |old| self.check_not_fenced(old))?;
+        let lowest_id = match self.fenced_below() {
+            0 => 0,
+            serial_number => lowest_producer_id(serial_number),
+        };
         let input = |call| Input::Init {
             call,
             name: id.into(),
             timeout_ms: u32::try_from(timeout_ms).unwrap_or(0),
             returning,
             is_admitted: false,
+            lowest_id,
         };
         self.request_producer(id, input).await
+    }
+
+    fn fenced_below(&self) -> i64 {
+        let table = self.node.metadata.table();
+        (table.backup().restored_from()).map_or(0, |from| from.fenced_below)
+    }
+
+    /// Rejects a producer that started before the cluster was restored, in the source or here. The
+    /// restore may have undone its commits.
+    fn check_not_fenced(&self, producer: Identity) -> Result<(), ApiError> {
+        match (0..self.fenced_below()).contains(&serial_number(producer.id)) {
+            true => Err(api_errors::fenced_by_restore(producer.id)),
+            false => Ok(()),
+        }
     }
 
     async fn request_producer(
@@ -132,6 +146,7 @@ impl Session {
         partitions: &[(&str, i32)],
     ) -> Result<Vec<Result<(), ApiError>>, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
+        self.check_not_fenced(producer)?;
         let node = &self.node;
         let resolve = |(name, number): &(&str, i32)| {
             self.allow(Operation::Write, Resource::Topic(name))?;
@@ -174,6 +189,7 @@ impl Session {
     ) -> Result<(), ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
         self.allow(Operation::Read, Resource::Group(group))?;
+        self.check_not_fenced(producer)?;
         let part = self.node.groups.partition_of(group).await?;
         let input = |call| Input::Add {
             call,
@@ -230,6 +246,7 @@ impl Session {
         parts: &[Participant],
         epochs: Epochs,
     ) -> Result<i32, ApiError> {
+        self.check_not_fenced(producer)?;
         let request = pb::RegisterTransactionRequest {
             transactional_id: id.to_owned(),
             producer: Some(identity_to(producer)),
@@ -256,6 +273,7 @@ impl Session {
         end: TransactionEnd,
     ) -> Result<Identity, ApiError> {
         self.allow(Operation::Write, Resource::TransactionalId(id))?;
+        self.check_not_fenced(producer)?;
         let input = |call| Input::End {
             call,
             name: id.into(),

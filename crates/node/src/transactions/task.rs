@@ -36,6 +36,11 @@ pub(crate) fn serial_number(producer: i64) -> i64 {
     }
 }
 
+/// The lowest transactional producer ID that is made from this value of the counter.
+pub(crate) fn lowest_producer_id(serial_number: i64) -> i64 {
+    FIRST_PRODUCER_ID + (serial_number << COORDINATOR_BITS)
+}
+
 /// The transactional IDs of one partition while its log is being read.
 pub(super) struct TransactionReplay {
     state: Machine,

@@ -40,6 +40,60 @@ pub struct BackupCatalog {
     pub holds: ::prost::alloc::vec::Vec<PointHold>,
     #[prost(message, optional, tag = "5")]
     pub restored_from: ::core::option::Option<RestoredFrom>,
+    /// From feature level 10. Ordered by number.
+    #[prost(message, repeated, tag = "6")]
+    pub states: ::prost::alloc::vec::Vec<PointState>,
+}
+/// What is known about a restore point.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PointState {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// When all its objects were last found, or 0.
+    #[prost(int64, tag = "2")]
+    pub verified_ms: i64,
+    /// When a rollback undid what the point shows, or 0.
+    #[prost(int64, tag = "3")]
+    pub abandoned_ms: i64,
+    /// The URLs of the other clusters whose objects it needs.
+    #[prost(string, repeated, tag = "4")]
+    pub sources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "5")]
+    pub damage: ::core::option::Option<PointDamage>,
+}
+/// The first damage that was found in a point.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PointDamage {
+    #[prost(string, tag = "1")]
+    pub what: ::prost::alloc::string::String,
+    /// Set if the damage is confined to these offsets.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub topic_id: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "3")]
+    pub partition: u32,
+    #[prost(int64, tag = "4")]
+    pub from: i64,
+    #[prost(int64, tag = "5")]
+    pub to: i64,
+}
+/// Has the controller check all points for damage that `backup verify` has found.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportDamageRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub damage: ::prost::alloc::vec::Vec<PointDamage>,
+}
+/// Changes the catalog.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdatePoints {
+    /// Points to add. Of one that exists, only the pin changes.
+    #[prost(message, repeated, tag = "1")]
+    pub points: ::prost::alloc::vec::Vec<PointRef>,
+    /// The catalog's last number rises to this.
+    #[prost(uint64, tag = "2")]
+    pub last_number: u64,
+    /// These replace the states of the points that exist.
+    #[prost(message, repeated, tag = "3")]
+    pub states: ::prost::alloc::vec::Vec<PointState>,
 }
 /// A deleted topic whose objects are kept for the points up to `last_point`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -104,6 +158,16 @@ pub struct TopicRestore {
     pub copied: bool,
     #[prost(bool, tag = "9")]
     pub retention_paused: bool,
+    /// From feature level 10, for a coordinator's log: the topics that were restored with new IDs.
+    #[prost(message, repeated, tag = "10")]
+    pub renewed: ::prost::alloc::vec::Vec<RenewedTopic>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewedTopic {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub saved_id: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub topic_id: ::prost::bytes::Bytes,
 }
 /// The owner of the objects whose term is below `below_term`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -170,18 +234,24 @@ pub struct CutPartitions {
     pub partitions: ::prost::alloc::vec::Vec<i32>,
 }
 /// Writes the receiver's pack for the cuts with the point's nonce.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SaveRequest {
     #[prost(message, optional, tag = "1")]
     pub point: ::core::option::Option<PointRef>,
     /// The reference to the receiver's pack in the previous point, if any.
     #[prost(bytes = "bytes", tag = "2")]
     pub previous_pack: ::prost::bytes::Bytes,
+    /// Damage in earlier points, which the leaders check and repair first.
+    #[prost(message, repeated, tag = "3")]
+    pub repairs: ::prost::alloc::vec::Vec<PointDamage>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SaveResponse {
     #[prost(bytes = "bytes", tag = "1")]
     pub pack: ::prost::bytes::Bytes,
+    /// Damage that the pack's logs are known to have.
+    #[prost(message, optional, tag = "2")]
+    pub damage: ::core::option::Option<PointDamage>,
 }
 /// The partitions that the responder leads, of the topics that still depend on their origins.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -689,7 +759,7 @@ pub struct MetadataCommand {
     pub request_id: ::prost::alloc::string::String,
     #[prost(
         oneof = "metadata_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33"
     )]
     pub command: ::core::option::Option<metadata_command::Command>,
 }
@@ -768,6 +838,9 @@ pub mod metadata_command {
         /// Requires feature level 9.
         #[prost(message, tag = "32")]
         SetStore(super::SetStore),
+        /// Requires feature level 10.
+        #[prost(message, tag = "33")]
+        UpdatePoints(super::UpdatePoints),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1092,6 +1165,12 @@ pub struct RestoreTopics {
     /// Requires feature level 8.
     #[prost(message, repeated, tag = "6")]
     pub group_configs: ::prost::alloc::vec::Vec<GroupConfig>,
+    /// From feature level 10: deletes all topics that are not internal, and permits a second restore.
+    #[prost(bool, tag = "7")]
+    pub replaces_topics: bool,
+    /// From feature level 10: the restore is a rollback at this time, which abandons the later points.
+    #[prost(int64, optional, tag = "8")]
+    pub rolled_back_ms: ::core::option::Option<i64>,
 }
 /// All explicit settings of a group. Without values, the entry is removed.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -9909,7 +9909,7 @@ pub mod tier_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestorePoint {
     #[prost(uint64, tag = "1")]
     pub number: u64,
@@ -9919,6 +9919,19 @@ pub struct RestorePoint {
     /// The point does not expire.
     #[prost(bool, tag = "3")]
     pub pinned: bool,
+    /// The remaining fields require feature level 10. A restore's responses omit them.
+    /// When all objects of the point were last found, in Unix milliseconds.
+    #[prost(int64, optional, tag = "4")]
+    pub verified_ms: ::core::option::Option<i64>,
+    /// Why the point cannot be restored completely.
+    #[prost(string, tag = "5")]
+    pub damage: ::prost::alloc::string::String,
+    /// A rollback has undone what the point shows.
+    #[prost(bool, tag = "6")]
+    pub abandoned: bool,
+    /// The URLs of the other clusters whose objects the point needs.
+    #[prost(string, repeated, tag = "7")]
+    pub sources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRestorePointsRequest {}
@@ -9942,7 +9955,7 @@ pub struct CreateRestorePointRequest {
     #[prost(bool, tag = "2")]
     pub full: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateRestorePointResponse {
     #[prost(message, optional, tag = "1")]
     pub point: ::core::option::Option<RestorePoint>,
@@ -9955,7 +9968,7 @@ pub struct PinRestorePointRequest {
     #[prost(bool, tag = "2")]
     pub pinned: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PinRestorePointResponse {
     #[prost(message, optional, tag = "1")]
     pub point: ::core::option::Option<RestorePoint>,
@@ -10018,7 +10031,8 @@ pub struct RestoreClusterRequest {
     /// their own `tier` endpoint and credentials.
     #[prost(string, tag = "1")]
     pub url: ::prost::alloc::string::String,
-    /// Use the newest point at or before this time, in Unix milliseconds. Absent: the newest point.
+    /// Use the newest complete point at or before this time, in Unix milliseconds. Absent: the newest
+    /// complete point. A point with exactly this time is used even if it is incomplete.
     #[prost(int64, optional, tag = "2")]
     pub at_ms: ::core::option::Option<i64>,
     /// Proceed even if the source may still be running.
@@ -10031,9 +10045,13 @@ pub struct RestoreClusterRequest {
     /// uploaded records in the source.
     #[prost(bool, tag = "5")]
     pub branch: bool,
-    /// For a branch: copy the uploaded records nevertheless.
+    /// Download all records of a topic that is not tiered before serving it. A branch copies the
+    /// uploaded records in the background instead.
     #[prost(bool, tag = "6")]
     pub download: bool,
+    /// Use the point with this number, even if it is incomplete. Brokers without PlanRestore ignore it.
+    #[prost(uint64, optional, tag = "7")]
+    pub number: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreTopicRequest {
@@ -10050,6 +10068,123 @@ pub struct RestoreTopicRequest {
     /// Another cluster's points, as in RestoreClusterRequest. Empty: this cluster's.
     #[prost(string, tag = "5")]
     pub url: ::prost::alloc::string::String,
+    /// As in RestoreClusterRequest.
+    #[prost(bool, tag = "6")]
+    pub download: bool,
+    #[prost(uint64, optional, tag = "7")]
+    pub number: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollBackClusterRequest {
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    /// As in RestoreClusterRequest. A time or a number is required.
+    #[prost(int64, optional, tag = "2")]
+    pub at_ms: ::core::option::Option<i64>,
+    #[prost(uint64, optional, tag = "3")]
+    pub number: ::core::option::Option<u64>,
+    #[prost(bool, tag = "4")]
+    pub download: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanRestoreRequest {
+    #[prost(oneof = "plan_restore_request::Request", tags = "1, 2, 3")]
+    pub request: ::core::option::Option<plan_restore_request::Request>,
+}
+/// Nested message and enum types in `PlanRestoreRequest`.
+pub mod plan_restore_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Request {
+        #[prost(message, tag = "1")]
+        Cluster(super::RestoreClusterRequest),
+        #[prost(message, tag = "2")]
+        Topic(super::RestoreTopicRequest),
+        #[prost(message, tag = "3")]
+        Rollback(super::RollBackClusterRequest),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RestorePlan {
+    #[prost(message, optional, tag = "1")]
+    pub point: ::core::option::Option<RestorePoint>,
+    #[prost(string, tag = "2")]
+    pub source_cluster_id: ::prost::alloc::string::String,
+    /// The age of the point.
+    #[prost(int64, tag = "3")]
+    pub age_ms: i64,
+    #[prost(message, repeated, tag = "4")]
+    pub topics: ::prost::alloc::vec::Vec<PlannedTopic>,
+    /// The numbers of users, ACLs and quotas that are restored.
+    #[prost(int32, tag = "5")]
+    pub users: i32,
+    #[prost(int32, tag = "6")]
+    pub acls: i32,
+    #[prost(int32, tag = "7")]
+    pub quotas: i32,
+    /// Sentences about the choice of the point, and about what will differ from it.
+    #[prost(string, repeated, tag = "8")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlannedTopic {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(int32, tag = "2")]
+    pub partitions: i32,
+    #[prost(int32, tag = "3")]
+    pub replication_factor: i32,
+    /// The number of offsets, which includes markers and compacted records.
+    #[prost(int64, tag = "4")]
+    pub offsets: i64,
+    /// The size of the objects.
+    #[prost(int64, tag = "5")]
+    pub bytes: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResumeRetentionRequest {
+    /// Empty: all restored topics.
+    #[prost(string, repeated, tag = "1")]
+    pub topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResumeRetentionResponse {
+    /// The topics whose retention was paused.
+    #[prost(string, repeated, tag = "1")]
+    pub topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetSavedPositionsRequest {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    /// Whether the group is a queue.
+    #[prost(bool, tag = "2")]
+    pub queue: bool,
+    /// As in RestoreClusterRequest.
+    #[prost(int64, optional, tag = "3")]
+    pub at_ms: ::core::option::Option<i64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub number: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetSavedPositionsResponse {
+    #[prost(message, optional, tag = "1")]
+    pub point: ::core::option::Option<RestorePoint>,
+    /// For each existing topic that is one of the group's topics or was restored from one.
+    #[prost(message, repeated, tag = "2")]
+    pub positions: ::prost::alloc::vec::Vec<SavedPosition>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SavedPosition {
+    #[prost(string, tag = "1")]
+    pub topic: ::prost::alloc::string::String,
+    /// The topic's name in the point.
+    #[prost(string, tag = "2")]
+    pub saved_topic: ::prost::alloc::string::String,
+    #[prost(int32, tag = "3")]
+    pub partition: i32,
+    /// The committed offset, or a queue's first unfinished record. Absent if there was none.
+    #[prost(int64, optional, tag = "4")]
+    pub offset: ::core::option::Option<i64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreResponse {
@@ -10095,6 +10230,9 @@ pub struct RestoreStatus {
     /// The error is a missing or corrupt object, so retries do not help.
     #[prost(bool, tag = "10")]
     pub damaged: bool,
+    /// Backup is on, and the newest point lacks the topic or needs its source.
+    #[prost(bool, tag = "11")]
+    pub awaits_point: bool,
 }
 /// Generated client implementations.
 pub mod backup_service_client {
@@ -10378,6 +10516,56 @@ pub mod backup_service_client {
                 .insert(GrpcMethod::new("timberline.v1.BackupService", "RestoreTopic"));
             self.inner.unary(req, path, codec).await
         }
+        /// Replaces all topics, group offsets and queues of this cluster with those of one of its points.
+        /// Requires feature level 10.
+        pub async fn roll_back_cluster(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RollBackClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SizedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.BackupService/RollBackCluster",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "RollBackCluster"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Describes what one of the three calls above would do. Requires the alter permission.
+        pub async fn plan_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanRestoreRequest>,
+        ) -> std::result::Result<tonic::Response<super::RestorePlan>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SizedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.BackupService/PlanRestore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("timberline.v1.BackupService", "PlanRestore"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Reports the progress of the restored topics.
         pub async fn list_restores(
             &mut self,
@@ -10401,6 +10589,61 @@ pub mod backup_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("timberline.v1.BackupService", "ListRestores"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lets time-based retention apply to restored records.
+        pub async fn resume_retention(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ResumeRetentionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ResumeRetentionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SizedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.BackupService/ResumeRetention",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "ResumeRetention"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads the positions that a group or queue had at a point. Requires the describe permission on
+        /// the group.
+        pub async fn get_saved_positions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetSavedPositionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetSavedPositionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SizedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/timberline.v1.BackupService/GetSavedPositions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("timberline.v1.BackupService", "GetSavedPositions"),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -10467,12 +10710,40 @@ pub mod backup_service_server {
             &self,
             request: tonic::Request<super::RestoreTopicRequest>,
         ) -> std::result::Result<tonic::Response<super::RestoreResponse>, tonic::Status>;
+        /// Replaces all topics, group offsets and queues of this cluster with those of one of its points.
+        /// Requires feature level 10.
+        async fn roll_back_cluster(
+            &self,
+            request: tonic::Request<super::RollBackClusterRequest>,
+        ) -> std::result::Result<tonic::Response<super::RestoreResponse>, tonic::Status>;
+        /// Describes what one of the three calls above would do. Requires the alter permission.
+        async fn plan_restore(
+            &self,
+            request: tonic::Request<super::PlanRestoreRequest>,
+        ) -> std::result::Result<tonic::Response<super::RestorePlan>, tonic::Status>;
         /// Reports the progress of the restored topics.
         async fn list_restores(
             &self,
             request: tonic::Request<super::ListRestoresRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListRestoresResponse>,
+            tonic::Status,
+        >;
+        /// Lets time-based retention apply to restored records.
+        async fn resume_retention(
+            &self,
+            request: tonic::Request<super::ResumeRetentionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ResumeRetentionResponse>,
+            tonic::Status,
+        >;
+        /// Reads the positions that a group or queue had at a point. Requires the describe permission on
+        /// the group.
+        async fn get_saved_positions(
+            &self,
+            request: tonic::Request<super::GetSavedPositionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetSavedPositionsResponse>,
             tonic::Status,
         >;
     }
@@ -10877,6 +11148,97 @@ pub mod backup_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/timberline.v1.BackupService/RollBackCluster" => {
+                    #[allow(non_camel_case_types)]
+                    struct RollBackClusterSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::RollBackClusterRequest>
+                    for RollBackClusterSvc<T> {
+                        type Response = super::RestoreResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RollBackClusterRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::roll_back_cluster(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RollBackClusterSvc(inner);
+                        let codec = crate::codec::SizedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.BackupService/PlanRestore" => {
+                    #[allow(non_camel_case_types)]
+                    struct PlanRestoreSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::PlanRestoreRequest>
+                    for PlanRestoreSvc<T> {
+                        type Response = super::RestorePlan;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PlanRestoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::plan_restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PlanRestoreSvc(inner);
+                        let codec = crate::codec::SizedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/timberline.v1.BackupService/ListRestores" => {
                     #[allow(non_camel_case_types)]
                     struct ListRestoresSvc<T: BackupService>(pub Arc<T>);
@@ -10907,6 +11269,98 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListRestoresSvc(inner);
+                        let codec = crate::codec::SizedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.BackupService/ResumeRetention" => {
+                    #[allow(non_camel_case_types)]
+                    struct ResumeRetentionSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::ResumeRetentionRequest>
+                    for ResumeRetentionSvc<T> {
+                        type Response = super::ResumeRetentionResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ResumeRetentionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::resume_retention(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ResumeRetentionSvc(inner);
+                        let codec = crate::codec::SizedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/timberline.v1.BackupService/GetSavedPositions" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetSavedPositionsSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::GetSavedPositionsRequest>
+                    for GetSavedPositionsSvc<T> {
+                        type Response = super::GetSavedPositionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetSavedPositionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::get_saved_positions(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetSavedPositionsSvc(inner);
                         let codec = crate::codec::SizedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -91,6 +91,21 @@ pub struct Defaults {
     pub message_bytes_max: u64,
 }
 
+impl Defaults {
+    /// The values that a topic inherits from the brokers' configuration.
+    pub fn values(&self) -> Explicit {
+        const INHERITED: [&str; 5] = [
+            "max.message.bytes",
+            "retention.bytes",
+            "retention.ms",
+            "segment.bytes",
+            "segment.ms",
+        ];
+        let keys = KEYS.iter().filter(|key| INHERITED.contains(&key.name));
+        (keys.map(|key| (key.name.to_owned(), key.default_value(self)))).collect()
+    }
+}
+
 impl Default for Defaults {
     /// The broker's defaults.
     fn default() -> Defaults {

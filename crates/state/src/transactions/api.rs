@@ -83,6 +83,8 @@ pub enum Input {
         returning: Option<Identity>,
         /// The identity was verified before the request was queued.
         is_admitted: bool,
+        /// Lower producer IDs were fenced by a restore, and are not handed out.
+        lowest_id: i64,
     },
     /// A client adds participants.
     Add {

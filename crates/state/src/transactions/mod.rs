@@ -234,6 +234,7 @@ impl Transactions {
             timeout_ms,
             returning,
             is_admitted,
+            lowest_id,
         } = input
         else {
             return;
@@ -242,6 +243,7 @@ impl Transactions {
         if timeout_ms == 0 || timeout_ms > self.settings.timeout_max_ms {
             return self.reject(call, TransactionRejection::Timeout);
         }
+        self.id_pool.retain(|id| *id >= lowest_id);
         let Some(entry) = self.all.get(&name) else {
             if self.all.len() >= IDS_MAX {
                 return self.reject(call, TransactionRejection::TooManyIds);
@@ -269,9 +271,9 @@ impl Transactions {
         }
         match entry.phase {
             Phase::Idle => {
-                let before = match entry.number {
-                    i32::MAX => entry.producer.exhausted(),
-                    _ => entry.producer,
+                let before = match entry.number == i32::MAX || entry.producer.id < lowest_id {
+                    true => entry.producer.exhausted(),
+                    false => entry.producer,
                 };
                 let Some(producer) = self.next_identity(before) else {
                     self.without_id.push_back(input);
@@ -300,6 +302,7 @@ impl Transactions {
                     timeout_ms,
                     returning,
                     is_admitted: true,
+                    lowest_id,
                 };
                 self.wait(now, &name, input);
             }

@@ -148,6 +148,7 @@ fn init(call: Call, returning: Option<Identity>) -> Input {
         timeout_ms: 10_000,
         returning,
         is_admitted: false,
+        lowest_id: 0,
     }
 }
 
@@ -484,6 +485,25 @@ fn exhausted_epochs_allocate_a_new_id() {
 }
 
 #[test]
+fn a_producer_that_a_restore_has_fenced_restarts_with_a_new_id() {
+    let mut world = World::new();
+    let old = world.init(None);
+    world.call(|call| add(call, old, 0));
+    let lowest_id = world.machine.id_pool.iter().max().unwrap() + 1;
+    let call = world.begin(|call| Input::Init {
+        call,
+        name: NAME.into(),
+        timeout_ms: 10_000,
+        returning: None,
+        is_admitted: false,
+        lowest_id,
+    });
+    world.settle();
+    let response = &world.responses[&call];
+    assert!(matches!(response, TransactionResponse::Producer(new) if new.id >= lowest_id));
+}
+
+#[test]
 fn exhausted_transaction_numbers_allocate_a_new_id() {
     let mut world = World::new();
     let producer = world.init(None);
@@ -669,6 +689,7 @@ fn transactions_that_time_out_together_are_aborted_over_several_ticks() {
             timeout_ms: 10_000,
             returning: None,
             is_admitted: false,
+            lowest_id: 0,
         });
         let Some(TransactionResponse::Producer(producer)) = begun else {
             panic!("{begun:?}");

@@ -160,6 +160,12 @@ impl Producer {
         newest.or_else(|| Some(self.transactions.as_ref()?.next_sequence))
     }
 
+    /// Whether the last transaction ended at the highest sequence, as restored ones do. The
+    /// producer's real sequence is then unknown.
+    fn is_restored(&self) -> bool {
+        !self.started_at_zero && self.batches.is_empty() && self.next_sequence() == Some(0)
+    }
+
     fn begin_epoch(&mut self, epoch: i16, whole: bool) {
         self.epoch = epoch;
         self.started_at_zero = whole;
@@ -361,6 +367,9 @@ impl Producers {
             return SequenceCheck::Fenced {
                 current_epoch: producer.epoch,
             };
+        }
+        if first != 0 && producer.is_restored() {
+            return SequenceCheck::Unknown;
         }
         if batch.producer_epoch > producer.epoch {
             return if first == 0 {
@@ -649,6 +658,17 @@ mod tests {
             base_sequence: sequence,
         };
         *builder.build(Some(stamp)).unwrap().header()
+    }
+
+    #[test]
+    fn the_sequence_of_a_restored_producer_is_unknown() {
+        let mut all = Producers::default();
+        all.apply(&in_transaction(write(1, i32::MAX, 10, 10)));
+        all.apply(&end(1, 0, 1, 11, false));
+        for epoch in [0, 1] {
+            assert_eq!(all.check(&batch(1, epoch, 0)), SequenceCheck::Accept);
+            assert_eq!(all.check(&batch(1, epoch, 3)), SequenceCheck::Unknown);
+        }
     }
 
     #[test]

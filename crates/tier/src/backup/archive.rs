@@ -1,6 +1,6 @@
 //! One cluster's restore points in a store: finding, publishing, reading and verifying them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -65,10 +65,25 @@ impl Archive {
     /// [`Error::NoPoint`] if the URL is invalid or has the points of no cluster or of several.
     pub async fn find(location: &Location, except: &str) -> Result<Archive> {
         let given = location.url.trim_end_matches('/');
-        let named = given
-            .rsplit_once('/')
-            .filter(|(_, last)| last.parse::<Uuid>().is_ok());
-        let url = named.map_or(given, |(url, _)| url);
+        let named = given.rsplit_once('/');
+        let named = named.filter(|(_, last)| last.parse::<Uuid>().is_ok());
+        let mut found = None;
+        if let Some((url, cluster)) = named {
+            found = Archive::find_at(location, url, Some(cluster), except).await?;
+        }
+        // The store's own URL may end with a UUID too.
+        if found.is_none() {
+            found = Archive::find_at(location, given, None, except).await?;
+        }
+        found.ok_or_else(|| Error::NoPoint(format!("there are no restore points in {given}")))
+    }
+
+    async fn find_at(
+        location: &Location,
+        url: &str,
+        named: Option<&str>,
+        except: &str,
+    ) -> Result<Option<Archive>> {
         let (location, checked) = (location.at(url), location.at(url));
         let opened = blocking(move || checked.check_directory().and_then(|()| checked.open()));
         let service = opened.await?.map_err(|error| match error.key {
@@ -78,7 +93,7 @@ impl Archive {
         let store = Stores::new(Arc::new(service), location, None);
         let bucket = Bucket::new(store, except, None, BucketOptions::default());
         let mut clusters = match named {
-            Some((_, cluster)) => vec![cluster.to_owned()],
+            Some(cluster) => vec![cluster.to_owned()],
             None => bucket.other_clusters().await?,
         };
         clusters.sort();
@@ -96,8 +111,7 @@ impl Archive {
                 urls.join(", ")
             )));
         }
-        let none = || Error::NoPoint(format!("there are no restore points in {given}"));
-        found.pop().ok_or_else(none)
+        Ok(found.pop())
     }
 
     /// The store's URL, or an empty string for the bucket's own.
@@ -120,7 +134,7 @@ impl Archive {
         id.name(&self.cluster)
     }
 
-    /// Lists the points, oldest first.
+    /// Lists the points by number.
     ///
     /// # Errors
     /// The store's error.
@@ -136,13 +150,17 @@ impl Archive {
     }
 
     /// Reads an object that is only a tail.
-    async fn read<T: Message + Default>(&self, name: &str, crc: Option<u32>) -> Result<T> {
+    pub(super) async fn read<T: Message + Default>(
+        &self,
+        name: &str,
+        crc: Option<u32>,
+    ) -> Result<T> {
         let bytes = self.bucket.get(name, None, TAIL_LEN_MAX).await?;
         decode_tail(name, &bytes, crc.unwrap_or_else(|| tail_crc(&bytes)))
     }
 
     /// Writes an object that is only a tail, and reads it back. Returns its checksum.
-    async fn write<T: Message + Default>(&self, name: &str, content: &T) -> Result<u32> {
+    pub(super) async fn write<T: Message + Default>(&self, name: &str, content: &T) -> Result<u32> {
         let tail = encode_tail(content)?;
         self.bucket.put(name, tail.clone()).await?;
         let read = self.read::<T>(name, Some(tail_crc(&tail))).await;
@@ -157,6 +175,24 @@ impl Archive {
             .bucket
             .tail::<PackIndex>(&name, (range, pack.tail_crc), Source::Store);
         Ok(Arc::unwrap_or_clone(index.await?).logs)
+    }
+
+    /// Checks that this broker can read the packs that other brokers wrote.
+    ///
+    /// # Errors
+    /// The store's error, or [`Error::Unavailable`] with the broker whose pack is missing.
+    pub async fn check_packs(&self, packs: Vec<PackRef>) -> Result<()> {
+        let reads = stream::iter(packs).map(|pack| async move {
+            let unreadable = |error| {
+                Error::Unavailable(format!(
+                    "cannot read what broker {} wrote: {error}",
+                    pack.broker
+                ))
+            };
+            self.read_pack(&pack).await.map(drop).map_err(unreadable)
+        });
+        let reads = reads.buffered(CONCURRENT_READS).boxed();
+        reads.try_collect().await
     }
 
     /// Writes a point whose packs are complete, which makes it restorable.
@@ -250,6 +286,24 @@ pub struct Checked {
     pub damage: Vec<(String, u32, Damage)>,
     /// Where to continue, unless everything was checked.
     pub next: Option<Cursor>,
+}
+
+impl PointInfo {
+    /// The URLs of the clusters other than `cluster` whose objects the point needs. `url` is that of
+    /// the point's own store.
+    pub fn sources(&self, url: &str, cluster: &str) -> Vec<String> {
+        let origins = self.topics.iter().flat_map(|topic| &topic.origins);
+        let others = origins.filter(|origin| origin.cluster != cluster);
+        let urls = others.map(|origin| {
+            let store = if origin.url.is_empty() {
+                url
+            } else {
+                &origin.url
+            };
+            format!("{}/{}", store.trim_end_matches('/'), origin.cluster)
+        });
+        urls.collect::<BTreeSet<_>>().into_iter().collect()
+    }
 }
 
 impl Point {

@@ -14,6 +14,8 @@ use crate::format::Origin;
 pub(super) const POINTS: &str = "backup/points";
 pub(super) const PACKS: &str = "backup/packs";
 pub(super) const SECRETS: &str = "secrets";
+/// The name of a cluster's [`Statuses`].
+pub(super) const STATUSES: &str = "backup/status";
 
 /// Identifies a restore point. Later points have higher numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
@@ -178,6 +180,50 @@ pub struct PointInfo {
     /// The checksum of the object with the users, if there are any.
     #[prost(fixed32, optional, tag = "6")]
     pub secrets_crc: Option<u32>,
+    /// The values that topics inherited from the brokers' configuration.
+    #[prost(btree_map = "string, string", tag = "7")]
+    pub defaults: BTreeMap<String, String>,
+}
+
+/// What a cluster knows about one of its points.
+#[derive(Clone, PartialEq, Message)]
+pub struct PointStatus {
+    /// The point.
+    #[prost(message, required, tag = "1")]
+    pub id: PointId,
+    /// Whether the point is exempt from expiry.
+    #[prost(bool, tag = "2")]
+    pub is_pinned: bool,
+    /// When all its objects were last found, in Unix milliseconds, or 0.
+    #[prost(int64, tag = "3")]
+    pub verified_ms: i64,
+    /// When a rollback undid what the point shows, or 0.
+    #[prost(int64, tag = "4")]
+    pub abandoned_ms: i64,
+    /// Why the point cannot be restored completely, or empty.
+    #[prost(string, tag = "5")]
+    pub damage: String,
+    /// The URLs of the other clusters whose objects it needs.
+    #[prost(string, repeated, tag = "6")]
+    pub sources: Vec<String>,
+}
+
+impl PointStatus {
+    /// A point about which nothing is known.
+    pub fn of(id: PointId) -> PointStatus {
+        PointStatus {
+            id,
+            ..PointStatus::default()
+        }
+    }
+}
+
+/// The points whose status differs from [`PointStatus::of`]. This is the only object of a backup
+/// that is overwritten.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Statuses {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) points: Vec<PointStatus>,
 }
 
 /// A topic in a restore point.
@@ -221,6 +267,26 @@ pub(super) struct Secrets {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_first_format_of_the_statuses_is_read() {
+        let stored = include_bytes!("../../tests/fixtures/status-v1/status");
+        let crc = crate::format::tail_crc(stored);
+        let read: Statuses = crate::format::decode_tail("status", stored, crc).unwrap();
+        let expected = PointStatus {
+            id: PointId {
+                number: 3,
+                time_ms: 30,
+                nonce: 5,
+            },
+            is_pinned: true,
+            verified_ms: 50,
+            abandoned_ms: 60,
+            damage: "lost".to_owned(),
+            sources: vec!["s3://a/b".to_owned()],
+        };
+        assert_eq!(read.points, [expected]);
+    }
 
     #[test]
     fn names_identify_their_point() {

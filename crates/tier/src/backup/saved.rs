@@ -44,6 +44,12 @@ impl SavedLog {
         self.entry.log_start..self.entry.end
     }
 
+    /// The size of the objects and extents.
+    pub fn bytes(&self) -> u64 {
+        let extents = self.entry.extents.iter().map(|at| u64::from(at.len));
+        self.pointer().map_or(0, |pointer| pointer.bytes) + extents.sum::<u64>()
+    }
+
     /// No batch or object of the log has a later term.
     pub fn term(&self) -> u64 {
         self.entry.term.max(self.pointer.root.term)
@@ -59,12 +65,12 @@ impl SavedLog {
     }
 
     /// The extents that have offsets from `offset` on.
-    fn extents_from(&self, offset: i64) -> &[Extent] {
+    pub(super) fn extents_from(&self, offset: i64) -> &[Extent] {
         let extents = &self.entry.extents;
         &extents[extents.partition_point(|extent| extent.next <= offset)..]
     }
 
-    async fn read_extent(&self, extent: &Extent) -> Result<Vec<(FrameHeader, Bytes)>> {
+    pub(super) async fn read_extent(&self, extent: &Extent) -> Result<Vec<(FrameHeader, Bytes)>> {
         let block = Block {
             object: extent.pack.name(&self.cluster).into(),
             pos: extent.pos,

@@ -17,13 +17,11 @@ use crate::manifest::Manifest;
 const READS_MAX: usize = 16;
 
 impl Leader {
-    /// Whether the root is known to exist in the store.
+    /// Whether the root is known to exist in the store, and no repair is due. May wait for the log's
+    /// writer.
     pub fn is_checked(&self) -> bool {
-        let is_intact = self
-            .remote
-            .damage()
-            .is_none_or(|damage| !damage.is_manifest);
-        self.is_checked && is_intact || !self.remote.log.tier().pointer.has_objects()
+        self.is_checked && !self.remote.needs_repair()
+            || !self.remote.log.tier().pointer.has_objects()
     }
 
     /// Reads the root from the store, and reports gaps and missing objects as damage.

@@ -146,7 +146,7 @@ impl Leader {
         needed: &mut HashSet<ObjectId>,
     ) -> Result<()> {
         let objects = &self.remote.objects;
-        if objects.origin_of(pointer.root).is_some() {
+        if objects.is_elsewhere(pointer.root) {
             return Ok(());
         }
         needed.insert(pointer.root);
@@ -154,7 +154,7 @@ impl Leader {
         // Not limited by `uploaded`: a snapshot may have shortened this replica's pointer.
         let offsets = pointer.log_start..i64::MAX;
         for row in manifest.root_rows(offsets.clone()) {
-            if objects.origin_of(row.id()).is_none() && !needed.contains(&row.id()) {
+            if !objects.is_elsewhere(row.id()) && !needed.contains(&row.id()) {
                 let rows = match manifest.expand(row, &offsets).await {
                     Err(_) if objects.bucket.has_bug(Bug::SweepAfterError) => Vec::new(),
                     rows => rows?,

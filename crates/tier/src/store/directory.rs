@@ -7,7 +7,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
 
@@ -31,6 +31,10 @@ const CONCURRENT_DELETES: usize = 4;
 const READ_BYTES: usize = 1 << 20;
 /// Attempts to create a file while deletions remove its empty directory.
 const CREATE_ATTEMPTS: usize = 4;
+/// Objects have records and password verifiers, so other users get no access. The umask decides the
+/// group's.
+const DIRECTORY_MODE: u32 = 0o770;
+const FILE_MODE: u32 = 0o660;
 
 /// A directory. It is never created, so that nothing is written in place of a missing mount.
 #[derive(Clone, Debug)]
@@ -74,11 +78,17 @@ fn sync_parent(path: &FilePath) -> io::Result<()> {
     (path.parent()).map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
+fn create_file(path: &FilePath) -> io::Result<File> {
+    let mut options = File::options();
+    options.write(true).create_new(true).mode(FILE_MODE);
+    options.open(path)
+}
+
 /// Creates the missing directories between the root and a file.
 fn create_parents(root: &FilePath, path: &FilePath) -> io::Result<()> {
     let parents = path.ancestors().skip(1).take_while(|dir| *dir != root);
     for dir in parents.collect::<Vec<_>>().into_iter().rev() {
-        match fs::create_dir(dir) {
+        match fs::DirBuilder::new().mode(DIRECTORY_MODE).create(dir) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => sync_parent(dir)?,
         }
@@ -142,12 +152,12 @@ impl Directory {
         let temporary = Path::parse(format!("{location}#{number}"))?;
         let create = |root: &FilePath, path: PathBuf| {
             for _ in 1..CREATE_ATTEMPTS {
-                if if_found(File::create_new(&path))?.is_some() {
+                if if_found(create_file(&path))?.is_some() {
                     return Ok(());
                 }
                 if_found(create_parents(root, &path))?;
             }
-            File::create_new(&path).map(drop)
+            create_file(&path).map(drop)
         };
         self.call(&temporary, create).await?;
         Ok(Upload {

@@ -13,13 +13,14 @@ use crate::e2e::console::request;
 use crate::e2e::support::TestBroker;
 
 /// The beginnings of the names of calls that change nothing.
-const READING: [&str; 9] = [
+const READING: [&str; 10] = [
     "List",
     "Describe",
     "Get",
     "Fetch",
     "Find",
     "Explain",
+    "Plan",
     "CanStop",
     "ClusterInfo",
     "Watch",

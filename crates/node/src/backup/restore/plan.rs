@@ -1,131 +1,40 @@
 //! Turns a restore point into the metadata command that creates its topics. Runs on the controller.
 
-use std::sync::Arc;
-
-use futures::future::try_join_all;
 use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal::metadata_command::Command;
+use timberline_proto::v1::plan_restore_request::Request;
 use timberline_proto::{internal as pb, v1};
-use timberline_record::Limits;
 use timberline_state::groups::topic::TOPIC as GROUPS_TOPIC;
-use timberline_state::metadata::plan::{self, BACKUP_LEVEL, PRODUCER_IDS_RESERVED, TERM_STRIDE};
-use timberline_state::metadata::table::id_bytes;
+use timberline_state::metadata::plan::{
+    self, PRODUCER_IDS_RESERVED, TERM_STRIDE, VERIFIED_BACKUP_LEVEL,
+};
+use timberline_state::metadata::table::{Table, id_bytes};
 use timberline_state::queues::TOPIC as QUEUES_TOPIC;
 use timberline_state::topic::config::TopicConfig;
 use timberline_state::topic::name::{is_internal, is_restored_internal};
-use timberline_state::transactions::api::{Participant, Settings};
-use timberline_state::transactions::{TOPIC as TRANSACTIONS_TOPIC, Transactions};
-use timberline_tier::backup::{Archive, Point, PointId, SavedLog, SavedTopic};
+use timberline_state::transactions::TOPIC as TRANSACTIONS_TOPIC;
+use timberline_state::transactions::api::Participant;
+use timberline_tier::backup::{Choice, Point, PointStatus, SavedTopic};
 use timberline_tier::{Error, Origin};
 use uuid::Uuid;
 
-use crate::backup::{describe_point, point_id, point_ref};
+use super::differences;
+use super::source::{Needs, Source, committing, rejected, unreadable, unreadable_with};
+use crate::backup::{describe_point, describe_status, point_id, point_ref};
 use crate::peer::calls::Payload;
 use crate::replication::metadata::frontend::producer_id_floor;
 use crate::replication::replicas::LocalReplicas;
-use crate::replication::tier::TierStore;
 
-/// A running source takes its next point within its interval, plus as much again up to this.
-const POINT_DELAY_MS_MAX: u64 = 10_000;
-
-fn rejected(message: impl Into<String>) -> ApiError {
-    ApiError::new(Reason::RestoreRejected, message.into())
-}
-
-/// Not retriable, so that a wrong URL or key is reported at once.
-fn unreadable(error: Error) -> ApiError {
-    match error {
-        Error::NoPoint(message) => ApiError::new(Reason::NoRestorePoint, message),
-        Error::Unavailable(_) => rejected(format!("cannot read the backup: {error}")),
-        _ => rejected(format!(
-            "the restore point is damaged, so choose an earlier time: {error}"
-        )),
-    }
-}
-
-fn store(replicas: &LocalReplicas) -> Result<&TierStore, ApiError> {
-    if replicas.metadata.table().feature_level() < BACKUP_LEVEL {
-        return Err(rejected(format!(
-            "a restore requires feature level {BACKUP_LEVEL}; see `timberline cluster level`"
-        )));
-    }
-    let store = replicas.tier.store.as_ref();
-    store.ok_or_else(|| {
-        rejected("a restore needs a store for the restored records; set tier.url on all brokers")
-    })
-}
-
-async fn find(replicas: &LocalReplicas, url: &str) -> Result<(Archive, Vec<PointId>), ApiError> {
-    let store = store(replicas)?;
-    let location = store.location.at(url);
-    let own = Archive::own(&store.bucket);
-    let archive = Archive::find(&location, own.cluster())
-        .await
-        .map_err(unreadable)?;
-    let points = archive.points().await.map_err(unreadable)?;
-    Ok((archive, points))
-}
-
-fn show_time(unix_ms: i64) -> String {
-    let since_1970 =
-        std::time::Duration::from_millis(unix_ms.clamp(0, 253_402_300_799_999).unsigned_abs());
-    humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + since_1970).to_string()
-}
-
-/// The newest point at or before a time.
-fn select(points: &[PointId], at_ms: Option<i64>) -> Result<PointId, ApiError> {
-    let found = points
-        .iter()
-        .rfind(|point| at_ms.is_none_or(|at_ms| point.time_ms <= at_ms));
-    found.copied().ok_or_else(|| {
-        let message = match points.first().zip(at_ms) {
-            Some((first, at_ms)) => format!(
-                "{} is before the oldest restore point, {}",
-                show_time(at_ms),
-                show_time(first.time_ms)
-            ),
-            None => "there is no restore point yet".to_owned(),
-        };
-        ApiError::new(Reason::NoRestorePoint, message)
-    })
-}
-
-/// The participants of the transactions that were decided to commit, with their producers.
-async fn committing(point: &Point) -> Result<Vec<(i64, Participant)>, Error> {
-    let replay = |log: SavedLog| async move {
-        let mut state = Transactions::new(Arc::new(Settings::new(u32::MAX, i64::MAX)));
-        let mut offsets = log.offsets();
-        loop {
-            let batches = log.read(offsets.start).await?;
-            if batches.is_empty() {
-                return Ok::<_, Error>(state.committing().collect::<Vec<_>>());
-            }
-            for batch in batches {
-                let records = batch.records(&Limits::stored());
-                let records = records.and_then(Iterator::collect::<Result<Vec<_>, _>>);
-                let records = records.map_err(|error| Error::BadObject(error.to_string()))?;
-                for record in records
-                    .into_iter()
-                    .filter(|record| record.offset >= offsets.start)
-                {
-                    // The coordinator skips inconsistent records too.
-                    let _ = state.replay(&record.value.unwrap_or_default());
-                }
-                offsets.start = batch.header().next_offset();
-            }
-        }
-    };
-    let mut logs = Vec::new();
-    for topic in point
-        .info()
-        .topics
-        .iter()
-        .filter(|topic| topic.name == TRANSACTIONS_TOPIC)
-    {
-        for partition in 0..topic.partitions {
-            logs.push(replay(point.log(topic, partition)?));
-        }
-    }
-    Ok(try_join_all(logs).await?.concat())
+/// A restore that is ready to be committed.
+#[derive(Default)]
+struct Plan {
+    /// `None` if the restore has been committed before.
+    command: Option<pb::RestoreTopics>,
+    status: PointStatus,
+    source_cluster: String,
+    /// The number of offsets and bytes in each of the command's topics.
+    sizes: Vec<(i64, u64)>,
+    notes: Vec<String>,
 }
 
 /// A topic's settings as of a point.
@@ -146,11 +55,12 @@ fn restored_topic(
     replicas: &LocalReplicas,
     (point, saved): (&Point, &SavedTopic),
     committing: &[(i64, Participant)],
-    template: &pb::TopicRestore,
+    (template, downloads): (&pb::TopicRestore, bool),
 ) -> Result<pb::CreateTopic, Error> {
     let is_groups = saved.name == GROUPS_TOPIC;
     let config = saved_config(replicas, saved);
-    let is_local = is_replayed(&config, template.stays_remote);
+    let is_local =
+        is_replayed(&config, template.stays_remote) || downloads && !config.tiering.is_enabled;
     let (mut partitions, mut term) = (Vec::new(), 0);
     for number in 0..saved.partitions {
         let log = point.log(saved, number)?;
@@ -202,74 +112,107 @@ fn restored_topic(
             point: Some(point_ref(point.info().id)),
             partitions,
             committing,
-            retention_paused: config.retention_ms.is_some(),
             ..template.clone()
         }),
     })
 }
 
-async fn commit(
+impl Plan {
+    fn new(source: &Source, status: &PointStatus, notes: Vec<String>) -> Plan {
+        Plan {
+            status: status.clone(),
+            source_cluster: source.archive.cluster().to_owned(),
+            notes,
+            ..Plan::default()
+        }
+    }
+
+    /// The commands for the selected topics of the point.
+    async fn topics(
+        &mut self,
+        replicas: &LocalReplicas,
+        (point, selects): (&Point, &(dyn Fn(&SavedTopic) -> bool + Sync)),
+        template: (&pb::TopicRestore, bool),
+    ) -> Result<Vec<pb::CreateTopic>, Error> {
+        let (committing, mut topics) = (committing(point).await?, Vec::new());
+        for saved in point.info().topics.iter().filter(|topic| selects(topic)) {
+            topics.push(restored_topic(
+                replicas,
+                (point, saved),
+                &committing,
+                template,
+            )?);
+            let mut size = (0, 0);
+            for number in 0..saved.partitions {
+                let log = point.log(saved, number)?;
+                size = (
+                    size.0 + log.offsets().end - log.offsets().start,
+                    size.1 + log.bytes(),
+                );
+            }
+            self.sizes.push(size);
+        }
+        let defaults = &replicas.metadata.bounds.defaults;
+        differences::keep_retention(point.info(), defaults, &mut topics, &mut self.notes);
+        for topic in &mut topics {
+            let config =
+                TopicConfig::resolve(&topic.config.clone().into_iter().collect(), defaults);
+            if let Some(restore) = &mut topic.restore {
+                restore.retention_paused = config.retention_ms.is_some();
+            }
+        }
+        Ok(topics)
+    }
+
+    fn response(&self) -> v1::RestoreResponse {
+        v1::RestoreResponse {
+            point: Some(describe_point(&point_ref(self.status.id))),
+            source_cluster_id: self.source_cluster.clone(),
+        }
+    }
+}
+
+/// Assigns the replicas.
+fn place(
     replicas: &LocalReplicas,
-    request_id: &str,
+    table: &Table,
     restore: pb::RestoreTopics,
-) -> Result<Uuid, ApiError> {
-    let (metadata, live) = (&replicas.metadata, replicas.topology.usable_brokers());
-    let plan = |table: &_| plan::restore_topics(table, restore, &live, &metadata.bounds);
-    metadata.change(request_id, plan).await
+) -> Result<Command, ApiError> {
+    let live = replicas.topology.usable_brokers();
+    plan::restore_topics(table, restore, &live, &replicas.metadata.bounds)
 }
 
-fn response(cluster: &str, point: &pb::PointRef) -> v1::RestoreResponse {
-    v1::RestoreResponse {
-        point: Some(describe_point(point)),
-        source_cluster_id: cluster.to_owned(),
+/// Gives the topics new IDs, so that they share no directory with those of another history.
+fn renew_ids(topics: &mut [pb::CreateTopic]) {
+    let mut renewed = Vec::new();
+    for topic in topics.iter_mut() {
+        let saved_id = std::mem::replace(&mut topic.topic_id, id_bytes(Uuid::new_v4()));
+        let topic_id = topic.topic_id.clone();
+        renewed.push(pb::RenewedTopic { saved_id, topic_id });
+    }
+    let logs = topics.iter_mut().filter(|topic| is_internal(&topic.name));
+    for restore in logs.filter_map(|topic| topic.restore.as_mut()) {
+        restore.renewed.clone_from(&renewed);
     }
 }
 
-/// Restores another cluster's point, unless this cluster already has.
-///
-/// # Errors
-/// `RESTORE_REJECTED`, `NO_RESTORE_POINT`, or the errors of creating topics.
-pub(crate) async fn cluster(
+fn check_can_replace(replicas: &LocalReplicas) -> Result<(), ApiError> {
+    match replicas.has_point_states() {
+        true => Ok(()),
+        false => Err(rejected(format!(
+            "returning to one of this cluster's own points requires feature level {VERIFIED_BACKUP_LEVEL}; see `timberline cluster level`"
+        ))),
+    }
+}
+
+/// The command for all topics of a point and its group settings.
+async fn whole_point(
     replicas: &LocalReplicas,
-    request: v1::RestoreClusterRequest,
-) -> Result<v1::RestoreResponse, ApiError> {
-    // A request that was sent to the source itself finds no other cluster.
-    let not_empty = |error| {
-        plan::check_empty(&replicas.metadata.table())
-            .err()
-            .unwrap_or(error)
-    };
-    let (archive, points) = find(replicas, &request.url).await.map_err(not_empty)?;
-    let repeated = || {
-        let table = replicas.metadata.table();
-        let from = table
-            .backup()
-            .restored_from()
-            .filter(|from| from.cluster_id == archive.cluster())?;
-        let point = from.point?;
-        let is_same = request.at_ms.is_none()
-            || select(&points, request.at_ms).is_ok_and(|id| id == point_id(&point));
-        is_same.then(|| response(&from.cluster_id, &point))
-    };
-    if let Some(response) = repeated() {
-        return Ok(response);
-    }
-    plan::check_empty(&replicas.metadata.table())?;
-    let point = archive
-        .open(select(&points, request.at_ms)?)
-        .await
-        .map_err(unreadable)?;
-    let (info, newest) = (point.info(), select(&points, None)?);
-    let due_ms =
-        newest.time_ms + (info.interval_ms + info.interval_ms.min(POINT_DELAY_MS_MAX)) as i64;
-    let wait_ms = due_ms - replicas.clock.now_ms();
-    if wait_ms > 0 && !request.force && !request.branch {
-        return Err(rejected(format!(
-            "the source took a restore point at {} and may still be running. Stop it and retry in {} s, or pin the point there and use --force",
-            show_time(newest.time_ms),
-            wait_ms / 1000 + 1
-        )));
-    }
+    (source, point): (&Source, &Point),
+    plan: &mut Plan,
+    request: &v1::RestoreClusterRequest,
+) -> Result<pb::RestoreTopics, ApiError> {
+    let info = point.info();
     let settings = pb::MetadataImage::from_bytes(info.settings.clone())?;
     if !settings.group_configs.is_empty()
         || info.topics.iter().any(|topic| topic.name == QUEUES_TOPIC)
@@ -278,125 +221,336 @@ pub(crate) async fn cluster(
         enabled
             .map_err(|error| rejected(format!("the point has queues, and {}", error.message)))?;
     }
-    let issued = settings
-        .next_producer_id
-        .max(replicas.metadata.table().next_producer_id());
+    let issued = (settings.next_producer_id).max(replicas.metadata.table().next_producer_id());
     let template = pb::TopicRestore {
         fenced_below: issued.max(producer_id_floor() + PRODUCER_IDS_RESERVED),
         stays_remote: request.branch && !request.download,
         is_branch: request.branch,
         ..pb::TopicRestore::default()
     };
+    let selects =
+        |topic: &SavedTopic| is_restored_internal(&topic.name) || !is_internal(&topic.name);
+    let downloads = request.download && !request.branch;
+    let topics = plan.topics(replicas, (point, &selects), (&template, downloads));
     let mut restore = pb::RestoreTopics {
+        topics: topics.await.map_err(unreadable)?,
         cluster: Some(pb::RestoredFrom {
-            cluster_id: archive.cluster().to_owned(),
+            cluster_id: source.archive.cluster().to_owned(),
             point: Some(point_ref(info.id)),
             fenced_below: template.fenced_below,
         }),
         group_configs: settings.group_configs,
+        replaces_topics: source.is_own
+            || replicas.metadata.table().backup().restored_from().is_some(),
         ..pb::RestoreTopics::default()
     };
-    if !request.branch {
+    if restore.replaces_topics {
+        check_can_replace(replicas)?;
+        renew_ids(&mut restore.topics);
+        plan.notes.push("the topics get new IDs".to_owned());
+    }
+    if !request.branch && !source.is_own {
         (restore.acls, restore.quotas) = (settings.acls, settings.quotas);
     }
-    if !request.branch && !request.without_users {
-        let users = point.users().await;
-        let users = users.map_err(|error| {
+    Ok(restore)
+}
+
+/// The earlier restore that the request repeats.
+fn repeated(replicas: &LocalReplicas, source: &Source, choice: Choice) -> Option<Plan> {
+    let table = replicas.metadata.table();
+    let from = table.backup().restored_from()?;
+    let id = point_id(
+        &from
+            .point
+            .filter(|_| from.cluster_id == source.archive.cluster())?,
+    );
+    let is_first = |selected: Vec<&PointStatus>| selected.first().is_some_and(|at| at.id == id);
+    let is_same = choice == Choice::default() || source.select(choice).is_ok_and(is_first);
+    let note = "this cluster has already been restored from the point".to_owned();
+    (is_same && plan::check_empty(&table).is_err())
+        .then(|| Plan::new(source, &PointStatus::of(id), vec![note]))
+}
+
+async fn cluster(
+    replicas: &LocalReplicas,
+    request: &v1::RestoreClusterRequest,
+    is_dry: bool,
+) -> Result<Plan, ApiError> {
+    // A request that was sent to the source itself finds no other cluster.
+    let not_empty = |error| {
+        plan::check_empty(&replicas.metadata.table())
+            .err()
+            .unwrap_or(error)
+    };
+    if request.url.is_empty() {
+        return Err(ApiError::new(
+            Reason::NoRestorePoint,
+            "invalid URL: it is empty",
+        ));
+    }
+    let source = Source::find(replicas, &request.url)
+        .await
+        .map_err(not_empty)?;
+    let (at_ms, number, mut notes) = (request.at_ms, request.number, Vec::new());
+    if let Some(plan) = repeated(replicas, &source, Choice { at_ms, number }) {
+        return Ok(plan);
+    }
+    plan::check_empty(&replicas.metadata.table())?;
+    let needs = Needs {
+        topics: &|_| true,
+        users: !request.branch && !request.without_users && !source.is_own,
+        checks_named: is_dry,
+    };
+    let has_users = needs.users;
+    let status = &source
+        .choose(Choice { at_ms, number }, needs, &mut notes)
+        .await?;
+    let point = source.archive.open(status.id).await;
+    let point = point.map_err(|error| unreadable_with(error, &notes))?;
+    if let Some((newest, wait_s)) = source.activity(point.info().interval_ms) {
+        match (request.force || request.branch, status.is_pinned) {
+            (false, _) => {
+                return Err(rejected(format!(
+                    "the source took restore {} and may still be running. Stop it and retry in {wait_s} s, or pin the point there and use --force",
+                    newest.describe()
+                )));
+            }
+            (true, false) if !request.branch => notes.push(expiry_warning(status)),
+            (true, _) => {}
+        }
+    }
+    let mut plan = Plan::new(&source, status, notes);
+    let mut restore = whole_point(replicas, (&source, &point), &mut plan, request).await?;
+    if has_users {
+        let users = point.users().await.map_err(|error| {
             rejected(format!(
                 "cannot read the users, which --without-users omits: {error}"
             ))
         })?;
         restore.users = pb::MetadataImage::from_bytes(users.unwrap_or_default())?.users;
     }
-    let committing = committing(&point).await.map_err(unreadable)?;
-    for saved in info
-        .topics
-        .iter()
-        .filter(|topic| is_restored_internal(&topic.name) || !is_internal(&topic.name))
-    {
-        let topic = restored_topic(replicas, (&point, saved), &committing, &template);
-        restore.topics.push(topic.map_err(unreadable)?);
-    }
-    match commit(replicas, "", restore).await {
-        Ok(_) => Ok(response(archive.cluster(), &point_ref(info.id))),
-        Err(error) => repeated().ok_or(error),
-    }
+    plan.command = Some(restore);
+    Ok(plan)
 }
 
-/// Creates a topic from a topic in a point.
-///
-/// # Errors
-/// As [`cluster`].
-pub(crate) async fn topic(
+fn expiry_warning(status: &PointStatus) -> String {
+    format!(
+        "if the source is still running, it deletes the point's records when the point expires; pin it there with `timberline backup pin {}` until `timberline backup status --wait` has returned",
+        status.id.number
+    )
+}
+
+async fn rollback(
     replicas: &LocalReplicas,
-    request: v1::RestoreTopicRequest,
-) -> Result<v1::RestoreResponse, ApiError> {
+    request: &v1::RollBackClusterRequest,
+    is_dry: bool,
+) -> Result<Plan, ApiError> {
+    let (at_ms, number, mut notes) = (request.at_ms, request.number, Vec::new());
+    if at_ms.is_none() && number.is_none() {
+        return Err(ApiError::invalid(
+            "at_ms",
+            "a rollback needs a time or a point's number",
+        ));
+    }
+    let source = Source::find(replicas, "").await?;
+    check_can_replace(replicas)?;
+    let needs = Needs {
+        topics: &|_| true,
+        users: false,
+        checks_named: is_dry,
+    };
+    let status = &source
+        .choose(Choice { at_ms, number }, needs, &mut notes)
+        .await?;
+    let point = source.archive.open(status.id).await;
+    let point = point.map_err(|error| unreadable_with(error, &notes))?;
+    differences::rollback(&replicas.metadata.table(), point.info(), &mut notes);
+    let mut plan = Plan::new(&source, status, notes);
+    let options = v1::RestoreClusterRequest {
+        download: request.download,
+        ..v1::RestoreClusterRequest::default()
+    };
+    let mut restore = whole_point(replicas, (&source, &point), &mut plan, &options).await?;
+    restore.rolled_back_ms = Some(replicas.clock.now_ms());
+    plan.command = Some(restore);
+    Ok(plan)
+}
+
+async fn topic(
+    replicas: &LocalReplicas,
+    request: &v1::RestoreTopicRequest,
+    is_dry: bool,
+) -> Result<Plan, ApiError> {
     if is_internal(&request.name) || is_internal(&request.new_name) {
         return Err(ApiError::new(
             Reason::InvalidTopicName,
             "an internal topic cannot be restored",
         ));
     }
-    let catalog = Arc::clone(replicas.metadata.table().backup());
-    let (archive, points) = match request.url.is_empty() {
-        true => (
-            Archive::own(&store(replicas)?.bucket),
-            catalog.points().iter().map(point_id).collect(),
-        ),
-        false => find(replicas, &request.url).await?,
+    let source = Source::find(replicas, &request.url).await?;
+    let (at_ms, number, mut notes) = (request.at_ms, request.number, Vec::new());
+    let is_wanted = |topic: &SavedTopic| topic.name == request.name;
+    let needs = Needs {
+        topics: &|topic| is_wanted(topic) || topic.name == TRANSACTIONS_TOPIC,
+        users: false,
+        checks_named: is_dry,
     };
-    let id = select(&points, request.at_ms)?;
+    let status = &source
+        .choose(Choice { at_ms, number }, needs, &mut notes)
+        .await?;
     // A damaged pack matters only if it has one of the logs that are needed.
-    let (point, damage) = archive.open_readable(id).await.map_err(unreadable)?;
-    let unreadable = |error| unreadable(damage.clone().unwrap_or(error));
-    let Some(saved) = point
-        .info()
-        .topics
-        .iter()
-        .find(|topic| topic.name == request.name)
-    else {
-        let mut deleted = catalog.deleted().iter().filter(|_| request.url.is_empty());
-        let last = deleted
-            .rfind(|topic| topic.name == request.name)
-            .and_then(|topic| catalog.point(topic.last_point - 1));
-        let hint = last.map(|last| {
+    let (point, damage) = (source.archive.open_readable(status.id).await).map_err(unreadable)?;
+    if !point.info().topics.iter().any(is_wanted) {
+        let table = replicas.metadata.table();
+        let mut deleted = table.backup().deleted().iter().filter(|_| source.is_own);
+        let last = deleted.rfind(|topic| topic.name == request.name);
+        let last = last.and_then(|topic| table.backup().point(topic.last_point - 1));
+        notes.extend(last.map(|last| {
             format!(
-                "; the last point before its deletion is at {}",
-                show_time(last.time_ms)
+                "the last one before its deletion is {}",
+                point_id(last).describe()
             )
-        });
+        }));
         let missing = plan::unknown_topic_named(&request.name).message;
-        let message = format!(
-            "the restore point at {} has {missing}{}",
-            show_time(id.time_ms),
-            hint.unwrap_or_default()
-        );
-        return Err(ApiError::new(Reason::NoRestorePoint, message));
-    };
-    let committing = committing(&point).await.map_err(unreadable)?;
-    let topic = restored_topic(
-        replicas,
-        (&point, saved),
-        &committing,
-        &pb::TopicRestore::default(),
+        notes.insert(0, format!("restore {} has {missing}", status.id.describe()));
+        return Err(ApiError::new(Reason::NoRestorePoint, notes.join("; ")));
+    }
+    if source.activity(point.info().interval_ms).is_some() && !status.is_pinned {
+        notes.push(expiry_warning(status));
+    }
+    differences::renamed(
+        &replicas.metadata.table(),
+        (&request.name, &request.new_name),
+        &mut notes,
     );
-    let restore = pb::RestoreTopics {
-        topics: vec![pb::CreateTopic {
-            name: request.new_name,
-            topic_id: id_bytes(Uuid::new_v4()),
-            ..topic.map_err(unreadable)?
-        }],
+    let (mut plan, template) = (
+        Plan::new(&source, status, notes),
+        pb::TopicRestore::default(),
+    );
+    let topics = plan.topics(
+        replicas,
+        (&point, &is_wanted),
+        (&template, request.download),
+    );
+    let mut topics = (topics.await).map_err(|error| unreadable(damage.unwrap_or(error)))?;
+    for topic in &mut topics {
+        (topic.name, topic.topic_id) = (request.new_name.clone(), id_bytes(Uuid::new_v4()));
+    }
+    plan.command = Some(pb::RestoreTopics {
+        topics,
         ..pb::RestoreTopics::default()
+    });
+    Ok(plan)
+}
+
+async fn prepare(
+    replicas: &LocalReplicas,
+    request: &Request,
+    is_dry: bool,
+) -> Result<Plan, ApiError> {
+    match request {
+        Request::Cluster(request) => Box::pin(cluster(replicas, request, is_dry)).await,
+        Request::Topic(request) => Box::pin(topic(replicas, request, is_dry)).await,
+        Request::Rollback(request) => Box::pin(rollback(replicas, request, is_dry)).await,
+    }
+}
+
+/// Describes a restore without changing anything.
+///
+/// # Errors
+/// As [`start`].
+pub(crate) async fn describe(
+    replicas: &LocalReplicas,
+    request: &Request,
+    enforces_acls: bool,
+) -> Result<v1::RestorePlan, ApiError> {
+    let mut plan = prepare(replicas, request, true).await?;
+    let (table, mut restore) = (
+        replicas.metadata.table().clone(),
+        pb::RestoreTopics::default(),
+    );
+    if let Some(command) = plan.command {
+        let wanted: Vec<_> = command
+            .topics
+            .iter()
+            .map(|at| at.replication_factor)
+            .collect();
+        if let Command::RestoreTopics(placed) = place(replicas, &table, command)? {
+            restore = placed;
+        }
+        differences::replication(&wanted, &restore.topics, &mut plan.notes);
+        differences::access(&table, &restore, enforces_acls, &mut plan.notes);
+    }
+    let topics = restore.topics.iter().zip(plan.sizes);
+    let topics = topics.map(|(topic, (offsets, bytes))| v1::PlannedTopic {
+        name: topic.name.clone(),
+        partitions: topic.partitions.len() as i32,
+        replication_factor: topic.replication_factor,
+        offsets,
+        bytes: bytes as i64,
+    });
+    Ok(v1::RestorePlan {
+        age_ms: replicas.clock.now_ms() - plan.status.id.time_ms,
+        point: Some(describe_status(plan.status)),
+        source_cluster_id: plan.source_cluster,
+        topics: topics.collect(),
+        users: restore.users.len() as i32,
+        acls: restore.acls.len() as i32,
+        quotas: restore.quotas.len() as i32,
+        notes: plan.notes,
+    })
+}
+
+/// Starts a restore, unless the request repeats an earlier one.
+///
+/// # Errors
+/// `RESTORE_REJECTED`, `NO_RESTORE_POINT`, or the errors of creating topics.
+pub(crate) async fn start(
+    replicas: &LocalReplicas,
+    request: &Request,
+) -> Result<v1::RestoreResponse, ApiError> {
+    let mut plan = prepare(replicas, request, false).await?;
+    let Some(restore) = plan.command.take() else {
+        return Ok(plan.response());
     };
-    let topic = commit(replicas, &request.request_id, restore).await?;
-    // A repeated request reports the point that the first one chose.
-    let chosen = replicas
-        .metadata
-        .table()
-        .topic(topic)
-        .and_then(|topic| topic.restore.as_ref()?.point);
-    Ok(response(
-        archive.cluster(),
-        &chosen.unwrap_or(point_ref(id)),
-    ))
+    let request_id = match request {
+        Request::Cluster(_) => "",
+        Request::Topic(request) => &request.request_id,
+        Request::Rollback(request) => &request.request_id,
+    };
+    let commit = replicas.metadata.change(request_id, |table| {
+        let mut restore = restore;
+        // Producers may have started while the point was read.
+        if let Some(from) = &mut restore.cluster {
+            from.fenced_below = from.fenced_below.max(table.next_producer_id());
+            for topic in restore
+                .topics
+                .iter_mut()
+                .filter_map(|at| at.restore.as_mut())
+            {
+                topic.fenced_below = from.fenced_below;
+            }
+        }
+        place(replicas, table, restore)
+    });
+    let (committed, table) = (commit.await, replicas.metadata.table());
+    let restored_from = table.backup().restored_from().and_then(|from| from.point);
+    match committed {
+        // A repeated request reports the point that the first one chose.
+        Ok(topic) => {
+            let chosen = table.topic(topic).and_then(|at| at.restore.as_ref()?.point);
+            plan.status.id = chosen.as_ref().map_or(plan.status.id, point_id);
+        }
+        // A concurrent request was first.
+        Err(_)
+            if request_id.is_empty()
+                && matches!(request, Request::Cluster(_))
+                && plan::check_empty(&table).is_err()
+                && restored_from == Some(point_ref(plan.status.id)) => {}
+        Err(error) => return Err(error),
+    }
+    for note in &plan.notes {
+        tracing::info!(note, "a restore has started");
+    }
+    Ok(plan.response())
 }

@@ -449,12 +449,15 @@ sections! {
         enable: bool = true;
         /// The time between restore points.
         interval: Span = Span(60 * SECOND), Span(SECOND) => Span(DAY);
-        /// Restore points expire at this age, except the newest and the pinned ones. Restored topics
-        /// are exempt from time-based retention for as long.
+        /// Restore points expire at this age, except the newest and the pinned ones. Restored records
+        /// are exempt from time-based retention for at most as long.
         retention: Span = Span(DAY), Span(SECOND) => Span(365 * DAY);
         /// The longest time for which brokers stop committing to take a point. Attempts start with
         /// 15 ms, and take longer only if that is not enough for two round trips between brokers.
         pause_max: Span = Span(100), Span(5) => Span(SECOND);
+        /// The time between checks that the objects of the restore points exist. Half of
+        /// `backup.retention` applies if that is less.
+        verify_interval: Span = Span(7200 * SECOND), Span(SECOND) => Span(DAY / 2);
     }
 
     /// Consumer groups.

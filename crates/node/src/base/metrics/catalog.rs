@@ -195,9 +195,11 @@ metrics! {
 
     // Backup and restore.
     BACKUP_AGE: Gauge "timberline_backup_age_seconds" [] Broker ("1")
-        "Age of the newest restore point that this broker knows, or without one the time since the broker started. Like the other backup metrics, absent unless backup is enabled.";
+        "Age of the newest restore point that is not known to be damaged. Without one, the age of the oldest point or the time since the broker started, whichever is more. Like the other backup metrics, absent unless backup is enabled.";
     BACKUP_INTERVAL: Gauge "timberline_backup_interval_seconds" [] Broker ("1") "The value of `backup.interval`.";
     BACKUP_POINTS: Gauge "timberline_backup_points" [] Broker ("1") "Retained restore points. Every broker reports all of them.";
+    BACKUP_DAMAGED: Gauge "timberline_backup_damaged_points" [] Broker ("1")
+        "Retained restore points that lack an object. Every broker reports all of them. Absent below feature level 10.";
     BACKUP_FAILURES: Counter "timberline_backup_failed_attempts_total" [] Broker ("1")
         "Attempts of this broker, as the controller, to take a restore point that failed and were repeated.";
     BACKUP_PAUSE: Gauge "timberline_backup_pause_seconds" [] Broker ("1") "How long this broker stopped committing for the last attempt.";

@@ -4,16 +4,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use timberline_proto::error::{ApiError, Reason};
-use timberline_proto::v1;
+use timberline_proto::v1::plan_restore_request::Request;
+use timberline_proto::{internal as pb, v1};
 use timberline_state::metadata::plan;
+use timberline_state::metadata::table::id_bytes;
 use timberline_tier::Error;
 use timberline_tier::backup::{Archive, Cursor};
 
 use crate::backup::restore;
 use crate::backup::take;
 use crate::backup::{self, Options, why_disabled};
-use crate::backup::{describe_point, point_id};
+use crate::backup::{describe_point, describe_status, history, point_id};
 use crate::base::api_errors::{from_tier, task_ended};
+use crate::base::config::AccessMode;
 use crate::session::Session;
 
 /// A requested point is attempted again for this long, at the given interval.
@@ -34,16 +37,10 @@ pub(super) async fn list(
     {
         *problem += ". Unless it is pinned, the last point loses the records that were deleted more than backup.retention ago";
     }
+    let points = history::list(node.metadata.table().backup()).points;
     let url = node.config.tier.url.trim_end_matches('/');
     Ok(v1::ListRestorePointsResponse {
-        points: node
-            .metadata
-            .table()
-            .backup()
-            .points()
-            .iter()
-            .map(describe_point)
-            .collect(),
+        points: points.into_iter().map(describe_status).collect(),
         url: if url.is_empty() {
             String::new()
         } else {
@@ -85,8 +82,9 @@ pub(super) async fn create(
             ApiError::new(Reason::BackupFailed, message)
         })?;
     let point = taken.map_err(|_| task_ended())??;
+    let status = history::status_of(session.node.metadata.table().backup(), &point);
     Ok(v1::CreateRestorePointResponse {
-        point: Some(describe_point(&point)),
+        point: Some(describe_status(status)),
     })
 }
 
@@ -139,10 +137,12 @@ pub(super) async fn verify(
         if from.is_none() {
             point.users().await?;
         }
-        point.verify(from.unwrap_or_default(), request.deep).await
+        let checked = point.verify(from.unwrap_or_default(), request.deep).await?;
+        Ok((point, checked))
     };
-    let checked = match checked.await {
+    let (point, checked) = match checked.await {
         Err(Error::BadObject(what)) => {
+            report(session, vec![pb::PointDamage::default()]).await;
             return Ok(v1::VerifyRestorePointResponse {
                 damage: vec![v1::BackupDamage {
                     what,
@@ -153,6 +153,21 @@ pub(super) async fn verify(
         }
         checked => checked.map_err(|error| from_tier(&error))?,
     };
+    let suspects = checked
+        .damage
+        .iter()
+        .filter_map(|(name, partition, damage)| {
+            let topic = point.info().topics.iter().find(|at| at.name == *name)?;
+            let offsets = Some(&damage.offsets).filter(|_| !damage.is_manifest);
+            Some(pb::PointDamage {
+                topic_id: id_bytes(topic.uuid()),
+                partition: *partition,
+                from: offsets.map_or(0, |offsets| offsets.start),
+                to: offsets.map_or(0, |offsets| offsets.end),
+                what: String::new(),
+            })
+        });
+    report(session, suspects.collect()).await;
     let damage = checked
         .damage
         .into_iter()
@@ -173,18 +188,70 @@ pub(super) async fn verify(
     })
 }
 
+/// Lets the controller mark the damaged points and repair the next one. An older one cannot.
+async fn report(session: &Session, damage: Vec<pb::PointDamage>) {
+    if !damage.is_empty() {
+        let _ = session.call(pb::ReportDamageRequest { damage }).await;
+    }
+}
+
+pub(super) async fn note_damage(
+    session: &Session,
+    request: pb::ReportDamageRequest,
+) -> Result<(), ApiError> {
+    backup::verify::report_damage(&session.node.backup, request.damage);
+    Ok(())
+}
+
 pub(super) async fn restore_cluster(
     session: &Session,
     request: v1::RestoreClusterRequest,
 ) -> Result<v1::RestoreResponse, ApiError> {
-    restore::plan::cluster(&session.node.replicas, request).await
+    restore::plan::start(&session.node.replicas, &Request::Cluster(request)).await
 }
 
 pub(super) async fn restore_topic(
     session: &Session,
     request: v1::RestoreTopicRequest,
 ) -> Result<v1::RestoreResponse, ApiError> {
-    restore::plan::topic(&session.node.replicas, request).await
+    restore::plan::start(&session.node.replicas, &Request::Topic(request)).await
+}
+
+pub(super) async fn roll_back(
+    session: &Session,
+    request: v1::RollBackClusterRequest,
+) -> Result<v1::RestoreResponse, ApiError> {
+    restore::plan::start(&session.node.replicas, &Request::Rollback(request)).await
+}
+
+pub(super) async fn plan_restore(
+    session: &Session,
+    request: v1::PlanRestoreRequest,
+) -> Result<v1::RestorePlan, ApiError> {
+    let missing = || ApiError::invalid("request", "specify a cluster, a topic or a rollback");
+    let (node, request) = (&session.node, request.request.ok_or_else(missing)?);
+    let enforces_acls = node.config.access.mode == AccessMode::Enforce;
+    restore::plan::describe(&node.replicas, &request, enforces_acls).await
+}
+
+pub(super) async fn resume_retention(
+    session: &Session,
+    request: v1::ResumeRetentionRequest,
+) -> Result<v1::ResumeRetentionResponse, ApiError> {
+    let topics = restore::resume_retention(&session.node.replicas, &request.topics).await?;
+    Ok(v1::ResumeRetentionResponse { topics })
+}
+
+pub(super) async fn saved_positions(
+    session: &Session,
+    request: v1::GetSavedPositionsRequest,
+) -> Result<v1::GetSavedPositionsResponse, ApiError> {
+    session.confirm_metadata().await?;
+    let mut saved = restore::positions::saved(&session.node.replicas, &request).await?;
+    saved.positions.retain(|at| {
+        session.may_describe_topic(&at.topic) && session.may_describe_topic(&at.saved_topic)
+    });
+    Ok(saved)
 }
 
 pub(super) async fn restores(

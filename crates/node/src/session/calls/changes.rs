@@ -36,6 +36,10 @@ fn optional(name: &str, value: Option<impl Display>) -> String {
     value.map_or_else(String::new, |value| format!(" {name}={value}"))
 }
 
+fn point(at_ms: Option<i64>, number: Option<u64>) -> String {
+    optional("at_ms", at_ms) + &optional("point", number)
+}
+
 fn topic(session: &Session, topic: Option<&TopicRef>) -> String {
     match (
         topic.and_then(|topic| topic.r#ref.as_ref()),
@@ -159,9 +163,11 @@ audited! {
     v1::CreateRestorePointRequest => "", flags(&[("pin", q.pin), ("full", q.full)]);
     v1::PinRestorePointRequest => q.number, format!("pinned={}", q.pinned);
     v1::DiscardRestorePointsRequest => "", "";
-    v1::RestoreClusterRequest => url(&q.url).unwrap_or_default(), optional("at_ms", q.at_ms)
+    v1::RestoreClusterRequest => url(&q.url).unwrap_or_default(), point(q.at_ms, q.number)
         + &flags(&[("force", q.force), ("without_users", q.without_users), ("branch", q.branch)]);
-    v1::RestoreTopicRequest => format!("{} as {}", q.name, q.new_name), optional("at_ms", q.at_ms) + &optional("url", url(&q.url));
+    v1::RollBackClusterRequest => "", point(q.at_ms, q.number);
+    v1::ResumeRetentionRequest => list(q.topics.iter().cloned()), flags(&[("all", q.topics.is_empty())]);
+    v1::RestoreTopicRequest => format!("{} as {}", q.name, q.new_name), point(q.at_ms, q.number) + &optional("url", url(&q.url));
 
     v1::ResetOffsetsRequest => q.group_id, resets(s, &q.items) + &dry(q.validate_only), results;
     v1::DeleteGroupRequest => q.group_id, "";

@@ -165,6 +165,11 @@ calls! {
     "VerifyRestorePoint" local Reads Describe Cluster, v1::VerifyRestorePointRequest => v1::VerifyRestorePointResponse, backup::verify;
     "RestoreCluster" change Audited Alter Cluster, v1::RestoreClusterRequest => v1::RestoreResponse, backup::restore_cluster;
     "RestoreTopic" change Audited Alter Cluster, v1::RestoreTopicRequest => v1::RestoreResponse, backup::restore_topic;
+    "RollBackCluster" change Audited Alter Cluster, v1::RollBackClusterRequest => v1::RestoreResponse, backup::roll_back;
+    "PlanRestore" controller Reads Alter Cluster, v1::PlanRestoreRequest => v1::RestorePlan, backup::plan_restore;
+    "ResumeRetention" change Audited Alter Cluster, v1::ResumeRetentionRequest => v1::ResumeRetentionResponse, backup::resume_retention;
+    "GetSavedPositions" local Reads Describe Group(&q.group_id), v1::GetSavedPositionsRequest => v1::GetSavedPositionsResponse, backup::saved_positions;
+    "internal.ReportDamage" controller Reads Describe Cluster, pb::ReportDamageRequest => (), backup::note_damage;
     "ListRestores" local Reads Describe Cluster, v1::ListRestoresRequest => v1::ListRestoresResponse, backup::restores;
     // Replicas and leaderships.
     "MovePartition" change Audited Alter Cluster, v1::MovePartitionRequest => v1::MovePartitionResponse, partitions::move_partition;

@@ -15,7 +15,7 @@ use super::classic::Classic;
 use super::group::{Group, Holder, Member};
 use super::{ById, Context, Groups};
 use crate::groups::limits::{EPOCH_MAX, Settings};
-use crate::groups::parts::PartitionSet;
+use crate::groups::parts::{PartitionSet, TopicId, Tp};
 use crate::groups::record::Record;
 use crate::groups::topics::Topics;
 
@@ -119,6 +119,26 @@ impl Replay {
                 (committed.leader_epoch, committed.at_ms) = (None, now_ms);
             }
         }
+    }
+
+    /// Moves the offsets of topics that were restored with new IDs. Follows [`Replay::restored`].
+    pub fn renew_topics(&mut self, new_ids: &BTreeMap<TopicId, TopicId>) {
+        for group in self.state.groups.values_mut() {
+            group.changed_topics.extend(group.offsets.keys());
+            let offsets = std::mem::take(&mut group.offsets).into_iter();
+            let renew = |(id, offsets)| (*new_ids.get(&id).unwrap_or(&id), offsets);
+            group.offsets = offsets.map(renew).collect();
+            group.changed_topics.extend(group.offsets.keys());
+        }
+    }
+
+    /// A group's committed offsets, unless the group is unknown.
+    pub fn offsets(&self, group: &str) -> Option<BTreeMap<Tp, i64>> {
+        let topics = self.state.groups.get(group)?.offsets.iter();
+        let all = topics.flat_map(|(&topic, offsets)| {
+            (offsets.iter()).map(move |(&partition, at)| (Tp { topic, partition }, at.offset))
+        });
+        Some(all.collect())
     }
 
     /// The first inconsistencies and the total count.

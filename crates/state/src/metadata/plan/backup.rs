@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 
-use super::{Bounds, NewTopic, create_topic, eligible_brokers};
+use super::{Bounds, NewTopic, VERIFIED_BACKUP_LEVEL, create_topic, eligible_brokers};
 use crate::metadata::table::{INDEX_UNKNOWN, Table, id_bytes, topic_id};
 use crate::topic::name::{is_internal, is_restored_internal};
 
@@ -44,15 +44,21 @@ pub fn pin_point(table: &Table, number: u64, pinned: bool) -> Result<Command, Ap
 pub fn check_empty(table: &Table) -> Result<(), ApiError> {
     let names = table.topics().map(|topic| topic.name.as_str());
     let names: Vec<_> = names.filter(|name| !is_internal(name)).collect();
-    let message = match table.backup().restored_from() {
+    let restored_from = table.backup().restored_from();
+    let may_repeat = table.feature_level() >= VERIFIED_BACKUP_LEVEL;
+    let message = match restored_from {
+        _ if names.is_empty() && (may_repeat || restored_from.is_none()) => return Ok(()),
         Some(from) => format!(
-            "this cluster was already restored from point {} of cluster {}; start a new cluster",
+            "this cluster was already restored from point {} of cluster {}; `timberline backup status` shows the progress. To restore another point, {}",
             from.point.unwrap_or_default().number,
-            from.cluster_id
+            from.cluster_id,
+            match may_repeat {
+                true => "delete the topics first",
+                false => "start a new cluster",
+            }
         ),
-        None if names.is_empty() => return Ok(()),
         None => format!(
-            "this cluster is not empty: it has {} topic(s), including {}. Clients may create topics automatically, so keep them away until the restore has returned",
+            "this cluster is not empty: it has {} topic(s), including {}. Clients may create topics automatically, so keep them away until the restore has returned. To return to one of its own points, use `timberline cluster rollback`",
             names.len(),
             names[..names.len().min(NAMED_MAX)].join(", ")
         ),
@@ -71,7 +77,7 @@ pub fn restore_topics(
     live: &BTreeSet<i32>,
     bounds: &Bounds,
 ) -> Result<Command, ApiError> {
-    if restore.cluster.is_some() {
+    if restore.cluster.is_some() && restore.rolled_back_ms.is_none() {
         check_empty(table)?;
     }
     let (mut planned, brokers) = (table.clone(), eligible_brokers(table) as i32);
@@ -83,6 +89,15 @@ pub fn restore_topics(
         let applied = table.apply(INDEX_UNKNOWN, &command).map(drop);
         applied.map_err(|reason| ApiError::new(Reason::RestoreRejected, reason.to_string()))
     };
+    for topic in table.topics() {
+        if restore.replaces_topics && !is_internal(&topic.name) {
+            let topic_id = id_bytes(topic.id);
+            apply(
+                &mut planned,
+                Command::DeleteTopic(pb::DeleteTopic { topic_id }),
+            )?;
+        }
+    }
     for topic in &mut restore.topics {
         if let Some(own) = table
             .topic_named(&topic.name)

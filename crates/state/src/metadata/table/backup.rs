@@ -7,7 +7,7 @@ use std::sync::Arc;
 use timberline_proto::internal as pb;
 
 use super::{Effect, Rejected, Table, Topic, id_bytes, topic_id};
-use crate::topic::name::is_restored_internal;
+use crate::topic::name::{is_internal, is_restored_internal};
 
 /// The retained restore points of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -27,6 +27,67 @@ impl Catalog {
     /// The number of the last point that was added, or 0.
     pub fn last_number(&self) -> u64 {
         self.0.last_number
+    }
+
+    /// What is known about the point with this number.
+    pub fn state(&self, number: u64) -> Option<&pb::PointState> {
+        let states = &self.0.states;
+        let at = states.binary_search_by_key(&number, |state| state.number);
+        at.ok().map(|at| &states[at])
+    }
+
+    /// Like [`Catalog::state`], as a copy that can be changed.
+    pub fn state_or_default(&self, number: u64) -> pb::PointState {
+        let known = self.state(number).cloned().unwrap_or_default();
+        pb::PointState { number, ..known }
+    }
+
+    /// The newest point that no rollback has undone.
+    pub fn newest(&self) -> Option<&pb::PointRef> {
+        self.newest_with(|_| true)
+    }
+
+    /// Like [`Catalog::newest`], among the points that are not known to be damaged.
+    pub fn newest_intact(&self) -> Option<&pb::PointRef> {
+        self.newest_with(|state| state.damage.is_none())
+    }
+
+    fn newest_with(&self, holds: impl Fn(&pb::PointState) -> bool) -> Option<&pb::PointRef> {
+        self.points().iter().rfind(|point| {
+            (self.state(point.number)).is_none_or(|state| state.abandoned_ms == 0 && holds(state))
+        })
+    }
+
+    fn has(&self, number: u64) -> bool {
+        (self.points().binary_search_by_key(&number, |at| at.number)).is_ok()
+    }
+
+    fn set_state(&mut self, state: pb::PointState) {
+        let states = &mut self.0.states;
+        match states.binary_search_by_key(&state.number, |at| at.number) {
+            Ok(at) => states[at] = state,
+            Err(at) => states.insert(at, state),
+        }
+    }
+
+    fn drop_unused_states(&mut self) {
+        let mut states = std::mem::take(&mut self.0.states);
+        states.retain(|state| self.has(state.number));
+        self.0.states = states;
+    }
+
+    /// Makes a point the newest one that is not abandoned.
+    fn roll_back(&mut self, number: u64, now_ms: i64) {
+        let affected = self.points().iter().filter(|point| point.number >= number);
+        for point in affected.copied().collect::<Vec<_>>() {
+            let mut state = self.state_or_default(point.number);
+            state.abandoned_ms = match state.abandoned_ms {
+                _ if point.number == number => 0,
+                0 => now_ms,
+                earlier => earlier,
+            };
+            self.set_state(state);
+        }
     }
 
     /// Whether a point is pinned, or needed by a restored topic.
@@ -88,6 +149,7 @@ impl Catalog {
         let is_empty = points.iter().all(|point| point.number <= last);
         (self.0.deleted).retain(|topic| topic.last_point > last && !is_empty);
         self.0.points = points;
+        self.drop_unused_states();
     }
 }
 
@@ -105,8 +167,9 @@ impl Table {
     pub(super) fn set_store(&mut self, store: &pb::SetStore) {
         self.store_id.clone_from(&store.id);
         if !store.lost_points.is_empty() {
-            let catalog = &mut Arc::make_mut(&mut self.backup).0;
-            (catalog.points).retain(|point| !store.lost_points.contains(&point.number));
+            let catalog = Arc::make_mut(&mut self.backup);
+            (catalog.0.points).retain(|point| !store.lost_points.contains(&point.number));
+            catalog.drop_unused_states();
         }
     }
 
@@ -118,6 +181,23 @@ impl Table {
         catalog.last_number = point.number;
         catalog.points.push(*point);
         Ok(())
+    }
+
+    pub(super) fn update_points(&mut self, update: &pb::UpdatePoints) {
+        let catalog = Arc::make_mut(&mut self.backup);
+        for point in &update.points {
+            let points = &mut catalog.0.points;
+            match points.binary_search_by_key(&point.number, |at| at.number) {
+                Ok(at) => points[at].pinned = point.pinned,
+                Err(at) => points.insert(at, *point),
+            }
+        }
+        catalog.0.last_number = catalog.0.last_number.max(update.last_number);
+        for state in &update.states {
+            if catalog.has(state.number) {
+                catalog.set_state(state.clone());
+            }
+        }
     }
 
     pub(super) fn pin_point(&mut self, pin: &pb::PinPoint) -> Result<(), Rejected> {
@@ -152,7 +232,11 @@ impl Table {
     ) -> Result<Effect, Rejected> {
         let (mut next, mut replaced, mut topics) = (self.clone(), Vec::new(), Vec::new());
         if let Some(from) = &restore.cluster {
-            if next.backup.restored_from().is_some() || next.has_user_topics() {
+            if restore.replaces_topics {
+                for topic in self.topics().filter(|topic| !is_internal(&topic.name)) {
+                    replaced.push(next.delete(topic.id.as_bytes())?);
+                }
+            } else if next.backup.restored_from().is_some() || next.has_user_topics() {
                 return Err(Rejected::NameTaken);
             }
             let names = restore.topics.iter().map(|topic| topic.name.as_str());
@@ -175,7 +259,11 @@ impl Table {
             })?;
             (restore.quotas.iter()).try_for_each(|quota| next.alter_quota(quota))?;
             next.next_producer_id = next.next_producer_id.max(from.fenced_below);
-            Arc::make_mut(&mut next.backup).0.restored_from = Some(from.clone());
+            let catalog = Arc::make_mut(&mut next.backup);
+            catalog.0.restored_from = Some(from.clone());
+            if let Some((point, now_ms)) = from.point.zip(restore.rolled_back_ms) {
+                catalog.roll_back(point.number, now_ms);
+            }
         }
         for create in &restore.topics {
             topics.push(next.create(index, create)?);
@@ -231,7 +319,7 @@ impl Table {
 
     /// Whether there is a topic that is not internal.
     pub fn has_user_topics(&self) -> bool {
-        (self.topics()).any(|topic| !crate::topic::name::is_internal(&topic.name))
+        (self.topics()).any(|topic| !is_internal(&topic.name))
     }
 }
 
@@ -254,17 +342,41 @@ mod tests {
         }
     }
 
+    fn decode(hex: &str) -> pb::MetadataCommand {
+        let digits = (0..hex.len()).step_by(2).map(|at| &hex[at..at + 2]);
+        let bytes = Vec::from_iter(digits.map(|at| u8::from_str_radix(at, 16).unwrap()));
+        prost::Message::decode(bytes.as_slice()).unwrap()
+    }
+
+    #[test]
+    fn the_first_format_of_the_states_of_points_opens() {
+        let fixture = include_str!("../../../tests/fixtures/points-v1/metadata.hex");
+        let mut table = Table::default();
+        for (index, line) in (1..).zip(fixture.lines().filter(|line| !line.starts_with('#'))) {
+            table.apply(index, &decode(line)).unwrap();
+        }
+        let catalog = table.backup();
+        assert_eq!((numbers(catalog), catalog.last_number()), (vec![1, 3], 4));
+        assert_eq!(catalog.newest().unwrap().number, 1);
+        assert_eq!(catalog.state(1).unwrap().verified_ms, 50);
+        let state = catalog.state_or_default(3);
+        assert_eq!(
+            (state.abandoned_ms, state.sources),
+            (60, vec!["s3://a/b".to_owned()])
+        );
+        assert_eq!(
+            state.damage.map(|at| (at.partition, at.from, at.to)),
+            Some((1, 2, 9))
+        );
+        assert_eq!(Table::from_snapshot(&table.snapshot()).unwrap(), table);
+    }
+
     #[test]
     fn the_first_format_of_the_store_identity_opens() {
         let fixture = include_str!("../../../tests/fixtures/store-v1/metadata.hex");
         let (mut table, mut seen) = (Table::default(), Vec::new());
         for (index, line) in (1..).zip(fixture.lines().filter(|line| !line.starts_with('#'))) {
-            let digits = (0..line.len()).step_by(2).map(|at| &line[at..at + 2]);
-            let bytes: Vec<_> = digits
-                .map(|at| u8::from_str_radix(at, 16).unwrap())
-                .collect();
-            let command = prost::Message::decode(bytes.as_slice()).unwrap();
-            table.apply(index, &command).unwrap();
+            table.apply(index, &decode(line)).unwrap();
             seen.push((
                 table.store_id().unwrap().to_owned(),
                 numbers(table.backup()),

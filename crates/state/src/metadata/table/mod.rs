@@ -422,6 +422,10 @@ impl Table {
                 self.set_group_config(config);
                 nothing
             }
+            Command::UpdatePoints(update) => {
+                self.update_points(update);
+                nothing
+            }
             Command::SetStore(store) => {
                 self.set_store(store);
                 nothing

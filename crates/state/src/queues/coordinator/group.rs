@@ -90,6 +90,26 @@ impl Group {
         self.memory_bytes += stored.memory_bytes();
     }
 
+    pub(super) fn renew_topics(&mut self, new_ids: &BTreeMap<TopicId, TopicId>) {
+        let renew = |bytes: &mut bytes::Bytes| {
+            if let Some(id) = new_ids.get(&topic_of(bytes)) {
+                *bytes = id.0.to_be_bytes().to_vec().into();
+            }
+            topic_of(bytes)
+        };
+        for ((_, number), mut stored) in std::mem::take(&mut self.partitions) {
+            let topic = renew(&mut stored.header.topic_id);
+            if let Some(forwarding) = &mut stored.header.forwarding {
+                renew(&mut forwarding.topic_id);
+            }
+            self.partitions.insert((topic, number), stored);
+        }
+        for ((_, number), mut position) in std::mem::take(&mut self.redriven) {
+            let topic = renew(&mut position.topic_id);
+            self.redriven.insert((topic, number), position);
+        }
+    }
+
     pub(super) fn recount(&mut self) {
         let partitions = self.partitions.values().map(Stored::memory_bytes);
         let members = self.members.values().map(Member::memory_bytes);

@@ -26,7 +26,7 @@ use timberline_proto::v1;
 use self::group::Group;
 pub use self::members::validate_heartbeat;
 use super::bugs::Bug;
-use crate::groups::parts::TopicId;
+use crate::groups::parts::{TopicId, Tp};
 use crate::groups::topics::Topics;
 use crate::machine::{Now, Output, StateMachine};
 
@@ -152,6 +152,23 @@ impl ShareGroups {
             group.recount();
             group.state.used_at_ms = now_ms;
         }
+    }
+
+    /// Moves the state of topics that were restored with new IDs.
+    pub fn renew_topics(&mut self, new_ids: &BTreeMap<TopicId, TopicId>) {
+        for group in self.groups.values_mut() {
+            group.renew_topics(new_ids);
+        }
+    }
+
+    /// The first unfinished offset in each of a queue's partitions, unless the queue is unknown.
+    pub fn start_offsets(&self, group: &str) -> Option<BTreeMap<Tp, i64>> {
+        let partitions = self.groups.get(group)?.partitions.iter();
+        let starts = partitions.map(|(&(topic, number), stored)| {
+            let partition = number.unsigned_abs();
+            (Tp { topic, partition }, stored.header.start_offset)
+        });
+        Some(starts.collect())
     }
 
     pub fn is_empty(&self) -> bool {

@@ -52,6 +52,12 @@ async fn a_rejected_restore_changes_nothing() {
     )
     .await;
 
+    let future = with(|request| request.at_ms = Some(i64::MAX / 2));
+    rejected(&target, future, missing, "in the future").await;
+    let unknown = with(|request| request.number = Some(99));
+    rejected(&target, unknown, missing, "does not exist").await;
+
+    let newest = with(|request| request.number = Some(3));
     for suffix in [".point", ".pack"] {
         let path = source.objects(suffix).pop().unwrap();
         let intact = std::fs::read(&path).unwrap();
@@ -59,7 +65,7 @@ async fn a_rejected_restore_changes_nothing() {
         flipped[intact.len() - 30] ^= 1;
         for bytes in [flipped, intact[..intact.len() / 2].to_vec(), Vec::new()] {
             std::fs::write(&path, bytes).unwrap();
-            rejected(&target, source.request(), refused, "damaged").await;
+            rejected(&target, newest.clone(), refused, "damaged").await;
         }
         std::fs::write(&path, intact).unwrap();
     }

@@ -1,11 +1,13 @@
 //! Restore points and restores, with a directory as the store. `faults` tests bad input and
 //! interruptions, `repairs` lost objects, `expiry` the deletion of objects, and
-//! `retention` that of records.
+//! `retention` that of records. `verification` tests the background check, and `recoveries` rollbacks.
 
 mod expiry;
 mod faults;
+mod recoveries;
 mod repairs;
 mod retention;
+mod verification;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -292,12 +294,9 @@ async fn open_transactions_are_aborted_and_surviving_producers_are_fenced() {
     let address = source.cluster.at(1).broker().grpc_addr();
     source.kill().await;
 
-    let mut target = Site::start(1, |_| {}).await;
-    target
-        .admin
-        .restore_cluster(source.request())
-        .await
-        .unwrap();
+    let (mut target, mut request) = (Site::start(1, |_| {}).await, source.request());
+    request.number = Some(point.number);
+    target.admin.restore_cluster(request).await.unwrap();
     assert_eq!(target.read("t").await, committed);
     target.kill().await;
     target.cluster.at_mut(1).config.listen.grpc = address;
@@ -379,7 +378,15 @@ async fn end_compaction(site: Site) {
     set("cleanup.policy", "delete").await;
     site.restore_topic("t", "copy", &site.point(false).await)
         .await;
-    assert!(site.read("copy").await == compacted);
+    // Another pass may have run since the read.
+    let (copy, offsets) = (site.read("copy").await, |of: &[(i64, _)]| {
+        Vec::from_iter(of.iter().map(|at| at.0))
+    });
+    assert!(
+        !copy.is_empty() && compacted.ends_with(&copy),
+        "{:?}",
+        (offsets(&copy), offsets(&compacted))
+    );
 }
 
 #[tokio::test]

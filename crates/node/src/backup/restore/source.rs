@@ -1,0 +1,272 @@
+//! Finds the backup that a restore reads, and chooses its point.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use timberline_proto::error::{ApiError, Reason};
+use timberline_record::Limits;
+use timberline_state::metadata::plan::BACKUP_LEVEL;
+use timberline_state::topic::name::is_internal;
+use timberline_state::transactions::api::{Participant, Settings};
+use timberline_state::transactions::{TOPIC as TRANSACTIONS_TOPIC, Transactions};
+use timberline_tier::Error;
+use timberline_tier::backup::{
+    Archive, Choice, Inventory, Point, PointId, PointList, PointStatus, SavedLog, SavedTopic,
+};
+use tokio::time::{Instant, timeout_at};
+
+use crate::backup::history;
+use crate::replication::replicas::LocalReplicas;
+use crate::replication::tier::TierStore;
+
+/// A running source takes its next point within its interval, plus as much again up to this.
+const POINT_DELAY_MS_MAX: u64 = 10_000;
+/// How long the search for a complete point may take.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
+/// A point that is older than the wanted one by more than this does not replace it.
+const FALLBACK_MS_MAX: i64 = 3_600_000;
+
+pub(super) fn rejected(message: impl Into<String>) -> ApiError {
+    ApiError::new(Reason::RestoreRejected, message.into())
+}
+
+/// Not retriable, so that a wrong URL or key is reported at once.
+pub(super) fn unreadable(error: Error) -> ApiError {
+    match error {
+        Error::NoPoint(message) => ApiError::new(Reason::NoRestorePoint, message),
+        Error::Unavailable(_) => rejected(format!("cannot read the backup: {error}")),
+        _ => rejected(format!(
+            "the restore point is damaged, so choose an earlier time: {error}"
+        )),
+    }
+}
+
+/// Like [`unreadable`], with the notes about the choice of the point.
+pub(super) fn unreadable_with(error: Error, notes: &[String]) -> ApiError {
+    let mut error = unreadable(error);
+    error
+        .message
+        .extend(notes.iter().map(|note| format!("; {note}")));
+    error
+}
+
+fn store(replicas: &LocalReplicas) -> Result<&TierStore, ApiError> {
+    if replicas.metadata.table().feature_level() < BACKUP_LEVEL {
+        return Err(rejected(format!(
+            "a restore requires feature level {BACKUP_LEVEL}; see `timberline cluster level`"
+        )));
+    }
+    let store = replicas.tier.store.as_ref();
+    store.ok_or_else(|| {
+        rejected("a restore needs a store for the restored records; set tier.url on all brokers")
+    })
+}
+
+/// A cluster's backup.
+pub(super) struct Source {
+    pub(super) archive: Archive,
+    pub(super) is_own: bool,
+    list: PointList,
+    now_ms: i64,
+}
+
+/// The parts of a point that a restore reads.
+pub(super) struct Needs<'a> {
+    pub(super) topics: &'a (dyn Fn(&SavedTopic) -> bool + Sync),
+    pub(super) users: bool,
+    /// Whether a point that is named is checked too, although it is used in any case.
+    pub(super) checks_named: bool,
+}
+
+impl Source {
+    /// The backup at a URL, or this cluster's if that is empty.
+    pub(super) async fn find(replicas: &LocalReplicas, url: &str) -> Result<Source, ApiError> {
+        let (store, now_ms) = (store(replicas)?, replicas.clock.now_ms());
+        let (mut archive, mut list) = (Archive::own(&store.bucket), None);
+        if !url.is_empty() {
+            let location = store.location.at(url);
+            let found = Archive::find(&location, archive.cluster()).await;
+            let found = found.map_err(unreadable)?;
+            if found.cluster() != archive.cluster() {
+                list = Some(found.list(now_ms).await.map_err(unreadable)?);
+                archive = found;
+            }
+        }
+        Ok(Source {
+            archive,
+            is_own: list.is_none(),
+            list: list.unwrap_or_else(|| history::list(replicas.metadata.table().backup())),
+            now_ms,
+        })
+    }
+
+    /// The selected points, newest first.
+    pub(super) fn select(&self, choice: Choice) -> Result<Vec<&PointStatus>, ApiError> {
+        self.list.select(choice, self.now_ms).map_err(unreadable)
+    }
+
+    /// If the source may be running, its newest point and the seconds until the next one is overdue.
+    pub(super) fn activity(&self, interval_ms: u64) -> Option<(PointId, i64)> {
+        let newest = self.list.points.last().filter(|_| !self.is_own)?.id;
+        let due_ms = newest.time_ms + (interval_ms + interval_ms.min(POINT_DELAY_MS_MAX)) as i64;
+        (due_ms > self.now_ms).then(|| (newest, (due_ms - self.now_ms) / 1000 + 1))
+    }
+
+    /// The newest selected point that has everything that is needed, or else the newest one with its
+    /// damage. Adds the reasons to `notes`.
+    ///
+    /// # Errors
+    /// `NO_RESTORE_POINT`, or `RESTORE_REJECTED` if the store fails.
+    pub(super) async fn choose(
+        &self,
+        choice: Choice,
+        needs: Needs<'_>,
+        notes: &mut Vec<String>,
+    ) -> Result<PointStatus, ApiError> {
+        let selected = self.select(choice)?;
+        let mut chosen = selected.first().copied().cloned().unwrap_or_default();
+        if !choice.names(chosen.id) || needs.checks_named {
+            let search = Search {
+                inventory: Inventory::on_demand(&self.archive),
+                deadline: Instant::now() + SEARCH_TIMEOUT,
+                needs,
+            };
+            chosen = search.run(chosen, &selected[1..], notes).await?;
+        }
+        if chosen.abandoned_ms > 0 {
+            notes.push(format!(
+                "point {} belongs to a history that a rollback has abandoned",
+                chosen.id.number
+            ));
+        }
+        Ok(chosen)
+    }
+}
+
+/// A search for a complete point.
+struct Search<'a> {
+    inventory: Inventory,
+    deadline: Instant,
+    needs: Needs<'a>,
+}
+
+impl Search<'_> {
+    /// Returns the point with its present damage, and the names of its needed topics. `None` after
+    /// the deadline.
+    async fn check(
+        &self,
+        status: &PointStatus,
+    ) -> Result<Option<(PointStatus, BTreeSet<String>)>, ApiError> {
+        let check = self
+            .inventory
+            .check(status.id, self.needs.topics, self.needs.users);
+        let Ok(checked) = timeout_at(self.deadline, check).await else {
+            return Ok(None);
+        };
+        let (point, losses) = checked.map_err(unreadable)?;
+        let topics = point.iter().flat_map(|point| &point.info().topics);
+        let topics = topics.filter(|topic| (self.needs.topics)(topic) && !is_internal(&topic.name));
+        let topics: BTreeSet<_> = topics.map(|topic| topic.name.clone()).collect();
+        // Only reading every byte shows corruption, which the source may have done.
+        let topic = status.damage.split('/').next().unwrap_or_default();
+        let is_corrupt = status.damage.ends_with("is corrupt") && topics.contains(topic);
+        let known = is_corrupt.then(|| status.damage.clone());
+        let damage = losses.into_iter().next().map(|loss| loss.what).or(known);
+        let damage = damage.unwrap_or_default();
+        Ok(Some((
+            PointStatus {
+                damage,
+                ..status.clone()
+            },
+            topics,
+        )))
+    }
+
+    /// An earlier point replaces the wanted one only if it is recent and has the same topics.
+    async fn run(
+        &self,
+        wanted: PointStatus,
+        earlier: &[&PointStatus],
+        notes: &mut Vec<String>,
+    ) -> Result<PointStatus, ApiError> {
+        let Some((wanted, wanted_topics)) = self.check(&wanted).await? else {
+            notes.push(
+                "the point is too large to be checked first; `timberline backup verify` checks it"
+                    .to_owned(),
+            );
+            return Ok(wanted);
+        };
+        if wanted.damage.is_empty() {
+            return Ok(wanted);
+        }
+        let incomplete = format!("{} is incomplete: {}", wanted.id.describe(), wanted.damage);
+        let mut alternative = None;
+        for status in earlier {
+            let Some((point, topics)) = self.check(status).await? else {
+                break;
+            };
+            if point.damage.is_empty() {
+                let name = point.id.describe();
+                let is_recent = wanted.id.time_ms - point.id.time_ms <= FALLBACK_MS_MAX;
+                alternative = Some(match wanted_topics.difference(&topics).next() {
+                    Some(topic) => {
+                        format!("{name} is the newest complete one, but lacks topic {topic}")
+                    }
+                    None if !is_recent => {
+                        format!("{name} is the newest complete one, but much older")
+                    }
+                    None => {
+                        notes.push(format!(
+                            "{name} is the newest complete one; the later {incomplete}"
+                        ));
+                        return Ok(point);
+                    }
+                });
+                break;
+            }
+        }
+        notes.extend([incomplete].into_iter().chain(alternative));
+        Ok(wanted)
+    }
+}
+
+/// Passes the value of each record in a coordinator's log to `apply`.
+pub(super) async fn read_records(log: SavedLog, mut apply: impl FnMut(&[u8])) -> Result<(), Error> {
+    let mut offset = log.offsets().start;
+    loop {
+        let batches = log.read(offset).await?;
+        if batches.is_empty() {
+            return Ok(());
+        }
+        for batch in batches {
+            let records = batch.records(&Limits::stored());
+            let records = records.and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            let records = records.map_err(|error| Error::BadObject(error.to_string()))?;
+            for record in records.into_iter().filter(|record| record.offset >= offset) {
+                apply(&record.value.unwrap_or_default());
+            }
+            offset = batch.header().next_offset();
+        }
+    }
+}
+
+/// The participants of the transactions that were decided to commit, with their producers.
+pub(super) async fn committing(point: &Point) -> Result<Vec<(i64, Participant)>, Error> {
+    let replay = |log: SavedLog| async move {
+        let mut state = Transactions::new(Arc::new(Settings::new(u32::MAX, i64::MAX)));
+        // The coordinator skips inconsistent records too.
+        read_records(log, |record| {
+            let _ = state.replay(record);
+        })
+        .await?;
+        Ok::<_, Error>(state.committing().collect::<Vec<_>>())
+    };
+    let (mut topics, mut logs) = (point.info().topics.iter(), Vec::new());
+    if let Some(topic) = topics.find(|topic| topic.name == TRANSACTIONS_TOPIC) {
+        for partition in 0..topic.partitions {
+            logs.push(replay(point.log(topic, partition)?));
+        }
+    }
+    Ok(futures::future::try_join_all(logs).await?.concat())
+}

@@ -1,0 +1,202 @@
+//! The order of a cluster's restore points, and the choice of one by time or number.
+//!
+//! **Invariant.** A time never selects a point that a rollback had abandoned by then (INV-22).
+
+use super::archive::Archive;
+use super::format::{PointId, PointStatus, STATUSES, Statuses};
+use crate::error::{Error, Result};
+
+/// A time may be this far ahead of the clock, in ms.
+const CLOCK_SKEW_MS: i64 = 60_000;
+
+/// Selects restore points. The default selects all that are not abandoned.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Choice {
+    /// Only points at or before this time, in Unix milliseconds.
+    pub at_ms: Option<i64>,
+    /// Only points with this number.
+    pub number: Option<u64>,
+}
+
+impl Choice {
+    /// Whether the choice names this point, so that no other can take its place.
+    pub fn names(&self, id: PointId) -> bool {
+        self.number == Some(id.number) || self.at_ms == Some(id.time_ms)
+    }
+}
+
+/// A cluster's restore points.
+#[derive(Clone, Debug, Default)]
+pub struct PointList {
+    /// Oldest first.
+    pub points: Vec<PointStatus>,
+    /// Whether the cluster records the status of its points, as it does from feature level 10.
+    pub has_status: bool,
+}
+
+fn show_time(unix_ms: i64) -> String {
+    /// The end of the year 9999.
+    const MS_MAX: i64 = 253_402_300_799_999;
+    let since_1970 = std::time::Duration::from_millis(unix_ms.clamp(0, MS_MAX).unsigned_abs());
+    humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + since_1970).to_string()
+}
+
+impl PointId {
+    /// The point's number and time, for messages.
+    pub fn describe(&self) -> String {
+        format!("point {} at {}", self.number, show_time(self.time_ms))
+    }
+}
+
+impl PointList {
+    /// Orders the points that were listed in a store.
+    ///
+    /// A cluster without statuses uses numbers again after a rollback, so its points are ordered by
+    /// time. Those from the future were taken with a wrong clock, and come first.
+    fn of(mut ids: Vec<PointId>, statuses: Option<Vec<PointStatus>>, now_ms: i64) -> PointList {
+        let has_status = statuses.is_some();
+        match has_status {
+            true => ids.sort(),
+            false => ids.sort_by_key(|id| {
+                let is_past = id.time_ms <= now_ms.saturating_add(CLOCK_SKEW_MS);
+                (is_past, id.time_ms, id.number)
+            }),
+        }
+        let mut statuses = statuses.unwrap_or_default();
+        statuses.sort_by_key(|status| status.id);
+        let status = |id| match statuses.binary_search_by_key(&id, |status| status.id) {
+            Ok(at) => statuses[at].clone(),
+            Err(_) => PointStatus::of(id),
+        };
+        PointList {
+            points: ids.into_iter().map(status).collect(),
+            has_status,
+        }
+    }
+
+    /// The selected points, newest first. There is at least one.
+    ///
+    /// # Errors
+    /// [`Error::NoPoint`], also for a time in the future.
+    pub fn select(&self, choice: Choice, now_ms: i64) -> Result<Vec<&PointStatus>> {
+        let at_ms = choice.at_ms.unwrap_or(i64::MAX);
+        let all = || self.points.iter().rev();
+        let is_named = all().any(|point| choice.names(point.id));
+        if choice.at_ms > Some(now_ms.saturating_add(CLOCK_SKEW_MS)) && !is_named {
+            return Err(Error::NoPoint(format!(
+                "{} is in the future; it is now {}. Check the time zone",
+                show_time(at_ms),
+                show_time(now_ms)
+            )));
+        }
+        let is_selected = |point: &&PointStatus| match choice.number {
+            _ if point.id.time_ms > at_ms => false,
+            Some(number) => point.id.number == number,
+            None if is_named => point.id.time_ms == at_ms,
+            None => point.abandoned_ms == 0 || at_ms < point.abandoned_ms,
+        };
+        let selected: Vec<_> = all().filter(is_selected).collect();
+        if !selected.is_empty() {
+            return Ok(selected);
+        }
+        let oldest = all().map(|point| point.id.time_ms).min();
+        Err(Error::NoPoint(match (choice.number, oldest) {
+            (Some(number), _) => format!("restore point {number} does not exist or has expired"),
+            (None, None) => "there is no restore point yet".to_owned(),
+            (None, Some(oldest)) if at_ms < oldest => format!(
+                "{} is before the oldest restore point, {}",
+                show_time(at_ms),
+                show_time(oldest)
+            ),
+            (None, Some(_)) => {
+                "a rollback has abandoned all points before that time; specify a point's number"
+                    .to_owned()
+            }
+        }))
+    }
+}
+
+impl Archive {
+    fn statuses_name(&self) -> String {
+        format!("{}/{STATUSES}", self.cluster)
+    }
+
+    /// Lists the points with their status.
+    ///
+    /// # Errors
+    /// The store's error. A lost or corrupt status object counts as absent.
+    pub async fn list(&self, now_ms: i64) -> Result<PointList> {
+        let statuses = match self.read::<Statuses>(&self.statuses_name(), None).await {
+            Err(Error::BadObject(_)) => None,
+            read => Some(read?.points),
+        };
+        Ok(PointList::of(self.points().await?, statuses, now_ms))
+    }
+
+    /// Replaces the statuses, for readers that have only the store.
+    ///
+    /// # Errors
+    /// The store's error.
+    pub async fn write_statuses(&self, mut points: Vec<PointStatus>) -> Result<()> {
+        points.retain(|status| *status != PointStatus::of(status.id));
+        let written = self
+            .write(&self.statuses_name(), &Statuses { points })
+            .await;
+        written.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: i64 = 1_000;
+
+    /// The arguments are each point's number, time and time of abandonment.
+    fn list(points: &[(u64, i64, i64)], has_status: bool) -> PointList {
+        let status = |&(number, time_ms, abandoned_ms)| PointStatus {
+            abandoned_ms,
+            ..PointStatus::of(PointId {
+                number,
+                time_ms,
+                nonce: 0,
+            })
+        };
+        let statuses: Vec<_> = points.iter().map(status).collect();
+        let ids = statuses.iter().map(|status| status.id).collect();
+        PointList::of(ids, has_status.then_some(statuses), NOW_MS)
+    }
+
+    fn numbers(list: &PointList, at_ms: Option<i64>, number: Option<u64>) -> Vec<u64> {
+        let selected = list.select(Choice { at_ms, number }, NOW_MS);
+        let selected = selected.unwrap_or_default().into_iter();
+        selected.map(|point| point.id.number).collect()
+    }
+
+    #[test]
+    fn a_time_selects_the_history_that_was_current_then() {
+        let list = list(&[(1, 10, 0), (2, 20, 40), (3, 30, 40), (5, 50, 0)], true);
+        assert_eq!(numbers(&list, None, None), [5, 1]);
+        assert_eq!(numbers(&list, Some(45), None), [1]);
+        assert_eq!(numbers(&list, Some(35), None), [3, 2, 1]);
+        assert_eq!(numbers(&list, Some(20), None), [2]);
+        assert_eq!(numbers(&list, None, Some(3)), [3]);
+        assert!(numbers(&list, None, Some(4)).is_empty());
+    }
+
+    #[test]
+    fn numbers_that_were_used_again_are_ordered_by_time() {
+        let list = list(&[(1, 10, 0), (2, 50, 0), (2, 20, 0), (3, 30, 0)], false);
+        assert_eq!(numbers(&list, None, None), [2, 3, 2, 1]);
+    }
+
+    #[test]
+    fn a_wrong_clock_does_not_make_a_point_the_newest() {
+        for has_status in [false, true] {
+            let list = list(&[(1, 9_000_000, 0), (2, 20, 0)], has_status);
+            assert_eq!(numbers(&list, None, None), [2, 1]);
+            assert_eq!(numbers(&list, Some(9_000_000), None), [1]);
+            assert!(numbers(&list, Some(9_000_001), None).is_empty());
+        }
+    }
+}
