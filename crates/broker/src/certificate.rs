@@ -1,5 +1,6 @@
 //! Loads the broker's certificate, reloads it when its files change, and warns before it expires.
 
+use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,19 +46,31 @@ pub(crate) fn load(
 }
 
 /// A warning if clients must use TLS at an advertised name that the certificate lacks.
-fn name_warning(config: &BrokerConfig, tls: &BrokerTls) -> Option<String> {
-    let listen = &config.listen;
+fn name_warning(node: &Node, tls: &BrokerTls) -> Option<String> {
+    let (config, listen) = (node.config(), &node.config().listen);
     let listeners = [
-        (config.tls.grpc, &listen.grpc_advertise),
-        (config.tls.kafka, &listen.kafka_advertise),
+        (config.tls.grpc, listen.grpc_advertise.as_str()),
+        (config.tls.kafka, node.kafka_address()),
         (config.tls.kafka, &listen.kafka_external_advertise),
     ];
     listeners.into_iter().find_map(|(uses, advertised)| {
         let host = advertised.rsplit_once(':')?.0.trim_matches(['[', ']']);
-        (uses == TlsUse::Required && tls.lacks_name(host)).then(|| {
+        // An unspecified host becomes the address that a client has used.
+        let is_fixed = !host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+        (uses == TlsUse::Required && is_fixed && tls.lacks_name(host)).then(|| {
             format!("this broker's certificate is not valid for its advertised name {host}, so clients that verify it cannot connect")
         })
     })
+}
+
+/// Warns if token keys are configured, but no listener can accept a token.
+pub(crate) fn warn_of_unused_token_keys(node: &Node) {
+    let config = node.config();
+    let is_plain = [config.tls.grpc, config.tls.kafka, config.tls.http] == [TlsUse::Off; 3];
+    let warning = (config.access.token_keys_file.0.is_some() && is_plain).then(|| {
+        "access.token_keys_file has no effect, because tokens are accepted only over TLS, which no listener for clients has".to_owned()
+    });
+    (node.lifecycle().warnings).set(WarningSubject::TokenKeys, warning);
 }
 
 /// The configured host names and addresses of this broker.
@@ -103,10 +116,7 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, ta
                 .chain(issuer)
                 .reduce(|own, issuer| format!("{own}; {issuer}")),
         );
-        warnings.set(
-            WarningSubject::CertificateName,
-            name_warning(node.config(), &tls),
-        );
+        warnings.set(WarningSubject::CertificateName, name_warning(&node, &tls));
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reader = Arc::clone(&tls);
         match propagate_panic(tokio::task::spawn_blocking(move || reader.reload()).await) {

@@ -233,8 +233,10 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
 }
 
 async fn total_lag(admin: &Admin, group: &str) -> Option<i64> {
-    let group = admin.describe_group(group, true).await.ok()?;
-    group.partitions.iter().map(|entry| entry.lag).sum()
+    let (group, has_hidden) = admin.describe_group_lag(group).await.ok()?;
+    let is_known = !has_hidden && !group.partitions.is_empty();
+    let lags = group.partitions.iter().map(|entry| entry.lag);
+    lags.sum::<Option<i64>>().filter(|_| is_known)
 }
 
 fn partition_value(entry: &GroupPartition) -> Value {
@@ -320,14 +322,14 @@ fn ranges(parts: &[TopicPartition]) -> String {
 
 async fn describe(args: DescribeArgs) -> Result<(), Failure> {
     let admin = args.common.admin().await?;
-    let group = admin.describe_group(&args.group, true).await?;
+    let (group, has_hidden) = admin.describe_group_lag(&args.group).await?;
     let wide = args.common.output.is_wide();
     let note = transaction_note(&admin, args.common.output, |topic, number| {
         lags_in(&group, topic, number)
     })
     .await;
     print(args.common.output, &group_value(&group), || {
-        group_text(&group, wide) + &note
+        group_text(&group, has_hidden, wide) + &note
     })
 }
 
@@ -338,9 +340,23 @@ fn lags_in(group: &GroupDescription, topic: &str, partition: i32) -> bool {
         .any(|entry| entry.partition == partition && entry.topic == topic && entry.lag != Some(0))
 }
 
+/// Why a group's partitions do not show its whole lag.
+fn missing_topics(group: &GroupDescription, has_hidden: bool) -> Option<&'static str> {
+    match has_hidden {
+        true => Some("the lag in topics that you may not describe is unknown"),
+        false if group.partitions.is_empty() => {
+            Some("the lag is unknown, because the group has no partitions")
+        }
+        false => None,
+    }
+}
+
 /// The sum of the known lags, and a remark on the others.
-fn known_lag<'a>(partitions: impl Iterator<Item = &'a GroupPartition> + Clone) -> (i64, String) {
-    let remark = match partitions
+fn known_lag<'a>(
+    partitions: impl Iterator<Item = &'a GroupPartition> + Clone,
+    missing: Option<&str>,
+) -> (i64, String) {
+    let mut remark = match partitions
         .clone()
         .filter(|entry| entry.error.is_some())
         .count()
@@ -348,11 +364,12 @@ fn known_lag<'a>(partitions: impl Iterator<Item = &'a GroupPartition> + Clone) -
         0 => String::new(),
         unknown => format!(" (the lag of {} is unknown)", count(unknown, "partition")),
     };
+    remark.extend(missing.map(|why| format!(" ({why})")));
     (partitions.filter_map(|entry| entry.lag).sum(), remark)
 }
 
-fn group_text(group: &GroupDescription, wide: bool) -> String {
-    let (lag, unknown) = known_lag(group.partitions.iter());
+fn group_text(group: &GroupDescription, has_hidden: bool, wide: bool) -> String {
+    let (lag, unknown) = known_lag(group.partitions.iter(), missing_topics(group, has_hidden));
     let mut text = key_values(&[
         ("group", group.group.clone()),
         ("state", group.state.as_str().to_owned()),
@@ -463,7 +480,7 @@ async fn watch_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
 }
 
 async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
-    let group = admin.describe_group(&args.group, true).await?;
+    let (group, has_hidden) = admin.describe_group_lag(&args.group).await?;
     let wanted = |entry: &&GroupPartition| {
         let topic = args
             .topic
@@ -483,6 +500,10 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
             args.group
         )));
     }
+    let missing = missing_topics(&group, has_hidden).filter(|_| args.topic.is_none());
+    if let Some(why) = missing.filter(|_| !args.common.output.is_table()) {
+        let _ = writeln!(stderr(), "warning: {why}");
+    }
     let displayed: Vec<&GroupPartition> = group.partitions.iter().filter(wanted).collect();
     let note = transaction_note(admin, args.common.output, |topic, number| {
         lags_in(&group, topic, number)
@@ -493,7 +514,7 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
         .map(|entry| partition_value(entry))
         .collect();
     print(args.common.output, &values, || {
-        let (lag, unknown) = known_lag(displayed.iter().copied());
+        let (lag, unknown) = known_lag(displayed.iter().copied(), missing);
         let end = match args.watch {
             true => "\n",
             false => "",

@@ -100,7 +100,8 @@ impl Login {
     pub fn token(token: impl Into<String>) -> Login {
         Login {
             user: String::new(),
-            secret: token.into(),
+            // A token that was read from a file often ends with a newline.
+            secret: token.into().trim().to_owned(),
         }
     }
 

@@ -149,7 +149,7 @@ pub(super) fn lag_of(group: &DescribeGroupResponse) -> (Option<i64>, Option<i64>
     let known = || group.partitions.iter().filter(|entry| entry.lag.is_some());
     let records = known().filter_map(|entry| entry.lag).reduce(|a, b| a + b);
     // The sum is a lower bound if some lag is unknown, and 0 would then be false.
-    if records == Some(0) && known().count() < group.partitions.len() {
+    if records == Some(0) && (known().count() < group.partitions.len() || group.has_hidden_topics) {
         return (None, None);
     }
     let oldest = known().filter_map(|entry| entry.lag_ms).max();

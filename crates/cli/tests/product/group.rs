@@ -313,3 +313,22 @@ fn the_lag_of_a_stopped_group_includes_partitions_without_a_commit() {
     let lag = broker.run(&["group", "lag", "g"]).ok().out;
     assert!(lag.contains("2 records behind in 2 partitions"), "{lag}");
 }
+
+#[test]
+fn a_group_whose_topic_is_gone_has_an_unknown_lag() {
+    let broker = Broker::start();
+    broker.run(&["topic", "create", "t", "-p", "1"]).ok();
+    broker
+        .run(&["group", "seek", "g", "--topic", "t", "--to", "end"])
+        .ok();
+    broker.run(&["topic", "delete", "t", "--yes"]).ok();
+    wait_for("the offsets to be removed", || {
+        let lag = broker.run(&["group", "lag", "g"]).ok().out;
+        lag.contains("the lag is unknown").then_some(())
+    });
+    let explanation = broker.run(&["group", "explain", "g"]).out;
+    assert!(
+        explanation.contains("not known what it reads"),
+        "{explanation}"
+    );
+}

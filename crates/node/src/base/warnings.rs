@@ -32,6 +32,10 @@ pub enum WarningSubject {
     TierCopy,
     /// Another cluster that uses the same `tier.url`.
     TierShared,
+    /// Groups with members that have no metrics.
+    GroupMetrics,
+    /// Token keys that no listener can use.
+    TokenKeys,
     /// The memory limit.
     Memory,
     /// The address space limit.

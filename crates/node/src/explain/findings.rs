@@ -283,15 +283,15 @@ impl Evidence {
             (read > written).then(|| (1000.0 * lag as f64 / (read - written)) as i64);
         finding.summary += &match finding.catch_up_ms {
             Some(ms) => format!(
-                " At the current rates, the group will catch up in {}.",
+                " At the recent rates, the group will catch up in {}.",
                 span(millis(ms))
             ),
-            None => " At the current rates, the group will never catch up.".to_owned(),
+            None => " At the recent rates, the lag does not shrink.".to_owned(),
         };
         finding.evidence.insert(
             0,
             format!(
-                "Producers write {written:.1} records per second, and the group commits {read:.1}."
+                "On a recent average, producers wrote {written:.1} records per second, and the group committed {read:.1}."
             ),
         );
         finding

@@ -128,7 +128,12 @@ impl PartitionEvidence {
 
     /// Whether the first uncommitted record was sent to a client.
     fn was_fetched(&self) -> bool {
-        (self.fetches.iter()).any(|fetch| fetch.next_offset > self.position.next_record)
+        self.was_fetched_within(Duration::MAX)
+    }
+
+    fn was_fetched_within(&self, age: Duration) -> bool {
+        let mut recent = (self.fetches.iter()).filter(|fetch| millis(fetch.idle_ms) <= age);
+        recent.any(|fetch| fetch.next_offset > self.position.next_record)
     }
 
     /// Whether everything but the last record is committed, as if the application committed each
@@ -266,10 +271,12 @@ impl Evidence {
         }
     }
 
-    /// Whether there are repeated disruptions, other than a rolling restart that replaces each member
-    /// once.
     fn rebalances_repeatedly(&self) -> bool {
-        let disruptions = self.disruptions(EVENT_WINDOW, REBALANCES_MIN);
+        self.exceed_rolling_restart(&self.disruptions(EVENT_WINDOW, REBALANCES_MIN))
+    }
+
+    /// Whether the disruptions are more than an orderly replacement of each member.
+    fn exceed_rolling_restart(&self, disruptions: &[&Event]) -> bool {
         disruptions.iter().any(|disruption| {
             let is_its_join = |event: &Event| {
                 event.at >= disruptions[0].at
@@ -308,6 +315,7 @@ impl Evidence {
         let mut restarts = self.disruptions(stalled_for, RESTARTS_MIN);
         restarts.retain(|event| event.membership.change.is_departure());
         let is_loop = restarts.len() >= RESTARTS_MIN
+            && self.exceed_rolling_restart(&restarts)
             && stalled_for >= self.tolerance(partition) / 2
             // An owner that outlived the restarts is not the one that crashes.
             && partition.owner.is_none_or(|owner| self.member_age(owner) <= self.now - restarts[0].at);
@@ -397,7 +405,10 @@ impl Evidence {
             _ if partition.has_pending_offset => Cause::PendingOffsets,
             Some(owner) if self.is_silent(owner) => Cause::StalledMember(owner),
             // A client that fetches nothing may be unable to reach the leader.
-            Some(owner) if partition.was_fetched() && !partition.is_one_behind() => {
+            Some(owner)
+                if partition.was_fetched_within(self.member_age(owner))
+                    && !partition.is_one_behind() =>
+            {
                 Cause::StalledMember(owner)
             }
             None if !partition.was_fetched()
@@ -423,8 +434,12 @@ impl Evidence {
                 .delay()
                 .saturating_sub(other.unchanged_for.unwrap_or_default());
             let read = match other.read_rate() {
-                Some(rate) => rate * active.as_secs_f64(),
-                None if active.is_zero() => 0.0,
+                _ if active.is_zero() => 0.0,
+                // An idle period dilutes the rate, so everything that it was measured from counts.
+                Some(rate) => {
+                    let measured = other.progress.map_or(0, |known| known.measured_offsets());
+                    (rate * active.as_secs_f64()).max(measured as f64)
+                }
                 None => f64::INFINITY,
             };
             (other.position.unread as f64 + read)

@@ -141,6 +141,46 @@ fn a_rolling_restart_is_not_a_problem() {
 }
 
 #[test]
+fn a_rolling_restart_is_not_a_crash_loop() {
+    let mut evidence = group(1000);
+    evidence.partitions[0].position.unread = 1;
+    for (old, new, age) in [("first", "other", 40), ("second", "owner", 30)] {
+        add_events(&mut evidence, old, &[age], &[Change::Left]);
+        add_events(&mut evidence, new, &[age], &[Change::Joined]);
+    }
+    assert_eq!(causes(&evidence), [Cause::Unknown]);
+}
+
+#[test]
+fn a_member_is_not_blamed_for_what_an_earlier_one_fetched() {
+    let mut evidence = group(1000);
+    evidence.partitions[0].fetches[0].idle_ms = 100_000;
+    add_events(&mut evidence, "owner", &[50], &[Change::Joined]);
+    assert_eq!(causes(&evidence), [Cause::Unknown]);
+}
+
+#[test]
+fn a_partition_is_not_hot_because_another_one_was_idle_before() {
+    let mut evidence = group(15);
+    let ago = |age| evidence.now - seconds(age);
+    let other = PartitionEvidence {
+        topic: "t".to_owned(),
+        number: 1,
+        unchanged_for: Some(seconds(14)),
+        progress: Some(Progress::new(ago(30), 0).observe(ago(14), 100)),
+        position: Position {
+            end: 100,
+            ..Position::default()
+        },
+        ..PartitionEvidence::default()
+    };
+    evidence.partitions.push(other);
+    assert!(!evidence.is_hot(&evidence.partitions[0]));
+    evidence.partitions[0].position.unread = 300;
+    assert!(evidence.is_hot(&evidence.partitions[0]));
+}
+
+#[test]
 fn unread_records_without_a_subscriber_are_not_healthy() {
     let mut evidence = group(0);
     for partition in &mut evidence.partitions {

@@ -20,6 +20,7 @@ use uuid::Uuid;
 use crate::base::config::BrokerConfig;
 use crate::base::lifecycle::Phase;
 use crate::base::tasks::Task;
+use crate::base::warnings::WarningSubject;
 use crate::groups::GroupCoordinators;
 use crate::replication::positions::{PositionQuery, fetch_positions};
 use crate::replication::replicas::LocalReplicas;
@@ -196,16 +197,11 @@ impl GroupLagMonitor {
                 let sample = sample_lag(&self.coordinators, &self.config).await;
                 task.works();
                 let left_out = sample.active_omitted();
-                let before = self.last.lock().replace(Arc::new(sample));
-                if is_enabled
-                    && left_out > 0
-                    && before.is_none_or(|before| before.active_omitted() == 0)
-                {
-                    tracing::warn!(
-                        groups = left_out,
-                        "groups with members have no metrics: see metrics.groups_max and metrics.group_partitions_max"
-                    );
-                }
+                *self.last.lock() = Some(Arc::new(sample));
+                let warning = (is_enabled && left_out > 0).then(|| {
+                    format!("{left_out} group(s) with members have no metrics, so their lag raises no alert; raise metrics.groups_max or metrics.group_partitions_max")
+                });
+                (host.controller.lifecycle.warnings).set(WarningSubject::GroupMetrics, warning);
                 tokio::time::sleep(interval).await;
             }
         };

@@ -26,6 +26,8 @@ use crate::replication::replicas::LocalReplicas;
 /// The pause after a pass is at least this multiple of its duration, up to a limit.
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// An election can keep a dead letter from being copied for this long.
+const PROBLEM_TOLERANCE: Duration = Duration::from_secs(5);
 const ACTIVATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent activations.
 const CONCURRENCY: usize = 16;
@@ -122,6 +124,15 @@ pub(crate) fn oldest_ms(queue: &DescribeQueueResponse) -> Option<i64> {
         .max()
 }
 
+/// Why a queue's leader cannot copy dead letters or read the next record.
+fn problem_of(queue: &DescribeQueueResponse) -> Option<String> {
+    let failing = queue.partitions.iter().find(|at| !at.problem.is_empty())?;
+    Some(format!(
+        "queue {} is stuck in {}/{}: {}; see `timberline group explain`",
+        queue.group_id, failing.topic, failing.partition, failing.problem
+    ))
+}
+
 pub(crate) struct Monitor {
     led: Arc<SharePartitions>,
     interval: Duration,
@@ -150,10 +161,11 @@ impl Monitor {
 
     pub(super) async fn run(&self, task: &Task) {
         task.reports_every(PAUSE_MAX);
+        task.tolerates(PROBLEM_TOLERANCE);
         loop {
             let started = Instant::now();
             Box::pin(self.pass()).await;
-            task.works();
+            task.report(self.latest().iter().find_map(|queue| problem_of(queue)));
             let pause = (started.elapsed() * PAUSE_FACTOR).clamp(self.interval, PAUSE_MAX);
             tokio::time::sleep(pause).await;
         }

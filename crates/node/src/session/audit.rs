@@ -82,6 +82,9 @@ impl PendingChange<'_> {
     }
 }
 
+/// Maximum number of failed items that a line describes.
+const ERRORS_MAX: usize = 100;
+
 fn outcome(result: Result<Vec<Option<ItemError>>, &ApiError>) -> (&'static str, String) {
     let items = match result {
         Err(error) if may_have_effect(error) => return ("unknown", error.message.clone()),
@@ -90,18 +93,19 @@ fn outcome(result: Result<Vec<Option<ItemError>>, &ApiError>) -> (&'static str, 
     };
     let errors = Vec::from_iter(items.iter().flatten().map(ApiError::from_item));
     let uncertain = errors.iter().find(|error| may_have_effect(error));
-    let Some(first) = uncertain.or(errors.first()) else {
+    if errors.is_empty() {
         return ("done", String::new());
-    };
+    }
     let outcome = match uncertain {
         Some(_) => "unknown",
         None if errors.len() == items.len() => "failed",
         None => "done",
     };
     let (failed, all) = (errors.len(), items.len());
+    let messages = Vec::from_iter(errors.iter().take(ERRORS_MAX).map(|at| at.message.as_str()));
     (
         outcome,
-        format!("{failed} of {all} items failed: {}", first.message),
+        format!("{failed} of {all} items failed: {}", messages.join("; ")),
     )
 }
 

@@ -5659,6 +5659,9 @@ pub struct DescribeGroupResponse {
     /// As in `GroupSummary`.
     #[prost(string, optional, tag = "8")]
     pub classic_kind: ::core::option::Option<::prost::alloc::string::String>,
+    /// `partitions` omits topics that the caller may not describe.
+    #[prost(bool, tag = "9")]
+    pub has_hidden_topics: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupMember {

@@ -104,6 +104,11 @@ impl Progress {
         self.rate.per_second(self.moved_at, self.offset)
     }
 
+    /// The number of offsets from which the rate is computed.
+    pub(crate) fn measured_offsets(&self) -> i64 {
+        self.offset - self.earlier_offset()
+    }
+
     /// The oldest committed offset that is still remembered.
     pub(crate) fn earlier_offset(&self) -> i64 {
         self.rate.older.1

@@ -115,6 +115,13 @@ fn url(url: &str) -> Option<String> {
     (!url.is_empty()).then(|| without_url_secrets(url))
 }
 
+/// Adds the item's position in the response, and its partition.
+fn labeled(error: &Option<ItemError>, number: usize, partition: i32) -> Option<ItemError> {
+    let mut error = error.clone()?;
+    error.message = format!("item {number}, partition {partition}: {}", error.message);
+    Some(error)
+}
+
 macro_rules! audited {
     ($s:ident, $q:ident; $($request:ty => $objects:expr, $details:expr $(, $results:ident)?;)*) => {
         $(impl Audited for $request {
@@ -125,7 +132,8 @@ macro_rules! audited {
             }
 
             $(fn items(response: &Self::Response) -> Vec<Option<ItemError>> {
-                response.$results.iter().map(|item| item.error.clone()).collect()
+                let items = response.$results.iter().zip(1..);
+                items.map(|(item, number)| labeled(&item.error, number, item.partition)).collect()
             })?
         })*
     };

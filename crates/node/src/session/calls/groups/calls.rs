@@ -282,7 +282,7 @@ pub(super) async fn describe_group(
 ) -> Result<DescribeGroupResponse, ApiError> {
     let node = &session.node;
     let description = describe(handle, &request.group_id).await?;
-    let former = match request.no_lag || !description.members.is_empty() {
+    let former = match request.no_lag {
         true => Vec::new(),
         false => former_partitions(
             &node.directory,
@@ -303,10 +303,13 @@ pub(super) async fn describe_group(
             .map(|entry| convert::member(&node.directory, entry))
             .collect(),
         partitions: partitions(&node.directory, &description, former),
+        has_hidden_topics: false,
     };
+    let count = response.partitions.len();
     response
         .partitions
         .retain(|entry| session.may_describe_topic(&entry.topic));
+    response.has_hidden_topics = response.partitions.len() < count;
     if !request.no_lag {
         lag::add(&node.replicas, &mut response.partitions).await;
     }
@@ -457,7 +460,7 @@ pub(super) async fn delete_offsets(
     }
 }
 
-/// All partitions of the topics that the group has read, if its members do not show them.
+/// All partitions of the topics that the group has read, whether or not its members still do.
 pub(super) fn former_partitions(
     directory: &Directory,
     description: &Description,
@@ -470,10 +473,7 @@ pub(super) fn former_partitions(
         .filter(|_| description.summary.state != GroupPhase::Stable);
     let recent = last.iter().flat_map(|event| &event.membership.topics);
     let recent = recent.filter_map(|name| directory.by_name(name));
-    let committed = description
-        .offsets
-        .iter()
-        .filter(|_| description.members.is_empty());
+    let committed = description.offsets.iter();
     let committed: BTreeSet<_> = committed.map(|(tp, _)| convert::uuid(tp.topic)).collect();
     let committed = committed.into_iter().filter_map(|id| directory.by_id(id));
     recent

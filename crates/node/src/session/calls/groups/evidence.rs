@@ -109,10 +109,14 @@ pub(super) async fn explain_group(
             .take(1)
             .map(|topic| format!("The subscribed topic {topic:?} does not exist.")),
     );
-    if partitions.is_empty() && evidence.gaps.is_empty() && !description.members.is_empty() {
-        evidence
-            .gaps
-            .push("The members' subscriptions match no topic.".to_owned());
+    if partitions.is_empty() && evidence.gaps.is_empty() {
+        let gap = match description.members.is_empty() {
+            true => {
+                "The group has no members and no offsets in an existing topic, so it is not known what it reads."
+            }
+            false => "The members' subscriptions match no topic.",
+        };
+        evidence.gaps.push(gap.to_owned());
     }
     topics.extend(partitions.values().map(|partition| partition.topic.clone()));
     add_activity(session, topics, &mut evidence).await;
