@@ -163,8 +163,9 @@ impl Reconciler {
             }
             return;
         }
-        let voters = members::reconcile(&self.replicas).await;
-        if let Some(voters) = voters {
+        let live = self.controller.topology.usable_brokers();
+        let lost = self.lost_brokers(&live);
+        if let Some(voters) = members::reconcile(&self.replicas, &lost).await {
             self.control(&voters).await;
         }
     }

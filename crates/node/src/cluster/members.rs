@@ -17,24 +17,30 @@ struct Candidate {
     rack: String,
     /// The broker is being decommissioned, so another broker should replace it as a voter.
     is_leaving: bool,
+    /// The broker has been down for `cluster.replacement_after`.
+    is_lost: bool,
 }
 
 /// Reconciles the membership: three or five brokers vote, and the rest are learners. Returns the
 /// brokers whose votes count, or `None` if this broker is no longer the controller.
-pub(super) async fn reconcile(replicas: &LocalReplicas) -> Option<BTreeSet<i32>> {
+pub(super) async fn reconcile(
+    replicas: &LocalReplicas,
+    lost: &BTreeSet<i32>,
+) -> Option<BTreeSet<i32>> {
     let view = view(&replicas.shards, METADATA_REPLICA).await?;
     let generation = replicas.metadata.table().generation().clone();
-    let candidate = |broker: &Broker| Candidate {
+    let candidate = |id: i32, broker: &Broker| Candidate {
         node: metadata_node_of(broker.directory, generation.of(broker.directory)),
         rack: broker.rack.clone(),
         is_leaving: broker.state == BrokerState::Decommissioning,
+        is_lost: lost.contains(&id),
     };
     let brokers = replicas.topology.brokers();
     let taking_part = brokers
         .iter()
         .filter(|(_, entry)| !generation.is_abandoned(entry.directory));
     let candidates: BTreeMap<i32, Candidate> = taking_part
-        .map(|(id, entry)| (*id, candidate(entry)))
+        .map(|(id, entry)| (*id, candidate(*id, entry)))
         .collect();
     let membership = &view.membership;
     let voters = membership.voters.iter().chain(&membership.outgoing);
@@ -143,14 +149,25 @@ fn next_change(view: &View, brokers: &BTreeMap<i32, Candidate>) -> Vec<Change> {
             (going, going.map(Change::AddLearner))
         }
     };
-    if membership.voters.len() >= want && going.is_none() {
-        return Vec::new();
-    }
     let rack = |member: &Member| {
         brokers
             .get(&member.broker)
             .map(|candidate| candidate.rack.as_str())
     };
+    if membership.voters.len() >= want && going.is_none() {
+        // A learner of another rack would stay a voter after the rack has returned.
+        let is_lost = |member: &Member| candidate(member).is_some_and(|at| at.is_lost);
+        let mut lost = membership.voters.iter().filter(|voter| is_lost(voter));
+        let swap = lost.find_map(|voter| {
+            let mut peers = membership
+                .learners
+                .iter()
+                .filter(|at| rack(at) == rack(voter));
+            let learner = peers.find(|at| is_ready(view, at) && !leaves(at) && !is_lost(at))?;
+            Some(vec![Change::AddVoter(*learner), Change::AddLearner(*voter)])
+        });
+        return swap.unwrap_or_default();
+    }
     let voters_in = |name: Option<&str>| {
         let staying = membership.voters.iter().filter(|v| Some(**v) != going);
         staying.filter(|voter| rack(voter) == name).count()
@@ -225,6 +242,7 @@ mod tests {
             node: member(*id).node,
             rack: format!("r{id}"),
             is_leaving: leaving.contains(id),
+            is_lost: false,
         };
         brokers.iter().map(|id| (*id, candidate(id))).collect()
     }
@@ -235,6 +253,16 @@ mod tests {
         assert_eq!(fits, []);
         let alone = next_change(&group(&[1], &[]), &candidates(&[1], &[1]));
         assert_eq!(alone, []);
+    }
+
+    #[test]
+    fn a_lost_voter_is_replaced_only_within_its_rack() {
+        let (view, mut four) = (group(&[1, 2, 3], &[4]), candidates(&[1, 2, 3, 4], &[]));
+        four.get_mut(&1).unwrap().is_lost = true;
+        assert_eq!(next_change(&view, &four), []);
+        four.get_mut(&4).unwrap().rack = "r1".to_owned();
+        let swap = [Change::AddVoter(member(4)), Change::AddLearner(member(1))];
+        assert_eq!(next_change(&view, &four), swap);
     }
 
     #[test]

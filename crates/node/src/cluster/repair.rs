@@ -183,7 +183,7 @@ async fn has_passed(damage: &Damage, log: &Arc<RaftLog>) -> bool {
     is_quarantined && log.segments().quarantined().is_empty() && log.unverified().is_none()
 }
 
-/// The live brokers that have another replica, leader first.
+/// The live brokers that have another replica: the leader first, and those with failed disks last.
 fn others(metadata: &Frontend, topology: &Topology, log: &RaftLog) -> Vec<i32> {
     let (topic, number) = partition_of(log);
     let live = topology.connected_brokers();
@@ -200,7 +200,7 @@ fn others(metadata: &Frontend, topology: &Topology, log: &RaftLog) -> Vec<i32> {
     };
     brokers.retain(|broker| *broker != topology.me() && live.contains(broker));
     let leader = topology.leader_of(topic, number).map(|(_, id)| id);
-    brokers.sort_by_key(|broker| Some(*broker) != leader);
+    brokers.sort_by_key(|broker| (topology.has_disk_failed(*broker), Some(*broker) != leader));
     brokers
 }
 
@@ -215,6 +215,7 @@ async fn transfer_leadership(replicas: &LocalReplicas, log: &RaftLog) {
     let is_whole = |broker: &i32| {
         *broker != replicas.topology.me()
             && live.contains(broker)
+            && !replicas.topology.has_disk_failed(*broker)
             && !replicas.damage.is_reported(topic, number, *broker)
     };
     if let Some(to) = hosted.in_sync().into_iter().find(is_whole) {

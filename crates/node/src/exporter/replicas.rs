@@ -10,6 +10,7 @@ use crate::replication::partition::{Partition, Progress};
 
 /// Maximum number of ranges verified during one position lookup.
 const COLD_MAX: usize = 16;
+const LOCK_WAIT: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// Replication lag, summed over all partitions that this broker leads.
 #[derive(Default)]
@@ -43,6 +44,15 @@ fn lags_of(partition: &Partition, learner_gap_bytes: &mut u64) -> Vec<(i32, i64)
         return Vec::new();
     };
     let log = &partition.log;
+    let last_index = progress.last_index;
+    let is_idle = progress
+        .followers
+        .iter()
+        .all(|at| at.voter && at.matched >= last_index);
+    // The lag is unknown while the log's writer waits for a disk that hangs.
+    if !is_idle && !log.responds_within(LOCK_WAIT) {
+        return Vec::new();
+    }
     let followers = progress.followers.iter();
     let lags = followers.filter_map(|follower| {
         if !follower.voter {

@@ -136,7 +136,7 @@ fn partitions(metadata: &Frontend, topology: &Topology, text: &mut Text) {
     let (mut led, mut leaderless, mut under_replicated, mut under_quorum) =
         (0u64, 0u64, 0u64, 0u64);
     let controls = metadata.is_controller();
-    let live = topology.live_brokers();
+    let live = topology.working_brokers();
     let mut in_sync_of = HashMap::new();
     let table = metadata.table();
     for (topic, number, partition) in table.partitions() {

@@ -37,6 +37,11 @@ impl RaftLog {
             .committed_frames(from, to.min(committed), max_bytes)
     }
 
+    /// Whether the log's writer lets other calls proceed within this time.
+    pub fn responds_within(&self, timeout: std::time::Duration) -> bool {
+        self.state.can_lock_within(timeout)
+    }
+
     /// Estimates the bytes after entry `index`, without I/O. Overestimates by up to about
     /// `INDEX_INTERVAL_BYTES`, or counts the whole segment if its index is not loaded.
     pub fn bytes_after(&self, index: u64) -> u64 {

@@ -79,6 +79,10 @@ impl SummarizedState {
         }
     }
 
+    pub(super) fn can_lock_within(&self, timeout: std::time::Duration) -> bool {
+        self.state.try_lock_for(timeout).is_some()
+    }
+
     /// Reads the summary without waiting for I/O. `read` must not take locks.
     pub(super) fn with_summary<T>(&self, read: impl FnOnce(&StateSummary) -> T) -> T {
         read(&self.summary.lock())

@@ -40,6 +40,13 @@ impl Topology {
         live
     }
 
+    /// Like [`Topology::usable_brokers`], for reports. This broker reports its own disk separately.
+    pub(crate) fn working_brokers(&self) -> BTreeSet<i32> {
+        let mut live = self.live_brokers();
+        live.retain(|broker| *broker == self.me || !self.has_disk_failed(*broker));
+        live
+    }
+
     /// Whether the local disk has failed while a majority works. The local metadata then falls behind.
     pub(crate) fn is_out_of_service(&self) -> bool {
         self.has_disk_failed(self.me) && self.usable_brokers().len() * 2 > self.brokers().len()

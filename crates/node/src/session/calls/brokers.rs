@@ -209,7 +209,7 @@ fn health(node: &Node, table: &Table) -> v1::ClusterInfoResponse {
     let mut leaderless = 0;
     let mut under_replicated = 0;
     let mut in_sync = HashMap::new();
-    let live = node.topology.live_brokers();
+    let live = node.topology.working_brokers();
     for (topic, number, partition) in table.partitions() {
         // An offline leader counts as no leader.
         let leader = node.topology.leader_of(topic.id, number);

@@ -331,8 +331,8 @@ fn with_unreadable_record(disk: &FaultDisk, appended_ms: fn(i64) -> i64) -> (Sto
 
 #[test]
 fn a_lookup_by_time_skips_damage_only_if_later_records_are_too_old() {
-    let cases: [(fn(i64) -> i64, i64); 2] = [(|n| n, 15), (|_| 100, 10)];
-    for (appended_ms, expected) in cases {
+    let times: [fn(i64) -> i64; 2] = [|n| n, |_| 100];
+    for (appended_ms, expected) in times.into_iter().zip([15, 10]) {
         let (_store, log) = with_unreadable_record(&FaultDisk::new(1), appended_ms);
         let offset = |ms| log.records().offset_for_time(ms).unwrap().unwrap().0;
         assert_eq!((offset(5), offset(10), offset(15)), (5, 10, expected));
