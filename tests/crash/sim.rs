@@ -806,7 +806,10 @@ impl Sim {
                 self.note(format!("fuse {ops}"));
                 self.disk.crash_after(ops);
             }
+            let failures = self.failures();
             let outcome = self.try_open();
+            // Recovery starts again by itself after a sync has found the disk full.
+            self.recovery_interrupted |= self.failures() > failures;
             let failed = self.write_failed() && outcome.is_err();
             if self.disk.crashed() || failed {
                 drop(outcome);
