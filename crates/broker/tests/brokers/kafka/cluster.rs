@@ -416,7 +416,7 @@ async fn the_first_compacted_topic_or_classic_group_raises_the_feature_level() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_with_a_failed_disk_disconnects_on_unknown_topics() {
+async fn a_broker_with_a_failed_disk_answers_for_unknown_topics_and_disconnects() {
     let cluster = Cluster::start(3).await;
     let failed = cluster.controller().await % 3 + 1;
     let well = cluster.at(failed % 3 + 1);
@@ -430,15 +430,9 @@ async fn a_broker_with_a_failed_disk_disconnects_on_unknown_topics() {
     .await;
     let mut kafka = at(&cluster, failed).await;
     assert_eq!(kafka.topic("t").await.error_code, 0);
-    let newer = metadata::MetadataRequestTopic {
-        name: Some("newer".to_owned()),
-        ..Default::default()
-    };
-    let request = metadata::Request {
-        topics: Some(vec![newer]),
-        ..Default::default()
-    };
-    kafka.send(&request, 12).await;
+    let created = well.admin().create_topic(create("newer", 2, 2)).await;
+    created.unwrap();
+    assert_eq!(kafka.topic("newer").await.partitions.len(), 2);
     assert_eq!(kafka.frame().await, None);
 }
 
