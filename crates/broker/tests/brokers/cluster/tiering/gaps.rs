@@ -224,6 +224,8 @@ async fn a_queue_delivers_the_records_before_a_lost_change_of_leader() {
     next(&first).await.accept().await.unwrap();
     progress(&tiered.admin, |at| at.start_offset == 1).await;
     drop(first);
+    // An interrupted upload would leave an object that no manifest has.
+    tiered.evicted(5).await;
     tiered.cluster.at_mut(1).stop().await;
     tiered.restart().await;
     tiered.write(0, 7..31).await;
