@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 use timberline_client::{
-    Admin, ClusterRestore, Error, PointChoice, Reason, Restore, RestorePlan, RestoreRequest,
-    RestoreStatus, Rollback, TopicRestore,
+    Admin, ClusterRestore, Error, PointChoice, Reason, Restore, RestorePlan, RestorePoint,
+    RestoreRequest, RestoreStatus, Rollback, TopicRestore,
 };
 
 use super::store::absolute_url;
@@ -178,10 +178,9 @@ pub(crate) async fn rollback(args: RollbackArgs) -> Result<(), Failure> {
         confirm("word", "rollback", "replace all topics and positions")?;
     }
     if !args.force {
-        let saved = admin.create_restore_point(true, false).await.map_err(|error| {
-            Failure::from(error)
-                .while_doing("saving the present state")
-                .next("Nothing was changed. Use --force to give up what was written since the newest point.")
+        let saved = save_present_state(&admin).await.map_err(|failure| {
+            (failure.while_doing("saving the present state"))
+                .next("Nothing was changed. Repeat the command once `timberline backup list` shows an intact new point, or use --force to give up what only the brokers have.")
         })?;
         say(&format!(
             "pinned {}, which has the present state; `timberline cluster rollback --at {number}` returns to it, and `timberline backup unpin {number}` releases it\n",
@@ -190,6 +189,24 @@ pub(crate) async fn rollback(args: RollbackArgs) -> Result<(), Failure> {
         ));
     }
     start(&admin, request, &planned.notes, &options.follow).await
+}
+
+/// Takes a pinned point, and checks that it is complete.
+async fn save_present_state(admin: &Admin) -> Result<RestorePoint, Failure> {
+    let saved = admin.create_restore_point(true, false).await?;
+    let mut undo = RestoreRequest::Rollback(Rollback::default());
+    undo.set_point(&saved);
+    if !admin.plan_restore(&undo).await?.point.damaged {
+        return Ok(saved);
+    }
+    // This starts the repair.
+    admin.verify_restore_point(saved.number, false).await?;
+    admin.pin_restore_point(saved.number, false).await?;
+    let cause = format!(
+        "{} lacks objects that the store has lost",
+        point_name(&saved)
+    );
+    Err(Failure::unhealthy(cause).reason(Reason::DataDamaged.as_str()))
 }
 
 /// Writes to standard error, unless that is closed.

@@ -138,7 +138,7 @@ pub(super) fn select(list: &PointList, choice: PointChoice) -> Result<PointStatu
 fn point_of(status: &PointStatus) -> RestorePoint {
     let mut point = RestorePoint::default();
     (point.number, point.time_ms) = (status.id.number, status.id.time_ms);
-    (point.pinned, point.abandoned) = (status.is_pinned, status.abandoned_ms > 0);
+    (point.pinned, point.abandoned) = (status.is_pinned, status.is_abandoned());
     point.verified_ms = Some(status.verified_ms).filter(|ms| *ms > 0);
     point.damaged = !status.damage.is_empty();
     point

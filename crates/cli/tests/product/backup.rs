@@ -90,18 +90,12 @@ fn a_deleted_topic_is_restored_and_damage_is_found() {
 
     let url = broker.run(&["backup", "list", "-o", "json"]).ok().json()["url"].clone();
     let url = url.as_str().unwrap();
-    // Only the cluster knows the pins.
-    let listed = run_without_broker(["backup", "list", url, "-o", "json"])
-        .ok()
-        .json();
-    assert!(
-        listed["points"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .all(|point| point["pinned"].is_null()),
-        "{listed}"
-    );
+    wait_for("the pin in the store", || {
+        let listed = run_without_broker(["backup", "list", url, "-o", "json"]).json();
+        let mut points = listed["points"].as_array()?.iter();
+        let pinned = points.find(|point| point["pinned"] == true)?;
+        (pinned["number"] == point["number"]).then_some(())
+    });
     broker
         .run(&["cluster", "restore", url])
         .fails(1, &["not empty"]);
@@ -157,7 +151,9 @@ fn a_branch_at_a_time_continues_without_its_source() {
     let source = dir.path().join("source");
     std::os::unix::fs::symlink(FIXTURE, &source).unwrap();
     let branch = ["branch", "source", "--detach", "--base-port", &port];
-    let branch = [&branch[..], &["--at", "2027-01-01T00:00:00Z"]].concat();
+    let listed = run_without_broker(["backup", "list", FIXTURE, "-o", "json"]).json();
+    let time = listed["points"][2]["time"].as_str().unwrap();
+    let branch = [&branch[..], &["--at", time]].concat();
     for _ in 0..2 {
         let started = timberline(&branch);
         timberline(&["dev", "down", "--dir", "timberline-branch"]).ok();
@@ -203,7 +199,11 @@ fn a_transaction_may_begin_in_a_segment_object_and_end_in_a_pack() {
 fn a_bad_deployment_is_undone_by_topic_or_by_a_rollback() {
     let dir = tempfile::tempdir().unwrap();
     let broker = broker_with_store(dir.path());
-    let run = |line: &str| broker.run(&Vec::from_iter(line.split(' '))).ok();
+    let run = |line: &str| {
+        let ran = broker.run(&Vec::from_iter(line.split(' ')));
+        assert_eq!(ran.code, 0, "{line}: {ran:?}");
+        ran
+    };
     run("topic create orders -p 1");
     broker.run_with(&["produce", "orders"], "a\nb\nc\n").ok();
     run("group seek billing --topic orders --to 2");

@@ -4,7 +4,9 @@
 //! points. Each new controller therefore lists the store first, and adds the later points to the
 //! catalog as *abandoned*. They expire like the others, and their numbers are not used again (INV-22).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use timberline_proto::error::ApiError;
@@ -17,6 +19,18 @@ use super::{Backup, point_id, point_ref};
 use crate::cluster::controller::Controller;
 
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
+/// How long a call waits until its change is in the store too.
+const PUBLISH_WAIT: Duration = Duration::from_secs(3);
+
+/// The term, the store and whether the catalog had states when the points were last listed.
+pub(crate) type Checked = (u64, Option<String>, bool);
+
+/// The statuses in the store.
+pub(crate) struct Published {
+    history: Option<Checked>,
+    catalog: Arc<Catalog>,
+    statuses: Vec<PointStatus>,
+}
 
 pub(crate) fn status_of(catalog: &Catalog, point: &pb::PointRef) -> PointStatus {
     let state = catalog.state_or_default(point.number);
@@ -27,6 +41,8 @@ pub(crate) fn status_of(catalog: &Catalog, point: &pb::PointRef) -> PointStatus 
         abandoned_ms: state.abandoned_ms,
         damage: state.damage.unwrap_or_default().what,
         sources: state.sources,
+        reinstated_ms: state.reinstated_ms,
+        needed_points: Vec::new(),
     }
 }
 
@@ -43,19 +59,29 @@ pub(crate) fn list(catalog: &Catalog) -> PointList {
 fn adoption(catalog: &Catalog, stored: &PointList, now_ms: i64) -> Option<pb::UpdatePoints> {
     let last_number = catalog.last_number();
     let is_forgotten = |point: &PointStatus| point.id.number > last_number;
-    // An attempt that failed before its commit leaves a point with the next number.
-    let is_proof = |point: &PointStatus| point.id.number > last_number + 1 || point.is_pinned;
-    let mut forgotten = stored.points.iter().filter(|point| is_forgotten(point));
-    if !forgotten.any(is_proof) {
+    // The point of an attempt that failed before its commit cannot be told from a forgotten one.
+    if !stored.points.iter().any(is_forgotten) {
         return None;
     }
     let (mut update, mut points) = (pb::UpdatePoints::default(), stored.points.clone());
     // Of the attempts with one number, the last has succeeded.
     points.sort_by_key(|point| (point.id.number, !point.is_pinned, -point.id.time_ms));
     points.dedup_by_key(|point| point.id.number);
-    for point in points.iter().filter(|at| is_forgotten(at) || at.is_pinned) {
+    let needed: BTreeSet<_> = points.iter().flat_map(|at| &at.needed_points).collect();
+    let is_kept =
+        |at: &&PointStatus| is_forgotten(at) || at.is_pinned || needed.contains(&at.id.number);
+    for point in points.iter().filter(is_kept) {
+        let number = point.id.number;
+        update
+            .holds
+            .extend(point.needed_points.iter().map(|source| pb::PointHold {
+                point: *source,
+                first_point: number,
+                last_point: Some(number),
+                ..pb::PointHold::default()
+            }));
         update.points.push(pb::PointRef {
-            pinned: point.is_pinned,
+            pinned: point.is_pinned || catalog.point(number).is_some_and(|own| own.pinned),
             ..point_ref(point.id)
         });
         if is_forgotten(point) {
@@ -76,8 +102,7 @@ fn adoption(catalog: &Catalog, stored: &PointList, now_ms: i64) -> Option<pb::Up
     Some(update)
 }
 
-/// Must precede the controller's first point and first deletion in a term. Does nothing below
-/// feature level 10.
+/// Must precede the controller's first point and first deletion in a term.
 ///
 /// # Errors
 /// `BACKUP_FAILED`, or an error of the metadata change.
@@ -87,12 +112,20 @@ pub(super) async fn adopt_abandoned(
 ) -> Result<(), ApiError> {
     let replicas = &*backup.replicas;
     let term = replicas.topology.metadata_leadership().term;
-    let current = Some((term, replicas.store_id()));
-    if *backup.history.lock() == current || !replicas.has_point_states() {
+    let current = Some((term, replicas.store_id(), replicas.has_point_states()));
+    if *backup.history.lock() == current {
         return Ok(());
     }
     let _no_attempt = backup.taking.lock().await;
     let archive = Archive::own(&replicas.tier.configured()?.bucket);
+    if !replicas.has_point_states() {
+        // Statuses are left if the cluster was rolled back to before this feature level.
+        controller.confirm(CONFIRM_WAIT).await?;
+        if !replicas.has_point_states() && archive.delete_statuses().await.is_ok() {
+            *backup.history.lock() = current;
+        }
+        return Ok(());
+    }
     let stored = archive.list(replicas.clock.now_ms()).await;
     let stored = stored.map_err(|error| failed(error.to_string()))?;
     controller.confirm(CONFIRM_WAIT).await?;
@@ -110,40 +143,72 @@ pub(super) async fn adopt_abandoned(
     Ok(())
 }
 
-/// Copies the statuses to the store when they change. `written` is the last copy.
+/// The statuses that differ from the default.
+fn statuses(catalog: &Catalog) -> Vec<PointStatus> {
+    let (mut statuses, dependencies) = (list(catalog).points, catalog.dependencies());
+    for status in &mut statuses {
+        let number = status.id.number;
+        let needed = dependencies
+            .iter()
+            .filter(|(_, first, last)| (first..=last).contains(&&number));
+        status.needed_points = needed.map(|(source, ..)| *source).collect();
+        status.needed_points.dedup();
+    }
+    statuses.retain(|status| *status != PointStatus::of(status.id));
+    statuses
+}
+
+/// Copies the statuses to the store if they have changed. Runs on the controller.
 ///
 /// # Errors
 /// `BACKUP_FAILED`.
-pub(super) async fn publish(
-    controller: &Controller,
-    backup: &Backup,
-    written: &mut Option<Vec<PointStatus>>,
-) -> Result<(), ApiError> {
+pub(super) async fn publish(controller: &Controller, backup: &Backup) -> Result<(), ApiError> {
     let replicas = &*backup.replicas;
     if !replicas.has_point_states() {
         return Ok(());
     }
     // The old copy has the pins of abandoned points.
     adopt_abandoned(controller, backup).await?;
+    let mut published = backup.published.lock().await;
+    let history = backup.history.lock().clone();
     let catalog = Arc::clone(controller.metadata.table().backup());
-    let mut statuses = list(&catalog).points;
-    statuses.retain(|status| *status != PointStatus::of(status.id));
-    if let Some(written) = written {
-        // Expiry alone needs no request.
-        let has = |number| {
-            catalog
-                .points()
-                .binary_search_by_key(&number, |at| at.number)
-        };
-        written.retain(|status| has(status.id.number).is_ok());
+    let last = published.take().filter(|last| last.history == history);
+    if last
+        .as_ref()
+        .is_some_and(|last| Arc::ptr_eq(&last.catalog, &catalog))
+    {
+        *published = last;
+        return Ok(());
     }
-    if written.as_ref() != Some(&statuses) {
+    // Expiry alone needs no request.
+    let is_retained = |status: &&PointStatus| {
+        (catalog
+            .points()
+            .binary_search_by_key(&status.id.number, |at| at.number))
+        .is_ok()
+    };
+    let statuses = statuses(&catalog);
+    if last.is_none_or(|last| last.statuses.iter().filter(is_retained).ne(&statuses)) {
         let archive = Archive::own(&replicas.tier.configured()?.bucket);
         let result = archive.write_statuses(statuses.clone()).await;
         result.map_err(|error| failed(error.to_string()))?;
-        *written = Some(statuses);
     }
+    *published = Some(Published {
+        history,
+        catalog,
+        statuses,
+    });
     Ok(())
+}
+
+/// Writes a pin or a rollback to the store before its call returns. After a failure, `verify` does.
+pub(crate) async fn publish_now(controller: &Controller, backup: &Backup) {
+    let store = backup.replicas.tier.store.as_ref();
+    if store
+        .is_some_and(|store| store.is_available() && !store.is_contested.load(Ordering::Relaxed))
+    {
+        let _ = tokio::time::timeout(PUBLISH_WAIT, Box::pin(publish(controller, backup))).await;
+    }
 }
 
 #[cfg(test)]
@@ -178,13 +243,36 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_attempt_is_no_rollback() {
-        assert_eq!(adopt(vec![stored(1, true), stored(2, false)]), None);
+    fn nothing_is_adopted_without_a_later_point() {
+        assert_eq!(adopt(vec![stored(1, true)]), None);
+    }
+
+    #[test]
+    fn an_adopted_point_holds_the_points_that_it_was_copying() {
+        let mut copying = stored(3, true);
+        copying.needed_points = vec![2];
+        let (points, has_status) = (vec![stored(2, false), copying], true);
+        let update = adoption(&Catalog::default(), &PointList { points, has_status }, 100);
+        let mut table = Table::default();
+        let expire = || Command::ExpirePoints(pb::ExpirePoints { last: 9 });
+        for command in [Command::UpdatePoints(update.unwrap()), expire(), expire()] {
+            let (command, request_id) = (Some(command), String::new());
+            table
+                .apply(
+                    1,
+                    &pb::MetadataCommand {
+                        command,
+                        request_id,
+                    },
+                )
+                .unwrap();
+        }
+        assert_eq!(table.backup().points().len(), 2);
     }
 
     #[test]
     fn forgotten_points_and_pins_are_adopted() {
-        assert_eq!(adopt(vec![stored(2, true)]), Some((vec![(2, true)], 3)));
+        assert_eq!(adopt(vec![stored(2, false)]), Some((vec![(2, false)], 3)));
         assert_eq!(
             adopt(vec![stored(1, true), stored(2, false), stored(3, false)]),
             Some((vec![(1, true), (2, false), (3, false)], 4))

@@ -143,7 +143,11 @@ pub(crate) struct Backup {
     pub(crate) error: Mutex<Option<String>>,
     pub(crate) failures: AtomicU64,
     /// On the controller: the term and the store whose points are known to be in the catalog.
-    pub(crate) history: Mutex<Option<(u64, Option<String>)>>,
+    pub(crate) history: Mutex<Option<history::Checked>>,
+    /// On the controller: what it has last written to the store about the points.
+    pub(crate) published: tokio::sync::Mutex<Option<history::Published>>,
+    /// On the controller: the restored topics, and when each was first seen to be copied.
+    pub(crate) copied_ms: Mutex<HashMap<uuid::Uuid, i64>>,
     /// On the controller: what the next point must write again.
     pub(crate) repairs: Mutex<Option<Arc<Repairs>>>,
     /// On the controller: damage that `backup verify` has found since the last check.
@@ -167,6 +171,8 @@ impl Backup {
             error: Mutex::default(),
             failures: AtomicU64::new(0),
             history: Mutex::default(),
+            published: tokio::sync::Mutex::default(),
+            copied_ms: Mutex::default(),
             repairs: Mutex::default(),
             reported: Mutex::default(),
             load_errors: Mutex::default(),
@@ -271,13 +277,14 @@ pub(crate) fn describe_point(point: &pb::PointRef) -> v1::RestorePoint {
 
 /// A point with everything that is known about it.
 pub(crate) fn describe_status(status: PointStatus) -> v1::RestorePoint {
+    let is_abandoned = status.is_abandoned();
     v1::RestorePoint {
         number: status.id.number,
         time_ms: status.id.time_ms,
         pinned: status.is_pinned,
         verified_ms: Some(status.verified_ms).filter(|ms| *ms > 0),
         damage: status.damage,
-        abandoned: status.abandoned_ms > 0,
+        abandoned: is_abandoned,
         sources: status.sources,
     }
 }

@@ -28,7 +28,8 @@ use crate::backup::describe_point;
 use crate::base::tasks::Task;
 use crate::coordinator::Host;
 use crate::peer::calls;
-use crate::replication::partition::Partition;
+use crate::replication::partition::{Partition, Restored};
+use crate::replication::positions::{PositionQuery, fetch_positions};
 use crate::replication::replicas::LocalReplicas;
 
 /// Interval at which the controller checks unfinished restores.
@@ -154,25 +155,30 @@ async fn statuses_of(backup: &Backup, topics: &[Arc<Topic>]) -> Vec<v1::RestoreS
     topics.iter().filter_map(status).collect()
 }
 
-/// Whether the newest point lacks a restored topic, or needs the cluster that it comes from.
+/// Whether the newest point may be from before a restored topic was copied. Runs on the controller.
 fn awaits_point(backup: &Backup, topic: &Topic) -> bool {
     let replicas = &*backup.replicas;
-    let catalog = Arc::clone(replicas.metadata.table().backup());
-    let origins = || topic.restore.iter().flat_map(|restore| &restore.origins);
-    let is_origin = |url: &String| origins().any(|origin| url.ends_with(&origin.cluster_id));
-    let has_topic = |newest: &pb::PointRef| {
-        // After the clock was set back, the times tell nothing.
-        (newest.time_ms >= topic.created_at_ms || topic.created_at_ms > replicas.clock.now_ms())
-            && (catalog.state(newest.number)).is_none_or(|at| !at.sources.iter().any(is_origin))
+    let newest = replicas.metadata.table().backup().newest().copied();
+    let is_copied = topic.restore.as_ref().is_some_and(|restore| restore.copied);
+    let has_topic = |newest: pb::PointRef| {
+        let (mut known, now_ms) = (backup.copied_ms.lock(), replicas.clock.now_ms());
+        let copied_ms = known.entry(topic.id).or_insert(now_ms);
+        // The clock may have been set back.
+        *copied_ms = now_ms.min(*copied_ms);
+        newest.time_ms >= *copied_ms
     };
-    backup.is_on() && !catalog.newest().is_some_and(has_topic)
+    backup.is_on() && !(is_copied && newest.is_some_and(has_topic))
 }
 
 /// Whether all restores are complete, and a point should be taken so that their sources can go.
 pub(super) fn wants_point(backup: &Backup) -> bool {
     let topics = restored_topics(&backup.replicas, |_| true);
     let is_copied = |topic: &Arc<Topic>| topic.restore.as_ref().is_some_and(|at| at.copied);
-    topics.iter().all(is_copied) && topics.iter().any(|topic| awaits_point(backup, topic))
+    let ids: HashSet<_> = topics.iter().map(|topic| topic.id).collect();
+    backup.copied_ms.lock().retain(|id, _| ids.contains(id));
+    // Every topic is visited, so that one point serves them all.
+    let awaiting = topics.iter().filter(|topic| awaits_point(backup, topic));
+    awaiting.count() > 0 && topics.iter().all(is_copied)
 }
 
 /// Ends the pause of retention in these topics, or in all if there are none. Returns those that had
@@ -198,6 +204,52 @@ pub(crate) async fn resume_retention(
         replicas.metadata.change("", |_| Ok(command)).await?;
     }
     Ok(paused.iter().map(|topic| topic.name.clone()).collect())
+}
+
+/// Checks that compaction could run in a topic that is not compacted yet.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` while restored records are only in the store, or a leader's error.
+pub(crate) async fn check_compactable(
+    replicas: &LocalReplicas,
+    topic: &Topic,
+) -> Result<(), ApiError> {
+    let config = TopicConfig::resolve(&topic.config, &replicas.metadata.bounds.defaults);
+    let Some(restore) = topic
+        .restore
+        .as_ref()
+        .filter(|_| config.compaction.is_none())
+    else {
+        return Ok(());
+    };
+    let remote = (0..restore.partitions.len() as i32).filter_map(|partition| {
+        let query = PositionQuery {
+            topic: topic.id,
+            partition,
+            age_of: None,
+            time_ms: None,
+            counts_aborted: false,
+        };
+        Some((query, Restored::of(restore, partition)?.pointer?.uploaded))
+    });
+    let (queries, ends): (Vec<_>, Vec<_>) = remote.unzip();
+    for (position, end) in fetch_positions(replicas, &queries)
+        .await
+        .into_iter()
+        .zip(ends)
+    {
+        if position?.log_start < end {
+            return Err(ApiError::invalid(
+                "cleanup.policy",
+                format!(
+                    "topic {} cannot be compacted while restored records are only in the store; use \
+                     `compact,delete`, or restore it again with `timberline topic restore --download`",
+                    topic.name
+                ),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// The progress of all restored topics.

@@ -181,6 +181,7 @@ async fn attempt(
             points: vec![point],
             last_number: point.number,
             states: vec![state],
+            holds: Vec::new(),
         }),
         false => Command::AddPoint(point),
     };

@@ -33,6 +33,9 @@ const STATES_MAX: usize = 1024;
 const REPAIRS_MAX: usize = 2048;
 const REPORTED_MAX: usize = 256;
 
+/// Precedes the description of a point's damage if other logs are damaged too.
+pub(super) const SEVERAL_LOGS: &str = "several partitions, among them ";
+
 /// What a round has found.
 #[derive(Default)]
 struct Round {
@@ -97,18 +100,16 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, task: &Task) {
         }
     };
     let reports = async {
-        let mut written = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if !has_work() {
-                written = None;
                 task.works();
             } else if !store.is_available() {
                 match store.is_probed() {
                     true => task.fails_in_consequence("the store is unavailable"),
                     false => task.waits(),
                 }
-            } else if let Err(error) = history::publish(controller, backup, &mut written).await {
+            } else if let Err(error) = history::publish(controller, backup).await {
                 task.fails(format!(
                     "cannot record the points' status: {}",
                     error.message
@@ -169,6 +170,19 @@ fn damage_of(loss: &Loss) -> pb::PointDamage {
     }
 }
 
+/// The first loss. A corrupt object comes first, because only a read shows it again.
+fn summary_of(losses: &[Loss], before: Option<&pb::PointDamage>) -> Option<pb::PointDamage> {
+    let corrupt = losses.iter().find(|loss| loss.what.ends_with("is corrupt"));
+    let first = corrupt.or(losses.first())?;
+    let mut damage = damage_of(first);
+    // Only the first corrupt object is read again, so a round does not see the others.
+    let had_several = before.is_some_and(|before| before.what.starts_with(SEVERAL_LOGS));
+    if losses.iter().any(|loss| loss.log != first.log) || had_several && corrupt.is_some() {
+        damage.what.insert_str(0, SEVERAL_LOGS);
+    }
+    Some(damage)
+}
+
 /// Performs a round and records its results. Returns a problem that the catalog does not show.
 async fn verify(
     controller: &Controller,
@@ -210,8 +224,10 @@ async fn verify(
     for states in round.states.chunks(STATES_MAX) {
         let command = controller.metadata.change("", |table| {
             let current = |state: &pb::PointState| pb::PointState {
-                abandoned_ms: table.backup().state_or_default(state.number).abandoned_ms,
-                ..state.clone()
+                verified_ms: state.verified_ms,
+                sources: state.sources.clone(),
+                damage: state.damage.clone(),
+                ..table.backup().state_or_default(state.number)
             };
             Ok(Command::UpdatePoints(pb::UpdatePoints {
                 states: states.iter().map(current).collect(),
@@ -272,7 +288,7 @@ async fn check(backup: &Backup, catalog: &Catalog, began_ms: i64) -> Result<Roun
                 .sources(&store.location.url, archive.cluster());
         }
         checks_all |= state.damage.is_none() && !losses.is_empty();
-        state.damage = losses.first().map(damage_of);
+        state.damage = summary_of(&losses, state.damage.as_ref());
         if losses.is_empty() {
             state.verified_ms = began_ms;
         } else if catalog.newest() == Some(point) {

@@ -60,6 +60,9 @@ pub struct PointState {
     pub sources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "5")]
     pub damage: ::core::option::Option<PointDamage>,
+    /// When a later rollback returned to the abandoned point, or 0.
+    #[prost(int64, tag = "6")]
+    pub reinstated_ms: i64,
 }
 /// The first damage that was found in a point.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -94,6 +97,9 @@ pub struct UpdatePoints {
     /// These replace the states of the points that exist.
     #[prost(message, repeated, tag = "3")]
     pub states: ::prost::alloc::vec::Vec<PointState>,
+    /// Holds to add.
+    #[prost(message, repeated, tag = "4")]
+    pub holds: ::prost::alloc::vec::Vec<PointHold>,
 }
 /// A deleted topic whose objects are kept for the points up to `last_point`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -206,9 +206,26 @@ pub struct PointStatus {
     /// The URLs of the other clusters whose objects it needs.
     #[prost(string, repeated, tag = "6")]
     pub sources: Vec<String>,
+    /// When a later rollback returned to the abandoned point, or 0.
+    #[prost(int64, tag = "7")]
+    pub reinstated_ms: i64,
+    /// The numbers of the cluster's points from which topics in this one were being copied.
+    #[prost(uint64, repeated, tag = "8")]
+    pub needed_points: Vec<u64>,
 }
 
 impl PointStatus {
+    /// Whether the point was abandoned at a time.
+    pub fn is_abandoned_at(&self, at_ms: i64) -> bool {
+        let has_begun = |ms: i64| ms > 0 && ms <= at_ms;
+        has_begun(self.abandoned_ms) && !has_begun(self.reinstated_ms)
+    }
+
+    /// Whether the point is abandoned now.
+    pub fn is_abandoned(&self) -> bool {
+        self.is_abandoned_at(i64::MAX)
+    }
+
     /// A point about which nothing is known.
     pub fn of(id: PointId) -> PointStatus {
         PointStatus {
@@ -284,6 +301,8 @@ mod tests {
             abandoned_ms: 60,
             damage: "lost".to_owned(),
             sources: vec!["s3://a/b".to_owned()],
+            reinstated_ms: 70,
+            needed_points: vec![1],
         };
         assert_eq!(read.points, [expected]);
     }

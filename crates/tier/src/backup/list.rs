@@ -93,7 +93,7 @@ impl PointList {
             _ if point.id.time_ms > at_ms => false,
             Some(number) => point.id.number == number,
             None if is_named => point.id.time_ms == at_ms,
-            None => point.abandoned_ms == 0 || at_ms < point.abandoned_ms,
+            None => !point.is_abandoned_at(at_ms),
         };
         let selected: Vec<_> = all().filter(is_selected).collect();
         if !selected.is_empty() {
@@ -131,6 +131,17 @@ impl Archive {
             read => Some(read?.points),
         };
         Ok(PointList::of(self.points().await?, statuses, now_ms))
+    }
+
+    /// Deletes the statuses, so that readers order the points by time.
+    ///
+    /// # Errors
+    /// The store's error.
+    pub async fn delete_statuses(&self) -> Result<()> {
+        match self.read::<Statuses>(&self.statuses_name(), None).await {
+            Err(Error::BadObject(_)) => Ok(()),
+            _ => self.bucket.store.delete(vec![self.statuses_name()]).await,
+        }
     }
 
     /// Replaces the statuses, for readers that have only the store.
@@ -182,6 +193,14 @@ mod tests {
         assert_eq!(numbers(&list, Some(20), None), [2]);
         assert_eq!(numbers(&list, None, Some(3)), [3]);
         assert!(numbers(&list, None, Some(4)).is_empty());
+    }
+
+    #[test]
+    fn an_undone_rollback_still_counts_for_the_time_between() {
+        let mut list = list(&[(1, 10, 0), (2, 20, 30)], true);
+        list.points[1].reinstated_ms = 40;
+        assert_eq!(numbers(&list, Some(35), None), [1]);
+        assert_eq!(numbers(&list, Some(45), None), [2, 1]);
     }
 
     #[test]

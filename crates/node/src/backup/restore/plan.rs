@@ -1,5 +1,7 @@
 //! Turns a restore point into the metadata command that creates its topics. Runs on the controller.
 
+use std::sync::Arc;
+
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::metadata_command::Command;
 use timberline_proto::v1::plan_restore_request::Request;
@@ -8,7 +10,7 @@ use timberline_state::groups::topic::TOPIC as GROUPS_TOPIC;
 use timberline_state::metadata::plan::{
     self, PRODUCER_IDS_RESERVED, TERM_STRIDE, VERIFIED_BACKUP_LEVEL,
 };
-use timberline_state::metadata::table::{Table, id_bytes};
+use timberline_state::metadata::table::{Table, Topic, id_bytes};
 use timberline_state::queues::TOPIC as QUEUES_TOPIC;
 use timberline_state::topic::config::TopicConfig;
 use timberline_state::topic::name::{is_internal, is_restored_internal};
@@ -267,7 +269,15 @@ fn repeated(replicas: &LocalReplicas, source: &Source, choice: Choice) -> Option
     let is_first = |selected: Vec<&PointStatus>| selected.first().is_some_and(|at| at.id == id);
     let is_same = choice == Choice::default() || source.select(choice).is_ok_and(is_first);
     let note = "this cluster has already been restored from the point".to_owned();
-    (is_same && plan::check_empty(&table).is_err())
+    let is_restored = |topic: &Arc<Topic>| {
+        topic
+            .restore
+            .as_ref()
+            .is_some_and(|at| at.point == from.point)
+    };
+    let mut topics = table.topics().filter(|topic| !is_internal(&topic.name));
+    let is_intact = topics.any(is_restored) || !table.has_user_topics();
+    (is_same && is_intact && plan::check_empty(&table).is_err())
         .then(|| Plan::new(source, &PointStatus::of(id), vec![note]))
 }
 

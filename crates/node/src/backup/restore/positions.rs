@@ -90,7 +90,11 @@ pub(crate) async fn saved(
     let read_topics: BTreeSet<_> = offsets.keys().map(|at| at.topic).collect();
     for saved in &point.info().topics {
         let id = TopicId(saved.uuid().as_u128());
-        for topic in table.topics().filter(|_| read_topics.contains(&id)) {
+        // A topic that outlived the rollback has other records at the abandoned offsets.
+        let is_comparable =
+            |topic: &&Arc<Topic>| !status.is_abandoned() || topic.id != saved.uuid();
+        let topics = table.topics().filter(|_| read_topics.contains(&id));
+        for topic in topics.filter(is_comparable) {
             for (partition, end) in (0..).zip(shared_ends(topic, saved).unwrap_or_default()) {
                 let offset = offsets.get(&Tp {
                     topic: id,

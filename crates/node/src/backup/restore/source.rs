@@ -17,6 +17,7 @@ use timberline_tier::backup::{
 use tokio::time::{Instant, timeout_at};
 
 use crate::backup::history;
+use crate::backup::verify::SEVERAL_LOGS;
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::tier::TierStore;
 
@@ -134,7 +135,7 @@ impl Source {
             };
             chosen = search.run(chosen, &selected[1..], notes).await?;
         }
-        if chosen.abandoned_ms > 0 {
+        if chosen.is_abandoned() {
             notes.push(format!(
                 "point {} belongs to a history that a rollback has abandoned",
                 chosen.id.number
@@ -170,7 +171,8 @@ impl Search<'_> {
         let topics: BTreeSet<_> = topics.map(|topic| topic.name.clone()).collect();
         // Only reading every byte shows corruption, which the source may have done.
         let topic = status.damage.split('/').next().unwrap_or_default();
-        let is_corrupt = status.damage.ends_with("is corrupt") && topics.contains(topic);
+        let is_corrupt = status.damage.ends_with("is corrupt")
+            && (topics.contains(topic) || topic.starts_with(SEVERAL_LOGS));
         let known = is_corrupt.then(|| status.damage.clone());
         let damage = losses.into_iter().next().map(|loss| loss.what).or(known);
         let damage = damage.unwrap_or_default();

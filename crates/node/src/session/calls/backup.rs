@@ -82,10 +82,17 @@ pub(super) async fn create(
             ApiError::new(Reason::BackupFailed, message)
         })?;
     let point = taken.map_err(|_| task_ended())??;
+    if request.pin {
+        publish(session).await;
+    }
     let status = history::status_of(session.node.metadata.table().backup(), &point);
     Ok(v1::CreateRestorePointResponse {
         point: Some(describe_status(status)),
     })
+}
+
+async fn publish(session: &Session) {
+    history::publish_now(&session.node.controller, &session.node.backup).await;
 }
 
 pub(super) async fn pin(
@@ -99,6 +106,7 @@ pub(super) async fn pin(
     metadata
         .change("", |table| plan::pin_point(table, number, request.pinned))
         .await?;
+    publish(session).await;
     Ok(v1::PinRestorePointResponse {
         point: metadata.table().backup().point(number).map(describe_point),
     })
@@ -221,7 +229,9 @@ pub(super) async fn roll_back(
     session: &Session,
     request: v1::RollBackClusterRequest,
 ) -> Result<v1::RestoreResponse, ApiError> {
-    restore::plan::start(&session.node.replicas, &Request::Rollback(request)).await
+    let started = restore::plan::start(&session.node.replicas, &Request::Rollback(request)).await?;
+    publish(session).await;
+    Ok(started)
 }
 
 pub(super) async fn plan_restore(

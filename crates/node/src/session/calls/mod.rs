@@ -170,7 +170,7 @@ calls! {
     "ResumeRetention" change Audited Alter Cluster, v1::ResumeRetentionRequest => v1::ResumeRetentionResponse, backup::resume_retention;
     "GetSavedPositions" local Reads Describe Group(&q.group_id), v1::GetSavedPositionsRequest => v1::GetSavedPositionsResponse, backup::saved_positions;
     "internal.ReportDamage" controller Reads Describe Cluster, pb::ReportDamageRequest => (), backup::note_damage;
-    "ListRestores" local Reads Describe Cluster, v1::ListRestoresRequest => v1::ListRestoresResponse, backup::restores;
+    "ListRestores" controller Reads Describe Cluster, v1::ListRestoresRequest => v1::ListRestoresResponse, backup::restores;
     // Replicas and leaderships.
     "MovePartition" change Audited Alter Cluster, v1::MovePartitionRequest => v1::MovePartitionResponse, partitions::move_partition;
     "ForceRecoverPartition" change Audited Alter Cluster, v1::ForceRecoverPartitionRequest => v1::ForceRecoverPartitionResponse, partitions::force_recover;

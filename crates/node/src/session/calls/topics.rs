@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::describe::describe_topic;
+use crate::backup::restore;
 use crate::base::api_errors;
 use crate::cluster::controller::Controller;
 use crate::node::Node;
@@ -229,6 +230,10 @@ pub(super) async fn configure(
         let topic = plan::resolve(table, request.topic.as_ref())?;
         plan::alter_config(table, topic, &request.changes, &node.metadata.bounds)
     };
+    let topic = plan::resolve(&node.metadata.table(), request.topic.as_ref()).cloned();
+    if let (true, Ok(topic)) = (only_compacts(&request.changes), topic) {
+        restore::check_compactable(&node.backup.replicas, &topic).await?;
+    }
     if request.validate_only {
         node.metadata.check_only(plan)?;
         return Ok(v1::AlterConfigResponse::default());
@@ -242,6 +247,14 @@ pub(super) async fn configure(
         .map(|topic| config_entries(&node.metadata, &topic))
         .unwrap_or_default();
     Ok(v1::AlterConfigResponse { entries })
+}
+
+/// Whether the changes leave compaction as the only way in which records are removed.
+fn only_compacts(changes: &[v1::ConfigChange]) -> bool {
+    changes.iter().any(|change| {
+        let value = change.value.as_deref().unwrap_or_default();
+        is_compact_policy(&change.key, value) && !value.contains("delete")
+    })
 }
 
 /// Whether the feature level must be raised, because the configuration retains records that a

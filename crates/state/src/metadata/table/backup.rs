@@ -2,6 +2,7 @@
 //!
 //! **Invariant.** Objects are deleted only after the points that need them have left the catalog.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use timberline_proto::internal as pb;
@@ -54,7 +55,9 @@ impl Catalog {
 
     fn newest_with(&self, holds: impl Fn(&pb::PointState) -> bool) -> Option<&pb::PointRef> {
         self.points().iter().rfind(|point| {
-            (self.state(point.number)).is_none_or(|state| state.abandoned_ms == 0 && holds(state))
+            (self.state(point.number)).is_none_or(|state| {
+                (state.abandoned_ms == 0 || state.reinstated_ms > 0) && holds(state)
+            })
         })
     }
 
@@ -81,10 +84,11 @@ impl Catalog {
         let affected = self.points().iter().filter(|point| point.number >= number);
         for point in affected.copied().collect::<Vec<_>>() {
             let mut state = self.state_or_default(point.number);
-            state.abandoned_ms = match state.abandoned_ms {
-                _ if point.number == number => 0,
-                0 => now_ms,
-                earlier => earlier,
+            (state.abandoned_ms, state.reinstated_ms) = match state.abandoned_ms {
+                0 if point.number == number => (0, 0),
+                earlier if point.number == number => (earlier, now_ms),
+                0 => (now_ms, 0),
+                earlier => (earlier, 0),
             };
             self.set_state(state);
         }
@@ -107,6 +111,18 @@ impl Catalog {
             };
             hold.last_point.is_none_or(has_point)
         })
+    }
+
+    /// Each point that restored topics came from, with the first and last point that need it.
+    pub fn dependencies(&self) -> BTreeSet<(u64, u64, u64)> {
+        let range = |hold: &pb::PointHold| {
+            (
+                hold.point,
+                hold.first_point,
+                hold.last_point.unwrap_or(u64::MAX),
+            )
+        };
+        self.0.holds.iter().map(range).collect()
     }
 
     /// The deleted topics that points other than the kept ones may still have, oldest first.
@@ -193,6 +209,7 @@ impl Table {
             }
         }
         catalog.0.last_number = catalog.0.last_number.max(update.last_number);
+        catalog.0.holds.extend(update.holds.iter().cloned());
         for state in &update.states {
             if catalog.has(state.number) {
                 catalog.set_state(state.clone());
@@ -244,6 +261,9 @@ impl Table {
                 if let Some(own) = self.topic_named(name) {
                     replaced.push(next.delete(own.id.as_bytes())?);
                 }
+            }
+            if restore.rolled_back_ms.is_some() {
+                next.group_configs = Arc::default();
             }
             for config in &restore.group_configs {
                 next.set_group_config(config);

@@ -371,11 +371,16 @@ async fn end_compaction(site: Site) {
         site.admin.alter_config("t", &change, false).await.unwrap();
     };
     set("min.compaction.lag.ms", "0").await;
-    let compacted = until("the compaction", async || {
-        Some(site.read("t").await).filter(|records| records.len() <= 2)
+    let is_compacted = async || (site.read("t").await.len() <= 2).then_some(());
+    until("the compaction", is_compacted).await;
+    // Readers see the result of a pass before it has ended.
+    until("the end of the pass", async || {
+        let storage = site.admin.describe_storage("t").await.ok()?;
+        (!storage.compaction.first()?.pending).then_some(())
     })
     .await;
     set("cleanup.policy", "delete").await;
+    let compacted = site.read("t").await;
     site.restore_topic("t", "copy", &site.point(false).await)
         .await;
     // Another pass may have run since the read.

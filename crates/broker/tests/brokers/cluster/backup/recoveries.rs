@@ -65,12 +65,19 @@ async fn a_rollback_restores_topics_and_positions_and_can_be_undone() {
     site.write("t", 12..20).await;
     site.seek(20).await;
     site.create("later", &[]).await;
+    let attempts = [ConfigChange::set(DEAD_LETTER_TOPIC, "later")];
+    site.admin.alter_queue_config("q", &attempts).await.unwrap();
     let bad = site.point(true).await;
 
     site.roll_back(&good).await;
     site.reconnect().await;
     assert_eq!(site.admin.list_topics(false).await.unwrap().len(), 1);
     assert_eq!(site.committed().await, [4]);
+    let settings = site.admin.describe_queue_config("q").await.unwrap();
+    assert!(
+        !format!("{settings:?}").contains("\"later\""),
+        "{settings:?}"
+    );
     let worker = site
         .client
         .queue_consumer(QueueOptions::new("q", "t"))
@@ -150,17 +157,6 @@ async fn a_rollback_from_a_copy_of_the_directory_keeps_the_later_points_apart() 
     site.write("t", 6..18).await;
     let pinned = site.point(true).await;
     site.point(false).await;
-    until("the pin is in the store", async || {
-        let status = std::fs::read(site.objects("/status").pop()?).ok()?;
-        let time = prost::encoding::encoded_len_varint(pinned.time_ms as u64);
-        let mut encoded = Vec::with_capacity(time);
-        prost::encoding::encode_varint(pinned.time_ms as u64, &mut encoded);
-        status
-            .windows(time)
-            .any(|bytes| bytes == encoded)
-            .then_some(())
-    })
-    .await;
     site.kill().await;
 
     site.cluster.at_mut(1).disk = copy;
@@ -280,4 +276,28 @@ async fn a_restore_keeps_inherited_retention_and_says_what_differs() {
         std::fs::rename(&store, store.with_extension("gone")).unwrap();
     }
     target.check("t", 0..12).await;
+}
+
+#[tokio::test]
+async fn compaction_is_refused_while_restored_records_are_only_in_the_store() {
+    let site = Site::start(1, |_| {}).await;
+    site.create("t", &[]).await;
+    site.write("t", 0..12).await;
+    site.restore_topic("t", "copy", &site.point(false).await)
+        .await;
+    site.until_copied().await;
+    let set = async |topic, policy| {
+        let change = [ConfigChange::set("cleanup.policy", policy)];
+        site.admin.alter_config(topic, &change, true).await
+    };
+    let error = set("copy", "compact").await.unwrap_err().to_string();
+    assert!(error.contains("--download"), "{error}");
+    set("copy", "compact,delete").await.unwrap();
+    set("t", "compact").await.unwrap();
+    let all = [timberline_client::TrimTarget {
+        partition: 0,
+        before_offset: None,
+    }];
+    site.admin.trim("copy", &all, false).await.unwrap();
+    set("copy", "compact").await.unwrap();
 }

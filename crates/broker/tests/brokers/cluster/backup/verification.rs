@@ -153,22 +153,29 @@ async fn a_copy_of_the_store_that_lags_restores_its_newest_complete_point() {
 
 #[tokio::test]
 async fn points_name_their_source_until_one_follows_the_copy() {
+    wait_for_a_point_after_the_copy(Site::start(1, |_| {}).await).await;
+    wait_for_a_point_after_the_copy(
+        Site::start(1, |config| config.cluster.founding_level = 9).await,
+    )
+    .await;
+}
+
+async fn wait_for_a_point_after_the_copy(mut target: Site) {
     let mut source = Site::start(1, |_| {}).await;
     source.create("t", &[]).await;
     source.write("t", 0..10).await;
     source.point(false).await;
     source.kill().await;
-    let (path, mut target) = (
-        source.objects(".seg").remove(0),
-        Site::start(1, |_| {}).await,
-    );
+    let path = source.objects(".seg").remove(0);
     let (intact, mut request) = (std::fs::read(&path).unwrap(), source.request());
     std::fs::remove_file(&path).unwrap();
     request.number = Some(2);
     target.admin.restore_cluster(request).await.unwrap();
     let early = target.point(true).await;
     let sources = target.admin.list_restore_points().await.unwrap().sources;
-    assert!(sources[&early.number][0].starts_with(&source.request().url));
+    if target.cluster.at(1).config.cluster.founding_level >= 10 {
+        assert!(sources[&early.number][0].starts_with(&source.request().url));
+    }
 
     std::fs::write(&path, intact).unwrap();
     until("a point needs no source", async || {
