@@ -25,7 +25,7 @@ use crate::pipelined::{self, PipelinedProducer};
 use crate::profile::Profile;
 use crate::reuse::ReuseWatches;
 use crate::stats::{Stats, Trace};
-use crate::tiering::{BackupBug, TierEvent, Tiering};
+use crate::tiering::{TierEvent, Tiering};
 use crate::transactions::{DriverBug, Step, Transactions};
 use crate::transfer::TransferMessage;
 
@@ -46,7 +46,6 @@ pub(crate) enum InjectedBug {
     Replica(ReplicaBug),
     Transactions(TransactionsBug),
     Tier(timberline_tier::bugs::Bug),
-    Backup(BackupBug),
     Calls(DriverBug),
 }
 

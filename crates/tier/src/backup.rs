@@ -6,9 +6,10 @@
 //!
 //! `pack` writes packs, `archive` lists, writes and reads points, `saved` reads and replays one log
 //! of a point, and `retained` decides what expiry may delete. `list` chooses a point, and `inventory`
-//! checks that its objects exist. The caller chooses the cuts.
+//! checks that its objects exist. `barrier` makes the cuts consistent.
 
 mod archive;
+mod barrier;
 mod format;
 mod inventory;
 mod list;
@@ -17,9 +18,10 @@ mod retained;
 mod saved;
 
 pub use archive::{Archive, Checked, Cursor, Point};
+pub use barrier::{Barrier, BarrierFailure, Pause, Resumed};
 pub use format::{PackRef, PointId, PointInfo, PointStatus, SavedTopic};
 pub use inventory::{Inventory, Loss};
 pub use list::{Choice, PointList};
 pub use pack::{Cut, TAIL_BYTES_MAX};
 pub use retained::Retained;
-pub use saved::{SavedLog, final_markers};
+pub use saved::{SavedLog, commits_at_restore, final_markers};

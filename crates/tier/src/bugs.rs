@@ -19,6 +19,20 @@ timberline_record::injected_bugs! {
     ];
     /// Bugs in backup and restore.
     BACKUP = [
+        /// The logs are cut one after the other, without a pause.
+        OrderedCuts,
+        /// A cut is used although its broker resumed on its own.
+        NoTimeoutCheck,
+        /// A cut is used although another replica has been elected.
+        UnconfirmedLeader,
+        /// A restore point is taken although a log has no cut.
+        PartialPoint,
+        /// A sweep disregards the oldest restore point.
+        EarlyDelete,
+        /// A restore aborts the transactions that were decided to commit.
+        AbortDecided,
+        /// A restore commits all transactions that were open.
+        CommitOpen,
         /// A restore point uses objects or records that were compacted after its cut.
         LaterCompaction,
         /// A restore point lacks the records that were trimmed after its cut.

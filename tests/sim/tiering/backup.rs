@@ -1,9 +1,9 @@
 //! Restore points during the faults of `tiering`, with transactions, compaction and trims.
 //!
-//! Packs, points, expiry and reads are the real `tier` code. The controller's messages and the
-//! confirmation of leadership are modeled. `restore` checks each point just before it expires.
+//! The barrier, packs, points, expiry and reads are the real `tier` code. The delivery of messages
+//! and the confirmation of leadership are modeled. `restore` checks each point before it expires.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::task::{Context, Poll, Waker};
 
@@ -12,11 +12,13 @@ use futures::{FutureExt, StreamExt, stream};
 use timberline_consensus::NodeId;
 use timberline_state::transactions::api::Participant;
 use timberline_storage::RaftLog;
-use timberline_tier::backup::{Archive, Cut, PackRef, PointId, PointInfo, Retained};
+use timberline_tier::backup::{
+    Archive, Barrier, Cut, PackRef, Pause, PointId, PointInfo, Resumed, Retained,
+};
 use timberline_tier::bugs::Bug;
 use timberline_tier::{Horizon, Remote, Result};
 
-use super::{TierEvent, run};
+use super::{TierEvent, bug, run};
 use crate::checker::Check;
 use crate::world::{self, Event, InjectedBug, Settings, World};
 
@@ -24,36 +26,19 @@ const PAUSE_TIMEOUT_MS: u64 = 20;
 const STALL_MS: u64 = 1_200;
 /// The number of points that are retained without a pin.
 const POINTS_RETAINED: usize = 3;
+/// The metadata never changes here.
+const REVISION: u64 = 1;
 /// The default number of seeds.
 const SEEDS: u64 = 12;
 /// The search for an injected bug starts at a seed that once found it. Any change of the requests
 /// changes the histories, so the search may have to continue.
 const BUG_SEEDS_MAX: usize = 1000;
 
-/// A bug injected into the protocol or the restore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BackupBug {
-    /// The logs are cut one after the other, without a pause.
-    OrderedCuts,
-    /// A cut is used although its broker resumed on its own.
-    NoTimeoutCheck,
-    /// A cut is used although another replica has been elected.
-    UnconfirmedLeader,
-    /// A partition without a leader keeps its previous cut.
-    ReuseOldCut,
-    /// Sweeps disregard the restore points.
-    EarlyDelete,
-    /// A restore aborts the transactions that were decided to commit.
-    AbortDecided,
-    /// A restore lets producers commit the transactions that were open.
-    KeepOpen,
-}
-
 /// A message of the attempt with this nonce.
 #[derive(Debug)]
 pub(crate) enum Message {
     Pause(usize),
-    Paused,
+    Paused(usize),
     Resume(usize),
 }
 
@@ -68,13 +53,18 @@ pub(super) struct Moment {
     pub(super) committing: Vec<(i64, Participant)>,
 }
 
-#[derive(Default)]
+/// A broker's state in an attempt.
+struct Member {
+    incarnation: u64,
+    pause: Pause,
+    paused_until: u64,
+}
+
 struct Attempt {
     moment: Moment,
-    /// The incarnation of each broker, and the end of its pause.
-    brokers: BTreeMap<usize, (u64, u64)>,
-    /// The number of outstanding responses.
-    awaited: usize,
+    /// Its logs are identified by their groups.
+    barrier: Barrier<usize>,
+    brokers: BTreeMap<usize, Member>,
     cuts: Vec<(NodeId, Cut)>,
     saving: Option<BoxFuture<'static, Result<Vec<PackRef>>>>,
 }
@@ -83,8 +73,8 @@ struct Attempt {
 pub(super) struct Backup {
     attempt: Option<Attempt>,
     points: Vec<Moment>,
-    /// The packs and the cuts of the last point.
-    previous: (Vec<PackRef>, Vec<(NodeId, Cut)>),
+    /// The packs of the last point.
+    previous: Vec<PackRef>,
     retained: Option<Retained>,
     /// The offsets below which each group's leader uploads even the active segment.
     pub(super) wanted_below: BTreeMap<usize, i64>,
@@ -93,15 +83,11 @@ pub(super) struct Backup {
 }
 
 impl World {
-    pub(super) fn has_backup_bug(&self, bug: BackupBug) -> bool {
-        self.settings.injected_bug == Some(InjectedBug::Backup(bug))
-    }
-
     /// What a sweep of the log must keep. All points have expired once the faults are over.
     pub(super) fn horizon(&self, log: &RaftLog) -> Option<Horizon> {
         let backup = &self.tiering.backup;
         let has_points = self.settings.backup && !(self.calm && backup.points.is_empty());
-        match has_points && !self.has_backup_bug(BackupBug::EarlyDelete) {
+        match has_points {
             true => backup.retained.as_ref()?.horizon(log),
             false => Some(Horizon::of(log)),
         }
@@ -127,9 +113,9 @@ impl World {
             }
             return Ok(());
         };
-        let is_alive = |(broker, (incarnation, _)): (&usize, &(u64, u64))| {
+        let is_alive = |(broker, member): (&usize, &Member)| {
             let broker = &self.brokers[*broker];
-            broker.works() && broker.incarnation == *incarnation
+            broker.works() && broker.incarnation == member.incarnation
         };
         if !attempt.brokers.iter().all(is_alive) {
             return Ok(());
@@ -143,7 +129,7 @@ impl World {
             None | Some(Poll::Pending) => self.tiering.backup.attempt = Some(attempt),
             Some(Poll::Ready(Err(_))) => self.tiering.count("failed saves"),
             Some(Poll::Ready(Ok(packs))) => {
-                self.tiering.backup.previous = (packs, attempt.cuts);
+                self.tiering.backup.previous = packs;
                 self.add_point(attempt.moment)?;
             }
         }
@@ -151,9 +137,8 @@ impl World {
     }
 
     fn begin_attempt(&mut self) {
-        let mut attempt = Attempt::default();
         let last = self.tiering.backup.points.last();
-        attempt.moment = Moment {
+        let moment = Moment {
             id: PointId {
                 number: last.map_or(1, |last| last.id.number + 1),
                 time_ms: self.now as i64,
@@ -162,17 +147,31 @@ impl World {
             is_pinned: self.tiering.rng.chance(15),
             ..Moment::default()
         };
-        for group in 0..self.groups.len() {
-            if let Some((broker, _)) = self.leader(group) {
-                let incarnation = self.brokers[broker].incarnation;
-                attempt.brokers.insert(broker, (incarnation, 0));
-            }
+        let (groups, bug) = (0..self.groups.len(), bug(&self.settings));
+        let leaders: Vec<_> = groups
+            .clone()
+            .filter_map(|group| self.leader(group))
+            .collect();
+        let members = leaders.into_iter().map(|(broker, _)| {
+            let member = Member {
+                incarnation: self.brokers[broker].incarnation,
+                pause: Pause::new(bug),
+                paused_until: 0,
+            };
+            (broker, member)
+        });
+        let brokers: BTreeMap<_, _> = members.collect();
+        for broker in brokers.keys() {
+            self.send_backup(moment.id.nonce, Message::Pause(*broker));
         }
-        for broker in attempt.brokers.keys() {
-            self.send_backup(attempt.moment.id.nonce, Message::Pause(*broker));
-        }
-        attempt.awaited = attempt.brokers.len();
-        self.tiering.backup.attempt = Some(attempt).filter(|attempt| attempt.awaited > 0);
+        let ids = brokers.keys().map(|broker| *broker as i32).collect();
+        self.tiering.backup.attempt = (!brokers.is_empty()).then(|| Attempt {
+            moment,
+            barrier: Barrier::new(ids, groups.collect(), REVISION, bug),
+            brokers,
+            cuts: Vec::new(),
+            saving: None,
+        });
     }
 
     pub(super) fn receive_backup(&mut self, nonce: u64, message: Message) {
@@ -185,17 +184,16 @@ impl World {
         });
         let goes_on = match message {
             Message::Pause(broker) => self.pause_and_cut(broker, &mut attempt),
-            Message::Paused => {
-                attempt.awaited -= 1;
-                if attempt.awaited == 0 {
-                    self.all_paused(&mut attempt);
+            Message::Paused(broker) => {
+                if let Some(brokers) = attempt.barrier.paused(broker as i32, Ok(())) {
+                    self.all_paused(&mut attempt, brokers);
                 }
                 true
             }
             Message::Resume(broker) => {
-                attempt.awaited -= 1;
-                self.resume(broker, &mut attempt)
-                    && (attempt.awaited > 0 || self.save(&mut attempt))
+                let response = self.resume(broker, &mut attempt);
+                let outcome = attempt.barrier.resumed(broker as i32, Ok(response));
+                outcome.is_none_or(|outcome| outcome.is_ok_and(|at| self.save(&mut attempt, &at)))
             }
         };
         self.tiering.backup.attempt = Some(attempt).filter(|_| goes_on);
@@ -237,73 +235,67 @@ impl World {
             }
         }
         // The pause always lasts until its timeout, because deferred events cannot be moved back.
-        if !self.has_backup_bug(BackupBug::OrderedCuts) {
-            self.brokers[broker].paused_until = until;
-            attempt.brokers.entry(broker).or_default().1 = until;
+        let member = attempt.brokers.get_mut(&broker).unwrap();
+        if member.pause.holds() {
+            (self.brokers[broker].paused_until, member.paused_until) = (until, until);
         }
-        self.send_backup(attempt.moment.id.nonce, Message::Paused);
+        self.send_backup(attempt.moment.id.nonce, Message::Paused(broker));
         true
     }
 
-    fn all_paused(&mut self, attempt: &mut Attempt) {
+    fn all_paused(&mut self, attempt: &mut Attempt, brokers: Vec<i32>) {
         for group in 0..self.groups.len() {
             let history = self.checker.history(group);
             (attempt.moment.offsets).push(history.log_start()..history.end_offset());
         }
         attempt.moment.committing = self.committing();
-        attempt.awaited = attempt.brokers.len();
-        for broker in attempt.brokers.keys() {
-            self.send_backup(attempt.moment.id.nonce, Message::Resume(*broker));
+        for broker in brokers {
+            self.send_backup(attempt.moment.id.nonce, Message::Resume(broker as usize));
         }
     }
 
-    fn resume(&mut self, broker: usize, attempt: &mut Attempt) -> bool {
-        let until = attempt.brokers[&broker].1;
-        let is_paused = self.now < until && self.brokers[broker].paused_until >= until;
-        if !is_paused && until > 0 && !self.has_backup_bug(BackupBug::NoTimeoutCheck) {
+    fn resume(&mut self, broker: usize, attempt: &mut Attempt) -> Resumed<usize> {
+        let member = attempt.brokers.get_mut(&broker).unwrap();
+        let (pause, until) = (&mut member.pause, member.paused_until);
+        if self.now >= until || self.brokers[broker].paused_until < until {
+            pause.time_out();
+        }
+        let (timed_out, mut logs) = (!pause.release(), Vec::new());
+        if timed_out {
             self.tiering.count("pauses that timed out");
-            return false;
         }
-        // A replica may have been removed since its cut.
-        (attempt.cuts).retain(|(node, _)| self.replicas.contains_key(node));
         attempt.cuts.retain(|(node, cut)| {
-            let location = self.replicas[node];
-            location.broker != broker
-                || !self.checker.has_leader_after(location.group, cut.term)
-                || self.has_backup_bug(BackupBug::UnconfirmedLeader)
+            let Some(location) = self.replicas.get(node).filter(|at| at.broker == broker) else {
+                return true;
+            };
+            let is_deposed = self.checker.has_leader_after(location.group, cut.term);
+            let is_valid = pause.is_cut_valid(cut.term, (!is_deposed).then_some(cut.term));
+            logs.extend(is_valid.then_some(location.group));
+            is_valid
         });
-        true
+        Resumed {
+            timed_out,
+            logs,
+            revision: Some(REVISION),
+        }
     }
 
-    fn save(&mut self, attempt: &mut Attempt) -> bool {
-        let group_of = |(node, _): &(NodeId, Cut)| self.replicas[node].group;
-        let mut covered: BTreeSet<_> = attempt.cuts.iter().map(group_of).collect();
-        if self.has_backup_bug(BackupBug::ReuseOldCut) {
-            let old = self.tiering.backup.previous.1.iter();
-            let is_running = |(node, cut): &&(NodeId, Cut)| {
-                let tiered = self.tiering.replicas.get(node);
-                tiered.is_some_and(|tiered| {
-                    tiered.log.records().high_watermark() >= cut.bounds.high_watermark
-                })
-            };
-            let old = old
-                .filter(is_running)
-                .filter(|old| covered.insert(group_of(old)));
-            attempt.cuts.extend(old.cloned());
-        }
-        if covered.len() < self.groups.len() {
+    fn save(&mut self, attempt: &mut Attempt, brokers: &[i32]) -> bool {
+        // A replica may have been removed since its cut.
+        if (attempt.cuts.iter()).any(|(node, _)| !self.replicas.contains_key(node)) {
             return false;
         }
-        let mut by_broker = BTreeMap::<i32, Vec<Cut>>::new();
+        let mut by_broker: BTreeMap<_, _> = brokers.iter().map(|at| (*at, Vec::new())).collect();
         for (node, cut) in &attempt.cuts {
             let location = self.replicas[node];
-            (by_broker.entry(location.broker as i32).or_default()).push(cut.clone());
+            let cuts = by_broker.get_mut(&(location.broker as i32));
+            cuts.unwrap().push(cut.clone());
             if self.tiering.rng.chance(30) {
                 (self.tiering.backup.wanted_below).insert(location.group, cut.bounds.stable);
             }
         }
         let archive = Archive::own(&self.tiering.bucket(&self.settings));
-        let (id, previous) = (attempt.moment.id, self.tiering.backup.previous.0.clone());
+        let (id, previous) = (attempt.moment.id, self.tiering.backup.previous.clone());
         // A broker may wait for uploads first.
         let longest = if self.settings.compaction { 200 } else { 40 };
         let mut polls = self.tiering.rng.pick(&[0, 0, 0, 5, longest]);
@@ -392,27 +384,27 @@ fn histories() {
 
 #[test]
 fn injected_bugs_are_detected() {
-    use {BackupBug::*, InjectedBug::Backup, InjectedBug::Tier};
     // The first seed selects the scenario. For a rare bug, it is one that has found it.
     let bugs = [
-        (Backup(OrderedCuts), 0),
-        (Backup(NoTimeoutCheck), 0),
-        (Backup(UnconfirmedLeader), 509),
-        (Backup(ReuseOldCut), 2),
-        (Backup(EarlyDelete), 2),
-        (Backup(AbortDecided), 0),
-        (Backup(KeepOpen), 0),
-        (Tier(Bug::LaterCompaction), 22),
-        (Tier(Bug::LaterTrim), 2),
-        (Tier(Bug::MixPurges), 193),
-        (Tier(Bug::UploadedPastCut), 0),
-        (Tier(Bug::SweepKept), 2),
+        (Bug::OrderedCuts, 0),
+        (Bug::NoTimeoutCheck, 0),
+        (Bug::UnconfirmedLeader, 509),
+        (Bug::PartialPoint, 2),
+        (Bug::EarlyDelete, 2),
+        (Bug::AbortDecided, 0),
+        (Bug::CommitOpen, 0),
+        (Bug::LaterCompaction, 22),
+        (Bug::LaterTrim, 2),
+        (Bug::MixPurges, 193),
+        (Bug::UploadedPastCut, 0),
+        (Bug::SweepKept, 2),
     ];
+    assert_eq!(bugs.map(|(bug, _)| bug), Bug::BACKUP);
     let found = crate::on_all_threads(0..bugs.len() as u64, |at| {
         let (bug, first) = bugs[at as usize];
         (first..).step_by(3).take(BUG_SEEDS_MAX).find_map(|seed| {
             let settings = Settings {
-                injected_bug: Some(bug),
+                injected_bug: Some(InjectedBug::Tier(bug)),
                 ..settings(seed)
             };
             let failure = world::run(seed, &settings).failure?;

@@ -24,7 +24,6 @@ use timberline_storage::{AbortedTransaction, Ages, RaftLog, ReplicaId, TierState
 use timberline_tier::bugs::Bug;
 use timberline_tier::{Bucket, BucketOptions, Error, History, Leader, Policy, Remote, Step};
 
-pub(crate) use self::backup::BackupBug;
 use self::backup::{Backup, Message};
 use self::store::{FaultyStore, Harm};
 use crate::checker::{Check, ensure};
@@ -119,10 +118,7 @@ impl Tiering {
             block_bytes: self.rng.pick(&[300, 4 << 10]),
             part_bytes: self.rng.pick(&[1 << 10, 1 << 20]),
             page_rows: self.rng.pick(&[2, 5]),
-            bug: match settings.injected_bug {
-                Some(InjectedBug::Tier(bug)) => Some(bug),
-                _ => None,
-            },
+            bug: bug(settings),
         };
         Bucket::new(self.store.clone(), "cluster", None, options)
     }
@@ -132,6 +128,13 @@ impl Tiering {
         self.newest
             .get(&group)
             .is_some_and(|newest| newest != state)
+    }
+}
+
+fn bug(settings: &Settings) -> Option<Bug> {
+    match settings.injected_bug {
+        Some(InjectedBug::Tier(bug)) => Some(bug),
+        _ => None,
     }
 }
 

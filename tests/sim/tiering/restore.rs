@@ -7,10 +7,10 @@ use bytes::Bytes;
 use timberline_record::{Batch, Limits};
 use timberline_state::transactions::api::Participant;
 use timberline_tier::Error;
-use timberline_tier::backup::{Archive, Point, SavedLog, SavedTopic};
+use timberline_tier::backup::{Archive, Point, SavedLog, SavedTopic, commits_at_restore};
 
-use super::backup::{BackupBug, Moment};
-use super::run;
+use super::backup::Moment;
+use super::{bug, run};
 use crate::checker::{Check, ensure};
 use crate::transactions::values;
 use crate::world::World;
@@ -114,13 +114,10 @@ impl World {
                 first >= uploaded,
                 "the open transaction at {first} is not in the tail"
             );
-            let is_decided = decided.contains(&producer);
-            if is_decided {
+            if decided.contains(&producer) {
                 self.tiering.count("restores with decided transactions");
             }
-            if is_decided && !self.has_backup_bug(BackupBug::AbortDecided)
-                || self.has_backup_bug(BackupBug::KeepOpen)
-            {
+            if commits_at_restore(producer, decided, bug(&self.settings)) {
                 committed.extend(values);
             }
         }

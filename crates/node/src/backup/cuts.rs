@@ -12,7 +12,7 @@ use timberline_proto::internal as pb;
 use timberline_proto::internal_topics::{is_backed_up, is_state_log};
 use timberline_state::metadata::table::id_bytes;
 use timberline_tier::Error;
-use timberline_tier::backup::{Archive, Cut, PackRef};
+use timberline_tier::backup::{Archive, Cut, PackRef, Pause};
 use uuid::Uuid;
 
 use crate::backup::{Attempt, Backup, point_id};
@@ -87,13 +87,15 @@ pub(crate) async fn resume(
 ) -> Result<(pb::ResumeResponse, Option<u64>), ApiError> {
     let replicas = &*backup.replicas;
     let nonce = request.nonce;
-    let open = |attempt: &mut Attempt| (attempt.gate.open(), std::mem::take(&mut attempt.cuts));
-    let ((is_valid, paused), cuts) = with_attempt(backup, nonce, open)?;
+    let take =
+        |attempt: &mut Attempt| (Arc::clone(&attempt.gate), std::mem::take(&mut attempt.cuts));
+    let (gate, cuts) = with_attempt(backup, nonce, take)?;
+    let (is_valid, paused) = gate.open();
     backup
         .pause_us
         .store(paused.as_micros() as u64, Ordering::Relaxed);
     let confirmed = match is_valid {
-        true => confirm(replicas, cuts).await,
+        true => confirm(replicas, gate.pause(), cuts).await,
         false => Ok(Vec::new()),
     };
     if !is_valid || confirmed.is_err() {
@@ -130,7 +132,11 @@ pub(crate) fn abandon(backup: &Backup, request: pb::ResumeRequest) {
     attempt.take_if(|attempt| attempt.nonce == request.nonce);
 }
 
-async fn confirm(replicas: &LocalReplicas, mut cuts: Vec<LogCut>) -> Result<Vec<LogCut>, ApiError> {
+async fn confirm(
+    replicas: &LocalReplicas,
+    pause: Pause,
+    mut cuts: Vec<LogCut>,
+) -> Result<Vec<LogCut>, ApiError> {
     cuts.retain(|cut| {
         let topic = replicas.directory.by_id(cut.partition.topic);
         cut.partition.replica == METADATA_REPLICA
@@ -160,7 +166,8 @@ async fn confirm(replicas: &LocalReplicas, mut cuts: Vec<LogCut>) -> Result<Vec<
     let partitions: Vec<_> = cuts.iter().map(|cut| Arc::clone(&cut.partition)).collect();
     let confirmed = confirm_leadership(&replicas.topology, &partitions).await;
     let holds = |(cut, is_confirmed): (LogCut, bool)| {
-        (is_confirmed && cut.partition.leader_state().term == cut.term).then_some(cut)
+        let confirmed = is_confirmed.then(|| cut.partition.leader_state().term);
+        pause.is_cut_valid(cut.term, confirmed).then_some(cut)
     };
     Ok(cuts.into_iter().zip(confirmed).filter_map(holds).collect())
 }

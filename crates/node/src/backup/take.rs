@@ -1,6 +1,6 @@
 //! The controller's part of a restore point: one attempt from the pause to the commit.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,13 +13,16 @@ use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_proto::internal_topics::is_backed_up;
 use timberline_state::metadata::plan::{self, BACKUP_LEVEL};
 use timberline_state::metadata::table::{Table, Topic, id_bytes};
-use timberline_tier::backup::{Archive, PackRef, PointInfo, SavedTopic};
+use timberline_tier::backup::{
+    Archive, Barrier, BarrierFailure, PackRef, PointInfo, Resumed, SavedTopic,
+};
 use timberline_tier::{Error, Store as _};
 use uuid::Uuid;
 
 use super::cuts::{self, failed, save_timeout};
 use crate::backup::Backup;
 use crate::backup::{history, point_id};
+use crate::base::api_errors::task_ended;
 use crate::cluster::controller::Controller;
 use crate::peer::calls::{self, Payload, PeerCall};
 use crate::replication::replicas::LocalReplicas;
@@ -259,13 +262,18 @@ async fn cut(
     let revision = *controller.metadata.revisions().borrow();
     let table = controller.metadata.table().clone();
     let (topology, me) = (&replicas.topology, replicas.topology.me());
-    let leaderless =
-        |topic: &Topic, number| failed(format!("{}/{number} has no stable leader", topic.name));
+    let leaderless = |(topic, number)| {
+        let topic = table.topic(topic).map_or("", |topic| &topic.name);
+        failed(format!("{topic}/{number} has no stable leader"))
+    };
+    let logs: BTreeSet<_> =
+        (partitions(&table).map(|(topic, number)| (topic.id, number))).collect();
     let mut brokers = BTreeSet::from([me]);
-    for (topic, number) in partitions(&table) {
-        let leader = topology.leader_of(topic.id, number);
-        brokers.insert(leader.ok_or_else(|| leaderless(topic, number))?.1);
+    for log in &logs {
+        let leader = topology.leader_of(log.0, log.1);
+        brokers.insert(leader.ok_or_else(|| leaderless(*log))?.1);
     }
+    let mut barrier = Barrier::new(brokers.clone(), logs, revision, None);
     let timeout =
         (PAUSE_TIMEOUT * (1 << (*timeouts / 2).min(8))).min(backup.settings.pause_max.duration());
     let request = pb::PauseRequest {
@@ -277,60 +285,58 @@ async fn cut(
         call(replicas, *broker, (&calls::PAUSE, request), timeout, local)
     });
     let paused = join_all(pauses.collect::<Vec<_>>()).await;
-    let (time_ms, request) = (replicas.clock.now_ms(), pb::ResumeRequest { nonce });
-    let others: Vec<_> = brokers
-        .iter()
-        .copied()
-        .filter(|broker| *broker != me)
-        .collect();
-    let resumes = others.iter().map(|broker| {
-        let local = std::future::pending().boxed();
-        call(
-            replicas,
-            *broker,
-            (&calls::RESUME, request),
-            Duration::ZERO,
-            local,
-        )
+    let mut responses = brokers.iter().zip(paused);
+    let resuming = responses.find_map(|(broker, response)| {
+        barrier.paused(*broker, response.map_err(|error| error.message))
     });
-    let (resumed, own) = tokio::join!(
-        join_all(resumes.collect::<Vec<_>>()),
-        cuts::resume(backup, request)
-    );
-    paused.into_iter().collect::<Result<(), _>>()?;
-    let (own, committed) = own?;
-    let mut responses = vec![(me, own)];
-    for (broker, response) in others.into_iter().zip(resumed) {
-        responses.push((broker, response?));
-    }
-    if responses.iter().any(|(_, response)| response.timed_out) {
-        *timeouts = timeouts.saturating_add(1).min(16);
-        return Err(failed(format!(
+    let (time_ms, resuming) = (replicas.clock.now_ms(), resuming.unwrap_or_default());
+    let resumes = resuming.iter().map(|broker| resume(backup, *broker, nonce));
+    let resumed = join_all(resumes.collect::<Vec<_>>()).await;
+    let mut responses = resuming.iter().zip(resumed);
+    let outcome = responses.find_map(|(broker, response)| {
+        barrier.resumed(*broker, response.map_err(|error| error.message))
+    });
+    let outcome = outcome.ok_or_else(task_ended)?;
+    *timeouts = match outcome {
+        Err(BarrierFailure::Broker(_)) => *timeouts,
+        Err(BarrierFailure::TimedOut) => timeouts.saturating_add(1).min(16),
+        _ => timeouts.saturating_sub(2),
+    };
+    let brokers = outcome.map_err(|failure| match failure {
+        BarrierFailure::Broker(error) => failed(error),
+        BarrierFailure::TimedOut => failed(format!(
             "the brokers could not be paused together within {timeout:?}; see backup.pause_max"
-        )));
-    }
-    *timeouts = timeouts.saturating_sub(2);
-    if committed != Some(revision) {
-        return Err(failed("the metadata changed during the pause"));
-    }
-    let topics = responses.iter().flat_map(|(_, response)| &response.topics);
-    let cut = topics.flat_map(|topic| {
-        topic
-            .partitions
-            .iter()
-            .map(|number| (&topic.topic_id[..], *number))
-    });
-    let cut: HashSet<_> = cut.collect();
-    if let Some((topic, number)) = partitions(&table)
-        .find(|(topic, number)| !cut.contains(&(&topic.id.as_bytes()[..], *number)))
-    {
-        return Err(leaderless(topic, number));
-    }
-    let with_cuts = responses
-        .iter()
-        .filter(|(_, response)| !response.topics.is_empty());
-    let brokers = with_cuts.map(|(broker, _)| *broker).collect();
+        )),
+        BarrierFailure::MetadataChanged => failed("the metadata changed during the pause"),
+        BarrierFailure::Uncut(log) => leaderless(log),
+    })?;
     Ok((table, brokers, time_ms))
+}
+
+async fn resume(
+    backup: &Backup,
+    broker: i32,
+    nonce: u64,
+) -> Result<Resumed<(Uuid, i32)>, ApiError> {
+    let (replicas, request) = (&*backup.replicas, pb::ResumeRequest { nonce });
+    let (response, revision) = if broker == replicas.topology.me() {
+        cuts::resume(backup, request).await?
+    } else {
+        let (request, local) = ((&calls::RESUME, request), std::future::pending().boxed());
+        (
+            call(replicas, broker, request, Duration::ZERO, local).await?,
+            None,
+        )
+    };
+    let logs = response.topics.iter().flat_map(|topic| {
+        let id = Uuid::from_slice(&topic.topic_id).unwrap_or_default();
+        topic.partitions.iter().map(move |number| (id, *number))
+    });
+    Ok(Resumed {
+        timed_out: response.timed_out,
+        logs: logs.collect(),
+        revision,
+    })
 }
 
 /// The point's own object, and the users.

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::archive::{Archive, CONCURRENT_READS};
 use super::format::{PACKS, POINTS, PackRef, PointId, SECRETS, SavedTopic, point_number};
 use crate::bucket::PartitionId;
+use crate::bugs::Bug;
 use crate::error::{Error, Result};
 use crate::leader::Horizon;
 
@@ -82,7 +83,8 @@ impl Retained {
                 .extend(packs.iter().map(|pack| pack.name(cluster)));
             retained.objects.insert(id.secrets_name(cluster));
             if Some(id) == oldest {
-                retained.oldest = Some((id.number, pointers));
+                let is_kept = !archive.bucket.has_bug(Bug::EarlyDelete);
+                retained.oldest = Some((id.number, pointers)).filter(|_| is_kept);
                 let topics = point.info.topics.into_iter();
                 retained.oldest_topics = topics.map(|topic| (topic.uuid(), topic)).collect();
                 continue;

@@ -12,6 +12,7 @@ use timberline_storage::{FrameHeader, Marker, RaftLog, TierPointer};
 
 use super::format::{Extent, LogEntry};
 use crate::bucket::Source;
+use crate::bugs::Bug;
 use crate::cache::{Block, RUN_BLOCKS_MAX, Run};
 use crate::damage::Damage;
 use crate::error::{Error, Result};
@@ -262,6 +263,13 @@ impl SavedLog {
     }
 }
 
+/// Whether a restore commits a producer's open transaction. `committing` are the producers for which
+/// the coordinator had decided that. Only the simulator passes a `bug`.
+pub fn commits_at_restore(producer: i64, committing: &[i64], bug: Option<Bug>) -> bool {
+    committing.contains(&producer) && !Bug::AbortDecided.is_injected(bug)
+        || Bug::CommitOpen.is_injected(bug)
+}
+
 /// The markers for the transactions that were open at the cut, once `log` has all records below
 /// `end`. Only those of `committing` producers are committed. Waits for the log's writer.
 pub fn final_markers(log: &RaftLog, end: i64, committing: &[i64]) -> Vec<Marker> {
@@ -271,7 +279,7 @@ pub fn final_markers(log: &RaftLog, end: i64, committing: &[i64]) -> Vec<Marker>
         producer_id: producer.id,
         epoch: producer.epoch,
         number: producer.ended.saturating_add(1),
-        commits: committing.contains(&producer.id),
+        commits: commits_at_restore(producer.id, committing, None),
     });
     markers.collect()
 }

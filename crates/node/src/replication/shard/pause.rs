@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use timberline_storage::OffsetBounds;
+use timberline_tier::backup;
 use tokio::sync::oneshot;
 
 use crate::replication::partition::Partition;
@@ -18,16 +19,9 @@ pub(crate) struct LogCut {
     pub(crate) bounds: OffsetBounds,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    Closed,
-    Opened,
-    TimedOut,
-}
-
 /// Holds the shards until it is opened or its timeout has passed.
 pub(crate) struct Gate {
-    state: Mutex<State>,
+    state: Mutex<backup::Pause>,
     changed: Condvar,
     began: Instant,
     timeout: Duration,
@@ -36,7 +30,7 @@ pub(crate) struct Gate {
 impl Gate {
     pub(crate) fn new(timeout: Duration) -> Arc<Gate> {
         Arc::new(Gate {
-            state: Mutex::new(State::Closed),
+            state: Mutex::new(backup::Pause::new(None)),
             changed: Condvar::new(),
             began: Instant::now(),
             timeout,
@@ -45,12 +39,13 @@ impl Gate {
 
     /// Releases the shards. Returns whether none had resumed before, and the length of the pause.
     pub(crate) fn open(&self) -> (bool, Duration) {
-        let before = std::mem::replace(&mut *self.state.lock(), State::Opened);
+        let is_valid = self.state.lock().release();
         self.changed.notify_all();
-        (
-            before == State::Closed,
-            self.began.elapsed().min(self.timeout),
-        )
+        (is_valid, self.began.elapsed().min(self.timeout))
+    }
+
+    pub(crate) fn pause(&self) -> backup::Pause {
+        *self.state.lock()
     }
 }
 
@@ -66,11 +61,9 @@ impl Pause {
         let gate = self.gate;
         let _ = self.cuts.send(cuts);
         let mut state = gate.state.lock();
-        let is_closed = |state: &mut State| *state == State::Closed;
-        (gate.changed).wait_while_until(&mut state, is_closed, gate.began + gate.timeout);
-        if *state == State::Closed {
-            *state = State::TimedOut;
-        }
+        let holds = |state: &mut backup::Pause| state.holds();
+        (gate.changed).wait_while_until(&mut state, holds, gate.began + gate.timeout);
+        state.time_out();
     }
 }
 
