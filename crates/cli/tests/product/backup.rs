@@ -157,7 +157,7 @@ fn a_branch_at_a_time_continues_without_its_source() {
     for _ in 0..2 {
         let started = timberline(&branch);
         timberline(&["dev", "down", "--dir", "timberline-branch"]).ok();
-        started.ok();
+        assert_eq!(started.code, 0, "{started:?}");
         wait_for("the port", || {
             std::net::TcpListener::bind(format!("127.0.0.1:{port}")).ok()
         });
