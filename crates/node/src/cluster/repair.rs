@@ -395,18 +395,23 @@ async fn fill_from(
 /// Whether other brokers can now supply the lost end of every log of a broker.
 pub(crate) fn can_repair(replicas: &LocalReplicas, broker: i32) -> bool {
     let (table, topology) = (replicas.metadata.table(), &replicas.topology);
-    let has_source = |(topic, number), members: Vec<i32>| {
+    let usable = topology.usable_brokers();
+    // Each member is a broker, and whether it has lost its replica.
+    let has_source = |(topic, number), members: Vec<(i32, bool)>| {
         let is_led = topology
             .leader_of(topic, number)
-            .is_some_and(|(_, id)| id != broker);
-        let is_other = |id: &i32| *id != broker && topology.is_live(*id);
-        !members.contains(&broker) || is_led || members.len() == 2 && members.iter().any(is_other)
+            .is_some_and(|(_, id)| id != broker && usable.contains(&id));
+        let is_other =
+            |(id, is_lost): &(i32, bool)| *id != broker && !is_lost && usable.contains(id);
+        members.iter().all(|(id, _)| *id != broker)
+            || is_led
+            || members.len() == 2 && members.iter().any(is_other)
     };
-    let brokers: Vec<i32> = table.brokers().keys().copied().collect();
+    let brokers: Vec<_> = table.brokers().keys().map(|id| (*id, false)).collect();
     (topology.freshness().is_current() || brokers.len() == 2)
         && has_source(METADATA, brokers)
         && table.partitions().all(|(topic, number, partition)| {
-            let members = partition.replicas.iter().map(|replica| replica.broker);
+            let members = (partition.replicas.iter()).map(|replica| (replica.broker, replica.lost));
             has_source((topic.id, number), members.collect())
         })
 }

@@ -239,9 +239,11 @@ impl Segment {
         self.end.load(Ordering::Acquire)
     }
 
-    /// Logically truncates the segment at `end`.
+    /// Logically truncates the segment at `end`. It then needs a new footer.
     pub(crate) fn truncate_at(&self, end: u64) {
-        self.end.store(end, Ordering::Release);
+        if self.end.swap(end, Ordering::AcqRel) > end && !self.kind.is_compacted() {
+            self.sealed.store(false, Ordering::Release);
+        }
         // New slices use a new map and end before the truncation point.
         let mut handle = self.handle.lock();
         if let Some(open) = handle.as_ref() {

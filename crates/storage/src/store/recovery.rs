@@ -38,8 +38,8 @@ use uuid::Uuid;
 use crate::bugs::Bug;
 use crate::disk::{DirLock, DiskFile, OpenMode};
 use crate::error::{Error, Result};
-use crate::files::Shared;
 use crate::files::segment::Segment;
+use crate::files::{ACCEPT_READ_ERRORS, Shared};
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::journal::encoding::{self, Record};
 use crate::format::journal::ring::{Ring, Scan, ScanOptions};
@@ -228,7 +228,7 @@ fn read_directory_state(
     let journal = open(format::JOURNAL)?;
     let newest = tables.into_iter().max_by_key(|(_, table)| table.generation);
     let rebuilt = newest.is_none();
-    if let Some(name) = unreadable.filter(|_| rebuilt) {
+    if let Some(name) = unreadable.as_ref().filter(|_| rebuilt) {
         shared.give_up(name)?;
     }
     let identity = match (&newest, identity) {
@@ -251,7 +251,15 @@ fn read_directory_state(
             table.next_file = listing.max_id() + 1;
             (format::TABLES[0], table)
         }
-        (None, None) => return Err(checkpoint::no_table(&shared.dir)),
+        (None, None) => {
+            // Peers cannot repair a directory without an identity, so their consent does not count.
+            let signal = shared.dir.join(ACCEPT_READ_ERRORS);
+            let is_signaled = shared.disk.open(&signal, OpenMode::ReadOnly).is_ok();
+            return Err(match unreadable.filter(|_| !is_signaled) {
+                Some(name) => shared.unreadable(name),
+                None => checkpoint::no_table(&shared.dir),
+            });
+        }
     };
     let journal = match journal {
         Some(journal) => journal,

@@ -86,6 +86,87 @@ async fn an_unreadable_journal_is_repaired_from_peers() {
     assert_eq!(cluster.read("t", 0).await, written);
 }
 
+/// Restarts the leader of a log of five segments, which is trimmed to `start`, with unreadable
+/// checkpoint tables and `headers` of segments.
+async fn lose_tables(start: i64, headers: &[usize]) {
+    let mut cluster = Cluster::start(3).await;
+    let mut request = create("t", 1, 3);
+    (request.config).insert("segment.bytes".to_owned(), "1048576".to_owned());
+    let created = cluster.at(1).admin().create_topic(request).await;
+    let topic = created.unwrap().into_inner().topic.unwrap().topic_id;
+    let hit = cluster.preferred_leader("t", 0).await;
+    for n in 0..23 {
+        let request = once("t", 0, &"x".repeat(200_000), None);
+        put(cluster.at(hit).channel(), request).await.unwrap();
+        if n == 8 && start > 0 {
+            trim(cluster.at(hit), start).await;
+        }
+    }
+    cluster.at_mut(hit).stop().await;
+    let disk = &cluster.at(hit).disk;
+    let mut files = segments(disk, &topic, 0);
+    files.sort();
+    let tables = ["/data/table.0", "/data/table.1"].map(Path::new);
+    for file in headers.iter().map(|at| &*files[*at]).chain(tables) {
+        disk.bad_sector(file, 0).unwrap();
+    }
+    cluster.start_all().await;
+    await_repaired(cluster.at(hit)).await;
+    assert_eq!(cluster.preferred_leader("t", 0).await, hit);
+    for offset in (start - 1).max(0)..23 {
+        let request = FetchOnceRequest {
+            topic: Some(by_name("t")),
+            offset,
+            ..Default::default()
+        };
+        let fetched = cluster.at(hit).consumer().fetch_once(request).await;
+        let first = fetched.map(|response| response.into_inner().records[0].offset);
+        assert_eq!(first.ok(), Some(offset).filter(|_| offset >= start));
+    }
+}
+
+#[tokio::test]
+async fn a_log_keeps_its_start_although_the_checkpoint_tables_are_unreadable() {
+    tokio::join!(
+        lose_tables(7, &[]),
+        lose_tables(0, &[2]),
+        lose_tables(0, &[0]),
+        lose_tables(7, &[1, 2])
+    );
+}
+
+async fn trim(leader: &Member, before: i64) {
+    let request = TrimTopicRequest {
+        topic: Some(by_name("t")),
+        partitions: vec![TrimPartition {
+            partition: 0,
+            before_offset: Some(before),
+        }],
+        ..Default::default()
+    };
+    let trimmed = leader.admin().trim_topic(request).await;
+    assert!(trimmed.unwrap().into_inner().results[0].error.is_none());
+}
+
+#[tokio::test]
+async fn a_broker_that_cannot_read_its_identity_waits_for_its_disk() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.topic("t", 1, 3).await;
+    let written = write(&cluster).await;
+    cluster.at_mut(1).stop().await;
+    let disk = cluster.at(1).disk.clone();
+    let files = ["/data/identity", "/data/table.0", "/data/table.1"].map(Path::new);
+    for file in files {
+        disk.bad_sector(file, 0).unwrap();
+    }
+    let heal = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        files.iter().for_each(|file| disk.heal(file).unwrap());
+    };
+    tokio::join!(cluster.start_all(), heal);
+    assert_eq!(cluster.read("t", 0).await, written);
+}
+
 /// If they gave up their journals, no replica could become the leader.
 #[tokio::test]
 async fn a_majority_with_unreadable_journals_waits_for_its_disks() {
@@ -187,16 +268,7 @@ async fn a_trim_is_not_undone_by_a_power_loss() {
     write(&cluster).await;
     for before in [5, 10, 15] {
         let leader = cluster.preferred_leader("t", 0).await;
-        let request = TrimTopicRequest {
-            topic: Some(by_name("t")),
-            partitions: vec![TrimPartition {
-                partition: 0,
-                before_offset: Some(before),
-            }],
-            ..Default::default()
-        };
-        let trimmed = cluster.at(leader).admin().trim_topic(request).await;
-        assert!(trimmed.unwrap().into_inner().results[0].error.is_none());
+        trim(cluster.at(leader), before).await;
         power_cycle(&mut cluster, 3).await;
         until("the start is known", async || {
             let request = FetchOnceRequest {

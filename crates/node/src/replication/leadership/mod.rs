@@ -549,8 +549,10 @@ impl Topology {
     ) -> Vec<i32> {
         let mut brokers = self.in_sync(topic, number);
         brokers.retain(|broker| partition.all().any(|entry| entry.broker == *broker));
-        if self.leader_of(topic, number).is_none() {
-            brokers.retain(|broker| self.is_live(*broker));
+        match self.leader_of(topic, number) {
+            // The leader of an idle partition does not notice that a follower's disk has failed.
+            Some((_, leader)) => brokers.retain(|id| *id == leader || !self.has_disk_failed(*id)),
+            None => brokers.retain(|broker| self.is_live(*broker)),
         }
         brokers
     }

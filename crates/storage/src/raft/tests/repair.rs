@@ -361,3 +361,19 @@ fn a_disk_fails_its_probe_only_if_no_block_can_be_read() {
     }
     assert!(!store.probe_device());
 }
+
+#[test]
+fn a_sealed_segment_in_which_a_rebuilt_log_ends_needs_a_new_footer() {
+    let (disk, _) = identical_disks();
+    let files = segments(&disk);
+    let raw = disk.raw(&files[0]).unwrap();
+    let last = raw.windows(4).position(|text| text == b"30-x").unwrap();
+    (disk.overwrite_outside(&files[0], last as u64, b"lost")).unwrap();
+    disk.delete_outside(&files[1]).unwrap();
+    for name in ["table.0", "table.1", "journal"] {
+        disk.delete_outside(&Path::new("/data").join(name)).unwrap();
+    }
+    let log = open(&disk).logs.remove(0);
+    assert_eq!(log.last_index(), 31);
+    assert!(!log.segments.read()[0].is_sealed());
+}

@@ -22,6 +22,7 @@ use crate::format::frame::{EntryKind, FrameHeader};
 use crate::format::journal::encoding::Record;
 use crate::format::journal::ring::Ring;
 use crate::format::kind::SegmentKind;
+use crate::format::position::LogPosition;
 use crate::format::scan::FrameScan;
 use crate::format::table::{Table, TableFile, TableReplica};
 use crate::format::terms::TermRuns;
@@ -54,15 +55,16 @@ impl FoundFile {
 /// Fails unless the file with this name may be ignored because it cannot be read.
 pub(crate) type GiveUp<'a> = &'a dyn Fn(&str) -> Result<()>;
 
-/// All segments with intact headers, in creation order.
+/// The segments in creation order. Those without an intact header are included only with `footers`,
+/// and only if their successors identify them.
 fn files(
     disk: &dyn Disk,
     paths: &Paths,
     footers: bool,
     give_up: GiveUp<'_>,
 ) -> Result<Vec<FoundFile>> {
-    let mut found = Vec::new();
-    for path in paths.values() {
+    let (mut found, mut headless) = (Vec::new(), Vec::new());
+    for (id, path) in paths {
         let name = path.display().to_string();
         let io = || Error::io(format!("reading {name}"));
         let file = disk.open(path, OpenMode::ReadOnly).map_err(io())?;
@@ -87,11 +89,54 @@ fn files(
                     known: crate::format::file_header::VERSION,
                 });
             }
+            Err(HeaderFault::Bad) if footers => {
+                // A reused file may still have the footer of its earlier segment.
+                let footer = Footer::read(&*file, &name)?.filter(|at| at.last.file == *id);
+                headless.push((*id, file.len().map_err(io())?, footer));
+            }
             // The log is recovered only up to this segment.
             Err(HeaderFault::Bad) => {}
         }
     }
+    // Each header that is inferred may identify another segment.
+    while let Some((at, header)) = (headless.iter().enumerate().rev())
+        .find_map(|(at, (id, _, footer))| Some((at, infer_header(&found, *id, footer.as_ref())?)))
+    {
+        let (_, len, footer) = headless.remove(at);
+        let place = found.partition_point(|file| file.header.id < header.id);
+        found.insert(
+            place,
+            FoundFile {
+                header,
+                len,
+                footer,
+            },
+        );
+    }
     Ok(found)
+}
+
+/// The header of a segment that another one continues. Without this segment, its successor would
+/// look like the first one after a trim, and nobody would miss the earlier records.
+fn infer_header(found: &[FoundFile], id: FileId, footer: Option<&Footer>) -> Option<FileHeader> {
+    let follows = |file: &&FoundFile| {
+        let from = file.header.continues_from;
+        let is_end = |last: LogPosition| (last.index, last.chain) == (from.index, from.chain);
+        from.file == id
+            || footer.is_some_and(|at| at.first.index < at.last.index && is_end(at.last))
+    };
+    let next = found.iter().find(follows)?.header;
+    let before_next = || {
+        let of_log = found.iter().filter(|file| file.header.spec == next.spec);
+        let ends = of_log.filter_map(|file| Some(file.footer.as_ref()?.last));
+        let earlier = ends.filter(|last| last.index < next.continues_from.index);
+        earlier.max_by_key(|last| last.index).unwrap_or_default()
+    };
+    Some(FileHeader {
+        id,
+        spec: next.spec,
+        continues_from: footer.map_or_else(before_next, |footer| footer.first),
+    })
 }
 
 /// Replaces lost journal records: adds the segments created since the checkpoint, and their maximum
@@ -175,9 +220,7 @@ pub(crate) fn table(
     let mut replicas: Vec<_> = rows.filter_map(|files| row(&files)).collect();
     for row in &mut replicas {
         find_decision(disk, paths, row)?;
-        if is_tiered {
-            find_tier_pointer(disk, paths, row)?;
-        }
+        find_log_start(disk, paths, row, is_tiered)?;
     }
     Ok(Table {
         generation: 1,
@@ -222,12 +265,18 @@ fn find_decision(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> Resu
     Ok(())
 }
 
-/// Restores the tier pointer, and the log start if earlier segments were evicted. A tier entry
-/// follows the records that it covers, so eviction never removes the newest one.
-fn find_tier_pointer(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> Result<()> {
+/// Restores the log start, which a trim may have moved into a segment, and the tier pointer. A tier
+/// entry follows the records that it covers, so eviction never removes the newest one.
+fn find_log_start(
+    disk: &dyn Disk,
+    paths: &Paths,
+    row: &mut TableReplica,
+    is_tiered: bool,
+) -> Result<()> {
     let first = row.log_start;
     let covers = |pointer: &TierPointer| pointer.log_start < first && pointer.local_start >= first;
-    let mut trimmed_to = 0;
+    // Compaction removes the trim entries.
+    let mut trimmed_to = row.compaction.decision.goal.start;
     for listed in row.files.iter().filter(|file| file.kind.has_entries()) {
         for_each_frame(disk, paths, listed, |header, payload| {
             let effects = Effects::of(header, Payload::whole(payload));
@@ -236,7 +285,7 @@ fn find_tier_pointer(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> 
                 trimmed_to = trimmed_to.max(effects.log_start.unwrap_or(0));
             }
             // The entry that allowed an eviction was committed, even if that is no longer recorded.
-            if let Some(pointer) = effects.tier
+            if let Some(pointer) = effects.tier.filter(|_| is_tiered)
                 && (is_committed || covers(&pointer) && !covers(&row.tier.pointer))
             {
                 row.tier.commit(header.term, header.index, &pointer);
@@ -244,8 +293,9 @@ fn find_tier_pointer(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> 
         })?;
     }
     if covers(&row.tier.pointer) {
-        row.log_start = row.tier.pointer.log_start.max(trimmed_to);
+        row.log_start = row.tier.pointer.log_start;
     }
+    row.log_start = row.log_start.max(trimmed_to.min(row.committed.next_offset));
     Ok(())
 }
 
@@ -382,7 +432,8 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
         }
         _ => next.header.continues_from.pos,
     });
-    let ends = ends.chain(chain.last().map(|last| last.len.max(FIRST_FRAME)));
+    let last_end = |last: &&FoundFile| last.footer.as_ref().map_or(last.len, |at| at.last.pos);
+    let ends = ends.chain(chain.last().map(|last| last_end(last).max(FIRST_FRAME)));
     row.files = chain
         .iter()
         .zip(ends)
@@ -390,7 +441,8 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
             id: file.header.id,
             first: file.header.continues_from,
             end,
-            sealed: file.footer.is_some(),
+            // An earlier recovery may have ended the segment before its footer.
+            sealed: (file.footer.as_ref()).is_some_and(|footer| footer.last.pos == end),
             kind: file
                 .compacted()
                 .map_or(SegmentKind::Uncompacted, |footer| footer.kind),
@@ -402,7 +454,8 @@ fn row(chain: &[&FoundFile]) -> Option<TableReplica> {
         return Some(row);
     }
     // Earlier membership and producer state exist only in footers.
-    let mut footers = chain.iter().rev().filter_map(|file| file.footer.as_ref());
+    let sealed = chain.iter().zip(&row.files).filter(|(_, file)| file.sealed);
+    let mut footers = sealed.rev().filter_map(|(file, _)| file.footer.as_ref());
     let known = footers.find(|footer| footer.membership.index > 0);
     row.log_start = begins.next_offset;
     // Compacted segments have no Raft entries to scan.

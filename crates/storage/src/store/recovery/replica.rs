@@ -367,6 +367,7 @@ impl<'a> ReplicaReplay<'a> {
             let joined = links.iter().position(|l| l.id == cut.file);
             if let Some(at) = joined {
                 links.truncate(at + 1);
+                links[at].sealed &= links[at].end <= cut.pos || links[at].kind.is_compacted();
                 links[at].end = cut.pos;
             } else if cut.file == FileId::NONE
                 || links.is_empty()
