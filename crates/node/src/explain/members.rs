@@ -40,7 +40,7 @@ impl Evidence {
     }
 
     /// Why members keep leaving while a partition makes no progress, if they do. A record is
-    /// suspected only if it was delivered and the members then restarted.
+    /// suspected only if it was delivered since the first restart.
     pub(super) fn cause_of_restarts(&self, partition: &PartitionEvidence) -> Option<Cause> {
         let restarts = self.restarts(partition);
         let most = |holds: &dyn Fn(&Event) -> bool| {
@@ -50,7 +50,9 @@ impl Evidence {
             () if restarts.is_empty() => return None,
             () if !self.duplicates().is_empty() => Cause::DuplicateInstance,
             () if most(&|event| self.is_poll_timeout(event)) => Cause::PollTimeout,
-            () if partition.was_fetched() && !most(&|event| self.has_survived(event)) => {
+            () if partition.was_fetched_within(self.now - restarts[0].at)
+                && !most(&|event| self.has_survived(event)) =>
+            {
                 Cause::CrashLoop
             }
             () => Cause::Rebalances,

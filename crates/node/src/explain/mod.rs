@@ -136,6 +136,14 @@ impl PartitionEvidence {
         recent.any(|fetch| fetch.next_offset > self.position.next_record)
     }
 
+    /// Whether a client that had waited for the first uncommitted record got it within `age`.
+    fn was_awaited_within(&self, age: Duration) -> bool {
+        self.fetches.iter().any(|fetch| {
+            millis(fetch.resumed_ms) < age
+                && (fetch.resumed_offset).is_some_and(|offset| offset <= self.position.next_record)
+        })
+    }
+
     /// Whether everything but the last record is committed, as if the application committed each
     /// record's own offset instead of the next one.
     fn is_one_behind(&self) -> bool {
@@ -163,7 +171,14 @@ impl PartitionEvidence {
     fn lost_from(&self) -> Option<i64> {
         let (committed, log_start) = (self.committed?, self.position.log_start);
         // A single offset is usually the marker after the last record read.
-        if committed < log_start - 1 {
+        // Several may be markers too, and an owner that was sent them all has missed nothing.
+        let was_sent = |fetch: &FetchActivity| {
+            fetch.start_offset <= committed
+                && fetch.next_offset >= log_start
+                && fetch.deleted_offset.is_none()
+        };
+        let latest = self.last_fetch().filter(|_| self.owner.is_some());
+        if committed < log_start - 1 && !latest.is_some_and(was_sent) {
             return Some(committed);
         }
         // The consumer may already have reset its position and committed.
@@ -362,6 +377,8 @@ impl Evidence {
                 .topic
                 .as_ref()
                 .is_none_or(|topic| *topic == partition.topic)
+                // A stranger who only looked at the group must not hide why it has stopped.
+                && (denial.is_known_client || partition.committed.is_none())
         }) {
             return Some(Cause::AccessDenied);
         }
@@ -404,6 +421,7 @@ impl Evidence {
             _ if self.phase != GroupPhase::Stable => Cause::Rebalances,
             _ if partition.has_pending_offset => Cause::PendingOffsets,
             Some(owner) if self.is_silent(owner) => Cause::StalledMember(owner),
+            _ if partition.was_awaited_within(self.tolerance(partition)) => Cause::Unknown,
             // A client that fetches nothing may be unable to reach the leader.
             Some(owner)
                 if partition.was_fetched_within(self.member_age(owner))
@@ -435,6 +453,13 @@ impl Evidence {
                 .saturating_sub(other.unchanged_for.unwrap_or_default());
             let read = match other.read_rate() {
                 _ if active.is_zero() => 0.0,
+                // What it read before its first known commit may be a backlog of the same age.
+                _ if other
+                    .progress
+                    .is_some_and(|at| self.now - at.known_since < hot.delay()) =>
+                {
+                    f64::INFINITY
+                }
                 // An idle period dilutes the rate, so everything that it was measured from counts.
                 Some(rate) => {
                     let measured = other.progress.map_or(0, |known| known.measured_offsets());

@@ -181,6 +181,64 @@ fn a_partition_is_not_hot_because_another_one_was_idle_before() {
 }
 
 #[test]
+fn a_partition_is_not_hot_because_another_one_read_its_backlog_at_once() {
+    let mut evidence = group(20);
+    let ago = |age| evidence.now - seconds(age);
+    let other = PartitionEvidence {
+        topic: "t".to_owned(),
+        number: 1,
+        unchanged_for: Some(seconds(1)),
+        progress: Some(Progress::new(ago(12), 190).observe(ago(1), 200)),
+        position: Position {
+            end: 200,
+            ..Position::default()
+        },
+        ..PartitionEvidence::default()
+    };
+    evidence.partitions.push(other);
+    assert!(!evidence.is_hot(&evidence.partitions[0]));
+}
+
+#[test]
+fn a_record_that_no_crashing_member_received_is_not_suspected() {
+    let mut evidence = group(1000);
+    add_events(&mut evidence, "owner", &[800, 500, 200], RESTART);
+    evidence.partitions[0].fetches[0].idle_ms = 900_000;
+    assert_eq!(causes(&evidence), [Cause::Rebalances]);
+}
+
+#[test]
+fn a_member_gets_time_for_records_that_it_had_to_wait_for() {
+    for (resumed_ms, expected) in [(1_000, Cause::Unknown), (20_000, Cause::StalledMember(0))] {
+        let mut evidence = group(50);
+        let fetch = &mut evidence.partitions[0].fetches[0];
+        (fetch.resumed_offset, fetch.resumed_ms) = (Some(100), resumed_ms);
+        assert_eq!(causes(&evidence), [expected]);
+    }
+}
+
+#[test]
+fn deleted_offsets_that_the_owner_received_are_not_lost() {
+    for (next_offset, expected) in [(102, None), (100, Some(100))] {
+        let partition = &mut group(0).partitions[0];
+        (
+            partition.position.log_start,
+            partition.fetches[0].next_offset,
+        ) = (102, next_offset);
+        assert_eq!(partition.lost_from(), expected);
+    }
+}
+
+#[test]
+fn the_denial_of_a_stranger_does_not_hide_that_a_group_has_stopped() {
+    let mut evidence = group(100);
+    (evidence.phase, evidence.partitions[0].owner) = (GroupPhase::Empty, None);
+    evidence.members.clear();
+    evidence.activity.denials.push(AccessDenial::default());
+    assert_eq!(causes(&evidence), [Cause::AccessDenied, Cause::NoMembers]);
+}
+
+#[test]
 fn unread_records_without_a_subscriber_are_not_healthy() {
     let mut evidence = group(0);
     for partition in &mut evidence.partitions {

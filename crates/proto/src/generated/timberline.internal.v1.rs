@@ -45,7 +45,7 @@ pub struct BackupCatalog {
     pub states: ::prost::alloc::vec::Vec<PointState>,
 }
 /// What is known about a restore point.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PointState {
     #[prost(uint64, tag = "1")]
     pub number: u64,
@@ -63,6 +63,9 @@ pub struct PointState {
     /// When a later rollback returned to the abandoned point, or 0.
     #[prost(int64, tag = "6")]
     pub reinstated_ms: i64,
+    /// Further corrupt objects, without their descriptions.
+    #[prost(message, repeated, tag = "7")]
+    pub other_damage: ::prost::alloc::vec::Vec<PointDamage>,
 }
 /// The first damage that was found in a point.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -697,6 +700,11 @@ pub struct FetchActivity {
     pub failure: ::prost::alloc::string::String,
     #[prost(int64, tag = "10")]
     pub failing_ms: i64,
+    /// The last offset at which the client had to wait for records, and the time since it received them.
+    #[prost(int64, optional, tag = "11")]
+    pub resumed_offset: ::core::option::Option<i64>,
+    #[prost(int64, tag = "12")]
+    pub resumed_ms: i64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AccessDenial {

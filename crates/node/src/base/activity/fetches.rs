@@ -14,6 +14,8 @@ const PER_CLIENT_MAX: usize = 8;
 const DELETED_TTL: Duration = Duration::from_secs(300);
 /// How long a failed read is reported after the client's last attempt.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
+/// A wait for records that may have been written long before, such as those of a transaction.
+const LONG_WAIT: Duration = Duration::from_secs(2);
 
 /// A client's connection that reads at one isolation level.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,6 +32,9 @@ struct Position {
     next: i64,
     moved_at: Instant,
     deleted: Option<(Instant, i64)>,
+    /// Whether the last request returned no records, and when and where a long wait has last ended.
+    is_waiting: bool,
+    resumed: Option<(Instant, i64)>,
     writes: Rate,
     /// Why the records at `next` could not be sent.
     failure: Option<Box<Failure>>,
@@ -72,6 +77,8 @@ impl Fetches {
                     next: from,
                     moved_at: now,
                     deleted: None,
+                    is_waiting: false,
+                    resumed: None,
                     failure: None,
                     writes: Rate::new(now, end),
                 });
@@ -80,6 +87,11 @@ impl Fetches {
         let position = &mut all[index];
         if from != position.next {
             position.start = from;
+        }
+        let has_waited = std::mem::replace(&mut position.is_waiting, to == from);
+        if has_waited && to > from && from == position.next && now - position.moved_at >= LONG_WAIT
+        {
+            position.resumed = Some((now, from));
         }
         if from != position.next || to != from {
             (position.next, position.moved_at, position.failure) = (to, now, None);
@@ -132,6 +144,8 @@ impl Fetches {
                 next_offset: position.next,
                 idle_ms: (now - position.moved_at).as_millis() as i64,
                 deleted_offset: deleted.map(|(_, offset)| offset),
+                resumed_offset: position.resumed.map(|(_, offset)| offset),
+                resumed_ms: (position.resumed).map_or(0, |(at, _)| (now - at).as_millis() as i64),
                 write_rate: position.writes.per_second(now, end),
                 ..FetchActivity::default()
             }

@@ -66,6 +66,8 @@ pub(crate) struct Progress {
     /// When the offset was first seen. Many clients commit an unchanged offset periodically, so
     /// the time of the last commit does not show progress.
     pub(crate) moved_at: Instant,
+    /// When the partition's first offset was seen.
+    pub(crate) known_since: Instant,
     /// The last two intervals between changes.
     intervals: [Option<Duration>; 2],
     rate: Rate,
@@ -76,6 +78,7 @@ impl Progress {
         Progress {
             offset,
             moved_at: now,
+            known_since: now,
             intervals: [None; 2],
             rate: Rate::new(now, offset),
         }
