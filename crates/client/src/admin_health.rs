@@ -122,6 +122,32 @@ fn id_of(state: &v1::BrokerStatus) -> i32 {
     state.broker.as_ref().map_or(0, |broker| broker.broker_id)
 }
 
+impl ClusterHealth {
+    /// Fails if the advertised address of broker `id` has led to another broker.
+    fn check_identity(
+        &self,
+        id: i32,
+        response: v1::ClusterInfoResponse,
+    ) -> Result<v1::ClusterInfoResponse> {
+        let cluster = &self.status.cluster;
+        let other = response.cluster.as_ref().map(|at| &at.cluster_id);
+        let is_foreign = |other: &&String| {
+            !other.is_empty() && !cluster.cluster_id.is_empty() && **other != cluster.cluster_id
+        };
+        let message = match (
+            other.filter(is_foreign),
+            response.brokers.first().map(id_of),
+        ) {
+            (Some(other), _) => format!("a broker of cluster {other} responds there"),
+            (None, Some(other)) if other != id => format!("broker {other} responds there"),
+            _ => return Ok(response),
+        };
+        let broker = cluster.brokers.iter().find(|at| at.broker_id == id);
+        let address = broker.map(|at| at.address.clone()).unwrap_or_default();
+        Err(Error::Transport { address, message })
+    }
+}
+
 impl Admin {
     /// Returns the cluster's state and the status of each live broker. Brokers that do not respond
     /// in time are omitted.
@@ -177,7 +203,7 @@ impl Admin {
         health: &mut ClusterHealth,
     ) -> Result<()> {
         for (id, response) in self.call_each(brokers, request_cluster_info).await? {
-            match response {
+            match response.and_then(|response| health.check_identity(id, response)) {
                 Ok(_) if health.has_state_of(id) => {}
                 Ok(response) => {
                     let own = response

@@ -153,7 +153,7 @@ pub fn problems(view: &ClusterInfoResponse) -> Vec<Problem> {
         view.rack_violations.into(),
         "partition",
         "whose spread over racks could be better",
-        SEE_PARTITIONS,
+        "See `timberline cluster racks` and `timberline partition balance --dry-run`.",
     );
     add(
         view.clocks_off.len() as i64,
