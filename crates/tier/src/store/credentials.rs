@@ -115,6 +115,7 @@ fn parse(text: &str) -> Result<Vec<(String, String)>, &'static str> {
     {
         if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             profile = name.trim().trim_start_matches("profile ").trim();
+            profiles.entry(profile).or_default();
         } else if let Some((name, value)) = line
             .split_once('=')
             .filter(|_| !line.starts_with(['#', ';']))
@@ -165,6 +166,7 @@ mod tests {
                 "{text}"
             );
         }
+        assert_eq!(parse("[default]\n# key=a\n[work]\nkey=b").unwrap(), []);
         assert_eq!(parse("key=a#b;c").unwrap()[0].1, "a#b;c");
         assert!(
             parse("[one]\nkey=a\n[two]\nkey=b")
