@@ -1,7 +1,8 @@
 //! Finds a partition's segment objects without its manifest.
 //!
 //! A listing also has objects that the manifest no longer refers to. Those that predate an unclean
-//! recovery or a compaction have records that consumers must not get.
+//! recovery, a rollback of the data directories or a compaction have records that consumers must not
+//! get.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::future::ready;
@@ -49,12 +50,13 @@ impl Leader {
         {
             // Later objects may be from another history.
             let found = self.list(directory, &|id| id < source.root).await?;
-            let (found, offsets) = (without_outdated(&found, 0), 0..source.uploaded);
+            let (found, offsets) = (of_last_history(found, 0, i64::MAX), 0..source.uploaded);
             rows.extend(found.iter().filter_map(|row| row.clip(&offsets)));
         }
         let found = self.list(&objects.directory, &|_| true).await?;
         let compacted_below = self.remote.log.compaction().decision.goal.compact_below;
-        rows.extend(without_outdated(&found, compacted_below));
+        let local_start = self.remote.log.segments().local_start();
+        rows.extend(of_last_history(found, compacted_below, local_start));
         Ok(rows)
     }
 
@@ -107,6 +109,44 @@ impl Leader {
             other => other,
         }
     }
+}
+
+/// Like [`without_outdated`], for objects that may be from several histories.
+///
+/// A rollback of the data directories repeats terms, so the abandoned history can have the higher
+/// IDs. Its records are older, however. A writer's objects are therefore suspect if a lower ID has
+/// later records at their offsets. A repair can look the same, so suspect objects still serve the
+/// offsets that nothing else has.
+fn of_last_history(found: Vec<Found>, compacted_below: i64, local_start: i64) -> Vec<Row> {
+    // Each process starts at a random sequence number.
+    let writer = |row: &Row| (row.term, row.id().sequence >> 32);
+    let mut written = BTreeMap::new();
+    for Found { row, .. } in &found {
+        let all: &mut Row = written.entry(writer(row)).or_insert(*row);
+        (all.first, all.next) = (all.first.min(row.first), all.next.max(row.next));
+        all.appended_ms = all.appended_ms.max(row.appended_ms);
+    }
+    written.retain(|id, all| {
+        found.iter().any(|Found { row, .. }| {
+            let overlaps = row.first < all.next && all.first < row.next;
+            writer(row) < *id && overlaps && row.appended_ms > all.appended_ms
+        })
+    });
+    // Compaction may remove an object's last records, and so make a newer one look older.
+    let is_suspect = |at: &Found| compacted_below == 0 && written.contains_key(&writer(&at.row));
+    let (suspect, others): (Vec<_>, Vec<_>) = found.into_iter().partition(is_suspect);
+    let mut rows = without_outdated(&others, compacted_below);
+    let (suspect, mut offset) = (without_outdated(&suspect, compacted_below), 0);
+    let mut covered: Vec<_> = rows.iter().map(|row| (row.first, row.next)).collect();
+    covered.sort_unstable();
+    for (first, next) in covered.into_iter().chain([(i64::MAX, i64::MAX)]) {
+        let free = offset..first.min(local_start);
+        if !free.is_empty() {
+            rows.extend(suspect.iter().filter_map(|row| row.clip(&free)));
+        }
+        offset = offset.max(next);
+    }
+    rows
 }
 
 /// Removes the offsets that a later term has uploaded again, and those that were compacted after
@@ -213,6 +253,25 @@ mod tests {
             offsets(&without_outdated(&listed, 0)),
             [0..15, 30..50, 50..60]
         );
+    }
+
+    #[test]
+    fn the_higher_terms_of_an_abandoned_history_do_not_win() {
+        let at = |term, offsets: Range<i64>, appended_ms| {
+            let mut found = found(term, offsets.clone(), Some(offsets.start));
+            found.row.appended_ms = appended_ms;
+            found
+        };
+        let terms = |listed| {
+            let rows = newest_rows(of_last_history(listed, 0, 30), 0..30);
+            Vec::from_iter(rows.iter().map(|row| (row.term, row.first)))
+        };
+        let rolled_back = vec![at(1, 0..10, 1), at(5, 10..25, 2), at(2, 10..30, 3)];
+        assert_eq!(terms(rolled_back), [(1, 0), (2, 10)]);
+        let recovered = vec![at(1, 0..10, 1), at(2, 10..25, 2), at(5, 10..30, 3)];
+        assert_eq!(terms(recovered), [(1, 0), (5, 10)]);
+        let with_orphan = vec![at(2, 10..30, 2), at(5, 0..20, 1)];
+        assert_eq!(terms(with_orphan), [(5, 0), (2, 10)]);
     }
 
     #[test]
