@@ -49,6 +49,10 @@ SAMPLE_POINTS, POINT_S = 30, 2
 CLEANUP_POINTS, CLEANUP_DELAY_S = 8, 4
 # Every broker leads some, and therefore takes part in each restore point.
 IDLE_PARTITIONS = 6
+VERIFIED_PARTITIONS, BUSY_PARTITIONS, VERIFIED_POINTS = 1000, 50, 8
+# With the defaults, a point is kept for a day and checked twice, and a topic keeps a week of records.
+RETAINED_POINTS, CHECKS_PER_POINT, TOPIC_POINTS, VERIFY_INTERVAL_S = 1440, 2, 7 * 1440, 7200
+SAMPLED_OBJECTS, PAGE_ROWS, LISTED_PER_REQUEST, VERIFICATION_DOLLARS_MAX = 256, 256, 1000, 5
 # The prices of S3 Standard in dollars per thousand requests.
 PRICES = {"put": 0.005, "get": 0.0004, "list": 0.005, "delete": 0.0}
 
@@ -140,6 +144,39 @@ class Benchmark:
         measure = f"Lookup by time in {LOOKUP_PARTITIONS} evicted partitions at {LOOKUP_LATENCY_S * 1000:.0f} ms"
         yield Row(measure, f"{seconds:.1f} s, {gets:.0f} GETs", "succeeds", True)
 
+    def verification(self) -> Iterator[Row]:
+        """Counts the GETs of a round that checks new points. Listings and the pages of manifests are calculated for a week of records."""
+        with self.deployment("verification", 3, has_backup=True) as (cluster, proxy):
+            for topic, partitions in ("slow", VERIFIED_PARTITIONS - BUSY_PARTITIONS), (TOPIC, BUSY_PARTITIONS):
+                cluster.create_topic(topic, partitions, {}, replicas=1)
+            slow = Writer(cluster, "slow", VERIFIED_PARTITIONS - BUSY_PARTITIONS, 0)
+            with closing(slow), closing(Writer(cluster, TOPIC, BUSY_PARTITIONS, 0)) as busy:
+                for _ in range(VERIFIED_POINTS):
+                    slow.write(slow.partitions * RECORD_BYTES)
+                    busy.write(BUSY_PARTITIONS * POINT_BYTES)
+                    cluster.command("backup", "create", timeout_s=TIMEOUT_S)
+
+            def unverified() -> int:
+                return sum(not point.get("verified_ms") for point in cluster.query("backup", "list")["points"])
+
+            check(unverified() >= VERIFIED_POINTS, "a round has run too early")
+            # The restart begins a round. Its own requests are counted too, so the result is an upper bound.
+            cluster.settings |= {"backup.verify_interval": "30s"}
+            proxy.calls.clear()
+            empty_caches(cluster)
+            wait_for("the verification", lambda: not unverified(), TIMEOUT_S)
+            gets = [call.keys[0] for call in proxy.calls if call.operation == "get"]
+        sampled = [key for key in gets if key.endswith(".seg")]
+        per_point = (len(gets) - len(sampled)) / VERIFIED_POINTS
+        per_round = len(sampled) / len(set(sampled)) * SAMPLED_OBJECTS + BUSY_PARTITIONS * TOPIC_POINTS / PAGE_ROWS
+        objects = BUSY_PARTITIONS * (TOPIC_POINTS + RETAINED_POINTS) + 5 * RETAINED_POINTS
+        rounds, lists = MONTH_S / VERIFY_INTERVAL_S, objects / LISTED_PER_REQUEST
+        monthly_gets = per_point * CHECKS_PER_POINT * MONTH_S / DEFAULT_INTERVAL_S + per_round * rounds
+        cost = (monthly_gets * PRICES["get"] + lists * rounds * PRICES["list"]) / 1000
+        result = f"${cost:.2f} ({per_point:.0f} GETs per check of a point; {per_round:.0f} GETs and {lists:.0f} LISTs per round)"
+        measure = f"A month of verification for {VERIFIED_PARTITIONS} partitions, of which {BUSY_PARTITIONS} are busy"
+        yield Row(measure, result, f"≤ ${VERIFICATION_DOLLARS_MAX}", cost <= VERIFICATION_DOLLARS_MAX)
+
     def count_requests(self, name: str, has_backup: bool, config: Mapping[str, object] | None) -> tuple[Sample, Sample]:
         """Returns a sample with the default `tier.delete_delay`, in which nothing is deleted, and a sample with a short one."""
         with self.deployment(name, 3, has_backup) as (cluster, proxy), ExitStack() as stack:
@@ -215,7 +252,7 @@ def await_eviction(cluster: Cluster, offset: int) -> dict[str, int]:
 
 
 def main() -> None:
-    names = ["replay", "lookups", "requests"]
+    names = ["replay", "lookups", "verification", "requests"]
     parser = argparse.ArgumentParser(prog="benches/tier/run store")
     parser.add_argument("--old-binary", type=Path, help="also replay the small objects that this binary evicts without merging them")
     parser.add_argument("measures", nargs="*", metavar="MEASURE", help=", ".join(names))
@@ -231,6 +268,8 @@ def main() -> None:
             yield from benchmark.replay(options.old_binary and options.old_binary.resolve())
         if "lookups" in selected:
             yield from benchmark.lookups()
+        if "verification" in selected:
+            yield from benchmark.verification()
 
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     with tempfile.TemporaryDirectory(prefix="tier-bench-", dir=os.environ.get("BENCH_DIR")) as directory:
@@ -238,7 +277,7 @@ def main() -> None:
         try:
             minio.start()
             benchmark = Benchmark(Path(directory), minio)
-            if {"replay", "lookups"} & set(selected):
+            if set(selected) - {"requests"}:
                 print_table(timings(benchmark))
                 print()
             if "requests" in selected:
