@@ -10,7 +10,7 @@ pub(crate) mod store;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use timberline_client::{BackupReport, PointChoice, Reason, RestorePoint};
+use timberline_client::{BackupReport, PointChoice, Reason, RestorePoint, RestorePoints};
 use timberline_tier::backup::{PointId, PointList, PointStatus};
 
 use self::store::StoreArgs;
@@ -164,16 +164,10 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
 }
 
 /// Selects one of the cluster's points.
-fn select(points: &[RestorePoint], choice: PointChoice) -> Result<RestorePoint, Failure> {
+fn select(listed: &RestorePoints, choice: PointChoice) -> Result<RestorePoint, Failure> {
+    let points = &listed.points;
     let status = |point: &RestorePoint| PointStatus {
-        // A point is abandoned before the next one that is not is taken.
-        abandoned_ms: match point.abandoned {
-            true => (points
-                .iter()
-                .find(|at| at.number > point.number && !at.abandoned))
-            .map_or(i64::MAX, |next| next.time_ms),
-            false => 0,
-        },
+        abandoned_ms: listed.abandoned_ms.get(&point.number).copied().unwrap_or(0),
         ..PointStatus::of(PointId {
             number: point.number,
             time_ms: point.time_ms,
@@ -200,7 +194,7 @@ async fn verify(args: VerifyArgs) -> Result<(), Failure> {
         }
         None => {
             let admin = args.common.admin().await?;
-            let point = select(&admin.list_restore_points().await?.points, args.at.choice())?;
+            let point = select(&admin.list_restore_points().await?, args.at.choice())?;
             (
                 point,
                 admin.verify_restore_point(point.number, args.deep).await?,

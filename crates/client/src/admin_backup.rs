@@ -58,6 +58,8 @@ pub struct RestorePoints {
     pub damage: BTreeMap<u64, String>,
     /// The URLs of the other clusters whose objects a point needs, by number.
     pub sources: BTreeMap<u64, Vec<String>>,
+    /// When the abandoned points were abandoned, in Unix milliseconds, by number.
+    pub abandoned_ms: BTreeMap<u64, i64>,
 }
 
 /// The result of checking a restore point.
@@ -128,6 +130,9 @@ impl Admin {
             Ok(RestorePoints {
                 damage,
                 sources,
+                abandoned_ms: (response.points.iter())
+                    .filter_map(|point| Some((point.number, point.abandoned_ms?)))
+                    .collect(),
                 points: response
                     .points
                     .into_iter()

@@ -395,7 +395,7 @@ fn injected_bugs_are_detected() {
         (Bug::CommitOpen, 0),
         (Bug::LaterCompaction, 22),
         (Bug::LaterTrim, 2),
-        (Bug::MixPurges, 193),
+        (Bug::MixPurges, 220),
         (Bug::UploadedPastCut, 0),
         (Bug::SweepKept, 2),
     ];

@@ -1,6 +1,6 @@
 //! A broker's part of a restore point: it cuts the logs that it leads, and saves them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -291,9 +291,11 @@ async fn examine(
     cuts: &[(Arc<Partition>, Cut)],
     damage: &[pb::PointDamage],
 ) -> Result<(), Error> {
-    let offsets: HashMap<_, _> = (damage.iter())
-        .map(|at| ((&at.topic_id[..], at.partition), at.from..at.to))
-        .collect();
+    let mut offsets = HashMap::<_, BTreeSet<_>>::new();
+    for at in damage {
+        let ranges = offsets.entry((&at.topic_id[..], at.partition));
+        ranges.or_default().insert((at.from, at.to));
+    }
     let checks = cuts.iter().filter_map(|(partition, cut)| {
         let log = (
             &partition.topic.as_bytes()[..],
@@ -301,7 +303,9 @@ async fn examine(
         );
         let offsets = offsets.get(&log)?.clone();
         Some(async move {
-            cut.remote.examine(offsets).await?;
+            for (from, to) in offsets {
+                cut.remote.examine(from..to).await?;
+            }
             (replicas.tier).update_progress(partition, |progress| {
                 (progress.checked, progress.is_awaited) = (None, true)
             });

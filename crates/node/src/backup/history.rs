@@ -15,6 +15,7 @@ use timberline_state::metadata::table::Catalog;
 use timberline_tier::backup::{Archive, PointList, PointStatus};
 
 use super::cuts::failed;
+use super::verify::{BEFORE_ROLLBACK, is_corruption};
 use super::{Backup, point_id, point_ref};
 use crate::cluster::controller::Controller;
 
@@ -93,13 +94,30 @@ fn adoption(catalog: &Catalog, stored: &PointList, now_ms: i64) -> Option<pb::Up
                 number: point.id.number,
                 abandoned_ms: known_ms.or(continued_ms).unwrap_or(now_ms),
                 sources: point.sources.clone(),
+                damage: corruption(point),
                 ..pb::PointState::default()
             });
             // The gap tells expiry that the next point does not continue this one.
             update.last_number = point.id.number + 1;
         }
     }
+    for point in points.iter().filter(|point| !is_forgotten(point)) {
+        let mut state = catalog.state_or_default(point.id.number);
+        if let (None, Some(damage)) = (&state.damage, corruption(point)) {
+            state.damage = Some(damage);
+            update.states.push(state);
+        }
+    }
     Some(update)
+}
+
+/// A point's damage, if verification would not find it again.
+fn corruption(point: &PointStatus) -> Option<pb::PointDamage> {
+    let what = point.damage.trim_start_matches(BEFORE_ROLLBACK);
+    is_corruption(what).then(|| pb::PointDamage {
+        what: format!("{BEFORE_ROLLBACK}{what}"),
+        ..pb::PointDamage::default()
+    })
 }
 
 /// Must precede the controller's first point and first deletion in a term.
@@ -131,7 +149,9 @@ pub(super) async fn adopt_abandoned(
     controller.confirm(CONFIRM_WAIT).await?;
     let catalog = Arc::clone(controller.metadata.table().backup());
     if let Some(update) = adoption(&catalog, &stored, replicas.clock.now_ms()) {
-        let points = update.states.len();
+        let points = (update.points.iter())
+            .filter(|at| at.number > catalog.last_number())
+            .count();
         let command = |_: &_| Ok(Command::UpdatePoints(update));
         controller.metadata.change("", command).await?;
         tracing::warn!(

@@ -285,6 +285,7 @@ pub(crate) fn describe_status(status: PointStatus) -> v1::RestorePoint {
         verified_ms: Some(status.verified_ms).filter(|ms| *ms > 0),
         damage: status.damage,
         abandoned: is_abandoned,
+        abandoned_ms: is_abandoned.then_some(status.abandoned_ms),
         sources: status.sources,
     }
 }

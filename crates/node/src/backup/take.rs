@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::cuts::{self, failed, save_timeout};
 use crate::backup::Backup;
-use crate::backup::{history, point_id};
+use crate::backup::{history, point_id, verify};
 use crate::base::api_errors::task_ended;
 use crate::cluster::controller::Controller;
 use crate::peer::calls::{self, Payload, PeerCall};
@@ -130,12 +130,16 @@ async fn attempt(
         nonce,
         pinned: options.pin,
     };
+    // A leader that has restarted no longer knows the corruption that the newest point has.
+    let state = newest.map(|point| table.backup().state_or_default(point.number));
+    let known = state.iter().flat_map(verify::corruption_of);
+    let suspects: Vec<_> = (repairs.iter().flat_map(|at| &at.logs).chain(known).cloned()).collect();
     let saves = brokers.iter().map(|broker| {
         let pack = previous.iter().find(|pack| pack.broker == *broker);
         let request = pb::SaveRequest {
             point: Some(point),
             previous_pack: pack.map(PackRef::encode_to_vec).unwrap_or_default().into(),
-            repairs: (repairs.iter().flat_map(|at| &at.logs).cloned()).collect(),
+            repairs: suspects.clone(),
         };
         let local = cuts::save(backup, request.clone()).boxed();
         call(

@@ -32,9 +32,13 @@ const PUBLISH_RETRY: Duration = Duration::from_secs(5);
 const STATES_MAX: usize = 1024;
 const REPAIRS_MAX: usize = 2048;
 const REPORTED_MAX: usize = 256;
+/// The corrupt objects that a point's state names in addition to the first.
+const OTHER_DAMAGE_MAX: usize = 32;
 
 /// Precedes the description of a point's damage if other logs are damaged too.
 pub(super) const SEVERAL_LOGS: &str = "several partitions, among them ";
+/// Precedes the description of corruption that the metadata has forgotten.
+pub(super) const BEFORE_ROLLBACK: &str = "before the rollback, ";
 
 /// What a round has found.
 #[derive(Default)]
@@ -170,17 +174,35 @@ fn damage_of(loss: &Loss) -> pb::PointDamage {
     }
 }
 
-/// The first loss. A corrupt object comes first, because only a read shows it again.
-fn summary_of(losses: &[Loss], before: Option<&pb::PointDamage>) -> Option<pb::PointDamage> {
-    let corrupt = losses.iter().find(|loss| loss.what.ends_with("is corrupt"));
-    let first = corrupt.or(losses.first())?;
+/// Whether a description is that of damage which only reading the object shows.
+pub(super) fn is_corruption(what: &str) -> bool {
+    what.ends_with("is corrupt")
+}
+
+/// The corrupt objects that are recorded for a point.
+pub(super) fn corruption_of(state: &pb::PointState) -> impl Iterator<Item = &pb::PointDamage> {
+    let first = state.damage.iter().filter(|at| is_corruption(&at.what));
+    first.chain(&state.other_damage)
+}
+
+/// Records the first loss, and the corrupt objects, because a listing does not show those again.
+fn record_losses(state: &mut pb::PointState, losses: &[Loss]) {
+    let mut corrupt = losses.iter().filter(|loss| is_corruption(&loss.what));
+    let Some(first) = corrupt.next().or(losses.first()) else {
+        // Corruption that was adopted from the store's status has no offsets to read again.
+        let is_unchecked = |at: &pb::PointDamage| at.what.starts_with(BEFORE_ROLLBACK);
+        state.damage.take_if(|at| !is_unchecked(at));
+        return state.other_damage.clear();
+    };
     let mut damage = damage_of(first);
-    // Only the first corrupt object is read again, so a round does not see the others.
-    let had_several = before.is_some_and(|before| before.what.starts_with(SEVERAL_LOGS));
-    if losses.iter().any(|loss| loss.log != first.log) || had_several && corrupt.is_some() {
+    if losses.iter().any(|loss| loss.log != first.log) {
         damage.what.insert_str(0, SEVERAL_LOGS);
     }
-    Some(damage)
+    let others = corrupt.take(OTHER_DAMAGE_MAX).map(|loss| pb::PointDamage {
+        what: String::new(),
+        ..damage_of(loss)
+    });
+    (state.damage, state.other_damage) = (Some(damage), others.collect());
 }
 
 /// Performs a round and records its results. Returns a problem that the catalog does not show.
@@ -227,6 +249,7 @@ async fn verify(
                 verified_ms: state.verified_ms,
                 sources: state.sources.clone(),
                 damage: state.damage.clone(),
+                other_damage: state.other_damage.clone(),
                 ..table.backup().state_or_default(state.number)
             };
             Ok(Command::UpdatePoints(pb::UpdatePoints {
@@ -246,7 +269,7 @@ async fn check(backup: &Backup, catalog: &Catalog, began_ms: i64) -> Result<Roun
     let mut inventory = Inventory::of_cluster(&archive).await.map_err(of_tier)?;
     let states = (catalog.points().iter()).filter_map(|point| catalog.state(point.number));
     for damage in states
-        .filter_map(|state| state.damage.as_ref())
+        .flat_map(|state| state.damage.iter().chain(&state.other_damage))
         .chain(&reported)
     {
         if let Some(topic) = topic_id(&damage.topic_id) {
@@ -288,8 +311,8 @@ async fn check(backup: &Backup, catalog: &Catalog, began_ms: i64) -> Result<Roun
                 .sources(&store.location.url, archive.cluster());
         }
         checks_all |= state.damage.is_none() && !losses.is_empty();
-        state.damage = summary_of(&losses, state.damage.as_ref());
-        if losses.is_empty() {
+        record_losses(&mut state, &losses);
+        if state.damage.is_none() {
             state.verified_ms = began_ms;
         } else if catalog.newest() == Some(point) {
             round.newest = losses;

@@ -9935,6 +9935,9 @@ pub struct RestorePoint {
     /// The URLs of the other clusters whose objects the point needs.
     #[prost(string, repeated, tag = "7")]
     pub sources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// When the rollback abandoned the point, in Unix milliseconds.
+    #[prost(int64, optional, tag = "8")]
+    pub abandoned_ms: ::core::option::Option<i64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRestorePointsRequest {}

@@ -59,8 +59,8 @@ impl Loss {
 /// What is known about the uploaded objects of one log.
 #[derive(Default)]
 struct Known {
-    /// The last pointer that was checked, and its first loss.
-    last: Option<(TierPointer, Option<Loss>)>,
+    /// The last pointer that was checked, and its losses.
+    last: Option<(TierPointer, Vec<Loss>)>,
     complete_pages: HashSet<ObjectId>,
 }
 
@@ -171,29 +171,33 @@ impl Inventory {
         self.read_once((&name, row.first, row.next), read).await
     }
 
+    /// The first loss, and those among the suspect offsets.
     async fn check_uploaded(
         &self,
         objects: &Objects,
         pointer: &TierPointer,
         complete_pages: &mut HashSet<ObjectId>,
-    ) -> Result<Option<Loss>> {
-        let offsets = pointer.log_start..pointer.uploaded;
+    ) -> Result<Vec<Loss>> {
+        let (offsets, mut losses) = (pointer.log_start..pointer.uploaded, Vec::new());
         let manifest = objects.manifest(pointer, Source::Store).await?;
+        let is_suspect = |row: &Row| self.is_suspect(objects.partition, row.first..row.next);
         for root_row in manifest.root_rows(offsets.clone()) {
-            if root_row.is_page() && complete_pages.contains(&root_row.id()) {
+            if root_row.is_page() && complete_pages.contains(&root_row.id())
+                || !losses.is_empty() && !is_suspect(root_row)
+            {
                 continue;
             }
             for row in manifest.expand(root_row, &offsets).await? {
-                if let Some(loss) = self.check_row(objects, &row).await? {
-                    return Ok(Some(loss));
+                if losses.is_empty() || is_suspect(&row) {
+                    losses.extend(self.check_row(objects, &row).await?);
                 }
             }
-            if root_row.is_page() && offsets.start <= root_row.first && root_row.next <= offsets.end
-            {
+            let is_whole = offsets.start <= root_row.first && root_row.next <= offsets.end;
+            if root_row.is_page() && is_whole && losses.is_empty() {
                 complete_pages.insert(root_row.id());
             }
         }
-        Ok(None)
+        Ok(losses)
     }
 
     async fn check_extent(&self, log: &SavedLog, extent: &Extent) -> Result<Option<Loss>> {
@@ -211,7 +215,7 @@ impl Inventory {
         }))
     }
 
-    /// The first loss among the uploaded objects, and the first among the packs.
+    /// The losses among the uploaded objects, and the first among the packs.
     async fn check_log(&self, log: &SavedLog) -> Result<Vec<Loss>> {
         let (id, mut losses) = (log.objects.partition, Vec::new());
         if let Some(pointer) = log.pointer() {
@@ -221,7 +225,7 @@ impl Inventory {
                 None => {
                     let pages = &mut known.complete_pages;
                     let checked = self.check_uploaded(&log.objects, &pointer, pages).await;
-                    checked.or_else(|error| Loss::of(error).map(Some))?
+                    checked.or_else(|error| Loss::of(error).map(|loss| vec![loss]))?
                 }
             };
             known.last = Some((pointer, loss.clone()));

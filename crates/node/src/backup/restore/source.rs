@@ -17,7 +17,7 @@ use timberline_tier::backup::{
 use tokio::time::{Instant, timeout_at};
 
 use crate::backup::history;
-use crate::backup::verify::SEVERAL_LOGS;
+use crate::backup::verify::{BEFORE_ROLLBACK, SEVERAL_LOGS, is_corruption};
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::tier::TierStore;
 
@@ -167,12 +167,14 @@ impl Search<'_> {
         };
         let (point, losses) = checked.map_err(unreadable)?;
         let topics = point.iter().flat_map(|point| &point.info().topics);
-        let topics = topics.filter(|topic| (self.needs.topics)(topic) && !is_internal(&topic.name));
-        let topics: BTreeSet<_> = topics.map(|topic| topic.name.clone()).collect();
+        let topics = topics.filter(|topic| (self.needs.topics)(topic));
+        let mut topics: BTreeSet<_> = topics.map(|topic| topic.name.clone()).collect();
         // Only reading every byte shows corruption, which the source may have done.
-        let topic = status.damage.split('/').next().unwrap_or_default();
-        let is_corrupt = status.damage.ends_with("is corrupt")
-            && (topics.contains(topic) || topic.starts_with(SEVERAL_LOGS));
+        let what = status.damage.trim_start_matches(BEFORE_ROLLBACK);
+        let topic = what.split('/').next().unwrap_or_default();
+        let is_corrupt =
+            is_corruption(what) && (topics.contains(topic) || topic.starts_with(SEVERAL_LOGS));
+        topics.retain(|name| !is_internal(name));
         let known = is_corrupt.then(|| status.damage.clone());
         let damage = losses.into_iter().next().map(|loss| loss.what).or(known);
         let damage = damage.unwrap_or_default();

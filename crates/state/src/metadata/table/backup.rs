@@ -256,9 +256,12 @@ impl Table {
             } else if next.backup.restored_from().is_some() || next.has_user_topics() {
                 return Err(Rejected::NameTaken);
             }
-            let names = restore.topics.iter().map(|topic| topic.name.as_str());
-            for name in names.filter(|name| is_restored_internal(name)) {
-                if let Some(own) = self.topic_named(name) {
+            // A rollback also removes the groups and queues if the point has none.
+            let is_replaced = |name: &str| {
+                restore.rolled_back_ms.is_some() || restore.topics.iter().any(|at| at.name == name)
+            };
+            for own in self.topics() {
+                if is_restored_internal(&own.name) && is_replaced(&own.name) {
                     replaced.push(next.delete(own.id.as_bytes())?);
                 }
             }
