@@ -264,6 +264,14 @@ impl Shared {
         }
     }
 
+    /// Like [`Shared::give_up`], for data that no peer can supply. That needs an operator.
+    pub(crate) fn accept_loss(&self, what: impl Into<String>) -> Result<()> {
+        match self.options.accept_loss_until {
+            Some(until) if std::time::Instant::now() < until => Ok(()),
+            _ => Err(self.unreadable(what)),
+        }
+    }
+
     pub(crate) fn has_bug(&self, bug: Bug) -> bool {
         bug.is_injected(self.options.bug)
     }

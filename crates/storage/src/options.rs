@@ -60,6 +60,9 @@ pub struct StoreOptions {
     /// Whether recovery continues without data that the disk cannot read, instead of failing with
     /// [`Error::Unreadable`](crate::Error::Unreadable).
     pub accept_read_errors: bool,
+    /// Until when an operator accepts the loss of data that no peer has. [`Store::open`](crate::Store::open)
+    /// sets it if it finds the operator's file.
+    pub accept_loss_until: Option<std::time::Instant>,
     /// Whether logs may be tiered. If both checkpoint tables are lost, recovery then searches the
     /// segments for tier entries.
     pub tiered: bool,
@@ -93,6 +96,7 @@ impl Default for StoreOptions {
             spare_bytes: 0,
             alone: false,
             accept_read_errors: false,
+            accept_loss_until: None,
             tiered: false,
             directory_id: None,
             identify: None,

@@ -129,7 +129,7 @@ impl SegmentList {
             damage.is_some_and(|damage| damage.is_read_error)
         };
         let file = files.iter().find(is_unreadable);
-        file.map_or(Ok(()), |file| self.shared.give_up(file.name()))
+        file.map_or(Ok(()), |file| self.shared.accept_loss(file.name()))
     }
 
     pub(super) fn file_after(&self, segment: &Segment) -> Option<Arc<Segment>> {

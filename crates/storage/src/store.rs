@@ -31,6 +31,8 @@ use crate::store::group_commit::{Journal, JournalCounters};
 use crate::store::recovery::RecoveryReport;
 use crate::store::recovery::format::{IDENTITY, JOURNAL, TABLES};
 
+/// How long an operator's consent lasts. Coordinators read their logs only after the start.
+const CONSENT_PERIOD: std::time::Duration = std::time::Duration::from_secs(900);
 /// Bytes of reserved space to release for each recovery attempt.
 const RECOVERY_SPARE_STEP: u64 = 1 << 20;
 /// A disk with fewer free bytes than this is considered full.
@@ -133,6 +135,7 @@ impl Store {
         let signal = dir.join(ACCEPT_READ_ERRORS);
         let is_signaled = disk.open(&signal, OpenMode::ReadOnly).is_ok();
         options.accept_read_errors |= is_signaled;
+        options.accept_loss_until = is_signaled.then(|| std::time::Instant::now() + CONSENT_PERIOD);
         loop {
             let lock = disk.lock(dir).map_err(|e| match e.kind() {
                 std::io::ErrorKind::WouldBlock => Error::Locked {

@@ -396,23 +396,17 @@ async fn fill_from(
 pub(crate) fn can_repair(replicas: &LocalReplicas, broker: i32) -> bool {
     let (table, topology) = (replicas.metadata.table(), &replicas.topology);
     let usable = topology.usable_brokers();
-    // Each member is a broker, and whether it has lost its replica.
-    let has_source = |(topic, number), members: Vec<(i32, bool)>| {
-        let is_led = topology
-            .leader_of(topic, number)
-            .is_some_and(|(_, id)| id != broker && usable.contains(&id));
-        let is_other =
-            |(id, is_lost): &(i32, bool)| *id != broker && !is_lost && usable.contains(id);
-        members.iter().all(|(id, _)| *id != broker)
-            || is_led
-            || members.len() == 2 && members.iter().any(is_other)
+    // Only a leader is known to have every committed entry. The other one of two replicas may have
+    // lost its own end.
+    let is_led = |(topic, number)| {
+        let leader = topology.leader_of(topic, number);
+        leader.is_some_and(|(_, id)| id != broker && usable.contains(&id))
     };
-    let brokers: Vec<_> = table.brokers().keys().map(|id| (*id, false)).collect();
-    (topology.freshness().is_current() || brokers.len() == 2)
-        && has_source(METADATA, brokers)
+    topology.freshness().is_current()
+        && is_led(METADATA)
         && table.partitions().all(|(topic, number, partition)| {
-            let members = (partition.replicas.iter()).map(|replica| (replica.broker, replica.lost));
-            has_source((topic.id, number), members.collect())
+            let mut members = partition.replicas.iter();
+            members.all(|replica| replica.broker != broker) || is_led((topic.id, number))
         })
 }
 

@@ -97,6 +97,12 @@ impl Records {
                 Some(index) => index,
                 None => self.segments.load_index(segment)?,
             };
+            // The index of a damaged segment has a placeholder for the unknown timestamps.
+            let damage = segment.damage().into_iter().next();
+            if let Some(damage) = damage.filter(|_| index.max_timestamp == i64::MAX) {
+                let ((from, to), what) = (damage.offsets, damage.reason);
+                return Err(Error::Damaged { from, to, what });
+            }
             newest = newest.max(index.max_timestamp);
         }
         Ok((newest > i64::MIN).then_some(newest))

@@ -38,8 +38,8 @@ use uuid::Uuid;
 use crate::bugs::Bug;
 use crate::disk::{DirLock, DiskFile, OpenMode};
 use crate::error::{Error, Result};
+use crate::files::Shared;
 use crate::files::segment::Segment;
-use crate::files::{ACCEPT_READ_ERRORS, Shared};
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::journal::encoding::{self, Record};
 use crate::format::journal::ring::{Ring, Scan, ScanOptions};
@@ -253,12 +253,8 @@ fn read_directory_state(
         }
         (None, None) => {
             // Peers cannot repair a directory without an identity, so their consent does not count.
-            let signal = shared.dir.join(ACCEPT_READ_ERRORS);
-            let is_signaled = shared.disk.open(&signal, OpenMode::ReadOnly).is_ok();
-            return Err(match unreadable.filter(|_| !is_signaled) {
-                Some(name) => shared.unreadable(name),
-                None => checkpoint::no_table(&shared.dir),
-            });
+            unreadable.map_or(Ok(()), |name| shared.accept_loss(name))?;
+            return Err(checkpoint::no_table(&shared.dir));
         }
     };
     let journal = match journal {

@@ -377,3 +377,20 @@ fn a_sealed_segment_in_which_a_rebuilt_log_ends_needs_a_new_footer() {
     assert_eq!(log.last_index(), 31);
     assert!(!log.segments.read()[0].is_sealed());
 }
+
+#[test]
+fn the_consent_of_peers_gives_up_no_records_after_recovery() {
+    let disk = FaultDisk::new(1);
+    drop(with_unreadable_record(&disk, |n| n));
+    let options = crate::StoreOptions {
+        accept_read_errors: true,
+        ..crate::StoreOptions::default()
+    };
+    let opened = Store::open(Arc::new(disk.clone()), Path::new("/data"), options).unwrap();
+    let log = &opened.logs[0];
+    check_file(log, log.segments().file_ids()[0], |_| {}).unwrap();
+    let refused = (0..20).filter(|offset| log.segments().give_up(*offset).is_err());
+    assert!(refused.count() > 0);
+    let newest = log.records().max_timestamp();
+    assert!(!matches!(newest, Ok(Some(i64::MAX))), "{newest:?}");
+}
