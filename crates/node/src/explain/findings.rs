@@ -464,9 +464,8 @@ impl Evidence {
                     },
                     [lags, waiting].concat(),
                 );
-                let summary = format!(
-                    "The consumers make progress on {names}, but have been slower than the producers."
-                );
+                let summary =
+                    format!("The consumers make progress on {names}, but have a backlog.");
                 let advice = match self.members.len() < self.partitions.len() {
                     true => "Add consumers, up to one per partition, or speed up processing.",
                     false => "Speed up processing, or add both partitions and consumers.",
@@ -482,6 +481,16 @@ impl Evidence {
     /// Observations that are not causes.
     fn notes(&self, causes: &BTreeMap<Cause, Vec<&PartitionEvidence>>) -> Vec<String> {
         let mut notes = self.gaps.clone();
+        if let Some((at, cause)) = &self.failed_commit {
+            let ago = self.now.saturating_duration_since(*at);
+            if causes
+                .values()
+                .flatten()
+                .any(|partition| ago <= partition.stalled_for())
+            {
+                notes.push(format!("{} ago, a commit failed: {cause}.", span(ago)));
+            }
+        }
         if let Some(unexplained) = causes.get(&Cause::Unknown) {
             notes.extend(lines(unexplained, |partition| match partition.owner {
                 Some(owner) if partition.error.is_none() && !self.advances(partition) => {
@@ -584,6 +593,11 @@ pub(super) fn report(
                 "The group has not read {} in topics to which no member subscribes. Start their consumer, or delete their offsets if they are no longer needed.",
                 records(unattended)
             ),
+        ),
+        // The subscriptions of former members are not stored.
+        None if lag == 0 && evidence.members.is_empty() => (
+            "healthy",
+            "The group has no members, and no unread records in the topics that it is known to have read.".to_owned(),
         ),
         None if lag == 0 => ("healthy", "The group has no unread records.".to_owned()),
         None => (

@@ -15,6 +15,8 @@ use crate::base::activity::{Event, Rejection};
 const REJECTION_WINDOW: Duration = Duration::from_secs(300);
 /// One rejection of an instance ID is normal if a new process starts before the old one has stopped.
 const DUPLICATES_MIN: usize = 2;
+/// Partitions whose progress ended within this time may have been stopped by the same crash.
+const STOPPED_TOGETHER: Duration = Duration::from_secs(10);
 
 impl Evidence {
     /// Whether a member joined again without having been restarted.
@@ -153,15 +155,27 @@ impl Evidence {
     pub(super) fn crash_loop(&self, partitions: Partitions<'_>) -> GroupFinding {
         // The partition that stopped first is the likely culprit.
         let mut partitions = partitions.to_vec();
-        partitions.sort_by_key(|partition| std::cmp::Reverse(partition.stalled_for().as_secs()));
+        partitions.sort_by_key(|partition| std::cmp::Reverse(partition.stalled_for()));
         let (first, restarts) = (partitions[0], self.restarts(partitions[0]));
+        let evidence = [lines(&partitions, lag), self.event_lines(&restarts)].concat();
+        let stopped_with_it = |other: &&PartitionEvidence| {
+            other.stalled_for() + STOPPED_TOGETHER >= first.stalled_for()
+        };
+        let count = restarts.len();
+        if partitions.get(1).is_some_and(stopped_with_it) {
+            let summary = format!(
+                "Consumers left and rejoined {count} times without progress on {} partitions, which suggests a crash loop. It is not known which record they fail on.",
+                partitions.len()
+            );
+            let advice = "Find out from the application's log why it restarts. If it fails on a record, stop the consumers and move past that record with `timberline group seek`.";
+            let next = command("group lag", &self.group, "");
+            return finding("crash_loop", summary, evidence, advice, next);
+        }
         let summary = format!(
-            "Consumers left and rejoined {} times without getting past offset {} of {}, which suggests a crash loop.",
-            restarts.len(),
+            "Consumers left and rejoined {count} times without getting past offset {} of {}, which suggests a crash loop.",
             first.position.next_record,
             label(first)
         );
-        let evidence = [lines(&partitions, lag), self.event_lines(&restarts)].concat();
         let advice = "Find out from the application's log why it restarts. If it fails on this record or one soon after it, stop the consumers and move past that record with `timberline group seek`.";
         finding("crash_loop", summary, evidence, advice, show_record(first))
     }

@@ -53,6 +53,8 @@ pub(crate) struct Evidence {
     /// Membership changes, oldest first.
     pub(crate) events: Vec<Event>,
     pub(crate) rejections: Vec<Rejection>,
+    /// When and why a commit has last failed.
+    pub(crate) failed_commit: Option<(Instant, String)>,
     pub(crate) activity: ConsumerActivityResponse,
     /// Reasons why the group cannot be declared healthy, although they are not causes of lag.
     pub(crate) gaps: Vec<String>,
@@ -205,6 +207,7 @@ impl Evidence {
             partitions: Vec::new(),
             events: Vec::new(),
             rejections: Vec::new(),
+            failed_commit: None,
             activity: ConsumerActivityResponse::default(),
             gaps: Vec::new(),
         }
@@ -303,6 +306,12 @@ impl Evidence {
                 Change::Left | Change::Replaced
             ) || self.events.iter().any(is_its_join)
         })
+    }
+
+    /// Whether a commit has failed too recently for a member to be blamed.
+    fn has_commit_failed(&self) -> bool {
+        let is_recent = |at: Instant| self.now.saturating_duration_since(at) < self.max_delay;
+        (self.failed_commit.as_ref()).is_some_and(|(at, _)| is_recent(*at))
     }
 
     /// Whether a member has stopped sending heartbeats.
@@ -421,6 +430,7 @@ impl Evidence {
             _ if self.phase != GroupPhase::Stable => Cause::Rebalances,
             _ if partition.has_pending_offset => Cause::PendingOffsets,
             Some(owner) if self.is_silent(owner) => Cause::StalledMember(owner),
+            _ if self.has_commit_failed() => Cause::Unknown,
             _ if partition.was_awaited_within(self.tolerance(partition)) => Cause::Unknown,
             // A client that fetches nothing may be unable to reach the leader.
             Some(owner)
@@ -443,11 +453,11 @@ impl Evidence {
     /// Whether a partition has received far more records than each of its topic's other partitions
     /// since its first unread record.
     fn is_hot(&self, hot: &PartitionEvidence) -> bool {
-        let others = self
+        let mut others = self
             .partitions
             .iter()
             .filter(|other| other.topic == hot.topic && other.number != hot.number);
-        let received = others.map(|other| {
+        let received = others.clone().map(|other| {
             let active = hot
                 .delay()
                 .saturating_sub(other.unchanged_for.unwrap_or_default());
@@ -470,9 +480,18 @@ impl Evidence {
             (other.position.unread as f64 + read)
                 .min((other.position.end - other.position.log_start) as f64)
         });
-        received
-            .reduce(f64::max)
-            .is_some_and(|most| hot.position.unread as f64 >= HOT_FACTOR * most)
+        // The backlog may be older than the other partitions, or than a change of the keys.
+        let write_rate = |partition: &PartitionEvidence| {
+            let rates = partition.fetches.iter().filter_map(|at| at.write_rate);
+            rates.reduce(f64::max).filter(|rate| *rate > 0.0)
+        };
+        let is_as_busy = |other| {
+            (write_rate(other).zip(write_rate(hot))).is_some_and(|(other, hot)| hot < 2.0 * other)
+        };
+        !others.any(is_as_busy)
+            && received
+                .reduce(f64::max)
+                .is_some_and(|most| hot.position.unread as f64 >= HOT_FACTOR * most)
     }
 
     /// Groups the affected partitions by cause, highest lag first.

@@ -218,6 +218,40 @@ fn a_member_gets_time_for_records_that_it_had_to_wait_for() {
 }
 
 #[test]
+fn a_member_whose_commits_fail_is_not_blamed() {
+    let mut evidence = group(50);
+    evidence.failed_commit = Some((evidence.now - seconds(1), "too large".to_owned()));
+    assert!(diagnose(&evidence).notes[0].contains("too large"));
+    evidence.now += seconds(20);
+    assert_eq!(causes(&evidence), [Cause::StalledMember(0)]);
+}
+
+#[test]
+fn a_crash_loop_names_no_record_if_several_partitions_stopped_together() {
+    for (stalled, names_record) in [(998, false), (900, true)] {
+        let mut evidence = group(1000);
+        let mut other = group(stalled).partitions.remove(0);
+        other.number = 1;
+        evidence.partitions.push(other);
+        add_events(&mut evidence, "owner", &[800, 500, 200], RESTART);
+        let summary = diagnose(&evidence).summary;
+        assert_eq!(summary.contains("offset 100 of t/0"), names_record);
+    }
+}
+
+#[test]
+fn an_old_backlog_is_not_hot_while_another_partition_receives_as_much() {
+    for (rate, is_hot) in [(1.0, true), (10.0, false)] {
+        let (mut evidence, mut other) = (group(20), group(0).partitions.remove(0));
+        (other.number, other.position.end) = (1, 5);
+        other.fetches[0].write_rate = Some(rate);
+        evidence.partitions[0].fetches[0].write_rate = Some(10.0);
+        evidence.partitions.push(other);
+        assert_eq!(evidence.is_hot(&evidence.partitions[0]), is_hot);
+    }
+}
+
+#[test]
 fn deleted_offsets_that_the_owner_received_are_not_lost() {
     for (next_offset, expected) in [(102, None), (100, Some(100))] {
         let partition = &mut group(0).partitions[0];

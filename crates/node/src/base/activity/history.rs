@@ -127,6 +127,8 @@ pub(crate) struct GroupHistory {
     pub(crate) events: Vec<Event>,
     pub(crate) rejections: Vec<Rejection>,
     pub(crate) progress: HashMap<Tp, Progress>,
+    /// When and why a commit has last failed.
+    pub(crate) failed_commit: Option<(Instant, String)>,
 }
 
 /// The histories of all groups.
@@ -140,6 +142,7 @@ pub(crate) struct Histories {
     log: LogLimiter<(Arc<str>, Change)>,
     rejections: Mutex<Recent<Arc<str>, VecDeque<Rejection>, 512>>,
     rejection_log: LogLimiter<Arc<str>>,
+    failed_commits: Mutex<Recent<Arc<str>, String, 512>>,
 }
 
 fn member_key(group: &str, member: &str) -> u64 {
@@ -168,6 +171,11 @@ impl Histories {
             known.pop_front();
         }
         known.push_back(rejection);
+    }
+
+    pub(crate) fn record_failed_commit(&self, group: &str, cause: &str) {
+        let mut all = self.failed_commits.lock();
+        *all.update(Arc::from(group), Instant::now()) = excerpt(cause);
     }
 
     /// Stores and logs a membership change.
@@ -239,6 +247,7 @@ impl Histories {
     pub(crate) fn remove(&self, group: &str) {
         self.events.lock().0.remove(group);
         self.rejections.lock().0.remove(group);
+        self.failed_commits.lock().0.remove(group);
     }
 
     pub(crate) fn of(&self, group: &str) -> GroupHistory {
@@ -255,6 +264,7 @@ impl Histories {
             .find_map(|groups| groups.get(group).cloned());
         let rejections = self.rejections.lock().0.get(group).cloned();
         GroupHistory {
+            failed_commit: self.failed_commits.lock().0.get(group).cloned(),
             rejections: rejections
                 .map(|(_, known)| known)
                 .unwrap_or_default()

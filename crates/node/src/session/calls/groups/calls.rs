@@ -467,17 +467,16 @@ pub(super) fn former_partitions(
     history: &GroupHistory,
 ) -> Vec<Tp> {
     // Members may have left before their first commit.
-    let last = history
-        .events
-        .last()
-        .filter(|_| description.summary.state != GroupPhase::Stable);
-    let recent = last.iter().flat_map(|event| &event.membership.topics);
+    let events = history.events.iter().rev();
+    let departures = (events.clone()).take_while(|event| event.membership.change.is_departure());
+    let last = events.take(departures.count().max(1));
+    let last = last.filter(|_| description.summary.state != GroupPhase::Stable);
+    let recent = last.flat_map(|event| &event.membership.topics);
     let recent = recent.filter_map(|name| directory.by_name(name));
     let committed = description.offsets.iter();
     let committed: BTreeSet<_> = committed.map(|(tp, _)| convert::uuid(tp.topic)).collect();
-    let committed = committed.into_iter().filter_map(|id| directory.by_id(id));
-    recent
-        .chain(committed)
+    let all: BTreeSet<_> = recent.map(|topic| topic.id).chain(committed).collect();
+    (all.into_iter().filter_map(|id| directory.by_id(id)))
         .flat_map(|topic| partitions_of(&topic))
         .collect()
 }

@@ -45,9 +45,12 @@ impl Session {
             let found = self.node.groups.find(&request.group_id).await;
             let handle = found.and_then(Location::require_local).ok()?;
             let committing = queue(self, &handle, request, None).await.ok()?;
+            let (session, group) = (self.clone(), request.group_id.clone());
             Some(self.counted_commit(request, started, async move {
                 let _active = active;
-                committing.response().await
+                let response = committing.response().await;
+                note_failure(&session, &group, &response);
+                response
             }))
         })
     }
@@ -99,10 +102,26 @@ pub(super) async fn commit(
     handle: &Handle,
     request: &CommitRequest,
 ) -> Result<CommitResponse, ApiError> {
-    queue(session, handle, request, None)
-        .await?
-        .response()
-        .await
+    let response = async {
+        queue(session, handle, request, None)
+            .await?
+            .response()
+            .await
+    }
+    .await;
+    note_failure(session, &request.group_id, &response);
+    response
+}
+
+/// Keeps `group explain` from blaming a member whose commits fail.
+fn note_failure(session: &Session, group: &str, response: &Result<CommitResponse, ApiError>) {
+    let failure = match response {
+        Ok(done) => (done.results.iter()).find_map(|item| Some(&item.error.as_ref()?.message)),
+        Err(error) => Some(&error.message),
+    };
+    if let Some(cause) = failure {
+        (session.node.groups.histories).record_failed_commit(group, cause);
+    }
 }
 
 pub(super) async fn commit_in_transaction(

@@ -24,6 +24,9 @@ use crate::replication::positions::{PositionQuery, fetch_positions};
 use crate::session::calls::transactions;
 use crate::session::{Operation, Resource, Session};
 
+/// How long the coordinator may take to write the commits that it has accepted.
+const PENDING_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Timeout for a broker's observations. The diagnosis continues without them.
 const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A little more than two automatic commits of a Kafka consumer.
@@ -86,10 +89,23 @@ pub(super) async fn explain_group(
         }
         description => description?,
     };
-    let history = session.node.groups.histories.of(group);
+    let mut history = session.node.groups.histories.of(group);
     let mut partitions = partitions(session, &description, &history, &mut evidence);
     if description.summary.state != GroupPhase::Damaged {
-        for tp in calls::pending(handle, &description.summary.group).await? {
+        // The response waits for the commits before it.
+        let pending = calls::pending(handle, &description.summary.group);
+        let pending = tokio::time::timeout(PENDING_TIMEOUT, pending).await;
+        let pending = pending.ok().and_then(Result::ok);
+        if pending.is_none() {
+            let cause = "the coordinator cannot write its log; see `timberline cluster health`";
+            session
+                .node
+                .groups
+                .histories
+                .record_failed_commit(group, cause);
+            history.failed_commit = Some((evidence.now, cause.to_owned()));
+        }
+        for tp in pending.unwrap_or_default() {
             partitions
                 .entry(tp)
                 .and_modify(|partition| partition.has_pending_offset = true);
@@ -123,6 +139,7 @@ pub(super) async fn explain_group(
     add_positions(session, partitions, &mut evidence).await;
     evidence.phase = description.summary.state;
     evidence.members = description.members;
+    evidence.failed_commit = history.failed_commit;
     (evidence.events, evidence.rejections) = (history.events, history.rejections);
     Ok(explain::diagnose(&evidence))
 }
