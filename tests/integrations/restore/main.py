@@ -67,7 +67,7 @@ class Scenario(contextlib.ExitStack):
         self.callback(store.kill)
 
     def start_cluster(self, name: str) -> Cluster:
-        settings = {**BROKER_SETTINGS, **self.store.settings(PREFIX), "backup.interval": "1s"}
+        settings = {**BROKER_SETTINGS, **self.store.settings(PREFIX), "backup.interval": "1s", "backup.pause_max": "1s"}
         cluster = Cluster(self.directory / name, 3, BINARY, settings, self.store.credentials)
         self.callback(cluster.close)
         cluster.start()

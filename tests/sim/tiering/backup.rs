@@ -235,7 +235,7 @@ impl World {
             }
         }
         // The pause always lasts until its timeout, because deferred events cannot be moved back.
-        let member = attempt.brokers.get_mut(&broker).unwrap();
+        let member = attempt.brokers.get_mut(&broker).expect("it takes part");
         if member.pause.holds() {
             (self.brokers[broker].paused_until, member.paused_until) = (until, until);
         }
@@ -255,7 +255,7 @@ impl World {
     }
 
     fn resume(&mut self, broker: usize, attempt: &mut Attempt) -> Resumed<usize> {
-        let member = attempt.brokers.get_mut(&broker).unwrap();
+        let member = attempt.brokers.get_mut(&broker).expect("it takes part");
         let (pause, until) = (&mut member.pause, member.paused_until);
         if self.now >= until || self.brokers[broker].paused_until < until {
             pause.time_out();
@@ -289,7 +289,7 @@ impl World {
         for (node, cut) in &attempt.cuts {
             let location = self.replicas[node];
             let cuts = by_broker.get_mut(&(location.broker as i32));
-            cuts.unwrap().push(cut.clone());
+            cuts.expect("it has reported the cut").push(cut.clone());
             if self.tiering.rng.chance(30) {
                 (self.tiering.backup.wanted_below).insert(location.group, cut.bounds.stable);
             }
