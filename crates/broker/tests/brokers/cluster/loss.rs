@@ -98,11 +98,15 @@ async fn a_broker_whose_sync_fails_steps_down_and_the_others_continue() {
         };
         cluster.at(broken).disk.fail_next_sync("");
         until("others lead what it led", async || {
-            for number in 0..3 {
-                let seen = cluster.leader("t", number).await;
-                (seen.leader_id != Some(broken) && !seen.in_sync.contains(&broken)).then_some(())?;
+            // The broker itself refuses metadata once it has reported its disk.
+            for member in cluster.up().filter(|member| member.id != broken) {
+                for number in 0..3 {
+                    let seen = member.partition_view("t", number).await?;
+                    (seen.leader_id? != broken && !seen.in_sync.contains(&broken)).then_some(())?;
+                }
+                (member.cluster_view().await?.controller_id? != broken).then_some(())?;
             }
-            (cluster.controller().await != broken).then_some(())
+            Some(())
         })
         .await;
         load.await_acks(20).await;
@@ -122,8 +126,12 @@ async fn a_broker_whose_sync_fails_steps_down_and_the_others_continue() {
             "{rejected}"
         );
         // The broker forwards calls to the leader.
-        let forwarded = put(cluster.at(broken).channel(), once("t", 1, "x", None)).await;
-        forwarded.unwrap();
+        let forward = async || {
+            put(cluster.at(broken).channel(), once("t", 1, "x", None))
+                .await
+                .ok()
+        };
+        until("it knows the leader", forward).await;
         // A restart repairs the broker.
         cluster.at_mut(broken).crash(true).await;
         cluster.start_all().await;

@@ -48,8 +48,7 @@ impl Cluster {
     /// Starts all stopped brokers concurrently and waits until they are fully connected.
     pub(crate) async fn start_all(&mut self) {
         let down = self.members.values_mut().filter(|member| !member.is_up());
-        let started = futures::future::join_all(down.map(Member::start)).await;
-        started.into_iter().for_each(|member| member.unwrap());
+        (futures::future::try_join_all(down.map(Member::start)).await).unwrap();
         self.all_live().await;
     }
 
@@ -57,8 +56,7 @@ impl Cluster {
     pub(crate) async fn start_all_but(&mut self, id: i32) {
         let down = self.members.values_mut();
         let down = down.filter(|member| !member.is_up() && member.id != id);
-        let started = futures::future::join_all(down.map(Member::start)).await;
-        started.into_iter().for_each(|member| member.unwrap());
+        (futures::future::try_join_all(down.map(Member::start)).await).unwrap();
         self.all_live().await;
     }
 
