@@ -405,8 +405,8 @@ pub(crate) fn can_repair(replicas: &LocalReplicas, broker: i32) -> bool {
     topology.freshness().is_current()
         && is_led(METADATA)
         && table.partitions().all(|(topic, number, partition)| {
-            let mut members = partition.replicas.iter();
-            members.all(|replica| replica.broker != broker) || is_led((topic.id, number))
+            // The target of a move may lead before the metadata says so.
+            partition.all().all(|replica| replica.broker != broker) || is_led((topic.id, number))
         })
 }
 

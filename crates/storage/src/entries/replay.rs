@@ -103,9 +103,8 @@ impl EntryReader {
                 if hits && !skip {
                     return Err(damaged());
                 }
-                let shared = &self.segments.shared;
-                if fault == FrameFault::Unreadable && (is_wanted || hits) && shared.options.alone {
-                    shared.give_up(segment.name())?;
+                if fault == FrameFault::Unreadable && (is_wanted || hits) {
+                    self.segments.shared.give_up(segment.name())?;
                 }
                 whole &= !(is_wanted || hits);
                 match next {
