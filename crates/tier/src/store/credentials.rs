@@ -120,11 +120,18 @@ fn parse(text: &str) -> Result<Vec<(String, String)>, &'static str> {
             .split_once('=')
             .filter(|_| !line.starts_with(['#', ';']))
         {
-            let name = name
+            let exported = name
                 .strip_prefix("export")
-                .filter(|rest| rest.starts_with([' ', '\t']))
-                .unwrap_or(name);
-            let pair = (name.trim().to_owned(), unquoted(value).to_owned());
+                .filter(|rest| rest.starts_with([' ', '\t']));
+            // A semicolon ends a shell command.
+            let value = match exported {
+                Some(_) => value.strip_suffix(';').unwrap_or(value),
+                None => value,
+            };
+            let pair = (
+                exported.unwrap_or(name).trim().to_owned(),
+                unquoted(value).to_owned(),
+            );
             profiles.entry(profile).or_default().push(pair);
         }
     }
@@ -153,6 +160,7 @@ mod tests {
     fn files_are_read_as_people_write_them() {
         for text in [
             "key=a+b/c=",
+            "export key=a+b/c=;",
             "export key='a+b/c='  # production",
             "\u{feff}key = \"a+b/c=\"\r\n",
             "# key = old\n; key = older\nkey = a+b/c= ; rotated",
