@@ -548,6 +548,10 @@ async fn trim(args: TrimArgs) -> Result<(), Failure> {
         .find_map(|outcome| outcome.result.err())
     {
         None => Ok(()),
+        Some(error) if error.reason == Some(timberline_client::Reason::OffsetOutOfRange) => {
+            let failure = Failure::from(timberline_client::Error::from(error));
+            Err(failure.next("Use an offset up to the partition's end, or --all."))
+        }
         Some(error) => Err(timberline_client::Error::from(error).into()),
     }
 }

@@ -286,7 +286,9 @@ impl Evidence {
                 " At the recent rates, the group will catch up in {}.",
                 span(millis(ms))
             ),
-            None => " At the recent rates, the lag does not shrink.".to_owned(),
+            None => {
+                " At the average rates of the last half minute, the lag does not shrink.".to_owned()
+            }
         };
         finding.evidence.insert(
             0,
@@ -522,6 +524,13 @@ impl Evidence {
         note(
             "one unread offset was deleted, which may have been a transaction marker",
             &|partition| partition.committed == Some(partition.position.log_start - 1),
+        );
+        note(
+            "a few uncommitted offsets were deleted, which may have been transaction markers",
+            &|partition| {
+                let is_behind = |offset| offset < partition.position.log_start - 1;
+                partition.committed.is_some_and(is_behind) && partition.lost_from().is_none()
+            },
         );
         note(
             "an open transaction will also delay read_committed consumers",

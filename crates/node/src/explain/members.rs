@@ -121,7 +121,10 @@ impl Evidence {
             format!("Several running clients use the instance ID {instance:?}."),
             self.rejection_lines(&rejections),
             "Give each consumer its own group.instance.id.",
-            command("group describe", &self.group, " -o wide"),
+            match self.members.is_empty() {
+                true => command("group explain", &self.group, ""),
+                false => command("group describe", &self.group, " -o wide"),
+            },
         ))
     }
 
@@ -135,7 +138,7 @@ impl Evidence {
                 last.client_id, last.message
             ),
             self.rejection_lines(&rejections),
-            "Correct that client's settings. All members need a common partition.assignment.strategy, and unrelated applications need different group IDs.",
+            "Correct the setting that the error names. If it concerns assignors, all members need a common partition.assignment.strategy, and unrelated applications need different group IDs.",
             command("group describe", &self.group, " -o wide"),
         ))
     }
@@ -158,8 +161,11 @@ impl Evidence {
         partitions.sort_by_key(|partition| std::cmp::Reverse(partition.stalled_for()));
         let (first, restarts) = (partitions[0], self.restarts(partitions[0]));
         let evidence = [lines(&partitions, lag), self.event_lines(&restarts)].concat();
+        let since_first_restart = restarts
+            .first()
+            .map_or(Duration::MAX, |at| self.now - at.at);
         let stopped_with_it = |other: &&PartitionEvidence| {
-            other.stalled_for() + STOPPED_TOGETHER >= first.stalled_for()
+            other.stalled_for() + STOPPED_TOGETHER >= first.stalled_for().min(since_first_restart)
         };
         let count = restarts.len();
         if partitions.get(1).is_some_and(stopped_with_it) {

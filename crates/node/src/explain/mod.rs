@@ -34,6 +34,8 @@ const REBALANCES_MIN: usize = 3;
 const RESTARTS_MIN: usize = 2;
 /// A read that has failed or waited for this long is a cause.
 const READ_FAILURE_MIN: Duration = Duration::from_secs(3);
+/// The number of consecutive offsets that may plausibly all be transaction markers.
+const MARKERS_MAX: i64 = 4;
 /// A hot partition receives at least this multiple of the traffic of any other.
 const HOT_FACTOR: f64 = 3.0;
 
@@ -173,9 +175,10 @@ impl PartitionEvidence {
     fn lost_from(&self) -> Option<i64> {
         let (committed, log_start) = (self.committed?, self.position.log_start);
         // A single offset is usually the marker after the last record read.
-        // Several may be markers too, and an owner that was sent them all has missed nothing.
+        // A few may be markers too, if the owner was sent them all.
         let was_sent = |fetch: &FetchActivity| {
-            fetch.start_offset <= committed
+            log_start - committed <= MARKERS_MAX
+                && fetch.start_offset <= committed
                 && fetch.next_offset >= log_start
                 && fetch.deleted_offset.is_none()
         };

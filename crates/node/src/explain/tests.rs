@@ -228,7 +228,7 @@ fn a_member_whose_commits_fail_is_not_blamed() {
 
 #[test]
 fn a_crash_loop_names_no_record_if_several_partitions_stopped_together() {
-    for (stalled, names_record) in [(998, false), (900, true)] {
+    for (stalled, names_record) in [(998, false), (900, false), (600, true)] {
         let mut evidence = group(1000);
         let mut other = group(stalled).partitions.remove(0);
         other.number = 1;
@@ -252,13 +252,17 @@ fn an_old_backlog_is_not_hot_while_another_partition_receives_as_much() {
 }
 
 #[test]
-fn deleted_offsets_that_the_owner_received_are_not_lost() {
-    for (next_offset, expected) in [(102, None), (100, Some(100))] {
+fn a_few_deleted_offsets_that_the_owner_received_may_be_markers() {
+    for (log_start, next_offset, expected) in [
+        (102, 102, None),
+        (102, 100, Some(100)),
+        (150, 150, Some(100)),
+    ] {
         let partition = &mut group(0).partitions[0];
         (
             partition.position.log_start,
             partition.fetches[0].next_offset,
-        ) = (102, next_offset);
+        ) = (log_start, next_offset);
         assert_eq!(partition.lost_from(), expected);
     }
 }

@@ -467,11 +467,11 @@ pub(super) fn former_partitions(
     history: &GroupHistory,
 ) -> Vec<Tp> {
     // Members may have left before their first commit.
-    let events = history.events.iter().rev();
-    let departures = (events.clone()).take_while(|event| event.membership.change.is_departure());
-    let last = events.take(departures.count().max(1));
-    let last = last.filter(|_| description.summary.state != GroupPhase::Stable);
-    let recent = last.flat_map(|event| &event.membership.topics);
+    let departures = (history.events.iter()).filter(|event| event.membership.change.is_departure());
+    let last = (history.events.last()).filter(|_| description.summary.state != GroupPhase::Stable);
+    let recent = departures
+        .chain(last)
+        .flat_map(|event| &event.membership.topics);
     let recent = recent.filter_map(|name| directory.by_name(name));
     let committed = description.offsets.iter();
     let committed: BTreeSet<_> = committed.map(|(tp, _)| convert::uuid(tp.topic)).collect();

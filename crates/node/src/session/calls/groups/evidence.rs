@@ -15,6 +15,7 @@ use timberline_proto::v1::{
 use timberline_state::access::{AccessRequest, AclResource};
 use timberline_state::groups::core::api::{Description, GroupPhase};
 use timberline_state::groups::parts::Tp;
+use timberline_state::topic::name::is_internal;
 
 use super::{calls, convert};
 use crate::base::activity::{Denial, GroupHistory};
@@ -53,6 +54,9 @@ pub(super) async fn explain_queue(
         no_lag: false,
     });
     let queue = queue.await?;
+    // The description omits the topics that the caller may not describe.
+    let is_hidden = |name: &str| !is_internal(name) && !session.may_describe_topic(name);
+    let is_partial = (session.node.directory.topics().iter()).any(|topic| is_hidden(&topic.name));
     let read = queue.partitions.iter().map(|partition| &partition.topic);
     let subscribed = queue.members.iter().flat_map(|member| &member.topics);
     add_activity(
@@ -61,12 +65,16 @@ pub(super) async fn explain_queue(
         &mut evidence,
     )
     .await;
-    Ok(explain::diagnose_queue(
+    let mut explanation = explain::diagnose_queue(
         &queue,
         &evidence.activity,
         evidence.max_delay,
         evidence.gaps,
-    ))
+    );
+    if is_partial {
+        explanation.summary += " Only the topics that you may describe were examined.";
+    }
+    Ok(explanation)
 }
 
 pub(super) async fn explain_group(
