@@ -119,7 +119,7 @@ def hot_partition(case: Case) -> None:
     case.produce(1000, 5)
     case.repeat(lambda: case.produce(20, 1), 2)
     case.start(pause=0.2)
-    case.expect("hot_partition", f"{case.name}/0", "never")
+    case.expect("hot_partition", f"{case.name}/0", "does not shrink")
 
 
 def slow_consumers(case: Case) -> None:
