@@ -24,7 +24,7 @@ pub struct RestorePoint {
     /// Whether the point is exempt from expiry.
     pub pinned: bool,
     /// When all its objects were last found, in Unix milliseconds. This and the following fields
-    /// require [`VERIFIED_BACKUP_LEVEL`], and a [`Restore`] omits them.
+    /// require [`VERIFIED_BACKUP_LEVEL`], and a [`Restore`](crate::Restore) omits them.
     pub verified_ms: Option<i64>,
     /// Whether the point is known to lack an object.
     pub damaged: bool,
