@@ -235,6 +235,18 @@ impl Model {
         Err(wrong)
     }
 
+    /// Validates a response that may be stale: it must have been true at some time.
+    ///
+    /// # Errors
+    /// Describes how the response contradicts the model.
+    pub(super) fn check_has_existed(
+        &mut self,
+        topic: &str,
+        reported: ReportedTopic,
+    ) -> Result<(), String> {
+        self.check_exists(topic, reported, 0)
+    }
+
     fn begin(&mut self) -> Change {
         Change {
             begun: self.now(),
@@ -368,6 +380,19 @@ mod tests {
             ..ReportedTopic::default()
         };
         assert!(model.check_exists("a", old, now).is_err());
+    }
+
+    #[test]
+    fn stale_response_must_have_been_true() {
+        let mut model = with_topic();
+        let ticket = model.delete("a").unwrap();
+        model.acknowledged(&ticket, None);
+        model.create("a", 1, 10);
+        let now = model.now();
+        assert!(model.check_exists("a", partitions(2), now).is_err());
+        assert_eq!(model.check_has_existed("a", partitions(2)), Ok(()));
+        assert!(model.check_has_existed("a", partitions(3)).is_err());
+        assert!(model.check_has_existed("b", partitions(2)).is_err());
     }
 
     #[test]

@@ -183,11 +183,13 @@ impl Query<'_> {
         }
     }
 
+    /// A broker describes a topic that it knows without confirming its metadata, so that clients
+    /// find leaders while there is no controller. Only "unknown topic" must be current.
     async fn metadata(&self, topic: &str) {
         let doing = format!("fetching the metadata of {topic}");
         match self.client.metadata(topic).await {
             Ok(info) => self.validate(&doing, |model| {
-                model.check_exists(topic, reported_details(&info), self.requested_at)
+                model.check_has_existed(topic, reported_details(&info))
             }),
             Err(error) => self
                 .notes
