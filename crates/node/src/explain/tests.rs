@@ -3,11 +3,14 @@
 
 use std::sync::Arc;
 
-use timberline_proto::internal::OpenTransaction;
+use timberline_proto::error::{ApiError, Reason};
+use timberline_proto::internal::{FetchActivity, OpenTransaction};
 use timberline_state::groups::core::events::MembershipEvent;
 use timberline_state::groups::subscription::Subscription;
 
 use super::*;
+use crate::base::activity::Progress;
+use crate::replication::positions::Position;
 
 fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
