@@ -100,12 +100,9 @@ pub(super) async fn explain_group(
     let mut history = session.node.groups.histories.of(group);
     let mut partitions = partitions(session, &description, &history, &mut evidence);
     if description.summary.state != GroupPhase::Damaged {
-        // The response waits for the commits before it.
-        let pending = calls::pending(handle, &description.summary.group);
-        let pending = tokio::time::timeout(PENDING_TIMEOUT, pending).await;
-        let pending = pending.ok().and_then(Result::ok);
+        let pending = pending_offsets(handle, &description).await?;
         if pending.is_none() {
-            let cause = "the coordinator cannot write its log; see `timberline cluster health`";
+            let cause = "the coordinator did not complete a write to its log; see `timberline cluster health`";
             session
                 .node
                 .groups
@@ -150,6 +147,30 @@ pub(super) async fn explain_group(
     evidence.failed_commit = history.failed_commit;
     (evidence.events, evidence.rejections) = (history.events, history.rejections);
     Ok(explain::diagnose(&evidence))
+}
+
+/// The partitions with offsets in open transactions, or `None` if the coordinator cannot write its
+/// log: it responds only after the commits that it has accepted.
+///
+/// # Errors
+/// Any other error of the coordinator, for example that it has moved.
+async fn pending_offsets(
+    handle: &Handle,
+    description: &Description,
+) -> Result<Option<BTreeSet<Tp>>, ApiError> {
+    let pending = calls::pending(handle, &description.summary.group);
+    match tokio::time::timeout(PENDING_TIMEOUT, pending).await {
+        Ok(Err(error)) if is_write_error(&error) => Ok(None),
+        Ok(pending) => pending.map(Some),
+        Err(_) => Ok(None),
+    }
+}
+
+fn is_write_error(error: &ApiError) -> bool {
+    matches!(
+        error.reason,
+        Some(Reason::StoragePoisoned | Reason::StorageFull)
+    )
 }
 
 /// The visible partitions of the topics that the group reads, or has read.
