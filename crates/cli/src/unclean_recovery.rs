@@ -71,13 +71,8 @@ pub(crate) struct ClusterArgs {
     /// Show each directory's metadata state without making changes.
     #[arg(long, conflicts_with_all = ["lost", "dry_run", "yes"])]
     list: bool,
-    /// Permanently lost brokers.
-    #[arg(
-        long,
-        value_name = "BROKER,…",
-        value_delimiter = ',',
-        required_unless_present = "list"
-    )]
+    /// Permanently lost brokers. Required unless the cluster has a single broker.
+    #[arg(long, value_name = "BROKER,…", value_delimiter = ',')]
     lost: Vec<i32>,
     /// Validate without making changes.
     #[arg(long)]
@@ -266,7 +261,8 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
             false => format!("to {}", entry.checked_index),
         };
         let fate = match (entry.broker_id == *taken, entry.unproven.as_str()) {
-            (true, _) => "goes on",
+            (true, "") => "goes on",
+            (true, _) => "goes on, although its last records may be lost",
             (false, "") => "retired",
             (false, reason) => reason,
         };
@@ -495,7 +491,10 @@ fn recovered_text(done: &Recovered, written: bool) -> String {
         ),
         (
             "may be lost",
-            "metadata changes that were not replicated to this broker".to_owned(),
+            match before.unproven {
+                Some(_) => "the last metadata changes before the damage".to_owned(),
+                None => "metadata changes that were not replicated to this broker".to_owned(),
+            },
         ),
     ]);
     if written {

@@ -43,16 +43,16 @@ pub(crate) async fn respond(
         let message = format!("replica {} is not on this disk", wanted.replica_id);
         ApiError::new(Reason::NoSurvivor, message)
     })?;
-    let unproven = store
+    let disk_failure = store
         .poisoned()
-        .map(|message| format!("the broker's disk is read-only until a restart: {message}"))
-        .or_else(|| log.unverified());
+        .map(|message| format!("the broker's disk is read-only until a restart: {message}"));
     let hosted = topology.hosted(topic, wanted.partition);
     let leads = hosted.is_some_and(|hosted| {
         let leadership = hosted.leader_state();
         hosted.replica == log.spec().replica && leadership.is_local && leadership.committed_in_term
     });
-    let response = tokio::task::spawn_blocking(move || describe(&log, &wanted, unproven, leads));
+    let response =
+        tokio::task::spawn_blocking(move || describe(&log, &wanted, disk_failure, leads));
     response
         .await
         .map_err(|error| ApiError::new(Reason::Internal, error.to_string()))
@@ -61,7 +61,7 @@ pub(crate) async fn respond(
 fn describe(
     log: &Arc<RaftLog>,
     wanted: &pb::SurvivorRequest,
-    unproven: Option<String>,
+    disk_failure: Option<String>,
     leads: bool,
 ) -> pb::Survivor {
     let commit_index = log.commit_index();
@@ -83,7 +83,10 @@ fn describe(
         end_offset: log.segments().end_offset(),
         bytes: log.segments().size_bytes(),
         chain,
-        unproven: unproven.unwrap_or_default(),
+        can_continue: disk_failure.is_none(),
+        unproven: disk_failure
+            .or_else(|| log.unverified())
+            .unwrap_or_default(),
         damaged_ranges: log.segments().quarantined().len() as u32,
         checked_index,
         chains: indexes.map(|index| chain_at(log, *index)).collect(),

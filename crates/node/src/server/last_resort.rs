@@ -120,7 +120,7 @@ pub fn inspect(disk: Arc<dyn Disk>, dir: &Path) -> Result<MetadataReplica, Error
 ///
 /// # Errors
 /// See [`inspect`]. Also [`Error::Refused`] if the remaining brokers have a majority, if `lost`
-/// names this broker or an unknown one, or if the log cannot be verified.
+/// names this broker or an unknown one, or if the log of a broker with peers cannot be verified.
 pub fn force_recover(
     disk: Arc<dyn Disk>,
     dir: &Path,
@@ -229,7 +229,9 @@ impl OpenDirectory {
 
     fn plan(&self, lost: &[i32]) -> Result<Plan, Error> {
         let before = self.describe();
-        if let Some(reason) = &before.unproven {
+        // No other broker can ever verify or repair the log of a single broker.
+        let is_only = before.brokers.len() == 1 && self.membership.members().len() == 1;
+        if let Some(reason) = before.unproven.as_ref().filter(|_| !is_only) {
             return Err(rejected(format!(
                 "the metadata log cannot be verified: {reason}"
             )));
@@ -269,9 +271,9 @@ impl OpenDirectory {
             let left = group.iter().filter(|entry| !lost.contains(&entry.broker));
             left.count() >= majority(group.len())
         };
-        if groups.all(has_majority) {
+        if groups.all(has_majority) && before.unproven.is_none() {
             return Err(rejected(
-                "a majority of the metadata voters remains: start those brokers instead of forcing a recovery",
+                "a majority of the metadata voters remains: start those brokers instead of forcing a recovery, or list all lost brokers with --lost",
             ));
         }
         let generation = before.generation + 1;
@@ -334,6 +336,7 @@ impl OpenDirectory {
         };
         let payload = command.encode_to_vec();
         let term = plan.summary.term;
+        self.log.accept_loss();
         self.log.reserve(payload.len() as u64)?;
         let begun = self
             .log

@@ -2047,6 +2047,9 @@ pub struct Survivor {
     /// The replica is a leader that has committed in its term.
     #[prost(bool, tag = "16")]
     pub leads: bool,
+    /// Although it is unproven, the broker can continue from this replica if there is no other.
+    #[prost(bool, tag = "17")]
+    pub can_continue: bool,
 }
 /// Confirms leadership through Forward. The request lists partitions that the sender leads, and the
 /// response has the terms of those that the receiver hosts. A leader of a later term would have

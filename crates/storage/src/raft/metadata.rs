@@ -129,6 +129,13 @@ impl RaftLog {
     pub fn trust_members(&self) {
         self.state.lock().unverified = None;
     }
+
+    /// Accepts the log as it is, although its last entries may be lost. Their offsets are used
+    /// again, so this is only for an unclean recovery of the only replica.
+    pub fn accept_loss(&self) {
+        self.trust_members();
+        self.finish_refill();
+    }
 }
 
 impl RaftLog {

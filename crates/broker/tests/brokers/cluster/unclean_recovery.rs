@@ -279,3 +279,46 @@ async fn a_cluster_recovers_from_one_broker_and_rejects_old_directories() {
     // The old broker retries and is rejected again.
     assert!(cluster.at_mut(2).start().await.is_err());
 }
+
+/// Cuts the power of the only replica's broker, and removes its journal.
+async fn lose_journal(cluster: &mut Cluster) -> (i32, Vec<String>) {
+    cluster.all_live().await;
+    cluster.topic("t", 1, 1).await;
+    let written = write(cluster, "t", 0..10).await;
+    let only = cluster.preferred_leader("t", 0).await;
+    let broker = cluster.at_mut(only);
+    broker.stop().await;
+    broker.start().await.unwrap();
+    broker.crash(true).await;
+    broker.disk.remove_file(Path::new("/data/journal")).unwrap();
+    (only, written)
+}
+
+async fn check_only_replica_recovers(cluster: &Cluster, only: i32, mut written: Vec<String>) {
+    let recovered = until("the partition is recovered", async || {
+        recover(cluster.at(only), forced("t", 0, &[])).await.ok()
+    })
+    .await;
+    assert_ne!(recovered.survivors[0].unproven, "");
+    written.extend(write(cluster, "t", 10..12).await);
+    assert_eq!(read(cluster, "t").await, written);
+}
+
+#[tokio::test]
+async fn an_only_replica_recovers_from_a_lost_journal() {
+    let mut cluster = Cluster::start(3).await;
+    let (only, written) = lose_journal(&mut cluster).await;
+    cluster.at_mut(only).start().await.unwrap();
+    check_only_replica_recovers(&cluster, only, written).await;
+}
+
+#[tokio::test]
+async fn a_single_broker_with_seeds_recovers_from_a_lost_journal() {
+    let mut cluster = Cluster::start(1).await;
+    let (only, written) = lose_journal(&mut cluster).await;
+    let disk: Arc<dyn Disk> = Arc::new(cluster.at(only).disk.clone());
+    let done = last_resort::force_recover(disk, Path::new("/data"), &[], false).unwrap();
+    assert!(done.before.unproven.is_some());
+    cluster.at_mut(only).start().await.unwrap();
+    check_only_replica_recovers(&cluster, only, written).await;
+}

@@ -143,7 +143,10 @@ pub fn select_survivor(
         );
         return Err(ApiError::new(Reason::MajorityAlive, reason));
     }
-    let usable = request.survivors.iter().filter(|left| left.is_usable());
+    // No other replica can ever verify or repair an only replica.
+    let is_only = partition.all().count() == 1;
+    let usable = request.survivors.iter();
+    let usable = usable.filter(|left| left.is_usable() || is_only && left.report.can_continue);
     let usable = usable.filter(|left| {
         request
             .selected_broker

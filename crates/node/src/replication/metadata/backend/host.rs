@@ -172,6 +172,10 @@ impl Backend {
         let recovery = partition.recovery.filter(|entry| entry.replica == replica);
         if let (Some(recovery), None) = (&recovery, &found) {
             on_disk.remove(&ReplicaId(recovery.survivor));
+            let survivor = self.store.log(ReplicaId(recovery.survivor));
+            if let Some(survivor) = survivor.filter(|_| partition.all().count() == 1) {
+                survivor.accept_loss();
+            }
             found = Some(match recover::take_over(&self.store, recovery) {
                 Ok(log) => {
                     let survivor = ReplicaId(recovery.survivor);
