@@ -163,7 +163,8 @@ impl Remote {
         self.all_damage().into_iter().next()
     }
 
-    pub(crate) fn all_damage(&self) -> Vec<Damage> {
+    /// Like [`Self::damage`], but all of it.
+    pub fn all_damage(&self) -> Vec<Damage> {
         let known = self
             .objects
             .bucket

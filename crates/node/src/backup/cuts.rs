@@ -30,6 +30,8 @@ const SAVE_INTERVALS: u32 = 5;
 const SAVE_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 /// Logs whose damage is examined at a time.
 const CONCURRENT_CHECKS: usize = 8;
+/// Damaged ranges that a broker reports with its pack.
+const DAMAGE_MAX: usize = 256;
 
 pub(super) fn failed(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::BackupFailed, message.into())
@@ -264,24 +266,26 @@ pub(crate) async fn save(
     let archive = Archive::own(&tier.bucket().map_err(of_tier)?);
     let pack = archive.write_pack((point, replicas.topology.me()), previous, cuts.boxed());
     let pack = pack.await.map_err(of_tier)?.encode_to_vec().into();
-    let damage = logs.iter().find_map(|(partition, remote)| {
-        let (damage, topic) = (
-            remote.damage()?,
-            replicas.topology.topic_name(partition.topic),
-        );
+    let damage = logs.iter().flat_map(|(partition, remote)| {
+        let all = remote.all_damage().into_iter();
+        all.map(move |damage| (partition, damage))
+    });
+    let damage = damage.take(DAMAGE_MAX).map(|(partition, damage)| {
+        let topic = replicas.topology.topic_name(partition.topic);
         let offsets = if damage.is_manifest {
             0..0
         } else {
             damage.offsets
         };
-        Some(pb::PointDamage {
+        pb::PointDamage {
             what: format!("{topic}/{}: {}", partition.number, damage.what),
             topic_id: id_bytes(partition.topic),
             partition: partition.number.unsigned_abs(),
             from: offsets.start,
             to: offsets.end,
-        })
+        }
     });
+    let damage = damage.collect();
     Ok(pb::SaveResponse { pack, damage })
 }
 

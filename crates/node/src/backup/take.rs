@@ -99,7 +99,6 @@ async fn attempt(
     history::adopt_abandoned(controller, backup).await?;
     let timeouts = &mut *backup.taking.lock().await;
     let repairs = backup.repairs.lock().clone();
-    let is_full = options.is_full || repairs.as_ref().is_some_and(|at| at.has_lost_pack);
     let archive = Archive::own(&replicas.tier.bucket().map_err(of_tier)?);
     let newest = controller
         .metadata
@@ -108,6 +107,19 @@ async fn attempt(
         .points()
         .last()
         .copied();
+    let known = newest.map(|at| {
+        controller
+            .metadata
+            .table()
+            .backup()
+            .state_or_default(at.number)
+    });
+    // Damage that no round has examined yet may be in a pack.
+    let reported = backup.reported.lock().clone();
+    let is_full = options.is_full
+        || !reported.is_empty()
+        || repairs.as_ref().is_some_and(|at| at.has_lost_pack)
+        || known.as_ref().is_some_and(|state| state.has_lost_pack);
     // Only the packs of the last point are certain to be kept for the next one.
     let last_number = controller.metadata.table().backup().last_number();
     let previous = match newest.filter(|point| point.number == last_number && !is_full) {
@@ -131,8 +143,10 @@ async fn attempt(
         pinned: options.pin,
     };
     // A leader that has restarted no longer knows the corruption that the newest point has.
-    let state = newest.map(|point| table.backup().state_or_default(point.number));
-    let known = state.iter().flat_map(verify::corruption_of);
+    let known = known
+        .iter()
+        .flat_map(verify::corruption_of)
+        .chain(&reported);
     let suspects: Vec<_> = (repairs.iter().flat_map(|at| &at.logs).chain(known).cloned()).collect();
     let saves = brokers.iter().map(|broker| {
         let pack = previous.iter().find(|pack| pack.broker == *broker);
@@ -150,14 +164,14 @@ async fn attempt(
             local,
         )
     });
-    let (mut packs, mut written) = (Vec::new(), Ok(()));
+    let (mut packs, mut damage, mut written) = (Vec::new(), Vec::new(), Ok(()));
     let mut state = pb::PointState {
         number: point.number,
         ..pb::PointState::default()
     };
     for response in join_all(saves.collect::<Vec<_>>()).await {
         let pack = response.and_then(|response| {
-            state.damage = state.damage.take().or(response.damage);
+            damage.extend(response.damage);
             PackRef::from_bytes(response.pack)
         });
         match pack {
@@ -165,6 +179,7 @@ async fn attempt(
             Err(error) => written = written.and(Err(error)),
         }
     }
+    verify::record_damage(&mut state, &damage);
     if written.is_ok() {
         let others = (packs.iter()).filter(|pack| pack.broker != replicas.topology.me());
         let read = archive.check_packs(others.copied().collect()).await;

@@ -26,8 +26,8 @@ const RECHECK_INTERVALS: u32 = 10;
 const DAY: Duration = Duration::from_secs(86_400);
 /// A round that fails is repeated after this fraction of the interval.
 const RETRY_FRACTION: u32 = 16;
-/// The longest pause after a failure to write the statuses.
-const PUBLISH_RETRY: Duration = Duration::from_secs(5);
+/// The longest pause after a round has failed, or the statuses could not be written.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Limits of one metadata command, of one repair, and of the damage that waits for a round.
 const STATES_MAX: usize = 1024;
 const REPAIRS_MAX: usize = 2048;
@@ -88,8 +88,9 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, task: &Task) {
             if !is_due || !store.is_readable() {
                 continue;
             }
-            let began = Instant::now();
-            let result = verify(controller, backup, !is_repaired).await;
+            let (began, reported) = (Instant::now(), backup.reported.lock().clone());
+            let result = verify(controller, backup, &reported, !is_repaired).await;
+            let has_failed = result.is_err();
             is_after_repair = backup.repairs.lock().is_some();
             due = Some(match &result {
                 Ok(_) => began + interval(backup),
@@ -101,6 +102,11 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, task: &Task) {
                     error.message
                 ))
             }));
+            // Reported damage is kept until a round has recorded it.
+            match has_failed {
+                true => tokio::time::sleep(RETRY_PAUSE.min(interval(backup))).await,
+                false => drop(backup.reported.lock().drain(..reported.len())),
+            }
         }
     };
     let reports = async {
@@ -118,7 +124,7 @@ pub(super) async fn run(controller: &Controller, backup: &Backup, task: &Task) {
                     "cannot record the points' status: {}",
                     error.message
                 ));
-                tokio::time::sleep(PUBLISH_RETRY.min(interval(backup))).await;
+                tokio::time::sleep(RETRY_PAUSE.min(interval(backup))).await;
             } else {
                 let catalog = Arc::clone(controller.metadata.table().backup());
                 let recorded = describe_damage(&catalog, |number| catalog.state(number));
@@ -142,7 +148,12 @@ fn first_round(backup: &Backup, problem: &Mutex<Option<Option<String>>>) -> Inst
     let states = (table.backup().points().iter()).filter_map(|at| table.backup().state(at.number));
     let last_ms = states.map(|state| state.verified_ms).max().unwrap_or(0);
     let age = Duration::from_millis(now_ms.abs_diff(last_ms));
-    let wait = interval(backup).saturating_sub(age);
+    // The previous controller may not have completed its repair.
+    let newest = (table.backup().newest()).and_then(|at| table.backup().state(at.number));
+    let wait = match newest.is_some_and(|state| state.damage.is_some()) {
+        true => Duration::ZERO,
+        false => interval(backup).saturating_sub(age),
+    };
     *problem.lock() = (!wait.is_zero()).then_some(None);
     Instant::now() + wait
 }
@@ -186,29 +197,30 @@ pub(super) fn corruption_of(state: &pb::PointState) -> impl Iterator<Item = &pb:
 }
 
 /// Records the first loss, and the corrupt objects, because a listing does not show those again.
-fn record_losses(state: &mut pb::PointState, losses: &[Loss]) {
-    let mut corrupt = losses.iter().filter(|loss| is_corruption(&loss.what));
-    let Some(first) = corrupt.next().or(losses.first()) else {
+pub(super) fn record_damage(state: &mut pb::PointState, damage: &[pb::PointDamage]) {
+    let mut corrupt = damage.iter().filter(|at| is_corruption(&at.what));
+    let Some(mut first) = corrupt.next().or(damage.first()).cloned() else {
         // Corruption that was adopted from the store's status has no offsets to read again.
         let is_unchecked = |at: &pb::PointDamage| at.what.starts_with(BEFORE_ROLLBACK);
         state.damage.take_if(|at| !is_unchecked(at));
         return state.other_damage.clear();
     };
-    let mut damage = damage_of(first);
-    if losses.iter().any(|loss| loss.log != first.log) {
-        damage.what.insert_str(0, SEVERAL_LOGS);
+    if (damage.iter()).any(|at| (&at.topic_id, at.partition) != (&first.topic_id, first.partition))
+    {
+        first.what.insert_str(0, SEVERAL_LOGS);
     }
-    let others = corrupt.take(OTHER_DAMAGE_MAX).map(|loss| pb::PointDamage {
+    let others = corrupt.take(OTHER_DAMAGE_MAX).map(|at| pb::PointDamage {
         what: String::new(),
-        ..damage_of(loss)
+        ..at.clone()
     });
-    (state.damage, state.other_damage) = (Some(damage), others.collect());
+    (state.damage, state.other_damage) = (Some(first), others.collect());
 }
 
 /// Performs a round and records its results. Returns a problem that the catalog does not show.
 async fn verify(
     controller: &Controller,
     backup: &Backup,
+    reported: &[pb::PointDamage],
     may_repair: bool,
 ) -> Result<Option<String>, ApiError> {
     let replicas = &*backup.replicas;
@@ -216,7 +228,7 @@ async fn verify(
         Arc::clone(controller.metadata.table().backup()),
         replicas.clock.now_ms(),
     );
-    let mut round = check(backup, &checked, began_ms).await?;
+    let mut round = check(backup, &checked, reported, began_ms).await?;
     // Points have expired or were abandoned meanwhile.
     let catalog = Arc::clone(controller.metadata.table().backup());
     round
@@ -250,6 +262,7 @@ async fn verify(
                 sources: state.sources.clone(),
                 damage: state.damage.clone(),
                 other_damage: state.other_damage.clone(),
+                has_lost_pack: state.has_lost_pack,
                 ..table.backup().state_or_default(state.number)
             };
             Ok(Command::UpdatePoints(pb::UpdatePoints {
@@ -262,15 +275,19 @@ async fn verify(
     Ok(round.error)
 }
 
-async fn check(backup: &Backup, catalog: &Catalog, began_ms: i64) -> Result<Round, ApiError> {
+async fn check(
+    backup: &Backup,
+    catalog: &Catalog,
+    reported: &[pb::PointDamage],
+    began_ms: i64,
+) -> Result<Round, ApiError> {
     let store = backup.replicas.tier.configured()?;
     let (archive, of_tier) = (Archive::own(&store.bucket), |error| from_tier(&error));
-    let reported = std::mem::take(&mut *backup.reported.lock());
     let mut inventory = Inventory::of_cluster(&archive).await.map_err(of_tier)?;
     let states = (catalog.points().iter()).filter_map(|point| catalog.state(point.number));
     for damage in states
         .flat_map(|state| state.damage.iter().chain(&state.other_damage))
-        .chain(&reported)
+        .chain(reported)
     {
         if let Some(topic) = topic_id(&damage.topic_id) {
             inventory.suspect((topic, damage.partition), damage.from..damage.to);
@@ -311,7 +328,8 @@ async fn check(backup: &Backup, catalog: &Catalog, began_ms: i64) -> Result<Roun
                 .sources(&store.location.url, archive.cluster());
         }
         checks_all |= state.damage.is_none() && !losses.is_empty();
-        record_losses(&mut state, &losses);
+        record_damage(&mut state, &Vec::from_iter(losses.iter().map(damage_of)));
+        state.has_lost_pack = losses.iter().any(|loss| loss.is_pack);
         if state.damage.is_none() {
             state.verified_ms = began_ms;
         } else if catalog.newest() == Some(point) {

@@ -66,6 +66,9 @@ pub struct PointState {
     /// Further corrupt objects, without their descriptions.
     #[prost(message, repeated, tag = "7")]
     pub other_damage: ::prost::alloc::vec::Vec<PointDamage>,
+    /// A pack is missing or corrupt, so the next point must refer to no earlier one.
+    #[prost(bool, tag = "8")]
+    pub has_lost_pack: bool,
 }
 /// The first damage that was found in a point.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -254,13 +257,13 @@ pub struct SaveRequest {
     #[prost(message, repeated, tag = "3")]
     pub repairs: ::prost::alloc::vec::Vec<PointDamage>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SaveResponse {
     #[prost(bytes = "bytes", tag = "1")]
     pub pack: ::prost::bytes::Bytes,
     /// Damage that the pack's logs are known to have.
-    #[prost(message, optional, tag = "2")]
-    pub damage: ::core::option::Option<PointDamage>,
+    #[prost(message, repeated, tag = "2")]
+    pub damage: ::prost::alloc::vec::Vec<PointDamage>,
 }
 /// The partitions that the responder leads, of the topics that still depend on their origins.
 #[derive(Clone, PartialEq, ::prost::Message)]

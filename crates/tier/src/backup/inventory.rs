@@ -215,7 +215,7 @@ impl Inventory {
         }))
     }
 
-    /// The losses among the uploaded objects, and the first among the packs.
+    /// The losses among the uploaded objects and the packs: the first of each, and the suspect ones.
     async fn check_log(&self, log: &SavedLog) -> Result<Vec<Loss>> {
         let (id, mut losses) = (log.objects.partition, Vec::new());
         if let Some(pointer) = log.pointer() {
@@ -232,10 +232,10 @@ impl Inventory {
             self.logs.lock().insert(id, known);
             losses.extend(loss);
         }
+        let uploaded_losses = losses.len();
         for extent in log.extents_from(log.offsets().start.max(log.pointer.uploaded)) {
-            if let Some(loss) = self.check_extent(log, extent).await? {
-                losses.push(loss);
-                break;
+            if losses.len() == uploaded_losses || self.is_suspect(id, extent.first..extent.next) {
+                losses.extend(self.check_extent(log, extent).await?);
             }
         }
         Ok(losses)

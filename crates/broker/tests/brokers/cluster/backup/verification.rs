@@ -112,6 +112,55 @@ async fn a_point_without_evicted_records_does_not_count() {
     assert!(!metrics.contains("timberline_backup_damaged_points 0\n"));
 }
 
+fn flip_byte(path: &Path, at: usize) {
+    let mut bytes = std::fs::read(path).unwrap();
+    bytes[at] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+}
+
+#[tokio::test]
+async fn a_new_point_inherits_the_corruption_of_every_topic() {
+    let mut site = Site::start(1, |_| {}).await;
+    let tiered = [
+        ("remote.storage.enable", "true"),
+        ("local.retention.bytes", "0"),
+    ];
+    for topic in ["a", "b"] {
+        site.create(topic, &tiered).await;
+        site.write(topic, 0..12).await;
+        site.until_evicted(topic, 5).await;
+    }
+    let point = site.point(false).await;
+    for path in site.objects(".seg") {
+        flip_byte(&path, 1_000);
+    }
+    let report = site.admin.verify_restore_point(point.number, true).await;
+    assert!(report.unwrap().damage.len() >= 2);
+    site.until_listed(|listed| listed.damage.contains_key(&point.number))
+        .await;
+    let later = site.point(false).await;
+    let listed = site.admin.list_restore_points().await.unwrap();
+    assert!(listed.damage[&later.number].starts_with("several partitions"));
+    site.kill().await;
+    site.restart().await;
+    site.admin.delete_topic("a", false).await.unwrap();
+    assert!(site.point(false).await.damaged);
+}
+
+#[tokio::test]
+async fn a_point_does_not_share_a_pack_that_was_reported_as_corrupt() {
+    let site = Site::start(1, |_| {}).await;
+    site.create("t", &[]).await;
+    site.write("t", 0..1).await;
+    let point = site.point(false).await;
+    flip_byte(&site.objects(".pack").pop().unwrap(), 1_000);
+    let report = site.admin.verify_restore_point(point.number, true).await;
+    assert_eq!(report.unwrap().damage.len(), 1);
+    let next = site.point(false).await;
+    let report = site.admin.verify_restore_point(next.number, true).await;
+    assert_eq!(report.unwrap().damage.len(), 0);
+}
+
 #[tokio::test]
 async fn a_copy_of_the_store_that_lags_restores_its_newest_complete_point() {
     let mut source = Site::start(1, |_| {}).await;
