@@ -117,7 +117,8 @@ pub(super) fn submit(
     (batch, mode): (Batch, ProduceMode),
     reply_to: ReplyTo<'_>,
 ) -> Result<(), ApiError> {
-    partition.check_not_fenced(batch.header())?;
+    node.directory
+        .check_not_fenced(batch.header().producer_id)?;
     let bytes = batch.bytes().len() as u64;
     let permit = node.budget.reserve(partition, bytes)?;
     let trace = node

@@ -107,8 +107,7 @@ impl Session {
     }
 
     fn fenced_below(&self) -> i64 {
-        let table = self.node.metadata.table();
-        (table.backup().restored_from()).map_or(0, |from| from.fenced_below)
+        self.node.metadata.table().backup().fenced_below()
     }
 
     /// Rejects a producer that started before the cluster was restored, in the source or here. The

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use arc_swap::ArcSwap;
 use parking_lot::RwLock;
@@ -87,6 +88,8 @@ impl TopicHandle {
 #[derive(Default)]
 pub(crate) struct Directory {
     topics: RwLock<Topics>,
+    /// Producers with lower IDs started before the cluster was last restored.
+    fenced_below: AtomicI64,
 }
 
 #[derive(Default)]
@@ -96,6 +99,22 @@ struct Topics {
 }
 
 impl Directory {
+    pub(crate) fn fence_below(&self, producer_id: i64) {
+        self.fenced_below.store(producer_id, Ordering::Release);
+    }
+
+    /// Rejects an idempotent producer of the cluster that was restored, because acknowledged
+    /// records of it may be lost. The transaction coordinator rejects transactional ones.
+    ///
+    /// # Errors
+    /// `PRODUCER_FENCED`.
+    pub(crate) fn check_not_fenced(&self, producer_id: i64) -> Result<(), ApiError> {
+        match (0..self.fenced_below.load(Ordering::Acquire)).contains(&producer_id) {
+            true => Err(crate::base::api_errors::fenced_by_restore(producer_id)),
+            false => Ok(()),
+        }
+    }
+
     pub(crate) fn by_id(&self, id: Uuid) -> Option<Arc<TopicHandle>> {
         self.topics.read().by_id.get(&id).map(Arc::clone)
     }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use timberline_proto::error::ApiError;
 use timberline_proto::internal as pb;
-use timberline_record::BatchHeader;
 use timberline_storage::TierPointer;
 
 use super::Partition;
@@ -56,19 +55,5 @@ impl Partition {
             true => Err(api_errors::loading()),
             false => Ok(()),
         }
-    }
-
-    /// Rejects an idempotent producer of the cluster that was restored, because acknowledged
-    /// records of it may be lost. The transaction coordinator rejects transactional ones.
-    ///
-    /// # Errors
-    /// `PRODUCER_FENCED`.
-    pub(crate) fn check_not_fenced(&self, batch: &BatchHeader) -> Result<(), ApiError> {
-        let restored = self.restored.as_ref();
-        let fenced = 0..restored.map_or(0, |restored| restored.topic.fenced_below);
-        if !fenced.contains(&batch.producer_id) {
-            return Ok(());
-        }
-        Err(api_errors::fenced_by_restore(batch.producer_id))
     }
 }

@@ -135,6 +135,11 @@ impl Catalog {
         self.0.restored_from.as_ref()
     }
 
+    /// Producers with lower IDs started before the cluster was last restored.
+    pub fn fenced_below(&self) -> i64 {
+        self.restored_from().map_or(0, |from| from.fenced_below)
+    }
+
     /// The next point may have been cut already.
     fn next_number(&self) -> u64 {
         self.0.last_number + 1
@@ -256,16 +261,16 @@ impl Table {
             } else if next.backup.restored_from().is_some() || next.has_user_topics() {
                 return Err(Rejected::NameTaken);
             }
-            // A rollback also removes the groups and queues if the point has none.
+            // The groups and queues of replaced topics are removed, also if the point has none.
             let is_replaced = |name: &str| {
-                restore.rolled_back_ms.is_some() || restore.topics.iter().any(|at| at.name == name)
+                restore.replaces_topics || restore.topics.iter().any(|at| at.name == name)
             };
             for own in self.topics() {
                 if is_restored_internal(&own.name) && is_replaced(&own.name) {
                     replaced.push(next.delete(own.id.as_bytes())?);
                 }
             }
-            if restore.rolled_back_ms.is_some() {
+            if restore.replaces_topics {
                 next.group_configs = Arc::default();
             }
             for config in &restore.group_configs {

@@ -22,6 +22,8 @@ impl Backend {
     /// Opens or creates the topic's missing local replicas and removes them from `on_disk`. One
     /// failure does not affect the others.
     pub(super) fn host(&self, topic: &Topic, on_disk: &mut HashMap<ReplicaId, Arc<RaftLog>>) {
+        let fenced_below = self.committed.table.read().backup().fenced_below();
+        self.directory.fence_below(fenced_below);
         let waiting = &self.committed.waiting;
         let config = self.config_of(topic);
         let handle = self.directory.by_id(topic.id).unwrap_or_else(|| {
