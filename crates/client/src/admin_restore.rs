@@ -243,6 +243,8 @@ pub struct SavedPositions {
     pub point: RestorePoint,
     /// For each existing topic that is one of the group's topics or was restored from one.
     pub positions: Vec<SavedPosition>,
+    /// The group's topics whose names now belong to topics that are not known to have their records.
+    pub replaced_topics: Vec<String>,
 }
 
 /// A position in one partition.
@@ -381,6 +383,7 @@ impl Admin {
             Ok(SavedPositions {
                 point: point_of(saved.point),
                 positions: positions.collect(),
+                replaced_topics: saved.replaced_topics,
             })
         })
     }

@@ -24,6 +24,12 @@ pub(crate) async fn targets(
         let cause = format!("{group} had no position in the records of {topic} at {name}");
         return Err(Failure::failed(cause).next(advice));
     }
+    if let Some(topic) = saved.replaced_topics.first().filter(|_| topics.is_empty()) {
+        let cause = format!("{group} read {topic} at {name}, but that topic has been replaced");
+        return Err(Failure::failed(cause).next(
+            "Restore the topic from that point first, or name the other topics with --topic.",
+        ));
+    }
     positions.retain(|at| {
         (topics.contains(&at.topic) || topics.is_empty() && at.topic == at.saved_topic)
             && (partitions.is_empty() || partitions.contains(&at.partition))

@@ -180,7 +180,7 @@ pub(crate) async fn rollback(args: RollbackArgs) -> Result<(), Failure> {
     if !args.force {
         let saved = save_present_state(&admin).await.map_err(|failure| {
             (failure.while_doing("saving the present state"))
-                .next("Nothing was changed. Repeat the command once `timberline backup list` shows an intact new point, or use --force to give up what only the brokers have.")
+                .next("Nothing was changed. Repeat the command once `timberline backup create --pin` can take an intact point, or use --force to give up what only the brokers have.")
         })?;
         say(&format!(
             "pinned {}, which has the present state; `timberline cluster rollback --at {number}` returns to it, and `timberline backup unpin {number}` releases it\n",

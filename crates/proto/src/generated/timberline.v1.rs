@@ -10178,6 +10178,9 @@ pub struct GetSavedPositionsResponse {
     /// For each existing topic that is one of the group's topics or was restored from one.
     #[prost(message, repeated, tag = "2")]
     pub positions: ::prost::alloc::vec::Vec<SavedPosition>,
+    /// The group's topics whose names now belong to topics that are not known to have their records.
+    #[prost(string, repeated, tag = "3")]
+    pub replaced_topics: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SavedPosition {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use timberline_proto::internal as pb;
 use timberline_proto::v1::{AclPattern, AclResource};
 use timberline_state::access::Acl;
+use timberline_state::metadata::plan;
 use timberline_state::metadata::table::Table;
 use timberline_state::topic::config::{Defaults, Explicit, TopicConfig};
 use timberline_state::topic::name::is_internal;
@@ -91,6 +92,11 @@ pub(super) fn access(
     if !restore.acls.is_empty() && !is_enforced {
         notes.push("the point has ACLs, but access.mode is not `enforce` here, so every client can read every topic".to_owned());
     }
+    let access = table.access();
+    let is_cluster_restore = restore.cluster.is_some() && restore.rolled_back_ms.is_none();
+    if is_cluster_restore && !(access.acls.is_empty() && access.quotas.is_empty()) {
+        notes.push("the ACLs and quotas that this cluster already has stay, also those of an earlier restore; see `timberline acl list`".to_owned());
+    }
     let existing = (restore.users.iter().map(|user| &user.name))
         .filter(|name| table.access().users.contains_key(*name));
     notes.extend(
@@ -124,5 +130,11 @@ pub(super) fn rollback(table: &Table, info: &PointInfo, notes: &mut Vec<String>)
         list(later)
             .map(|names| format!("these topics are not in the point, and are deleted: {names}")),
     );
+    if let Err(error) = plan::pin_point(table, 0, true) {
+        notes.push(format!(
+            "the rollback cannot pin the present state, because {}; release one with `timberline backup unpin`",
+            error.message
+        ));
+    }
     notes.push("users, ACLs and quotas stay as they are now".to_owned());
 }

@@ -281,6 +281,23 @@ fn repeated(replicas: &LocalReplicas, source: &Source, choice: Choice) -> Option
         .then(|| Plan::new(source, &PointStatus::of(id), vec![note]))
 }
 
+/// Checks that the earlier restore has downloaded the topics that are not tiered.
+fn check_downloaded(replicas: &LocalReplicas) -> Result<(), ApiError> {
+    let table = replicas.metadata.table();
+    let is_remote = |topic: &&Arc<Topic>| {
+        let config = TopicConfig::resolve(&topic.config, &replicas.metadata.bounds.defaults);
+        let mut partitions = topic.restore.iter().flat_map(|at| &at.partitions);
+        !config.tiering.is_enabled && partitions.any(|at| !at.pointer.is_empty())
+    };
+    match table.topics().find(is_remote) {
+        None => Ok(()),
+        Some(topic) => Err(rejected(format!(
+            "`{}` has already been restored without --download; delete the topics and restore again to download them",
+            topic.name
+        ))),
+    }
+}
+
 async fn cluster(
     replicas: &LocalReplicas,
     request: &v1::RestoreClusterRequest,
@@ -303,6 +320,9 @@ async fn cluster(
         .map_err(not_empty)?;
     let (at_ms, number, mut notes) = (request.at_ms, request.number, Vec::new());
     if let Some(plan) = repeated(replicas, &source, Choice { at_ms, number }) {
+        if request.download && !request.branch {
+            check_downloaded(replicas)?;
+        }
         return Ok(plan);
     }
     plan::check_empty(&replicas.metadata.table())?;
@@ -533,6 +553,7 @@ pub(crate) async fn start(
         // Producers may have started while the point was read.
         if let Some(from) = &mut restore.cluster {
             from.fenced_below = from.fenced_below.max(table.next_producer_id());
+            // Older brokers read it from the topics.
             for topic in restore
                 .topics
                 .iter_mut()

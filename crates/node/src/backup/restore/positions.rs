@@ -1,6 +1,7 @@
 //! Reads the positions that a group or a queue had at a restore point.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat;
 use std::sync::Arc;
 
 use timberline_proto::error::{ApiError, Reason};
@@ -60,11 +61,13 @@ async fn read(
 /// If `topic` has the records of `saved`, the offset in each partition up to which it does.
 fn shared_ends(topic: &Topic, saved: &SavedTopic) -> Option<Vec<i64>> {
     if topic.id == saved.uuid() {
-        return Some(vec![i64::MAX; saved.partitions as usize]);
+        return Some(vec![i64::MAX; topic.partitions.len()]);
     }
     let restore = topic.restore.as_deref()?;
     let is_copy = (restore.origins.iter()).any(|origin| origin.topic_id == saved.id);
-    is_copy.then(|| restore.partitions.iter().map(|at| at.end).collect())
+    // Partitions that were added since the restore have none.
+    let ends = restore.partitions.iter().map(|at| at.end).chain(repeat(0));
+    is_copy.then(|| ends.take(topic.partitions.len()).collect())
 }
 
 /// # Errors
@@ -109,7 +112,14 @@ pub(crate) async fn saved(
             }
         }
     }
+    let covered: BTreeSet<_> = positions.iter().map(|at| &at.topic).collect();
+    let replaced = point.info().topics.iter().filter(|saved| {
+        read_topics.contains(&TopicId(saved.uuid().as_u128()))
+            && !covered.contains(&saved.name)
+            && table.topics().any(|topic| topic.name == saved.name)
+    });
     Ok(v1::GetSavedPositionsResponse {
+        replaced_topics: replaced.map(|saved| saved.name.clone()).collect(),
         point: Some(describe_status(status)),
         positions,
     })

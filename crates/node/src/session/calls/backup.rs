@@ -261,6 +261,7 @@ pub(super) async fn saved_positions(
     saved.positions.retain(|at| {
         session.may_describe_topic(&at.topic) && session.may_describe_topic(&at.saved_topic)
     });
+    (saved.replaced_topics).retain(|topic| session.may_describe_topic(topic));
     Ok(saved)
 }
 

@@ -146,6 +146,20 @@ async fn a_rollback_fences_running_producers_until_they_restart() {
 }
 
 #[tokio::test]
+async fn a_surviving_producer_is_fenced_in_a_later_topic() {
+    let site = Site::start(1, |_| {}).await;
+    site.create("t", &[]).await;
+    let point = site.point(false).await;
+    let producer = site.cluster.at(1).new_producer().await;
+    site.roll_back(&point).await;
+    site.create("later", &[]).await;
+    site.write("later", 0..1).await;
+    let request = once("later", 0, "old", Some((producer, 0)));
+    let rejected = put(site.cluster.at(1).channel(), request).await;
+    assert_eq!(rejected.unwrap_err().reason, Some(Reason::ProducerFenced));
+}
+
+#[tokio::test]
 async fn a_rollback_from_a_copy_of_the_directory_keeps_the_later_points_apart() {
     let mut site = Site::start(1, |_| {}).await;
     site.create("t", &[]).await;
@@ -208,18 +222,19 @@ async fn a_point_has_the_positions_of_a_group_and_a_queue_in_a_restored_topic() 
     site.restore_topic("t", "copy", &point).await;
     site.admin.delete_topic("t", false).await.unwrap();
     site.create("t", &[]).await;
+    site.admin.add_partitions("copy", 2, false).await.unwrap();
 
     for (group, is_queue, offset) in [("g", false, 4), ("q", true, 1)] {
         let saved = site
             .admin
             .saved_positions(group, is_queue, choice(&point))
             .await;
-        let positions = saved.unwrap().positions.into_iter();
+        let saved = saved.unwrap();
+        assert_eq!(saved.replaced_topics, ["t"]);
+        let positions = saved.positions.into_iter();
         let positions = Vec::from_iter(positions.map(|at| (at.topic, at.saved_topic, at.offset)));
-        assert_eq!(
-            positions,
-            [("copy".to_owned(), "t".to_owned(), Some(offset))]
-        );
+        let expected = [Some(offset), None].map(|at| ("copy".to_owned(), "t".to_owned(), at));
+        assert_eq!(positions, expected);
     }
     let unknown = site.admin.saved_positions("q", false, choice(&point)).await;
     assert_eq!(unknown.unwrap_err().reason(), Some(Reason::UnknownGroup));
