@@ -259,43 +259,52 @@ impl Evidence {
         )
     }
 
-    /// Adds the rates and the time to catch up.
-    fn with_forecast(&self, mut finding: GroupFinding, partitions: Partitions<'_>) -> GroupFinding {
-        let advancing = partitions
-            .iter()
-            .filter(|partition| self.advances(partition));
-        let read: f64 = advancing
-            .filter_map(|partition| partition.read_rate())
-            .sum();
-        // Without an observed rate, use the average since the first unread record.
-        let written = partitions.iter().map(|partition| {
+    /// The rates of commits and writes, and the backlog, all in offsets.
+    fn rates(&self, partitions: Partitions<'_>) -> (f64, f64, f64) {
+        let (mut read, mut written, mut backlog) = (0.0, 0.0, 0.0);
+        for partition in partitions {
+            let offsets = (partition.position.end - partition.position.next_record) as f64;
+            let read_rate = partition.read_rate().filter(|_| self.advances(partition));
+            read += read_rate.unwrap_or(0.0);
+            // Without an observed rate, use the average since the first unread record.
             let observed = partition.last_fetch().and_then(|fetch| fetch.write_rate);
-            observed.unwrap_or_else(|| {
-                partition.position.unread as f64 / partition.delay().as_secs_f64()
-            })
-        });
-        let written: f64 = written.sum();
-        let lag: i64 = partitions
-            .iter()
-            .map(|partition| partition.position.unread)
-            .sum();
-        finding.catch_up_ms =
-            (read > written).then(|| (1000.0 * lag as f64 / (read - written)) as i64);
-        finding.summary += &match finding.catch_up_ms {
-            Some(ms) => format!(
-                " At the recent rates, the group will catch up in {}.",
-                span(millis(ms))
-            ),
-            None => {
-                " At the average rates of the last half minute, the lag does not shrink.".to_owned()
+            written += observed.unwrap_or(offsets / partition.delay().as_secs_f64());
+            backlog += offsets;
+        }
+        (read, written, backlog)
+    }
+
+    /// Adds the rates, and the time that the slowest member needs to catch up.
+    fn with_forecast(&self, mut finding: GroupFinding, partitions: Partitions<'_>) -> GroupFinding {
+        let mut by_owner = BTreeMap::<_, Vec<_>>::new();
+        for partition in partitions {
+            // Unrelated clients may read the partitions that have no owner.
+            let reader = (partition.owner).ok_or((&partition.topic, partition.number));
+            by_owner.entry(reader).or_default().push(*partition);
+        }
+        let times = by_owner.values().map(|owned| match self.rates(owned) {
+            (read, written, backlog) if read > written => {
+                Ok((1000.0 * backlog / (read - written)) as i64)
             }
-        };
-        finding.evidence.insert(
-            0,
-            format!(
-                "On a recent average, producers wrote {written:.1} records per second, and the group committed {read:.1}."
+            _ => Err(labels(owned)),
+        });
+        let times: Result<Vec<_>, _> = times.collect();
+        let time = times.map(|times| times.into_iter().max().unwrap_or(0));
+        finding.summary += &match &time {
+            Ok(ms) => format!(
+                " At the recent rates, the group will catch up in {}.",
+                span(millis(*ms))
             ),
+            Err(names) => format!(
+                " At the average rates of the last half minute, the lag of {names} does not shrink."
+            ),
+        };
+        finding.catch_up_ms = time.ok();
+        let (read, written, _) = self.rates(partitions);
+        let rates = format!(
+            "On a recent average, producers added {written:.1} offsets per second, and the group committed {read:.1}."
         );
+        finding.evidence.insert(0, rates);
         finding
     }
 
@@ -434,7 +443,7 @@ impl Evidence {
             }
             Cause::HotPartition => {
                 let summary = format!(
-                    "{names} is a hot partition: it receives far more records than the others."
+                    "{names} is a hot partition: it has received far more records than the others."
                 );
                 let advice = "More consumers will not help. Find the frequent keys and spread them, or speed up processing.";
                 let flags = format!(

@@ -10,6 +10,7 @@ use super::findings::{
 };
 use super::{Cause, Evidence, PartitionEvidence};
 use crate::base::activity::{Event, Rejection};
+use crate::base::connected::sanitize;
 
 /// Older rejections are ignored.
 const REJECTION_WINDOW: Duration = Duration::from_secs(300);
@@ -93,7 +94,7 @@ impl Evidence {
             self.events.iter().any(|event| {
                 event.at > rejection.at
                     && event.membership.change == Change::Joined
-                    && *event.membership.client_id == rejection.client_id
+                    && sanitize(&event.membership.client_id) == rejection.client_id
             })
         };
         let rejections = self.recent_rejections();

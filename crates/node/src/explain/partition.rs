@@ -123,10 +123,10 @@ impl PartitionEvidence {
         self.progress?.rate()
     }
 
-    /// The observed rate of writes, unless there were none.
+    /// The observed rate of writes, in offsets per second.
     pub(super) fn write_rate(&self) -> Option<f64> {
         let rates = self.fetches.iter().filter_map(|fetch| fetch.write_rate);
-        rates.reduce(f64::max).filter(|rate| *rate > 0.0)
+        rates.reduce(f64::max)
     }
 
     /// An upper bound on the number of records written in the last `period`.

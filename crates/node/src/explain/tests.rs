@@ -244,11 +244,11 @@ fn a_crash_loop_names_no_record_if_several_partitions_stopped_together() {
 
 #[test]
 fn an_old_backlog_is_not_hot_while_another_partition_receives_as_much() {
-    for (rate, is_hot) in [(1.0, true), (10.0, false)] {
+    for (own, rate, is_hot) in [(10.0, 1.0, true), (10.0, 10.0, false), (0.0, 1.0, false)] {
         let (mut evidence, mut other) = (group(20), group(0).partitions.remove(0));
         (other.number, other.position.end) = (1, 5);
         other.fetches[0].write_rate = Some(rate);
-        evidence.partitions[0].fetches[0].write_rate = Some(10.0);
+        evidence.partitions[0].fetches[0].write_rate = Some(own);
         evidence.partitions.push(other);
         assert_eq!(evidence.is_hot(&evidence.partitions[0]), is_hot);
     }
@@ -432,4 +432,22 @@ fn a_transaction_is_not_blamed_for_a_group_without_consumers() {
         age_ms: 60_000,
     });
     assert_eq!(causes(&evidence), [Cause::NoMembers]);
+}
+
+#[test]
+fn a_fast_member_does_not_make_up_for_one_that_falls_behind() {
+    let mut evidence = group(20);
+    let mut other = group(20).partitions.remove(0);
+    (other.number, other.owner) = (1, Some(1));
+    evidence.partitions.push(other);
+    evidence.members.push(evidence.members[0].clone());
+    let (start, now) = (evidence.now - seconds(10), evidence.now);
+    for (partition, committed) in evidence.partitions.iter_mut().zip([1000, 10]) {
+        partition.progress = Some(Progress::new(start, 0).observe(now, committed));
+        partition.unchanged_for = Some(Duration::ZERO);
+        partition.fetches[0].write_rate = Some(5.0);
+    }
+    let finding = diagnose(&evidence).findings.remove(0);
+    assert_eq!(finding.catch_up_ms, None, "{}", finding.summary);
+    assert!(finding.summary.contains("the lag of t/1 does not shrink"));
 }

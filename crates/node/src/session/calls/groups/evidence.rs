@@ -300,9 +300,10 @@ async fn add_positions(
             Ok(position) => partition.position = position,
             Err(error) => partition.error = Some(error),
         }
-        // A new leader cannot tell a start at the end from a consumer that never commits.
-        let has_skipped = |fetch: &FetchActivity| fetch.start_offset > partition.position.log_start;
-        if partition.committed.is_none() && partition.fetches.iter().any(has_skipped) {
+        // Without a commit, nothing shows whether earlier or deleted records were processed.
+        let log_start = partition.position.log_start;
+        let is_unproven = |fetch: &FetchActivity| fetch.start_offset != log_start;
+        if partition.committed.is_none() && partition.fetches.iter().any(is_unproven) {
             unread.push(format!("{}/{}", partition.topic, partition.number));
         }
         if partition.owner.is_some()
@@ -320,7 +321,7 @@ async fn add_positions(
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        evidence.gaps.push(format!("{first}{others}: there is no committed offset, so auto.offset.reset decides whether the existing records are read."));
+        evidence.gaps.push(format!("{first}{others}: there is no committed offset, so it is not known which records were processed; auto.offset.reset decides where a consumer starts."));
     }
 }
 
