@@ -57,6 +57,9 @@ pub struct StoreOptions {
     /// Whether the logs have no other replicas. Recovery then accepts a log with a lost tail as it
     /// is.
     pub alone: bool,
+    /// Whether recovery continues if the journal or both checkpoint tables are lost. What it then
+    /// writes depends on the other options, so a program that does not know them must not.
+    pub accept_lost_ends: bool,
     /// Whether recovery continues without data that the disk cannot read, instead of failing with
     /// [`Error::Unreadable`](crate::Error::Unreadable).
     pub accept_read_errors: bool,
@@ -95,6 +98,7 @@ impl Default for StoreOptions {
             pool_step_bytes: 2 << 20,
             spare_bytes: 0,
             alone: false,
+            accept_lost_ends: true,
             accept_read_errors: false,
             accept_loss_until: None,
             tiered: false,

@@ -51,6 +51,8 @@ pub(crate) struct Inner {
     pub(crate) logs: RwLock<BTreeMap<ReplicaId, Arc<RaftLog>>>,
     pub(crate) journal: Mutex<Journal>,
     pub(crate) checkpoints: Mutex<Checkpoints>,
+    /// Obsolete segments that could not be deleted.
+    pub(crate) undeleted: Mutex<Vec<std::path::PathBuf>>,
     pub(crate) directory: Uuid,
     pub(crate) boot: u64,
     pub(crate) recovered_group_commit: u64,

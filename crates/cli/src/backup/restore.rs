@@ -100,7 +100,7 @@ pub(super) struct RetentionArgs {
     /// The restored topics.
     #[arg(value_name = "TOPIC", required_unless_present = "all")]
     topics: Vec<String>,
-    /// All restored topics.
+    /// All restored topics. Also ends the suspension of retention after a loss of metadata.
     #[arg(long, conflicts_with = "topics")]
     all: bool,
     #[command(flatten)]

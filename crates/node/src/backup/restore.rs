@@ -22,6 +22,7 @@ use timberline_proto::v1;
 use timberline_state::metadata::plan::unknown_topic_named;
 use timberline_state::metadata::table::{Topic, id_bytes};
 use timberline_state::topic::config::TopicConfig;
+use timberline_state::topic::name::is_internal;
 
 use crate::backup::Backup;
 use crate::backup::describe_point;
@@ -202,6 +203,11 @@ pub(crate) async fn resume_retention(
             ..pb::UpdateRestores::default()
         });
         replicas.metadata.change("", |_| Ok(command)).await?;
+    }
+    if names.is_empty() && replicas.metadata.lacks_entries() {
+        replicas.metadata.accept_lost_entries().await?;
+        paused = replicas.metadata.table().topics().cloned().collect();
+        paused.retain(|topic| !is_internal(&topic.name));
     }
     Ok(paused.iter().map(|topic| topic.name.clone()).collect())
 }

@@ -166,7 +166,10 @@ impl OpenDirectory {
                 dir.display()
             )));
         }
-        let options = StoreOptions::default();
+        let options = StoreOptions {
+            accept_lost_ends: false,
+            ..StoreOptions::default()
+        };
         let opened = Store::open(disk, dir, options)?;
         let log = opened.store.log(METADATA_REPLICA);
         let log = log.filter(|log| log.last_index() > 0);
@@ -330,17 +333,24 @@ impl OpenDirectory {
     /// Writes the recovery command, the new membership, the term and the commit index in one group
     /// commit.
     fn write(self, plan: &Plan) -> Result<(), Error> {
-        let command = pb::MetadataCommand {
-            command: Some(Command::BeginGeneration(plan.begin.clone())),
-            request_id: String::new(),
-        };
-        let payload = command.encode_to_vec();
         let term = plan.summary.term;
-        self.log.accept_loss();
-        self.log.reserve(payload.len() as u64)?;
-        let begun = self
-            .log
-            .append(term, EntryKind::Command, payload.into(), clock::now_ms())?;
+        let append = |command| {
+            let command = pb::MetadataCommand {
+                command: Some(command),
+                request_id: String::new(),
+            };
+            let payload = command.encode_to_vec();
+            self.log.reserve(payload.len() as u64)?;
+            (self.log).append(term, EntryKind::Command, payload.into(), clock::now_ms())
+        };
+        if plan.summary.before.unproven.is_some() {
+            self.log.accept_loss();
+            append(Command::Image(pb::MetadataImage {
+                lacks_entries: Some(true),
+                ..self.table.snapshot()
+            }))?;
+        }
+        let begun = append(Command::BeginGeneration(plan.begin.clone()))?;
         let last = recover::append(&self.log, &self.membership, plan.sole, begun.index, term)?;
         let running = self.store.start(Arc::new(NoopListener))?;
         let deadline = Instant::now() + SYNC_TIMEOUT;

@@ -66,9 +66,19 @@ pub(super) async fn housekeep(node: Arc<Node>, task: Task) {
             let backup = Arc::clone(&node.backup);
             let is_saving = move || backup.is_saving();
             compaction.run(&node.replicas, Arc::new(is_saving)).await;
-            task.works();
+            task.report(problem(&node).await);
         }
     }
+}
+
+/// Why retention or compaction does not free disk space.
+async fn problem(node: &Node) -> Option<String> {
+    if node.replicas.metadata.lacks_entries() {
+        return Some("retention and compaction are suspended, because metadata changes may be lost; check the topics' settings, then run `timberline backup resume-retention --all`".to_owned());
+    }
+    let store = node.replicas.store.clone();
+    let check = move || store.retry_deletions().or_else(|| store.compaction_error());
+    propagate_panic(tokio::task::spawn_blocking(check).await).flatten()
 }
 
 /// Returns whether the disk is full and logs any change.

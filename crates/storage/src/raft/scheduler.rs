@@ -135,6 +135,8 @@ pub(crate) struct Schedule {
     /// The time at which the I/O of all completed steps no longer exceeds the rate limit.
     pub(crate) within_rate_at: Option<Instant>,
     pub(crate) failed: BTreeMap<ReplicaId, Instant>,
+    /// The error of each log whose last pass has failed.
+    pub(crate) errors: BTreeMap<ReplicaId, String>,
 }
 
 impl Compactors {

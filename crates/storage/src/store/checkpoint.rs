@@ -290,6 +290,7 @@ impl Store {
                 && error.kind() != std::io::ErrorKind::NotFound
             {
                 tracing::warn!(file = %path.display(), %error, "could not delete an obsolete segment");
+                self.inner.undeleted.lock().push(path.clone());
             }
             if let Some(dir) = path.parent() {
                 shared.dirs.changed(dir);
@@ -300,6 +301,22 @@ impl Store {
             self.remove_if_empty(dir);
         }
         Ok(())
+    }
+
+    /// Deletes the obsolete segments that could not be deleted before. Returns the first error.
+    /// Blocking.
+    pub fn retry_deletions(&self) -> Option<String> {
+        let mut paths = std::mem::take(&mut *self.inner.undeleted.lock());
+        let mut first = None;
+        paths.retain(|path| match self.shared().disk.remove_file(path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                first.get_or_insert_with(|| format!("cannot delete {}: {error}", path.display()));
+                true
+            }
+            _ => false,
+        });
+        self.inner.undeleted.lock().extend(paths);
+        first
     }
 
     /// Adds a `.lost` suffix to segments that belong to no log, so that recovery does not delete

@@ -118,6 +118,24 @@ impl Compactors {
     }
 }
 
+impl Store {
+    /// Why a compaction pass that is still due has failed.
+    pub fn compaction_error(&self) -> Option<String> {
+        let schedule = &self.scheduler().compactors.schedule;
+        let (errors, mut first) = (schedule.lock().errors.clone(), None);
+        for (replica, error) in errors {
+            match self
+                .log(replica)
+                .is_some_and(|log| log.compaction().is_due())
+            {
+                true => first = first.or(Some(format!("compaction fails: {error}"))),
+                false => drop(schedule.lock().errors.remove(&replica)),
+            }
+        }
+        first
+    }
+}
+
 /// The main loop of a compaction thread.
 pub(crate) fn run(store: &Store) {
     let shared = store.shared();
@@ -135,12 +153,17 @@ pub(crate) fn run(store: &Store) {
             }
             match Pass::begin(&log).map(|pass| all.finish(&log, pass, alone_at)) {
                 None | Some(Err(Error::Released { .. })) => {}
-                Some(Ok(true)) => has_worked = true,
+                Some(Ok(true)) => {
+                    has_worked = true;
+                    all.schedule.lock().errors.remove(&replica);
+                }
                 Some(Ok(false)) => return,
                 Some(Err(error)) => {
                     tracing::warn!(%replica, %error, "compaction failed and will be retried");
                     all.failures.fetch_add(1, Ordering::Relaxed);
-                    all.schedule.lock().failed.insert(replica, Instant::now());
+                    let mut schedule = all.schedule.lock();
+                    schedule.failed.insert(replica, Instant::now());
+                    schedule.errors.insert(replica, error.to_string());
                 }
             }
         }

@@ -107,6 +107,12 @@ pub(crate) fn open(
     let identity = format::open_or_create(&shared, &mut report)?;
     let listing = files::list(&shared, &mut report)?;
     let found = read_directory_state(&shared, identity, &listing, &mut report)?;
+    if report.ends_lost && !shared.options.accept_lost_ends {
+        return Err(Error::Refused(format!(
+            "{}; start the broker once, so that it recovers the directory",
+            report.damage.join("; ")
+        )));
+    }
     if identity != Some(found.table.directory) {
         if !lost::are_listed(&found.table, &listing) {
             return Err(Error::corrupt(
@@ -355,6 +361,7 @@ fn assemble(
         inner: Arc::new(Inner {
             scheduler,
             logs: RwLock::new(logs),
+            undeleted: Mutex::default(),
             recovered_group_commit: found.scan.seq,
             counters: JournalCounters {
                 head: head.into(),

@@ -300,6 +300,7 @@ async fn check_only_replica_recovers(cluster: &Cluster, only: i32, mut written: 
     })
     .await;
     assert_ne!(recovered.survivors[0].unproven, "");
+    assert!(!recovered.was_in_sync);
     written.extend(write(cluster, "t", 10..12).await);
     assert_eq!(read(cluster, "t").await, written);
 }
@@ -317,8 +318,26 @@ async fn a_single_broker_with_seeds_recovers_from_a_lost_journal() {
     let mut cluster = Cluster::start(1).await;
     let (only, written) = lose_journal(&mut cluster).await;
     let disk: Arc<dyn Disk> = Arc::new(cluster.at(only).disk.clone());
-    let done = last_resort::force_recover(disk, Path::new("/data"), &[], false).unwrap();
+    let dir = Path::new("/data");
+    let refused = last_resort::inspect(disk, dir).unwrap_err().to_string();
+    assert!(refused.contains("start the broker once"), "{refused}");
+    cluster.at_mut(only).start().await.unwrap();
+    cluster.at_mut(only).crash(false).await;
+    let disk: Arc<dyn Disk> = Arc::new(cluster.at(only).disk.clone());
+    let done = last_resort::force_recover(disk, dir, &[], false).unwrap();
     assert!(done.before.unproven.is_some());
     cluster.at_mut(only).start().await.unwrap();
     check_only_replica_recovers(&cluster, only, written).await;
+
+    // A change of a retention setting may have been lost with the journal.
+    let resume = async |cluster: &Cluster| {
+        let mut backup =
+            backup_service_client::BackupServiceClient::new(cluster.at(only).channel());
+        let resumed = backup.resume_retention(ResumeRetentionRequest::default());
+        resumed.await.unwrap().into_inner().topics
+    };
+    assert_eq!(resume(&cluster).await, ["t"]);
+    cluster.at_mut(only).crash(true).await;
+    cluster.at_mut(only).start().await.unwrap();
+    assert!(resume(&cluster).await.is_empty());
 }

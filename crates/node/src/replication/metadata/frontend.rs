@@ -34,6 +34,9 @@ use timberline_state::access::AclIndex;
 use timberline_state::metadata::plan::{self, Bounds, PRODUCER_IDS_RESERVED};
 use timberline_state::metadata::table::{INDEX_UNKNOWN, Table};
 
+/// How often, and at which interval, accepting lost entries waits for an idle controller.
+const ACCEPT_ATTEMPTS: usize = 50;
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of concurrent changes; further changes wait. Well below `REQUESTS_REMEMBERED`,
 /// the number of recent requests whose outcomes can be looked up.
 const CHANGES_MAX: usize = 1024;
@@ -302,7 +305,7 @@ impl Frontend {
                     pipeline.stale = false;
                 }
                 if drained && snapshot_due {
-                    self.propose_snapshot(&mut pipeline);
+                    self.propose_snapshot(&mut pipeline, self.lacks_entries());
                 }
                 if !drained && (pipeline.stale || snapshot_due)
                     || pipeline.speculative.applied_request(request).is_some()
@@ -355,24 +358,50 @@ impl Frontend {
     /// Takes a snapshot while the controller is idle, if it is worthwhile. Otherwise only a
     /// metadata change would trigger a snapshot, and every startup would replay the same commands.
     pub(crate) fn snapshot_if_idle(self: &Arc<Self>) {
-        let leadership = self.topology.metadata_leadership();
         let mut pipeline = self.pipeline.lock();
-        // The first change in a term ensures that all earlier entries are applied.
-        let is_idle = leadership.is_local
-            && leadership.committed_in_term
-            && pipeline.term == leadership.term
-            && pipeline.in_progress == 0
-            && !pipeline.stale;
-        if is_idle && self.committed.snapshots.lock().is_worthwhile(&self.log) {
-            self.propose_snapshot(&mut pipeline);
+        if self.is_idle(&pipeline) && self.committed.snapshots.lock().is_worthwhile(&self.log) {
+            self.propose_snapshot(&mut pipeline, self.lacks_entries());
         }
     }
 
+    fn is_idle(&self, pipeline: &Pipeline) -> bool {
+        let leadership = self.topology.metadata_leadership();
+        // The first change in a term ensures that all earlier entries are applied.
+        leadership.is_local
+            && leadership.committed_in_term
+            && pipeline.term == leadership.term
+            && pipeline.in_progress == 0
+            && !pipeline.stale
+    }
+
+    /// Accepts the metadata as complete although entries were lost, which resumes retention.
+    ///
+    /// # Errors
+    /// `NO_LEADER` if the controller does not become idle.
+    pub(crate) async fn accept_lost_entries(self: &Arc<Self>) -> Result<(), ApiError> {
+        let busy = || ApiError::new(Reason::NoLeader, "the controller is busy");
+        // A change that fails still prepares the pipeline for this term.
+        let _ = self.attempt("", |_| Err(busy())).await;
+        for _ in 0..ACCEPT_ATTEMPTS {
+            if !self.lacks_entries() {
+                return Ok(());
+            }
+            {
+                let mut pipeline = self.pipeline.lock();
+                if self.is_idle(&pipeline) {
+                    self.propose_snapshot(&mut pipeline, false);
+                }
+            }
+            tokio::time::sleep(ACCEPT_INTERVAL).await;
+        }
+        Err(busy())
+    }
+
     /// Proposes a snapshot of the committed metadata. No other proposals may be pending.
-    fn propose_snapshot(self: &Arc<Self>, pipeline: &mut Pipeline) {
+    fn propose_snapshot(self: &Arc<Self>, pipeline: &mut Pipeline, lacks_entries: bool) {
         self.committed.snapshots.lock().proposed();
         let snapshot = pb::MetadataImage {
-            lacks_entries: Some(self.lacks_entries()),
+            lacks_entries: Some(lacks_entries),
             ..self.committed.table.read().snapshot()
         };
         let snapshot = pb::MetadataCommand {

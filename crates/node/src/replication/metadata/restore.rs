@@ -20,14 +20,15 @@ use timberline_state::metadata::table::{Table, id_bytes};
 type Logs = BTreeMap<i32, Arc<RaftLog>>;
 
 /// Builds a snapshot of the cluster metadata with the missing partitions added. Returns `None` if
-/// no partitions are missing.
+/// no partitions are missing, unless the snapshot `is_required`.
 pub(super) fn rebuild_snapshot(
     table: &Table,
     on_disk: &HashMap<ReplicaId, Arc<RaftLog>>,
     broker: i32,
+    is_required: bool,
 ) -> Option<pb::MetadataImage> {
     let lost = lost(table, on_disk);
-    if lost.is_empty() {
+    if lost.is_empty() && !is_required {
         return None;
     }
     let mut snapshot = table.snapshot();
@@ -140,7 +141,7 @@ mod tests {
     #[test]
     fn complete_metadata_is_unchanged() {
         assert_eq!(
-            rebuild_snapshot(&Table::default(), &HashMap::new(), 1),
+            rebuild_snapshot(&Table::default(), &HashMap::new(), 1, false),
             None
         );
     }

@@ -263,7 +263,8 @@ pub(super) async fn force_recover(
         lost: taken.lost.clone(),
         known_committed: committed.unwrap_or(0),
         end_offset: survivor.map_or(0, |left| left.report.end_offset),
-        was_in_sync: in_sync.contains(&taken.broker),
+        was_in_sync: in_sync.contains(&taken.broker)
+            && survivor.is_some_and(|left| left.report.unproven.is_empty()),
     })
 }
 

@@ -143,10 +143,13 @@ pub fn select_survivor(
         );
         return Err(ApiError::new(Reason::MajorityAlive, reason));
     }
-    // No other replica can ever verify or repair an only replica.
-    let is_only = partition.all().count() == 1;
-    let usable = request.survivors.iter();
-    let usable = usable.filter(|left| left.is_usable() || is_only && left.report.can_continue);
+    // No other replica can ever verify or repair the only voter, even during a move.
+    let is_accepted = |left: &SurvivingReplica| {
+        matches!(&partition.replicas[..], [only] if only.id == left.report.replica_id)
+            || request.selected_broker == Some(left.broker)
+    };
+    let usable = (request.survivors.iter())
+        .filter(|left| left.is_usable() || left.report.can_continue && is_accepted(left));
     let usable = usable.filter(|left| {
         request
             .selected_broker

@@ -146,6 +146,17 @@ fn most_up_to_date_survivor_is_selected_by_default() {
         Some(1),
     );
     assert_eq!(named.unwrap().0.broker, 1);
+    let mut willing = unproven.clone();
+    willing.report.can_continue = true;
+    let left = [willing, one(2, (5, 10))];
+    assert_eq!(best(&left), Ok(2));
+    assert_eq!(
+        take(&c.table, topic, &lost, &left, Some(1))
+            .unwrap()
+            .0
+            .broker,
+        1
+    );
     let none = take(
         &c.table,
         topic,

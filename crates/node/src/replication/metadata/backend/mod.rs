@@ -167,13 +167,21 @@ impl Backend {
         &mut self,
         on_disk: &HashMap<ReplicaId, Arc<RaftLog>>,
     ) -> Result<(), Error> {
+        if self.log.broken().is_some() {
+            return Ok(());
+        }
+        // The snapshot must record the loss, because the next start does not see it again.
+        let is_end_lost = self.committed.stale_reason().is_some() && self.is_alone();
+        if is_end_lost {
+            self.mark_entries_lost();
+        }
         let snapshot = {
             let table = self.committed.table.read();
             // A newly bootstrapped metadata log lists no brokers.
             let is_lossy =
                 table.brokers().is_empty() || self.committed.lacks_entries.load(Ordering::Relaxed);
             match is_lossy && self.is_only_member() {
-                true => restore::rebuild_snapshot(&table, on_disk, self.broker_id),
+                true => restore::rebuild_snapshot(&table, on_disk, self.broker_id, is_end_lost),
                 false => None,
             }
         };
@@ -392,7 +400,7 @@ impl Backend {
     fn mark_entries_lost(&self) {
         if !self.committed.lacks_entries.swap(true, Ordering::Relaxed) {
             tracing::error!(
-                "entries of the metadata log are damaged, and no other broker has them: topics may be missing or outdated, and retention deletes nothing"
+                "entries of the metadata log are damaged or may be lost, and no other broker has them: topics may be missing or outdated, and retention deletes nothing"
             );
         }
     }
@@ -416,6 +424,11 @@ impl Backend {
             };
             if lacks {
                 self.mark_entries_lost();
+            } else if snapshot.lacks_entries.is_some()
+                && self.committed.lacks_entries.swap(false, Ordering::Relaxed)
+            {
+                // An operator has resumed retention.
+                self.topics().iter().for_each(|topic| self.configure(topic));
             }
         }
         let applied = self.committed.table.write().apply(index, &command);
