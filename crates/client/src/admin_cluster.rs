@@ -150,6 +150,7 @@ impl Admin {
                 request_id: request_id(),
                 topic: topic.map(by_name),
                 validate_only,
+                partitions: Vec::new(),
             };
             let response = call!(self, "ElectPreferred", elect_preferred, request)?;
             Ok(response.moves.into_iter().map(LeaderMove::from).collect())

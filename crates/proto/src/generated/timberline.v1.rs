@@ -2530,6 +2530,9 @@ pub struct ElectPreferredRequest {
     pub topic: ::core::option::Option<TopicRef>,
     #[prost(bool, tag = "3")]
     pub validate_only: bool,
+    /// If empty, the request covers all partitions.
+    #[prost(int32, repeated, tag = "4")]
+    pub partitions: ::prost::alloc::vec::Vec<i32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ElectPreferredResponse {

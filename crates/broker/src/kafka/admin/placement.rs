@@ -336,6 +336,7 @@ pub(in crate::kafka) async fn elect(
         None => vec![(None, Vec::new())],
         Some(topics) => topics
             .into_iter()
+            .filter(|entry| !entry.partitions.is_empty())
             .map(|entry| (Some(entry.topic), entry.partitions))
             .collect(),
     };
@@ -343,6 +344,7 @@ pub(in crate::kafka) async fn elect(
     for (topic, partitions) in wanted {
         let elect = ElectPreferredRequest {
             topic: topic.as_deref().map(named),
+            partitions: partitions.clone(),
             ..ElectPreferredRequest::default()
         };
         let moves = match client.session.call(elect).await {

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
-    consumer_group_describe, consumer_group_heartbeat, fetch, find_coordinator, heartbeat,
-    init_producer_id, metadata, offset_fetch,
+    consumer_group_describe, consumer_group_heartbeat, elect_leaders, fetch, find_coordinator,
+    heartbeat, init_producer_id, metadata, offset_fetch,
 };
 use timberline_proto::v1::{MovePartitionRequest, OperationState};
 
@@ -489,4 +489,27 @@ async fn without_a_controller_clients_get_codes_that_they_retry() {
     );
     assert_eq!(init.error_code, Code::CoordinatorLoadInProgress.number());
     assert_eq!(find.error_code, Code::CoordinatorNotAvailable.number());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_election_moves_only_the_named_partitions() {
+    let cluster = Cluster::start(3).await;
+    cluster.topic("t", 2, 3).await;
+    let preferred = cluster.preferred_leader("t", 0).await;
+    transfer(&cluster, "t", preferred % 3 + 1).await;
+    let mut kafka = at(&cluster, 1).await;
+    let mut elect = async |partitions: Vec<i32>| {
+        let topic = "t".to_owned();
+        let request = elect_leaders::Request {
+            topic_partitions: Some(vec![elect_leaders::TopicPartitions { topic, partitions }]),
+            ..elect_leaders::Request::default()
+        };
+        let topics = kafka.call(&request, 2).await.replica_election_results;
+        let results = topics.into_iter().flat_map(|topic| topic.partition_result);
+        Vec::from_iter(results.map(|result| (result.partition_id, result.error_code)))
+    };
+    cluster.in_sync("t", 3).await;
+    assert_eq!(elect(Vec::new()).await, []);
+    let results = elect(vec![1]).await;
+    assert!(matches!(results[..], [(1, _)]), "{results:?}");
 }
