@@ -101,7 +101,6 @@ fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
 pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, task: Task) {
     task.reports_every(CHECK_INTERVAL);
     task.works();
-    let mut failure = None;
     let warnings = &node.lifecycle().warnings;
     loop {
         let warning = |name, valid: Option<_>| expiry_warning(name, valid?, now_ms() / 1000);
@@ -119,22 +118,21 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, ta
         warnings.set(WarningSubject::CertificateName, name_warning(&node, &tls));
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reader = Arc::clone(&tls);
-        match propagate_panic(tokio::task::spawn_blocking(move || reader.reload()).await) {
-            Some(Ok(true)) => {
-                tracing::info!("reloaded the TLS files; the new certificates are used from now on");
-                failure = None;
-            }
-            Some(Ok(false)) => {}
-            Some(Err(error)) => {
-                failure = Some(format!(
-                    "the new certificates cannot be used; the previous ones stay in effect: {error}"
-                ));
-            }
-            None => return,
+        let reload = tokio::task::spawn_blocking(move || reader.reload());
+        let Some(reloaded) = propagate_panic(reload.await) else {
+            return;
+        };
+        if matches!(reloaded, Ok(true)) {
+            tracing::info!("reloaded the TLS files; the new certificates are used from now on");
         }
+        let failure = reloaded.err().map(|error| {
+            format!(
+                "the new certificates cannot be used; the previous ones stay in effect: {error}"
+            )
+        });
         let node = Arc::clone(&node);
         let keys = tokio::task::spawn_blocking(move || node.reload_token_keys().err());
-        task.report(failure.clone().or(propagate_panic(keys.await).flatten()));
+        task.report(failure.or(propagate_panic(keys.await).flatten()));
     }
 }
 

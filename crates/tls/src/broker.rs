@@ -155,10 +155,11 @@ impl BrokerTls {
     /// valid certificate with one that peers would reject.
     ///
     /// # Errors
-    /// [`Error`]. The previous configuration stays in effect until the files change again.
+    /// [`Error`]. The previous configuration stays in effect. The next call tries again, because a
+    /// certificate may not be valid yet.
     pub fn reload(&self) -> Result<bool, Error> {
         let stamps = self.files.stamps();
-        if std::mem::replace(&mut *self.stamps.lock(), stamps.clone()) == stamps {
+        if *self.stamps.lock() == stamps {
             return Ok(false);
         }
         let (new, before) = (Loaded::of(&self.files)?, self.loaded.load());
@@ -168,6 +169,7 @@ impl BrokerTls {
             }
         }
         self.loaded.store(Arc::new(new));
+        *self.stamps.lock() = stamps;
         Ok(true)
     }
 
@@ -361,6 +363,7 @@ mod tests {
             let rejected = tls.reload().unwrap_err().to_string();
             assert!(rejected.contains("broker.example"), "{rejected}");
             assert_eq!(tls.validity_s(), until);
+            assert!(tls.reload().is_err());
         }
         issue("broker.example", 2090);
         assert!(tls.reload().unwrap());
