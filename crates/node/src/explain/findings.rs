@@ -527,7 +527,7 @@ impl Evidence {
             }
         };
         note(
-            "the group has committed offsets, but no member subscribes to the topic",
+            "the group has read the topic, but no member subscribes to it",
             &|partition| self.is_unsubscribed(partition),
         );
         note(

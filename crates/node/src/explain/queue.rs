@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::ConsumerActivityResponse;
 use timberline_proto::v1::{
     AffectedPartition, DescribeQueueResponse, ExplainGroupResponse, GroupFinding, QueuePartition,
@@ -115,20 +116,26 @@ impl Cause {
 
 fn cause_of(
     partition: &QueuePartition,
-    has_busy_worker: bool,
+    (has_members, has_busy_worker): (bool, bool),
     activity: &ConsumerActivityResponse,
     max_delay: Duration,
 ) -> Option<Cause> {
     let is_late = |ms: Option<i64>| millis(ms.unwrap_or(0)) > max_delay;
     let lag = partition.lag.unwrap_or(0);
-    let is_denied = activity.denials.iter().any(|denial| {
-        denial
-            .topic
-            .as_ref()
-            .is_none_or(|topic| *topic == partition.topic)
+    // A denied topic keeps a worker from joining, and so from reading the others.
+    let is_denied = (activity.denials.iter()).any(|denial| {
+        !has_members || (denial.topic.as_ref()).is_none_or(|topic| *topic == partition.topic)
     });
+    if let Some(error) = &partition.error {
+        return match ApiError::from_item(error).reason {
+            Some(
+                Reason::NoLeader | Reason::NotLeader | Reason::PeerUnreachable | Reason::Timeout,
+            ) => Some(Cause::NoLeader),
+            Some(Reason::DataDamaged | Reason::TierUnavailable) => Some(Cause::Unreadable),
+            _ => None,
+        };
+    }
     Some(match partition.limit.as_str() {
-        _ if partition.error.is_some() => Cause::NoLeader,
         _ if !partition.problem.is_empty() && partition.dead_letters_pending > 0 => {
             Cause::DeadLettersBlocked
         }
@@ -221,13 +228,23 @@ pub(crate) fn diagnose_queue(
     let busy = queue.partitions.iter().filter(|at| at.locked > 0);
     let busy: BTreeSet<&str> = busy.map(|at| at.topic.as_str()).collect();
     for partition in &queue.partitions {
-        let has_busy_worker = busy.contains(partition.topic.as_str());
-        if let Some(cause) = cause_of(partition, has_busy_worker, activity, max_delay) {
-            by_cause.entry(cause).or_default().push(partition);
+        let workers = (
+            !queue.members.is_empty(),
+            busy.contains(partition.topic.as_str()),
+        );
+        match cause_of(partition, workers, activity, max_delay) {
+            Some(cause) => by_cause.entry(cause).or_default().push(partition),
+            None if partition.error.is_some() && gaps.len() < EVIDENCE_MAX => {
+                gaps.push(evidence(partition));
+            }
+            None => {}
         }
     }
-    if queue.partitions.is_empty() && !activity.denials.is_empty() {
-        by_cause.insert(Cause::AccessDenied, Vec::new());
+    let is_unread = |topic: &String| queue.partitions.iter().all(|at| at.topic != *topic);
+    let is_kept_out = (activity.denials.iter())
+        .any(|denial| queue.partitions.is_empty() || denial.topic.as_ref().is_some_and(is_unread));
+    if is_kept_out {
+        by_cause.entry(Cause::AccessDenied).or_default();
     } else if queue.partitions.is_empty() {
         gaps.push("No worker has fetched from a topic that you may describe.".to_owned());
     }
@@ -320,6 +337,16 @@ mod tests {
             causes(|at| at.open_transaction_ms = Some(60_000)),
             ["open_transaction"]
         );
+    }
+
+    #[test]
+    fn only_an_error_about_the_leader_blames_the_leader() {
+        fn fail(partition: &mut QueuePartition, reason: Reason) {
+            partition.error = Some(ApiError::new(reason, "x").to_item());
+        }
+        assert_eq!(causes(|at| fail(at, Reason::NoLeader)), ["no_leader"]);
+        assert_eq!(causes(|at| fail(at, Reason::DataDamaged)), ["unreadable"]);
+        assert_eq!(causes(|at| fail(at, Reason::Internal)), [""; 0]);
     }
 
     #[test]

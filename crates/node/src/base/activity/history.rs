@@ -1,6 +1,6 @@
 //! The recent membership changes and commit progress of the groups that this broker coordinates.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -248,6 +248,21 @@ impl Histories {
         self.events.lock().0.remove(group);
         self.rejections.lock().0.remove(group);
         self.failed_commits.lock().0.remove(group);
+    }
+
+    /// Drops the progress of a group whose offsets an administrator has set.
+    pub(crate) fn forget_progress(&self, group: &str) {
+        for groups in self.progress.lock().values_mut() {
+            groups.remove(group);
+        }
+    }
+
+    /// Forgets that former members read these topics, because their offsets were deleted.
+    pub(crate) fn forget_topics(&self, group: &str, topics: &BTreeSet<String>) {
+        let mut all = self.events.lock();
+        for event in (all.0.get_mut(group).into_iter()).flat_map(|(_, events)| events) {
+            (event.membership.topics).retain(|topic| !topics.contains(&**topic));
+        }
     }
 
     pub(crate) fn of(&self, group: &str) -> GroupHistory {

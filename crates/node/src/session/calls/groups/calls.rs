@@ -193,6 +193,7 @@ pub(super) async fn reset_offsets(
         GroupResponse::Items(outcomes) => outcomes,
         other => return Err(unexpected(other)),
     };
+    node.groups.histories.forget_progress(&request.group_id);
     let pending = results.iter_mut().filter(|entry| good(entry).is_some());
     for ((_, result), outcomes) in pending.zip(outcomes) {
         result.error = outcomes
@@ -452,9 +453,12 @@ pub(super) async fn delete_offsets(
                     error: result.error,
                 }
             });
-            Ok(DeleteOffsetsResponse {
-                results: results.collect(),
-            })
+            let results: Vec<_> = results.collect();
+            let deleted = results.iter().filter(|result| result.error.is_none());
+            let topics = deleted.filter_map(|at| node.directory.by_id_bytes(&at.topic_id).ok());
+            let names = topics.map(|topic| topic.name.clone()).collect();
+            (node.groups.histories).forget_topics(&request.group_id, &names);
+            Ok(DeleteOffsetsResponse { results })
         }
         other => Err(unexpected(other)),
     }

@@ -58,13 +58,20 @@ pub(super) async fn explain_queue(
     let is_hidden = |name: &str| !is_internal(name) && !session.may_describe_topic(name);
     let is_partial = (session.node.directory.topics().iter()).any(|topic| is_hidden(&topic.name));
     let read = queue.partitions.iter().map(|partition| &partition.topic);
+    let read: BTreeSet<_> = read.cloned().collect();
     let subscribed = queue.members.iter().flat_map(|member| &member.topics);
-    add_activity(
-        session,
-        read.chain(subscribed).cloned().collect(),
-        &mut evidence,
-    )
-    .await;
+    let mut topics: BTreeSet<_> = subscribed.cloned().collect();
+    topics.retain(|topic| session.may_describe_topic(topic));
+    evidence
+        .gaps
+        .extend(topics.difference(&read).next().map(|topic| {
+            match session.node.directory.by_name(topic) {
+                Some(_) => format!("No worker has fetched from the subscribed topic {topic:?}."),
+                None => format!("The subscribed topic {topic:?} does not exist."),
+            }
+        }));
+    topics.extend(read);
+    add_activity(session, topics, !queue.members.is_empty(), &mut evidence).await;
     let mut explanation = explain::diagnose_queue(
         &queue,
         &evidence.activity,
@@ -87,7 +94,7 @@ pub(super) async fn explain_group(
     let description = match calls::describe(handle, group).await {
         // A group whose first member is denied access or rejected never comes into existence.
         Err(error) if error.reason == Some(Reason::UnknownGroup) => {
-            add_activity(session, BTreeSet::new(), &mut evidence).await;
+            add_activity(session, BTreeSet::new(), false, &mut evidence).await;
             evidence.rejections = session.node.groups.histories.of(group).rejections;
             let explanation = explain::diagnose(&evidence);
             return match explanation.findings.is_empty() {
@@ -140,7 +147,13 @@ pub(super) async fn explain_group(
         evidence.gaps.push(gap.to_owned());
     }
     topics.extend(partitions.values().map(|partition| partition.topic.clone()));
-    add_activity(session, topics, &mut evidence).await;
+    add_activity(
+        session,
+        topics,
+        !description.members.is_empty(),
+        &mut evidence,
+    )
+    .await;
     add_positions(session, partitions, &mut evidence).await;
     evidence.phase = description.summary.state;
     evidence.members = description.members;
@@ -227,7 +240,12 @@ fn partitions(
 }
 
 /// Adds the observations of all live brokers, since consumers may also read from followers.
-async fn add_activity(session: &Session, topics: BTreeSet<String>, evidence: &mut Evidence) {
+async fn add_activity(
+    session: &Session,
+    topics: BTreeSet<String>,
+    has_members: bool,
+    evidence: &mut Evidence,
+) {
     let cluster = &session.node.topology;
     let request = &ConsumerActivityRequest {
         group_id: evidence.group.clone(),
@@ -260,6 +278,21 @@ async fn add_activity(session: &Session, topics: BTreeSet<String>, evidence: &mu
             )),
         }
     }
+    // While the group runs, the denial of another topic may be that of an unrelated client.
+    let is_elsewhere = |denial: &mut AccessDenial| {
+        has_members && (denial.topic.as_ref()).is_some_and(|topic| !request.topics.contains(topic))
+    };
+    let elsewhere: Vec<_> = evidence
+        .activity
+        .denials
+        .extract_if(.., is_elsewhere)
+        .collect();
+    evidence.gaps.extend(elsewhere.first().map(|denial| {
+        format!(
+            "{} It may be a member that is meant to read that topic too.",
+            denial.description
+        )
+    }));
 }
 
 async fn add_positions(
@@ -303,7 +336,9 @@ async fn add_positions(
         // Without a commit, nothing shows whether earlier or deleted records were processed.
         let log_start = partition.position.log_start;
         let is_unproven = |fetch: &FetchActivity| fetch.start_offset != log_start;
-        if partition.committed.is_none() && partition.fetches.iter().any(is_unproven) {
+        let is_unseen = partition.fetches.is_empty() && partition.owner.is_some() && log_start > 0;
+        if partition.committed.is_none() && (is_unseen || partition.fetches.iter().any(is_unproven))
+        {
             unread.push(format!("{}/{}", partition.topic, partition.number));
         }
         if partition.owner.is_some()
@@ -373,10 +408,7 @@ pub(in crate::session) async fn activity(
         let is_known_client = clients.contains(&denial.client);
         let is_relevant = match denial.resource {
             AclResource::Group => denial.name == request.group_id,
-            _ if request.topics.is_empty() => {
-                is_known_client && session.may_describe_topic(&denial.name)
-            }
-            _ => is_known_client && request.topics.contains(&denial.name),
+            _ => is_known_client && session.may_describe_topic(&denial.name),
         };
         if is_relevant && let Some(description) = current_denial(session, &denial, is_admin) {
             response.denials.push(AccessDenial {
