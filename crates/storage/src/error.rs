@@ -98,6 +98,14 @@ pub enum Error {
         /// The file with which an operator accepts the loss.
         signal: PathBuf,
     },
+    /// A directory cannot be listed, so no file in it can be given up or repaired.
+    #[error(
+        "the directory {what} cannot be read (input/output error). Repair the file system, or give a broker whose data is replicated an empty data directory"
+    )]
+    UnreadableDirectory {
+        /// Its path.
+        what: String,
+    },
     /// The entry is larger than a frame can be.
     #[error("an entry of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {

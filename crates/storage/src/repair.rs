@@ -108,6 +108,7 @@ pub fn check_file(log: &Arc<RaftLog>, id: FileId, each_read: impl FnMut(u64)) ->
     let Some((segment, last)) = extent(log, id) else {
         return Ok(Vec::new());
     };
+    segment.retry_opening(&log.shared);
     let gaps = match segment.is_missing() {
         true => vec![Gap {
             file: id,

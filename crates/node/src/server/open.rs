@@ -35,9 +35,16 @@ pub(super) async fn open_store(
         let attempt = options.clone();
         let opened = tokio::task::spawn_blocking(move || Store::open(disk, &dir, attempt)).await;
         match opened.map_err(|error| Error::Start(error.to_string()))? {
-            Err(error @ StorageError::Unreadable { .. }) if !options.alone => {
+            Err(
+                error
+                @ (StorageError::Unreadable { .. } | StorageError::UnreadableDirectory { .. }),
+            ) if !options.alone => {
+                let alternative = match error {
+                    StorageError::Unreadable { .. } => ", or other brokers have all of its data",
+                    _ => "",
+                };
                 let reason = format!(
-                    "{error}. The broker continues by itself once the error has passed, or other brokers have all of its data"
+                    "{error}. The broker continues by itself once the error has passed{alternative}"
                 );
                 if lifecycle.wait_reason().as_ref() != Some(&reason) {
                     tracing::error!("{reason}");

@@ -404,7 +404,9 @@ impl Segment {
                 let file = shared
                     .open(&self.path, mode)
                     .inspect_err(|error| {
-                        if error.kind() == std::io::ErrorKind::NotFound && !self.is_deleted() {
+                        let is_gone = error.kind() == std::io::ErrorKind::NotFound
+                            || crate::error::is_unreadable(error);
+                        if is_gone && !self.is_deleted() {
                             shared.saw_missing_file.store(true, Ordering::Release);
                         }
                     })
@@ -705,6 +707,26 @@ impl Segment {
             reason: format!("{} is missing", self.name()),
             is_read_error: false,
         });
+    }
+
+    /// Like [`Segment::set_missing`], for a file that cannot be opened because of a read error.
+    pub(crate) fn set_inaccessible(&self, end_offset: i64) {
+        self.add_damage(DamagedRange {
+            pos: (0, u64::MAX),
+            offsets: (self.first.next_offset, end_offset),
+            reason: format!("{} cannot be opened (input/output error)", self.name()),
+            is_read_error: true,
+        });
+    }
+
+    /// Reverses [`Segment::set_inaccessible`] if the file can be opened again. Blocking.
+    pub(crate) fn retry_opening(&self, shared: &Shared) {
+        let is_whole_file =
+            |damage: &DamagedRange| damage.is_read_error && damage.pos.1 == u64::MAX;
+        let is_inaccessible = self.damaged.lock().iter().any(is_whole_file);
+        if is_inaccessible && shared.disk.open(&self.path, OpenMode::ReadOnly).is_ok() {
+            self.damaged.lock().retain(|damage| !is_whole_file(damage));
+        }
     }
 
     pub(crate) fn damage_of_offset(&self, offset: i64) -> Option<DamagedRange> {

@@ -9,7 +9,7 @@ use super::{LogState, RaftLog};
 use crate::Ages;
 use crate::error::{Error, Result, full_or};
 use crate::files::bad_sectors::is_blocked;
-use crate::files::segment::Segment;
+use crate::files::segment::{PAGE, Segment};
 use crate::format::footer::Footer;
 use crate::format::index::SparseIndex;
 use crate::format::kind::SegmentKind;
@@ -255,7 +255,9 @@ impl PendingSeal {
         let end = self.file.last.pos + bytes.len() as u64;
         let file = &segment.handle(shared)?.file;
         let what = || Error::io(format!("sealing {}", segment.name()));
-        match file.write_at(self.file.last.pos, &[&bytes]) {
+        // Writing part of a page would read it, and a reused file may have bad sectors there.
+        let padding = vec![0; (end.next_multiple_of(PAGE) - end) as usize];
+        match file.write_at(self.file.last.pos, &[&bytes, &padding]) {
             Err(_) if is_blocked(&**file, self.file.last.pos) => {
                 // Quarantine the range, so that it is repaired.
                 self.log.segments().rebuild_index(segment)?;

@@ -81,7 +81,7 @@ impl Records {
     pub fn read_to(&self, cursor: &mut Cursor, end: i64, max_bytes: usize) -> Result<ReadOutcome> {
         let offset = cursor.offset;
         match self.read_files(cursor, end, max_bytes) {
-            Err(error) if error.is_not_found() => {
+            Err(error) if error.is_not_found() || error.is_read_error() => {
                 self.segments.find_missing_files();
                 *cursor = self.cursor(offset);
                 self.read_files(cursor, end, max_bytes)

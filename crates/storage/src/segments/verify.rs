@@ -39,7 +39,8 @@ impl ColdRead {
             ColdTask::RebuildIndex => self.segments.rebuild_index(&self.segment).map(|_| ()),
             ColdTask::Verify { pos } => self.segments.verify(&self.segment, pos),
         };
-        let is_missing = done.as_ref().is_err_and(Error::is_not_found);
+        let is_missing =
+            (done.as_ref()).is_err_and(|error| error.is_not_found() || error.is_read_error());
         if is_missing && !self.segment.is_replaced() {
             self.segments.find_missing_files();
         }

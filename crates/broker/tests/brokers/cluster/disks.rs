@@ -8,6 +8,7 @@ use timberline_broker::config::Span;
 use timberline_proto::error::Reason;
 use timberline_proto::v1::*;
 use timberline_storage::disk::FaultDisk;
+use timberline_storage::disk::fault::Fault;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
@@ -133,6 +134,67 @@ async fn a_log_keeps_its_start_although_the_checkpoint_tables_are_unreadable() {
         lose_tables(0, &[0]),
         lose_tables(7, &[1, 2])
     );
+}
+
+#[tokio::test]
+async fn a_segment_that_cannot_be_deleted_is_reported_and_deleted_later() {
+    let cluster = Cluster::start_with(1, |config| {
+        config.log.housekeeping_interval = Span(200);
+        config.storage.pool_bytes.0 = 0;
+    })
+    .await;
+    let topic = cluster.topic("t", 1, 1).await;
+    let (_, hit) = (write(&cluster).await, cluster.at(1));
+    let file = segments(&hit.disk, &topic, 0).pop().unwrap();
+    for _ in 0..1000 {
+        (hit.disk).inject(Fault::RemoveError, file.to_str().unwrap(), 0);
+    }
+    let request = DeleteTopicRequest {
+        topic: Some(by_name("t")),
+        ..Default::default()
+    };
+    hit.admin().delete_topic(request).await.unwrap();
+    until("the failure is reported", async || {
+        let (_, metrics) = hit.http("/metrics").await;
+        let failing = r#"timberline_task_working{task="retention"} 0"#;
+        metrics.contains(failing).then_some(())
+    })
+    .await;
+    hit.disk.forget_planned();
+    until("the file is deleted", async || hit.disk.raw(&file).err()).await;
+}
+
+#[tokio::test]
+async fn a_segment_that_cannot_be_opened_is_damage_until_it_can() {
+    let mut cluster = Cluster::start(1).await;
+    let mut request = create("t", 1, 1);
+    (request.config).insert("segment.bytes".to_owned(), "1048576".to_owned());
+    let created = cluster.at(1).admin().create_topic(request).await;
+    let topic = created.unwrap().into_inner().topic.unwrap().topic_id;
+    cluster.preferred_leader("t", 0).await;
+    for _ in 0..12 {
+        let request = once("t", 0, &"x".repeat(200_000), None);
+        put(cluster.at(1).channel(), request).await.unwrap();
+    }
+    let hit = cluster.at_mut(1);
+    hit.stop().await;
+    let file = segments(&hit.disk, &topic, 0).into_iter().min().unwrap();
+    for _ in 0..1000 {
+        (hit.disk).inject(Fault::OpenError, file.to_str().unwrap(), 0);
+    }
+    hit.start().await.unwrap();
+    until("the records are reported as damaged", async || {
+        let request = FetchOnceRequest {
+            topic: Some(by_name("t")),
+            ..Default::default()
+        };
+        let status = hit.consumer().fetch_once(request).await.err()?;
+        (reason(&status) == "DATA_DAMAGED").then_some(())
+    })
+    .await;
+    hit.disk.forget_planned();
+    await_repaired(hit).await;
+    assert_eq!(cluster.read("t", 0).await.len(), 12);
 }
 
 async fn trim(leader: &Member, before: i64) {

@@ -41,6 +41,10 @@ pub enum Fault {
     ReadError,
     /// A reservation fails with `StorageFull` and changes nothing.
     ReserveFull,
+    /// The removal of a file fails with EIO and changes nothing.
+    RemoveError,
+    /// Opening a file fails with EIO.
+    OpenError,
 }
 
 /// Counters of operations, triggered faults, and data discarded by power losses.
@@ -277,6 +281,9 @@ impl DiskState {
 impl DiskState {
     pub(super) fn open(&mut self, path: &Path, mode: OpenMode) -> io::Result<Ino> {
         self.alive()?;
+        if let Some(fault) = self.take_fault(&[Fault::OpenError], path) {
+            return Err(fault_error(fault));
+        }
         match self.tree.find(path) {
             Ok(_) if mode == OpenMode::CreateNew => Err(ErrorKind::AlreadyExists.into()),
             Ok(ino) => self.tree.file(ino).map(|_| ino),
@@ -297,6 +304,9 @@ impl DiskState {
         self.alive()?;
         let ino = self.tree.find(path)?;
         self.tree.file(ino)?;
+        if let Some(fault) = self.take_fault(&[Fault::RemoveError], path) {
+            return Err(fault_error(fault));
+        }
         let key = self.tree.parent(path)?;
         self.op()?;
         self.stats.removes += 1;
@@ -422,9 +432,12 @@ const SYNC_FAULTS: &[Fault] = &[Fault::SyncError, Fault::SyncFull, Fault::SyncLi
 fn fault_error(fault: Fault) -> io::Error {
     match fault {
         Fault::SyncFull | Fault::WriteFull | Fault::ReserveFull => Errno::NOSPC.into(),
-        Fault::SyncError | Fault::SyncLies | Fault::WriteError | Fault::ReadError => {
-            Errno::IO.into()
-        }
+        Fault::SyncError
+        | Fault::SyncLies
+        | Fault::WriteError
+        | Fault::ReadError
+        | Fault::RemoveError
+        | Fault::OpenError => Errno::IO.into(),
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn list(shared: &Shared, report: &mut RecoveryReport) -> Result<Listi
     let context = |path: &PathBuf| {
         let name = path.display().to_string();
         move |error: std::io::Error| match is_unreadable(&error) {
-            true => shared.unreadable(format!("the directory {name}")),
+            true => Error::UnreadableDirectory { what: name },
             false => Error::io(format!("listing {name}"))(error),
         }
     };
