@@ -308,7 +308,7 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
             "no acknowledged records, according to the last leader's latest report, which listed this replica as in sync"
         }
         false => {
-            "acknowledged records after the end offset; this replica is damaged, was not in sync, or its state is unknown"
+            "acknowledged records after the end offset or in damaged ranges; this replica is damaged, was not in sync, or its state is unknown"
         }
     };
     let facts = key_values(&[

@@ -123,6 +123,10 @@ pub(super) async fn elect_preferred(
             let only = plan::resolve(&table, request.topic.as_ref())?.id;
             leaders.retain(|(topic, _), _| *topic == only);
         }
+        if !request.partitions.is_empty() {
+            let named: BTreeSet<_> = request.partitions.iter().collect();
+            leaders.retain(|(_, number), _| named.contains(number));
+        }
         let in_sync = |topic, number| node.topology.in_sync(topic, number);
         let live = node.topology.usable_brokers();
         let planned = leaders::leader_moves(&table, &leaders, in_sync, &live);
@@ -264,7 +268,9 @@ pub(super) async fn force_recover(
         known_committed: committed.unwrap_or(0),
         end_offset: survivor.map_or(0, |left| left.report.end_offset),
         was_in_sync: in_sync.contains(&taken.broker)
-            && survivor.is_some_and(|left| left.report.unproven.is_empty()),
+            && survivor.is_some_and(|left| {
+                left.report.unproven.is_empty() && left.report.damaged_ranges == 0
+            }),
     })
 }
 
