@@ -156,8 +156,8 @@ async fn create(args: CreateArgs) -> Result<(), Failure> {
     match point.damaged {
         false => Ok(()),
         true => Err(
-            Failure::unhealthy("the point lacks records whose only object is lost")
-                .next("`timberline backup list` names them; see `timberline explain TierDamaged`.")
+            Failure::unhealthy("the point lacks objects that the store has lost")
+                .next("The brokers upload again what they still have, so repeat the command. If it fails again, `timberline backup list` names the records; see `timberline explain TierDamaged`.")
                 .reason(Reason::DataDamaged.as_str()),
         ),
     }

@@ -19,7 +19,7 @@ mod saved;
 
 pub use archive::{Archive, Checked, Cursor, Point};
 pub use barrier::{Barrier, BarrierFailure, Pause, Resumed};
-pub use format::{PackRef, PointId, PointInfo, PointStatus, SavedTopic};
+pub use format::{CorruptRange, PackRef, PointId, PointInfo, PointStatus, SavedTopic};
 pub use inventory::{Inventory, Loss};
 pub use list::{Choice, PointList};
 pub use pack::{Cut, TAIL_BYTES_MAX};

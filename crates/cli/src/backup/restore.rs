@@ -196,7 +196,7 @@ async fn save_present_state(admin: &Admin) -> Result<RestorePoint, Failure> {
     let saved = admin.create_restore_point(true, false).await?;
     let mut undo = RestoreRequest::Rollback(Rollback::default());
     undo.set_point(&saved);
-    if !admin.plan_restore(&undo).await?.point.damaged {
+    if !saved.damaged && !admin.plan_restore(&undo).await?.point.damaged {
         return Ok(saved);
     }
     // This starts the repair.

@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use timberline_client::{
     BackupDamage, BackupReport, PointChoice, Reason, RestorePoint, RestorePoints,
 };
-use timberline_tier::backup::{Archive, Choice, Cursor, PointId, PointList, PointStatus};
+use timberline_tier::backup::{Archive, Choice, Cursor, PointList, PointStatus};
 use timberline_tier::{Credentials, Error, Location, ServiceOptions};
 
 use crate::failure::Failure;
@@ -180,14 +180,14 @@ impl Backup {
         is_deep: bool,
     ) -> Result<(RestorePoint, BackupReport), Failure> {
         let status = select(&self.list, choice)?;
-        Ok((point_of(&status), self.check(status.id, is_deep).await?))
+        Ok((point_of(&status), self.check(&status, is_deep).await?))
     }
 
     /// Skips the users if a bucket policy denies access to them.
-    async fn check(&self, id: PointId, is_deep: bool) -> Result<BackupReport, Failure> {
+    async fn check(&self, status: &PointStatus, is_deep: bool) -> Result<BackupReport, Failure> {
         let (mut report, mut next) = (BackupReport::default(), Some(Cursor::default()));
         let opened = async {
-            let point = self.archive.open(id).await?;
+            let point = self.archive.open(status.id).await?;
             match point.users().await {
                 Err(error @ Error::BadObject(_)) => Err(error),
                 _ => Ok(point),
@@ -203,7 +203,10 @@ impl Backup {
             point => point.map_err(failure)?,
         };
         while let Some(cursor) = next {
-            let checked = point.verify(cursor, is_deep).await.map_err(failure)?;
+            let mut checked = point.verify(cursor, is_deep).await.map_err(failure)?;
+            if checked.next.is_none() && !is_deep {
+                checked.damage.extend(point.recorded_damage(status));
+            }
             report.objects += checked.objects as i64;
             report.bytes += checked.bytes as i64;
             for (topic, partition, found) in checked.damage {

@@ -12,10 +12,10 @@ use std::time::Duration;
 use timberline_proto::error::ApiError;
 use timberline_proto::internal::{self as pb, metadata_command::Command};
 use timberline_state::metadata::table::Catalog;
-use timberline_tier::backup::{Archive, PointList, PointStatus};
+use timberline_tier::backup::{Archive, CorruptRange, PointList, PointStatus};
 
 use super::cuts::failed;
-use super::verify::{BEFORE_ROLLBACK, is_corruption};
+use super::verify::{corruption_of, report_damage};
 use super::{Backup, point_id, point_ref};
 use crate::cluster::controller::Controller;
 
@@ -35,9 +35,16 @@ pub(crate) struct Published {
 
 pub(crate) fn status_of(catalog: &Catalog, point: &pb::PointRef) -> PointStatus {
     let state = catalog.state_or_default(point.number);
+    let corrupt = corruption_of(&state).map(|at| CorruptRange {
+        topic_id: at.topic_id.clone(),
+        partition: at.partition,
+        from: at.from,
+        to: at.to,
+    });
     PointStatus {
         id: point_id(point),
         is_pinned: point.pinned,
+        corrupt: corrupt.collect(),
         verified_ms: state.verified_ms,
         abandoned_ms: state.abandoned_ms,
         damage: state.damage.unwrap_or_default().what,
@@ -90,34 +97,42 @@ fn adoption(catalog: &Catalog, stored: &PointList, now_ms: i64) -> Option<pb::Up
             let mut times = catalog.points().iter().map(|own| own.time_ms);
             let continued_ms = times.find(|ms| *ms > point.id.time_ms);
             let known_ms = Some(point.abandoned_ms).filter(|ms| *ms > 0);
-            update.states.push(pb::PointState {
+            let mut state = pb::PointState {
                 number: point.id.number,
                 abandoned_ms: known_ms.or(continued_ms).unwrap_or(now_ms),
                 sources: point.sources.clone(),
-                damage: corruption(point),
                 ..pb::PointState::default()
-            });
+            };
+            adopt_corruption(&mut state, point);
+            update.states.push(state);
             // The gap tells expiry that the next point does not continue this one.
             update.last_number = point.id.number + 1;
         }
     }
     for point in points.iter().filter(|point| !is_forgotten(point)) {
         let mut state = catalog.state_or_default(point.id.number);
-        if let (None, Some(damage)) = (&state.damage, corruption(point)) {
-            state.damage = Some(damage);
+        if !point.corrupt.is_empty() {
+            adopt_corruption(&mut state, point);
             update.states.push(state);
         }
     }
     Some(update)
 }
 
-/// A point's damage, if verification would not find it again.
-fn corruption(point: &PointStatus) -> Option<pb::PointDamage> {
-    let what = point.damage.trim_start_matches(BEFORE_ROLLBACK);
-    is_corruption(what).then(|| pb::PointDamage {
-        what: format!("{BEFORE_ROLLBACK}{what}"),
-        ..pb::PointDamage::default()
-    })
+/// Copies the corruption from a stored status, because verification would not find it again.
+fn adopt_corruption(state: &mut pb::PointState, status: &PointStatus) {
+    let mut ranges = status.corrupt.iter().map(|at| pb::PointDamage {
+        what: String::new(),
+        topic_id: at.topic_id.clone(),
+        partition: at.partition,
+        from: at.from,
+        to: at.to,
+    });
+    state.damage = ranges.next().map(|first| pb::PointDamage {
+        what: status.damage.clone(),
+        ..first
+    });
+    state.other_damage = ranges.collect();
 }
 
 /// Must precede the controller's first point and first deletion in a term.
@@ -152,8 +167,16 @@ pub(super) async fn adopt_abandoned(
         let points = (update.points.iter())
             .filter(|at| at.number > catalog.last_number())
             .count();
+        let corruption = update
+            .states
+            .iter()
+            .flat_map(corruption_of)
+            .cloned()
+            .collect();
         let command = |_: &_| Ok(Command::UpdatePoints(update));
         controller.metadata.change("", command).await?;
+        // The logs may refer to those objects again.
+        report_damage(backup, corruption);
         tracing::warn!(
             points,
             "the cluster was rolled back; its later restore points are kept as abandoned until they expire"
@@ -288,6 +311,31 @@ mod tests {
                 .unwrap();
         }
         assert_eq!(table.backup().points().len(), 2);
+    }
+
+    #[test]
+    fn corruption_is_adopted_with_its_offsets() {
+        let mut point = stored(2, false);
+        point.damage = "t/0: the object is corrupt".to_owned();
+        point.corrupt = [0, 9]
+            .map(|from| CorruptRange {
+                topic_id: vec![1; 16].into(),
+                partition: 0,
+                from,
+                to: from + 5,
+            })
+            .into();
+        let (points, has_status) = (vec![point.clone()], true);
+        let update = adoption(&Catalog::default(), &PointList { points, has_status }, 100);
+        let (mut table, command) = (
+            Table::default(),
+            pb::MetadataCommand {
+                command: update.map(Command::UpdatePoints),
+                ..pb::MetadataCommand::default()
+            },
+        );
+        table.apply(1, &command).unwrap();
+        assert_eq!(list(table.backup()).points[0].corrupt, point.corrupt);
     }
 
     #[test]

@@ -28,6 +28,8 @@ const DAY: Duration = Duration::from_secs(86_400);
 const RETRY_FRACTION: u32 = 16;
 /// The longest pause after a round has failed, or the statuses could not be written.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// How long the check of a new point may delay the response.
+const NEW_POINT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Limits of one metadata command, of one repair, and of the damage that waits for a round.
 const STATES_MAX: usize = 1024;
 const REPAIRS_MAX: usize = 2048;
@@ -36,9 +38,7 @@ const REPORTED_MAX: usize = 256;
 const OTHER_DAMAGE_MAX: usize = 32;
 
 /// Precedes the description of a point's damage if other logs are damaged too.
-pub(super) const SEVERAL_LOGS: &str = "several partitions, among them ";
-/// Precedes the description of corruption that the metadata has forgotten.
-pub(super) const BEFORE_ROLLBACK: &str = "before the rollback, ";
+const SEVERAL_LOGS: &str = "several partitions, among them ";
 
 /// What a round has found.
 #[derive(Default)]
@@ -58,8 +58,23 @@ fn interval(backup: &Backup) -> Duration {
 /// Has the next round read these offsets, and begin now.
 pub(crate) fn report_damage(backup: &Backup, damage: Vec<pb::PointDamage>) {
     let mut reported = backup.reported.lock();
-    reported.extend(damage);
-    reported.truncate(REPORTED_MAX);
+    for damage in damage {
+        if reported.len() < REPORTED_MAX && !reported.contains(&damage) {
+            reported.push(damage);
+        }
+    }
+}
+
+/// Checks a new point as far as time permits, and returns its first loss. Starts the repair.
+pub(crate) async fn check_new(backup: &Backup, point: &pb::PointRef) -> Option<String> {
+    let inventory = Inventory::on_demand(&Archive::own(&backup.replicas.tier.bucket().ok()?));
+    let check = inventory.check(point_id(point), &|_| true, true);
+    let (_, losses) = tokio::time::timeout(NEW_POINT_TIMEOUT, check)
+        .await
+        .ok()?
+        .ok()?;
+    report_damage(backup, losses.iter().map(damage_of).collect());
+    losses.into_iter().next().map(|loss| loss.what)
 }
 
 /// Runs until the broker stops.
@@ -186,12 +201,12 @@ fn damage_of(loss: &Loss) -> pb::PointDamage {
 }
 
 /// Whether a description is that of damage which only reading the object shows.
-pub(super) fn is_corruption(what: &str) -> bool {
+fn is_corruption(what: &str) -> bool {
     what.ends_with("is corrupt")
 }
 
 /// The corrupt objects that are recorded for a point.
-pub(super) fn corruption_of(state: &pb::PointState) -> impl Iterator<Item = &pb::PointDamage> {
+pub(crate) fn corruption_of(state: &pb::PointState) -> impl Iterator<Item = &pb::PointDamage> {
     let first = state.damage.iter().filter(|at| is_corruption(&at.what));
     first.chain(&state.other_damage)
 }
@@ -200,9 +215,7 @@ pub(super) fn corruption_of(state: &pb::PointState) -> impl Iterator<Item = &pb:
 pub(super) fn record_damage(state: &mut pb::PointState, damage: &[pb::PointDamage]) {
     let mut corrupt = damage.iter().filter(|at| is_corruption(&at.what));
     let Some(mut first) = corrupt.next().or(damage.first()).cloned() else {
-        // Corruption that was adopted from the store's status has no offsets to read again.
-        let is_unchecked = |at: &pb::PointDamage| at.what.starts_with(BEFORE_ROLLBACK);
-        state.damage.take_if(|at| !is_unchecked(at));
+        state.damage = None;
         return state.other_damage.clear();
     };
     if (damage.iter()).any(|at| (&at.topic_id, at.partition) != (&first.topic_id, first.partition))
@@ -224,6 +237,7 @@ async fn verify(
     may_repair: bool,
 ) -> Result<Option<String>, ApiError> {
     let replicas = &*backup.replicas;
+    history::adopt_abandoned(controller, backup).await?;
     let (checked, began_ms) = (
         Arc::clone(controller.metadata.table().backup()),
         replicas.clock.now_ms(),

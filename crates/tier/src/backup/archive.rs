@@ -9,7 +9,7 @@ use prost::Message;
 use uuid::Uuid;
 
 use super::format::{
-    LogEntry, POINTS, PackIndex, PackRef, PointId, PointInfo, SavedTopic, Secrets,
+    LogEntry, POINTS, PackIndex, PackRef, PointId, PointInfo, PointStatus, SavedTopic, Secrets,
 };
 use super::saved::SavedLog;
 use crate::bucket::{Bucket, BucketOptions, PartitionId, Source};
@@ -400,5 +400,20 @@ impl Point {
             }
         }
         Ok(checked)
+    }
+
+    /// The corruption that the point's status records, in the form of [`Checked::damage`].
+    pub fn recorded_damage(&self, status: &PointStatus) -> Vec<(String, u32, Damage)> {
+        let damage = status.corrupt.iter().filter_map(|range| {
+            let topic = self.info.topics.iter().find(|at| at.id == range.topic_id)?;
+            let damage = Damage {
+                offsets: range.from..range.to,
+                is_manifest: range.from == range.to,
+                what: "an earlier check found corruption; --deep reads the records again"
+                    .to_owned(),
+            };
+            Some((topic.name.clone(), range.partition, damage))
+        });
+        damage.collect()
     }
 }

@@ -212,6 +212,26 @@ pub struct PointStatus {
     /// The numbers of the cluster's points from which topics in this one were being copied.
     #[prost(uint64, repeated, tag = "8")]
     pub needed_points: Vec<u64>,
+    /// The known corruption, which a listing does not show.
+    #[prost(message, repeated, tag = "9")]
+    pub corrupt: Vec<CorruptRange>,
+}
+
+/// Offsets whose object is corrupt.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CorruptRange {
+    /// The topic's ID.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic_id: Bytes,
+    /// The partition's number.
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// The first offset.
+    #[prost(int64, tag = "3")]
+    pub from: i64,
+    /// The offset after the last one.
+    #[prost(int64, tag = "4")]
+    pub to: i64,
 }
 
 impl PointStatus {
@@ -303,6 +323,12 @@ mod tests {
             sources: vec!["s3://a/b".to_owned()],
             reinstated_ms: 70,
             needed_points: vec![1],
+            corrupt: vec![CorruptRange {
+                topic_id: vec![7; 16].into(),
+                partition: 2,
+                from: 10,
+                to: 20,
+            }],
         };
         assert_eq!(read.points, [expected]);
     }

@@ -281,21 +281,48 @@ fn repeated(replicas: &LocalReplicas, source: &Source, choice: Choice) -> Option
         .then(|| Plan::new(source, &PointStatus::of(id), vec![note]))
 }
 
-/// Checks that the earlier restore has downloaded the topics that are not tiered.
-fn check_downloaded(replicas: &LocalReplicas) -> Result<(), ApiError> {
+/// Checks that the earlier restore has left nothing undone that the request asks for.
+async fn check_repeats(
+    replicas: &LocalReplicas,
+    source: &Source,
+    restored: &PointStatus,
+    request: &v1::RestoreClusterRequest,
+) -> Result<(), ApiError> {
+    let point = source.archive.open(restored.id).await.map_err(unreadable)?;
+    let users = match request.without_users || source.is_own {
+        true => None,
+        false => point.users().await.map_err(unreadable)?,
+    };
+    let users = pb::MetadataImage::from_bytes(users.unwrap_or_default())?.users;
+    let selected = source.select(Choice::default()).unwrap_or_default();
+    let is_named = request.at_ms.is_some() || request.number.is_some();
+    let later = (selected.first()).filter(|newest| !is_named && newest.id != restored.id);
     let table = replicas.metadata.table();
+    let is_missing =
+        |topic: &&SavedTopic| !is_internal(&topic.name) && table.topic_named(&topic.name).is_none();
+    let is_unknown = |name: &&String| !table.access().users.contains_key(*name);
     let is_remote = |topic: &&Arc<Topic>| {
         let config = TopicConfig::resolve(&topic.config, &replicas.metadata.bounds.defaults);
         let mut partitions = topic.restore.iter().flat_map(|at| &at.partitions);
-        !config.tiering.is_enabled && partitions.any(|at| !at.pointer.is_empty())
+        request.download
+            && !config.tiering.is_enabled
+            && partitions.any(|at| !at.pointer.is_empty())
     };
-    match table.topics().find(is_remote) {
-        None => Ok(()),
-        Some(topic) => Err(rejected(format!(
-            "`{}` has already been restored without --download; delete the topics and restore again to download them",
-            topic.name
-        ))),
-    }
+    let difference = if let Some(later) = later {
+        format!("the source has the later {}", later.id.describe())
+    } else if let Some(topic) = point.info().topics.iter().find(is_missing) {
+        format!("`{}` has been deleted since", topic.name)
+    } else if let Some(user) = users.iter().map(|user| &user.name).find(is_unknown) {
+        format!("it lacks the user `{user}`")
+    } else if let Some(topic) = table.topics().find(is_remote) {
+        format!("`{}` was not downloaded", topic.name)
+    } else {
+        return Ok(());
+    };
+    Err(rejected(format!(
+        "this cluster has already been restored from {}, but {difference}; to restore again, delete the topics first",
+        restored.id.describe()
+    )))
 }
 
 async fn cluster(
@@ -320,8 +347,8 @@ async fn cluster(
         .map_err(not_empty)?;
     let (at_ms, number, mut notes) = (request.at_ms, request.number, Vec::new());
     if let Some(plan) = repeated(replicas, &source, Choice { at_ms, number }) {
-        if request.download && !request.branch {
-            check_downloaded(replicas)?;
+        if !request.branch {
+            check_repeats(replicas, &source, &plan.status, request).await?;
         }
         return Ok(plan);
     }

@@ -64,7 +64,8 @@ fn shared_ends(topic: &Topic, saved: &SavedTopic) -> Option<Vec<i64>> {
         return Some(vec![i64::MAX; topic.partitions.len()]);
     }
     let restore = topic.restore.as_deref()?;
-    let is_copy = (restore.origins.iter()).any(|origin| origin.topic_id == saved.id);
+    // Where the history of an earlier origin ends is not recorded.
+    let is_copy = (restore.origins.first()).is_some_and(|origin| origin.topic_id == saved.id);
     // Partitions that were added since the restore have none.
     let ends = restore.partitions.iter().map(|at| at.end).chain(repeat(0));
     is_copy.then(|| ends.take(topic.partitions.len()).collect())

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_record::Limits;
 use timberline_state::metadata::plan::BACKUP_LEVEL;
@@ -17,7 +18,6 @@ use timberline_tier::backup::{
 use tokio::time::{Instant, timeout_at};
 
 use crate::backup::history;
-use crate::backup::verify::{BEFORE_ROLLBACK, SEVERAL_LOGS, is_corruption};
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::tier::TierStore;
 
@@ -145,6 +145,9 @@ impl Source {
     }
 }
 
+/// Names and IDs. A topic that was created again under its name has other records.
+type Topics = BTreeSet<(String, Bytes)>;
+
 /// A search for a complete point.
 struct Search<'a> {
     inventory: Inventory,
@@ -153,12 +156,12 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Returns the point with its present damage, and the names of its needed topics. `None` after
-    /// the deadline.
+    /// Returns the point with its present damage, and its needed topics if they can be read. `None`
+    /// after the deadline.
     async fn check(
         &self,
         status: &PointStatus,
-    ) -> Result<Option<(PointStatus, BTreeSet<String>)>, ApiError> {
+    ) -> Result<Option<(PointStatus, Option<Topics>)>, ApiError> {
         let check = self
             .inventory
             .check(status.id, self.needs.topics, self.needs.users);
@@ -168,13 +171,11 @@ impl Search<'_> {
         let (point, losses) = checked.map_err(unreadable)?;
         let topics = point.iter().flat_map(|point| &point.info().topics);
         let topics = topics.filter(|topic| (self.needs.topics)(topic));
-        let mut topics: BTreeSet<_> = topics.map(|topic| topic.name.clone()).collect();
+        let mut topics: BTreeSet<_> = topics.map(|at| (at.name.clone(), at.id.clone())).collect();
         // Only reading every byte shows corruption, which the source may have done.
-        let what = status.damage.trim_start_matches(BEFORE_ROLLBACK);
-        let topic = what.split('/').next().unwrap_or_default();
         let is_corrupt =
-            is_corruption(what) && (topics.contains(topic) || topic.starts_with(SEVERAL_LOGS));
-        topics.retain(|name| !is_internal(name));
+            (status.corrupt.iter()).any(|at| topics.iter().any(|(_, id)| *id == at.topic_id));
+        topics.retain(|(name, _)| !is_internal(name));
         let known = is_corrupt.then(|| status.damage.clone());
         let damage = losses.into_iter().next().map(|loss| loss.what).or(known);
         let damage = damage.unwrap_or_default();
@@ -183,7 +184,7 @@ impl Search<'_> {
                 damage,
                 ..status.clone()
             },
-            topics,
+            point.map(|_| topics),
         )))
     }
 
@@ -213,9 +214,19 @@ impl Search<'_> {
             if point.damage.is_empty() {
                 let name = point.id.describe();
                 let is_recent = wanted.id.time_ms - point.id.time_ms <= FALLBACK_MS_MAX;
-                alternative = Some(match wanted_topics.difference(&topics).next() {
-                    Some(topic) => {
+                let topics = topics.unwrap_or_default();
+                let lacking = (wanted_topics.iter()).find_map(|all| all.difference(&topics).next());
+                alternative = Some(match lacking {
+                    Some((topic, _)) if topics.iter().any(|(name, _)| name == topic) => {
+                        format!(
+                            "{name} is the newest complete one, but has an earlier topic {topic}"
+                        )
+                    }
+                    Some((topic, _)) => {
                         format!("{name} is the newest complete one, but lacks topic {topic}")
+                    }
+                    None if wanted_topics.is_none() => {
+                        format!("{name} is the newest complete one, but may lack topics")
                     }
                     None if !is_recent => {
                         format!("{name} is the newest complete one, but much older")

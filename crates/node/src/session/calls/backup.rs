@@ -82,10 +82,13 @@ pub(super) async fn create(
             ApiError::new(Reason::BackupFailed, message)
         })?;
     let point = taken.map_err(|_| task_ended())??;
+    let mut status = history::status_of(session.node.metadata.table().backup(), &point);
     if request.pin {
-        publish(session).await;
+        // An operator pins a point before a change that destroys the brokers' copy.
+        let check = Box::pin(backup::verify::check_new(&session.node.backup, &point));
+        let ((), loss) = tokio::join!(publish(session), check);
+        status.damage = loss.unwrap_or(status.damage);
     }
-    let status = history::status_of(session.node.metadata.table().backup(), &point);
     Ok(v1::CreateRestorePointResponse {
         point: Some(describe_status(status)),
     })
@@ -176,16 +179,24 @@ pub(super) async fn verify(
             })
         });
     report(session, suspects.collect()).await;
-    let damage = checked
-        .damage
-        .into_iter()
-        .map(|(topic, partition, damage)| v1::BackupDamage {
+    let catalog = Arc::clone(node.metadata.table().backup());
+    let status = catalog.point(id.number).filter(|_| from.is_none());
+    let status = status.map(|at| history::status_of(&catalog, at));
+    let mut recorded = status.map_or_else(Vec::new, |status| point.recorded_damage(&status));
+    if request.deep && !recorded.is_empty() {
+        // The objects may have been put back, which the controller's next round notices.
+        report(session, vec![pb::PointDamage::default()]).await;
+        recorded.clear();
+    }
+    let damage = (checked.damage.into_iter().chain(recorded)).map(|(topic, partition, damage)| {
+        v1::BackupDamage {
             topic,
             partition: partition as i32,
             from: damage.offsets.start,
             to: damage.offsets.end,
             what: damage.what,
-        });
+        }
+    });
     Ok(v1::VerifyRestorePointResponse {
         objects: checked.objects as i64,
         bytes: checked.bytes as i64,
