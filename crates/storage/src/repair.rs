@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::disk::OpenMode;
 use crate::error::{Error, FrameFault, Result, full_or, unreadable_is_empty};
-use crate::files::bad_sectors::overwrite;
+use crate::files::bad_sectors::{overwrite, overwrite_without_loss};
 use crate::files::segment::{DamagedRange, PAGE, Segment};
 use crate::format::effects::{Effects, Payload, validate_frame};
 use crate::format::file_header::{FIRST_FRAME, FileHeader, HeaderFault};
@@ -71,6 +71,8 @@ pub struct Gap {
     before: Predecessor,
     last: u64,
     until: GapEnd,
+    /// The repaired bytes just before the range, if they wait for the rest of their page.
+    unwritten: Vec<u8>,
 }
 
 impl Gap {
@@ -116,9 +118,15 @@ pub fn check_file(log: &Arc<RaftLog>, id: FileId, each_read: impl FnMut(u64)) ->
             before: Predecessor::at(&segment.first),
             last: last.index,
             until: GapEnd::Entry(Predecessor::at(&last)),
+            unwritten: Vec::new(),
         }],
         false => find_gaps(log, &segment, &last, each_read)?,
     };
+    if !gaps.is_empty() && !segment.is_missing() {
+        segment.drop_passed_read_errors(|(from, to)| {
+            gaps.iter().any(|gap| gap.pos.0 <= from && to <= gap.pos.1)
+        });
+    }
     // Intact frames do not prove that a compacted segment has the right records, so only a
     // repair clears damage other than read errors.
     let has_passed = segment.damage().iter().all(|damage| damage.is_read_error);
@@ -174,7 +182,7 @@ fn find_gaps(
         .last()
         .is_some_and(|f| f.id == segment.id);
     let mut scan = segment.scan(&*file, last.pos, !is_last);
-    let mut gaps = Vec::new();
+    let mut gaps = Vec::<Gap>::new();
     let (mut pos, mut before) = (FIRST_FRAME, Predecessor::at(&segment.first));
     while pos < last.pos {
         let whole = scan.frame(pos)?.map(|(header, _)| header);
@@ -220,12 +228,16 @@ fn find_gaps(
             reason: format!("{} at {pos}: {fault}", segment.name()),
             is_read_error: fault == FrameFault::Unreadable,
         });
+        // Repairing the previous range alone would rewrite the page that this one begins in.
+        let previous = gaps.pop_if(|gap| gap.pos.1 == pos && fault == FrameFault::Unreadable);
+        let (from, first) = previous.map_or((pos, before), |gap| (gap.pos.0, gap.before));
         gaps.push(Gap {
             file: segment.id,
-            pos: (pos, to),
-            before,
+            pos: (from, to),
+            before: first,
             last: end.index,
             until,
+            unwritten: Vec::new(),
         });
         each_read(to - pos);
         pos = to;
@@ -292,7 +304,8 @@ pub fn repair_gap(
         ));
     }
     let file = open_for_repair(log, &segment)?;
-    let mut bytes = Vec::with_capacity((end - gap.pos.0) as usize);
+    let mut bytes = gap.unwritten.clone();
+    let start = gap.pos.0 - bytes.len() as u64;
     for (header, payload) in frames {
         let frame_end = bytes.len() + header.frame_len() as usize;
         bytes.extend_from_slice(&header.encode());
@@ -302,7 +315,13 @@ pub fn repair_gap(
     // Appends must not change the last page meanwhile.
     let no_appends = (end + PAGE > segment.end()).then(|| log.state.lock());
     let io = Error::io(format!("repairing {}", segment.name()));
-    overwrite(&*file, gap.pos.0, &bytes).map_err(|error| full_or(error, end - gap.pos.0, io))?;
+    let written = match filled {
+        true => overwrite(&*file, start, &bytes).map(|()| bytes.len()),
+        // The rest of the last page may have the only copy of later entries.
+        false => overwrite_without_loss(&*file, start, &bytes),
+    };
+    let written = written.map_err(|error| full_or(error, end - start, io))?;
+    gap.unwritten = bytes.split_off(written);
     drop(no_appends);
     (gap.pos.0, gap.before) = (end, before);
     restore_producers(log, frames);

@@ -22,6 +22,24 @@ pub(crate) fn overwrite(file: &dyn DiskFile, pos: u64, bytes: &[u8]) -> io::Resu
     file.write_at(pos, &[bytes])
 }
 
+/// Like [`overwrite`], but leaves the last page alone if it cannot be read. Returns the number of
+/// bytes written.
+pub(crate) fn overwrite_without_loss(
+    file: &dyn DiskFile,
+    pos: u64,
+    bytes: &[u8],
+) -> io::Result<usize> {
+    match file.write_at(pos, &[bytes]) {
+        Err(error) if is_unreadable(&error) => {}
+        written => return written.map(|()| bytes.len()),
+    }
+    let whole = ((pos + bytes.len() as u64) / PAGE * PAGE).saturating_sub(pos) as usize;
+    if whole > 0 {
+        overwrite(file, pos, &bytes[..whole])?;
+    }
+    Ok(whole)
+}
+
 /// Whether a write at `pos` has failed because its first page cannot be read. It wrote nothing then.
 pub(crate) fn is_blocked(file: &dyn DiskFile, pos: u64) -> bool {
     let before = (!pos.is_multiple_of(PAGE)).then(|| file.read_at(pos - 1, &mut [0]));

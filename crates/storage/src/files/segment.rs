@@ -746,6 +746,19 @@ impl Segment {
         }
     }
 
+    /// Drops the read errors that a scan of the whole segment has not found again.
+    pub(crate) fn drop_passed_read_errors(&self, was_found: impl Fn((u64, u64)) -> bool) {
+        let mut damaged = self.damaged.lock();
+        let before = damaged.len();
+        damaged.retain(|damage| !damage.is_read_error || was_found(damage.pos));
+        let has_passed = damaged.len() < before;
+        drop(damaged);
+        if has_passed && self.trusted_from.get() > FIRST_FRAME {
+            // The index may skip the formerly damaged ranges.
+            self.index.lock().take();
+        }
+    }
+
     /// Clears the recorded damage after the whole segment has been verified.
     pub(crate) fn clear_damage(&self) {
         if std::mem::take(&mut *self.damaged.lock()).is_empty() {

@@ -394,3 +394,25 @@ fn the_consent_of_peers_gives_up_no_records_after_recovery() {
     let newest = log.records().max_timestamp();
     assert!(!matches!(newest, Ok(Some(i64::MAX))), "{newest:?}");
 }
+
+#[test]
+fn a_partial_repair_keeps_what_it_cannot_replace() {
+    let (local, other) = identical_disks();
+    let ((_store, log), (_other, whole)) = (reopen(&local), reopen(&other));
+    let (path, file) = (segments(&local).remove(0), log.segments().file_ids()[0]);
+    let original = local.raw_device(&path).unwrap();
+    local.evict_clean();
+    for sector in 16..24 {
+        local.bad_sector(&path, sector).unwrap();
+    }
+    let mut gaps = check_file(&log, file, |_| {}).unwrap();
+    let mut gap = gaps.pop().unwrap();
+    assert_eq!(gaps, [], "ranges that share a page are repaired together");
+    let first = frames(&whole, gap.from(), gap.from() + 1);
+    assert!(!repair_gap(&log, &mut gap, &first, whole.commit_index()).unwrap());
+    local.heal(&path).unwrap();
+    assert!(local.raw(&path).unwrap() == original);
+    let rest = frames(&whole, gap.from(), gap.to());
+    assert!(repair_gap(&log, &mut gap, &rest, whole.commit_index()).unwrap());
+    assert_eq!(check_file(&log, file, |_| {}).unwrap(), []);
+}
