@@ -95,6 +95,25 @@ fn two_failed_reads_at_any_point_of_recovery_lose_nothing() {
 }
 
 #[test]
+fn verification_does_not_pass_a_directory_that_recovery_cannot_read() {
+    let (mut bench, _) = written();
+    bench.stop(false);
+    let (crashed, mut refused) = (bench.disk.clone(), 0);
+    for (path, sector) in used_sectors(&crashed) {
+        bench.disk = crashed.fork(1);
+        bench.disk.bad_sector(&path, sector).expect("it is there");
+        let disk = std::sync::Arc::new(bench.disk.fork(2));
+        let report = timberline_storage::verify_directory(disk, Path::new(DIR));
+        if matches!(bench.try_open(), Err(Error::Unreadable { .. })) {
+            refused += 1;
+            let is_passed = report.is_ok_and(|report| report.damage.is_empty());
+            assert!(!is_passed, "{path:?} {sector}");
+        }
+    }
+    assert!(refused > 0);
+}
+
+#[test]
 fn an_accepted_read_error_loses_nothing_silently() {
     let (mut bench, last) = written();
     bench.stop(false);

@@ -167,7 +167,8 @@ impl Store {
                         ) => {}
                 Err(error) => return Err(error),
                 Ok(opened) => {
-                    if is_signaled {
+                    // The consent is meant for the broker's next start.
+                    if is_signaled && options.accept_lost_ends {
                         let removed = disk.remove_file(&signal).and_then(|()| disk.sync_dir(dir));
                         removed.map_err(Error::io(format!("removing {}", signal.display())))?;
                     }

@@ -223,7 +223,13 @@ impl Verifier<'_> {
         )?;
         self.report.clean = table.clean && scan.commits.is_empty() && !lost;
         self.report.journal_cycles = scan.commits.iter().filter(|(c, _)| !c.closing).count() as u64;
-        if let Some((at, what)) = scan.damaged {
+        // Nothing follows the checkpoint table of a clean shutdown.
+        let is_unreadable = scan.is_unreadable && (!table.clean || lost);
+        let unreadable = (
+            table.journal_from,
+            format!("{} after this position", FrameFault::Unreadable),
+        );
+        if let Some((at, what)) = is_unreadable.then_some(unreadable).or(scan.damaged) {
             self.damaged(VerifiedDamage {
                 file: self.dir.join(JOURNAL).display().to_string(),
                 position: at % table.journal_bytes.max(1),
@@ -356,7 +362,9 @@ impl Verifier<'_> {
                 file: file.id,
                 ..walk.position
             };
-            let tail = scan_after_checkpoint(&*handle, &name, position, file.end, len, log)?;
+            let (tail, damage) =
+                scan_after_checkpoint(&*handle, &name, position, file.end, len, log)?;
+            damage.into_iter().for_each(|damage| self.damaged(damage));
             self.tails
                 .insert(replica.spec.replica, (self.report.logs.len(), tail));
         }
@@ -505,8 +513,10 @@ impl Verifier<'_> {
         }
         let len = handle.len().map_err(Error::io(format!("reading {name}")))?;
         let position = LogPosition { file: id, ..cut };
-        let tail = scan_after_checkpoint(&*handle, &name, position, FIRST_FRAME, len, log)?;
+        let (tail, damage) =
+            scan_after_checkpoint(&*handle, &name, position, FIRST_FRAME, len, log)?;
         log.files += 1;
+        damage.into_iter().for_each(|damage| self.damaged(damage));
         self.tails.insert(header.spec.replica, (at, tail));
         Ok(true)
     }
@@ -547,7 +557,7 @@ impl Walk {
 }
 
 /// Checks the frames after the checkpoint as far as they continue the log. Returns the position
-/// after them.
+/// after them, and the read error that hides further ones.
 fn scan_after_checkpoint(
     handle: &dyn DiskFile,
     name: &str,
@@ -555,7 +565,7 @@ fn scan_after_checkpoint(
     from: u64,
     len: u64,
     log: &mut VerifiedLog,
-) -> Result<LogPosition> {
+) -> Result<(LogPosition, Option<VerifiedDamage>)> {
     let mut scan = FrameScan::new(handle, name.to_owned(), len, true);
     let mut walk = Walk {
         position: LogPosition {
@@ -567,11 +577,13 @@ fn scan_after_checkpoint(
         records: 0,
         bytes: 0,
     };
-    while walk.pos < len {
+    let mut is_unreadable = false;
+    while walk.pos < len && !is_unreadable {
         match scan.frame(walk.pos)? {
             Ok((header, payload)) if follows(&header, &walk.position) => {
                 walk.take(&header, payload)
             }
+            Err(FrameFault::Unreadable) => is_unreadable = true,
             _ => break,
         }
     }
@@ -579,8 +591,19 @@ fn scan_after_checkpoint(
     log.records += walk.records;
     log.bytes += walk.bytes;
     log.next_offset = walk.position.next_offset;
-    log.unverified_bytes += written_bytes(handle, name, walk.pos, len)?;
-    Ok(walk.position)
+    log.unverified_bytes += match written_bytes(handle, name, walk.pos, len) {
+        // Unused space may have bad sectors.
+        Err(error) if error.is_read_error() => len - walk.pos,
+        written => written?,
+    };
+    let damage = is_unreadable.then(|| VerifiedDamage {
+        file: name.to_owned(),
+        position: walk.pos,
+        bytes: len - walk.pos,
+        offsets: None,
+        what: FrameFault::Unreadable.to_string(),
+    });
+    Ok((walk.position, damage))
 }
 
 fn follows(header: &FrameHeader, position: &LogPosition) -> bool {
