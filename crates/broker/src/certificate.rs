@@ -48,8 +48,12 @@ pub(crate) fn load(
 /// A warning if clients must use TLS at an advertised name that the certificate lacks.
 fn name_warning(node: &Node, tls: &BrokerTls) -> Option<String> {
     let (config, listen) = (node.config(), &node.config().listen);
+    let grpc = match listen.grpc_advertise.is_empty() {
+        true => listen.grpc.to_string(),
+        false => listen.grpc_advertise.clone(),
+    };
     let listeners = [
-        (config.tls.grpc, listen.grpc_advertise.as_str()),
+        (config.tls.grpc, grpc.as_str()),
         (config.tls.kafka, node.kafka_address()),
         (config.tls.kafka, &listen.kafka_external_advertise),
     ];
@@ -139,6 +143,11 @@ pub(crate) async fn reload_periodically(tls: Arc<BrokerTls>, node: Arc<Node>, ta
 /// Returns a warning if the certificate has less than 14 days and less than a fifth of its lifetime
 /// left, the same threshold as the alert. The text changes once a day, so it is logged daily.
 fn expiry_warning(name: &str, valid_s: Range<i64>, now_s: i64) -> Option<String> {
+    if now_s < valid_s.start {
+        return Some(format!(
+            "{name} is not valid yet: new connections fail until it is, or the clock is corrected"
+        ));
+    }
     let left_s = valid_s.end - now_s;
     let within = match left_s.abs() / DAY_S {
         0 => "a day".to_owned(),
@@ -160,6 +169,7 @@ mod tests {
     #[test]
     fn warns_of_expiry_when_renewal_is_overdue() {
         let year = |day: i64| expiry_warning("it", 0..365 * DAY_S, day * DAY_S + 1);
+        assert!(year(-1).unwrap().contains("not valid yet"));
         assert_eq!(year(350), None);
         assert!(year(351).unwrap().ends_with("expires within 14 days"));
         assert!(year(366).unwrap().contains("expired, less than 2 days ago"));

@@ -121,7 +121,7 @@ pub(crate) async fn open(
                 if name == ListenerName::Main
                     && listen.kafka == BrokerConfig::default().listen.kafka =>
             {
-                tracing::warn!(%error, "Kafka clients are not served because the default address cannot be bound; set listen.kafka");
+                tracing::warn!(%error, "Kafka clients are not served because the default address cannot be bound; free it, or set listen.kafka to another one");
                 continue;
             }
             Err(error) => return Err(error),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use timberline_kafka::frame;
 use timberline_kafka::messages::api_versions;
-use timberline_node::{Caller, Node, Session};
+use timberline_node::{Caller, Node, Phase, Session, WarningSubject};
 use timberline_tls::{BrokerTls, Outgoing, TLS_FAILED, dial};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use uuid::Uuid;
@@ -15,11 +15,13 @@ use uuid::Uuid;
 use super::ListenerName;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+const OTHER_SERVER: &str = "another server responds at that address";
 const VERSION: i16 = 3;
 /// Prefix of the problem text for an unreachable address.
 const UNREACHABLE: &str = "no response at that address";
 
-/// Checks the address once and logs any problem.
+/// Checks the address and logs any problem. Warns for as long as another server responds.
 pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<Arc<BrokerTls>>) {
     let session = Session::new(&node, Caller::client(None));
     let advertised = listener.address(session.local_broker().1).to_owned();
@@ -44,6 +46,26 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
             tracing::warn!(address = advertised, %why, "the address advertised to Kafka clients is wrong; set {advertise_key} to an address at which they can reach this broker")
         }
     }
+    let subject = match listener {
+        ListenerName::Main => WarningSubject::KafkaRoute,
+        ListenerName::External => WarningSubject::KafkaExternalRoute,
+    };
+    let (lifecycle, mut why) = (node.lifecycle(), Some(why));
+    while why.as_deref() == Some(OTHER_SERVER) {
+        let warning = format!(
+            "another server responds at {advertised}, which this broker advertises to Kafka clients; correct {advertise_key}"
+        );
+        lifecycle.warnings.set(subject, Some(warning));
+        let draining = lifecycle.reached(Phase::Draining);
+        if tokio::time::timeout(RECHECK_INTERVAL, draining)
+            .await
+            .is_ok()
+        {
+            return;
+        }
+        why = problem(&session, listener, &advertised, tls.as_deref()).await;
+    }
+    lifecycle.warnings.set(subject, None);
 }
 
 /// Describes any problem with the address that this broker can detect.
@@ -66,7 +88,7 @@ async fn problem(
     let name = format!("address check {}", Uuid::new_v4());
     match tokio::time::timeout(TIMEOUT, reaches_self(session, advertised, &name, tls)).await {
         Ok(Ok(true)) => None,
-        Ok(Ok(false)) => Some("another server responds at that address".to_owned()),
+        Ok(Ok(false)) => Some(OTHER_SERVER.to_owned()),
         // A server is listening but cannot be identified.
         Ok(Err(error)) if error.to_string().starts_with(TLS_FAILED) => {
             tracing::warn!(address = advertised, %error, "Kafka clients may refuse the certificate at the advertised address");

@@ -16,6 +16,10 @@ pub enum WarningSubject {
     GrpcAddress,
     /// The address advertised to Kafka clients.
     KafkaAddress,
+    /// Another server that responds at the address advertised to Kafka clients.
+    KafkaRoute,
+    /// The same for the external Kafka listener.
+    KafkaExternalRoute,
     /// The file system of the data directory.
     DataDir,
     /// Segments that cannot be created or extended.
