@@ -67,9 +67,7 @@ impl AuditFile {
             } else {
                 std::thread::sleep(RETRY_INTERVAL);
             }
-            // If the path cannot be opened, the old file is better than none.
-            let reopened = self.follow_rotation();
-            let written = self.write_pending();
+            let (reopened, written) = self.reopen_and_write();
             if written.is_ok() {
                 queued.fetch_sub(
                     std::mem::take(&mut self.pending).len() as u64,
@@ -80,6 +78,16 @@ impl AuditFile {
             let error = written.and(reopened).err();
             is_failing = error.is_some();
             task.report(error.map(|error| format!("the audit trail cannot be written: {error}")));
+        }
+    }
+
+    /// If the path cannot be opened, the old file is better than none, unless it is deleted.
+    fn reopen_and_write(&mut self) -> (io::Result<()>, io::Result<()>) {
+        match self.follow_rotation() {
+            Err(error) if self.file.metadata().is_ok_and(|at| at.nlink() == 0) => {
+                (Ok(()), Err(error))
+            }
+            reopened => (reopened, self.write_pending()),
         }
     }
 
@@ -115,6 +123,20 @@ impl AuditFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lines_wait_while_the_file_is_deleted_and_cannot_be_created() {
+        let dir = tempfile::tempdir().unwrap();
+        let (parent, path) = (dir.path().join("log"), dir.path().join("log/audit"));
+        std::fs::create_dir(&parent).unwrap();
+        let mut file = AuditFile::open(&path).unwrap();
+        file.pending = b"one\n".to_vec();
+        std::fs::remove_dir_all(&parent).unwrap();
+        assert!(file.reopen_and_write().1.is_err());
+        std::fs::create_dir(&parent).unwrap();
+        file.reopen_and_write().1.unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\n");
+    }
 
     #[test]
     fn a_line_that_was_cut_short_is_completed_or_repeated_whole() {
