@@ -96,6 +96,10 @@ impl Evidence {
         if !self.activity.throttles.is_empty() && partition.owner.is_some() {
             return Some(Cause::Quota);
         }
+        if position.is_unreadable && !self.lags(partition) {
+            // The age of the first uncommitted record is only a lower bound.
+            return Some(Cause::Unknown);
+        }
         self.lags(partition)
             .then(|| self.cause_of_lag(partition, busy))
     }
@@ -160,7 +164,8 @@ impl Evidence {
         let mut partitions: Vec<_> = self
             .partitions
             .iter()
-            .filter(|partition| !self.is_unsubscribed(partition))
+            // Records are lost whether or not a member still waits for them.
+            .filter(|partition| !self.is_unsubscribed(partition) || partition.lost_from().is_some())
             .collect();
         partitions.sort_by_key(|partition| std::cmp::Reverse(partition.position.unread));
         let working = partitions.iter().filter(|partition| {

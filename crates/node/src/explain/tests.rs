@@ -451,3 +451,21 @@ fn a_fast_member_does_not_make_up_for_one_that_falls_behind() {
     assert_eq!(finding.catch_up_ms, None, "{}", finding.summary);
     assert!(finding.summary.contains("the lag of t/1 does not shrink"));
 }
+
+#[test]
+fn an_unknown_age_is_not_healthy() {
+    let mut evidence = group(1);
+    assert_eq!(diagnose(&evidence).status, "healthy");
+    evidence.partitions[0].position.is_unreadable = true;
+    assert_eq!(diagnose(&evidence).status, "unknown");
+}
+
+#[test]
+fn records_are_lost_also_in_a_topic_without_a_subscriber() {
+    let mut evidence = group(0);
+    let partition = &mut evidence.partitions[0];
+    (partition.owner, partition.is_subscribed) = (None, false);
+    partition.topic = "abandoned".to_owned();
+    (partition.position.log_start, partition.position.unread) = (150, 0);
+    assert_eq!(causes(&evidence), [Cause::RecordsLost]);
+}

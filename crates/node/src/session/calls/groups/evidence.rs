@@ -336,19 +336,19 @@ async fn add_positions(
         // Without a commit, nothing shows whether earlier or deleted records were processed.
         let log_start = partition.position.log_start;
         let is_unproven = |fetch: &FetchActivity| fetch.start_offset != log_start;
-        let is_unseen = partition.fetches.is_empty() && partition.owner.is_some() && log_start > 0;
-        if partition.committed.is_none() && (is_unseen || partition.fetches.iter().any(is_unproven))
+        let is_unseen = partition.fetches.is_empty() && log_start > 0;
+        let is_read = partition.owner.is_some()
+            || partition.committed.is_some()
+            || partition.is_subscribed
+            || !partition.fetches.is_empty();
+        let may_wait = !is_read && (partition.position.unread > 0 || partition.error.is_some());
+        if partition.committed.is_none()
+            && (is_unseen || may_wait || partition.fetches.iter().any(is_unproven))
         {
             unread.push(format!("{}/{}", partition.topic, partition.number));
         }
-        if partition.owner.is_some()
-            || partition.committed.is_some()
-            || partition.is_subscribed
-            || !partition.fetches.is_empty()
-        {
+        if is_read {
             evidence.partitions.push(partition);
-        } else if partition.position.unread > 0 || partition.error.is_some() {
-            unread.push(format!("{}/{}", partition.topic, partition.number));
         }
     }
     if let Some(first) = unread.first() {
