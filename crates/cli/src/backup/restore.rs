@@ -347,7 +347,10 @@ fn check_intact(topics: &[RestoreStatus]) -> Result<(), Failure> {
     );
     Err(Failure::unhealthy(cause)
         .reason(Reason::DataDamaged.as_str())
-        .next("The restore continues if the object is put back. Otherwise delete the restored topics, and restore an earlier time."))
+        .next(match topic.copied {
+ true => "Keep the source, which may have the only other copy. Put the object back, or delete the topic and restore it again.",
+ false => "The restore continues if the object is put back. Otherwise delete the restored topics, and restore an earlier time.",
+ }))
 }
 
 /// Waits until the selected topics can be used, or are copied. Prints progress to standard error.

@@ -151,9 +151,24 @@ async fn statuses_of(backup: &Backup, topics: &[Arc<Topic>]) -> Vec<v1::RestoreS
                 status.damaged = progress.damaged;
             }
         }
+        if let Some(damage) = newest_damage(backup, topic).filter(|_| restore.copied) {
+            // The source may have the only other copy.
+            status.error = format!("the newest restore point is damaged: {damage}");
+            (status.damaged, status.awaits_point) = (true, true);
+        }
         Some(status)
     };
     topics.iter().filter_map(status).collect()
+}
+
+/// The damage of the newest point, unless it is confined to another topic.
+fn newest_damage(backup: &Backup, topic: &Topic) -> Option<String> {
+    let catalog = Arc::clone(backup.replicas.metadata.table().backup());
+    let damage = catalog.state(catalog.newest()?.number)?.damage.as_ref()?;
+    let is_affected = damage.topic_id.is_empty()
+        || damage.topic_id == id_bytes(topic.id)
+        || damage.what.starts_with(super::verify::SEVERAL_LOGS);
+    is_affected.then(|| damage.what.clone())
 }
 
 /// Whether the newest point may be from before a restored topic was copied. Runs on the controller.

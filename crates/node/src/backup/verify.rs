@@ -38,7 +38,7 @@ const REPORTED_MAX: usize = 256;
 const OTHER_DAMAGE_MAX: usize = 32;
 
 /// Precedes the description of a point's damage if other logs are damaged too.
-const SEVERAL_LOGS: &str = "several partitions, among them ";
+pub(super) const SEVERAL_LOGS: &str = "several partitions, among them ";
 
 /// What a round has found.
 #[derive(Default)]
@@ -229,6 +229,27 @@ pub(super) fn record_damage(state: &mut pb::PointState, damage: &[pb::PointDamag
     (state.damage, state.other_damage) = (Some(first), others.collect());
 }
 
+/// The recorded corruption that other `damage` has kept a round from reading again.
+fn unexamined(state: &pb::PointState, damage: &[pb::PointDamage]) -> Vec<pb::PointDamage> {
+    let hides = |new: &pb::PointDamage, old: &pb::PointDamage| {
+        let is_same_log = (&new.topic_id, new.partition) == (&old.topic_id, old.partition);
+        let is_missing = !is_corruption(&new.what) && new.from < old.to && old.from < new.to;
+        new.topic_id.is_empty() || is_same_log && (new.from == new.to || is_missing)
+    };
+    let is_hidden =
+        |old: &&pb::PointDamage| old.from < old.to && damage.iter().any(|new| hides(new, old));
+    let hidden = corruption_of(state)
+        .filter(is_hidden)
+        .map(|old| pb::PointDamage {
+            what: match old.what.is_empty() {
+                true => format!("the object with offset {} is corrupt", old.from),
+                false => old.what.trim_start_matches(SEVERAL_LOGS).to_owned(),
+            },
+            ..old.clone()
+        });
+    hidden.collect()
+}
+
 /// Performs a round and records its results. Returns a problem that the catalog does not show.
 async fn verify(
     controller: &Controller,
@@ -342,7 +363,9 @@ async fn check(
                 .sources(&store.location.url, archive.cluster());
         }
         checks_all |= state.damage.is_none() && !losses.is_empty();
-        record_damage(&mut state, &Vec::from_iter(losses.iter().map(damage_of)));
+        let mut damage = Vec::from_iter(losses.iter().map(damage_of));
+        damage.extend(unexamined(&state, &damage));
+        record_damage(&mut state, &damage);
         state.has_lost_pack = losses.iter().any(|loss| loss.is_pack);
         if state.damage.is_none() {
             state.verified_ms = began_ms;
@@ -354,4 +377,31 @@ async fn check(
     // An unmounted directory lacks every object.
     store.identified.confirm().await.map_err(of_tier)?;
     Ok(round)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corruption_is_kept_while_it_cannot_be_read_again() {
+        let damage = |what: &str, (from, to)| pb::PointDamage {
+            what: what.to_owned(),
+            topic_id: vec![1; 16].into(),
+            partition: 0,
+            from,
+            to,
+        };
+        let mut state = pb::PointState::default();
+        record_damage(&mut state, &[damage("a is corrupt", (5, 9))]);
+        for (what, offsets, kept) in [
+            ("the root is missing", (0, 0), 1),
+            ("a is missing", (5, 9), 1),
+            ("a is corrupt", (5, 9), 0),
+            ("b is missing", (0, 5), 0),
+        ] {
+            let unexamined = unexamined(&state, &[damage(what, offsets)]);
+            assert_eq!(unexamined.len(), kept, "{what}");
+        }
+    }
 }

@@ -298,8 +298,10 @@ async fn check_repeats(
     let is_named = request.at_ms.is_some() || request.number.is_some();
     let later = (selected.first()).filter(|newest| !is_named && newest.id != restored.id);
     let table = replicas.metadata.table();
-    let is_missing =
-        |topic: &&SavedTopic| !is_internal(&topic.name) && table.topic_named(&topic.name).is_none();
+    let is_missing = |saved: &&SavedTopic| {
+        let point = (table.topic_named(&saved.name)).and_then(|at| at.restore.as_ref()?.point);
+        !is_internal(&saved.name) && point != Some(point_ref(restored.id))
+    };
     let is_unknown = |name: &&String| !table.access().users.contains_key(*name);
     let is_remote = |topic: &&Arc<Topic>| {
         let config = TopicConfig::resolve(&topic.config, &replicas.metadata.bounds.defaults);

@@ -10,7 +10,7 @@ use timberline_state::groups::core::Replay;
 use timberline_state::groups::parts::{TopicId, Tp};
 use timberline_state::groups::record::Record;
 use timberline_state::groups::topic::TOPIC as GROUPS_TOPIC;
-use timberline_state::metadata::table::Topic;
+use timberline_state::metadata::table::{Catalog, Topic};
 use timberline_state::queues::TOPIC as QUEUES_TOPIC;
 use timberline_state::queues::coordinator::ShareGroups;
 use timberline_state::transactions::api::Participant;
@@ -71,6 +71,13 @@ fn shared_ends(topic: &Topic, saved: &SavedTopic) -> Option<Vec<i64>> {
     is_copy.then(|| ends.take(topic.partitions.len()).collect())
 }
 
+/// Whether the later of two points continues the earlier one.
+fn share_history(catalog: &Catalog, one: u64, other: u64) -> bool {
+    let abandoned_ms = |number| catalog.state_or_default(number).abandoned_ms;
+    let earlier = abandoned_ms(one.min(other));
+    earlier == 0 || earlier == abandoned_ms(one.max(other))
+}
+
 /// # Errors
 /// `NO_RESTORE_POINT`, `RESTORE_REJECTED`, or `UNKNOWN_GROUP` if the point lacks the group.
 pub(crate) async fn saved(
@@ -95,8 +102,11 @@ pub(crate) async fn saved(
     for saved in &point.info().topics {
         let id = TopicId(saved.uuid().as_u128());
         // A topic that outlived the rollback has other records at the abandoned offsets.
-        let is_comparable =
-            |topic: &&Arc<Topic>| !status.is_abandoned() || topic.id != saved.uuid();
+        let is_comparable = |topic: &&Arc<Topic>| match topic.id == saved.uuid() {
+            true => !status.is_abandoned(),
+            false => (topic.restore.as_ref().and_then(|restore| restore.point))
+                .is_some_and(|from| share_history(table.backup(), from.number, status.id.number)),
+        };
         let topics = table.topics().filter(|_| read_topics.contains(&id));
         for topic in topics.filter(is_comparable) {
             for (partition, end) in (0..).zip(shared_ends(topic, saved).unwrap_or_default()) {

@@ -81,7 +81,11 @@ impl Catalog {
 
     /// Makes a point the newest one that is not abandoned.
     fn roll_back(&mut self, number: u64, now_ms: i64) {
-        let affected = self.points().iter().filter(|point| point.number >= number);
+        // A return to an earlier point is undone too, if it came after this one.
+        let time_ms = self.point(number).map_or(now_ms, |point| point.time_ms);
+        let affected = self.points().iter().filter(|point| {
+            point.number >= number || self.state_or_default(point.number).reinstated_ms > time_ms
+        });
         for point in affected.copied().collect::<Vec<_>>() {
             let mut state = self.state_or_default(point.number);
             (state.abandoned_ms, state.reinstated_ms) = match state.abandoned_ms {
