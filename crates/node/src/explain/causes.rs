@@ -209,8 +209,13 @@ impl Evidence {
         if let Some(mut slow) = causes.remove(&Cause::SlowConsumers) {
             let worst = slow[0];
             if self.is_hot(worst) {
-                // The hot partition also delays the other partitions of its consumer.
-                slow.retain(|other| other.owner != worst.owner);
+                // The hot partition also delays the other partitions of its consumer, but does not
+                // explain a backlog that exceeds its own.
+                slow.remove(0);
+                let shared = slow.iter().filter(|other| other.owner == worst.owner);
+                if shared.map(|other| other.position.unread).sum::<i64>() < worst.position.unread {
+                    slow.retain(|other| other.owner != worst.owner);
+                }
                 causes.insert(Cause::HotPartition, vec![worst]);
             }
             causes.extend((!slow.is_empty()).then_some((Cause::SlowConsumers, slow)));

@@ -134,14 +134,15 @@ impl Evidence {
             .collect();
         let next = match &first.user {
             Some(user) => format!(
-                "timberline acl explain -- {} read {}",
+                "timberline acl explain{} -- {} read {}",
+                (first.host.as_ref())
+                    .map_or_else(String::new, |host| format!(" --host {}", quote(host))),
                 quote(user),
                 quote(&format!("{kind}:{name}"))
             ),
             None => "timberline acl list".to_owned(),
         };
-        let advice =
-            "If the client is legitimate, grant it read permission with `timberline acl add`.";
+        let advice = "If the client is legitimate, remove any ACL that denies it, and grant it read permission with `timberline acl add`.";
         Some(finding(
             "access_denied",
             format!("The ACLs deny a client access to {kind} {name:?}."),
@@ -445,7 +446,7 @@ impl Evidence {
                 let summary = format!(
                     "{names} is a hot partition: it has received far more records than the others."
                 );
-                let advice = "More consumers will not help. Find the frequent keys and spread them, or speed up processing.";
+                let advice = "More consumers help only if they take over its consumer's other partitions. Find the frequent keys and spread them, or speed up processing.";
                 let flags = format!(
                     r" --partition {} --tail 1000 --until-end --format '%k\n'",
                     partitions[0].number

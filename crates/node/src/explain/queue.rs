@@ -56,8 +56,8 @@ impl Cause {
             ),
             Cause::AccessDenied => (
                 "access_denied",
-                "A worker is denied access.",
-                "Grant read permission on the group and its topics.",
+                "A client is denied access to the queue or its topics.",
+                "If it is a worker, remove any ACL that denies it, and grant it read permission on the group and its topics.",
             ),
             Cause::NoWorkers => (
                 "no_workers",
@@ -124,7 +124,9 @@ fn cause_of(
     let lag = partition.lag.unwrap_or(0);
     // A denied topic keeps a worker from joining, and so from reading the others.
     let is_denied = (activity.denials.iter()).any(|denial| {
-        !has_members || (denial.topic.as_ref()).is_none_or(|topic| *topic == partition.topic)
+        denial.is_known_client
+            && (!has_members
+                || (denial.topic.as_ref()).is_none_or(|topic| *topic == partition.topic))
     });
     if let Some(error) = &partition.error {
         return match ApiError::from_item(error).reason {
@@ -149,7 +151,9 @@ fn cause_of(
         "key_order" => Cause::KeyOrder,
         _ if is_late(partition.open_transaction_ms) => Cause::OpenTransaction,
         _ if partition.retrying > 0 => Cause::Retrying,
-        _ if partition.locked > 0 && partition.finished_ahead > lag - partition.locked => {
+        _ if partition.locked > 0
+            && (lag == partition.locked || partition.finished_ahead > lag - partition.locked) =>
+        {
             Cause::SlowRecord
         }
         _ => Cause::SlowWorkers,
@@ -243,7 +247,9 @@ pub(crate) fn diagnose_queue(
     let is_unread = |topic: &String| queue.partitions.iter().all(|at| at.topic != *topic);
     let is_kept_out = (activity.denials.iter())
         .any(|denial| queue.partitions.is_empty() || denial.topic.as_ref().is_some_and(is_unread));
-    if is_kept_out {
+    // A denied stranger may be the missing worker, but does not prove that there is one.
+    let lacks_workers = by_cause.contains_key(&Cause::NoWorkers);
+    if is_kept_out || lacks_workers && !activity.denials.is_empty() {
         by_cause.entry(Cause::AccessDenied).or_default();
     } else if queue.partitions.is_empty() {
         gaps.push("No worker has fetched from a topic that you may describe.".to_owned());
@@ -331,6 +337,10 @@ mod tests {
         );
         assert_eq!(
             causes(|at| (at.lag, at.locked, at.finished_ahead) = (Some(1), 1, 1)),
+            ["slow_record"]
+        );
+        assert_eq!(
+            causes(|at| (at.lag, at.locked) = (Some(1), 1)),
             ["slow_record"]
         );
         assert_eq!(

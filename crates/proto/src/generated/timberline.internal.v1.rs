@@ -722,6 +722,9 @@ pub struct AccessDenial {
     /// Whether the client has been admitted to the group before.
     #[prost(bool, tag = "4")]
     pub is_known_client: bool,
+    /// The client's address. Absent unless the caller may describe the cluster.
+    #[prost(string, optional, tag = "5")]
+    pub host: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The cluster's store is the location that has the marker with this ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

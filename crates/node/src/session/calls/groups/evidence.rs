@@ -414,6 +414,7 @@ pub(in crate::session) async fn activity(
             response.denials.push(AccessDenial {
                 topic: (denial.resource == AclResource::Topic).then_some(denial.name),
                 user: is_admin.then_some(denial.user),
+                host: is_admin.then(|| denial.host.to_string()),
                 description,
                 is_known_client,
             });
