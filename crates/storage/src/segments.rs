@@ -132,6 +132,11 @@ impl SegmentList {
         file.map_or(Ok(()), |file| self.shared.accept_loss(file.name()))
     }
 
+    /// Whether an operator has just accepted the loss of what cannot be read.
+    pub fn is_loss_accepted(&self) -> bool {
+        self.shared.accept_loss("").is_ok()
+    }
+
     pub(super) fn file_after(&self, segment: &Segment) -> Option<Arc<Segment>> {
         let files = self.files.read();
         let at = files.iter().position(|f| f.id == segment.id);

@@ -156,15 +156,26 @@ async fn repair_replica(replicas: &LocalReplicas, log: Arc<RaftLog>) {
     }
     transfer_leadership(replicas, &log).await;
     let started = Instant::now();
-    match repair_log(replicas, &log, &others).await {
+    let (topic, number) = partition_of(&log);
+    let mut is_proven = replicas.replica_count(topic, number) <= others.len() + 1;
+    match repair_log(replicas, &log, &others, &mut is_proven).await {
         Ok(bytes) => {
             replicas.damage.mark_repaired(replica);
             tracing::info!(%replica, bytes, took = ?started.elapsed(), "a damaged replica was repaired");
         }
-        Err(error) => replicas
-            .damage
-            .mark_repair_failed(replica, &error.to_string()),
+        Err(error) => {
+            let proven_at = (is_proven && proves_loss(&error)).then_some(started);
+            (replicas.damage).mark_repair_failed(replica, &error.to_string(), proven_at);
+        }
     }
+}
+
+/// Whether an error says that a replica will never supply the entries. A read error may pass.
+fn proves_loss(error: &ApiError) -> bool {
+    matches!(
+        error.reason,
+        Some(Reason::DataDamaged | Reason::OffsetOutOfRange)
+    ) && !error.message.contains("(input/output error)")
 }
 
 /// Reads the damaged segments again, and returns whether the log is now intact.
@@ -237,11 +248,13 @@ fn still_damaged(message: &str) -> ApiError {
     ApiError::new(Reason::DataDamaged, message)
 }
 
-/// Repairs a log and returns the number of bytes that were missing.
+/// Repairs a log and returns the number of bytes that were missing. Clears `is_proven` if a replica
+/// that has failed to supply entries may do so later.
 async fn repair_log(
     replicas: &LocalReplicas,
     log: &Arc<RaftLog>,
     others: &[i32],
+    is_proven: &mut bool,
 ) -> Result<u64, ApiError> {
     let mut bytes = 0;
     if log.broken().is_some() {
@@ -257,7 +270,7 @@ async fn repair_log(
     .await;
     match (
         repaired,
-        fill_segments(&replicas.topology, log, others).await,
+        fill_segments(&replicas.topology, log, others, is_proven).await,
     ) {
         (repaired, Ok(filled)) => bytes += filled + repaired.unwrap_or(0),
         // Outside its Raft group the replica receives no compaction decisions, and its peers have
@@ -304,12 +317,14 @@ async fn repair_log(
 }
 
 /// Fills the gaps in damaged segments with entries from peers. Returns the number of bytes filled.
+/// A gap that cannot be filled does not keep the others from being filled.
 async fn fill_segments(
     topology: &Topology,
     log: &Arc<RaftLog>,
     others: &[i32],
+    is_proven: &mut bool,
 ) -> Result<u64, ApiError> {
-    let mut bytes = 0;
+    let (mut bytes, mut result) = (0, Ok(()));
     let mut files = log.segments().file_ids();
     if files.iter().any(|file| !log.segments().is_intact(*file)) {
         files.retain(|file| !log.segments().is_intact(*file));
@@ -323,18 +338,19 @@ async fn fill_segments(
         let any = !gaps.is_empty();
         for gap in gaps {
             bytes += gap.bytes();
-            fill(topology, log, gap, others).await?;
+            result = result.and(fill(topology, log, gap, others, is_proven).await);
         }
         if any && !check().await?.is_empty() {
-            return Err(still_damaged(
-                "the segment is still damaged after its repair",
-            ));
+            let message = "the segment is still damaged after its repair";
+            result = result.and(Err(still_damaged(message)));
         }
         if !log.segments().is_intact(file) && log.segments().is_compacted(file) {
-            return Err(still_damaged("a compacted segment is waiting for repair"));
+            result = result.and(Err(still_damaged(
+                "a compacted segment is waiting for repair",
+            )));
         }
     }
-    Ok(bytes)
+    result.map(|()| bytes)
 }
 
 async fn fill(
@@ -342,18 +358,21 @@ async fn fill(
     log: &Arc<RaftLog>,
     mut gap: Gap,
     others: &[i32],
+    is_proven: &mut bool,
 ) -> Result<(), ApiError> {
-    let to = gap.to();
+    let (to, mut is_lost) = (gap.to(), true);
     let mut result = Err(still_damaged("no other replica has the missing entries"));
     for &broker in others {
         result = fill_from(topology, log, &mut gap, broker).await;
         match &result {
             Ok(()) => return Ok(()),
             Err(error) => {
+                is_lost &= proves_loss(error);
                 tracing::debug!(broker, from = gap.from(), to, %error, "a gap in the log could not be repaired")
             }
         }
     }
+    *is_proven &= is_lost;
     result
 }
 

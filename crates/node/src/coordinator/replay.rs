@@ -41,15 +41,16 @@ pub(crate) fn renewed_ids(restore: &pb::TopicRestore) -> BTreeMap<TopicId, Topic
 /// Why a log cannot be read.
 pub(super) struct Unreadable {
     pub(super) message: String,
-    /// Whether the log is damaged, in which case another replica may have the records.
-    pub(super) is_damage: bool,
+    /// The offset at which the log is damaged. Another replica may have the records.
+    pub(super) damaged_at: Option<i64>,
 }
 
-/// Reads all committed records into `state`. Blocking.
+/// Reads all committed records into `state`, skipping damage that begins at or before `lost_until`.
+/// Blocking.
 pub(super) fn replay<R: Replay>(
     partition: &Partition,
     mut state: R,
-    skip_damage: bool,
+    lost_until: Option<i64>,
     now_ms: i64,
 ) -> Result<R, Unreadable> {
     let (log, ends) = (&partition.log, partition.ends());
@@ -63,9 +64,9 @@ pub(super) fn replay<R: Replay>(
     let mut cursor = log.records().cursor(start);
     while cursor.offset() < end {
         let offset = cursor.offset();
-        let unreadable = |cause: &dyn std::fmt::Display, is_damage| Unreadable {
+        let unreadable = |cause: &dyn std::fmt::Display, is_damage: bool| Unreadable {
             message: format!("cannot read the coordinator's log at offset {offset}: {cause}"),
-            is_damage,
+            damaged_at: is_damage.then_some(offset),
         };
         match log.records().read_blocking(&mut cursor, READ_BYTES) {
             Ok(batches) if batches.is_empty() => {
@@ -83,7 +84,7 @@ pub(super) fn replay<R: Replay>(
                     }
                 }
             }
-            Err(Error::Damaged { to, .. }) if skip_damage && to > offset => {
+            Err(Error::Damaged { to, .. }) if Some(offset) <= lost_until && to > offset => {
                 let accepted = log.segments().give_up(offset);
                 accepted.map_err(|error| unreadable(&error, true))?;
                 state.skip("records are damaged");

@@ -140,7 +140,8 @@ async fn load<S: Service>(
     term: u64,
 ) -> Option<S::Replay> {
     let (host, number) = (S::host(shared), partition.number);
-    let (mut skip_damage, mut is_logged, mut backoff) = (false, false, REPLAY_BACKOFF);
+    let (mut is_logged, mut backoff) = (false, REPLAY_BACKOFF);
+    let (mut lost_until, mut last_damage) = (None, None);
     while partition.is_loading() {
         if !should_run(&host.controller.lifecycle, partition, term) {
             return None;
@@ -151,17 +152,25 @@ async fn load<S: Service>(
         let (read, state) = (Arc::clone(partition), S::begin_replay(shared, number));
         let now_ms = host.replicas.clock.now_ms();
         let replayed =
-            tokio::task::spawn_blocking(move || replay(&read, state, skip_damage, now_ms));
-        let Unreadable { message, is_damage } = match replayed.await {
+            tokio::task::spawn_blocking(move || replay(&read, state, lost_until, now_ms));
+        let Unreadable {
+            message,
+            damaged_at,
+        } = match replayed.await {
             Ok(Ok(state)) => return Some(state),
             Ok(Err(unreadable)) => unreadable,
             Err(panic) => Unreadable {
                 message: format!("internal error while reading the coordinator's log: {panic}"),
-                is_damage: false,
+                damaged_at: None,
             },
         };
-        if is_damage && !skip_damage && is_irreparable(&host.replicas, partition) {
-            skip_damage = true;
+        // Each range is given up only after its own repair has failed.
+        if damaged_at > last_damage {
+            (last_damage, backoff) = (damaged_at, REPLAY_BACKOFF);
+            host.replicas.damage.record_new(partition.replica);
+        }
+        if damaged_at > lost_until && is_lost(&host.replicas, partition) {
+            lost_until = damaged_at;
             continue;
         }
         if !std::mem::replace(&mut is_logged, true) {
@@ -178,7 +187,15 @@ async fn load<S: Service>(
     }
 }
 
-/// Whether no other replica can repair damage in the partition.
+/// Whether no replica will ever supply the damaged records, or an operator has given them up.
+fn is_lost(replicas: &LocalReplicas, partition: &Partition) -> bool {
+    is_irreparable(replicas, partition)
+        && (replicas.replica_count(partition.topic, partition.number) <= 1
+            || replicas.damage.is_final(partition.replica)
+            || partition.log.segments().is_loss_accepted())
+}
+
+/// Whether no other replica can repair damage in the partition soon.
 fn is_irreparable(replicas: &LocalReplicas, partition: &Partition) -> bool {
     let damage = ApiError::new(Reason::DataDamaged, "");
     replicas.retriable_if_repairable(partition, damage).reason == Some(Reason::DataDamaged)

@@ -32,6 +32,8 @@ struct LocalDamage {
     since: Instant,
     /// Why no peer could supply the missing data.
     failure: Option<String>,
+    /// Whether a repair that began after `since` has asked every replica, and all lack the data.
+    is_final: bool,
     retry_at: Instant,
     backoff: Backoff,
     /// When to check again whether a read error has passed, if no peer can help.
@@ -45,6 +47,7 @@ impl LocalDamage {
         LocalDamage {
             since: now,
             failure: None,
+            is_final: false,
             retry_at: now,
             backoff: Backoff::doubling(RETRY_BACKOFF, RETRY_BACKOFF_MAX),
             recheck_at: now,
@@ -61,6 +64,17 @@ impl Damage {
             .entry(replica)
             .or_insert_with(LocalDamage::new);
         self.detected.notify_one();
+    }
+
+    /// Records damage that earlier attempts to repair the replica may not have covered.
+    pub(crate) fn record_new(&self, replica: ReplicaId) {
+        self.local.lock().insert(replica, LocalDamage::new());
+        self.detected.notify_one();
+    }
+
+    /// Whether it is proven that no replica has the damaged data.
+    pub(crate) fn is_final(&self, replica: ReplicaId) -> bool {
+        (self.local.lock().get(&replica)).is_some_and(|damage| damage.is_final)
     }
 
     /// Records damage and returns whether a repair can be expected soon.
@@ -115,10 +129,17 @@ impl Damage {
         damage.retry_at = Instant::now() + RETRY_BACKOFF;
     }
 
-    pub(crate) fn mark_repair_failed(&self, replica: ReplicaId, why: &str) {
+    /// `proven_at` is the start of the repair, if it has shown that no replica has the data.
+    pub(crate) fn mark_repair_failed(
+        &self,
+        replica: ReplicaId,
+        why: &str,
+        proven_at: Option<Instant>,
+    ) {
         let mut local = self.local.lock();
         let damage = local.entry(replica).or_insert_with(LocalDamage::new);
         damage.failure = Some(why.to_owned());
+        damage.is_final = proven_at >= Some(damage.since);
         let again_in = damage.backoff.next();
         tracing::warn!(%replica, why, ?again_in, "a damaged replica cannot be repaired now");
         damage.retry_at = Instant::now() + again_in;
@@ -144,5 +165,27 @@ impl Damage {
         reported
             .get(&(topic, number, broker))
             .is_some_and(|at| at.elapsed() < REPORT_TTL)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damage_is_final_only_after_a_later_repair_has_proven_it() {
+        let (damage, replica) = (Damage::default(), ReplicaId(1));
+        let before = Instant::now() - Duration::from_millis(1);
+        damage.record(replica);
+        for (proven_at, is_final) in [
+            (None, false),
+            (Some(before), false),
+            (Some(Instant::now()), true),
+        ] {
+            damage.mark_repair_failed(replica, "lost", proven_at);
+            assert_eq!(damage.is_final(replica), is_final);
+        }
+        damage.record_new(replica);
+        assert!(!damage.is_final(replica));
     }
 }

@@ -81,6 +81,13 @@ impl LocalReplicas {
         }
     }
 
+    /// The number of a partition's voting replicas, or 0 if it is unknown.
+    pub(crate) fn replica_count(&self, topic: uuid::Uuid, number: i32) -> usize {
+        let table = self.metadata.table();
+        let partition = table.topic(topic).and_then(|topic| topic.partition(number));
+        partition.map_or(0, |partition| partition.replicas.len())
+    }
+
     /// Turns a damage error into a retriable one if another replica may have the data.
     pub(crate) fn retriable_if_repairable(
         &self,
@@ -90,12 +97,7 @@ impl LocalReplicas {
         if error.reason != Some(Reason::DataDamaged) {
             return error;
         }
-        let has_others = {
-            let table = self.metadata.table();
-            let known = table.topic(partition.topic);
-            let known = known.and_then(|topic| topic.partition(partition.number));
-            known.is_some_and(|known| known.replicas.len() > 1)
-        };
+        let has_others = self.replica_count(partition.topic, partition.number) > 1;
         if !(has_others && self.damage.expects_repair(partition.replica)) {
             return error;
         }
