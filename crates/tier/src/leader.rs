@@ -336,7 +336,9 @@ impl Leader {
             Step::Merge(offsets) => self.merge(current, offsets).await,
             Step::Upload => self.upload(current, policy).await,
             Step::Rewrite => self.rewrite(current, policy).await,
-            Step::Copy => self.copy(current).await,
+            // The origin's object may have been put back, which only a check notices.
+            Step::Copy => (self.copy(current).await)
+                .inspect(|_| self.is_checked &= self.remote.damage().is_none()),
             Step::Replace(offsets) => (self.replace(current, offsets.clone()).await)
                 .inspect(|_| self.remote.clear_damage(offsets)),
             Step::Rebuild => self.rebuild(current, policy).await,

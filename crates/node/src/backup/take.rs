@@ -143,11 +143,16 @@ async fn attempt(
         pinned: options.pin,
     };
     // A leader that has restarted no longer knows the corruption that the newest point has.
-    let known = known
+    let corrupt = known
         .iter()
         .flat_map(verify::corruption_of)
         .chain(&reported);
-    let suspects: Vec<_> = (repairs.iter().flat_map(|at| &at.logs).chain(known).cloned()).collect();
+    let suspects: Vec<_> = (repairs
+        .iter()
+        .flat_map(|at| &at.logs)
+        .chain(corrupt)
+        .cloned())
+    .collect();
     let saves = brokers.iter().map(|broker| {
         let pack = previous.iter().find(|pack| pack.broker == *broker);
         let request = pb::SaveRequest {
@@ -197,6 +202,7 @@ async fn attempt(
     let error = written.as_ref().err().map(|error| error.message.clone());
     replicas.tier.set_point_error(error);
     written?;
+    let discovered = verify::added_damage(&known.unwrap_or_default(), &state);
     let has_state = state.damage.is_some() || !state.sources.is_empty();
     let command = match has_state && replicas.has_point_states() {
         true => Command::UpdatePoints(pb::UpdatePoints {
@@ -215,6 +221,8 @@ async fn attempt(
         }
     });
     commit.await?;
+    // Earlier points may need the same objects.
+    verify::report_damage(backup, discovered);
     let is_done =
         |pending: &mut Arc<_>| repairs.as_ref().is_some_and(|at| Arc::ptr_eq(at, pending));
     backup.repairs.lock().take_if(is_done);

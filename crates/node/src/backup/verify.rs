@@ -229,6 +229,20 @@ pub(super) fn record_damage(state: &mut pb::PointState, damage: &[pb::PointDamag
     (state.damage, state.other_damage) = (Some(first), others.collect());
 }
 
+/// The damaged ranges of `new` that `old` does not have.
+pub(super) fn added_damage(old: &pb::PointState, new: &pb::PointState) -> Vec<pb::PointDamage> {
+    let ranges = |state: &pb::PointState| {
+        let all = state.damage.iter().chain(&state.other_damage);
+        Vec::from_iter(all.map(|at| pb::PointDamage {
+            what: String::new(),
+            ..at.clone()
+        }))
+    };
+    let (known, mut added) = (ranges(old), ranges(new));
+    added.retain(|range| !known.contains(range));
+    added
+}
+
 /// The recorded corruption that other `damage` has kept a round from reading again.
 fn unexamined(state: &pb::PointState, damage: &[pb::PointDamage]) -> Vec<pb::PointDamage> {
     let hides = |new: &pb::PointDamage, old: &pb::PointDamage| {
@@ -263,6 +277,8 @@ async fn verify(
         Arc::clone(controller.metadata.table().backup()),
         replicas.clock.now_ms(),
     );
+    // The statuses are written again, in case their object is lost or corrupt.
+    *backup.published.lock().await = None;
     let mut round = check(backup, &checked, reported, began_ms).await?;
     // Points have expired or were abandoned meanwhile.
     let catalog = Arc::clone(controller.metadata.table().backup());

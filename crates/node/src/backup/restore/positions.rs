@@ -59,13 +59,14 @@ async fn read(
 }
 
 /// If `topic` has the records of `saved`, the offset in each partition up to which it does.
-fn shared_ends(topic: &Topic, saved: &SavedTopic) -> Option<Vec<i64>> {
+fn shared_ends(topic: &Topic, saved: &SavedTopic, cluster: &str) -> Option<Vec<i64>> {
     if topic.id == saved.uuid() {
         return Some(vec![i64::MAX; topic.partitions.len()]);
     }
     let restore = topic.restore.as_deref()?;
     // Where the history of an earlier origin ends is not recorded.
-    let is_copy = (restore.origins.first()).is_some_and(|origin| origin.topic_id == saved.id);
+    let is_copy = (restore.origins.first())
+        .is_some_and(|origin| origin.topic_id == saved.id && origin.cluster_id == cluster);
     // Partitions that were added since the restore have none.
     let ends = restore.partitions.iter().map(|at| at.end).chain(repeat(0));
     is_copy.then(|| ends.take(topic.partitions.len()).collect())
@@ -109,7 +110,9 @@ pub(crate) async fn saved(
         };
         let topics = table.topics().filter(|_| read_topics.contains(&id));
         for topic in topics.filter(is_comparable) {
-            for (partition, end) in (0..).zip(shared_ends(topic, saved).unwrap_or_default()) {
+            for (partition, end) in
+                (0..).zip(shared_ends(topic, saved, source.archive.cluster()).unwrap_or_default())
+            {
                 let offset = offsets.get(&Tp {
                     topic: id,
                     partition,

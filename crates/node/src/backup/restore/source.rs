@@ -16,6 +16,7 @@ use timberline_tier::backup::{
     Archive, Choice, Inventory, Point, PointId, PointList, PointStatus, SavedLog, SavedTopic,
 };
 use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
 
 use crate::backup::history;
 use crate::replication::replicas::LocalReplicas;
@@ -128,8 +129,14 @@ impl Source {
         let selected = self.select(choice)?;
         let mut chosen = selected.first().copied().cloned().unwrap_or_default();
         if !choice.names(chosen.id) || needs.checks_named {
+            // Earlier points may need the objects that are known to be corrupt.
+            let mut inventory = Inventory::on_demand(&self.archive);
+            for range in &chosen.corrupt {
+                let topic = Uuid::from_slice(&range.topic_id).unwrap_or_default();
+                inventory.suspect((topic, range.partition), range.from..range.to);
+            }
             let search = Search {
-                inventory: Inventory::on_demand(&self.archive),
+                inventory,
                 deadline: Instant::now() + SEARCH_TIMEOUT,
                 needs,
             };

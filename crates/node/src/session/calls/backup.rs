@@ -8,8 +8,9 @@ use timberline_proto::v1::plan_restore_request::Request;
 use timberline_proto::{internal as pb, v1};
 use timberline_state::metadata::plan;
 use timberline_state::metadata::table::id_bytes;
-use timberline_tier::Error;
 use timberline_tier::backup::{Archive, Cursor};
+use timberline_tier::{Damage, Error};
+use uuid::Uuid;
 
 use crate::backup::restore;
 use crate::backup::take;
@@ -169,14 +170,7 @@ pub(super) async fn verify(
         .iter()
         .filter_map(|(name, partition, damage)| {
             let topic = point.info().topics.iter().find(|at| at.name == *name)?;
-            let offsets = Some(&damage.offsets).filter(|_| !damage.is_manifest);
-            Some(pb::PointDamage {
-                topic_id: id_bytes(topic.uuid()),
-                partition: *partition,
-                from: offsets.map_or(0, |offsets| offsets.start),
-                to: offsets.map_or(0, |offsets| offsets.end),
-                what: String::new(),
-            })
+            Some(suspect((topic.uuid(), *partition), damage))
         });
     report(session, suspects.collect()).await;
     let catalog = Arc::clone(node.metadata.table().backup());
@@ -207,8 +201,19 @@ pub(super) async fn verify(
     })
 }
 
+pub(super) fn suspect((topic, partition): (Uuid, u32), damage: &Damage) -> pb::PointDamage {
+    let offsets = Some(&damage.offsets).filter(|_| !damage.is_manifest);
+    pb::PointDamage {
+        topic_id: id_bytes(topic),
+        partition,
+        from: offsets.map_or(0, |offsets| offsets.start),
+        to: offsets.map_or(0, |offsets| offsets.end),
+        what: String::new(),
+    }
+}
+
 /// Lets the controller mark the damaged points and repair the next one. An older one cannot.
-async fn report(session: &Session, damage: Vec<pb::PointDamage>) {
+pub(super) async fn report(session: &Session, damage: Vec<pb::PointDamage>) {
     if !damage.is_empty() {
         let _ = session.call(pb::ReportDamageRequest { damage }).await;
     }

@@ -6,6 +6,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1;
 use tokio::sync::oneshot;
 
+use super::backup;
 use crate::base::api_errors::from_tier;
 use crate::replication::tier::has_evicted;
 use crate::session::forward::leader_in;
@@ -52,6 +53,11 @@ pub(super) async fn verify(
         .map_err(|error| from_tier(&error))?;
     let verified = remote.verify(request.offset, request.deep).await;
     let verified = verified.map_err(|error| from_tier(&error))?;
+    // The leader may replace these objects, but the restore points still need them.
+    let suspects = verified.damage.iter();
+    let suspects =
+        suspects.map(|at| backup::suspect((topic.id, request.partition.unsigned_abs()), at));
+    backup::report(session, suspects.collect()).await;
     let damage = verified.damage.into_iter().map(|damage| v1::TierDamage {
         from: damage.offsets.start,
         to: damage.offsets.end,
