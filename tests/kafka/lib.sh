@@ -31,8 +31,17 @@ finish() { # STATUS
     fi
 }
 
-leader() { "$TIMBERLINE" topic describe "$1" -o json | python3 -c 'import json, sys
-print(json.load(sys.stdin)["partitions"][0]["leader"])'; }
+# Waits for an election, which may follow the previous fault.
+leader() {
+    local id
+    for _ in $(seq 100); do
+        id=$("$TIMBERLINE" topic describe "$1" -o json | python3 -c 'import json, sys
+print(json.load(sys.stdin)["partitions"][0]["leader"] or "")')
+        [ -z "$id" ] || break
+        sleep 0.3
+    done
+    echo "$id"
+}
 coordinator() { "$TIMBERLINE" group describe "$1" | sed -n 's/^coordinator *broker //p'; }
 
 transaction_coordinator() { "$TIMBERLINE" transaction describe "$1" | sed -n 's/^coordinator *broker //p'; }
