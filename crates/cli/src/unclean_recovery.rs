@@ -262,7 +262,7 @@ fn recovery_text(name: &str, recovery: &ForcedRecovery, done: bool) -> String {
         };
         let fate = match (entry.broker_id == *taken, entry.unproven.as_str()) {
             (true, "") => "goes on",
-            (true, _) => "goes on, although its last records may be lost",
+            (true, _) => "selected, although its last records may be lost",
             (false, "") => "retired",
             (false, reason) => reason,
         };
