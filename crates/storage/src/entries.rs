@@ -14,7 +14,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
-use crate::files::segment::{Segment, WINDOW_BYTES_MAX};
+use crate::files::segment::{DamagedRange, Segment, WINDOW_BYTES_MAX};
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::frame::{FRAME_HEADER_LEN, FrameHeader};
 use crate::ids::FileId;
@@ -93,6 +93,8 @@ struct Walk {
     frames: Vec<(FrameHeader, Bytes)>,
     segment: Arc<Segment>,
     pos: u64,
+    /// The damage just before `pos`, which may or may not contain the first entry to read.
+    skipped: Option<DamagedRange>,
 }
 
 enum Start {
@@ -193,6 +195,7 @@ impl EntryReader {
             frames: Vec::new(),
             segment,
             pos,
+            skipped: None,
         };
         while walk.wants_more() {
             match self.advance_walk(&mut walk) {
@@ -229,11 +232,15 @@ impl EntryReader {
             return Ok(None);
         }
         if let Some(damage) = segment.damage_at(walk.pos) {
-            return Err(Error::Damaged {
-                from: damage.offsets.0,
-                to: damage.offsets.1,
-                what: damage.reason,
-            });
+            let end = damage.pos.1;
+            // Of adjacent ranges, report a read error, because it does not prove a loss.
+            let earlier = walk.skipped.take().filter(|_| !damage.is_read_error);
+            let damage = earlier.unwrap_or(damage);
+            if !walk.frames.is_empty() || end >= segment.end() {
+                return Err(damaged(damage));
+            }
+            (walk.pos, walk.skipped) = (end, Some(damage));
+            return Ok(None);
         }
         let want = (walk.remaining_bytes as u64).saturating_add(WINDOW_EXTRA_BYTES);
         let window = segment.window(&self.segments.shared, walk.pos, want.min(WINDOW_BYTES_MAX))?;
@@ -259,9 +266,12 @@ impl EntryReader {
                 // The next window starts at this frame.
                 break;
             }
+            let skipped = walk.skipped.take();
             if header.index >= walk.next {
                 if header.index > walk.next {
-                    return Err(lost(walk.next, header.base_offset));
+                    return Err(
+                        skipped.map_or_else(|| lost(walk.next, header.base_offset), damaged)
+                    );
                 }
                 if len > walk.remaining_bytes && !walk.frames.is_empty() {
                     walk.remaining_bytes = 0;
@@ -290,6 +300,14 @@ impl Walk {
     fn wants_more(&self) -> bool {
         let full = self.remaining_bytes == 0 && !self.frames.is_empty();
         self.next <= self.to && !full && self.frames.len() < FRAMES_MAX
+    }
+}
+
+fn damaged(damage: DamagedRange) -> Error {
+    Error::Damaged {
+        from: damage.offsets.0,
+        to: damage.offsets.1,
+        what: damage.reason,
     }
 }
 

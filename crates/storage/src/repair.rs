@@ -123,7 +123,7 @@ pub fn check_file(log: &Arc<RaftLog>, id: FileId, each_read: impl FnMut(u64)) ->
         false => find_gaps(log, &segment, &last, each_read)?,
     };
     if !gaps.is_empty() && !segment.is_missing() {
-        segment.drop_passed_read_errors(|(from, to)| {
+        segment.drop_passed_damage(|(from, to)| {
             gaps.iter().any(|gap| gap.pos.0 <= from && to <= gap.pos.1)
         });
     }

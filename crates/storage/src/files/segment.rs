@@ -746,11 +746,13 @@ impl Segment {
         }
     }
 
-    /// Drops the read errors that a scan of the whole segment has not found again.
-    pub(crate) fn drop_passed_read_errors(&self, was_found: impl Fn((u64, u64)) -> bool) {
+    /// Drops the damage that a scan of the whole segment has not found again. In a compacted
+    /// segment, intact frames disprove only read errors.
+    pub(crate) fn drop_passed_damage(&self, was_found: impl Fn((u64, u64)) -> bool) {
         let mut damaged = self.damaged.lock();
         let before = damaged.len();
-        damaged.retain(|damage| !damage.is_read_error || was_found(damage.pos));
+        let can_pass = |damage: &DamagedRange| damage.is_read_error || self.kind.has_entries();
+        damaged.retain(|damage| !can_pass(damage) || was_found(damage.pos));
         let has_passed = damaged.len() < before;
         drop(damaged);
         if has_passed && self.trusted_from.get() > FIRST_FRAME {

@@ -194,6 +194,49 @@ fn every_reader_of_a_missing_segment_gets_a_damage_error() {
 }
 
 #[test]
+fn damage_withholds_no_intact_or_repaired_entry() {
+    let (local, other) = identical_disks();
+    let (_source_store, whole) = reopen(&other);
+    local.kill();
+    let path = segments(&local).remove(0);
+    for at in [9000, 15_000] {
+        let byte = local.raw(&path).unwrap()[at as usize];
+        local.overwrite_outside(&path, at, &[byte ^ 4]).unwrap();
+    }
+    let (_store, log) = reopen(&local);
+    log.commit_to(log.last_index());
+    let read = |index| loop {
+        match log.frames(index, index, 4000)? {
+            FramesOutcome::Cold(cold) => cold.run()?,
+            FramesOutcome::Frames(frames) => return Ok(frames),
+        }
+    };
+    let mut refused = Vec::new();
+    // In descending order, no read continues where the previous one ended.
+    for index in (1..=log.last_index()).rev() {
+        match read(index) {
+            Ok(read) => assert_eq!(read, frames(&whole, index, index)),
+            Err(Error::Damaged { from, to, .. }) => refused.insert(0, from..to),
+            Err(error) => panic!("{error}"),
+        }
+    }
+    assert_eq!(refused.len(), 2);
+    assert_eq!(refused, log.segments().quarantined());
+
+    // A repaired range is served although another one is still damaged.
+    let file = log.segments().file_ids()[0];
+    let mut gap = check_file(&log, file, |_| {}).unwrap().remove(1);
+    let missing = frames(&whole, gap.from(), gap.to());
+    assert!(repair_gap(&log, &mut gap, &missing, whole.commit_index()).unwrap());
+    assert_eq!(check_file(&log, file, |_| {}).unwrap().len(), 1);
+    assert_eq!(log.segments().quarantined(), refused[..1]);
+    assert_eq!(
+        values(&log, refused[0].end).len() as i64,
+        60 - refused[0].end
+    );
+}
+
+#[test]
 fn any_damage_is_repaired_from_a_peer() {
     let flip: InjectDamage = |disk, path| {
         let byte = disk.raw(path).unwrap()[9000];
