@@ -115,7 +115,17 @@ impl SegmentList {
     pub fn quarantined(&self) -> Vec<Range<i64>> {
         let files = self.files.read();
         let damage = files.iter().flat_map(|f| f.damage());
-        damage.map(|d| d.offsets.0..d.offsets.1).collect()
+        let mut ranges = Vec::from_iter(damage.map(|d| d.offsets.0..d.offsets.1));
+        ranges.sort_by_key(|range| range.start);
+        // Reads and scans may divide the same damage differently.
+        ranges.dedup_by(|next, range| {
+            let overlaps = next.start < range.end;
+            if overlaps {
+                range.end = range.end.max(next.end);
+            }
+            overlaps
+        });
+        ranges
     }
 
     /// Checks that the damaged records at `offset` may be given up for good.

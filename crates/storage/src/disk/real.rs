@@ -20,6 +20,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::quota::Quota;
 use super::{DirEntry, DirLock, Disk, DiskFile, MapAdvice, MappedFile, OpenMode, map_range};
+use crate::error::is_unreadable;
 use crate::system::mapping::{self, Mapping};
 
 /// Maximum number of buffers per `pwritev` call (Linux's IOV_MAX).
@@ -29,6 +30,8 @@ const MAX_IOV: usize = 1024;
 const DIRECT_ALIGN: usize = 4096;
 /// Maximum size of one direct read or write in bytes, which also limits the aligned buffer.
 const DIRECT_CHUNK: usize = 1 << 20;
+/// The largest unit in which the kernel allocates the page cache.
+const CACHE_UNIT_MAX: u64 = 2 << 20;
 /// Files contain user data, so they are not world-accessible.
 const FILE_MODE: u32 = 0o640;
 /// As [`FILE_MODE`], for directories.
@@ -290,6 +293,36 @@ impl RealFile {
         Ok(done)
     }
 
+    fn read_cached(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let mut done = 0;
+        while done < buf.len() {
+            let at = pos
+                .checked_add(done as u64)
+                .ok_or_else(|| io::Error::from(ErrorKind::InvalidInput))?;
+            match retry(|| self.file.read_at(&mut buf[done..], at))? {
+                0 => break,
+                n => done += n,
+            }
+        }
+        Ok(done)
+    }
+
+    /// Reads intact sectors in single pages. Read-ahead allocates the page cache in larger units,
+    /// and one bad sector fails a whole unit.
+    fn read_without_neighbors(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let from = pos - pos % CACHE_UNIT_MAX;
+        let to = (pos + buf.len() as u64).next_multiple_of(CACHE_UNIT_MAX);
+        // These are only hints. Without them, the read fails again.
+        let advise = |from, len, advice| {
+            let _ = rustix::fs::fadvise(&self.file, from, std::num::NonZeroU64::new(len), advice);
+        };
+        advise(from, to - from, Advice::DontNeed);
+        advise(0, 0, Advice::Random);
+        let read = self.read_cached(pos, buf);
+        advise(0, 0, Advice::Normal);
+        read
+    }
+
     /// Fallback without direct I/O: drops the clean pages, then reads through the cache.
     fn read_dropping_cache(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
         if !self.direct_unsupported.swap(true, Ordering::Relaxed) {
@@ -345,17 +378,12 @@ impl DiskFile for RealFile {
     }
 
     fn read_at(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
-        let mut done = 0;
-        while done < buf.len() {
-            let at = pos
-                .checked_add(done as u64)
-                .ok_or_else(|| io::Error::from(ErrorKind::InvalidInput))?;
-            match retry(|| self.file.read_at(&mut buf[done..], at))? {
-                0 => break,
-                n => done += n,
+        match self.read_cached(pos, buf) {
+            Err(error) if is_unreadable(&error) && self.read_direct(pos, buf).is_ok() => {
+                self.read_without_neighbors(pos, buf)
             }
+            other => other,
         }
-        Ok(done)
     }
 
     fn read_device_at(&self, pos: u64, buf: &mut [u8]) -> io::Result<usize> {
