@@ -95,12 +95,11 @@ fn two_failed_reads_at_any_point_of_recovery_lose_nothing() {
 }
 
 #[test]
-fn verification_does_not_pass_a_journal_that_recovery_cannot_read() {
+fn verification_does_not_pass_a_directory_that_recovery_cannot_read() {
     let (mut bench, _) = written();
     bench.stop(false);
     let (crashed, mut refused) = (bench.disk.clone(), 0);
-    let sectors = used_sectors(&crashed).into_iter();
-    for (path, sector) in sectors.filter(|(path, _)| path.ends_with("journal")) {
+    for (path, sector) in used_sectors(&crashed) {
         bench.disk = crashed.fork(1);
         bench.disk.bad_sector(&path, sector).expect("it is there");
         let disk = std::sync::Arc::new(bench.disk.fork(2));

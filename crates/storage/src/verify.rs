@@ -592,8 +592,11 @@ fn scan_after_checkpoint(
     log.bytes += walk.bytes;
     log.next_offset = walk.position.next_offset;
     log.unverified_bytes += match written_bytes(handle, name, walk.pos, len) {
-        // Unused space may have bad sectors.
-        Err(error) if error.is_read_error() => len - walk.pos,
+        // Journal replay may need the sector.
+        Err(error) if error.is_read_error() => {
+            is_unreadable = true;
+            len - walk.pos
+        }
         written => written?,
     };
     let damage = is_unreadable.then(|| VerifiedDamage {
