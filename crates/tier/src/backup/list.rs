@@ -74,6 +74,24 @@ impl PointList {
         }
     }
 
+    /// Whether a rollback may have abandoned a point although its status does not say so, because
+    /// the statuses are lost, or older than a gap in the numbers before the point after `until`.
+    pub fn may_be_abandoned(&self, point: PointId, until: PointId) -> bool {
+        let at = |id| self.points.iter().position(|point| point.id == id);
+        let (Some(first), Some(last)) = (at(point), at(until)) else {
+            return false;
+        };
+        // The statuses are at least as new as the last point that has one.
+        let has_status = |point: &PointStatus| *point != PointStatus::of(point.id);
+        let known = self.points.iter().rposition(has_status).unwrap_or(0);
+        (first.max(known)..=last).any(|at| match self.points.get(at..at + 2) {
+            Some([one, next]) => {
+                !self.has_status || !one.is_abandoned() && next.id.number > one.id.number + 1
+            }
+            _ => false,
+        })
+    }
+
     /// The selected points, newest first. There is at least one.
     ///
     /// # Errors
@@ -193,6 +211,20 @@ mod tests {
         assert_eq!(numbers(&list, Some(20), None), [2]);
         assert_eq!(numbers(&list, None, Some(3)), [3]);
         assert!(numbers(&list, None, Some(4)).is_empty());
+    }
+
+    #[test]
+    fn a_point_may_be_abandoned_if_the_statuses_cannot_tell() {
+        let doubts = |list: &PointList, point: usize, until: usize| {
+            list.may_be_abandoned(list.points[point].id, list.points[until].id)
+        };
+        let points = [(1, 10, 0), (2, 20, 0), (4, 40, 0)];
+        let (mut outdated, lost) = (list(&points, true), list(&points, false));
+        assert!(doubts(&lost, 0, 0) && !doubts(&lost, 2, 2));
+        assert!(doubts(&outdated, 1, 1) && doubts(&outdated, 1, 2));
+        assert!(!doubts(&outdated, 0, 0));
+        outdated.points[2].verified_ms = 50;
+        assert!(!doubts(&outdated, 1, 2));
     }
 
     #[test]

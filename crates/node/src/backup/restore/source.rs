@@ -147,6 +147,14 @@ impl Source {
                 "point {} belongs to a history that a rollback has abandoned",
                 chosen.id.number
             ));
+        } else if !self.is_own
+            && !choice.names(chosen.id)
+            && self.list.may_be_abandoned(chosen.id, selected[0].id)
+        {
+            notes.push(format!(
+                "it is unknown whether a rollback has abandoned point {}, because the object backup/status is missing, corrupt or outdated",
+                chosen.id.number
+            ));
         }
         Ok(chosen)
     }
