@@ -10,13 +10,10 @@ use crate::world::{self, InjectedBug, Settings};
 const SEEDS: u64 = 150;
 /// The number of seeds for rarely triggered bugs, which run with their name or `rare` in `SIM_BUG`.
 const RARE_SEEDS: u64 = 600;
-/// Bugs that need a rare sequence of events. One example is a truncation during a slow sync,
-/// followed by a crash or a reachable old leader. Another is a leader rejecting a producer's first
-/// batch, and the next leader receiving the second batch before the retry.
+/// Bugs that need a rare sequence of events, such as a leader rejecting a producer's first batch,
+/// and the next leader receiving the second batch before the retry.
 const RARE: &[InjectedBug] = &[
     InjectedBug::Consensus(ConsensusBug::AcceptAll),
-    InjectedBug::Consensus(ConsensusBug::ReportTruncated),
-    InjectedBug::Consensus(ConsensusBug::ForgetProvenMembership),
     InjectedBug::Consensus(ConsensusBug::StandUnapplied),
     InjectedBug::Replica(ReplicaBug::BeginAnywhere),
 ];

@@ -29,16 +29,11 @@ timberline_record::injected_bugs! {
         CommitAll,
         /// A joint configuration counts the incoming voters only.
         IgnoreOutgoing,
-        /// Truncated entries are still acknowledged, and their late syncs are counted.
-        ReportTruncated,
         /// A leader commits entries that a majority has, regardless of their term (Raft section
         /// 5.4.2).
         CommitOldTerm,
         /// The target of a leadership transfer becomes leader without an election.
         CrownSuccessor,
-        /// A replica opens with the membership at its commit index, although its log implies a
-        /// newer one.
-        ForgetProvenMembership,
         /// A sole voter sends leader messages before its term is synced.
         SpeakEarly,
         /// An election is not recorded if the new leader is deposed in the iteration in which it

@@ -192,7 +192,6 @@ impl<S: LogStore> Group<S> {
     fn open_with(options: GroupOptions, log: S, bug: Option<Bug>) -> Result<Group<S>, OpenError> {
         let mut configs: BTreeMap<u64, Bytes> = log.uncommitted_memberships().into_iter().collect();
         let proven = configs.keys().rev().nth(1).copied();
-        let proven = proven.filter(|_| bug != Some(Bug::ForgetProvenMembership));
         if let Some(proven) = proven {
             // A leader proposes a membership change only after applying the previous change. The
             // previous change is therefore committed, even if the commit index was lost. A replica

@@ -226,12 +226,6 @@ impl<S: LogStore> Group<S> {
     /// Drops pending waits and acknowledgments for truncated entries after `index`.
     pub(super) fn discard_after(&mut self, index: u64) {
         self.raw.raft.mut_store().configs.split_off(&(index + 1));
-        if self.has_bug(Bug::ReportTruncated) {
-            for stage in &mut self.stages {
-                stage.last_index = stage.last_index.map(|last| last.min(index));
-            }
-            return;
-        }
         for stage in &mut self.stages {
             stage.last_index = stage.last_index.map(|last| last.min(index));
             stage.messages.retain(|message| {

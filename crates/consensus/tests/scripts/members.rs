@@ -334,6 +334,24 @@ fn membership_is_not_durable_before_the_leader_applies_it() {
 }
 
 #[test]
+fn a_later_change_in_the_log_proves_the_previous_one_after_a_restart() {
+    let mut world = World::of(&[1, 2, 3]);
+    world.elect(1);
+    let committed = world.group(2).commit_index();
+    for node in [4, 5] {
+        world.add_empty(node);
+        change(&mut world, 1, vec![Change::AddLearner(member(node))]).unwrap();
+        world.pass(10);
+    }
+    world.crash(2);
+    world.logs[&2].disk().committed = committed;
+    world.open(2);
+    let membership = world.group(2).membership();
+    assert!(membership.broker_of(4).is_some());
+    assert!(membership.broker_of(5).is_none());
+}
+
+#[test]
 fn lower_term_vote_rejection_advances_the_commit_index() {
     let mut world = World::of(&[1, 2, 3]);
     world.elect(1);

@@ -348,6 +348,8 @@ pub(crate) struct World {
     pub(crate) closes: bool,
     /// One line per delivered message, for tests to inspect.
     pub(crate) seen: Vec<String>,
+    /// The same for the messages that isolation has dropped.
+    pub(crate) dropped: Vec<String>,
     /// Enables shard heartbeats, so that groups may quiesce.
     pub(crate) shard_heartbeats: bool,
     /// The tick of the last shard heartbeat, by receiver and sender.
@@ -394,6 +396,7 @@ impl World {
             offers: Vec::new(),
             closes: true,
             seen: Vec::new(),
+            dropped: Vec::new(),
             shard_heartbeats: false,
             last_contact: BTreeMap::new(),
             ticks: 0,
@@ -508,6 +511,7 @@ impl World {
         };
         let (from, to) = (envelope.from, envelope.to);
         if self.isolated.contains(&from) || self.isolated.contains(&to) {
+            self.dropped.push(line(&envelope));
             return true;
         }
         self.seen.push(line(&envelope));
