@@ -76,6 +76,12 @@ impl Session {
 }
 
 impl PendingChange<'_> {
+    pub(super) fn add_objects(&mut self, objects: &str) {
+        if !objects.is_empty() {
+            self.what = format!("{} {objects}", self.what);
+        }
+    }
+
     /// Records the result, given the error of each item that a response lists.
     pub(super) fn finish(mut self, result: Result<Vec<Option<ItemError>>, &ApiError>) {
         self.outcome = outcome(result);

@@ -100,6 +100,11 @@ pub trait Call: Message + Default + Clone + 'static {
         Vec::new()
     }
 
+    /// The objects of an audited call that only its response names.
+    fn affected_objects(_: &Self::Response) -> String {
+        String::new()
+    }
+
     /// Implements [`Session::call`]. Boxed in this crate, so that calling crates need not compile
     /// every handler.
     fn call_boxed(self, session: &Session) -> BoxFuture<'_, Result<Self::Response, ApiError>>;
@@ -231,7 +236,10 @@ impl Session {
         self.count_request(&request);
         let result = self.perform(request).await;
         self.count_response::<C>(&result, started);
-        if let Some(change) = change {
+        if let Some(mut change) = change {
+            if let Ok(response) = &result {
+                change.add_objects(&C::affected_objects(response));
+            }
             change.finish(result.as_ref().map(C::item_errors));
         }
         result.inspect_err(|error| tracing::debug!(api = C::NAME, %error, "refused"))

@@ -233,7 +233,8 @@ async fn every_kafka_call_that_changes_something_is_audited_with_its_objects() {
     check!(delete_records 1, "TrimTopic orders [partition=0 before=0]"; topics: [name: "orders", partitions: [offset: 0]]);
     check!(alter_partition_reassignments 0, "MovePartition orders/0 brokers=[2]";
         topics: [name: "orders", partitions: [replicas: (vec![2])]]);
-    check!(elect_leaders 1, "ElectPreferred"; topic_partitions: None);
+    check!(elect_leaders 1, "ElectPreferred []"; topic_partitions: None);
+    check!(elect_leaders 1, "ElectPreferred orders [] partitions=[0]"; topic_partitions: (vec![elect_leaders::TopicPartitions { topic: "orders".into(), partitions: vec![0] }]));
     check!(offset_commit 7, "Commit billing [orders/0 offset=7]"; group_id: "billing", generation_id_or_member_epoch: (-1),
         topics: [name: "orders", partitions: [committed_offset: 7]]);
     check!(offset_delete 0, "DeleteOffsets billing [orders/[0]]"; group_id: "billing", topics: [name: "orders", partitions: [partition_index: 0]]);

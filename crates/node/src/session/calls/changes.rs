@@ -20,6 +20,11 @@ pub(super) trait Audited: Call {
     fn items(_: &Self::Response) -> Vec<Option<ItemError>> {
         Vec::new()
     }
+
+    /// The objects that only the response names.
+    fn affected(_: &Self::Response) -> String {
+        String::new()
+    }
 }
 
 /// The names of the options that are set.
@@ -161,21 +166,18 @@ audited! {
         format!("brokers={}{}", list(&q.brokers), dry(q.validate_only));
     v1::ForceRecoverPartitionRequest => format!("{}/{}", topic(s, q.topic.as_ref()), q.partition),
         format!("lost={}{}{}", list(&q.lost), optional("take", q.take), dry(q.validate_only));
-    v1::BalanceRequest => "", dry(q.validate_only);
     v1::TransferLeaderRequest => format!("{}/{}", topic(s, q.topic.as_ref()), q.partition), optional("broker", q.broker_id);
-    v1::ElectPreferredRequest => topic(s, q.topic.as_ref()), dry(q.validate_only), moves;
 
     v1::VerifyStoreRequest => "", "";
     v1::AdoptStoreRequest => format!("accept_loss={} validate_only={}", q.accept_loss, q.validate_only),
         optional("url", url(&s.node.config.tier.url));
-    v1::CreateRestorePointRequest => "", flags(&[("pin", q.pin), ("full", q.full)]);
     v1::PinRestorePointRequest => q.number, format!("pinned={}", q.pinned);
-    v1::DiscardRestorePointsRequest => "", "";
     v1::RestoreClusterRequest => url(&q.url).unwrap_or_default(), point(q.at_ms, q.number)
-        + &flags(&[("force", q.force), ("without_users", q.without_users), ("branch", q.branch)]);
-    v1::RollBackClusterRequest => "", point(q.at_ms, q.number);
+        + &flags(&[("force", q.force), ("without_users", q.without_users), ("branch", q.branch), ("download", q.download)]);
+    v1::RollBackClusterRequest => "", point(q.at_ms, q.number) + &flags(&[("download", q.download)]);
     v1::ResumeRetentionRequest => list(q.topics.iter().cloned()), flags(&[("all", q.topics.is_empty())]);
-    v1::RestoreTopicRequest => format!("{} as {}", q.name, q.new_name), point(q.at_ms, q.number) + &optional("url", url(&q.url));
+    v1::RestoreTopicRequest => format!("{} as {}", q.name, q.new_name), point(q.at_ms, q.number) + &optional("url", url(&q.url))
+        + &flags(&[("download", q.download)]);
 
     v1::ResetOffsetsRequest => q.group_id, resets(s, &q.items) + &dry(q.validate_only), results;
     v1::DeleteGroupRequest => q.group_id, "";
@@ -188,6 +190,76 @@ audited! {
 
     v1::AlterUserRequest => q.name, flags(&[("sets a password", !q.set.is_empty()), ("removes a password", !q.remove.is_empty())]);
     v1::AlterAclsRequest => format!("+{} -{}", acls(&q.add), acls(&q.remove)), "";
+}
+
+impl Audited for v1::BalanceRequest {
+    fn change(&self, _: &Session) -> Option<Change> {
+        Some(Change {
+            objects: String::new(),
+            details: dry(self.validate_only).trim().to_owned(),
+        })
+    }
+
+    fn affected(response: &Self::Response) -> String {
+        let moves = response.moves.iter();
+        let moves = moves.map(|at| movement(&at.topic, at.partition, at.from, at.to));
+        let operation = response.operation.as_ref().map(|at| &at.operation_id);
+        list(moves) + &optional("operation", operation)
+    }
+}
+
+impl Audited for v1::ElectPreferredRequest {
+    fn change(&self, session: &Session) -> Option<Change> {
+        let partitions = (!self.partitions.is_empty()).then(|| list(&self.partitions));
+        let details = optional("partitions", partitions) + &dry(self.validate_only);
+        Some(Change {
+            objects: topic(session, self.topic.as_ref()),
+            details: details.trim().to_owned(),
+        })
+    }
+
+    fn items(response: &Self::Response) -> Vec<Option<ItemError>> {
+        let items = response.moves.iter().zip(1..);
+        (items.map(|(item, number)| labeled(&item.error, number, item.partition))).collect()
+    }
+
+    fn affected(response: &Self::Response) -> String {
+        let moves = response.moves.iter();
+        list(moves.map(|at| movement(&at.topic, at.partition, at.from, at.to)))
+    }
+}
+
+fn movement(topic: &str, partition: i32, from: i32, to: i32) -> String {
+    format!("{topic}/{partition} from {from} to {to}")
+}
+
+impl Audited for v1::CreateRestorePointRequest {
+    fn change(&self, _: &Session) -> Option<Change> {
+        let options = flags(&[("pin", self.pin), ("full", self.full)]);
+        Some(Change {
+            objects: String::new(),
+            details: options.trim().to_owned(),
+        })
+    }
+
+    fn affected(response: &Self::Response) -> String {
+        (response.point.as_ref()).map_or_else(String::new, |point| point.number.to_string())
+    }
+}
+
+impl Audited for v1::DiscardRestorePointsRequest {
+    fn change(&self, session: &Session) -> Option<Change> {
+        let last = session.node.metadata.table().backup().last_number();
+        Some(Change {
+            objects: format!("up to {last}"),
+            details: String::new(),
+        })
+    }
+
+    fn affected(response: &Self::Response) -> String {
+        let kept = response.kept.iter().map(|point| point.number);
+        format!("except {}", list(kept))
+    }
 }
 
 impl Audited for v1::RedriveQueueRequest {

@@ -65,6 +65,10 @@ macro_rules! audit {
         fn item_errors(response: &Self::Response) -> Vec<Option<v1::ItemError>> {
             <Self as Audited>::items(response)
         }
+
+        fn affected_objects(response: &Self::Response) -> String {
+            <Self as Audited>::affected(response)
+        }
     };
     (Ordinary) => {};
     (Reads) => {};

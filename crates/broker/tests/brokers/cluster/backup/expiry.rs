@@ -83,6 +83,28 @@ async fn expired_records_leave_the_store_with_their_last_point() {
 }
 
 #[tokio::test]
+async fn the_audit_trail_names_created_and_discarded_points() {
+    let site = Site::start(1, |config| {
+        config.access.audit_file.0 = Some(config.storage.data_dir.with_extension("audit"));
+    })
+    .await;
+    let (pinned, last) = (
+        site.point(true).await.number,
+        site.point(false).await.number,
+    );
+    site.admin.discard_restore_points().await.unwrap();
+    let expected = [
+        format!("\"CreateRestorePoint {pinned}\""),
+        format!("\"DiscardRestorePoints up to {last} except [{pinned}]\""),
+    ];
+    until("the lines are written", async || {
+        let trail = std::fs::read_to_string(site.dir.path().join("1.audit")).ok()?;
+        (expected.iter().all(|line| trail.contains(line))).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn discarding_the_points_frees_all_that_no_pin_keeps() {
     let site = Site::start(3, |_| {}).await;
     site.create("pinned", &[]).await;
