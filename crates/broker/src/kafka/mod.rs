@@ -39,7 +39,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use timberline_node::{CountedConnection, Listener, Metrics, Node, Phase, Session};
+use timberline_node::{CountedConnection, Listener, Metrics, Node, Phase, Session, WarningSubject};
 use timberline_state::groups::limits::TEXT_LEN_MAX;
 use timberline_state::metadata::table::{Broker, KafkaAddresses};
 use timberline_tls::{BrokerTls, Purpose};
@@ -78,7 +78,7 @@ pub(crate) struct OpenListeners {
 /// Opens the listeners.
 ///
 /// # Errors
-/// [`Error::Listen`]. Failing to bind the default address only logs a warning, so that a second
+/// [`Error::Listen`]. Failing to bind the default address is only a warning, so that a second
 /// broker on a host can start without configuring Kafka.
 pub(crate) async fn open(
     config: &BrokerConfig,
@@ -121,7 +121,10 @@ pub(crate) async fn open(
                 if name == ListenerName::Main
                     && listen.kafka == BrokerConfig::default().listen.kafka =>
             {
-                tracing::warn!(%error, "Kafka clients are not served because the default address cannot be bound; free it, or set listen.kafka to another one");
+                let warning = format!(
+                    "Kafka clients are not served: {error}; free the address and restart, or set listen.kafka to another one or to \"none\""
+                );
+                (lifecycle.warnings).set(WarningSubject::KafkaListener, Some(warning));
                 continue;
             }
             Err(error) => return Err(error),

@@ -16,6 +16,8 @@ pub enum WarningSubject {
     GrpcAddress,
     /// The address advertised to Kafka clients.
     KafkaAddress,
+    /// A default Kafka address that cannot be bound.
+    KafkaListener,
     /// Another server that responds at the address advertised to Kafka clients.
     KafkaRoute,
     /// The same for the external Kafka listener.

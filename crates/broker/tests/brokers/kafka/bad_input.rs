@@ -2,7 +2,7 @@
 //! clients.
 
 use bytes::Bytes;
-use timberline_broker::config::{ByteSize, Span};
+use timberline_broker::config::{BrokerConfig, ByteSize, Span};
 use timberline_kafka::Code;
 use timberline_kafka::messages::{fetch, heartbeat};
 use timberline_record::{BatchBuilder, BatchOptions, Codec, Limits};
@@ -22,6 +22,18 @@ async fn send_and_read_to_end(broker: &TestBroker, bytes: &[u8]) -> Vec<u8> {
     // A connection reset also counts as closed.
     let _ = read.await.expect("the end comes in time");
     received
+}
+
+#[tokio::test]
+async fn a_default_address_that_is_in_use_is_a_warning() {
+    let default = BrokerConfig::default().listen.kafka;
+    // If this fails, another program has the address, which has the same effect.
+    let _occupant = std::net::TcpListener::bind(default.0.unwrap());
+    let broker =
+        TestBroker::with(|config| config.listen.kafka = BrokerConfig::default().listen.kafka).await;
+    let request = timberline_proto::v1::ClusterInfoRequest::default();
+    let info = format!("{:?}", broker.admin().cluster_info(request).await);
+    assert!(info.contains("Kafka clients are not served"), "{info}");
 }
 
 #[tokio::test]
