@@ -121,6 +121,28 @@ async fn a_classic_group_is_seen_by_the_other_protocol_with_its_offsets_and_lag(
 }
 
 #[tokio::test]
+async fn a_classic_member_keeps_its_partition_of_a_recreated_topic() {
+    let broker = TestBroker::start().await;
+    broker.topic("t", 1, &[]).await;
+    let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
+    let (member, _) = join_as_only_member(&mut kafka, "g", "t").await;
+    let deletion = timberline_kafka::messages::delete_topics::Request {
+        topic_names: vec!["t".to_owned()],
+        ..Default::default()
+    };
+    assert_eq!(kafka.call(&deletion, 1).await.responses[0].error_code, 0);
+    broker.topic("t", 2, &[]).await;
+    let query = DescribeGroupRequest {
+        group_id: "g".to_owned(),
+        ..DescribeGroupRequest::default()
+    };
+    let mut groups = GroupServiceClient::new(broker.channel.clone());
+    let seen = groups.describe_group(query).await.unwrap().into_inner();
+    let owners = (seen.partitions.iter()).map(|at| (&*at.topic, at.partition, &*at.member_id));
+    assert_eq!(Vec::from_iter(owners), [("t", 0, &*member), ("t", 1, "")]);
+}
+
+#[tokio::test]
 async fn consumer_protocol_members_share_partitions() {
     let broker = TestBroker::start().await;
     broker.topic("t", 4, &[]).await;

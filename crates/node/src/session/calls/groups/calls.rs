@@ -23,7 +23,7 @@ use timberline_state::groups::record::Committed;
 use timberline_state::metadata::table::id_bytes;
 use timberline_state::topic::name::is_internal;
 
-use super::{convert, lag};
+use super::{convert, lag, recreated};
 use crate::base::activity::GroupHistory;
 use crate::groups::Handle;
 use crate::replication::partition::Directory;
@@ -282,7 +282,8 @@ pub(super) async fn describe_group(
     request: &DescribeGroupRequest,
 ) -> Result<DescribeGroupResponse, ApiError> {
     let node = &session.node;
-    let description = describe(handle, &request.group_id).await?;
+    let mut description = describe(handle, &request.group_id).await?;
+    recreated::update_assignments(&node.directory, &mut description);
     let former = match request.no_lag {
         true => Vec::new(),
         false => former_partitions(

@@ -91,7 +91,7 @@ pub(super) async fn explain_group(
 ) -> Result<ExplainGroupResponse, ApiError> {
     let group = &request.group_id;
     let mut evidence = Evidence::new(group, max_delay(request)?, Instant::now());
-    let description = match calls::describe(handle, group).await {
+    let mut description = match calls::describe(handle, group).await {
         // A group whose first member is denied access or rejected never comes into existence.
         Err(error) if error.reason == Some(Reason::UnknownGroup) => {
             add_activity(session, BTreeSet::new(), false, &mut evidence).await;
@@ -104,8 +104,15 @@ pub(super) async fn explain_group(
         }
         description => description?,
     };
+    let uncertain = super::recreated::update_assignments(&session.node.directory, &mut description);
     let mut history = session.node.groups.histories.of(group);
     let mut partitions = partitions(session, &description, &history, &mut evidence);
+    let count = partitions.len();
+    partitions.retain(|_, partition| !uncertain.contains(partition.topic.as_str()));
+    if partitions.len() < count {
+        let gap = "Topics were deleted and created again since the last rebalance, so their owners are unknown.";
+        evidence.gaps.push(gap.to_owned());
+    }
     if description.summary.state != GroupPhase::Damaged {
         let pending = pending_offsets(handle, &description).await?;
         if pending.is_none() {

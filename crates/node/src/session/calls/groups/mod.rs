@@ -9,6 +9,7 @@ pub(in crate::session) mod commit;
 pub(in crate::session) mod convert;
 mod evidence;
 pub(super) mod lag;
+mod recreated;
 
 use std::time::Duration;
 
