@@ -142,6 +142,7 @@ fn cause_of(
             Cause::DeadLettersBlocked
         }
         _ if !partition.problem.is_empty() => Cause::Unreadable,
+        _ if lag > 0 && partition.oldest_ms.is_none() => Cause::Unreadable,
         _ if !is_late(partition.oldest_ms) => return None,
         _ if partition.workers == 0 && is_denied => Cause::AccessDenied,
         _ if partition.workers == 0 && !has_busy_worker => Cause::NoWorkers,
@@ -165,6 +166,10 @@ fn evidence(partition: &QueuePartition) -> String {
     match &partition.error {
         Some(error) => format!("{name}: {}.", error.message),
         None if !partition.problem.is_empty() => format!("{name}: {}.", partition.problem),
+        None if partition.oldest_ms.is_none() => format!(
+            "{name}: the store has failed to provide offset {}.",
+            partition.start_offset
+        ),
         None => format!(
             "{name}: {} unfinished, {} locked, {} in back-off. The oldest is offset {}, written {} ago.",
             partition.lag.unwrap_or(0),
@@ -356,6 +361,7 @@ mod tests {
         }
         assert_eq!(causes(|at| fail(at, Reason::NoLeader)), ["no_leader"]);
         assert_eq!(causes(|at| fail(at, Reason::DataDamaged)), ["unreadable"]);
+        assert_eq!(causes(|at| at.oldest_ms = None), ["unreadable"]);
         assert_eq!(causes(|at| fail(at, Reason::Internal)), [""; 0]);
     }
 

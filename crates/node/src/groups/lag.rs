@@ -308,10 +308,7 @@ async fn collect_group_metrics(
                 committed: *committed,
                 lag: position.and_then(|position| {
                     let records = position.unread;
-                    let seconds = match records {
-                        0 => 0.0,
-                        _ => position.age_ms? as f64 / 1000.0,
-                    };
+                    let seconds = position.age_of_backlog(records)? as f64 / 1000.0;
                     Some(Lag { records, seconds })
                 }),
             });

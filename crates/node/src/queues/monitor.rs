@@ -104,7 +104,7 @@ pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueu
             partition.log_start_offset = Some(position.log_start);
             partition.end_offset = Some(position.end);
             partition.lag = Some(lag);
-            partition.oldest_ms = Some(position.age_ms.filter(|_| lag > 0).unwrap_or(0));
+            partition.oldest_ms = position.age_of_backlog(lag);
             let taken = partition.finished_ahead + partition.locked + partition.retrying;
             let reached = position.next_record.max(partition.start_offset + taken);
             let open = position
@@ -116,7 +116,11 @@ pub(crate) async fn add_lag(replicas: &LocalReplicas, queues: &mut [DescribeQueu
 }
 
 /// The age of a queue's oldest unfinished record, among the partitions whose leaders responded.
+/// `None` if a record's age is unknown.
 pub(crate) fn oldest_ms(queue: &DescribeQueueResponse) -> Option<i64> {
+    if (queue.partitions.iter()).any(|at| at.lag.is_some() && at.oldest_ms.is_none()) {
+        return None;
+    }
     queue
         .partitions
         .iter()

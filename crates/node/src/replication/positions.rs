@@ -63,6 +63,17 @@ pub struct Position {
     pub is_unreadable: bool,
 }
 
+impl Position {
+    /// The age in ms of the first of `records` unread records, or `None` if it is unknown.
+    pub(crate) fn age_of_backlog(&self, records: i64) -> Option<i64> {
+        match records {
+            0 => Some(0),
+            _ if self.is_unreadable => None,
+            _ => Some(self.age_ms.unwrap_or(0)),
+        }
+    }
+}
+
 /// Returns the results in query order.
 pub(crate) async fn fetch_positions(
     replicas: &LocalReplicas,

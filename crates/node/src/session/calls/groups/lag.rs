@@ -97,11 +97,7 @@ pub(super) async fn add(replicas: &LocalReplicas, partitions: &mut [GroupPartiti
                     continue;
                 }
                 entry.lag = Some(lag);
-                entry.lag_ms = match lag {
-                    0 => Some(0),
-                    _ if position.is_unreadable => None,
-                    _ => Some(position.age_ms.unwrap_or(0)),
-                };
+                entry.lag_ms = position.age_of_backlog(lag);
             }
             Err(error) => entry.error = Some(error.to_item()),
         }
