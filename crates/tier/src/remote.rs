@@ -464,6 +464,18 @@ impl Remote {
         Ok(verified)
     }
 
+    /// Looks for missing objects with a listing, and records their damage.
+    ///
+    /// # Errors
+    /// The store's error.
+    pub async fn examine_listing(&self) -> Result<()> {
+        let examined = async {
+            let view = self.view(Source::Store).await?;
+            self.find_missing(&view.manifest, &view.pointer).await
+        };
+        (examined.await).or_else(|error| self.record_damage(&error).map(drop).ok_or(error))
+    }
+
     /// Reads the objects with these offsets, or without any the manifest, and records their damage.
     ///
     /// # Errors

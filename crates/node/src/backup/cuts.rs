@@ -310,6 +310,8 @@ async fn examine(
             for (from, to) in offsets {
                 cut.remote.examine(from..to).await?;
             }
+            // Verification names only the first missing object of a log.
+            cut.remote.examine_listing().await?;
             (replicas.tier).update_progress(partition, |progress| {
                 (progress.checked, progress.is_awaited) = (None, true)
             });

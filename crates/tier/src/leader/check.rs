@@ -12,6 +12,7 @@ use crate::bucket::Source;
 use crate::error::Result;
 use crate::format::{CORRUPT, LOST, Row, object_id};
 use crate::manifest::Manifest;
+use crate::remote::Remote;
 
 /// Maximum number of suspect objects that one check reads. `verify tier` reads all.
 const READS_MAX: usize = 16;
@@ -40,7 +41,7 @@ impl Leader {
             self.remote.record_damage(&gap.lost_error());
         }
         // Uploads do not depend on the result.
-        if let Err(error) = self.find_missing(&manifest, &pointer).await {
+        if let Err(error) = self.remote.find_missing(&manifest, &pointer).await {
             self.remote.record_damage(&error);
         }
         self.is_checked = true;
@@ -62,10 +63,16 @@ impl Leader {
         }
         Ok(())
     }
+}
 
-    /// Compares the segment objects with a listing.
-    async fn find_missing(&self, manifest: &Manifest, pointer: &TierPointer) -> Result<()> {
-        let (objects, offsets) = (&self.remote.objects, pointer.log_start..pointer.uploaded);
+impl Remote {
+    /// Compares the segment objects with a listing, and records the damage.
+    pub(crate) async fn find_missing(
+        &self,
+        manifest: &Manifest,
+        pointer: &TierPointer,
+    ) -> Result<()> {
+        let (objects, offsets) = (&self.objects, pointer.log_start..pointer.uploaded);
         let listing = objects.bucket.store.list(&objects.directory);
         let listed =
             listing.try_filter_map(|at| ready(Ok(object_id(&at.name).map(|id| (id, at.len)))));
@@ -75,12 +82,18 @@ impl Leader {
                 && objects.origin_of(row.id()).is_none()
                 && !listed.contains(&(row.id(), row.bytes))
         };
-        let mut reads = 0..READS_MAX;
+        // Lost records must not use up the reads for those that can be uploaded again.
+        let (mut evicted_reads, mut local_reads) = (0..READS_MAX, 0..READS_MAX);
+        let local_start = self.log.segments().local_start();
         for root_row in manifest.root_rows(offsets.clone()) {
             for row in manifest.expand(root_row, &offsets).await? {
+                let reads = match row.next > local_start {
+                    true => &mut local_reads,
+                    false => &mut evicted_reads,
+                };
                 if is_missing(&row) && reads.next().is_some() {
                     for error in objects.verify(&row, false).await {
-                        self.remote.record_damage(&error);
+                        self.record_damage(&error);
                     }
                 }
             }

@@ -179,6 +179,28 @@ async fn a_new_leader_uploads_a_lost_object_of_an_untiered_topic_again() {
 }
 
 #[tokio::test]
+async fn an_object_that_is_lost_for_good_does_not_hide_those_that_the_leader_has() {
+    let site = Site::start(1, |config| config.backup.verify_interval = Span(1_000)).await;
+    site.create("t", &[]).await;
+    site.write("t", 0..12).await;
+    let point = site.point(false).await;
+    site.restore_topic("t", "copy", &point).await;
+    site.until_copied().await;
+    site.admin.delete_topic("t", false).await.unwrap();
+    site.write("copy", 12..24).await;
+    site.point(false).await;
+    for object in site.objects(".seg") {
+        std::fs::remove_file(object).unwrap();
+    }
+    let uploaded = || site.objects(".seg").into_iter().flat_map(std::fs::read);
+    let wanted = &value(13).into_bytes()[..30];
+    until("the local records are uploaded again", async || {
+        (uploaded().any(|object| object.windows(wanted.len()).any(|at| at == wanted))).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_partition_that_is_added_during_a_copy_has_no_origin() {
     let site = Site::with_evicted_topic().await;
     let point = site.point(false).await;
