@@ -227,7 +227,7 @@ pub(crate) async fn resume_retention(
     Ok(paused.iter().map(|topic| topic.name.clone()).collect())
 }
 
-/// Checks that compaction could run in a topic that is not compacted yet.
+/// Checks that compaction could run in a topic whose policy becomes `compact` alone.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` while restored records are only in the store, or a leader's error.
@@ -235,12 +235,9 @@ pub(crate) async fn check_compactable(
     replicas: &LocalReplicas,
     topic: &Topic,
 ) -> Result<(), ApiError> {
-    let config = TopicConfig::resolve(&topic.config, &replicas.metadata.bounds.defaults);
-    let Some(restore) = topic
-        .restore
-        .as_ref()
-        .filter(|_| config.compaction.is_none())
-    else {
+    let policy = topic.config.get("cleanup.policy");
+    let is_unchanged = policy.is_some_and(|policy| !policy.contains("delete"));
+    let Some(restore) = topic.restore.as_ref().filter(|_| !is_unchanged) else {
         return Ok(());
     };
     let remote = (0..restore.partitions.len() as i32).filter_map(|partition| {

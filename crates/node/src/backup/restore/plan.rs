@@ -6,6 +6,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal::metadata_command::Command;
 use timberline_proto::v1::plan_restore_request::Request;
 use timberline_proto::{internal as pb, v1};
+use timberline_state::access::read_quota;
 use timberline_state::groups::topic::TOPIC as GROUPS_TOPIC;
 use timberline_state::metadata::plan::{
     self, PRODUCER_IDS_RESERVED, TERM_STRIDE, VERIFIED_BACKUP_LEVEL,
@@ -253,12 +254,20 @@ async fn whole_point(
     }
     if !request.branch && !source.is_own {
         (restore.acls, restore.quotas) = (settings.acls, settings.quotas);
+        let table = replicas.metadata.table();
+        let exists = |entity| table.access().quotas.contains_key(&entity);
+        (restore.quotas).retain(|quota| !read_quota(quota).is_ok_and(|(entity, _)| exists(entity)));
     }
     Ok(restore)
 }
 
-/// The earlier restore that the request repeats.
-fn repeated(replicas: &LocalReplicas, source: &Source, choice: Choice) -> Option<Plan> {
+/// The earlier restore that the request repeats. `chosen` is the point that it would restore now.
+fn repeated(
+    replicas: &LocalReplicas,
+    source: &Source,
+    choice: Choice,
+    chosen: Option<&PointStatus>,
+) -> Option<Plan> {
     let table = replicas.metadata.table();
     let from = table.backup().restored_from()?;
     let id = point_id(
@@ -266,8 +275,7 @@ fn repeated(replicas: &LocalReplicas, source: &Source, choice: Choice) -> Option
             .point
             .filter(|_| from.cluster_id == source.archive.cluster())?,
     );
-    let is_first = |selected: Vec<&PointStatus>| selected.first().is_some_and(|at| at.id == id);
-    let is_same = choice == Choice::default() || source.select(choice).is_ok_and(is_first);
+    let is_same = choice == Choice::default() || chosen.is_some_and(|at| at.id == id);
     let note = "this cluster has already been restored from the point".to_owned();
     let is_restored = |topic: &Arc<Topic>| {
         topic
@@ -285,7 +293,7 @@ fn repeated(replicas: &LocalReplicas, source: &Source, choice: Choice) -> Option
 async fn check_repeats(
     replicas: &LocalReplicas,
     source: &Source,
-    restored: &PointStatus,
+    (restored, chosen): (&PointStatus, Option<&PointStatus>),
     request: &v1::RestoreClusterRequest,
 ) -> Result<(), ApiError> {
     let point = source.archive.open(restored.id).await.map_err(unreadable)?;
@@ -294,9 +302,7 @@ async fn check_repeats(
         false => point.users().await.map_err(unreadable)?,
     };
     let users = pb::MetadataImage::from_bytes(users.unwrap_or_default())?.users;
-    let selected = source.select(Choice::default()).unwrap_or_default();
-    let is_named = request.at_ms.is_some() || request.number.is_some();
-    let later = (selected.first()).filter(|newest| !is_named && newest.id != restored.id);
+    let later = chosen.filter(|at| at.id.time_ms > restored.id.time_ms && at.damage.is_empty());
     let table = replicas.metadata.table();
     let is_missing = |saved: &&SavedTopic| {
         let point = (table.topic_named(&saved.name)).and_then(|at| at.restore.as_ref()?.point);
@@ -348,22 +354,23 @@ async fn cluster(
         .await
         .map_err(not_empty)?;
     let (at_ms, number, mut notes) = (request.at_ms, request.number, Vec::new());
-    if let Some(plan) = repeated(replicas, &source, Choice { at_ms, number }) {
+    let has_users = !request.branch && !request.without_users && !source.is_own;
+    let needs = Needs {
+        topics: &|_| true,
+        users: has_users,
+        checks_named: is_dry,
+    };
+    let choice = Choice { at_ms, number };
+    let chosen = source.choose(choice, needs, &mut notes).await;
+    if let Some(plan) = repeated(replicas, &source, choice, chosen.as_ref().ok()) {
         if !request.branch {
-            check_repeats(replicas, &source, &plan.status, request).await?;
+            let points = (&plan.status, chosen.as_ref().ok());
+            check_repeats(replicas, &source, points, request).await?;
         }
         return Ok(plan);
     }
     plan::check_empty(&replicas.metadata.table())?;
-    let needs = Needs {
-        topics: &|_| true,
-        users: !request.branch && !request.without_users && !source.is_own,
-        checks_named: is_dry,
-    };
-    let has_users = needs.users;
-    let status = &source
-        .choose(Choice { at_ms, number }, needs, &mut notes)
-        .await?;
+    let status = &chosen?;
     let point = source.archive.open(status.id).await;
     let point = point.map_err(|error| unreadable_with(error, &notes))?;
     if let Some((newest, wait_s)) = source.activity(point.info().interval_ms) {

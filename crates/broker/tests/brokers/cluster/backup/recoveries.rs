@@ -307,7 +307,9 @@ async fn compaction_is_refused_while_restored_records_are_only_in_the_store() {
     };
     let error = set("copy", "compact").await.unwrap_err().to_string();
     assert!(error.contains("--download"), "{error}");
-    set("copy", "compact,delete").await.unwrap();
+    let both = [ConfigChange::set("cleanup.policy", "compact,delete")];
+    site.admin.alter_config("copy", &both, false).await.unwrap();
+    set("copy", "compact").await.unwrap_err();
     set("t", "compact").await.unwrap();
     let all = [timberline_client::TrimTarget {
         partition: 0,
