@@ -279,6 +279,21 @@ fn segments_are_rolled_sealed_and_deleted() {
 }
 
 #[test]
+fn the_largest_timestamp_is_that_of_a_retained_record() {
+    let store = open(&FaultDisk::new(4)).store;
+    let log = store.create_replica(spec(1), LogConfig::default()).unwrap();
+    for timestamp in [9, 2, 7, 3] {
+        log.append_batch(1, &batch(&["a", "b"], timestamp, None), 1)
+            .unwrap();
+    }
+    for (start, expected) in [(1, Some(9)), (2, Some(7)), (6, Some(3)), (8, None)] {
+        log.append_log_start(1, start, 1).unwrap();
+        commit_all(&store, &log);
+        assert_eq!(log.records().max_timestamp().unwrap(), expected, "{start}");
+    }
+}
+
+#[test]
 fn truncation_survives_restart() {
     let disk = FaultDisk::new(5);
     let opened = open(&disk);

@@ -10,9 +10,10 @@ use crate::error::{Error, FrameFault, Result};
 use crate::files::segment::Segment;
 use crate::format::effects::Payload;
 use crate::format::frame::FrameHeader;
-use crate::format::index::PayloadSummary;
+use crate::format::index::{PayloadSummary, SparseIndex};
 use crate::records::Records;
 use crate::segments::retry_if_replaced;
+use crate::segments::verify::corrupt_after_verification;
 
 /// Maximum number of markers that a lookup reads after a damaged range.
 const MARKERS_SKIPPED_MAX: usize = 1024;
@@ -103,9 +104,51 @@ impl Records {
                 let ((from, to), what) = (damage.offsets, damage.reason);
                 return Err(Error::Damaged { from, to, what });
             }
-            newest = newest.max(index.max_timestamp);
+            newest = newest.max(
+                match segment.first.next_offset < self.segments.log_start() {
+                    true => self.max_after_trim(segment, &index)?,
+                    false => index.max_timestamp,
+                },
+            );
         }
         Ok((newest > i64::MIN).then_some(newest))
+    }
+
+    /// The largest timestamp among the retained records of a segment, or `i64::MIN`.
+    fn max_after_trim(&self, segment: &Arc<Segment>, index: &SparseIndex) -> Result<i64> {
+        let (start, mut newest) = (self.segments.log_start(), i64::MIN);
+        let from = self
+            .segments
+            .confirmed(segment, index.by_time(index.max_timestamp))?;
+        if self.search(segment, from, index.max_timestamp)?.is_some() {
+            return Ok(index.max_timestamp);
+        }
+        let (handle, end) = (segment.read_handle(&self.segments.shared)?, segment.end());
+        let mut scan = segment.scan(&*handle.file, end, false);
+        let mut pos = self.segments.confirmed(segment, index.by_offset(start))?;
+        while pos < end {
+            let (header, payload) = match (scan.frame(pos)?, segment.damage_at(pos)) {
+                (Ok(frame), _) => frame,
+                (Err(_), Some(damage)) if damage.offsets.1 <= start => {
+                    pos = damage.pos.1;
+                    continue;
+                }
+                (Err(_), _) => return Err(corrupt_after_verification(segment, pos, start)),
+            };
+            if header.base_offset >= self.high_watermark() {
+                break;
+            }
+            if header.base_offset >= start {
+                newest = newest.max(header.max_timestamp(payload));
+            } else if header.kind.has_records() && header.next_offset() > start {
+                header.visit_times(payload, start, |_, timestamp| {
+                    newest = newest.max(timestamp);
+                    None::<()>
+                })?;
+            }
+            pos += header.frame_len();
+        }
+        Ok(newest)
     }
 
     /// Returns the offset of the first local batch of a later term. Batches retain their terms after
@@ -192,19 +235,34 @@ impl FrameHeader {
         from: i64,
         timestamp_ms: i64,
     ) -> Result<Option<(i64, i64)>> {
+        if self.next_offset() <= from || self.max_timestamp(payload) < timestamp_ms {
+            return Ok(None);
+        }
+        self.visit_times(payload, from, |offset, timestamp| {
+            (timestamp >= timestamp_ms).then_some((offset, timestamp))
+        })
+    }
+
+    /// Passes the offset and timestamp of each record at or after `from` to `visit`, until it
+    /// returns a result.
+    fn visit_times<T>(
+        &self,
+        payload: &[u8],
+        from: i64,
+        mut visit: impl FnMut(i64, i64) -> Option<T>,
+    ) -> Result<Option<T>> {
         let unreadable = |error: timberline_record::Error| Error::Damaged {
             from: self.base_offset,
             to: self.next_offset(),
             what: error.to_string(),
         };
-        if self.next_offset() <= from || self.max_timestamp(payload) < timestamp_ms {
-            return Ok(None);
-        }
         let batch = Batch::parse(Bytes::copy_from_slice(payload)).map_err(unreadable)?;
         for record in batch.records(&Limits::stored()).map_err(unreadable)? {
             let record = record.map_err(unreadable)?;
-            if record.timestamp >= timestamp_ms && record.offset >= from {
-                return Ok(Some((record.offset, record.timestamp)));
+            if record.offset >= from
+                && let Some(result) = visit(record.offset, record.timestamp)
+            {
+                return Ok(Some(result));
             }
         }
         Ok(None)
