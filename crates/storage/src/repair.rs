@@ -137,7 +137,12 @@ pub fn check_file(log: &Arc<RaftLog>, id: FileId, each_read: impl FnMut(u64)) ->
             _ => restore_header_and_footer(log, &segment, &last)?,
         }
         segment.set_verified(FIRST_FRAME, last.pos);
+        let was_damaged = !segment.damage().is_empty();
         segment.clear_damage();
+        if was_damaged && !segment.is_sealed() {
+            // The damage may have made its seal fail.
+            log.seal_recovered();
+        }
     }
     Ok(gaps)
 }

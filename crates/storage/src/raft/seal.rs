@@ -123,8 +123,9 @@ impl RaftLog {
         self.scheduler.wake_maintenance.notify_one();
     }
 
-    /// Queues the closed but unsealed segments found at startup. Their footers omit producers and
-    /// membership unless they end at the commit index; the checkpoint table holds that state.
+    /// Queues the closed but unsealed segments, at startup or after a repair. Their footers omit
+    /// producers and membership unless they end at the commit index; the checkpoint table holds that
+    /// state.
     pub(crate) fn seal_recovered(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let files = self.segments.read().clone();
@@ -133,6 +134,7 @@ impl RaftLog {
             let complete =
                 next.first.index <= state.committed.index && segment.end() == next.first.pos;
             if complete
+                && next.is_recorded()
                 && !segment.is_missing()
                 && !segment.is_sealed()
                 && !state.seals.sealing.contains(&segment.id)
@@ -157,6 +159,7 @@ impl RaftLog {
                     },
                 };
                 self.scheduler.queue.lock().seals.push_back(due);
+                self.scheduler.wake_maintenance.notify_one();
             }
         }
     }
