@@ -96,6 +96,10 @@ class Matrix:
         if read.client.until_end:
             expected = [record for record in expected if record.offset < len(entries)]
         removed = {offset for offset, entry in enumerate(entries) if entry.removed}
+        if read.client.name == "kafkajs" and read.case.isolation == "read_committed":
+            # KafkaJS delivers aborted records if Kafka lists the transactions in another order than that of their first offsets.
+            received = {record.offset for record in actual}
+            removed |= {offset for offset, entry in enumerate(entries) if entry.aborted and offset not in received}
         return comparable(actual), comparable([record for record in expected if record.offset not in removed])
 
     def check_at_end(self, read: Read) -> str | None:
