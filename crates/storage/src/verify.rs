@@ -205,7 +205,8 @@ impl Verifier<'_> {
             self.damaged(metadata_file_damage(self.dir.join(TABLES[0]), what));
             let directory = self.identity()?.unwrap_or_default();
             self.report.directory = directory;
-            return lost::table(self.disk, present, directory, None, 0, false, &|_| Ok(()));
+            let rebuilt = lost::table(self.disk, present, directory, None, 0, false, &|_| Ok(()));
+            return rebuilt.map(|(table, _)| table);
         };
         self.report.directory = table.directory;
         if self.identity()? != Some(table.directory) {

@@ -38,8 +38,8 @@ use uuid::Uuid;
 use crate::bugs::Bug;
 use crate::disk::{DirLock, DiskFile, OpenMode};
 use crate::error::{Error, Result};
-use crate::files::Shared;
 use crate::files::segment::Segment;
+use crate::files::{ACCEPT_READ_ERRORS, Shared};
 use crate::format::file_header::FIRST_FRAME;
 use crate::format::journal::encoding::{self, Record};
 use crate::format::journal::ring::{Ring, Scan, ScanOptions};
@@ -253,7 +253,14 @@ fn read_directory_state(
             // An unfinished snapshot installation may have allocated higher IDs.
             let (disk, is_tiered) = (&*shared.disk, shared.options.tiered);
             let (files, give_up) = (&listing.files, |name: &str| shared.give_up(name));
-            let mut table = lost::table(disk, files, directory, ring, bytes, is_tiered, &give_up)?;
+            let (mut table, doubtful) =
+                lost::table(disk, files, directory, ring, bytes, is_tiered, &give_up)?;
+            if let Some(segment) = doubtful.filter(|name| shared.accept_loss(name).is_err()) {
+                return Err(Error::Refused(format!(
+                    "both checkpoint tables are lost and {segment} is damaged, so the start of its log is unknown. Give a broker whose data is replicated an empty data directory. To start anyway, which may delete tiered records or bring back trimmed ones, create the file {}",
+                    shared.dir.join(ACCEPT_READ_ERRORS).display()
+                )));
+            }
             table.next_file = listing.max_id() + 1;
             (format::TABLES[0], table)
         }

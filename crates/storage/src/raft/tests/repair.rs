@@ -422,6 +422,47 @@ fn a_sealed_segment_in_which_a_rebuilt_log_ends_needs_a_new_footer() {
 }
 
 #[test]
+fn damage_does_not_hide_a_trim_from_a_rebuilt_checkpoint_table() {
+    let disk = FaultDisk::new(1);
+    let store = open(&disk).store;
+    let log = store.create_replica(spec(1), LogConfig::default()).unwrap();
+    let members = Bytes::from_static(b"members");
+    log.append(1, EntryKind::Config, members, 1).unwrap();
+    for n in 0..30 {
+        log.append_batch(1, &batch(&[&format!("{n}-x")], 1, None), 1)
+            .unwrap();
+        if n == 18 {
+            log.append_log_start(1, 15, 1).unwrap();
+        }
+        super::commit_all(&store, &log);
+        if n % 10 == 9 {
+            log.close_active(log.last_index()).unwrap();
+            run_pending_work(&store);
+        }
+        while let Some(seal) = store.begin_seal() {
+            store.run_seal(seal).unwrap();
+        }
+    }
+    for _ in 0..3 {
+        store.checkpoint_now(false).unwrap();
+    }
+    drop((store, log));
+    let first = segments(&disk).remove(0);
+    let raw = disk.raw(&first).unwrap();
+    let at = raw.windows(4).position(|text| text == b"12-x").unwrap();
+    disk.overwrite_outside(&first, at as u64, b"lost").unwrap();
+    for name in ["table.0", "table.1", "journal"] {
+        disk.delete_outside(&Path::new("/data").join(name)).unwrap();
+    }
+    let refusal = Store::open(Arc::new(disk.clone()), Path::new("/data"), super::options());
+    let refusal = refusal.err().unwrap().to_string();
+    assert!(refusal.contains("start of its log is unknown"), "{refusal}");
+    let consent = Path::new("/data").join(crate::files::ACCEPT_READ_ERRORS);
+    crate::disk::Disk::open(&disk, &consent, crate::disk::OpenMode::CreateOrOpen).unwrap();
+    assert_eq!(open(&disk).logs[0].segments().log_start(), 15);
+}
+
+#[test]
 fn the_consent_of_peers_gives_up_no_records_after_recovery() {
     let disk = FaultDisk::new(1);
     drop(with_unreadable_record(&disk, |n| n));

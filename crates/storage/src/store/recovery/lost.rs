@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::files::{Listing, Paths};
 use super::replica::{Replay, empty_row};
 use crate::disk::{Disk, OpenMode};
-use crate::error::{Error, Result, is_unreadable};
+use crate::error::{Error, FrameFault, Result, is_unreadable};
 use crate::files::Shared;
 use crate::format::decision::Decision;
 use crate::format::effects::{Effects, Payload};
@@ -195,6 +195,8 @@ pub(super) fn identify(shared: &Shared, listing: &Listing) -> Result<Option<Uuid
 }
 
 /// Rebuilds the checkpoint table from the segments, for a replay of the entire remaining journal.
+/// Also returns a damaged segment that may hide the start of its log, a tier pointer or a
+/// compaction decision. Repairing the segment would not restore those.
 pub(crate) fn table(
     disk: &dyn Disk,
     paths: &Paths,
@@ -203,7 +205,7 @@ pub(crate) fn table(
     journal_bytes: u64,
     is_tiered: bool,
     give_up: GiveUp<'_>,
-) -> Result<Table> {
+) -> Result<(Table, Option<String>)> {
     let mut logs: BTreeMap<ReplicaId, Vec<FoundFile>> = BTreeMap::new();
     for file in files(disk, paths, true, give_up)? {
         let replica_files = logs.entry(file.header.spec.replica).or_default();
@@ -218,11 +220,12 @@ pub(crate) fn table(
         .values()
         .map(|files| with_compacted(files, chain(files)));
     let mut replicas: Vec<_> = rows.filter_map(|files| row(&files)).collect();
+    let mut doubtful = None;
     for row in &mut replicas {
         find_decision(disk, paths, row)?;
-        find_log_start(disk, paths, row, is_tiered)?;
+        doubtful = doubtful.or(find_log_start(disk, paths, row, is_tiered)?);
     }
-    Ok(Table {
+    let table = Table {
         generation: 1,
         directory,
         boot,
@@ -235,7 +238,8 @@ pub(crate) fn table(
         next_file: max_id + 1,
         clean: false,
         replicas,
-    })
+    };
+    Ok((table, doubtful))
 }
 
 /// Restores a compacted log's last decision up to the commit position; the scan finds later ones. A
@@ -266,19 +270,20 @@ fn find_decision(disk: &dyn Disk, paths: &Paths, row: &mut TableReplica) -> Resu
 }
 
 /// Restores the log start, which a trim may have moved into a segment, and the tier pointer. A tier
-/// entry follows the records that it covers, so eviction never removes the newest one.
+/// entry follows the records that it covers, so eviction never removes the newest one. Returns a
+/// segment whose damage may hide such an entry.
 fn find_log_start(
     disk: &dyn Disk,
     paths: &Paths,
     row: &mut TableReplica,
     is_tiered: bool,
-) -> Result<()> {
-    let first = row.log_start;
+) -> Result<Option<String>> {
+    let (first, mut doubtful, mut damaged) = (row.log_start, None, None);
     let covers = |pointer: &TierPointer| pointer.log_start < first && pointer.local_start >= first;
     // Compaction removes the trim entries.
     let mut trimmed_to = row.compaction.decision.goal.start;
     for listed in row.files.iter().filter(|file| file.kind.has_entries()) {
-        for_each_frame(disk, paths, listed, |header, payload| {
+        let first_lost = for_each_frame(disk, paths, listed, |header, payload| {
             let effects = Effects::of(header, Payload::whole(payload));
             let is_committed = header.index <= row.committed.index;
             if is_committed {
@@ -291,34 +296,54 @@ fn find_log_start(
                 row.tier.commit(header.term, header.index, &pointer);
             }
         })?;
+        if let Some(index) = first_lost {
+            damaged = paths.get(&listed.id).map(|path| path.display().to_string());
+            // Later entries take effect when they are committed again.
+            doubtful = doubtful.or(damaged.clone().filter(|_| index <= row.committed.index));
+        }
     }
     if covers(&row.tier.pointer) {
         row.log_start = row.tier.pointer.log_start;
+    } else if is_tiered && first > 0 {
+        doubtful = doubtful.or(damaged);
     }
     row.log_start = row.log_start.max(trimmed_to.min(row.committed.next_offset));
-    Ok(())
+    Ok(doubtful)
 }
 
-/// Passes a segment's frames to `each`, up to the first invalid one.
+/// Passes a segment's intact frames to `each`. Returns the index of the first damaged entry.
 fn for_each_frame(
     disk: &dyn Disk,
     paths: &Paths,
     listed: &TableFile,
     mut each: impl FnMut(&FrameHeader, &[u8]),
-) -> Result<()> {
+) -> Result<Option<u64>> {
     let Some(path) = paths.get(&listed.id) else {
-        return Ok(());
+        return Ok(None);
     };
     let name = path.display().to_string();
     let file = disk.open(path, OpenMode::ReadOnly);
     let file = file.map_err(Error::io(format!("opening {name}")))?;
     let mut scan = FrameScan::new(&*file, name, listed.end, false).after(listed.first.index);
-    let mut pos = FIRST_FRAME;
-    while let Ok((header, payload)) = scan.frame(pos)? {
-        each(&header, payload);
-        pos += header.frame_len();
+    let (mut pos, mut last, mut first_lost) = (FIRST_FRAME, listed.first.index, None);
+    while pos < listed.end {
+        let fault = match scan.frame(pos)? {
+            Ok((header, payload)) => {
+                each(&header, payload);
+                (pos, last) = (pos + header.frame_len(), header.index);
+                continue;
+            }
+            Err(fault) => fault,
+        };
+        let next = scan.next_intact(pos, last)?;
+        // An unsealed segment ends in unused space.
+        let is_written = scan.header(pos)?.is_ok() || fault == FrameFault::Unreadable;
+        if next.is_some() || listed.sealed || is_written {
+            first_lost = first_lost.or(Some(last + 1));
+        }
+        pos = next.map_or(listed.end, |(at, _)| at);
     }
-    Ok(())
+    Ok(first_lost)
 }
 
 /// Selects and orders the log's uncompacted segments from all files of one replica.
