@@ -40,6 +40,7 @@ use crate::peer::calls;
 use crate::replication::damage::Damage;
 use crate::replication::leadership::Topology;
 use crate::replication::metadata::frontend::Frontend;
+use crate::replication::metadata::group::lacks_membership;
 use crate::replication::partition::{METADATA, metadata_node_of};
 use crate::replication::replicas::LocalReplicas;
 use crate::replication::transfer::Pull;
@@ -469,6 +470,10 @@ async fn fetch_lost_tail(
         .ok_or_else(|| still_damaged("no leader is available to supply the lost entries"))?;
     let mut fetcher = frames::FrameFetcher::new(&replicas.topology, source, (topic, number), term);
     let (mut until, mut bytes, mut cut) = (None, 0, false);
+    if lacks_membership(log) && log.first_index() > 1 && term.is_some() {
+        // The leader's snapshot has it.
+        bytes += replace(replicas, log, source).await?;
+    }
     loop {
         let fetched = match fetcher.fetch(log.last_index() + 1, u64::MAX).await {
             // The leader no longer has these entries, so start from its snapshot.

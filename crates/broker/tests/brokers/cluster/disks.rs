@@ -137,6 +137,37 @@ async fn a_log_keeps_its_start_although_the_checkpoint_tables_are_unreadable() {
 }
 
 #[tokio::test]
+async fn a_log_that_has_lost_its_membership_is_not_bootstrapped_again() {
+    let mut cluster = Cluster::start(3).await;
+    let mut request = create("t", 1, 3);
+    (request.config).insert("segment.bytes".to_owned(), "1048576".to_owned());
+    let created = cluster.at(1).admin().create_topic(request).await;
+    let topic = created.unwrap().into_inner().topic.unwrap().topic_id;
+    let hit = cluster.preferred_leader("t", 0).await;
+    let record = || once("t", 0, &"x".repeat(200_000), None);
+    for _ in 0..8 {
+        put(cluster.at(hit).channel(), record()).await.unwrap();
+    }
+    trim(cluster.at(hit), 7).await;
+    until("only the active segment is left", async || {
+        (segments(&cluster.at(hit).disk, &topic, 0).len() == 1).then_some(())
+    })
+    .await;
+    cluster.at_mut(hit).stop().await;
+    for table in ["/data/table.0", "/data/table.1"] {
+        cluster
+            .at(hit)
+            .disk
+            .bad_sector(Path::new(table), 0)
+            .unwrap();
+    }
+    cluster.start_all().await;
+    await_repaired(cluster.at(hit)).await;
+    assert_eq!(cluster.preferred_leader("t", 0).await, hit);
+    put(cluster.at(hit).channel(), record()).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_segment_that_cannot_be_deleted_is_reported_and_deleted_later() {
     let cluster = Cluster::start_with(1, |config| {
         config.log.housekeeping_interval = Span(200);

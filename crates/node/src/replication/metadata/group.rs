@@ -65,6 +65,11 @@ pub(super) fn bootstrap_restored(
     Ok(())
 }
 
+/// Whether a log has entries, but the one with its members is gone, and no footer repeats it.
+pub(crate) fn lacks_membership(log: &RaftLog) -> bool {
+    log.last_index() > 0 && log.last_membership().0 == 0
+}
+
 /// Accepts an unverified log as it is. Only for groups that never had other members.
 pub(super) fn trust(log: &Arc<RaftLog>) {
     if log.unverified().is_some() {

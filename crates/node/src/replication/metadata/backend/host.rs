@@ -12,7 +12,9 @@ use super::Backend;
 use super::injected::Bug;
 use crate::Error;
 use crate::replication::metadata::committed::delete_replica;
-use crate::replication::metadata::group::{bootstrap_group, bootstrap_restored, open_group, trust};
+use crate::replication::metadata::group::{
+    bootstrap_group, bootstrap_restored, lacks_membership, open_group, trust,
+};
 use crate::replication::metadata::recover;
 use crate::replication::partition::{Partition, Restored, TopicHandle};
 use timberline_state::metadata::table::{self, Topic};
@@ -218,7 +220,10 @@ impl Backend {
         if let Some(pointer) = pointer {
             log.start_at(pointer.uploaded);
         }
-        if partition.bootstrap && is_initial_member {
+        // A log that has lost its membership with its checkpoint tables is not new. An entry that only
+        // one of several replicas appended would make them diverge.
+        let may_bootstrap = !lacks_membership(&log) || initial_members.len() == 1;
+        if partition.bootstrap && is_initial_member && may_bootstrap {
             let (members, now_ms) = (initial_members.clone(), topic.created_at_ms);
             begun = match &restored {
                 Some(restored) => bootstrap_restored(&log, members, restored, now_ms),
