@@ -127,6 +127,8 @@ pub(crate) struct Segment {
     /// The range that was verified last, and when.
     last_verified: Mutex<Option<(Range<u64>, Instant)>>,
     damaged: Mutex<Vec<DamagedRange>>,
+    /// How often damage has passed or was repaired.
+    repairs: AtomicU64,
     index: Mutex<Option<Arc<SparseIndex>>>,
     handle: Mutex<Option<Arc<Handle>>>,
     maps: Mutex<Maps>,
@@ -169,6 +171,7 @@ impl Segment {
             verified: Mutex::default(),
             last_verified: Mutex::default(),
             damaged: Mutex::default(),
+            repairs: AtomicU64::new(0),
             index: Mutex::new(None),
             handle: Mutex::new(None),
             maps: Mutex::default(),
@@ -641,9 +644,13 @@ impl Segment {
     }
 
     /// Installs an index built up to `built_to`. Returns false if newer frames must be indexed
-    /// first. An index maintained by the writer is never replaced.
-    pub(crate) fn install_index(&self, index: &SparseIndex, built_to: u64) -> bool {
+    /// first, or if [`Segment::repairs`] has changed since the scan began. An index maintained by
+    /// the writer is never replaced.
+    pub(crate) fn install_index(&self, index: &SparseIndex, built_to: u64, repairs: u64) -> bool {
         let mut slot = self.index.lock();
+        if repairs != self.repairs() {
+            return false;
+        }
         if slot.is_some() && !self.is_sealed() {
             return true;
         }
@@ -755,10 +762,20 @@ impl Segment {
         damaged.retain(|damage| !can_pass(damage) || was_found(damage.pos));
         let has_passed = damaged.len() < before;
         drop(damaged);
-        if has_passed && self.trusted_from.get() > FIRST_FRAME {
-            // The index may skip the formerly damaged ranges.
-            self.index.lock().take();
+        if has_passed {
+            self.drop_index_after_repair();
         }
+    }
+
+    /// The index may skip the formerly damaged ranges, and so lack their aborted transactions.
+    fn drop_index_after_repair(&self) {
+        let mut index = self.index.lock();
+        self.repairs.fetch_add(1, Ordering::AcqRel);
+        *index = None;
+    }
+
+    pub(crate) fn repairs(&self) -> u64 {
+        self.repairs.load(Ordering::Acquire)
     }
 
     /// Clears the recorded damage after the whole segment has been verified.
@@ -767,10 +784,7 @@ impl Segment {
             return;
         }
         tracing::info!(file = %self.path.display(), "damaged records have been repaired");
-        if self.trusted_from.get() > FIRST_FRAME {
-            // The index may skip the formerly damaged ranges.
-            self.index.lock().take();
-        }
+        self.drop_index_after_repair();
     }
 
     pub(crate) fn damage(&self) -> Vec<DamagedRange> {

@@ -129,9 +129,14 @@ impl SegmentList {
     pub(crate) fn load_index(&self, segment: &Arc<Segment>) -> Result<Arc<SparseIndex>> {
         if segment.is_sealed() {
             let handle = segment.read_handle(&self.shared)?;
+            let repairs = segment.repairs();
             let footer = Footer::read(&*handle.file, &segment.name())?;
-            if let Some(footer) = footer.filter(|f| f.first == segment.first) {
-                segment.install_index(&footer.index, segment.end());
+            // The largest timestamp marks an index that skips damage, which may be repaired by now.
+            let is_complete =
+                |f: &Footer| f.first == segment.first && f.index.max_timestamp < i64::MAX;
+            if let Some(footer) = footer.filter(is_complete)
+                && segment.install_index(&footer.index, segment.end(), repairs)
+            {
                 return Ok(Arc::new(footer.index));
             }
         }
@@ -146,7 +151,7 @@ impl SegmentList {
     /// Like [`SegmentList::rebuild_index`]. Also returns whether the index covers every frame.
     pub(crate) fn scan_segment(&self, segment: &Arc<Segment>) -> Result<(Arc<SparseIndex>, bool)> {
         let handle = segment.read_handle(&self.shared)?;
-        let (mut end, mut is_whole) = (segment.end(), true);
+        let (mut end, mut is_whole, repairs) = (segment.end(), true, segment.repairs());
         let mut scan = segment.scan(&*handle.file, end, false);
         let mut index = SparseIndex::new();
         let (mut pos, mut good_from) = (FIRST_FRAME, FIRST_FRAME);
@@ -210,8 +215,11 @@ impl SegmentList {
                 }
             }
             segment.set_verified(good_from, pos.min(end));
-            if segment.install_index(&index, end) || segment.end() < end {
+            if segment.install_index(&index, end, repairs) || segment.end() < end {
                 return Ok((Arc::new(index), is_whole));
+            }
+            if segment.repairs() != repairs {
+                return self.scan_segment(segment);
             }
             // Index the frames that were appended during the scan.
             end = segment.end();

@@ -383,6 +383,52 @@ fn a_lookup_by_time_skips_damage_only_if_later_records_are_too_old() {
 }
 
 #[test]
+fn no_index_that_skips_a_read_error_outlives_it() {
+    let disk = FaultDisk::new(1);
+    let (_store, log) = with_unreadable_record(&disk, |n| n);
+    let segment = log.segments.read()[0].clone();
+    let partial = log.segments().rebuild_index(&segment).unwrap();
+    let (repairs, file) = (segment.repairs(), segment.id);
+    disk.heal(&segment.path).unwrap();
+    assert_eq!(check_file(&log, file, |_| {}).unwrap(), []);
+    assert!(!segment.install_index(&partial, segment.end(), repairs));
+    assert_eq!(log.records().max_timestamp().unwrap(), Some(19));
+}
+
+#[test]
+fn a_corrupt_trim_takes_effect_after_its_repair() {
+    const START: i64 = 0x1d;
+    let write = |seed| {
+        let disk = FaultDisk::new(seed);
+        let store = open(&disk).store;
+        let log = store.create_replica(spec(1), LogConfig::default()).unwrap();
+        log.append(1, EntryKind::Config, Bytes::from_static(b"members"), 1)
+            .unwrap();
+        log.append_batch(1, &batch(&["a"; 40], 1, None), 1).unwrap();
+        log.append_log_start(1, START, 1).unwrap();
+        log.append_batch(1, &batch(&["b"], 1, None), 1).unwrap();
+        run_pending_work(&store);
+        store.checkpoint_now(false).unwrap();
+        disk
+    };
+    let (local, other) = (write(1), write(2));
+    let path = segments(&local).remove(0);
+    let raw = local.raw(&path).unwrap();
+    let at = raw
+        .windows(8)
+        .rposition(|bytes| bytes == START.to_le_bytes());
+    local
+        .overwrite_outside(&path, at.unwrap() as u64, b"x")
+        .unwrap();
+    let ((_store, log), (_other_store, whole)) = (reopen(&local), reopen(&other));
+    assert!(log.unverified().is_some());
+    assert_eq!(repair_all(&log, &whole), 1);
+    assert!(verify_repaired(&log).unwrap());
+    log.commit_to(log.last_index());
+    assert_eq!(log.segments().log_start(), START);
+}
+
+#[test]
 fn a_read_only_store_serves_a_range_again_once_it_can_be_read() {
     let disk = FaultDisk::new(1);
     let (store, log) = with_unreadable_record(&disk, |n| n);

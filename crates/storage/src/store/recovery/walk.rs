@@ -232,11 +232,16 @@ impl Walker<'_> {
         if self.report.ends_lost {
             self.report.damage.push(reason.clone());
         }
+        self.await_repair(reason);
+        Ok(())
+    }
+
+    /// Keeps the next entry from being committed without its effects, if a peer may repair it.
+    fn await_repair(&mut self, reason: String) {
         if !self.shared.options.alone {
             self.known_until = self.known_until.min(self.position.index);
             self.unverified.get_or_insert(reason);
         }
-        Ok(())
     }
 
     /// Whether no intact frame follows. If the log's end is unknown, this position is the end.
@@ -291,8 +296,14 @@ impl Walker<'_> {
                 .is_ok()
         {
             // The entry's header is intact; only its payload is lost.
-            if header.kind == EntryKind::Config {
-                self.unverified.get_or_insert_with(|| reason.clone());
+            match header.kind {
+                EntryKind::Config => {
+                    self.unverified = self.unverified.take().or(Some(reason.clone()))
+                }
+                EntryKind::LogStart | EntryKind::Decision | EntryKind::Tier => {
+                    self.await_repair(reason.clone());
+                }
+                _ => {}
             }
             self.accept(segment, &header, pos, Effects::default());
         } else if let Some((at, header)) = scan.next_intact(pos, self.position.index)? {
@@ -385,6 +396,10 @@ impl Walker<'_> {
         }
         let lost = || format!("entries after {} up to {index} cannot be read", from.index);
         self.unverified.get_or_insert_with(lost);
+        if !self.shared.options.alone {
+            // They may have trimmed the log.
+            self.known_until = self.known_until.min(from.index);
+        }
     }
 
     /// Skips a missing segment. Returns false if it was the last one.
