@@ -93,10 +93,14 @@ impl Evidence {
         if let Some(cause) = self.cause_of_restarts(partition) {
             return Some(cause);
         }
-        if !self.activity.throttles.is_empty() && partition.owner.is_some() {
+        let is_unthrottled =
+            (partition.last_fetch()).is_some_and(|at| at.is_throttled == Some(false));
+        if !self.activity.throttles.is_empty() && partition.owner.is_some() && !is_unthrottled {
             return Some(Cause::Quota);
         }
-        if position.is_unreadable && !self.lags(partition) {
+        let is_age_uncertain =
+            position.is_unreadable || partition.skips_records_after(self.tolerance(partition));
+        if is_age_uncertain && !self.lags(partition) {
             // The age of the first uncommitted record is only a lower bound.
             return Some(Cause::Unknown);
         }

@@ -604,7 +604,7 @@ pub(super) fn report(
         ),
         None if !evidence.gaps.is_empty() => (
             "unknown",
-            "No lag was found, but the group could not be examined fully.".to_owned(),
+            "No problem was found, but the group could not be examined fully.".to_owned(),
         ),
         None if unattended > 0 => (
             "unknown",

@@ -51,6 +51,12 @@ impl PartitionEvidence {
             .min(self.unchanged_for.unwrap_or(Duration::MAX))
     }
 
+    /// Whether no commit was seen for `period`, and compaction may have removed older unread records.
+    pub(super) fn skips_records_after(&self, period: Duration) -> bool {
+        let skipped = self.committed.map(|at| self.position.next_record - at);
+        skipped > Some(MARKERS_MAX) && self.unchanged_for >= Some(period)
+    }
+
     pub(super) fn last_fetch(&self) -> Option<&FetchActivity> {
         self.fetches.iter().min_by_key(|fetch| fetch.idle_ms)
     }

@@ -453,6 +453,29 @@ fn a_fast_member_does_not_make_up_for_one_that_falls_behind() {
 }
 
 #[test]
+fn a_quota_explains_only_the_partitions_of_its_client() {
+    let mut evidence = group(1000);
+    evidence.activity.throttles = vec!["a quota".to_owned()];
+    for (is_throttled, expected) in [
+        (None, Cause::Quota),
+        (Some(true), Cause::Quota),
+        (Some(false), Cause::StalledMember(0)),
+    ] {
+        evidence.partitions[0].fetches[0].is_throttled = is_throttled;
+        assert_eq!(causes(&evidence), [expected]);
+    }
+}
+
+#[test]
+fn a_young_record_after_compacted_ones_is_not_healthy() {
+    let mut evidence = group(1);
+    let partition = &mut evidence.partitions[0];
+    partition.position.next_record += 50;
+    partition.unchanged_for = Some(Duration::from_secs(3600));
+    assert_eq!(diagnose(&evidence).status, "unknown");
+}
+
+#[test]
 fn an_unknown_age_is_not_healthy() {
     let mut evidence = group(1);
     assert_eq!(diagnose(&evidence).status, "healthy");

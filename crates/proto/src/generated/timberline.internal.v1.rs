@@ -708,6 +708,9 @@ pub struct FetchActivity {
     pub resumed_offset: ::core::option::Option<i64>,
     #[prost(int64, tag = "12")]
     pub resumed_ms: i64,
+    /// Whether a quota delays the client. Older brokers omit it.
+    #[prost(bool, optional, tag = "13")]
+    pub is_throttled: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AccessDenial {

@@ -127,6 +127,7 @@ impl Fetches {
         &self,
         end: i64,
         is_selected: impl Fn(ClientKey) -> bool,
+        is_throttled: impl Fn(ClientKey) -> bool,
     ) -> Vec<FetchActivity> {
         let (mut all, now) = (self.0.lock(), Instant::now());
         let selected = all
@@ -146,6 +147,7 @@ impl Fetches {
                 deleted_offset: deleted.map(|(_, offset)| offset),
                 resumed_offset: position.resumed.map(|(_, offset)| offset),
                 resumed_ms: (position.resumed).map_or(0, |(at, _)| (now - at).as_millis() as i64),
+                is_throttled: Some(is_throttled(position.fetcher.client)),
                 write_rate: position.writes.per_second(now, end),
                 ..FetchActivity::default()
             }

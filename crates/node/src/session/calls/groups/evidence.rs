@@ -382,11 +382,11 @@ pub(in crate::session) async fn activity(
         .filter_map(|name| node.directory.by_name(name))
     {
         for partition in topic.hosted() {
-            let fetches = partition
-                .fetches
-                .report(partition.ends().high_watermark, |client| {
-                    clients.contains(&client)
-                });
+            let fetches = partition.fetches.report(
+                partition.ends().high_watermark,
+                |client| clients.contains(&client),
+                |client| activity.throttle_of(client).is_some(),
+            );
             response
                 .fetches
                 .extend(fetches.into_iter().map(|fetch| FetchActivity {
