@@ -198,6 +198,15 @@ impl Audit {
         while self.queued.load(Ordering::Relaxed) > 0 && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+        let bytes = self.queued.load(Ordering::Relaxed);
+        let left_out = self.dropped_lines.load(Ordering::Relaxed);
+        if bytes > 0 || left_out > 0 {
+            tracing::error!(
+                bytes,
+                left_out,
+                "the audit trail has a gap: its last lines could not be written before the shutdown"
+            );
+        }
     }
 
     /// Records a denial in both the audit trail and the broker's log.
