@@ -84,8 +84,13 @@ fn restored_topic(
         partitions: None,
     };
     let origins = [source].into_iter().chain(point.origins(saved));
+    // A replica of the store has the origin's objects too, under another URL.
+    let own = (replicas.tier.store.as_ref()).map(|store| store.location.url.trim_end_matches('/'));
     let origins = origins.map(|origin| pb::RestoreOrigin {
-        url: origin.url,
+        url: match own == Some(origin.url.trim_end_matches('/')) {
+            true => String::new(),
+            false => origin.url,
+        },
         cluster_id: origin.cluster,
         topic_id: origin.topic,
         below_term: origin.below_term,

@@ -142,6 +142,18 @@ impl Source {
             };
             chosen = search.run(chosen, &selected[1..], notes).await?;
         }
+        let is_skipped = |point: &&PointStatus| {
+            point.id.time_ms > selected[0].id.time_ms
+                && choice.at_ms >= Some(point.id.time_ms)
+                && choice.number.is_none()
+                && point.abandoned_ms > 0
+        };
+        if let Some(skipped) = self.list.points.iter().rfind(is_skipped) {
+            notes.push(format!(
+                "the later {} is skipped, because a rollback has abandoned it",
+                skipped.id.describe()
+            ));
+        }
         if chosen.is_abandoned() {
             notes.push(format!(
                 "point {} belongs to a history that a rollback has abandoned",
