@@ -85,17 +85,18 @@ class Consoles {
             }
 
             ask("access lists", () -> admin.describeAcls(AclBindingFilter.ANY).values().get());
-            ask("features", () -> admin.describeFeatures().featureMetadata().get().finalizedFeatures().keySet());
+            ask("features", () -> new TreeSet<>(admin.describeFeatures().featureMetadata().get().finalizedFeatures().keySet()));
             ask("metadata quorum", () -> {
                 var quorum = admin.describeMetadataQuorum().quorumInfo().get();
                 var voters = quorum.voters().stream().map(one -> one.replicaId()).sorted().toList();
                 return "leader " + quorum.leaderId() + " voters " + voters;
             });
-            ask("producers", () -> admin.describeProducers(partitions).all().get());
+            ask("producers", () -> admin.describeProducers(partitions).all().get().values().stream()
+                    .map(one -> one.activeProducers().size()).toList());
             ask("quotas", () -> admin.describeClientQuotas(ClientQuotaFilter.all()).entities().get());
             ask("reassignments", () -> admin.listPartitionReassignments().reassignments().get());
             ask("transaction", () -> admin.describeTransactions(List.of("none")).all().get());
-            ask("transactions", () -> admin.listTransactions().all().get());
+            ask("transactions", () -> admin.listTransactions().all().get().stream().map(one -> one.transactionalId()).sorted().toList());
             ask("users", () -> admin.describeUserScramCredentials().all().get());
         }
         System.out.println("end");

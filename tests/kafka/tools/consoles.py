@@ -13,16 +13,14 @@ import uuid
 
 TOPIC = "shown"
 GROUPS = ["classic", "consumer"]
-TOO_OLD = "UnsupportedVersionException"
-# Where nothing is set, and calls that are not offered: a client says so itself.
+# The results of the calls that do not depend on the test's topic.
 OTHERS = {
     "access lists": "SecurityDisabledException",
-    "features": "[]",
-    "producers": TOO_OLD,
+    "features": "[share.version, transaction.version]",
+    "producers": "[1, 1, 1]",
     "quotas": "{}",
     "reassignments": "{}",
-    "transaction": "TransactionalIdAuthorizationException",
-    "transactions": TOO_OLD,
+    "transaction": "TransactionalIdNotFoundException",
     "users": "{}",
 }
 
@@ -68,6 +66,8 @@ def own() -> Answers:
             answers["members"][name] = f"{one['client']} {one['member']} {one['assigned'][TOPIC]}"
         for one in group["partitions"]:
             answers["committed"][f"{name} {one['partition']}"] = str(one["committed"])
+    transactions = sorted(one["transactional_id"] for one in timberline("transaction", "list"))
+    answers["transactions"][""] = f"[{', '.join(transactions)}]"
     for call, answer in OTHERS.items():
         answers[call][""] = answer
     return answers
