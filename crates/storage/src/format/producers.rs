@@ -292,7 +292,9 @@ pub(crate) struct Producers {
 impl Producers {
     /// Applies a repaired write, which may precede writes that are already tracked.
     pub(crate) fn restore(&mut self, write: &ProducerWrite) {
-        let Some(producer) = self.map.get_mut(&write.id) else {
+        // No tracked write follows one of a newer epoch.
+        let known = self.map.get_mut(&write.id);
+        let Some(producer) = known.filter(|producer| producer.epoch >= write.epoch) else {
             self.apply(write);
             return;
         };
@@ -583,6 +585,18 @@ mod tests {
                 transactional: false,
             },
         }
+    }
+
+    #[test]
+    fn a_repaired_batch_of_a_newer_epoch_opens_its_transaction() {
+        let (mut producers, mut repaired) = (Producers::default(), write(1, 0, 9, 0));
+        producers.apply(&write(1, 0, 5, 0));
+        repaired.epoch = 1;
+        if let Write::Batch { transactional, .. } = &mut repaired.kind {
+            *transactional = true;
+        }
+        producers.restore(&repaired);
+        assert_eq!(producers.open_since(1), Some(9));
     }
 
     #[test]

@@ -93,6 +93,14 @@ impl<'a> FrameScan<'a> {
         })
     }
 
+    /// Reads bytes that no checksum has verified. Returns `None` if they cannot be read.
+    pub(crate) fn unchecked(&mut self, pos: u64, len: usize) -> Result<Option<&[u8]>> {
+        if pos + len as u64 > self.end {
+            return Ok(None);
+        }
+        Ok(self.load(pos, len, FrameFault::Short)?.ok())
+    }
+
     /// Finds the first intact frame after `pos` with a plausible index above `index`. The frame
     /// must end the file or be continued by the next one, so that payload bytes are not mistaken
     /// for a frame.

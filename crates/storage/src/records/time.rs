@@ -7,7 +7,7 @@ use bytes::Bytes;
 use timberline_record::{Batch, BatchHeader, Limits};
 
 use crate::error::{Error, FrameFault, Result};
-use crate::files::segment::Segment;
+use crate::files::segment::{DamagedRange, Segment};
 use crate::format::effects::Payload;
 use crate::format::frame::FrameHeader;
 use crate::format::index::{PayloadSummary, SparseIndex};
@@ -98,9 +98,9 @@ impl Records {
                 Some(index) => index,
                 None => self.segments.load_index(segment)?,
             };
-            // The index of a damaged segment has a placeholder for the unknown timestamps.
-            let damage = segment.damage().into_iter().next();
-            if let Some(damage) = damage.filter(|_| index.max_timestamp == i64::MAX) {
+            // The index may lack the timestamps of damaged records, or have a placeholder.
+            let is_retained = |damage: &DamagedRange| damage.offsets.1 > self.segments.log_start();
+            if let Some(damage) = segment.damage().into_iter().find(is_retained) {
                 let ((from, to), what) = (damage.offsets, damage.reason);
                 return Err(Error::Damaged { from, to, what });
             }

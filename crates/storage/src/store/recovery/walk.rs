@@ -7,13 +7,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::RecoveryReport;
+use timberline_record::{BATCH_HEADER_LEN, BatchHeader};
+
 use crate::bugs::Bug;
 use crate::error::{FrameFault, Result};
 use crate::files::Shared;
 use crate::files::segment::{DamagedRange, Segment};
 use crate::format::effects::{Effects, Payload};
 use crate::format::file_header::{FIRST_FRAME, FileHeader};
-use crate::format::frame::{EntryKind, FrameHeader};
+use crate::format::frame::{EntryKind, FRAME_HEADER_LEN, FrameHeader};
 use crate::format::kind::SegmentKind;
 use crate::format::membership::Memberships;
 use crate::format::position::LogPosition;
@@ -303,6 +305,9 @@ impl Walker<'_> {
                 EntryKind::LogStart | EntryKind::Decision | EntryKind::Tier => {
                     self.await_repair(reason.clone());
                 }
+                EntryKind::Data if may_be_transactional(scan, pos, &header)? => {
+                    self.await_repair(reason.clone());
+                }
                 _ => {}
             }
             self.accept(segment, &header, pos, Effects::default());
@@ -441,4 +446,14 @@ impl Walker<'_> {
         self.pos = FIRST_FRAME;
         Ok(true)
     }
+}
+
+/// Whether a damaged batch may open or end a transaction, as far as its remaining bytes tell.
+fn may_be_transactional(scan: &mut FrameScan<'_>, pos: u64, frame: &FrameHeader) -> Result<bool> {
+    let bytes = scan.unchecked(pos + FRAME_HEADER_LEN as u64, BATCH_HEADER_LEN)?;
+    let batch = bytes.and_then(|bytes| BatchHeader::decode(bytes).ok());
+    Ok(
+        batch
+            .is_none_or(|batch| batch.is_transactional() || batch.base_offset != frame.base_offset),
+    )
 }
