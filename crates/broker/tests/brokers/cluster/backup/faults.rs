@@ -83,6 +83,33 @@ async fn a_rejected_restore_changes_nothing() {
 }
 
 #[tokio::test]
+async fn a_restore_adds_quotas_but_changes_none() {
+    let quota = |user: &str, bytes| timberline_client::Quota {
+        user: Some(user.to_owned()),
+        produce_bytes: Some(bytes),
+        ..Default::default()
+    };
+    let (mut source, target) = (Site::start(1, |_| {}).await, Site::start(1, |_| {}).await);
+    for user in ["alice", "bob"] {
+        source.admin.set_quota(&quota(user, 1 << 20)).await.unwrap();
+    }
+    source.point(false).await;
+    source.kill().await;
+    target
+        .admin
+        .set_quota(&quota("alice", 9 << 20))
+        .await
+        .unwrap();
+    target
+        .admin
+        .restore_cluster(source.request())
+        .await
+        .unwrap();
+    let expected = [quota("alice", 9 << 20), quota("bob", 1 << 20)];
+    assert_eq!(target.admin.list_quotas().await.unwrap(), expected);
+}
+
+#[tokio::test]
 async fn a_restore_reports_damage_and_resumes_after_all_brokers_crash() {
     let (source, mut target) = (lost_source().await, Site::start(3, |_| {}).await);
     let paths = [

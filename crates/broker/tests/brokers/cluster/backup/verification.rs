@@ -195,8 +195,11 @@ async fn a_copy_of_the_store_that_lags_restores_its_newest_complete_point() {
         (complete.number, 10)
     );
     assert_eq!(target.admin.list_topics(false).await.unwrap(), []);
-    let restore = target.admin.restore_cluster(source.request()).await;
-    assert_eq!(restore.unwrap().point, complete);
+    // A repeated command would choose the same point.
+    for _ in 0..2 {
+        let restore = target.admin.restore_cluster(source.request()).await;
+        assert_eq!(restore.unwrap().point.number, complete.number);
+    }
     target.check("t", 0..10).await;
 }
 
