@@ -137,7 +137,8 @@ impl PartitionEvidence {
 
     /// An upper bound on the number of records written in the last `period`.
     pub(super) fn received_within(&self, period: Duration, now: Instant) -> f64 {
-        let retained = (self.position.end - self.position.log_start) as f64;
+        // Recent records may have been trimmed already.
+        let all = self.position.end as f64;
         let active = period.saturating_sub(self.unchanged_for.unwrap_or_default());
         // What was read before the first known commit may be a backlog of the same age.
         let observed = self.progress.filter(|at| now - at.known_since >= period);
@@ -147,8 +148,8 @@ impl PartitionEvidence {
             Some((progress, rate)) => {
                 (rate * active.as_secs_f64()).max(progress.measured_offsets() as f64)
             }
-            None => retained,
+            None => all,
         };
-        retained.min(self.position.unread as f64 + read)
+        all.min(self.position.unread as f64 + read)
     }
 }

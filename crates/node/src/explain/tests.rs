@@ -200,6 +200,8 @@ fn a_partition_is_not_hot_because_another_one_read_its_backlog_at_once() {
     };
     evidence.partitions.push(other);
     assert!(!evidence.is_hot(&evidence.partitions[0]));
+    evidence.partitions[1].position.log_start = 200;
+    assert!(!evidence.is_hot(&evidence.partitions[0]));
 }
 
 #[test]

@@ -257,6 +257,15 @@ impl Histories {
         }
     }
 
+    /// Notes a commit by no member. In a group that has had members, that is how Kafka's tools set
+    /// offsets, which is not progress.
+    pub(crate) fn record_outside_commit(&self, group: &str) {
+        let has_had_members = self.events.lock().0.contains_key(group);
+        if has_had_members {
+            self.forget_progress(group);
+        }
+    }
+
     /// Forgets that former members read these topics, because their offsets were deleted.
     pub(crate) fn forget_topics(&self, group: &str, topics: &BTreeSet<String>) {
         let mut all = self.events.lock();

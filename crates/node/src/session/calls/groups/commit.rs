@@ -162,6 +162,9 @@ async fn queue(
     // The coordinator handles its inputs in order, so the claim may end once the commit is queued.
     let _claim = match member {
         None => {
+            node.groups
+                .histories
+                .record_outside_commit(&request.group_id);
             session
                 .claim_unless_known(handle, &request.group_id)
                 .await?
