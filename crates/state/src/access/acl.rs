@@ -132,7 +132,13 @@ impl Acl {
 impl std::fmt::Display for Acl {
     /// Formats the ACL as a sentence, such as `alice may read topics that begin with orders-`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let subject = match (self.deny, self.user.as_str()) {
+        let user = match self.user.as_str() {
+            name if ["everybody", "nobody"].contains(&name) || name.contains(' ') => {
+                format!("user {name:?}")
+            }
+            name => name.to_owned(),
+        };
+        let subject = match (self.deny, user.as_str()) {
             (false, ANY) => "everybody may".to_owned(),
             (true, ANY) => "nobody may".to_owned(),
             (false, user) => format!("{user} may"),
