@@ -56,6 +56,7 @@ fn name_warning(node: &Node, tls: &BrokerTls) -> Option<String> {
         (config.tls.grpc, grpc.as_str()),
         (config.tls.kafka, node.kafka_address()),
         (config.tls.kafka, &listen.kafka_external_advertise),
+        (config.tls.http, &listen.http_advertise),
     ];
     listeners.into_iter().find_map(|(uses, advertised)| {
         let host = advertised.rsplit_once(':')?.0.trim_matches(['[', ']']);
