@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,6 +21,8 @@ pub(super) struct AuditFile {
     /// Lines that are not completely written, and how many of their bytes the file has.
     pending: Vec<u8>,
     written: usize,
+    /// Whether the file ends within a line that an earlier process has left incomplete.
+    is_torn: bool,
 }
 
 fn open(path: &Path) -> io::Result<File> {
@@ -31,6 +33,14 @@ fn open(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
+fn ends_within_line(path: &Path) -> io::Result<bool> {
+    let (metadata, mut last) = (path.metadata()?, [b'\n']);
+    if metadata.is_file() && metadata.len() > 0 {
+        File::open(path)?.read_exact_at(&mut last, metadata.len() - 1)?;
+    }
+    Ok(last != [b'\n'])
+}
+
 impl AuditFile {
     pub(super) fn open(path: &Path) -> io::Result<AuditFile> {
         Ok(AuditFile {
@@ -38,6 +48,8 @@ impl AuditFile {
             file: open(path)?,
             pending: Vec::new(),
             written: 0,
+            // The broker may be allowed only to append.
+            is_torn: ends_within_line(path).unwrap_or(false),
         })
     }
 
@@ -103,11 +115,15 @@ impl AuditFile {
         let line_end = self.pending[..self.written]
             .iter()
             .rposition(|byte| *byte == b'\n');
-        self.written = line_end.map_or(0, |at| at + 1);
+        (self.written, self.is_torn) = (line_end.map_or(0, |at| at + 1), false);
         Ok(())
     }
 
     fn write_pending(&mut self) -> io::Result<()> {
+        if self.is_torn {
+            self.file.write_all(b"\n")?;
+            self.is_torn = false;
+        }
         while self.written < self.pending.len() {
             match self.file.write(&self.pending[self.written..]) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -139,12 +155,23 @@ mod tests {
     }
 
     #[test]
+    fn a_line_does_not_continue_that_of_an_earlier_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit");
+        std::fs::write(&path, "on").unwrap();
+        let mut file = AuditFile::open(&path).unwrap();
+        file.pending = b"two\n".to_vec();
+        file.reopen_and_write().1.unwrap();
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "on\ntwo\n");
+    }
+
+    #[test]
     fn a_line_that_was_cut_short_is_completed_or_repeated_whole() {
         for (is_rotated, expected) in [(false, "one\ntwo\n"), (true, "two\n")] {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("audit");
-            std::fs::write(&path, "one\ntw").unwrap();
             let mut file = AuditFile::open(&path).unwrap();
+            std::fs::write(&path, "one\ntw").unwrap();
             (file.pending, file.written) = (b"one\ntwo\n".to_vec(), 6);
             if is_rotated {
                 std::fs::rename(&path, dir.path().join("old")).unwrap();
