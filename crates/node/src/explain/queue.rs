@@ -225,6 +225,15 @@ fn finding(
     }
 }
 
+/// Names the examined topics, because a deleted one leaves the queue even if it is created again.
+fn topics_of(queue: &DescribeQueueResponse) -> String {
+    let names = BTreeSet::from_iter(queue.partitions.iter().map(|at| at.topic.as_str()));
+    match names.len() {
+        ..=EVIDENCE_MAX => Vec::from_iter(names).join(", "),
+        count => format!("its {count} topics"),
+    }
+}
+
 /// `gaps` are the reasons why the queue cannot be declared healthy.
 pub(crate) fn diagnose_queue(
     queue: &DescribeQueueResponse,
@@ -267,7 +276,11 @@ pub(crate) fn diagnose_queue(
         Some(first) => ("problem", first.summary.clone()),
         None if gaps.is_empty() => (
             "healthy",
-            format!("No unfinished record is older than {}.", span(max_delay)),
+            format!(
+                "No unfinished record in {} is older than {}.",
+                topics_of(queue),
+                span(max_delay)
+            ),
         ),
         None => ("unknown", "Some evidence is missing.".to_owned()),
     };
