@@ -133,8 +133,8 @@ pub fn verify_directory(disk: Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport>
     Ok(report)
 }
 
-/// Describes damage to one of the directory's metadata files.
-fn metadata_file_damage(path: PathBuf, what: &str) -> VerifiedDamage {
+/// Describes damage to a file that affects no known offsets.
+fn file_damage(path: PathBuf, what: &str) -> VerifiedDamage {
     VerifiedDamage {
         file: path.display().to_string(),
         position: 0,
@@ -202,7 +202,7 @@ impl Verifier<'_> {
         let newest = tables.into_iter().max_by_key(|table| table.generation);
         let Some(table) = newest else {
             let what = "both checkpoint tables are damaged; checking the segments found on disk";
-            self.damaged(metadata_file_damage(self.dir.join(TABLES[0]), what));
+            self.damaged(file_damage(self.dir.join(TABLES[0]), what));
             let directory = self.identity()?.unwrap_or_default();
             self.report.directory = directory;
             let rebuilt = lost::table(self.disk, present, directory, None, 0, false, &|_| Ok(()));
@@ -211,7 +211,7 @@ impl Verifier<'_> {
         self.report.directory = table.directory;
         if self.identity()? != Some(table.directory) {
             let what = "the directory ID does not match the checkpoint table";
-            self.damaged(metadata_file_damage(self.dir.join(IDENTITY), what));
+            self.damaged(file_damage(self.dir.join(IDENTITY), what));
         }
         let journal = self.open(&self.dir.join(JOURNAL))?;
         let ring = Ring::new(journal, table.journal_bytes, table.journal_from);
@@ -460,6 +460,7 @@ impl Verifier<'_> {
                 dead += 1;
             } else if !self.continues(*id, path)? {
                 unknown += 1;
+                self.check_readable(path)?;
             }
         }
         if dead > 0 {
@@ -475,6 +476,20 @@ impl Verifier<'_> {
             self.report.notes.push(note);
         }
         Ok(())
+    }
+
+    /// Reports a read error in a file that journal replay may make part of a log.
+    fn check_readable(&mut self, path: &Path) -> Result<()> {
+        let (handle, name) = (self.open(path)?, path.display().to_string());
+        let len = handle.len().map_err(Error::io(format!("reading {name}")))?;
+        match written_bytes(&*handle, &name, 0, len) {
+            Err(error) if error.is_read_error() => {
+                let what = FrameFault::Unreadable.to_string();
+                self.damaged(file_damage(path.to_owned(), &what));
+                Ok(())
+            }
+            read => read.map(drop),
+        }
     }
 
     /// Checks a segment that continues a log or starts a new one.
