@@ -76,15 +76,22 @@ pub(crate) async fn run(controller: Arc<Controller>, replicas: Arc<LocalReplicas
         }
         if !damaged.is_empty() {
             report_damage(&controller, &replicas.damage, &damaged).await;
+            // A report expires sooner than a large repair ends.
+            let reports = async {
+                loop {
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                    report_damage(&controller, &replicas.damage, &self::damaged(&replicas)).await;
+                }
+            };
             let due = damaged.into_iter().filter(|log| {
                 let replica = log.spec().replica;
                 replicas.damage.is_due(replica)
             });
             let repairs = futures::stream::iter(due.map(|log| repair_replica(&replicas, log)));
-            repairs
-                .buffer_unordered(CONCURRENT_REPAIRS)
-                .collect::<()>()
-                .await;
+            tokio::select! {
+                () = repairs.buffer_unordered(CONCURRENT_REPAIRS).collect::<()>() => {}
+                () = reports => {}
+            }
         }
         tokio::select! {
             () = replicas.damage.wait_for_damage() => {}
@@ -167,16 +174,17 @@ async fn repair_replica(replicas: &LocalReplicas, log: Arc<RaftLog>) {
         Err(error) => {
             let proven_at = (is_proven && proves_loss(&error)).then_some(started);
             (replicas.damage).mark_repair_failed(replica, &error.to_string(), proven_at);
+            if error.reason == Some(Reason::OffsetOutOfRange) {
+                replicas.damage.mark_retained_elsewhere(replica);
+            }
         }
     }
 }
 
-/// Whether an error says that a replica will never supply the entries. A read error may pass.
+/// Whether an error says that a replica has lost the records too. A read error may pass, and a
+/// replica that has deleted some of the entries may have all retained records.
 fn proves_loss(error: &ApiError) -> bool {
-    matches!(
-        error.reason,
-        Some(Reason::DataDamaged | Reason::OffsetOutOfRange)
-    ) && !error.message.contains("(input/output error)")
+    error.reason == Some(Reason::DataDamaged) && !error.message.contains("(input/output error)")
 }
 
 /// Reads the damaged segments again, and returns whether the log is now intact.

@@ -34,6 +34,8 @@ struct LocalDamage {
     failure: Option<String>,
     /// Whether a repair that began after `since` has asked every replica, and all lack the data.
     is_final: bool,
+    /// Whether the last repair failed only because a peer has deleted entries that nobody needs.
+    is_retained_elsewhere: bool,
     retry_at: Instant,
     backoff: Backoff,
     /// When to check again whether a read error has passed, if no peer can help.
@@ -48,6 +50,7 @@ impl LocalDamage {
             since: now,
             failure: None,
             is_final: false,
+            is_retained_elsewhere: false,
             retry_at: now,
             backoff: Backoff::doubling(RETRY_BACKOFF, RETRY_BACKOFF_MAX),
             recheck_at: now,
@@ -77,13 +80,25 @@ impl Damage {
         (self.local.lock().get(&replica)).is_some_and(|damage| damage.is_final)
     }
 
-    /// Records damage and returns whether a repair can be expected soon.
+    /// Records damage and returns whether a repair, or an intact leader, can be expected soon.
     pub(crate) fn expects_repair(&self, replica: ReplicaId) -> bool {
         self.record(replica);
-        let local = self.local.lock();
-        local.get(&replica).is_some_and(|damage| {
+        let mut local = self.local.lock();
+        local.get_mut(&replica).is_some_and(|damage| {
+            if damage.is_retained_elsewhere {
+                // Each attempt first transfers the leadership.
+                damage.retry_at = damage.retry_at.min(Instant::now() + RETRY_BACKOFF);
+                return true;
+            }
             damage.failure.is_none() && damage.since.elapsed() < REPAIR_WAIT_MAX
         })
+    }
+
+    /// Records that a peer cannot repair the replica, but can serve its retained records.
+    pub(crate) fn mark_retained_elsewhere(&self, replica: ReplicaId) {
+        if let Some(damage) = self.local.lock().get_mut(&replica) {
+            damage.is_retained_elsewhere = true;
+        }
     }
 
     /// Completes when damage is recorded.
@@ -140,6 +155,7 @@ impl Damage {
         let damage = local.entry(replica).or_insert_with(LocalDamage::new);
         damage.failure = Some(why.to_owned());
         damage.is_final = proven_at >= Some(damage.since);
+        damage.is_retained_elsewhere = false;
         let again_in = damage.backoff.next();
         tracing::warn!(%replica, why, ?again_in, "a damaged replica cannot be repaired now");
         damage.retry_at = Instant::now() + again_in;
@@ -187,5 +203,14 @@ mod tests {
         }
         damage.record_new(replica);
         assert!(!damage.is_final(replica));
+    }
+
+    #[test]
+    fn readers_wait_while_a_peer_has_the_retained_records() {
+        let (damage, replica) = (Damage::default(), ReplicaId(1));
+        damage.mark_repair_failed(replica, "trimmed", None);
+        assert!(!damage.expects_repair(replica));
+        damage.mark_retained_elsewhere(replica);
+        assert!(damage.expects_repair(replica));
     }
 }
