@@ -493,6 +493,16 @@ pub(super) async fn find_coordinator(
     })
 }
 
+impl Client {
+    /// Closes the connection after an error if this broker no longer follows the metadata.
+    /// Otherwise the client would keep asking this broker.
+    pub(super) fn close_if_outdated(&self) {
+        if !self.session.follows_metadata() {
+            self.close_after_response.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
 async fn coordinator(client: &Client, key: String, kind: i8) -> find_coordinator::Coordinator {
     let mut found = find_coordinator::Coordinator {
         key: key.clone(),
@@ -515,10 +525,7 @@ async fn coordinator(client: &Client, key: String, kind: i8) -> find_coordinator
     let coordinator = match coordinator {
         Ok(coordinator) => coordinator,
         Err(cause) => {
-            // Otherwise the client would keep asking this broker.
-            if !client.session.follows_metadata() {
-                client.close_after_response.store(true, Ordering::Relaxed);
-            }
+            client.close_if_outdated();
             let code = match cause.reason {
                 Some(Reason::InvalidArgument) if kind == KEY_TYPE_GROUP => Code::InvalidGroupId,
                 // The internal topic cannot be created yet.

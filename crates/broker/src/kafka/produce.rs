@@ -360,8 +360,11 @@ pub(super) async fn init(
                 producer_epoch: i16::try_from(producer.producer_epoch).unwrap_or(i16::MAX),
                 ..init_producer_id::Response::default()
             },
-            // After COORDINATOR_NOT_AVAILABLE, clients look for a coordinator that does not exist.
-            Err(cause) => rejected(error::code_or(&cause, Code::CoordinatorLoadInProgress)),
+            Err(cause) => {
+                client.close_if_outdated();
+                // After COORDINATOR_NOT_AVAILABLE, clients look for a coordinator that does not exist.
+                rejected(error::code_or(&cause, Code::CoordinatorLoadInProgress))
+            }
         },
     )
 }

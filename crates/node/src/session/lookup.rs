@@ -127,10 +127,10 @@ impl Session {
             let known = table.topic(topic)?.partition(partition)?;
             topology.in_sync_of(topic, partition, known)
         };
-        let live = topology.live_brokers();
+        let usable = topology.usable_brokers();
         in_sync
             .into_iter()
-            .find(|id| is_in_rack(id) && live.contains(id))
+            .find(|id| is_in_rack(id) && usable.contains(id))
     }
 }
 
