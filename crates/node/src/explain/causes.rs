@@ -85,7 +85,7 @@ impl Evidence {
         let is_at_transaction = !self.members.is_empty()
             && position
                 .open_transaction
-                .is_some_and(|open| open.offset == position.next_record);
+                .is_some_and(|open| open.offset <= position.next_record);
         if position.unread == 0 || is_at_transaction && self.blocking_producer(partition).is_some()
         {
             return None;
@@ -98,14 +98,20 @@ impl Evidence {
         if !self.activity.throttles.is_empty() && partition.owner.is_some() && !is_unthrottled {
             return Some(Cause::Quota);
         }
-        let is_age_uncertain =
-            position.is_unreadable || partition.skips_records_after(self.tolerance(partition));
+        let is_age_uncertain = position.is_unreadable || self.may_hide_old_records(partition);
         if is_age_uncertain && !self.lags(partition) {
             // The age of the first uncommitted record is only a lower bound.
             return Some(Cause::Unknown);
         }
         self.lags(partition)
             .then(|| self.cause_of_lag(partition, busy))
+    }
+
+    /// Whether commits are overdue, and compaction may have removed older unread records.
+    fn may_hide_old_records(&self, partition: &PartitionEvidence) -> bool {
+        let owned_for = partition.owner.map(|owner| self.member_age(owner));
+        let uncommitted_for = partition.unchanged_for.or(owned_for);
+        partition.skips_records() && uncommitted_for >= Some(self.tolerance(partition))
     }
 
     /// Why a partition lags although its records can be read. A member is blamed last, once every

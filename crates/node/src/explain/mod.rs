@@ -44,6 +44,8 @@ pub(crate) struct Evidence {
     pub(crate) now: Instant,
     /// How long a record may remain uncommitted.
     pub(crate) max_delay: Duration,
+    /// The shortest observed interval between commits, in any partition.
+    pub(crate) commit_interval: Option<Duration>,
     pub(crate) phase: GroupPhase,
     pub(crate) members: Vec<MemberView>,
     pub(crate) partitions: Vec<PartitionEvidence>,
@@ -63,6 +65,7 @@ impl Evidence {
             group: group.to_owned(),
             now,
             max_delay,
+            commit_interval: None,
             phase: GroupPhase::Empty,
             members: Vec::new(),
             partitions: Vec::new(),
@@ -79,6 +82,7 @@ impl Evidence {
         let interval = partition
             .progress
             .and_then(|progress| progress.commit_interval());
+        let interval = interval.or(self.commit_interval);
         self.max_delay.max(interval.unwrap_or_default() * 3 / 2)
     }
 
@@ -214,7 +218,10 @@ impl Evidence {
         let waits = fetches.any(|fetch| fetch.read_committed && fetch.next_offset == open.offset);
         let may_wait = partition.fetches.iter().any(|fetch| fetch.read_committed);
         let next = partition.position.next_record;
-        let is_blocked = may_wait && next == open.offset || waits && next < open.offset;
+        // A seek may have put the group past the start of the transaction.
+        let is_past = next > open.offset && partition.position.unread > 0;
+        let is_blocked =
+            may_wait && (next == open.offset || is_past) || waits && next < open.offset;
         // A group that advances regularly is used to waiting for its producer's transactions.
         let age_min = match partition
             .progress

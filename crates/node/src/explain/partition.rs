@@ -51,10 +51,11 @@ impl PartitionEvidence {
             .min(self.unchanged_for.unwrap_or(Duration::MAX))
     }
 
-    /// Whether no commit was seen for `period`, and compaction may have removed older unread records.
-    pub(super) fn skips_records_after(&self, period: Duration) -> bool {
-        let skipped = self.committed.map(|at| self.position.next_record - at);
-        skipped > Some(MARKERS_MAX) && self.unchanged_for >= Some(period)
+    /// Whether more than markers precede the first uncommitted record.
+    pub(super) fn skips_records(&self) -> bool {
+        let start = self.fetches.iter().map(|fetch| fetch.start_offset).min();
+        let from = self.committed.or(start).unwrap_or(self.position.log_start);
+        self.position.next_record - from > MARKERS_MAX
     }
 
     pub(super) fn last_fetch(&self) -> Option<&FetchActivity> {

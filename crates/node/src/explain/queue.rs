@@ -258,6 +258,13 @@ pub(crate) fn diagnose_queue(
             None => {}
         }
     }
+    let mut without_state = queue.partitions.iter().filter(|at| at.totals.is_none());
+    if let Some(at) = without_state.find(|at| at.log_start_offset > Some(0)) {
+        gaps.push(format!(
+            "Records of {}/{} were deleted before any worker read that partition. They are not counted as lost.",
+            at.topic, at.partition
+        ));
+    }
     let is_unread = |topic: &String| queue.partitions.iter().all(|at| at.topic != *topic);
     let is_kept_out = (activity.denials.iter())
         .any(|denial| queue.partitions.is_empty() || denial.topic.as_ref().is_some_and(is_unread));

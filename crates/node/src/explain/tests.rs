@@ -475,6 +475,17 @@ fn a_young_record_after_compacted_ones_is_not_healthy() {
     partition.position.next_record += 50;
     partition.unchanged_for = Some(Duration::from_secs(3600));
     assert_eq!(diagnose(&evidence).status, "unknown");
+    let partition = &mut evidence.partitions[0];
+    (partition.committed, partition.unchanged_for) = (None, None);
+    assert_eq!(diagnose(&evidence).status, "unknown");
+}
+
+#[test]
+fn a_quiet_partition_has_the_commit_interval_of_its_group() {
+    let mut evidence = group(14);
+    assert_eq!(causes(&evidence), [Cause::StalledMember(0)]);
+    evidence.commit_interval = Some(seconds(20));
+    assert_eq!(causes(&evidence), []);
 }
 
 #[test]

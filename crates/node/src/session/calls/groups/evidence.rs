@@ -161,6 +161,10 @@ pub(super) async fn explain_group(
         &mut evidence,
     )
     .await;
+    let progress = partitions
+        .values()
+        .filter_map(|partition| partition.progress);
+    evidence.commit_interval = progress.filter_map(|at| at.commit_interval()).min();
     add_positions(session, partitions, &mut evidence).await;
     evidence.phase = description.summary.state;
     evidence.members = description.members;
