@@ -154,8 +154,8 @@ impl EntryReader {
         if let Some(pos) = self.hints.find(from, segment.id) {
             return Ok(Start::At(segment, pos));
         }
-        if segment.is_missing() {
-            return Err(lost(from, segment.first.next_offset));
+        if let Some(damage) = segment.damage_at(0).filter(|_| segment.is_missing()) {
+            return Err(damaged(damage));
         }
         let Some(index) = segment.index() else {
             return Ok(Start::Cold(segment, ColdTask::LoadIndex));

@@ -19,10 +19,12 @@
 pub(crate) mod batches;
 mod frames;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use timberline_consensus::SnapshotMark;
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
@@ -30,6 +32,7 @@ use timberline_state::metadata::table::id_bytes;
 use timberline_storage::{
     Error as StorageError, Gap, RaftLog, Store, chain_seed, check_file, repair_gap, verify_repaired,
 };
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
@@ -64,6 +67,8 @@ const DURABILITY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Repairs damaged replicas until the broker stops.
 pub(crate) async fn run(controller: Arc<Controller>, replicas: Arc<LocalReplicas>, task: Task) {
+    let (slots, mut repairs) = (Semaphore::new(CONCURRENT_REPAIRS), FuturesUnordered::new());
+    let mut in_progress = HashSet::new();
     // Repairs may take any time, so silence is no failure.
     loop {
         let damaged = damaged(&replicas);
@@ -74,28 +79,27 @@ pub(crate) async fn run(controller: Arc<Controller>, replicas: Arc<LocalReplicas
             }
             None => task.works(),
         }
-        if !damaged.is_empty() {
-            report_damage(&controller, &replicas.damage, &damaged).await;
-            // A report expires sooner than a large repair ends.
-            let reports = async {
-                loop {
-                    tokio::time::sleep(CHECK_INTERVAL).await;
-                    report_damage(&controller, &replicas.damage, &self::damaged(&replicas)).await;
-                }
-            };
-            let due = damaged.into_iter().filter(|log| {
-                let replica = log.spec().replica;
-                replicas.damage.is_due(replica)
-            });
-            let repairs = futures::stream::iter(due.map(|log| repair_replica(&replicas, log)));
-            tokio::select! {
-                () = repairs.buffer_unordered(CONCURRENT_REPAIRS).collect::<()>() => {}
-                () = reports => {}
+        for log in &damaged {
+            let replica = log.spec().replica;
+            let sources = others(&replicas.metadata, &replicas.topology, log);
+            replicas.damage.update_sources(replica, sources);
+            if replicas.damage.is_due(replica) && in_progress.insert(replica) {
+                let repair = repair_replica(&replicas, Arc::clone(log), &slots);
+                repairs.push(repair.map(move |()| replica));
             }
         }
-        tokio::select! {
-            () = replicas.damage.wait_for_damage() => {}
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+        let pause = async {
+            if !damaged.is_empty() {
+                report_damage(&controller, &replicas.damage, &damaged).await;
+            }
+            let _ = tokio::time::timeout(CHECK_INTERVAL, replicas.damage.wait_for_damage()).await;
+        };
+        tokio::pin!(pause);
+        loop {
+            tokio::select! {
+                Some(replica) = repairs.next() => in_progress.remove(&replica),
+                () = &mut pause => break,
+            };
         }
     }
 }
@@ -150,8 +154,10 @@ async fn report_damage(controller: &Controller, damage: &Damage, damaged: &[Arc<
     }
 }
 
-async fn repair_replica(replicas: &LocalReplicas, log: Arc<RaftLog>) {
-    let replica = log.spec().replica;
+async fn repair_replica(replicas: &LocalReplicas, log: Arc<RaftLog>, slots: &Semaphore) {
+    // Consumers must not wait for the repairs of other partitions.
+    transfer_leadership(replicas, &log).await;
+    let (_slot, replica) = (slots.acquire().await, log.spec().replica);
     let others = others(&replicas.metadata, &replicas.topology, &log);
     let has_help = log.broken().is_none()
         || tail_source(&replicas.metadata, &replicas.topology, &log, &others).is_some();
@@ -162,7 +168,6 @@ async fn repair_replica(replicas: &LocalReplicas, log: Arc<RaftLog>) {
     if others.is_empty() || !has_help {
         return replicas.damage.postpone(replica);
     }
-    transfer_leadership(replicas, &log).await;
     let started = Instant::now();
     let (topic, number) = partition_of(&log);
     let mut is_proven = replicas.replica_count(topic, number) <= others.len() + 1;
@@ -369,20 +374,25 @@ async fn fill(
     others: &[i32],
     is_proven: &mut bool,
 ) -> Result<(), ApiError> {
-    let (to, mut is_lost) = (gap.to(), true);
-    let mut result = Err(still_damaged("no other replica has the missing entries"));
-    for &broker in others {
-        result = fill_from(topology, log, &mut gap, broker).await;
-        match &result {
-            Ok(()) => return Ok(()),
-            Err(error) => {
-                is_lost &= proves_loss(error);
-                tracing::debug!(broker, from = gap.from(), to, %error, "a gap in the log could not be repaired")
+    loop {
+        let (from, to, mut is_lost) = (gap.from(), gap.to(), true);
+        let mut result = Err(still_damaged("no other replica has the missing entries"));
+        for &broker in others {
+            result = fill_from(topology, log, &mut gap, broker).await;
+            match &result {
+                Ok(()) => return Ok(()),
+                Err(error) => {
+                    is_lost &= proves_loss(error);
+                    tracing::debug!(broker, from = gap.from(), to, %error, "a gap in the log could not be repaired")
+                }
             }
         }
+        // After any progress, a replica that was asked earlier may have the next entries.
+        if gap.from() == from {
+            *is_proven &= is_lost;
+            return result;
+        }
     }
-    *is_proven &= is_lost;
-    result
 }
 
 async fn fill_from(
@@ -397,6 +407,11 @@ async fn fill_from(
     let mut waiting_bytes = 0;
     while next <= to {
         let fetched = fetcher.fetch(next, to).await?;
+        if fetched.frames.is_empty() {
+            return Err(still_damaged(
+                "the other replica's log ends before the missing entries",
+            ));
+        }
         for (header, payload) in fetched.frames {
             next = header.index + 1;
             waiting_bytes += payload.len();

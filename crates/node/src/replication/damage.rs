@@ -36,6 +36,8 @@ struct LocalDamage {
     is_final: bool,
     /// Whether the last repair failed only because a peer has deleted entries that nobody needs.
     is_retained_elsewhere: bool,
+    /// The live brokers with another replica, once they were looked up.
+    sources: Option<Vec<i32>>,
     retry_at: Instant,
     backoff: Backoff,
     /// When to check again whether a read error has passed, if no peer can help.
@@ -51,6 +53,7 @@ impl LocalDamage {
             failure: None,
             is_final: false,
             is_retained_elsewhere: false,
+            sources: None,
             retry_at: now,
             backoff: Backoff::doubling(RETRY_BACKOFF, RETRY_BACKOFF_MAX),
             recheck_at: now,
@@ -113,6 +116,17 @@ impl Damage {
     /// Why the last repair of a replica failed.
     pub(crate) fn repair_failure(&self, replica: ReplicaId) -> Option<String> {
         self.local.lock().get(&replica)?.failure.clone()
+    }
+
+    /// Forgets the failed repairs if a broker has returned that they could not ask.
+    pub(crate) fn update_sources(&self, replica: ReplicaId, sources: Vec<i32>) {
+        let mut local = self.local.lock();
+        let damage = local.entry(replica).or_insert_with(LocalDamage::new);
+        let has_new = |known: &Vec<i32>| sources.iter().any(|broker| !known.contains(broker));
+        if damage.sources.as_ref().is_some_and(has_new) {
+            *damage = LocalDamage::new();
+        }
+        damage.sources = Some(sources);
     }
 
     /// Whether a repair attempt is due.
@@ -203,6 +217,17 @@ mod tests {
         }
         damage.record_new(replica);
         assert!(!damage.is_final(replica));
+    }
+
+    #[test]
+    fn a_replica_that_returns_is_asked_at_once() {
+        let (damage, replica) = (Damage::default(), ReplicaId(1));
+        damage.update_sources(replica, vec![2]);
+        damage.mark_repair_failed(replica, "damaged", None);
+        damage.update_sources(replica, vec![2]);
+        assert!(!damage.expects_repair(replica));
+        damage.update_sources(replica, vec![2, 3]);
+        assert!(damage.expects_repair(replica) && damage.is_due(replica));
     }
 
     #[test]
