@@ -98,9 +98,11 @@ pub(super) async fn serve(server: Arc<Server>, listener: ListenerName, connectio
     };
     let both = pin!(both);
     tokio::select! {
-        () = wakeups::combine_per_poll(client.busy.measure(both)) => {}
+        // A new client must get no response, or it would take this broker for a working one.
+        biased;
         // Unlike an error code, this makes every client look up leaders and coordinators again.
         () = withdrawn => tracing::debug!(%peer, "connection closed: the disk hangs"),
+        () = wakeups::combine_per_poll(client.busy.measure(both)) => {}
     }
 }
 
