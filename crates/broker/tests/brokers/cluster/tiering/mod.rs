@@ -112,8 +112,14 @@ impl Tiered {
         what: &str,
         holds: impl Fn(i64, &TierStatus) -> bool,
     ) -> (i64, TierStatus) {
+        let mut last = String::new();
         until(what, async || {
-            let mut storage = self.admin.describe_storage("t").await.ok()?;
+            let storage = self.admin.describe_storage("t").await;
+            let seen = format!("{:?}", storage.as_ref().map(|storage| &storage.tier));
+            if std::mem::replace(&mut last, seen) != last {
+                eprintln!("waiting for {what}: {last}");
+            }
+            let mut storage = storage.ok()?;
             let start = storage.description.partitions.first()?.log_start_offset;
             storage
                 .tier
