@@ -141,7 +141,7 @@ pub fn check_file(log: &Arc<RaftLog>, id: FileId, each_read: impl FnMut(u64)) ->
         segment.clear_damage();
         if was_damaged && !segment.is_sealed() {
             // The damage may have made its seal fail.
-            log.seal_recovered();
+            log.seal_closed();
         }
     }
     Ok(gaps)

@@ -34,7 +34,7 @@ struct LocalDamage {
     failure: Option<String>,
     /// Whether a repair that began after `since` has asked every replica, and all lack the data.
     is_final: bool,
-    /// Whether the last repair failed only because a peer has deleted entries that nobody needs.
+    /// Whether the last repair failed because a peer has trimmed or compacted the entries.
     is_retained_elsewhere: bool,
     /// The live brokers with another replica, once they were looked up.
     sources: Option<Vec<i32>>,

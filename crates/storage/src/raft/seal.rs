@@ -126,7 +126,7 @@ impl RaftLog {
     /// Queues the closed but unsealed segments, at startup or after a repair. Their footers omit
     /// producers and membership unless they end at the commit index; the checkpoint table holds that
     /// state.
-    pub(crate) fn seal_recovered(self: &Arc<Self>) {
+    pub(crate) fn seal_closed(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let files = self.segments.read().clone();
         for pair in files.windows(2) {

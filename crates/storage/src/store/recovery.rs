@@ -174,7 +174,7 @@ pub(crate) fn open(
     conclude(&store, &mut report, dead)?;
     let logs = store.logs();
     for log in &logs {
-        log.seal_recovered();
+        log.seal_closed();
     }
     Ok(Opened {
         store,

@@ -87,14 +87,19 @@ async fn an_unreadable_journal_is_repaired_from_peers() {
     assert_eq!(cluster.read("t", 0).await, written);
 }
 
+/// Creates `t` with one partition and segments of 1 MiB, and returns its ID.
+async fn create_with_small_segments(cluster: &Cluster, replicas: i32) -> bytes::Bytes {
+    let mut request = create("t", 1, replicas);
+    (request.config).insert("segment.bytes".to_owned(), "1048576".to_owned());
+    let created = cluster.at(1).admin().create_topic(request).await;
+    created.unwrap().into_inner().topic.unwrap().topic_id
+}
+
 /// Restarts the leader of a log of five segments, which is trimmed to `start`, with unreadable
 /// checkpoint tables and `headers` of segments.
 async fn lose_tables(start: i64, headers: &[usize]) {
     let mut cluster = Cluster::start(3).await;
-    let mut request = create("t", 1, 3);
-    (request.config).insert("segment.bytes".to_owned(), "1048576".to_owned());
-    let created = cluster.at(1).admin().create_topic(request).await;
-    let topic = created.unwrap().into_inner().topic.unwrap().topic_id;
+    let topic = create_with_small_segments(&cluster, 3).await;
     let hit = cluster.preferred_leader("t", 0).await;
     for n in 0..23 {
         let request = once("t", 0, &"x".repeat(200_000), None);
@@ -139,10 +144,7 @@ async fn a_log_keeps_its_start_although_the_checkpoint_tables_are_unreadable() {
 #[tokio::test]
 async fn a_log_that_has_lost_its_membership_is_not_bootstrapped_again() {
     let mut cluster = Cluster::start(3).await;
-    let mut request = create("t", 1, 3);
-    (request.config).insert("segment.bytes".to_owned(), "1048576".to_owned());
-    let created = cluster.at(1).admin().create_topic(request).await;
-    let topic = created.unwrap().into_inner().topic.unwrap().topic_id;
+    let topic = create_with_small_segments(&cluster, 3).await;
     let hit = cluster.preferred_leader("t", 0).await;
     let record = || once("t", 0, &"x".repeat(200_000), None);
     for _ in 0..8 {
@@ -198,10 +200,7 @@ async fn a_segment_that_cannot_be_deleted_is_reported_and_deleted_later() {
 #[tokio::test]
 async fn a_segment_that_cannot_be_opened_is_damage_until_it_can() {
     let mut cluster = Cluster::start(1).await;
-    let mut request = create("t", 1, 1);
-    (request.config).insert("segment.bytes".to_owned(), "1048576".to_owned());
-    let created = cluster.at(1).admin().create_topic(request).await;
-    let topic = created.unwrap().into_inner().topic.unwrap().topic_id;
+    let topic = create_with_small_segments(&cluster, 1).await;
     cluster.preferred_leader("t", 0).await;
     for _ in 0..12 {
         let request = once("t", 0, &"x".repeat(200_000), None);

@@ -2,6 +2,9 @@
 //!
 //! Classic members hold partitions by name and need not rebalance, but the coordinator has recorded
 //! the earlier topic's ID, whose name is no longer known.
+//!
+//! **Invariant.** A member gets a partition only if no other name can be meant. This changes
+//! descriptions, never the group's state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
