@@ -142,7 +142,7 @@ async fn a_log_keeps_its_start_although_the_checkpoint_tables_are_unreadable() {
 }
 
 #[tokio::test]
-async fn a_log_that_has_lost_its_membership_is_not_bootstrapped_again() {
+async fn a_log_with_only_an_active_segment_recovers_from_lost_checkpoint_tables() {
     let mut cluster = Cluster::start(3).await;
     let topic = create_with_small_segments(&cluster, 3).await;
     let hit = cluster.preferred_leader("t", 0).await;
