@@ -59,7 +59,6 @@ use timberline_replica::SendCapacity;
 use timberline_tls::{BrokerTls, ClientTls};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use uuid::Uuid;
 
@@ -261,10 +260,7 @@ impl Peers {
     ///
     /// # Errors
     /// `INTERNAL` if the transport has not been started.
-    pub(crate) fn serve(
-        &self,
-        listener: Listener,
-    ) -> Result<JoinHandle<Result<(), tonic::transport::Error>>, ApiError> {
+    pub(crate) fn serve(&self, listener: Listener) -> Result<server::Serving, ApiError> {
         let started = self.shared.started.read().clone();
         let started = started.ok_or_else(|| {
             ApiError::new(Reason::Internal, "the peer transport has not been started")

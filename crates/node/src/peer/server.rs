@@ -11,7 +11,6 @@ use timberline_proto::internal::peer_call_service_server::{
 use timberline_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use timberline_proto::internal::{self as pb, peer_answer::Answer, peer_message::Message};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
@@ -36,12 +35,11 @@ const RESPONSES: usize = 2;
 /// group, and there is no event when that ends.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Owns the listener, so dropping it releases the port.
+pub(crate) type Serving = futures::future::BoxFuture<'static, Result<(), tonic::transport::Error>>;
+
 /// Serves until [`Peers::close`].
-pub(super) fn serve(
-    peers: Peers,
-    handler: Arc<dyn PeerHandler>,
-    listener: Listener,
-) -> JoinHandle<Result<(), tonic::transport::Error>> {
+pub(super) fn serve(peers: Peers, handler: Arc<dyn PeerHandler>, listener: Listener) -> Serving {
     let closed = peers.closed();
     let service = Service {
         sessions: Arc::clone(&peers.shared.sessions),
@@ -68,7 +66,7 @@ pub(super) fn serve(
         let connection = listener.next().await;
         Some((Ok::<_, std::io::Error>(connection), listener))
     });
-    tokio::spawn(router.serve_with_incoming_shutdown(incoming, closed))
+    Box::pin(router.serve_with_incoming_shutdown(incoming, closed))
 }
 
 #[derive(Clone)]

@@ -29,7 +29,6 @@ use crate::base::config::BrokerConfig;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::listen::Listener;
 use crate::base::metrics::Metrics;
-use crate::base::supervisor::propagate_panic;
 use crate::cluster::bootstrap::{self, Discovery};
 use crate::cluster::clocks;
 use crate::cluster::controller::Controller;
@@ -118,7 +117,7 @@ pub(super) async fn run(
             .map_err(|error| Error::Start(error.to_string()))?;
         tasks.push(lifecycle.spawn("peer-listener", |task| async move {
             task.works();
-            task.report(propagate_panic(serving.await).and_then(Result::err));
+            task.report(serving.await.err());
         }));
     }
     let result = basis.replay(opened.logs, opened.report.ends_lost).await;

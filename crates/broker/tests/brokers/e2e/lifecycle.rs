@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use timberline_broker::{Broker, Error};
 use timberline_proto::v1::*;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+use crate::cluster::support::free_peer;
 use crate::e2e::support::*;
 
 #[tokio::test]
@@ -86,6 +89,29 @@ async fn a_port_in_use_is_reported() {
     second.listen.grpc = broker.broker().grpc_addr();
     let error = Broker::start(second).await.err().unwrap().to_string();
     assert!(error.contains("listen.grpc"), "{error}");
+}
+
+/// A broker whose host gets another address listens again at once, in the same process.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn shutdown_releases_the_peer_port_although_peers_are_silent() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut config, peer) = (config(dir.path()), free_peer());
+    config.listen.peer = peer.parse().unwrap();
+    config.cluster.seeds.0 = vec![peer.clone()];
+    for round in 0..10 {
+        config.storage.data_dir = dir.path().join(round.to_string());
+        let broker = Broker::start(config.clone()).await.unwrap();
+        let mut silent = Vec::new();
+        for _ in 0..20 {
+            let mut connection = TcpStream::connect(&peer).await.unwrap();
+            let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+            connection.write_all(preface).await.unwrap();
+            connection.read_u8().await.unwrap();
+            silent.push(connection);
+        }
+        broker.shutdown().await.unwrap();
+        std::net::TcpListener::bind(&peer).unwrap();
+    }
 }
 
 #[tokio::test]
