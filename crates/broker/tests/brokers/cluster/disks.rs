@@ -141,32 +141,54 @@ async fn a_log_keeps_its_start_although_the_checkpoint_tables_are_unreadable() {
     );
 }
 
-#[tokio::test]
-async fn a_log_with_only_an_active_segment_recovers_from_lost_checkpoint_tables() {
+/// Loses both checkpoint tables of a replica that has only its active segment, and so no record of
+/// its members. That replica must then serve a record written after its repair.
+async fn lose_membership(is_leader: bool) {
     let mut cluster = Cluster::start(3).await;
     let topic = create_with_small_segments(&cluster, 3).await;
-    let hit = cluster.preferred_leader("t", 0).await;
+    let leader = cluster.preferred_leader("t", 0).await;
+    let hit = if is_leader { leader } else { leader % 3 + 1 };
     let record = || once("t", 0, &"x".repeat(200_000), None);
     for _ in 0..8 {
-        put(cluster.at(hit).channel(), record()).await.unwrap();
+        put(cluster.at(leader).channel(), record()).await.unwrap();
     }
-    trim(cluster.at(hit), 7).await;
+    trim(cluster.at(leader), 7).await;
     until("only the active segment is left", async || {
         (segments(&cluster.at(hit).disk, &topic, 0).len() == 1).then_some(())
     })
     .await;
     cluster.at_mut(hit).stop().await;
-    for table in ["/data/table.0", "/data/table.1"] {
-        cluster
-            .at(hit)
-            .disk
-            .bad_sector(Path::new(table), 0)
-            .unwrap();
+    for table in ["/data/table.0", "/data/table.1"].map(Path::new) {
+        cluster.at(hit).disk.bad_sector(table, 0).unwrap();
     }
     cluster.start_all().await;
     await_repaired(cluster.at(hit)).await;
-    assert_eq!(cluster.preferred_leader("t", 0).await, hit);
-    put(cluster.at(hit).channel(), record()).await.unwrap();
+    assert_eq!(cluster.preferred_leader("t", 0).await, leader);
+    let last = once("t", 0, "last", None);
+    put(cluster.at(leader).channel(), last).await.unwrap();
+    let request = FetchOnceRequest {
+        topic: Some(by_name("t")),
+        offset: 8,
+        ..Default::default()
+    };
+    let value = until("the repaired replica serves the record", async || {
+        transfer(&cluster, "t", hit).await;
+        let fetched = cluster.at(hit).consumer().fetch_once(request.clone()).await;
+        fetched.ok()?.into_inner().records.pop()?.value
+    });
+    assert_eq!(value.await, "last");
+}
+
+#[tokio::test]
+async fn a_leader_regains_its_lost_membership() {
+    lose_membership(true).await;
+}
+
+/// The term does not change, so an entry that the follower appended on its own would pass for the
+/// leader's next one.
+#[tokio::test]
+async fn a_follower_regains_its_lost_membership_without_diverging() {
+    lose_membership(false).await;
 }
 
 #[tokio::test]
