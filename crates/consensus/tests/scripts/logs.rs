@@ -51,45 +51,36 @@ fn unreplicated_tail_is_truncated_when_the_old_leader_returns() {
 
 #[test]
 fn a_late_sync_of_a_truncated_entry_does_not_count_for_its_replacement() {
-    // An ABA problem: replica 2 writes index 3 twice. The sync that began for the first write must
-    // not acknowledge the second write.
-    let mut world = World::of(&[1, 2, 3]);
+    // Replica 2 writes index 4 twice. The sync that began for the first write must not acknowledge
+    // the second write.
+    let mut world = World::of(&[1, 2, 3, 4, 5]);
     world.elect(1);
-    world.settle();
     world.slow.insert(2);
-    world.isolated.insert(3);
-    world.propose(1, "old").unwrap();
+    world.isolated.extend([3, 4, 5]);
+    world.propose(1, "a").unwrap();
+    world.propose(1, "b").unwrap();
     world.settle();
-    assert_eq!(world.written(2), ["old"]);
-    world.isolated.clear();
-    world.isolated.insert(1);
-    // Replica 3 never saw "old". Replica 2 does not campaign because its sync hangs, but votes on
-    // request.
-    world.slow.clear();
-    world.slow.insert(2);
-    for _ in 0..40 {
-        world.tick(3);
-        world.run_iteration(3);
-        world.settle();
+    assert_eq!(world.written(2), ["a", "b"]);
+    world.isolated = [1, 2].into();
+    world.pass(60);
+    let leader = world.leader().filter(|&l| l != 1).unwrap();
+    // The new leader now needs replica 2 for a majority.
+    world.isolated = [1, if leader == 5 { 4 } else { 5 }].into();
+    assert_eq!(world.propose(leader, "new").unwrap(), 4);
+    for _ in 0..10 {
+        // Only the writes before the replacement are synced.
+        if world.written(2) != ["new"] {
+            world.logs[&2].sync();
+            world.run_iteration(2);
+        }
+        world.pass(1);
     }
-    // Replica 2's vote waits for its sync, which now completes and covers everything written so
-    // far.
-    world.logs[&2].sync();
-    world.run_iteration(2);
-    world.settle();
-    if world.leader() != Some(3) {
-        // The entry "old" makes replica 2's log more complete, so replica 2 became the leader and
-        // nothing was truncated.
-        return;
-    }
-    world.propose(3, "new").unwrap();
-    world.settle();
     assert_eq!(world.written(2), ["new"]);
-    assert!(world.committed(3).is_empty(), "2 has not synced it");
+    assert!(world.committed(leader).is_empty(), "2 has not synced it");
     world.logs[&2].sync();
     world.run_iteration(2);
     world.settle();
-    assert_eq!(world.committed(3), ["new"]);
+    assert_eq!(world.committed(leader), ["new"]);
 }
 
 #[test]
