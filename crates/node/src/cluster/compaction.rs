@@ -162,7 +162,8 @@ impl CompactedReplica {
         else {
             return;
         };
-        let connected = replicas.topology.connected_brokers();
+        let mut available = replicas.topology.connected_brokers();
+        available.retain(|broker| !replicas.topology.has_disk_failed(*broker));
         let followers = partition
             .progress()
             .map(|progress| progress.followers)
@@ -172,7 +173,7 @@ impl CompactedReplica {
                 .iter()
                 .find(|candidate| candidate.broker == member.broker);
             OtherReplica {
-                matched: connected
+                matched: available
                     .contains(&member.broker)
                     .then(|| follower.map_or(0, |candidate| candidate.matched)),
                 report: reports.get(&member.node).copied(),

@@ -304,6 +304,36 @@ async fn a_majority_with_unreadable_journals_waits_for_its_disks() {
 }
 
 #[tokio::test]
+async fn compaction_does_not_wait_for_a_dead_disk() {
+    let cluster = Cluster::start_with(3, |config| config.log.housekeeping_interval = Span(100));
+    let cluster = cluster.await;
+    let mut request = create("t", 1, 3);
+    let config = [
+        ("cleanup.policy", "compact"),
+        ("max.compaction.lag.ms", "1"),
+    ];
+    (request.config).extend(config.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    cluster.at(1).admin().create_topic(request).await.unwrap();
+    cluster.in_sync("t", 3).await;
+    let leader = cluster.preferred_leader("t", 0).await;
+    cluster.at(leader % 3 + 1).disk.fail_next_sync("journal");
+    for value in ["a", "b", "c"] {
+        let mut request = once("t", 0, value, None);
+        request.records[0].key = Some("key".into());
+        put(cluster.at(leader).channel(), request).await.unwrap();
+    }
+    until("only the last value is left", async || {
+        let request = FetchOnceRequest {
+            topic: Some(by_name("t")),
+            ..Default::default()
+        };
+        let fetched = cluster.at(leader).consumer().fetch_once(request).await;
+        (fetched.ok()?.into_inner().records.first()?.offset == 2).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_broker_with_a_dead_disk_gets_no_replicas_and_loses_its_own() {
     let cluster = Cluster::start_with(4, |config| config.cluster.replacement_after = Span(1000));
     let cluster = cluster.await;
