@@ -169,6 +169,20 @@ fn every_task_is_documented_and_its_failure_is_reported_everywhere() {
 }
 
 #[test]
+fn acls_without_effect_are_a_warning() {
+    let embedded = Embedded::start(|_| {});
+    for (change, warns) in [("add", true), ("remove", false)] {
+        embedded
+            .run(&["acl", change, "bob", "read", "topic:t"])
+            .ok();
+        wait_for(change, || {
+            let text = embedded.run(&["cluster", "health"]).out;
+            (text.contains("the ACLs have no effect") == warns).then_some(())
+        });
+    }
+}
+
+#[test]
 fn the_panic_of_any_task_stops_the_broker() {
     let mut embedded = Embedded::start(|_| {});
     // The audit trail is written by a thread.

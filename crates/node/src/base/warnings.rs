@@ -42,6 +42,8 @@ pub enum WarningSubject {
     GroupMetrics,
     /// Token keys that no listener can use.
     TokenKeys,
+    /// ACLs that are neither enforced nor logged.
+    UnusedAcls,
     /// The memory limit.
     Memory,
     /// The address space limit.

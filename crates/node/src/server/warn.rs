@@ -10,7 +10,7 @@ use timberline_state::topic::config;
 use timberline_storage::Store;
 
 use crate::base::api_errors::PERMISSION_ADVICE;
-use crate::base::config::BrokerConfig;
+use crate::base::config::{AccessMode, BrokerConfig};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::warnings::WarningSubject;
 use crate::replication::metadata::frontend::Frontend;
@@ -24,9 +24,20 @@ pub(super) fn update(replicas: &LocalReplicas, config: &BrokerConfig, lifecycle:
     warnings.set(WarningSubject::FailedWrites, failed_writes(&replicas.store));
     warnings.set(WarningSubject::Compaction, uncompacted(replicas));
     warnings.set(
+        WarningSubject::UnusedAcls,
+        unused_acls(config, &replicas.metadata),
+    );
+    warnings.set(
         WarningSubject::BatchSize,
         batch_size(config, &replicas.metadata),
     );
+}
+
+fn unused_acls(config: &BrokerConfig, metadata: &Frontend) -> Option<String> {
+    let has_acls = !metadata.table().access().acls.is_empty();
+    (has_acls && config.access.mode == AccessMode::Off).then(|| {
+        "the ACLs have no effect, because access.mode is off; set it to log and then to enforce, or remove them with `timberline acl remove`".to_owned()
+    })
 }
 
 fn failed_writes(store: &Store) -> Option<String> {
