@@ -128,7 +128,7 @@ struct SeekArgs {
     /// Use the offsets that the group had at this restore point: a number or a time.
     #[arg(long, value_name = "POINT|TIME", value_parser = parse_point, allow_hyphen_values = true, conflicts_with = "committed")]
     to_point: Option<PointChoice>,
-    /// Reset only this topic; repeatable [default: all topics with committed offsets].
+    /// Reset only this topic; repeatable [default: all partitions with committed offsets].
     #[arg(long = "topic", value_name = "TOPIC", add = ArgValueCandidates::new(topics))]
     topics: Vec<String>,
     /// Reset only these partitions, separated by commas.
@@ -684,6 +684,18 @@ async fn targets(admin: &Admin, args: &SeekArgs, to: ResetTo) -> Result<Vec<Rese
             args.group
         ))
         .next("Specify the topics with --topic."));
+    }
+    for (topic, committed) in &topics {
+        // A topic that cannot be described fails in the reset, with its own error.
+        let described = admin.describe_topic(topic).await;
+        let all = described.map_or(0, |described| described.topic.partitions.len());
+        if all > committed.len() {
+            let others = count(all - committed.len(), "partition");
+            let _ = writeln!(
+                stderr(),
+                "warning: skipping {others} of topic {topic} without a committed offset; add --topic to move all partitions"
+            );
+        }
     }
     let target = |(topic, partitions)| ResetTarget {
         topic,

@@ -197,6 +197,16 @@ fn members_share_partitions_and_take_over_from_departed_members() {
 }
 
 #[test]
+fn a_seek_warns_of_the_partitions_that_it_skips() {
+    let broker = filled();
+    let seek = |args: &[&str]| broker.run(&[&["group", "seek", "g", "--to", "4"], args].concat());
+    seek(&["--topic", "t", "--partition", "0"]).ok();
+    seek(&[]).fails(0, &["skipping 2 partitions of topic t"]);
+    seek(&["--topic", "t"]).ok();
+    assert_eq!(seek(&[]).ok().err, "");
+}
+
+#[test]
 fn a_group_is_reset_and_deleted() {
     let broker = filled();
     let group = |args: &[&str]| broker.run(&[&["group"], args].concat());
