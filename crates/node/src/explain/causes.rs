@@ -131,7 +131,7 @@ impl Evidence {
             _ if self.phase != GroupPhase::Stable => Cause::Rebalances,
             _ if partition.has_pending_offset => Cause::PendingOffsets,
             Some(owner) if self.is_silent(owner) => Cause::StalledMember(owner),
-            _ if self.has_commit_failed() => Cause::Unknown,
+            _ if self.has_commit_failed() || self.may_have_lost_commit(partition) => Cause::Unknown,
             _ if partition.was_awaited_within(self.tolerance(partition)) => Cause::Unknown,
             // A client that fetches nothing may be unable to reach the leader.
             Some(owner)

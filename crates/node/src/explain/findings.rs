@@ -6,7 +6,7 @@ use std::time::Duration;
 use timberline_proto::v1::{AffectedPartition, ExplainGroupResponse, GroupFinding};
 
 use super::{Cause, EVENT_WINDOW, Evidence, PartitionEvidence, RESTARTS_MIN, millis};
-use crate::base::activity::Event;
+use crate::base::activity::{Event, FailedCommit};
 
 /// Maximum number of findings, of partitions per finding, and of similar lines of evidence.
 const FINDINGS_MAX: usize = 10;
@@ -218,7 +218,7 @@ impl Evidence {
             summary,
             self.event_lines(&events),
             advice,
-            command("group describe", &self.group, " -o wide"),
+            self.show_members(),
         )
     }
 
@@ -356,7 +356,7 @@ impl Evidence {
                 format!("Members subscribe to the topic, but none is assigned {names}."),
                 lags,
                 "Clients notice added partitions only when they refresh their metadata, by default every five minutes; restart one to rebalance now. Also check that all members have the same subscription.",
-                command("group describe", &self.group, " -o wide"),
+                self.show_members(),
             ),
             Cause::StalledMember(member) => self.stalled_member(member, partitions),
             Cause::GroupDamaged => {
@@ -493,7 +493,7 @@ impl Evidence {
     /// Observations that are not causes.
     fn notes(&self, causes: &BTreeMap<Cause, Vec<&PartitionEvidence>>) -> Vec<String> {
         let mut notes = self.gaps.clone();
-        if let Some((at, cause)) = &self.failed_commit {
+        if let Some((at, FailedCommit { cause, .. })) = &self.failed_commit {
             let ago = self.now.saturating_duration_since(*at);
             if causes
                 .values()

@@ -52,6 +52,7 @@ impl Evidence {
         Some(match () {
             () if restarts.is_empty() => return None,
             () if !self.duplicates().is_empty() => Cause::DuplicateInstance,
+            () if self.may_have_lost_commit(partition) => Cause::Rebalances,
             () if most(&|event| self.is_poll_timeout(event)) => Cause::PollTimeout,
             () if partition.was_fetched_within(self.now - restarts[0].at)
                 && !most(&|event| self.has_survived(event)) =>
@@ -114,6 +115,14 @@ impl Evidence {
         rejections.iter().rev().take(LINES_MAX).map(line).collect()
     }
 
+    /// The command that shows the members. A group without members may not exist.
+    pub(super) fn show_members(&self) -> String {
+        match self.members.is_empty() {
+            true => command("group explain", &self.group, ""),
+            false => command("group describe", &self.group, " -o wide"),
+        }
+    }
+
     pub(super) fn duplicate_instance(&self) -> Option<GroupFinding> {
         let rejections = self.duplicates();
         let instance = rejections.last()?.duplicate.as_ref()?;
@@ -122,10 +131,7 @@ impl Evidence {
             format!("Several running clients use the instance ID {instance:?}."),
             self.rejection_lines(&rejections),
             "Give each consumer its own group.instance.id.",
-            match self.members.is_empty() {
-                true => command("group explain", &self.group, ""),
-                false => command("group describe", &self.group, " -o wide"),
-            },
+            self.show_members(),
         ))
     }
 
@@ -140,7 +146,7 @@ impl Evidence {
             ),
             self.rejection_lines(&rejections),
             "Correct the setting that the error names. If it concerns assignors, all members need a common partition.assignment.strategy, and unrelated applications need different group IDs.",
-            command("group describe", &self.group, " -o wide"),
+            self.show_members(),
         ))
     }
 

@@ -22,7 +22,7 @@ use timberline_state::groups::core::events::Change;
 use self::causes::Cause;
 pub(crate) use self::partition::PartitionEvidence;
 pub(crate) use self::queue::diagnose_queue;
-use crate::base::activity::{Event, Rejection};
+use crate::base::activity::{Event, FailedCommit, Rejection};
 
 /// Younger transactions are part of normal operation.
 const TRANSACTION_AGE_MIN: Duration = Duration::from_secs(2);
@@ -53,7 +53,7 @@ pub(crate) struct Evidence {
     pub(crate) events: Vec<Event>,
     pub(crate) rejections: Vec<Rejection>,
     /// When and why a commit has last failed.
-    pub(crate) failed_commit: Option<(Instant, String)>,
+    pub(crate) failed_commit: Option<(Instant, FailedCommit)>,
     pub(crate) activity: ConsumerActivityResponse,
     /// Reasons why the group cannot be declared healthy, although they are not causes of lag.
     pub(crate) gaps: Vec<String>,
@@ -177,6 +177,15 @@ impl Evidence {
     fn has_commit_failed(&self) -> bool {
         let is_recent = |at: Instant| self.now.saturating_duration_since(at) < self.max_delay;
         (self.failed_commit.as_ref()).is_some_and(|(at, _)| is_recent(*at))
+    }
+
+    /// Whether a commit has failed since the partition last advanced, other than in a rebalance.
+    /// The application may then have processed its records.
+    fn may_have_lost_commit(&self, partition: &PartitionEvidence) -> bool {
+        self.failed_commit.as_ref().is_some_and(|(at, failed)| {
+            let ago = self.now.saturating_duration_since(*at);
+            !failed.is_of_rebalance && ago <= partition.stalled_for()
+        })
     }
 
     /// Whether a member has stopped sending heartbeats.

@@ -224,11 +224,23 @@ fn a_member_gets_time_for_records_that_it_had_to_wait_for() {
 
 #[test]
 fn a_member_whose_commits_fail_is_not_blamed() {
-    let mut evidence = group(50);
-    evidence.failed_commit = Some((evidence.now - seconds(1), "too large".to_owned()));
-    assert!(diagnose(&evidence).notes[0].contains("too large"));
-    evidence.now += seconds(20);
-    assert_eq!(causes(&evidence), [Cause::StalledMember(0)]);
+    for (is_of_rebalance, later, restarted) in [
+        (true, Cause::StalledMember(0), Cause::CrashLoop),
+        (false, Cause::Unknown, Cause::Rebalances),
+    ] {
+        let failed = FailedCommit {
+            cause: "rejected".to_owned(),
+            is_of_rebalance,
+        };
+        let mut evidence = group(1000);
+        evidence.failed_commit = Some((evidence.now - seconds(1), failed));
+        assert!(diagnose(&evidence).notes[0].contains("rejected"));
+        assert_eq!(causes(&evidence), [Cause::Unknown]);
+        evidence.now += seconds(20);
+        assert_eq!(causes(&evidence), [later]);
+        add_events(&mut evidence, "owner", &[800, 500, 200], RESTART);
+        assert_eq!(causes(&evidence), [restarted]);
+    }
 }
 
 #[test]

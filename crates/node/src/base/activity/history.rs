@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use timberline_proto::error::{ApiError, Reason};
 use timberline_state::groups::core::api::Measured;
 use timberline_state::groups::core::events::{Change, MembershipEvent};
 use timberline_state::groups::parts::Tp;
@@ -120,6 +121,14 @@ impl Progress {
 
 type ProgressByGroup = HashMap<Arc<str>, HashMap<Tp, Progress>>;
 
+/// A commit that was rejected or could not be written.
+#[derive(Clone, Default)]
+pub(crate) struct FailedCommit {
+    pub(crate) cause: String,
+    /// Whether a change of the members explains it. Such failures are part of every rebalance.
+    pub(crate) is_of_rebalance: bool,
+}
+
 /// The history of one group.
 #[derive(Default)]
 pub(crate) struct GroupHistory {
@@ -128,7 +137,7 @@ pub(crate) struct GroupHistory {
     pub(crate) rejections: Vec<Rejection>,
     pub(crate) progress: HashMap<Tp, Progress>,
     /// When and why a commit has last failed.
-    pub(crate) failed_commit: Option<(Instant, String)>,
+    pub(crate) failed_commit: Option<(Instant, FailedCommit)>,
 }
 
 /// The histories of all groups.
@@ -142,7 +151,7 @@ pub(crate) struct Histories {
     log: LogLimiter<(Arc<str>, Change)>,
     rejections: Mutex<Recent<Arc<str>, VecDeque<Rejection>, 512>>,
     rejection_log: LogLimiter<Arc<str>>,
-    failed_commits: Mutex<Recent<Arc<str>, String, 512>>,
+    failed_commits: Mutex<Recent<Arc<str>, FailedCommit, 512>>,
 }
 
 fn member_key(group: &str, member: &str) -> u64 {
@@ -173,9 +182,21 @@ impl Histories {
         known.push_back(rejection);
     }
 
-    pub(crate) fn record_failed_commit(&self, group: &str, cause: &str) {
+    pub(crate) fn record_failed_commit(&self, group: &str, error: &ApiError) -> FailedCommit {
+        let of_rebalances = [
+            Reason::IllegalGeneration,
+            Reason::InstanceFenced,
+            Reason::MemberFenced,
+            Reason::NotAssigned,
+            Reason::RebalanceInProgress,
+        ];
+        let failed = FailedCommit {
+            cause: excerpt(&error.message),
+            is_of_rebalance: (error.reason).is_some_and(|reason| of_rebalances.contains(&reason)),
+        };
         let mut all = self.failed_commits.lock();
-        *all.update(Arc::from(group), Instant::now()) = excerpt(cause);
+        *all.update(Arc::from(group), Instant::now()) = failed.clone();
+        failed
     }
 
     /// Stores and logs a membership change.

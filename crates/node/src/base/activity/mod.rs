@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 pub(crate) use clients::{ClientActivity, Denial};
 pub(crate) use fetches::{Fetcher, Fetches};
-pub(crate) use history::{Event, GroupHistory, Histories, Progress, Rejection};
+pub(crate) use history::{Event, FailedCommit, GroupHistory, Histories, Progress, Rejection};
 
 /// A hash of a client's user, host and client ID. It is the same on every broker.
 pub(crate) type ClientKey = u64;

@@ -102,13 +102,17 @@ pub(super) async fn commit(
     handle: &Handle,
     request: &CommitRequest,
 ) -> Result<CommitResponse, ApiError> {
-    let response = async {
-        queue(session, handle, request, None)
-            .await?
-            .response()
-            .await
-    }
-    .await;
+    complete(session, handle, request, None).await
+}
+
+/// Queues a commit and waits for its response. `of` is its transaction, if any.
+async fn complete(
+    session: &Session,
+    handle: &Handle,
+    request: &CommitRequest,
+    of: Option<InTransaction>,
+) -> Result<CommitResponse, ApiError> {
+    let response = async { queue(session, handle, request, of).await?.response().await }.await;
     note_failure(session, &request.group_id, &response);
     response
 }
@@ -116,11 +120,13 @@ pub(super) async fn commit(
 /// Keeps `group explain` from blaming a member whose commits fail.
 fn note_failure(session: &Session, group: &str, response: &Result<CommitResponse, ApiError>) {
     let failure = match response {
-        Ok(done) => (done.results.iter()).find_map(|item| Some(&item.error.as_ref()?.message)),
-        Err(error) => Some(&error.message),
+        Ok(done) => {
+            (done.results.iter()).find_map(|item| item.error.as_ref().map(ApiError::from_item))
+        }
+        Err(error) => Some(error.clone()),
     };
-    if let Some(cause) = failure {
-        (session.node.groups.histories).record_failed_commit(group, cause);
+    if let Some(error) = failure {
+        (session.node.groups.histories).record_failed_commit(group, &error);
     }
 }
 
@@ -134,10 +140,7 @@ pub(super) async fn commit_in_transaction(
         number: request.number,
     };
     let commit = request.commit.clone().unwrap_or_default();
-    queue(session, handle, &commit, Some(of))
-        .await?
-        .response()
-        .await
+    complete(session, handle, &commit, Some(of)).await
 }
 
 /// Validates a commit and queues it at the coordinator. `of` is its transaction, if any.

@@ -117,12 +117,9 @@ pub(super) async fn explain_group(
         let pending = pending_offsets(handle, &description).await?;
         if pending.is_none() {
             let cause = "the coordinator did not complete a write to its log; see `timberline cluster health`";
-            session
-                .node
-                .groups
-                .histories
-                .record_failed_commit(group, cause);
-            history.failed_commit = Some((evidence.now, cause.to_owned()));
+            let error = ApiError::new(Reason::Timeout, cause);
+            let failed = (session.node.groups.histories).record_failed_commit(group, &error);
+            history.failed_commit = Some((evidence.now, failed));
         }
         for tp in pending.unwrap_or_default() {
             partitions
