@@ -13,8 +13,9 @@ import org.apache.kafka.common.errors.FencedInstanceIdException;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 
 /**
- * A group member for case.py. The arguments are consumer settings as KEY=VALUE, and the topic has the group's name. Prints a line for each
- * record, which counts as processed once a line arrives on standard input. Leaves the group at the end of the input.
+ * A group member for case.py. The arguments are consumer settings as KEY=VALUE, and the topic has the group's name. Prints "joined" once
+ * it has joined, and a line for each record, which counts as processed once a line arrives on standard input. Leaves the group at the end of
+ * the input.
  */
 public class Member {
     private static volatile boolean ended;
@@ -41,7 +42,12 @@ public class Member {
         input.start();
         try (var consumer = new KafkaConsumer<>(settings, new ByteArrayDeserializer(), new ByteArrayDeserializer())) {
             consumer.subscribe(List.of(settings.getProperty("group.id")));
+            boolean joined = false;
             while (!ended) {
+                if (!joined && consumer.groupMetadata().generationId() > 0) {
+                    joined = true;
+                    System.out.println("joined");
+                }
                 try {
                     for (ConsumerRecord<byte[], byte[]> record : consumer.poll(Duration.ofMillis(200))) {
                         System.out.println(new TopicPartition(record.topic(), record.partition()) + " " + record.offset());

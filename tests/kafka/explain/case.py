@@ -123,15 +123,18 @@ class Case:
         }
         command = [*([f"{homes}/franz", "member"] if self.client == "franz" else java), *(f"{key}={value}" for key, value in settings.items())]
         pipe = subprocess.PIPE
-        # The JVM needs some time to start.
-        deadline = time.monotonic() + lifetime + (0 if self.client == "franz" else 3)
+        # A JVM can take longer to start than the lifetime, so its lifetime begins when it has joined.
+        deadline = time.monotonic() + lifetime + (0 if self.client == "franz" else 20)
         with suppress(BrokenPipeError), subprocess.Popen(command, env=self.env, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0) as process:
             self.processes.append(process)
             assert process.stdin and process.stdout
             while not self.done.is_set() and time.monotonic() < deadline:
                 if not select.select([process.stdout], [], [], 0.2)[0]:
                     continue
-                if not process.stdout.readline() or crashes or self.done.wait(pause):
+                if (line := process.stdout.readline()) == b"joined\n":
+                    deadline = time.monotonic() + lifetime
+                    continue
+                if not line or crashes or self.done.wait(pause):
                     break
                 self.received += 1
                 process.stdin.write(b"\n")
