@@ -24,21 +24,40 @@ if (does === "write") {
   }
   await producer.disconnect();
 } else if (does === "transact") {
-  const producer = kafka.producer({ idempotent: true, maxInFlightRequests: 1, transactionalId: topic });
+  const create = () => kafka.producer({ idempotent: true, maxInFlightRequests: 1, transactionalId: topic });
+  let producer = create();
   await producer.connect();
+  // KafkaJS cannot repeat a commit or an abort whose connection was closed. A new producer completes the transaction, and the offset
+  // in it then tells how it ended.
+  const recover = async (offset) => {
+    await producer.disconnect();
+    producer = create();
+    await producer.connect();
+    await (await producer.transaction()).abort();
+    const admin = kafka.admin();
+    await admin.connect();
+    const [{ partitions }] = await admin.fetchOffsets({ groupId: topic, topics: [topic] });
+    await admin.disconnect();
+    return partitions.some((partition) => partition.offset === offset);
+  };
   const commit = async (numbers, regrets) => {
-    const transaction = await producer.transaction();
+    const offset = String(numbers[0]);
     try {
+      const transaction = await producer.transaction();
       await transaction.send({ topic, messages: numbers.map((number) => ({ key: String(number % 17), value: String(number) })) });
-      if (!regrets) {
-        await transaction.commit();
-        return true;
-      }
+      await transaction.sendOffsets({ consumerGroupId: topic, topics: [{ topic, partitions: [{ partition: 0, offset }] }] });
+      await (regrets ? transaction.abort() : transaction.commit());
+      return !regrets;
     } catch (error) {
       console.error(error.message);
     }
-    await transaction.abort();
-    return false;
+    for (let attempt = 1; ; attempt++) {
+      try {
+        return await recover(offset);
+      } catch (error) {
+        if (attempt === 10) throw error;
+      }
+    }
   };
   const size = 50;
   for (let from = Number(third); from <= Number(last); from += size) {
