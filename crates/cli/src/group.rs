@@ -496,8 +496,8 @@ async fn show_lag(admin: &Admin, args: &LagArgs) -> Result<(), Failure> {
             args.group
         );
         return Err(Failure::failed(message).next(format!(
-            "List the group's topics with `timberline group lag {}`.",
-            args.group
+            "List the group's topics with `timberline group lag -- {}`.",
+            crate::output::shell_word(&args.group)
         )));
     }
     let missing = missing_topics(&group, has_hidden).filter(|_| args.topic.is_none());

@@ -183,6 +183,12 @@ fn yaml_key(key: &str) -> String {
     }
 }
 
+/// Quotes a name for a suggested shell command.
+pub(crate) fn shell_word(name: &str) -> String {
+    // Only a NUL byte cannot be quoted, and no argument contains one.
+    shlex::try_quote(name).unwrap_or_default().into_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -20,7 +20,7 @@ use self::state::{DevBroker, LocalCluster, Locked, read};
 use self::status::Poller;
 use crate::certificates::{self, CertificateSpec, Existing};
 use crate::failure::{ADDRESS_IN_USE, Failure};
-use crate::output::{Format, print, print_text};
+use crate::output::{Format, print, print_text, shell_word};
 use crate::signals::Signals;
 use crate::values::{count, count_are};
 
@@ -294,9 +294,10 @@ fn existing_or_new(
         return Ok(LocalCluster::of(&options.plan()?));
     };
     let dir_name = dir.display();
+    let dir_word = shell_word(&dir.to_string_lossy());
     if existing.is_alive() {
         return Err(Failure::failed(format!("the cluster in {dir_name} is running")).next(format!(
-            "Inspect it with `timberline dev status --dir {dir_name}`, stop it with `timberline dev down --dir {dir_name}`, or specify another --dir."
+            "Inspect it with `timberline dev status --dir {dir_word}`, stop it with `timberline dev down --dir {dir_word}`, or specify another --dir."
         )));
     }
     let mut racks: Vec<_> = existing
@@ -317,7 +318,7 @@ fn existing_or_new(
             racks.join(", ")
         ))
         .next(format!(
-            "Start the existing cluster with `timberline dev up --dir {dir_name}`, or specify another --dir."
+            "Start the existing cluster with `timberline dev up --dir {dir_word}`, or specify another --dir."
         )));
     }
     let Some(base) = args.base_port else {
@@ -518,6 +519,6 @@ fn require_cluster(dir: &Path, state: Option<LocalCluster>) -> Result<LocalClust
 fn broker_down_failure(dir: &Path, id: i32) -> Failure {
     Failure::failed(format!("broker {id} is down")).next(format!(
         "Start it with `timberline dev restart {id} --dir {}`.",
-        dir.display()
+        shell_word(&dir.to_string_lossy())
     ))
 }
