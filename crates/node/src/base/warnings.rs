@@ -42,8 +42,8 @@ pub enum WarningSubject {
     GroupMetrics,
     /// Token keys that no listener can use.
     TokenKeys,
-    /// ACLs that are neither enforced nor logged.
-    UnusedAcls,
+    /// ACLs and other restrictions that are neither enforced nor logged.
+    AccessOff,
     /// The memory limit.
     Memory,
     /// The address space limit.

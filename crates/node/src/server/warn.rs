@@ -24,8 +24,8 @@ pub(super) fn update(replicas: &LocalReplicas, config: &BrokerConfig, lifecycle:
     warnings.set(WarningSubject::FailedWrites, failed_writes(&replicas.store));
     warnings.set(WarningSubject::Compaction, uncompacted(replicas));
     warnings.set(
-        WarningSubject::UnusedAcls,
-        unused_acls(config, &replicas.metadata),
+        WarningSubject::AccessOff,
+        unused_restrictions(config, &replicas.metadata),
     );
     warnings.set(
         WarningSubject::BatchSize,
@@ -33,11 +33,18 @@ pub(super) fn update(replicas: &LocalReplicas, config: &BrokerConfig, lifecycle:
     );
 }
 
-fn unused_acls(config: &BrokerConfig, metadata: &Frontend) -> Option<String> {
-    let has_acls = !metadata.table().access().acls.is_empty();
-    (has_acls && config.access.mode == AccessMode::Off).then(|| {
-        "the ACLs have no effect, because access.mode is off; set it to log and then to enforce, or remove them with `timberline acl remove`".to_owned()
-    })
+fn unused_restrictions(config: &BrokerConfig, metadata: &Frontend) -> Option<String> {
+    let access = &config.access;
+    let what = match () {
+        () if access.mode != AccessMode::Off => return None,
+        () if !metadata.table().access().acls.is_empty() => "the ACLs have",
+        () if !access.open_metrics => "access.open_metrics = false has",
+        () if access.open_groups.0 == Some(false) => "access.open_groups = false has",
+        () => return None,
+    };
+    Some(format!(
+        "{what} no effect, because access.mode is off; set it to log and then to enforce, or remove the restriction"
+    ))
 }
 
 fn failed_writes(store: &Store) -> Option<String> {
