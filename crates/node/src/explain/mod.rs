@@ -123,6 +123,16 @@ impl Evidence {
             .filter(move |denial| denial.is_known_client || is_waiting)
     }
 
+    /// Describes the denial of a client that is not known to belong to the group.
+    fn denied_stranger(&self) -> Option<String> {
+        let denial = self.activity.denials.first();
+        let denial = denial.filter(|_| self.denials().next().is_none())?;
+        Some(format!(
+            "{} It may be meant to be a member.",
+            denial.description
+        ))
+    }
+
     /// The events within `window` that caused an avoidable rebalance, if there are at least `min`
     /// and the series continues. Members that only join, or only leave, are scaling the group.
     fn disruptions(&self, window: Duration, min: usize) -> Vec<&Event> {
@@ -188,10 +198,12 @@ impl Evidence {
         })
     }
 
-    /// Whether a member has stopped sending heartbeats.
+    /// Whether a member has stopped sending heartbeats. Their interval is unknown, but is usually
+    /// at most a third of the session timeout.
     fn is_silent(&self, member: usize) -> bool {
         let member = &self.members[member];
-        !member.connected || millis(member.silent_ms) >= self.max_delay.max(Duration::from_secs(10))
+        let limit = (millis(member.session_ms) * 2 / 3).max(Duration::from_secs(10));
+        !member.connected || millis(member.silent_ms) >= self.max_delay.max(limit)
     }
 
     /// The time since a current member joined, if that is remembered.
@@ -246,5 +258,6 @@ impl Evidence {
 pub(crate) fn diagnose(evidence: &Evidence) -> ExplainGroupResponse {
     let mut explanation = findings::report(evidence, &evidence.causes());
     explanation.notes.extend(evidence.single_duplicate());
+    explanation.notes.extend(evidence.denied_stranger());
     explanation
 }

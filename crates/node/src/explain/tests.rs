@@ -285,6 +285,28 @@ fn a_few_deleted_offsets_that_the_owner_received_may_be_markers() {
 }
 
 #[test]
+fn a_member_is_silent_only_in_relation_to_its_session_timeout() {
+    for (silent_ms, expected) in [(20_000, Cause::Unknown), (45_000, Cause::StalledMember(0))] {
+        let mut evidence = group(1000);
+        evidence.partitions[0].fetches.clear();
+        let member = &mut evidence.members[0];
+        (member.session_ms, member.silent_ms) = (60_000, silent_ms);
+        assert_eq!(causes(&evidence), [expected]);
+    }
+}
+
+#[test]
+fn the_denial_of_a_stranger_is_a_note_in_a_healthy_group() {
+    let mut evidence = group(1);
+    evidence.activity.denials.push(AccessDenial::default());
+    let explanation = diagnose(&evidence);
+    assert_eq!(
+        (&*explanation.status, explanation.notes.len()),
+        ("healthy", 1)
+    );
+}
+
+#[test]
 fn the_denial_of_a_stranger_does_not_hide_that_a_group_has_stopped() {
     let mut evidence = group(100);
     (evidence.phase, evidence.partitions[0].owner) = (GroupPhase::Empty, None);

@@ -31,7 +31,13 @@ impl Session {
         let duplicate = match (error.reason, instance) {
             (Some(Reason::InstanceFenced), Some(instance)) => Some(instance),
             (
-                Some(Reason::InconsistentAssignor | Reason::GroupFull | Reason::InvalidArgument),
+                Some(
+                    Reason::InconsistentAssignor
+                    | Reason::GroupFull
+                    | Reason::InvalidArgument
+                    | Reason::InvalidPattern
+                    | Reason::UnknownTopic,
+                ),
                 _,
             ) => None,
             _ => return,

@@ -119,13 +119,16 @@ impl Progress {
     }
 }
 
+/// The longest pause within a consumer's series of commits. Clients commit every 5 s by default.
+const COMMIT_SERIES_GAP: Duration = Duration::from_secs(12);
+
 type ProgressByGroup = HashMap<Arc<str>, HashMap<Tp, Progress>>;
 
 /// A commit that was rejected or could not be written.
 #[derive(Clone, Default)]
 pub(crate) struct FailedCommit {
     pub(crate) cause: String,
-    /// Whether a change of the members explains it. Such failures are part of every rebalance.
+    /// Whether the sender was not a current member. Such failures are part of every rebalance.
     pub(crate) is_of_rebalance: bool,
 }
 
@@ -152,6 +155,7 @@ pub(crate) struct Histories {
     rejections: Mutex<Recent<Arc<str>, VecDeque<Rejection>, 512>>,
     rejection_log: LogLimiter<Arc<str>>,
     failed_commits: Mutex<Recent<Arc<str>, FailedCommit, 512>>,
+    outside_commits: Mutex<Recent<Arc<str>, (), 512>>,
 }
 
 fn member_key(group: &str, member: &str) -> u64 {
@@ -184,6 +188,7 @@ impl Histories {
 
     pub(crate) fn record_failed_commit(&self, group: &str, error: &ApiError) -> FailedCommit {
         let of_rebalances = [
+            Reason::GroupNotEmpty,
             Reason::IllegalGeneration,
             Reason::InstanceFenced,
             Reason::MemberFenced,
@@ -278,11 +283,17 @@ impl Histories {
         }
     }
 
-    /// Notes a commit by no member. In a group that has had members, that is how Kafka's tools set
-    /// offsets, which is not progress.
+    /// Notes an accepted commit by no member. In a group that has had members, that is how Kafka's
+    /// tools set offsets, which is not progress. A series of them comes from a consumer.
     pub(crate) fn record_outside_commit(&self, group: &str) {
-        let has_had_members = self.events.lock().0.contains_key(group);
-        if has_had_members {
+        if !self.events.lock().0.contains_key(group) {
+            return;
+        }
+        let (mut all, now) = (self.outside_commits.lock(), Instant::now());
+        let previous = all.0.get(group).map(|(at, ())| *at);
+        all.update(Arc::from(group), now);
+        drop(all);
+        if previous.is_none_or(|at| now - at > COMMIT_SERIES_GAP) {
             self.forget_progress(group);
         }
     }

@@ -46,10 +46,11 @@ impl Session {
             let handle = found.and_then(Location::require_local).ok()?;
             let committing = queue(self, &handle, request, None).await.ok()?;
             let (session, group) = (self.clone(), request.group_id.clone());
+            let is_of_member = request.member_id.is_some();
             Some(self.counted_commit(request, started, async move {
                 let _active = active;
                 let response = committing.response().await;
-                note_failure(&session, &group, &response);
+                note_outcome(&session, &group, is_of_member, &response);
                 response
             }))
         })
@@ -113,12 +114,28 @@ async fn complete(
     of: Option<InTransaction>,
 ) -> Result<CommitResponse, ApiError> {
     let response = async { queue(session, handle, request, of).await?.response().await }.await;
-    note_failure(session, &request.group_id, &response);
+    note_outcome(
+        session,
+        &request.group_id,
+        request.member_id.is_some(),
+        &response,
+    );
     response
 }
 
-/// Keeps `group explain` from blaming a member whose commits fail.
-fn note_failure(session: &Session, group: &str, response: &Result<CommitResponse, ApiError>) {
+/// Keeps `group explain` from blaming a member whose commits fail, and from taking a reset for
+/// progress.
+fn note_outcome(
+    session: &Session,
+    group: &str,
+    is_of_member: bool,
+    response: &Result<CommitResponse, ApiError>,
+) {
+    let histories = &session.node.groups.histories;
+    let mut results = response.iter().flat_map(|done| &done.results);
+    if !is_of_member && results.any(|item| item.error.is_none()) {
+        histories.record_outside_commit(group);
+    }
     let failure = match response {
         Ok(done) => {
             (done.results.iter()).find_map(|item| item.error.as_ref().map(ApiError::from_item))
@@ -126,7 +143,7 @@ fn note_failure(session: &Session, group: &str, response: &Result<CommitResponse
         Err(error) => Some(error.clone()),
     };
     if let Some(error) = failure {
-        (session.node.groups.histories).record_failed_commit(group, &error);
+        histories.record_failed_commit(group, &error);
     }
 }
 
@@ -165,9 +182,6 @@ async fn queue(
     // The coordinator handles its inputs in order, so the claim may end once the commit is queued.
     let _claim = match member {
         None => {
-            node.groups
-                .histories
-                .record_outside_commit(&request.group_id);
             session
                 .claim_unless_known(handle, &request.group_id)
                 .await?
