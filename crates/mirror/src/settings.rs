@@ -51,9 +51,11 @@ impl Setting {
             || self.origin != Origin::BuiltIn && !is_default_min_isr
     }
 
-    /// Whether applying this setting would alter the copied records.
+    /// Whether applying this setting would alter or reject the copied records.
     fn alters_records(&self) -> bool {
-        self.key == TIMESTAMPS && self.value == LOG_APPEND_TIME
+        let is_limit = self.key.starts_with("message.timestamp.")
+            && self.value.parse().is_ok_and(|ms: i64| ms < UNLIMITED_MS);
+        is_limit || self.key == TIMESTAMPS && self.value == LOG_APPEND_TIME
     }
 
     fn not_preserved_note(&self, reason: &str) -> String {

@@ -48,6 +48,9 @@ pub(super) fn code(error: &ApiError) -> Code {
         Reason::UnknownBroker => Code::InvalidReplicaAssignment,
         Reason::BrokerState | Reason::ReassignmentInProgress => Code::PolicyViolation,
         Reason::RecordTooLarge | Reason::MessageTooLarge => Code::MessageTooLarge,
+        Reason::InvalidArgument if error.field.as_deref() == Some("timestamp") => {
+            Code::InvalidTimestamp
+        }
         // Clients retry CORRUPT_MESSAGE for minutes, which is pointless for a malformed batch.
         Reason::CorruptBatch | Reason::InvalidArgument if error.has_detail(detail::MALFORMED) => {
             Code::InvalidRecord

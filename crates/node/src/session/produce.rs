@@ -18,6 +18,9 @@ use crate::replication::partition::{Outcome, Partition, TopicHandle};
 use crate::replication::shard::Work;
 use crate::replication::trace::Arrived;
 
+/// The timestamp of a record that has none.
+const NO_TIMESTAMP: i64 = -1;
+
 /// The destination of a batch's result, once it is committed or has failed.
 #[derive(Debug)]
 pub enum ReplyTo<'a> {
@@ -194,6 +197,9 @@ pub(super) fn check_batch(
     if found.null_keys > 0 && !is_copy && node.replicas.compaction_policy(config).is_some() {
         return Err(api_errors::without_key());
     }
+    if !is_copy && !config.log_append_time {
+        check_timestamps(node, config, &batch, found.max_timestamp)?;
+    }
     if found.max_timestamp == header.max_timestamp {
         return Ok(batch);
     }
@@ -203,6 +209,39 @@ pub(super) fn check_batch(
     batch
         .with_header(corrected)
         .map_err(|error| api_errors::from_record(&error))
+}
+
+/// Applies the topic's limits on timestamps to a batch whose largest one is `newest`.
+fn check_timestamps(
+    node: &Node,
+    config: &TopicConfig,
+    batch: &Batch,
+    newest: i64,
+) -> Result<(), ApiError> {
+    let (before, after) = (config.timestamp_before_ms, config.timestamp_after_ms);
+    if before.is_none() && after.is_none() {
+        return Ok(());
+    }
+    let now = crate::now_ms();
+    let low = before.map_or(i64::MIN, |ms| now.saturating_sub_unsigned(ms));
+    let high = after.map_or(i64::MAX, |ms| now.saturating_add_unsigned(ms));
+    // The common case needs no second pass over the records.
+    if before.is_none() && newest <= high {
+        return Ok(());
+    }
+    let invalid = |error| api_errors::from_record(&error);
+    let records = batch.records(&batch_limits(&node.config, config));
+    for (index, record) in records.map_err(invalid)?.enumerate() {
+        let timestamp = record.map_err(invalid)?.timestamp;
+        if timestamp != NO_TIMESTAMP && !(low..=high).contains(&timestamp) {
+            let side = if timestamp < low { "before" } else { "after" };
+            let message = format!(
+                "the timestamp of record {index} of the batch, {timestamp}, is further from the broker's clock, {now}, than the topic's message.timestamp.{side}.max.ms allows"
+            );
+            return Err(ApiError::invalid("timestamp", message));
+        }
+    }
+    Ok(())
 }
 
 /// The bounds on a batch for this topic.

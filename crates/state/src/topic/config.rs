@@ -40,6 +40,10 @@ pub struct TopicConfig {
     pub max_message_bytes: usize,
     /// `message.timestamp.type=LogAppendTime`: the broker's clock replaces the producer's.
     pub log_append_time: bool,
+    /// How far a producer's timestamp may be behind the broker's clock, in ms. `None` means
+    /// unlimited, as for `timestamp_after_ms`.
+    pub timestamp_before_ms: Option<u64>,
+    pub timestamp_after_ms: Option<u64>,
     /// `segment.reuse`: whether the files of deleted segments may be reused for new segments.
     pub reuses_segments: bool,
     /// Set if `cleanup.policy` includes `compact`.
@@ -137,9 +141,14 @@ impl Key {
     /// Whether the default is worth showing for a topic that does not set the key.
     pub fn shows_default(&self) -> bool {
         // For example, `min.insync.replicas=1` would understate the real guarantee.
-        !WITHOUT_EFFECT.contains(&self.name)
+        !WITHOUT_EFFECT.contains(&self.name) && !TIMESTAMP_LIMITS.contains(&self.name)
     }
 }
+
+const TIMESTAMP_AFTER: &str = "message.timestamp.after.max.ms";
+const TIMESTAMP_BEFORE: &str = "message.timestamp.before.max.ms";
+const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
+const TIMESTAMP_LIMITS: [&str; 3] = [TIMESTAMP_AFTER, TIMESTAMP_BEFORE, TIMESTAMP_DIFFERENCE];
 
 /// Keys accepted only for compatibility.
 const WITHOUT_EFFECT: &[&str] = &[
@@ -152,9 +161,8 @@ const WITHOUT_EFFECT: &[&str] = &[
     "follower.replication.throttled.replicas",
     "index.interval.bytes",
     "leader.replication.throttled.replicas",
-    "message.timestamp.after.max.ms",
-    "message.timestamp.before.max.ms",
-    "message.timestamp.difference.max.ms",
+    "message.downconversion.enable",
+    "message.format.version",
     "min.insync.replicas",
     "preallocate",
     "segment.index.bytes",
@@ -303,25 +311,40 @@ pub const KEYS: &[Key] = &[
         name: "max.message.bytes",
         documentation: "Largest record batch, in bytes as sent.",
         default: |defaults| defaults.max_message_bytes.to_string(),
-        check: |text, defaults| integer(text, 64, defaults.message_bytes_max as i64).map(drop),
+        check: |text, defaults| {
+            let checked = integer(text, 64, defaults.message_bytes_max as i64).map(drop);
+            checked.map_err(|reason| format!("{reason} (the brokers' limits.message_bytes_max)"))
+        },
     },
     Key {
-        name: "message.timestamp.after.max.ms",
-        documentation: "How far a record's timestamp may be ahead of the broker's clock, in ms. Timberline does not enforce this, so only values of 100 years or more (no limit) are accepted.",
-        default: |_| i64::MAX.to_string(),
-        check: |text, _| integer(text, MS_MAX, i64::MAX).map(drop),
+        name: "message.downconversion.enable",
+        documentation: "Accepted for compatibility; has no effect because old message formats are not served.",
+        default: |_| true.to_string(),
+        check: |text, _| boolean(text),
     },
     Key {
-        name: "message.timestamp.before.max.ms",
-        documentation: "How far a record's timestamp may be behind the broker's clock, in ms. Timberline does not enforce this, so only values of 100 years or more (no limit) are accepted.",
-        default: |_| i64::MAX.to_string(),
-        check: |text, _| integer(text, MS_MAX, i64::MAX).map(drop),
+        name: "message.format.version",
+        documentation: "Accepted for compatibility; has no effect because batches always have format 2.",
+        default: |_| "3.0-IV1".to_owned(),
+        check: |_, _| Ok(()),
     },
     Key {
-        name: "message.timestamp.difference.max.ms",
-        documentation: "How far a record's timestamp may differ from the broker's clock, in ms. Timberline does not enforce this, so only values of 100 years or more (no limit) are accepted.",
+        name: TIMESTAMP_AFTER,
+        documentation: "How far a producer's timestamp may be ahead of the broker's clock, in ms.",
         default: |_| i64::MAX.to_string(),
-        check: |text, _| integer(text, MS_MAX, i64::MAX).map(drop),
+        check: |text, _| integer(text, 0, i64::MAX).map(drop),
+    },
+    Key {
+        name: TIMESTAMP_BEFORE,
+        documentation: "How far a producer's timestamp may be behind the broker's clock, in ms.",
+        default: |_| i64::MAX.to_string(),
+        check: |text, _| integer(text, 0, i64::MAX).map(drop),
+    },
+    Key {
+        name: TIMESTAMP_DIFFERENCE,
+        documentation: "The value of message.timestamp.before.max.ms and message.timestamp.after.max.ms, unless they are set.",
+        default: |_| i64::MAX.to_string(),
+        check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
         name: "message.timestamp.type",
@@ -424,9 +447,6 @@ pub const KEYS: &[Key] = &[
     },
 ];
 
-/// Kafka keys that are recognized only to report them as unsupported.
-const UNSUPPORTED: &[&str] = &["message.downconversion.enable", "message.format.version"];
-
 pub(super) fn reject(key: &str, message: String) -> ApiError {
     ApiError::new(Reason::InvalidConfig, message)
         .with("key", display_key(key))
@@ -447,12 +467,6 @@ pub fn key(name: &str) -> Result<&'static Key, ApiError> {
         return Ok(key);
     }
     let display_name = display_key(name);
-    if UNSUPPORTED.contains(&name) {
-        return Err(reject(
-            name,
-            format!("configuration key `{display_name}` is not supported yet"),
-        ));
-    }
     let message = match nearest(name, KEYS.iter().map(|key| key.name)) {
         Some(near) => format!("unknown configuration key `{display_name}`; did you mean `{near}`?"),
         None => format!("unknown configuration key `{display_name}`"),
@@ -533,8 +547,14 @@ impl TopicConfig {
             Some(-2) => total,
             _ => bound(name, total),
         };
+        // Releases that did not enforce the limits accepted such large values as "unlimited".
+        let timestamp_limit = |name: &str| {
+            bound(name, bound(TIMESTAMP_DIFFERENCE, None)).filter(|ms| *ms < MS_MAX as u64)
+        };
         TopicConfig {
             compaction,
+            timestamp_before_ms: timestamp_limit(TIMESTAMP_BEFORE),
+            timestamp_after_ms: timestamp_limit(TIMESTAMP_AFTER),
             tiering: TierSettings {
                 is_enabled: is_true("remote.storage.enable"),
                 is_copy_disabled: is_true("remote.log.copy.disable"),

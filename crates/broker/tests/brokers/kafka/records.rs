@@ -5,6 +5,7 @@ use timberline_kafka::messages::{
     api_versions, fetch, init_producer_id, list_offsets, metadata, offset_for_leader_epoch, produce,
 };
 use timberline_proto::v1::FetchOnceRequest;
+use timberline_record::{BatchBuilder, Codec, TimestampType};
 
 use super::client::{Client, from_offsets, read, to_partition};
 use crate::e2e::support::{TestBroker, batch, by_name};
@@ -345,4 +346,46 @@ async fn a_topic_is_found_by_id_when_its_name_is_empty() {
     let response = kafka.call(&requested, 12).await;
     assert_eq!(response.topics[0].error_code, 0);
     assert_eq!(response.topics[0].name.as_deref(), Some("t"));
+}
+
+/// The codes are those that Kafka's `PlaintextProducerSendTest` expects.
+#[tokio::test]
+async fn timestamps_outside_the_limits_of_the_topic_are_rejected() {
+    const HOUR: i64 = 3_600_000;
+    let (broker, mut kafka) = start().await;
+    let limit = |key| (key, "3600000");
+    let (before, after) = (
+        limit("message.timestamp.before.max.ms"),
+        limit("message.timestamp.after.max.ms"),
+    );
+    let append_time = ("message.timestamp.type", "LogAppendTime");
+    let now = timberline_node::now_ms();
+    let (past, future) = (now - 2 * HOUR, now + 2 * HOUR);
+    for (topic, config, rejected) in [
+        ("default", vec![], vec![]),
+        ("before", vec![before], vec![past]),
+        ("after", vec![after], vec![future]),
+        (
+            "both",
+            vec![limit("message.timestamp.difference.max.ms")],
+            vec![past, future],
+        ),
+        ("append", vec![before, after, append_time], vec![]),
+    ] {
+        broker.topic(topic, 1, &config).await;
+        for timestamp in [past, future, now, -1] {
+            let mut builder = BatchBuilder::new(Codec::Gzip, TimestampType::CreateTime);
+            for timestamp in [now, timestamp] {
+                builder.append(timestamp, None, Some(b"v"), &[]).unwrap();
+            }
+            let expected = match rejected.contains(&timestamp) {
+                true => Code::InvalidTimestamp,
+                false => Code::None,
+            };
+            let (code, _) = kafka
+                .put(topic, builder.build(None).unwrap().into_bytes())
+                .await;
+            assert_eq!(code, expected.number(), "{topic} {}", timestamp - now);
+        }
+    }
 }
