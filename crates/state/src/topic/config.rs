@@ -138,13 +138,22 @@ impl Key {
         (self.default)(defaults)
     }
 
+    /// The value to report for a topic with this many replicas. Restart scripts compare
+    /// `min.insync.replicas` with the in-sync replicas, so it is never below a majority.
+    pub fn reported(&self, value: &str, replicas: usize) -> String {
+        match value.parse::<usize>() {
+            Ok(count) if self.name == IN_SYNC => count.max(majority(replicas)).to_string(),
+            _ => value.to_owned(),
+        }
+    }
+
     /// Whether the default is worth showing for a topic that does not set the key.
     pub fn shows_default(&self) -> bool {
-        // For example, `min.insync.replicas=1` would understate the real guarantee.
         !WITHOUT_EFFECT.contains(&self.name) && !TIMESTAMP_LIMITS.contains(&self.name)
     }
 }
 
+const IN_SYNC: &str = "min.insync.replicas";
 const TIMESTAMP_AFTER: &str = "message.timestamp.after.max.ms";
 const TIMESTAMP_BEFORE: &str = "message.timestamp.before.max.ms";
 const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
@@ -163,7 +172,6 @@ const WITHOUT_EFFECT: &[&str] = &[
     "leader.replication.throttled.replicas",
     "message.downconversion.enable",
     "message.format.version",
-    "min.insync.replicas",
     "preallocate",
     "segment.index.bytes",
     "segment.jitter.ms",
@@ -368,8 +376,8 @@ pub const KEYS: &[Key] = &[
         check: |text, _| integer(text, 0, i64::MAX).map(drop),
     },
     Key {
-        name: "min.insync.replicas",
-        documentation: "Values up to a majority of the replicas are accepted but have no effect: a record is acknowledged once a majority has synced it.",
+        name: IN_SYNC,
+        documentation: "A record is acknowledged once a majority of the replicas has synced it, so a lower value is reported as that majority.",
         default: |_| "1".to_owned(),
         check: |text, _| integer(text, 1, i64::from(i8::MAX)).map(drop),
     },
@@ -474,14 +482,18 @@ pub fn key(name: &str) -> Result<&'static Key, ApiError> {
     Err(reject(name, message))
 }
 
-/// Validates `min.insync.replicas` against the replica count.
+/// The number of replicas that must have a record before it is acknowledged.
+pub fn majority(replicas: usize) -> usize {
+    replicas / 2 + 1
+}
+
+/// Validates `min.insync.replicas`. As in Kafka, a value above the replica count means all replicas.
 ///
 /// # Errors
 /// `INVALID_CONFIG` if it exceeds a majority.
 pub fn check_in_sync(name: &str, value: &str, replicas: usize) -> Result<(), ApiError> {
-    let majority = replicas / 2 + 1;
-    let wanted = value.parse().unwrap_or(1);
-    if name != "min.insync.replicas" || wanted <= majority {
+    let (majority, wanted) = (majority(replicas), value.parse().unwrap_or(1));
+    if name != IN_SYNC || replicas.min(wanted) <= majority {
         return Ok(());
     }
     Err(reject(
@@ -650,6 +662,19 @@ mod tests {
         let topic = TopicConfig::resolve(&set.into(), &defaults());
         assert_eq!(topic.retention_ms, None);
         assert!(topic.segment_ms < i64::MAX as u64);
+    }
+
+    #[test]
+    fn the_minimum_of_in_sync_replicas_is_a_majority() {
+        let key = key(IN_SYNC).unwrap();
+        for (value, replicas, reported) in
+            [("1", 1, "1"), ("2", 1, "2"), ("1", 2, "2"), ("1", 5, "3")]
+        {
+            check_in_sync(IN_SYNC, value, replicas).unwrap();
+            assert_eq!(key.reported(value, replicas), reported);
+        }
+        check_in_sync(IN_SYNC, "3", 3).unwrap_err();
+        check_in_sync(IN_SYNC, "4", 3).unwrap_err();
     }
 
     #[test]

@@ -14,7 +14,7 @@ use timberline_proto::v1::{
     DescribeConfigRequest, DescribeQueueConfigRequest, ListTopicsRequest,
 };
 
-use timberline_state::topic::config::{Defaults, KEYS};
+use timberline_state::topic::config::{Defaults, KEYS, majority};
 
 use crate::config::{self, AccessMode, TlsUse};
 use crate::kafka::cluster::named;
@@ -321,7 +321,7 @@ fn broker_settings(client: &Client) -> Vec<(&'static str, &'static str, String)>
             "log.max_message_bytes",
             log.max_message_bytes.0.to_string(),
         ),
-        ("min.insync.replicas", "", 1.to_string()),
+        ("min.insync.replicas", "", majority(replicas).to_string()),
         ("node.id", "broker.id", id.to_string()),
         (
             "num.partitions",

@@ -376,8 +376,10 @@ fn partition_states(replicas: &LocalReplicas, handle: &TopicHandle) -> Vec<Parti
 
 fn config_entries(metadata: &Frontend, topic: &Topic) -> Vec<ConfigEntry> {
     let is_listed = |key: &&Key| key.shows_default() || topic.config.contains_key(key.name);
+    let counts = (topic.partitions.iter()).map(|partition| partition.target().len());
+    let replicas = counts.max().unwrap_or(1);
     let entries = KEYS.iter().filter(is_listed).map(|key| {
-        let default_value = key.default_value(&metadata.bounds.defaults);
+        let default_value = key.reported(&key.default_value(&metadata.bounds.defaults), replicas);
         let own = topic.config.get(key.name);
         let source = if own.is_some() {
             ConfigSource::Topic
@@ -386,7 +388,7 @@ fn config_entries(metadata: &Frontend, topic: &Topic) -> Vec<ConfigEntry> {
         };
         ConfigEntry {
             key: key.name.to_owned(),
-            value: own.unwrap_or(&default_value).clone(),
+            value: key.reported(own.unwrap_or(&default_value), replicas),
             source: source.into(),
             default_value,
             documentation: key.documentation.to_owned(),
