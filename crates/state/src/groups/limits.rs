@@ -36,6 +36,11 @@ pub const GENERATION_BYTES_MAX: usize = 12 << 20;
 pub const PROTOCOLS_MAX: usize = 64;
 /// The range of session timeouts that a member may request, in ms.
 pub const SESSION_MS: std::ops::RangeInclusive<i64> = 500..=1_800_000;
+/// The heartbeat interval for a session timeout, in ms.
+pub fn heartbeat_ms(session_ms: i64) -> i64 {
+    (session_ms / 4).clamp(100, 5_000)
+}
+
 /// The range of rebalance timeouts that a member may request, in ms. Kafka clients send their
 /// `max.poll.interval.ms`, which may be days.
 pub const REBALANCE_MS: std::ops::RangeInclusive<i64> = 1_000..=i32::MAX as i64;

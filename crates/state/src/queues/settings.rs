@@ -1,4 +1,4 @@
-//! The settings of a queue. Names are Kafka's where Kafka has the setting.
+//! The settings of a queue or a consumer group. Names are Kafka's where Kafka has the setting.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -44,6 +44,9 @@ pub struct Values {
     pub is_ordered: bool,
     pub dead_letter_topic: Option<String>,
     pub copies_record: bool,
+    /// These two apply to a consumer group with this ID. `None` selects the broker's default.
+    pub consumer_heartbeat_ms: Option<u32>,
+    pub consumer_session_ms: Option<u32>,
 }
 
 /// [`Values`] that start from the defaults of [`KEYS`].
@@ -72,8 +75,7 @@ pub struct Key {
 
 macro_rules! keys {
     ($($name:expr, $default:literal, $field:ident = $parse:expr, $documentation:literal;)*) => {
-        /// All settings.
-        pub const KEYS: &[Key] = &[$(Key {
+        &[$(Key {
             name: $name,
             default: $default,
             documentation: $documentation,
@@ -82,11 +84,23 @@ macro_rules! keys {
                 values.$field = parse(text)?;
                 Ok(())
             },
-        },)*];
+        },)*]
     };
 }
 
-keys! {
+pub const CONSUMER_HEARTBEAT: &str = "consumer.heartbeat.interval.ms";
+pub const CONSUMER_SESSION: &str = "consumer.session.timeout.ms";
+
+/// The settings of a consumer group that uses KIP-848. Their defaults are the broker's.
+pub const CONSUMER_KEYS: &[Key] = keys! {
+    CONSUMER_HEARTBEAT, "", consumer_heartbeat_ms = |text| number(text, 100..=60_000).map(Some),
+        "The interval between a member's heartbeats. At most half of the session timeout is used.";
+    CONSUMER_SESSION, "", consumer_session_ms = |text| number(text, 1_000..=1_800_000).map(Some),
+        "The time without a heartbeat after which a member is removed. Applies to members that join later.";
+};
+
+/// The settings of a queue.
+pub const KEYS: &[Key] = keys! {
     "share.delivery.count.limit", "5", delivery_limit = |text| number(text, 1..=1_000),
         "The number of attempts after which a record becomes a dead letter.";
     "share.retry.backoff.ms", "", backoff_ms = backoff,
@@ -115,7 +129,7 @@ keys! {
         "The interval between the heartbeats of a Kafka client.";
     "share.session.timeout.ms", "45000", session_ms = |text| number(text, 1_000..=1_800_000),
         "The time without a heartbeat after which a Kafka client is removed from the group.";
-}
+};
 
 fn number<T>(text: &str, range: RangeInclusive<T>) -> Result<T, String>
 where
@@ -203,7 +217,7 @@ impl QueueSettings {
             let _ = (key.set)(&mut values, key.default);
         }
         values.start = None;
-        for key in KEYS {
+        for key in KEYS.iter().chain(CONSUMER_KEYS) {
             if let Some(text) = explicit.get(key.name) {
                 let _ = (key.set)(&mut values, text);
             }
@@ -239,7 +253,11 @@ pub fn change(
             after.remove(&change.key);
             continue;
         };
-        let Some(key) = KEYS.iter().find(|key| key.name == change.key) else {
+        let Some(key) = KEYS
+            .iter()
+            .chain(CONSUMER_KEYS)
+            .find(|key| key.name == change.key)
+        else {
             let name: String = change.key.chars().take(80).collect();
             let similar = nearest(&name, KEYS.iter().map(|key| key.name));
             // Settings of other kinds of groups are not mistyped.
@@ -268,6 +286,13 @@ pub fn change(
     if settings.session_ms <= settings.heartbeat_ms {
         let message = "share.session.timeout.ms must exceed share.heartbeat.interval.ms";
         return Err(invalid("share.session.timeout.ms", message.to_owned()));
+    }
+    if let Some((session, heartbeat)) =
+        (settings.consumer_session_ms).zip(settings.consumer_heartbeat_ms)
+        && session <= heartbeat
+    {
+        let message = format!("{CONSUMER_SESSION} must exceed {CONSUMER_HEARTBEAT}");
+        return Err(invalid(CONSUMER_SESSION, message));
     }
     Ok(after)
 }

@@ -1,4 +1,4 @@
-//! The configuration APIs. Topic and share group settings can be read and changed; broker settings
+//! The configuration APIs. Topic and group settings can be read and changed; broker settings
 //! that have a Kafka equivalent can be read.
 
 use std::collections::BTreeSet;
@@ -18,6 +18,7 @@ use timberline_state::topic::config::{Defaults, KEYS, majority};
 
 use crate::config::{self, AccessMode, TlsUse};
 use crate::kafka::cluster::named;
+use crate::kafka::groups::timing;
 use crate::kafka::response::HandlerResult;
 use crate::kafka::{Client, error};
 
@@ -59,6 +60,7 @@ fn kind(key: &str) -> i8 {
         key if key.starts_with("share.") && (key.ends_with(".ms") || key.contains(".max.")) => {
             INTEGER
         }
+        key if key.starts_with("consumer.") => INTEGER,
         "share.delivery.count.limit" => INTEGER,
         "share.renew.acknowledge.enable" | "errors.deadletterqueue.copy.record.enable" => BOOLEAN,
         "max.message.bytes" | "min.insync.replicas" | "segment.bytes" => INTEGER,
@@ -161,11 +163,8 @@ fn unsupported_resource() -> ApiError {
 async fn entries(client: &Client, (kind, name): (i8, &str)) -> Result<Vec<ConfigEntry>, ApiError> {
     if kind == GROUP {
         let group_id = name.to_owned();
-        return Ok(client
-            .session
-            .call(DescribeQueueConfigRequest { group_id })
-            .await?
-            .entries);
+        let of_queue = client.session.call(DescribeQueueConfigRequest { group_id });
+        return Ok([of_queue.await?.entries, timing::entries(client, name)].concat());
     }
     let query = DescribeConfigRequest {
         topic: Some(named(name)),

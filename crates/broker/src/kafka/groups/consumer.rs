@@ -17,7 +17,7 @@ use timberline_proto::v1::{
     join_request, join_response,
 };
 
-use super::code;
+use super::{code, timing};
 use crate::kafka::Client;
 use crate::kafka::cluster::uuid;
 use crate::kafka::response::HandlerResult;
@@ -43,7 +43,6 @@ pub(in crate::kafka) struct Members(Mutex<HashMap<MemberKey, Arc<tokio::sync::Mu
 pub(super) struct Consumer {
     member: Member,
     subscription: Subscription,
-    heartbeat_ms: i64,
     session: Duration,
     last_heartbeat: Instant,
     /// The latest assignment.
@@ -211,7 +210,7 @@ async fn join(
     begin(client, request, name, (None, 0)).await?;
     let consumer = client.members().get(name).ok_or_else(unknown)?;
     let mut consumer = consumer.lock().await;
-    Ok(consumer.response(&name.1, true))
+    Ok(consumer.response(client, name, true))
 }
 
 fn unknown() -> ApiError {
@@ -221,8 +220,8 @@ fn unknown() -> ApiError {
     )
 }
 
-/// Starts a membership, or resumes one from another connection or coordinator. A session timeout of
-/// 0 selects the broker's default.
+/// Starts a membership, or resumes one from another connection or coordinator. Only classic members
+/// have a session timeout of their own; others pass 0.
 pub(super) async fn begin(
     client: &Client,
     request: &heartbeat::Request,
@@ -243,6 +242,15 @@ pub(super) async fn begin(
     };
     let subscription = subscription(request).ok_or_else(unknown)?;
     let parts = owned(request.topic_partitions.as_deref().unwrap_or_default());
+    let is_classic = session_ms != 0;
+    let requested_ms = request.rebalance_timeout_ms.max(0);
+    let (session_timeout_ms, rebalance_timeout_ms) = match is_classic {
+        true => (session_ms.into(), super::rebalance_timeout_ms(requested_ms)),
+        false => {
+            let session_ms = timing::session_ms(client, &name.0);
+            (session_ms, timing::rebalance_ms(requested_ms, session_ms))
+        }
+    };
     let hello = JoinHello {
         hello: Some(Hello {
             software: client.short_name().to_owned(),
@@ -256,15 +264,15 @@ pub(super) async fn begin(
         instance_id: request.instance_id.clone(),
         subscription: Some(subscription.clone()),
         assignor: assignor.to_owned(),
-        session_timeout_ms: session_ms.into(),
-        rebalance_timeout_ms: super::rebalance_timeout_ms(request.rebalance_timeout_ms.max(0)),
+        session_timeout_ms,
+        rebalance_timeout_ms,
         client_id: client.short_name().to_owned(),
         owned: named(&parts),
         ..JoinHello::default()
     };
     let member = client.session.join_and_vote(hello).await?;
     let mut consumer = Consumer::of(client, request, member);
-    consumer.is_classic = session_ms != 0;
+    consumer.is_classic = is_classic;
     consumer.subscription = subscription;
     consumer.owned = Some(parts);
     consumer.first_assignment().await?;
@@ -327,7 +335,11 @@ async fn continue_membership(
     let applied = consumer.applied(epoch);
     consumer.heartbeat(applied).await?;
     let is_stale = i64::from(epoch) != consumer.assignment.member_epoch;
-    Ok(consumer.response(&name.1, is_stale))
+    // A client sends all fields again if it may have missed a response.
+    let is_full = request.rebalance_timeout_ms != -1
+        && subscription(request).is_some()
+        && request.topic_partitions.is_some();
+    Ok(consumer.response(client, name, is_stale || is_full))
 }
 
 async fn leave(
@@ -358,7 +370,6 @@ impl Consumer {
         Consumer {
             member,
             subscription: Subscription::default(),
-            heartbeat_ms: 0,
             session: Duration::ZERO,
             last_heartbeat: Instant::now(),
             assignment: JoinAssignment::default(),
@@ -387,7 +398,6 @@ impl Consumer {
         match self.member.next().await {
             MemberEvent::Next(join_response::Kind::Beat(_)) => return Ok(true),
             MemberEvent::Next(join_response::Kind::Hello(hello)) => {
-                self.heartbeat_ms = hello.heartbeat_interval_ms;
                 let session_ms = hello.session_timeout_ms.max(0) as u64;
                 self.session = Duration::from_millis(session_ms);
             }
@@ -473,13 +483,19 @@ impl Consumer {
         sorted(assigned.map(|entry| (entry.topic_id.clone(), entry.partitions.clone())))
     }
 
-    fn response(&mut self, id: &str, again: bool) -> heartbeat::Response {
+    fn response(
+        &mut self,
+        client: &Client,
+        (group, id): &MemberKey,
+        again: bool,
+    ) -> heartbeat::Response {
+        let interval_ms = timing::interval_ms(client, group, self.session.as_millis() as i64);
         let was_sent = std::mem::replace(&mut self.assignment_sent, true);
         let includes_assignment = again || !was_sent;
         heartbeat::Response {
             member_id: Some(id.to_owned()),
             member_epoch: self.epoch(),
-            heartbeat_interval_ms: self.heartbeat_ms as i32,
+            heartbeat_interval_ms: interval_ms as i32,
             assignment: includes_assignment.then(|| self.latest_assignment()),
             ..heartbeat::Response::default()
         }

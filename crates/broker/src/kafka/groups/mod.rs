@@ -1,7 +1,7 @@
 //! The consumer group APIs.
 //!
 //! - `classic`: the classic protocol, with client-side assignment.
-//! - `consumer`: the consumer protocol (KIP-848), with server-side assignment.
+//! - `consumer`: the consumer protocol (KIP-848), with server-side assignment, and its `timing`.
 //! - `assigned`: classic members of a group that uses the consumer protocol.
 //! - `commit`, `offsets`: committed offsets. `describe`: listing, describing and deleting groups.
 
@@ -11,6 +11,7 @@ pub(super) mod commit;
 pub(super) mod consumer;
 pub(super) mod describe;
 pub(super) mod offsets;
+pub(super) mod timing;
 
 use timberline_kafka::Code;
 use timberline_proto::error::{ApiError, Reason};

@@ -2,7 +2,8 @@
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
-    consumer_group_heartbeat, heartbeat, join_group, offset_commit, offset_fetch, sync_group,
+    consumer_group_heartbeat, heartbeat, incremental_alter_configs, join_group, offset_commit,
+    offset_fetch, sync_group,
 };
 use timberline_proto::v1::group_service_client::GroupServiceClient;
 use timberline_proto::v1::{DescribeGroupRequest, GroupState, ListGroupsRequest};
@@ -503,4 +504,63 @@ async fn a_new_group_with_members_of_both_protocols_outlives_its_coordinator() {
     let listed = listed.unwrap().into_inner();
     let names: Vec<&str> = listed.groups.iter().map(|entry| &*entry.group_id).collect();
     assert_eq!((names, listed.errors.len()), (vec!["g", "promised"], 0));
+}
+
+fn set_group_config(key: &str, value: &str) -> incremental_alter_configs::Request {
+    incremental_alter_configs::Request {
+        resources: vec![incremental_alter_configs::AlterConfigsResource {
+            resource_type: 32,
+            resource_name: "g".to_owned(),
+            configs: vec![incremental_alter_configs::AlterableConfig {
+                name: key.to_owned(),
+                config_operation: 0,
+                value: Some(value.to_owned()),
+            }],
+        }],
+        ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn a_member_follows_the_settings_of_its_group_and_outlives_a_short_poll_interval() {
+    let broker = TestBroker::start().await;
+    let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
+    broker.topic("t", 1, &[]).await;
+    kafka.await_coordinator("g").await;
+    for (key, value, code) in [
+        ("consumer.session.timeout.ms", "50000", Code::None),
+        ("consumer.session.timeout.ms", "5", Code::InvalidConfig),
+        (
+            "consumer.heartbeat.interval.ms",
+            "50000",
+            Code::InvalidConfig,
+        ),
+        ("consumer.heartbeat.interval.ms", "1500", Code::None),
+    ] {
+        let response = kafka.call(&set_group_config(key, value), 1).await;
+        assert_eq!(
+            response.responses[0].error_code,
+            code.number(),
+            "{key}={value}"
+        );
+    }
+    let mut request = consumer_group_heartbeat::Request {
+        group_id: "g".to_owned(),
+        member_id: "m".to_owned(),
+        rebalance_timeout_ms: 1_000,
+        subscribed_topic_names: Some(vec!["t".to_owned()]),
+        topic_partitions: Some(Vec::new()),
+        ..Default::default()
+    };
+    let joined = kafka.call(&request, 1).await;
+    assert_eq!(
+        (joined.error_code, joined.heartbeat_interval_ms),
+        (0, 1_500)
+    );
+    // The member acknowledges nothing before its next heartbeat is due.
+    tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
+    request.member_epoch = joined.member_epoch;
+    let repeated = kafka.call(&request, 1).await;
+    assert_eq!(repeated.error_code, 0, "{:?}", repeated.error_message);
+    assert!(repeated.assignment.is_some());
 }

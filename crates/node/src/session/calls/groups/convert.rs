@@ -13,7 +13,7 @@ use timberline_state::groups::core::api::{
     GroupPhase, Join, MemberView, Message, OffsetSelection, Start, Summary,
 };
 use timberline_state::groups::error::Error;
-use timberline_state::groups::limits::{ITEMS_MAX, PARTITIONS_MAX};
+use timberline_state::groups::limits::{ITEMS_MAX, PARTITIONS_MAX, heartbeat_ms};
 use timberline_state::groups::parts::{PartitionSet, TopicId, Tp};
 use timberline_state::groups::subscription::Subscription;
 use timberline_state::metadata::plan;
@@ -218,7 +218,7 @@ pub(in crate::session) fn message(
             hello: Some(broker_hello(&node.config)),
             member_id: member.to_string(),
             assignor: assignor.name().to_owned(),
-            heartbeat_interval_ms: (session_ms / 4).clamp(100, 5_000),
+            heartbeat_interval_ms: heartbeat_ms(session_ms),
             session_timeout_ms: session_ms,
             rebalance_timeout_ms: rebalance_ms,
             max_poll_interval_ms: poll_ms,

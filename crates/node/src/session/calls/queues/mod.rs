@@ -196,8 +196,13 @@ pub(super) async fn list(
     _: v1::ListQueuesRequest,
 ) -> Result<v1::ListQueuesResponse, ApiError> {
     session.confirm_metadata().await?;
+    let mut configured = session.configured_groups();
+    configured.retain(|group| {
+        let config = session.node.metadata.table().group_config(group);
+        KEYS.iter().any(|key| config.values.contains_key(key.name))
+    });
     Ok(v1::ListQueuesResponse {
-        configured: session.configured_groups(),
+        configured,
         ..session.list_queues_of((0..PARTITIONS).collect()).await
     })
 }
