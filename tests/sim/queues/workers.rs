@@ -77,6 +77,7 @@ impl World {
             worker: id,
             token: self.rng.next(),
             max_records: self.rng.within(1, 8) as i64,
+            completes_batches: worker.held.len() % 2 == 1,
             takes_final_attempt: worker.held.is_empty(),
         };
         let Some(leader) = &mut self.leaders[index] else {

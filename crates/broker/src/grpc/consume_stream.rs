@@ -80,6 +80,7 @@ impl ConsumeStream {
         loop {
             let limits = QueueLimits {
                 max_records: self.credit.min(RECORDS_MAX),
+                completes_batches: false,
                 max_bytes: BYTES_MAX.min(session.fetch_bytes_max("")),
                 wait: WAIT,
             };

@@ -49,6 +49,8 @@ type Key = (Uuid, i32);
 pub struct QueueLimits {
     /// Maximum number of records.
     pub max_records: i64,
+    /// Whether first deliveries may exceed `max_records` to reach the end of a batch.
+    pub completes_batches: bool,
     /// Maximum size of the records. The first may exceed it.
     pub max_bytes: usize,
     /// How long to wait for a first record.
@@ -437,6 +439,7 @@ impl QueueWorker {
                 worker: self.id,
                 token: rand::random(),
                 max_records: limits.max_records - records,
+                completes_batches: limits.completes_batches,
                 takes_final_attempt: records == 0 && has_drained,
             };
             let supply = share.take(&Demand {

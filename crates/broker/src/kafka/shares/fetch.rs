@@ -1,7 +1,6 @@
 //! ShareFetch and ShareAcknowledge.
 //!
-//! A fetch acquires at most `MaxRecords` in both acquire modes, and returns as soon as it has any
-//! record or the results of acknowledgements.
+//! A fetch returns as soon as it has any record or the results of acknowledgements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,6 +26,8 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// A throttled request is held at least this long, because some clients ignore the throttle time.
 const THROTTLED_WAIT_MIN: Duration = Duration::from_millis(500);
+/// The acquire mode in which `MaxRecords` is rounded up to whole batches.
+const BATCH_OPTIMIZED: i8 = 0;
 /// Maximum number of partitions that a request names.
 const PARTITIONS_MAX: usize = 10_000;
 
@@ -124,6 +125,7 @@ async fn acquire(
     loop {
         let limits = QueueLimits {
             max_records: max_records.into(),
+            completes_batches: request.share_acquire_mode == BATCH_OPTIMIZED,
             max_bytes: max_bytes.min(session.fetch_bytes_max(client.name())),
             wait: wait.saturating_sub(started.elapsed()),
         };

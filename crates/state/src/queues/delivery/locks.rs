@@ -46,6 +46,8 @@ pub struct Fetch {
     /// A random number that identifies the new locks in receipts.
     pub token: u64,
     pub max_records: i64,
+    /// Whether first deliveries may exceed `max_records` to reach the end of a batch.
+    pub completes_batches: bool,
     /// Whether the worker can take a final attempt, which must be alone in its response.
     pub takes_final_attempt: bool,
 }
@@ -177,7 +179,9 @@ impl Delivery {
     ) -> Acquisition {
         let mut result = Acquisition::default();
         let full_size = fetch.max_records.min(self.share());
-        let (mut size, mut taken) = (full_size.min(self.allowance(fetch.worker)), 0);
+        let allowance = self.allowance(fetch.worker);
+        let (mut size, mut taken) = (full_size.min(allowance), 0);
+        let mut completes_batches = fetch.completes_batches;
         while taken < size
             && let Some((range, failures, Found::Records(loaded))) = self.skip_gaps(log)
         {
@@ -188,7 +192,9 @@ impl Delivery {
                 result.reached_final_attempt = true;
                 size = i64::from(fetch.takes_final_attempt);
             }
-            let wanted = range.end.min(loaded).min(range.start + size - taken);
+            completes_batches &= failures == 0;
+            let limit = if completes_batches { allowance } else { size };
+            let wanted = range.end.min(loaded).min(range.start + limit - taken);
             let offsets = match wanted > range.start {
                 true => range.start..admit(range.start..wanted),
                 false => break,

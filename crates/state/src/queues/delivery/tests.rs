@@ -91,6 +91,7 @@ impl Queue {
             worker,
             token: 0,
             max_records,
+            completes_batches: false,
             takes_final_attempt: self.delivery.holdings(worker).records == 0,
         };
         let admit = |offsets: Range<i64>| end.clamp(offsets.start, offsets.end);

@@ -130,6 +130,7 @@ async fn receive_locally(
     worker.keep_locks();
     let limits = QueueLimits {
         max_records: request.max_records.clamp(1, RECORDS_MAX).into(),
+        completes_batches: false,
         max_bytes: BYTES_MAX.min(session.fetch_bytes_max("")),
         wait,
     };
