@@ -237,6 +237,8 @@ pub(crate) struct OutgoingSnapshots {
     /// The earliest time at which the next byte may be sent.
     next: Mutex<Instant>,
     bytes_per_second: u64,
+    /// The rate that replaces `bytes_per_second` during a throttled reassignment.
+    pub(crate) throttled_rate: Mutex<Option<u64>>,
     metrics: Arc<Metrics>,
 }
 
@@ -246,6 +248,7 @@ impl OutgoingSnapshots {
             metrics,
             in_progress: Mutex::default(),
             next: Mutex::new(Instant::now()),
+            throttled_rate: Mutex::default(),
             bytes_per_second: bytes_per_second.max(1),
         }
     }
@@ -337,12 +340,13 @@ impl OutgoingSnapshots {
 
     /// Waits until the rate limit allows sending `bytes`.
     pub(crate) async fn throttle(&self, bytes: u64) {
+        let rate = self.throttled_rate.lock().unwrap_or(self.bytes_per_second);
         let at = {
             let mut next = self.next.lock();
             let now = Instant::now();
             // Allow a burst to make up for idle time between requests.
             let at = (*next).max(now.checked_sub(SLACK_MAX).unwrap_or(now));
-            *next = at + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
+            *next = at + Duration::from_secs_f64(bytes as f64 / rate as f64);
             at
         };
         let wait = at.saturating_duration_since(Instant::now());

@@ -36,6 +36,7 @@ mod produce;
 mod queue_worker;
 mod reader;
 mod transactions;
+mod transfer_rate;
 mod watch;
 
 use std::sync::Arc;

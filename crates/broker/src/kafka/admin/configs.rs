@@ -39,7 +39,7 @@ const REPLICAS: usize = 3;
 const BOOLEAN: i8 = 1;
 const TEXT: i8 = 2;
 const INTEGER: i8 = 3;
-const LONG: i8 = 5;
+pub(super) const LONG: i8 = 5;
 const LIST: i8 = 7;
 
 /// Kafka's number for a configuration source.
@@ -264,7 +264,7 @@ fn broker_config(
                 ..describe_configs::DescribeConfigsResourceResult::default()
             }
         });
-    Ok(values.collect())
+    Ok(values.chain(super::throttle::entry(client)).collect())
 }
 
 /// Kafka's key, the corresponding Timberline key (or an empty string), and the value.
@@ -398,11 +398,12 @@ async fn change(
     changes: Vec<ConfigChange>,
     validate_only: bool,
 ) -> (i16, Option<String>) {
-    // Kafka's tools delete any broker throttle settings that they may have set, so accept such
-    // deletions.
-    let only_deletes = kind == BROKER && changes.iter().all(|entry| entry.value.is_none());
-    if changes.is_empty() || only_deletes {
+    if changes.is_empty() {
         return (0, None);
+    }
+    if kind == BROKER {
+        let done = super::throttle::change(client, name, &changes, validate_only);
+        return done.map_or_else(|cause| error::code_and_message(&cause), |()| (0, None));
     }
     if kind == GROUP {
         let alter = AlterQueueConfigRequest {
@@ -415,12 +416,7 @@ async fn change(
         return done.map_or_else(|cause| error::code_and_message(&cause), |_| (0, None));
     }
     if kind != TOPIC {
-        let cause = match kind {
-            BROKER => {
-                "a broker reads its configuration at startup; only topic and group configurations can be changed"
-            }
-            _ => "only topic and group configurations can be changed",
-        };
+        let cause = "only topic and group configurations can be changed";
         return error::code_and_message(&ApiError::new(Reason::InvalidArgument, cause));
     }
     let alter = AlterConfigRequest {

@@ -5,6 +5,7 @@ pub(super) mod configs;
 pub(super) mod placement;
 pub(super) mod quorum;
 pub(super) mod quotas;
+mod throttle;
 pub(super) mod topics;
 pub(super) mod transactions;
 pub(super) mod users;
