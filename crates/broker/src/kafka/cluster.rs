@@ -362,15 +362,24 @@ pub(super) async fn describe(
     let live = client.live(&known);
     response.controller_id = client.controller(&known, &live);
     response.cluster_id = known.cluster.unwrap_or_default().cluster_id;
-    let brokers = live
-        .into_iter()
-        .map(|entry| describe_cluster::DescribeClusterBroker {
-            broker_id: entry.id,
-            host: entry.host,
-            port: entry.port,
-            rack: entry.rack,
-            is_fenced: false,
-        });
+    let mut listed: Vec<_> = live.into_iter().map(|entry| (entry, false)).collect();
+    if request.include_fenced_brokers {
+        for (id, addresses) in client.session.brokers().iter() {
+            if listed.iter().all(|(entry, _)| entry.id != *id) {
+                listed.extend(client.endpoint(*id, addresses).map(|entry| (entry, true)));
+            }
+        }
+    }
+    let brokers =
+        listed.into_iter().map(
+            |(entry, is_fenced)| describe_cluster::DescribeClusterBroker {
+                broker_id: entry.id,
+                host: entry.host,
+                port: entry.port,
+                rack: entry.rack,
+                is_fenced,
+            },
+        );
     response.brokers = brokers.collect();
     Ok(response)
 }

@@ -154,11 +154,12 @@ api! {
 }
 
 api! {
-    list_transactions = 66, "ListTransactions", 0 to 1, flexible from 0;
+    list_transactions = 66, "ListTransactions", 0 to 2, flexible from 0;
     Request {
         state_filters: Vec<String> [];
         producer_id_filters: Vec<i64> [];
         duration_filter: i64 [1] = -1;
+        transactional_id_pattern: Option<String> [2];
     }
     Response {
         throttle_time_ms: i32 [];

@@ -57,7 +57,11 @@ impl Subscription {
     }
 }
 
-fn compile(pattern: &str) -> Result<Regex, Error> {
+/// Compiles a pattern that must match a whole name.
+///
+/// # Errors
+/// The pattern is invalid or exceeds a limit.
+pub fn compile(pattern: &str) -> Result<Regex, Error> {
     if pattern.len() > limits::PATTERN_LEN_MAX {
         let reason = format!("it has more than {} bytes", limits::PATTERN_LEN_MAX);
         return Err(Error::InvalidPattern(reason));

@@ -51,6 +51,11 @@ pub(super) fn source(source: ConfigSource) -> i8 {
     }
 }
 
+/// The replication factor of a topic that is created without one.
+pub(super) fn default_replicas(client: &Client) -> usize {
+    client.session.brokers().len().clamp(1, REPLICAS)
+}
+
 fn kind(key: &str) -> i8 {
     match key {
         "cleanup.policy"
@@ -169,7 +174,11 @@ async fn entries(client: &Client, (kind, name): (i8, &str)) -> Result<Vec<Config
     let query = DescribeConfigRequest {
         topic: Some(named(name)),
     };
-    let mut entries = client.session.call(query).await?.entries;
+    let found = client.session.call(query).await.map_err(|cause| {
+        let invalid = timberline_state::topic::name::check(name).err();
+        (invalid.filter(|_| cause.reason == Some(Reason::UnknownTopic))).unwrap_or(cause)
+    });
+    let mut entries = found?.entries;
     let silent = KEYS.iter().filter(|key| !key.shows_default());
     for key in silent {
         if entries.iter().all(|entry| entry.key != key.name) {
@@ -281,7 +290,7 @@ fn broker_settings(client: &Client) -> Vec<(&'static str, &'static str, String)>
         _ => "PLAINTEXT",
     };
     let advertised = client.session.address_for_caller(&addresses.main);
-    let replicas = client.session.brokers().len().clamp(1, REPLICAS);
+    let replicas = default_replicas(client);
     let data_dir = config.storage.data_dir.to_string_lossy().into_owned();
     let offsets_minutes = config.groups.offsets_retention.0 / 60_000;
     vec![
@@ -503,11 +512,10 @@ pub(in crate::kafka) async fn alter_incrementally(
                     key: entry.name,
                     value: None,
                 }),
-                SET if target.0 == GROUP => {
+                SET => {
                     let cause = format!("`{}` cannot be set to null", entry.name);
                     rejection = Some((Code::InvalidRequest.number(), Some(cause)));
                 }
-                SET => rejection = Some(invalid(format!("`{}` cannot be set to null", entry.name))),
                 APPEND | SUBTRACT if kind(&entry.name) == LIST => {
                     match entries(client, target).await {
                         Ok(known) => {

@@ -14,7 +14,7 @@ use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::{
     CancelOperationRequest, ClusterInfoRequest, DescribeTopicRequest, ElectPreferredRequest,
     GetMetadataRequest, ListReassignmentsRequest, ListTopicsRequest, MovePartitionRequest,
-    Reassignment,
+    PartitionInfo, Reassignment,
 };
 
 use crate::kafka::cluster::named;
@@ -363,7 +363,13 @@ pub(in crate::kafka) async fn elect(
                 continue;
             }
         };
-        // Report requested partitions that already had their preferred leader.
+        let query = GetMetadataRequest {
+            topics: topic.as_deref().map(named).into_iter().collect(),
+            no_topics: topic.is_none(),
+            partitions: 0,
+        };
+        let known = client.session.local_metadata(&query)?.topics.pop();
+        let known = known.unwrap_or_default().partitions;
         for id in &partitions {
             if moves.iter().all(|entry| entry.partition != *id) {
                 let name = topic.clone().unwrap_or_default();
@@ -372,7 +378,7 @@ pub(in crate::kafka) async fn elect(
                     .or_default()
                     .push(elect_leaders::PartitionResult {
                         partition_id: *id,
-                        error_code: Code::ElectionNotNeeded.number(),
+                        error_code: why_not_elected(&known, *id).number(),
                         error_message: None,
                     });
             }
@@ -400,4 +406,15 @@ pub(in crate::kafka) async fn elect(
     );
     response.replica_election_results = results.collect();
     Ok(response)
+}
+
+/// The result for a requested partition whose leader did not move.
+fn why_not_elected(partitions: &[PartitionInfo], number: i32) -> Code {
+    match partitions.iter().find(|entry| entry.partition == number) {
+        None => Code::UnknownTopicOrPartition,
+        Some(entry) if entry.leader_id.as_ref() == entry.replicas.first() => {
+            Code::ElectionNotNeeded
+        }
+        Some(_) => Code::PreferredLeaderNotAvailable,
+    }
 }

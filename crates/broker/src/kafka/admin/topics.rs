@@ -124,9 +124,14 @@ async fn create_one(
 ) -> Result<(), ApiError> {
     let assignments = requested_assignments(&topic)?;
     let config = topic.configs.into_iter();
-    let config: HashMap<String, String> = config
-        .filter_map(|entry| Some((entry.name, entry.value?)))
-        .collect();
+    let config = config.map(|entry| match entry.value {
+        Some(value) => Ok((entry.name, value)),
+        None => {
+            let cause = format!("`{}` cannot be set to null", entry.name);
+            Err(ApiError::new(Reason::InvalidConfig, cause))
+        }
+    });
+    let config: HashMap<String, String> = config.collect::<Result<_, _>>()?;
     if validate_only {
         let wanted = config.iter();
         let wanted = wanted.map(|(name, value)| create_topics::CreatableTopicConfigs {
@@ -170,6 +175,7 @@ async fn create_one(
         assigned => assigned as i32,
     };
     result.replication_factor = match topic.assignments.first() {
+        None if topic.replication_factor == -1 => super::configs::default_replicas(client) as i16,
         None => topic.replication_factor,
         Some(first) => first.broker_ids.len() as i16,
     };

@@ -8,6 +8,7 @@ use timberline_node::{
     ListedTransactions, ProducerView, TransactionState, TransactionView, now_ms,
 };
 use timberline_proto::error::Reason;
+use timberline_state::groups::subscription::compile;
 
 use crate::kafka::response::HandlerResult;
 use crate::kafka::transactions::code;
@@ -45,6 +46,15 @@ pub(in crate::kafka) async fn list(
     _: i16,
 ) -> HandlerResult<list_transactions::Response> {
     let mut response = list_transactions::Response::default();
+    let pattern = request.transactional_id_pattern.as_deref();
+    let Ok(pattern) = pattern
+        .filter(|text| !text.is_empty())
+        .map(compile)
+        .transpose()
+    else {
+        response.error_code = Code::InvalidRegularExpression.number();
+        return Ok(response);
+    };
     let listed = match request.duration_filter < 0 {
         true => ListedTransactions::All,
         false => ListedTransactions::Busy,
@@ -69,6 +79,7 @@ pub(in crate::kafka) async fn list(
         (states.is_empty() || states.iter().any(|wanted| wanted == state(entry)))
             && (producers.is_empty() || producers.contains(&entry.producer.id))
             && (request.duration_filter < 0 || is_long())
+            && (pattern.as_ref()).is_none_or(|pattern| pattern.is_match(&entry.name))
     };
     let wanted = all.iter().filter(|entry| is_wanted(entry));
     let wanted = wanted.map(|entry| list_transactions::TransactionState {
@@ -143,7 +154,8 @@ pub(in crate::kafka) async fn producers(
                         producer_epoch: entry.epoch.into(),
                         last_sequence: entry.last_sequence.unwrap_or(-1),
                         last_timestamp: entry.last_ms,
-                        coordinator_epoch: entry.ended,
+                        // Kafka knows this only from a producer's markers.
+                        coordinator_epoch: if entry.ended > 0 { entry.ended } else { -1 },
                         current_txn_start_offset: entry.open_since.unwrap_or(-1),
                     };
                     result.active_producers = known.into_iter().map(state).collect();

@@ -264,6 +264,10 @@ pub(in crate::kafka) async fn leave(
             Ok(codes.collect())
         }
         Ok(_) => Err(Code::UnknownServerError),
+        // The group does not exist.
+        Err(cause) if code(&cause) == Code::UnknownMemberId => {
+            Ok(vec![Code::UnknownMemberId.number(); members.len()])
+        }
         Err(cause) => Err(code(&cause)),
     };
     for entry in members.iter().filter(|_| codes.is_ok()) {

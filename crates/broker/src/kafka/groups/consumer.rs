@@ -2,7 +2,7 @@
 //! which receives changes as they happen. A heartbeat response carries the changes since the
 //! previous one.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -31,6 +31,12 @@ const STATIC_LEAVE_EPOCH: i32 = -2;
 const FIRST_ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maps Kafka's assignor names to Timberline's.
 const ASSIGNORS: [(&str, &str); 2] = [("uniform", "sticky"), ("range", "range")];
+
+/// Kafka's name for one of Timberline's assignors.
+pub(super) fn kafka_assignor(name: &str) -> &str {
+    let known = ASSIGNORS.iter().find(|(_, native)| *native == name);
+    known.map_or(name, |(kafka, _)| kafka)
+}
 
 /// A group ID and a member ID.
 pub(super) type MemberKey = (String, String);
@@ -84,6 +90,19 @@ impl Members {
                 && entry.connection.strong_count() > 0
                 && entry.last_heartbeat.elapsed() < entry.session
         })
+    }
+
+    /// The IDs of a group's members that use the classic protocol.
+    pub(super) async fn classic_ids(&self, group: &str) -> HashSet<String> {
+        let members: Vec<_> = (self.0.lock().iter())
+            .filter(|((of, _), _)| of == group)
+            .map(|((_, id), entry)| (id.clone(), Arc::clone(entry)))
+            .collect();
+        let mut ids = HashSet::new();
+        for (id, entry) in members {
+            ids.extend(entry.lock().await.is_classic.then_some(id));
+        }
+        ids
     }
 
     pub(super) fn remove(&self, name: &MemberKey) {

@@ -12,6 +12,7 @@ use timberline_proto::v1::{
 };
 
 use super::code;
+use super::consumer::kafka_assignor;
 use crate::kafka::cluster::uuid;
 use crate::kafka::error::list_code;
 use crate::kafka::response::HandlerResult;
@@ -39,8 +40,8 @@ fn state(state: i32, is_classic: bool) -> &'static str {
 /// Kafka's name for the group type. An empty group may have either type.
 fn kind(classic: Option<&String>) -> &'static str {
     match classic {
-        Some(_) => "Classic",
-        None => "Consumer",
+        Some(_) => "classic",
+        None => "consumer",
     }
 }
 
@@ -246,10 +247,12 @@ pub(in crate::kafka) async fn assigned(
                 let epoch = i32::try_from(found.group_epoch).unwrap_or(i32::MAX);
                 described.group_state = state(found.state, false).to_owned();
                 (described.group_epoch, described.assignment_epoch) = (epoch, epoch);
-                described.assignor_name = found.assignor;
+                described.assignor_name = kafka_assignor(&found.assignor).to_owned();
+                let classic = client.members().classic_ids(&described.group_id).await;
                 let members = found.members.into_iter().map(|entry| {
                     let wanted = entry.subscription.unwrap_or_default();
                     consumer_group_describe::Member {
+                        member_type: (!classic.contains(&entry.member_id)).into(),
                         member_id: entry.member_id,
                         instance_id: entry.instance_id,
                         rack_id: Some(entry.rack).filter(|rack| !rack.is_empty()),
@@ -260,7 +263,6 @@ pub(in crate::kafka) async fn assigned(
                         subscribed_topic_regex: wanted.topic_pattern,
                         assignment: assignment(entry.assigned),
                         target_assignment: assignment(entry.target),
-                        member_type: 1,
                     }
                 });
                 described.members = members.collect();

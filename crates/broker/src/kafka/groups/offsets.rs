@@ -216,6 +216,16 @@ fn response_fields(entry: Result<CommittedOffset, Code>) -> (i16, CommittedOffse
     }
 }
 
+/// Checks that a group exists and that the client may delete its offsets.
+async fn check_group(client: &Client, group_id: String) -> Result<(), ApiError> {
+    (client.session).allow(Operation::Delete, Resource::Group(&group_id))?;
+    let query = FetchOffsetsRequest {
+        group_id,
+        ..FetchOffsetsRequest::default()
+    };
+    client.session.call(query).await.map(drop)
+}
+
 pub(in crate::kafka) async fn delete(
     client: &Client,
     request: offset_delete::Request,
@@ -255,9 +265,8 @@ pub(in crate::kafka) async fn delete(
     };
     let mut response = offset_delete::Response::default();
     let results = match query.topics.is_empty() {
-        true => client
-            .session
-            .allow(Operation::Delete, Resource::Group(&query.group_id))
+        true => check_group(client, query.group_id)
+            .await
             .map(|()| Vec::new()),
         false => client.session.call(query).await.map(|done| done.results),
     };

@@ -198,6 +198,13 @@ impl Groups {
                 });
                 for partition in partitions {
                     let tp = Tp { topic, partition };
+                    if let Err(error @ Error::UnknownPartition { .. }) =
+                        check_partition(tp, context.topics)
+                        && group.offset(tp).is_none()
+                    {
+                        results.push(Err((tp, error)));
+                        continue;
+                    }
                     if subscribed.contains(&topic) {
                         let members = group.member_count();
                         results.push(Err((tp, Error::NotEmpty(members))));
