@@ -87,6 +87,7 @@ impl Mirror {
         let found = match admin.describe_topic(name).await {
             Ok(target) => {
                 let mut found = settings::differences(&source, &target.config);
+                found.extend(settings::shorter_defaults(&source, &target.config));
                 found.extend(partition_count_note(target.topic.partitions.len(), count));
                 let wanted = [timberline_client::TopicSelection::all(&**name)];
                 let known = self.checkpoints(&wanted).await?;
@@ -112,7 +113,7 @@ impl Mirror {
             }
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
                 match settings::plan(&admin, name, count, &source).await {
-                    Ok((_, notes)) => notes,
+                    Ok((_, notes)) => [notes, settings::shorter_defaults(&source, &[])].concat(),
                     Err(error) if error.is_retriable() => return Err(error.into()),
                     Err(error) => vec![format!(
                         "the topic cannot be copied: {}",
@@ -223,7 +224,7 @@ impl Mirror {
     }
 }
 
-fn partition_count_note(target: usize, source: i32) -> Option<String> {
+pub(crate) fn partition_count_note(target: usize, source: i32) -> Option<String> {
     let source = source as usize;
     match target.cmp(&source) {
         std::cmp::Ordering::Equal => None,

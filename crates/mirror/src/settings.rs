@@ -243,6 +243,39 @@ pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<Str
     relevant.filter_map(differs).collect()
 }
 
+/// Warns of retention that a source topic inherits from its brokers, if the target's default keeps
+/// fewer records. Without the target's entries, Timberline's own defaults are assumed.
+pub(crate) fn shorter_defaults(source: &[Setting], target: &[ConfigEntry]) -> Vec<String> {
+    const LIMITS: [(&str, &str, &str); 2] = [
+        ("retention.bytes", "log.retention_bytes", "-1"),
+        ("retention.ms", "log.retention_time", "604800000"),
+    ];
+    const RISK: &str = "A tool that removes undeclared topic settings, such as Terraform or Strimzi, would then delete records";
+    let inherited =
+        |key: &str| (source.iter()).find(|item| item.key == key && item.origin != Origin::Topic);
+    if inherited(CLEANUP).is_some_and(|policy| policy.value == COMPACT) {
+        return vec![format!(
+            "{CLEANUP}={COMPACT} is the default of the source's brokers, but not of the target's. {RISK}: declare it for the topic"
+        )];
+    }
+    if (source.iter()).any(|item| item.key == CLEANUP && item.value == COMPACT) {
+        return Vec::new();
+    }
+    let limit = |text: &str| text.parse::<u64>().unwrap_or(u64::MAX);
+    let notes = LIMITS.into_iter().filter_map(|(key, broker_key, built_in)| {
+        let entry = target.iter().find(|entry| entry.key == key);
+        let default = entry.map_or(built_in, |entry| &entry.default_value);
+        let item = inherited(key).filter(|item| !item.is_same(default))?;
+        (limit(default) < limit(&item.value)).then(|| {
+            format!(
+                "{key}={} is the default of the source's brokers, but the target's is {default}. {RISK}: raise {broker_key} on the target's brokers",
+                item.value
+            )
+        })
+    });
+    notes.collect()
+}
+
 /// Returns the largest `max.message.bytes`, up to `wanted`, that the topic accepts.
 ///
 /// # Errors
@@ -304,6 +337,22 @@ mod tests {
             key: key.to_owned(),
             value: value.to_owned(),
             ..ConfigEntry::default()
+        }
+    }
+
+    #[test]
+    fn a_default_that_keeps_fewer_records_is_reported() {
+        for (value, origin, default, is_reported) in [
+            ("-1", Origin::Brokers, "3000", true),
+            ("604800000", Origin::BuiltIn, "3000", true),
+            ("-1", Origin::Topic, "3000", false),
+            ("1000", Origin::Brokers, "3000", false),
+            ("-1", Origin::Brokers, "-1", false),
+        ] {
+            let mut target = entry("retention.ms", value);
+            target.default_value = default.to_owned();
+            let notes = shorter_defaults(&[setting("retention.ms", value, origin)], &[target]);
+            assert_eq!(notes.len(), usize::from(is_reported), "{value} {default}");
         }
     }
 

@@ -15,6 +15,7 @@ use crate::copy::checkpoint;
 use crate::deletion_watch::DeletionWatch;
 use crate::identity::Comparison;
 use crate::partition::{Halt, NOT_A_COPY, Partition, Target, truncated_message};
+use crate::plan::partition_count_note;
 use crate::positions::Positions;
 use crate::settings::{self, MESSAGE_BYTES};
 use crate::source::{SourceMetadata, Topic};
@@ -213,6 +214,11 @@ impl Mirror {
                     let source_settings = self.source.settings(name).await?;
                     let differences = settings::differences(&source_settings, &target_topic.config);
                     self.differences.add(name, differences);
+                    let in_target = target_topic.topic.partitions.len();
+                    let mut risks =
+                        settings::shorter_defaults(&source_settings, &target_topic.config);
+                    risks.extend(partition_count_note(in_target, count));
+                    self.differences.add(name, risks);
                     self.note_compaction(name, &source_settings);
                     self.settings.insert(Arc::clone(name), source_settings);
                 }
@@ -228,8 +234,11 @@ impl Mirror {
                     .collect();
                 self.note_offsets(name, &firsts);
                 self.note_compaction(name, &source_settings);
+                let created = admin.describe_topic(name).await?;
+                let risks = settings::shorter_defaults(&source_settings, &created.config);
+                self.differences.add(name, risks);
                 self.settings.insert(Arc::clone(name), source_settings);
-                Ok(admin.describe_topic(name).await?)
+                Ok(created)
             }
             Err(error) => Err(error.into()),
         }

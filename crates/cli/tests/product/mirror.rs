@@ -157,7 +157,9 @@ fn mirror_resumes_after_source_deletions_and_foreign_target_writes() {
         values
     };
     produce(&source_broker, "t", 0..100);
-    target.run(&mirror).ok();
+    target
+        .run(&mirror)
+        .fails(0, &["3 partitions in the target and 1"]);
     // Simulate a kill before the last checkpoint: later records match the source.
     target
         .run_with(&["produce", "t", "-p", "0", "-K", ":"], "0:7000\n1:7001\n")
