@@ -147,6 +147,7 @@ async fn verify(mirror: &mut Mirror, format: Format) -> Result<(), Failure> {
         "records": result.records,
         "groups": result.groups,
         "differences": result.differences,
+        "notes": result.notes,
     });
     print(format, &value, || {
         let summary = format!(
@@ -156,7 +157,9 @@ async fn verify(mirror: &mut Mirror, format: Format) -> Result<(), Failure> {
             count(result.groups, "group"),
             count(result.differences.len(), "difference")
         );
-        [&result.differences[..], &[summary]].concat().join("\n")
+        [&result.notes[..], &result.differences, &[summary]]
+            .concat()
+            .join("\n")
     })?;
     match result.differences.is_empty() {
         true => Ok(()),

@@ -259,3 +259,20 @@ fn the_mirror_reports_everything_that_the_source_deleted_between_runs() {
         assert!(differences.contains(part), "{part}: {differences}");
     }
 }
+
+#[test]
+fn retention_in_one_cluster_is_no_difference_in_the_copy() {
+    let (source, address) = source_with(&HOUSEKEEPING);
+    let target = Broker::start();
+    let mirror = |flag| run(&target, &format!("mirror --from {address} {flag}"));
+    run(&source, "topic create t").ok();
+    feed(&source, "produce t", "a\nb\n").ok();
+    mirror("-e").fails(0, &[]);
+    run(&source, "topic config t --set retention.ms=1").ok();
+    await_values(&source, str::is_empty);
+    let verified = mirror("--verify").fails(0, &[]).out;
+    assert!(
+        verified.contains("deleted them in the source: 2"),
+        "{verified}"
+    );
+}

@@ -3,18 +3,22 @@
 
 mod readers;
 mod records;
+mod retention;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use timberline_client::{PartitionState, Reason};
+use timberline_client::{Reason, TopicDescription};
+use timberline_kafka::Code;
 
 use self::readers::Readers;
+use self::retention::Retention;
 use crate::deletion_watch::tombstone_retention;
 use crate::groups::is_checkpoint_group;
 use crate::labels::group_label;
 use crate::positions::Positions;
 use crate::queues;
+use crate::settings::{Setting, shorter_defaults};
 use crate::source::Group;
 use crate::source::Topic;
 use crate::{Error, Mirror};
@@ -33,7 +37,12 @@ pub struct Verification {
     pub groups: usize,
     /// What differs or could not be compared: a few entries per partition, and one per group.
     pub differences: Vec<String>,
+    /// Observations that do not make the copy wrong.
+    pub notes: Vec<String>,
 }
+
+/// How often a partition is read if retention deletes its first records meanwhile.
+const ATTEMPTS_MAX: usize = 5;
 
 /// The state of a comparison.
 struct Run<'a> {
@@ -41,6 +50,15 @@ struct Run<'a> {
     report: &'a mut dyn FnMut(&Verification),
     /// The offset mappings of partitions whose records were renumbered.
     renumbered: HashMap<(Arc<str>, i32), Positions>,
+}
+
+/// Whether a cluster no longer has the offset that was to be read.
+fn is_out_of_range(error: &Error) -> bool {
+    match error {
+        Error::Rejected { code, .. } => *code == Some(Code::OffsetOutOfRange),
+        Error::Target(error) => error.reason() == Some(Reason::OffsetOutOfRange),
+        _ => false,
+    }
 }
 
 impl Mirror {
@@ -109,7 +127,7 @@ impl Mirror {
         topic: &Topic,
         run: &mut Run<'_>,
     ) -> Result<(), Error> {
-        let target = match self.client.admin().describe_topic(name).await {
+        let mut target = match self.client.admin().describe_topic(name).await {
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
                 run.result
                     .differences
@@ -122,20 +140,23 @@ impl Mirror {
         if in_source != in_target {
             run.result.differences.push(format!("{name}: the partition count is {in_source} in the source and {in_target} in the target"));
         }
-        let is_compacted = tombstone_retention(&self.source.settings(name).await?).is_some();
+        let settings = self.source.settings(name).await?;
+        let risks = shorter_defaults(&settings, &target.config);
+        (run.result.notes).extend(risks.iter().map(|text| format!("{name}: {text}")));
         for (number, &leader) in (0..in_target as i32).zip(&topic.leaders) {
-            let found = match target
-                .partitions
-                .iter()
-                .find(|state| state.partition == number)
-            {
-                Some(state) => {
-                    self.verify_partition((name, leader), state, is_compacted, run)
-                        .await
+            let (mut attempt, records) = (1, run.result.records);
+            let found = loop {
+                let location = (name, number, leader);
+                match self
+                    .verify_partition(location, &settings, &target, run)
+                    .await
+                {
+                    Err(error) if is_out_of_range(&error) && attempt < ATTEMPTS_MAX => {
+                        (attempt, run.result.records) = (attempt + 1, records);
+                        target = self.client.admin().describe_topic(name).await?;
+                    }
+                    found => break found,
                 }
-                None => Err(Error::Unreadable(
-                    "it has no leader in the target".to_owned(),
-                )),
             };
             let found = found
                 .unwrap_or_else(|error| vec![format!("could not be compared: {}", error.cause())]);
@@ -150,13 +171,15 @@ impl Mirror {
 
     async fn verify_partition(
         &mut self,
-        (topic, leader): (&Arc<str>, i32),
-        target: &PartitionState,
-        is_compacted: bool,
+        (topic, number, leader): (&Arc<str>, i32, i32),
+        settings: &[Setting],
+        described: &TopicDescription,
         run: &mut Run<'_>,
     ) -> Result<Vec<String>, Error> {
-        let (number, mut found) = (target.partition, Vec::new());
-        let target = target.log_start_offset..target.high_watermark;
+        let state = (described.partitions.iter()).find(|state| state.partition == number);
+        let state =
+            state.ok_or_else(|| Error::Unreadable("it has no leader in the target".to_owned()))?;
+        let (target, mut found) = (state.log_start_offset..state.high_watermark, Vec::new());
         let end = self.source.high_watermark((topic, number), leader).await?;
         let source = self.source.range(topic, number, leader).await?;
         if source.end < end {
@@ -166,18 +189,23 @@ impl Mirror {
                 end - 1
             ));
         }
-        let same_offsets =
-            self.preserves_offsets && !run.renumbered.contains_key(&(Arc::clone(topic), number));
-        for (name, source, target) in [
-            ("start", source.start, target.start),
-            ("end", source.end, target.end),
-        ] {
-            if same_offsets && source != target {
-                found.push(format!(
-                    "the {name} offset is {source} in the source and {target} in the target"
-                ));
-            }
-        }
+        let mapping = run.renumbered.get(&(Arc::clone(topic), number));
+        let same_offsets = self.preserves_offsets && mapping.is_none();
+        let describe = |name, source: i64, target: i64| {
+            (same_offsets && source != target).then(|| {
+                format!("the {name} offset is {source} in the source and {target} in the target")
+            })
+        };
+        found.extend(describe("end", source.end, target.end));
+        let starts = describe("start", source.start, target.start);
+        let of_source = Retention::of(|key| {
+            (settings.iter().find(|item| item.key == key)).map(|item| &item.value)
+        });
+        // Only the source's retention excuses a record, also one that the target has deleted.
+        let only_in_source = if same_offsets { target.start } else { 0 };
+        let only_in_source = of_source.before(only_in_source, u64::try_from(state.size_bytes).ok());
+        let source_start = mapping.map_or(source.start, |at| at.target_offset_of(source.start));
+        let only_in_target = of_source.before(source_start, None);
         let before = run.result.records;
         let mut progress = |records| {
             run.result.records = before + records;
@@ -187,13 +215,22 @@ impl Mirror {
             (&mut self.source, leader),
             &self.client,
             (topic, number),
-            (source, target),
+            [(source, only_in_source), (target, only_in_target)],
             &mut progress,
         );
-        found.extend(match is_compacted {
+        found.extend(match tombstone_retention(settings).is_some() {
             true => records::compare_latest(&mut readers, same_offsets, records::KEYS_MAX).await?,
             false => records::compare_all(&mut readers, same_offsets).await?,
         });
+        for (deleted, cluster) in readers.into_deleted().iter().zip(["target", "source"]) {
+            found.extend(starts.clone().filter(|_| deleted.has_others));
+            if deleted.expired > 0 {
+                run.result.notes.push(format!(
+                    "{topic}/{number}: records not compared, because retention has deleted them in the {cluster}: {}",
+                    deleted.expired
+                ));
+            }
+        }
         Ok(found)
     }
 

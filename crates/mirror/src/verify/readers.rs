@@ -9,6 +9,7 @@ use timberline_client::{Client, Consumer, ConsumerOptions, Isolation, Position};
 use tokio::time::{Instant, timeout};
 
 use super::records::{Fingerprint, Logs};
+use super::retention::Deleted;
 use crate::Error;
 use crate::source::Source;
 
@@ -20,14 +21,16 @@ struct Cursor {
     range: Range<i64>,
     next: i64,
     buffered: VecDeque<Fingerprint>,
+    deleted: Deleted,
 }
 
 impl Cursor {
-    fn new(range: Range<i64>) -> Cursor {
+    fn new((range, deleted): (Range<i64>, Deleted)) -> Cursor {
         Cursor {
             next: range.start,
             range,
             buffered: VecDeque::new(),
+            deleted,
         }
     }
 
@@ -36,7 +39,9 @@ impl Cursor {
     }
 
     fn push(&mut self, record: Fingerprint) {
-        if (self.next..self.range.end).contains(&record.offset) {
+        if (self.next..self.range.end).contains(&record.offset)
+            && !self.deleted.excuses(record.offset, record.timestamp)
+        {
             self.buffered.push_back(record);
         }
     }
@@ -68,7 +73,7 @@ impl<'a> Readers<'a> {
         (source, leader): (&'a mut Source, i32),
         client: &'a Client,
         (topic, partition): (&'a Arc<str>, i32),
-        ranges: (Range<i64>, Range<i64>),
+        [in_source, in_target]: [(Range<i64>, Deleted); 2],
         progress: &'a mut dyn FnMut(u64),
     ) -> Readers<'a> {
         Readers {
@@ -78,18 +83,24 @@ impl<'a> Readers<'a> {
             consumer: None,
             topic,
             partition,
-            in_source: Cursor::new(ranges.0),
-            in_target: Cursor::new(ranges.1),
+            in_source: Cursor::new(in_source),
+            in_target: Cursor::new(in_target),
             records: 0,
             progress,
         }
+    }
+
+    /// What was read in the source and in the target before the other's start.
+    pub(super) fn into_deleted(self) -> [Deleted; 2] {
+        [self.in_source.deleted, self.in_target.deleted]
     }
 }
 
 impl Logs for Readers<'_> {
     fn rewind(&mut self) {
         for cursor in [&mut self.in_source, &mut self.in_target] {
-            *cursor = Cursor::new(cursor.range.clone());
+            (cursor.next, cursor.deleted.expired) = (cursor.range.start, 0);
+            cursor.buffered.clear();
         }
         (self.consumer, self.records) = (None, 0);
     }

@@ -14,7 +14,7 @@ pub(super) const KEYS_MAX: usize = 900_000;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fingerprint {
     pub(super) offset: i64,
-    timestamp: i64,
+    pub(super) timestamp: i64,
     key: u64,
     content: u64,
     is_tombstone: bool,

@@ -1,0 +1,63 @@
+//! Tells records that retention has deleted in one cluster from records that are missing.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// What a topic's retention may delete.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Retention {
+    /// Records with an earlier timestamp have expired.
+    expired_before_ms: Option<i64>,
+    bytes_max: Option<u64>,
+}
+
+impl Retention {
+    /// Reads a topic's settings through `value`.
+    pub(super) fn of<'a>(value: impl Fn(&str) -> Option<&'a String>) -> Retention {
+        if !value("cleanup.policy").is_some_and(|policy| policy.contains("delete")) {
+            return Retention::default();
+        }
+        let limit = |key| value(key)?.parse::<u64>().ok();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now_ms = now.unwrap_or_default().as_millis() as i64;
+        Retention {
+            expired_before_ms: limit("retention.ms").map(|ms| now_ms.saturating_sub_unsigned(ms)),
+            bytes_max: limit("retention.bytes"),
+        }
+    }
+
+    /// For a partition that starts at `start`, as an offset of the other cluster, and has this
+    /// size if that is known.
+    pub(super) fn before(self, start: i64, size: Option<u64>) -> Deleted {
+        Deleted {
+            start,
+            expired_before_ms: self.expired_before_ms,
+            is_full: (self.bytes_max).is_some_and(|max| size.is_none_or(|size| size >= max)),
+            expired: 0,
+            has_others: false,
+        }
+    }
+}
+
+/// The records of one cluster that precede the start of the other's partition.
+pub(super) struct Deleted {
+    start: i64,
+    expired_before_ms: Option<i64>,
+    is_full: bool,
+    /// How many of them retention explains.
+    pub(super) expired: u64,
+    /// Whether there are any that it does not explain.
+    pub(super) has_others: bool,
+}
+
+impl Deleted {
+    /// Whether the other cluster's retention has deleted this record. Counts it.
+    pub(super) fn excuses(&mut self, offset: i64, timestamp: i64) -> bool {
+        if offset >= self.start {
+            return false;
+        }
+        let is_expired = self.is_full || Some(timestamp) < self.expired_before_ms;
+        self.expired += u64::from(is_expired);
+        self.has_others |= !is_expired;
+        is_expired
+    }
+}
