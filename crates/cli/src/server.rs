@@ -30,6 +30,9 @@ use crate::values::parse_pair;
 const NO_SPACE: &str =
     "Free a few MiB on the data disk and restart the broker; you can then delete topics.";
 
+/// Advice for a configuration file of Kafka.
+const PROPERTIES: &str = "The file must be TOML. Pass Kafka's settings as variables, such as KAFKA_NUM_PARTITIONS for num.partitions, with --kafka-environment, or look up each with `timberline explain SETTING`.";
+
 /// Advice for a failure to create threads at startup.
 const NO_THREADS: &str = "Raise the process limit (TasksMax=, ulimit -u, or the container's pids limit); the data directory is intact.";
 
@@ -320,8 +323,17 @@ fn configure(args: &ServerArgs, environment: &[(String, String)]) -> Result<Brok
         kafka_advertise: args.kafka_advertise.clone(),
         set: args.set.clone(),
     };
-    let mut config =
-        load(args.config.as_deref(), environment.to_vec(), &overrides).map_err(config_failure)?;
+    let is_properties = (args.config.as_ref()).is_some_and(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "properties")
+    });
+    let loaded = load(args.config.as_deref(), environment.to_vec(), &overrides);
+    let mut config = loaded.map_err(|error| match error {
+        ConfigError::Syntax { .. } | ConfigError::UnknownKey { .. } if is_properties => {
+            config_failure(error).next(PROPERTIES)
+        }
+        _ => config_failure(error),
+    })?;
     if let Some(filter) = args
         .log_filter
         .clone()

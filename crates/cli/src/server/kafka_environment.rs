@@ -63,6 +63,9 @@ pub(super) fn translate(
             }
         }
     }
+    let is_bitnami = (environment.iter())
+        .any(|(name, _)| name.starts_with("KAFKA_CFG_") || name == "ALLOW_PLAINTEXT_LISTENER");
+    translation.open_authorizer();
     translation.reject_security()?;
     translation.equivalents()?;
     translation.cleanup_policy();
@@ -82,9 +85,12 @@ pub(super) fn translate(
                 port: 9092,
             };
             translation.listen("listen.kafka", &default)?;
-            translation
-                .settings
-                .insert("listen.kafka_advertise", "localhost:9092".to_owned());
+            // Bitnami's image advertises the container's own address.
+            if !is_bitnami {
+                (translation.settings)
+                    .insert("listen.kafka_advertise", "localhost:9092".to_owned());
+                translation.warnings.push("the broker advertises localhost:9092, which other containers cannot reach; for them, set KAFKA_ADVERTISED_LISTENERS".to_owned());
+            }
         }
     }
     translation.report_remaining();
@@ -123,6 +129,30 @@ impl Translation {
         }
         self.settings.insert(key, value);
         Ok(())
+    }
+
+    /// Accepts Kafka's own authorizer if it allows everyone, which it does until there are ACLs.
+    fn open_authorizer(&mut self) {
+        const AUTHORIZERS: [&str; 3] = [
+            "kafka.security.auth.SimpleAclAuthorizer",
+            "kafka.security.authorizer.AclAuthorizer",
+            "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        ];
+        let value = |setting| self.remaining.get(setting).map(|variable| &*variable.value);
+        let is_open = value("allow.everyone.if.no.acl.found")
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        if is_open
+            && value("authorizer.class.name").is_some_and(|class| AUTHORIZERS.contains(&class))
+        {
+            for setting in [
+                "allow.everyone.if.no.acl.found",
+                "authorizer.class.name",
+                "super.users",
+            ] {
+                self.take(setting);
+            }
+            self.warnings.push("the authorizer allows everyone, so access control stays off and requests for ACLs fail; see access.mode".to_owned());
+        }
     }
 
     fn reject_security(&self) -> Result<(), String> {
@@ -389,6 +419,9 @@ impl Translation {
         let mut voters = self.take_list("controller.quorum.voters");
         if voters.is_empty() {
             voters = self.take_list("controller.quorum.bootstrap.servers");
+            if let [only] = &voters[..] {
+                self.warnings.push(format!("KAFKA_CONTROLLER_QUORUM_BOOTSTRAP_SERVERS lists only {only}, so this broker forms a cluster of its own; for several brokers, list them all"));
+            }
         }
         let voters: Vec<(&str, &str)> = voters
             .iter()

@@ -150,3 +150,25 @@ fn errors_name_the_variable() {
         );
     }
 }
+
+#[test]
+fn defaults_follow_the_image_and_doubtful_ones_are_reported() {
+    let bitnami = translated("CFG_ZOOKEEPER_CONNECT=z").unwrap();
+    assert!(!bitnami.settings.contains_key("listen.kafka_advertise"));
+    for (variables, part) in [
+        ("NODE_ID=1", "other containers cannot reach"),
+        (
+            "CONTROLLER_QUORUM_BOOTSTRAP_SERVERS=a:9093",
+            "a cluster of its own",
+        ),
+        (
+            "AUTHORIZER_CLASS_NAME=kafka.security.authorizer.AclAuthorizer ALLOW_EVERYONE_IF_NO_ACL_FOUND=true SUPER_USERS=User:a",
+            "access control stays off",
+        ),
+    ] {
+        let warnings = translated(variables).unwrap().warnings.join("\n");
+        assert!(warnings.contains(part), "{warnings}");
+    }
+    translated("AUTHORIZER_CLASS_NAME=com.example.Own ALLOW_EVERYONE_IF_NO_ACL_FOUND=true")
+        .unwrap_err();
+}
