@@ -116,23 +116,11 @@ fn parse(text: &str) -> Result<Vec<(String, String)>, &'static str> {
         if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             profile = name.trim().trim_start_matches("profile ").trim();
             profiles.entry(profile).or_default();
-        } else if let Some((name, value)) = line
-            .split_once('=')
-            .filter(|_| !line.starts_with(['#', ';']))
-        {
-            let exported = name
-                .strip_prefix("export")
-                .filter(|rest| rest.starts_with([' ', '\t']));
-            // A semicolon ends a shell command.
-            let value = match exported {
-                Some(_) => value.strip_suffix(';').unwrap_or(value),
-                None => value,
-            };
-            let pair = (
-                exported.unwrap_or(name).trim().to_owned(),
-                unquoted(value).to_owned(),
-            );
-            profiles.entry(profile).or_default().push(pair);
+        } else if !line.starts_with(['#', ';']) && line.contains('=') {
+            profiles
+                .entry(profile)
+                .or_default()
+                .extend(assignments(line));
         }
     }
     match (profiles.remove("default"), profiles.len()) {
@@ -142,14 +130,43 @@ fn parse(text: &str) -> Result<Vec<(String, String)>, &'static str> {
     }
 }
 
-/// A value without its quotes or its trailing comment.
-fn unquoted(value: &str) -> &str {
-    let quoted = |quote| Some(value.trim_start().strip_prefix(quote)?.split_once(quote)?.0);
-    let comment = [" #", "\t#", " ;", "\t;"]
-        .iter()
-        .filter_map(|start| value.find(start))
-        .min();
-    (quoted('"').or_else(|| quoted('\''))).unwrap_or(value[..comment.unwrap_or(value.len())].trim())
+/// The assignments of one line. A shell command can have several.
+fn assignments(mut line: &str) -> Vec<(String, String)> {
+    let mut pairs = Vec::new();
+    while let Some((before, after)) = line
+        .split_once('=')
+        .filter(|(before, _)| !before.contains('#'))
+    {
+        let is_shell = !before.ends_with([' ', '\t']);
+        // Commands such as `export` may precede the name.
+        let name = before
+            .trim_end()
+            .rsplit([' ', '\t', ';'])
+            .next()
+            .unwrap_or_default();
+        let (value, rest) = split_value(after.trim_start());
+        pairs.push((name.to_owned(), value.to_owned()));
+        line = if is_shell { rest } else { "" };
+    }
+    pairs
+}
+
+/// A value without its quotes, and what follows it. An unquoted one is a word, up to a semicolon
+/// that ends a shell command.
+fn split_value(text: &str) -> (&str, &str) {
+    let quoted = |quote| text.strip_prefix(quote)?.split_once(quote);
+    let word = text.split([' ', '\t']).next().unwrap_or_default();
+    let word = if word.starts_with(['#', ';']) {
+        ""
+    } else {
+        word
+    };
+    let is_command = |rest: &str| rest.is_empty() || rest == "export" || rest.contains('=');
+    let end = match word.split_once(';') {
+        Some((value, rest)) if is_command(rest) => value.len(),
+        _ => word.len(),
+    };
+    (quoted('"').or_else(|| quoted('\''))).unwrap_or(text.split_at(end))
 }
 
 #[cfg(test)]
@@ -161,6 +178,9 @@ mod tests {
         for text in [
             "key=a+b/c=",
             "export key=a+b/c=;",
+            "export key=a+b/c=; # key=old",
+            "key=a+b/c=; export key",
+            "export key=a+b/c=;export key",
             "export key='a+b/c='  # production",
             "\u{feff}key = \"a+b/c=\"\r\n",
             "# key = old\n; key = older\nkey = a+b/c= ; rotated",
@@ -205,6 +225,15 @@ mod tests {
         assert!(
             error.contains("aws_secret_access_key is not set"),
             "{error}"
+        );
+    }
+
+    #[test]
+    fn a_shell_line_can_have_several_assignments() {
+        let expected = [("a", "1"), ("b", "2 3"), ("c", "4#;5"), ("d", "")];
+        assert_eq!(
+            parse("export a=1 b='2 3'; export c=4#;5 d= # none").unwrap(),
+            expected.map(|(name, value)| (name.to_owned(), value.to_owned()))
         );
     }
 }
