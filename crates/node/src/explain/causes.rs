@@ -157,11 +157,19 @@ impl Evidence {
         let others = (self.partitions.iter())
             .filter(|other| other.topic == hot.topic && other.number != hot.number);
         let is_cooler = |other: &PartitionEvidence| {
-            let received = other.received_within(hot.delay(), self.now);
+            let (received, unread) = (
+                other.received_within(hot.delay(), self.now),
+                hot.position.unread as f64,
+            );
             // The backlog may be older than the other partition, or than a change of the keys.
             let rates = other.write_rate().zip(hot.write_rate());
-            hot.position.unread as f64 >= HOT_FACTOR * received
-                && rates.is_none_or(|(other, hot)| hot >= 2.0 * other)
+            let is_counted = unread >= HOT_FACTOR * received
+                && rates.is_none_or(|(other, hot)| hot >= 2.0 * other);
+            // Without a count for that whole time, the recent rate must account for the backlog.
+            let is_measured = rates.is_some_and(|(other, rate)| {
+                rate >= HOT_FACTOR * other && 2.0 * rate * hot.delay().as_secs_f64() >= unread
+            });
+            is_counted || is_measured
         };
         others.clone().next().is_some() && others.into_iter().all(is_cooler)
     }

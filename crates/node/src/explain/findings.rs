@@ -226,7 +226,7 @@ impl Evidence {
         let (is_silent, member, first) =
             (self.is_silent(member), &self.members[member], partitions[0]);
         let mut evidence = lines(partitions, |partition| match partition.last_fetch() {
-            Some(fetch) if fetch.next_offset > partition.position.next_record => format!(
+            Some(fetch) if partition.was_sent_by(fetch) => format!(
                 "{}; fetched up to offset {} as of {} ago, but not committed",
                 lag(partition),
                 fetch.next_offset,
@@ -509,6 +509,7 @@ impl Evidence {
                     let guess = match partition.was_fetched() {
                         _ if partition.is_one_behind() => "either is stuck on this record, or commits offsets that are one too low",
                         true => "has fetched them",
+                        false if partition.was_skipped() => "was last seen to read at a later offset, perhaps after a seek",
                         false => "was not seen to fetch them, so it is paused, blocked or unable to reach the leader",
                     };
                     format!("{}; client {:?} {guess}", lag(partition), self.members[owner].client_id)

@@ -69,7 +69,17 @@ impl PartitionEvidence {
 
     pub(super) fn was_fetched_within(&self, age: Duration) -> bool {
         let mut recent = (self.fetches.iter()).filter(|fetch| millis(fetch.idle_ms) <= age);
-        recent.any(|fetch| fetch.next_offset > self.position.next_record)
+        recent.any(|fetch| self.was_sent_by(fetch))
+    }
+
+    /// Whether a client got the first uncommitted record, rather than starting after it.
+    pub(super) fn was_sent_by(&self, fetch: &FetchActivity) -> bool {
+        (fetch.start_offset..fetch.next_offset).contains(&self.position.next_record)
+    }
+
+    /// Whether the latest reader started after the first uncommitted record.
+    pub(super) fn was_skipped(&self) -> bool {
+        (self.last_fetch()).is_some_and(|fetch| fetch.start_offset > self.position.next_record)
     }
 
     /// Whether a client that had waited for the first uncommitted record got it within `age`.
@@ -138,19 +148,11 @@ impl PartitionEvidence {
 
     /// An upper bound on the number of records written in the last `period`.
     pub(super) fn received_within(&self, period: Duration, now: Instant) -> f64 {
-        // Recent records may have been trimmed already.
-        let all = self.position.end as f64;
-        let active = period.saturating_sub(self.unchanged_for.unwrap_or_default());
-        // What was read before the first known commit may be a backlog of the same age.
-        let observed = self.progress.filter(|at| now - at.known_since >= period);
-        let read = match observed.zip(self.read_rate()) {
-            _ if active.is_zero() => 0.0,
-            // An idle period dilutes the rate, so everything that it was measured from counts.
-            Some((progress, rate)) => {
-                (rate * active.as_secs_f64()).max(progress.measured_offsets() as f64)
-            }
-            None => all,
+        let earlier = match self.unchanged_for >= Some(period) {
+            true => self.committed,
+            false => self.progress.and_then(|at| at.offset_before(now, period)),
         };
-        all.min(self.position.unread as f64 + read)
+        // Not from the log start, because recent records may have been trimmed already.
+        (self.position.end - earlier.unwrap_or(0)) as f64
     }
 }

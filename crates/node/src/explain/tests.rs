@@ -205,6 +205,37 @@ fn a_partition_is_not_hot_because_another_one_read_its_backlog_at_once() {
 }
 
 #[test]
+fn a_partition_is_not_hot_because_another_one_has_slowed_down() {
+    let mut evidence = group(70);
+    let ago = |age| evidence.now - seconds(age);
+    let mut other = group(0).partitions.remove(0);
+    other.number = 1;
+    let progress = [(69, 190), (30, 195), (14, 200)].into_iter();
+    other.progress = Some(
+        progress.fold(Progress::new(ago(80), 0), |at, (age, offset)| {
+            at.observe(ago(age), offset)
+        }),
+    );
+    (other.committed, other.position.unread, other.unchanged_for) =
+        (Some(200), 0, Some(seconds(14)));
+    evidence.partitions.push(other);
+    for (rate, is_hot) in [(0.0, false), (0.1, false), (2.0, true)] {
+        evidence.partitions[0].fetches[0].write_rate = Some(rate);
+        evidence.partitions[1].fetches[0].write_rate = Some(0.0);
+        assert_eq!(evidence.is_hot(&evidence.partitions[0]), is_hot, "{rate}");
+    }
+}
+
+#[test]
+fn a_record_that_a_member_has_skipped_was_not_received() {
+    let mut evidence = group(1000);
+    evidence.partitions[0].fetches[0].start_offset = 150;
+    assert_eq!(causes(&evidence), [Cause::Unknown]);
+    add_events(&mut evidence, "owner", &[800, 500, 200], RESTART);
+    assert_eq!(causes(&evidence), [Cause::Rebalances]);
+}
+
+#[test]
 fn a_record_that_no_crashing_member_received_is_not_suspected() {
     let mut evidence = group(1000);
     add_events(&mut evidence, "owner", &[800, 500, 200], RESTART);

@@ -85,7 +85,8 @@ impl Fetches {
                 all.len() - 1
             });
         let position = &mut all[index];
-        if from != position.next {
+        // A client may fetch records again that it has discarded.
+        if !(position.start..=position.next).contains(&from) {
             position.start = from;
         }
         let has_waited = std::mem::replace(&mut position.is_waiting, to == from);

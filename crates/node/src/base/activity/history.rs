@@ -67,8 +67,8 @@ pub(crate) struct Progress {
     /// When the offset was first seen. Many clients commit an unchanged offset periodically, so
     /// the time of the last commit does not show progress.
     pub(crate) moved_at: Instant,
-    /// When the partition's first offset was seen.
-    pub(crate) known_since: Instant,
+    /// The first offset that was seen, and when.
+    first: (Instant, i64),
     /// The last two intervals between changes.
     intervals: [Option<Duration>; 2],
     rate: Rate,
@@ -79,7 +79,7 @@ impl Progress {
         Progress {
             offset,
             moved_at: now,
-            known_since: now,
+            first: (now, offset),
             intervals: [None; 2],
             rate: Rate::new(now, offset),
         }
@@ -108,12 +108,14 @@ impl Progress {
         self.rate.per_second(self.moved_at, self.offset)
     }
 
-    /// The number of offsets from which the rate is computed.
-    pub(crate) fn measured_offsets(&self) -> i64 {
-        self.offset - self.earlier_offset()
+    /// The highest offset that is known to have been committed at least `age` ago.
+    pub(crate) fn offset_before(&self, now: Instant, age: Duration) -> Option<i64> {
+        let known = [self.first, self.rate.older, self.rate.newer].into_iter();
+        let early = known.filter(|(at, _)| now.saturating_duration_since(*at) >= age);
+        early.map(|(_, offset)| offset).max()
     }
 
-    /// The oldest committed offset that is still remembered.
+    /// The committed offset from which the rate is computed.
     pub(crate) fn earlier_offset(&self) -> i64 {
         self.rate.older.1
     }
