@@ -1,8 +1,8 @@
-//! Token verification keys, reloaded when their file changes.
+//! Token verification keys, reloaded from their file every few seconds.
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -25,7 +25,6 @@ pub(crate) struct Tokens {
 
 struct Check {
     at: Instant,
-    changed_at: Option<SystemTime>,
     result: Result<(), String>,
 }
 
@@ -47,7 +46,7 @@ impl Tokens {
             what: "the token keys (access.token_keys_file)",
             why: reason,
         })?;
-        let tokens = Tokens {
+        Ok(Some(Tokens {
             file: file.clone(),
             expected: Expected {
                 issuer: access.token_issuer.clone(),
@@ -56,33 +55,25 @@ impl Tokens {
             keys: ArcSwap::from_pointee(keys),
             last_check: Mutex::new(Check {
                 at: Instant::now(),
-                changed_at: None,
                 result: Ok(()),
             }),
-        };
-        tokens.last_check.lock().changed_at = tokens.changed_at();
-        Ok(Some(tokens))
+        }))
     }
 
-    fn changed_at(&self) -> Option<SystemTime> {
-        std::fs::metadata(&self.file).ok()?.modified().ok()
-    }
-
+    /// Reads the file if that is due. Its modification time may be the same after a replacement.
+    ///
     /// # Errors
     /// Why the file cannot be used. The previous keys then stay in effect.
-    pub(crate) fn reload_if_changed(&self) -> Result<(), String> {
+    pub(crate) fn reload_if_due(&self) -> Result<(), String> {
         let mut last = self.last_check.lock();
         if last.at.elapsed() >= CHECK_INTERVAL {
-            let changed_at = self.changed_at();
-            if changed_at != last.changed_at || last.result.is_err() {
-                let keys = read(&self.file).map_err(|why| {
-                    format!(
-                        "the new token keys cannot be used; the previous ones stay in effect: {why}"
-                    )
-                });
-                last.result = keys.map(|keys| self.keys.store(Arc::new(keys)));
-            }
-            (last.at, last.changed_at) = (Instant::now(), changed_at);
+            let keys = read(&self.file).map_err(|why| {
+                format!(
+                    "the new token keys cannot be used; the previous ones stay in effect: {why}"
+                )
+            });
+            last.result = keys.map(|keys| self.keys.store(Arc::new(keys)));
+            last.at = Instant::now();
         }
         last.result.clone()
     }
@@ -91,7 +82,7 @@ impl Tokens {
     /// [`BadToken`].
     pub(crate) fn check(&self, token: &str) -> Result<Bearer, BadToken> {
         // The task `certificates` reports a failure.
-        let _ = self.reload_if_changed();
+        let _ = self.reload_if_due();
         let now_s = clock::now_ms() / 1000;
         self.keys.load().check(token, &self.expected, now_s)
     }
@@ -113,11 +104,11 @@ mod tests {
         };
         let tokens = Tokens::load(&access).unwrap().unwrap();
         for (text, is_usable) in [("<html>", false), ("<html>", false), (keys, true)] {
+            let modified = file.as_file().metadata().unwrap().modified().unwrap();
             std::fs::write(&file, text).unwrap();
-            let mut last = tokens.last_check.lock();
-            (last.at, last.changed_at) = (last.at - CHECK_INTERVAL, None);
-            drop(last);
-            assert_eq!(tokens.reload_if_changed().is_ok(), is_usable);
+            file.as_file().set_modified(modified).unwrap();
+            tokens.last_check.lock().at -= CHECK_INTERVAL;
+            assert_eq!(tokens.reload_if_due().is_ok(), is_usable);
         }
     }
 }

@@ -92,7 +92,7 @@ impl Node {
         self.access
             .tokens
             .as_ref()
-            .map_or(Ok(()), |tokens| tokens.reload_if_changed())
+            .map_or(Ok(()), |tokens| tokens.reload_if_due())
     }
 
     /// Whether peers respond to this broker but none has connected to it for some time.
