@@ -93,9 +93,12 @@ impl Evidence {
         if let Some(cause) = self.cause_of_restarts(partition) {
             return Some(cause);
         }
-        let is_unthrottled =
-            (partition.last_fetch()).is_some_and(|at| at.is_throttled == Some(false));
-        if !self.activity.throttles.is_empty() && partition.owner.is_some() && !is_unthrottled {
+        let is_throttled = partition.last_fetch().and_then(|at| at.is_throttled);
+        // Clients that assign partitions themselves are no members.
+        let is_fetching =
+            (partition.last_fetch()).is_some_and(|at| millis(at.idle_ms) < self.max_delay);
+        let is_read = partition.owner.is_some() || is_throttled.is_some() && is_fetching;
+        if !self.activity.throttles.is_empty() && is_read && is_throttled != Some(false) {
             return Some(Cause::Quota);
         }
         let is_age_uncertain = position.is_unreadable || self.may_hide_old_records(partition);
@@ -171,7 +174,9 @@ impl Evidence {
             });
             is_counted || is_measured
         };
-        others.clone().next().is_some() && others.into_iter().all(is_cooler)
+        !hot.has_unread_siblings
+            && others.clone().next().is_some()
+            && others.into_iter().all(is_cooler)
     }
 
     /// Groups the affected partitions by cause, highest lag first.

@@ -22,6 +22,8 @@ pub(crate) struct PartitionEvidence {
     /// An index into [`super::Evidence::members`].
     pub(crate) owner: Option<usize>,
     pub(crate) is_subscribed: bool,
+    /// Whether its topic has partitions that the group does not read, which are not in the evidence.
+    pub(crate) has_unread_siblings: bool,
     pub(crate) committed: Option<i64>,
     /// A lower bound on the time since the committed offset changed.
     pub(crate) unchanged_for: Option<Duration>,

@@ -181,6 +181,21 @@ fn a_partition_is_not_hot_because_another_one_was_idle_before() {
     assert!(!evidence.is_hot(&evidence.partitions[0]));
     evidence.partitions[0].position.unread = 300;
     assert!(evidence.is_hot(&evidence.partitions[0]));
+    evidence.partitions[0].has_unread_siblings = true;
+    assert!(!evidence.is_hot(&evidence.partitions[0]));
+}
+
+#[test]
+fn a_quota_also_delays_a_client_that_is_no_member() {
+    for (idle_ms, expected) in [(1_000, Cause::Quota), (60_000, Cause::NoMembers)] {
+        let mut evidence = group(100);
+        (evidence.members, evidence.phase) = (Vec::new(), GroupPhase::Empty);
+        evidence.activity.throttles.push(String::new());
+        let partition = &mut evidence.partitions[0];
+        (partition.owner, partition.fetches[0].is_throttled) = (None, Some(true));
+        partition.fetches[0].idle_ms = idle_ms;
+        assert_eq!(causes(&evidence), [expected]);
+    }
 }
 
 #[test]

@@ -335,7 +335,7 @@ async fn add_positions(
     });
     let queries: Vec<_> = queries.collect();
     let positions = fetch_positions(&session.node.replicas, &queries).await;
-    let mut unread = Vec::new();
+    let (mut unread, mut partly_read) = (Vec::new(), BTreeSet::new());
     for (mut partition, position) in partitions.into_values().zip(positions) {
         match position {
             Ok(position) => partition.position = position,
@@ -357,7 +357,12 @@ async fn add_positions(
         }
         if is_read {
             evidence.partitions.push(partition);
+        } else {
+            partly_read.insert(partition.topic);
         }
+    }
+    for partition in &mut evidence.partitions {
+        partition.has_unread_siblings = partly_read.contains(&partition.topic);
     }
     if let Some(first) = unread.first() {
         let others = match unread.len() - 1 {
