@@ -14,7 +14,7 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use timberline_proto::internal::{AccessDenial, ConsumerActivityResponse};
+use timberline_proto::internal::{AccessDenial, ConsumerActivityResponse, FetchActivity};
 use timberline_proto::v1::ExplainGroupResponse;
 use timberline_state::groups::core::api::{GroupPhase, MemberView};
 use timberline_state::groups::core::events::Change;
@@ -219,6 +219,21 @@ impl Evidence {
             .map_or(Duration::MAX, |event| self.now - event.at)
     }
 
+    /// A partition's fetches without those of earlier processes, whose settings and positions may
+    /// have differed. Without an owner that has fetched, only the latest one counts.
+    pub(crate) fn current_fetches<'a>(
+        &self,
+        partition: &'a PartitionEvidence,
+    ) -> Vec<&'a FetchActivity> {
+        let age = partition.owner.map(|owner| self.member_age(owner));
+        let is_current = |fetch: &&FetchActivity| Some(millis(fetch.idle_ms)) <= age;
+        let mut current = Vec::from_iter(partition.fetches.iter().filter(is_current));
+        if current.is_empty() {
+            current.extend(partition.last_fetch());
+        }
+        current
+    }
+
     /// The departures of members that were restarted without getting past the partition's record.
     fn restarts(&self, partition: &PartitionEvidence) -> Vec<&Event> {
         let stalled_for = partition.stalled_for();
@@ -235,14 +250,13 @@ impl Evidence {
     /// The producer whose open transaction the group is waiting for.
     fn blocking_producer(&self, partition: &PartitionEvidence) -> Option<i64> {
         let open = partition.position.open_transaction?;
-        let mut fetches = partition.fetches.iter();
-        let waits = fetches.any(|fetch| fetch.read_committed && fetch.next_offset == open.offset);
-        let may_wait = partition.fetches.iter().any(|fetch| fetch.read_committed);
         let next = partition.position.next_record;
-        // A seek may have put the group past the start of the transaction.
-        let is_past = next > open.offset && partition.position.unread > 0;
-        let is_blocked =
-            may_wait && (next == open.offset || is_past) || waits && next < open.offset;
+        let is_blocked = self.current_fetches(partition).iter().any(|fetch| {
+            let waits = fetch.next_offset == open.offset;
+            // A seek may have put the group past the start of the transaction.
+            let is_past = next > open.offset && partition.position.unread > 0;
+            fetch.read_committed && (next == open.offset || is_past || waits && next < open.offset)
+        });
         // A group that advances regularly is used to waiting for its producer's transactions.
         let age_min = match partition
             .progress

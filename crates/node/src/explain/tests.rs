@@ -242,6 +242,25 @@ fn a_partition_is_not_hot_because_another_one_has_slowed_down() {
 }
 
 #[test]
+fn the_fetches_of_an_earlier_process_say_nothing_about_the_owner() {
+    let mut evidence = group(50);
+    add_events(&mut evidence, "owner", &[60], &[Change::Joined]);
+    let partition = &mut evidence.partitions[0];
+    partition.position.open_transaction = Some(OpenTransaction {
+        offset: 1,
+        age_ms: 90_000,
+        ..OpenTransaction::default()
+    });
+    partition.fetches.push(FetchActivity {
+        read_committed: true,
+        idle_ms: 80_000,
+        ..FetchActivity::default()
+    });
+    assert_eq!(evidence.current_fetches(&evidence.partitions[0]).len(), 1);
+    assert_eq!(causes(&evidence), [Cause::StalledMember(0)]);
+}
+
+#[test]
 fn a_record_that_a_member_has_skipped_was_not_received() {
     let mut evidence = group(1000);
     evidence.partitions[0].fetches[0].start_offset = 150;

@@ -162,11 +162,11 @@ pub(super) async fn explain_group(
         .values()
         .filter_map(|partition| partition.progress);
     evidence.commit_interval = progress.filter_map(|at| at.commit_interval()).min();
-    add_positions(session, partitions, &mut evidence).await;
     evidence.phase = description.summary.state;
     evidence.members = description.members;
     evidence.failed_commit = history.failed_commit;
     (evidence.events, evidence.rejections) = (history.events, history.rejections);
+    add_positions(session, partitions, &mut evidence).await;
     Ok(explain::diagnose(&evidence))
 }
 
@@ -320,11 +320,8 @@ async fn add_positions(
             .remove(&(partition.topic.clone(), partition.number))
             .unwrap_or_default();
         // A member without a committed offset may have chosen to start at the end.
-        let start = partition
-            .fetches
-            .iter()
-            .map(|fetch| fetch.start_offset)
-            .max();
+        let current = evidence.current_fetches(partition).into_iter();
+        let start = current.map(|fetch| fetch.start_offset).max();
         PositionQuery {
             topic: convert::uuid(tp.topic),
             partition: partition.number,
