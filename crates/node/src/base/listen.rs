@@ -25,6 +25,7 @@ use crate::Error;
 use crate::base::addresses::reached_by;
 use crate::base::lifecycle::Lifecycle;
 use crate::base::log_limiter::LogLimiter;
+use crate::base::warnings::WarningSubject;
 
 /// Size in bytes of the HTTP/2 connection preface (RFC 9113, section 3.4). An HTTP/1.1 request is
 /// at least this long.
@@ -35,6 +36,8 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_interval(Duration::from_secs(15));
 /// Delay after `accept` fails, usually because file descriptors are exhausted.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+/// A listener that has accepted nothing for this long because of a limit gives a warning.
+const WAIT_WARNING: Duration = Duration::from_secs(1);
 
 /// A listening socket and its connection limits.
 pub struct Listener {
@@ -197,13 +200,36 @@ impl Listener {
         self
     }
 
+    /// Runs a wait that holds up new connections, with a warning if it lasts.
+    async fn warn_while<T>(&self, cause: &str, wait: impl Future<Output = T>) -> T {
+        let (warnings, subject) = (
+            &self.lifecycle.warnings,
+            WarningSubject::Connections(self.key),
+        );
+        let mut wait = std::pin::pin!(wait);
+        let result = match tokio::time::timeout(WAIT_WARNING, &mut wait).await {
+            Ok(result) => result,
+            Err(_) => {
+                let text = format!("new connections to {} wait, because {cause}", self.key);
+                warnings.set(subject, Some(text));
+                wait.await
+            }
+        };
+        warnings.set(subject, None);
+        result
+    }
+
     /// Accepts the next connection once a slot is free. An error on one connection does not fail
     /// the listener.
     pub async fn next(&self) -> Connection {
         let mut logged = false;
         loop {
             // The semaphore is never closed, so this cannot fail.
-            let Ok(slot) = Arc::clone(&self.slots).acquire_owned().await else {
+            let slot = Arc::clone(&self.slots).acquire_owned();
+            let Ok(slot) = self
+                .warn_while("the connection limit is reached", slot)
+                .await
+            else {
                 std::future::pending::<()>().await;
                 continue;
             };
@@ -212,7 +238,9 @@ impl Listener {
                     // Responses are small and latency-sensitive.
                     let _ = stream.set_nodelay(true);
                     let _ = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
-                    self.wait_for_descriptors(&stream).await;
+                    let descriptors = self.wait_for_descriptors(&stream);
+                    self.warn_while("too many files are open", descriptors)
+                        .await;
                     let address = peer.ip().to_canonical();
                     let Some(of_address) = self.slot_of(address) else {
                         let why = "the address has reached its connection limit";

@@ -22,6 +22,8 @@ pub enum WarningSubject {
     KafkaRoute,
     /// The same for the external Kafka listener.
     KafkaExternalRoute,
+    /// A listener, by its key, that accepts no more connections.
+    Connections(&'static str),
     /// The file system of the data directory.
     DataDir,
     /// Segments that cannot be created or extended.

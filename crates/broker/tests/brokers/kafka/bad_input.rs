@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::client::{Client, from_offsets, read, to_partition};
+use crate::cluster::support::until;
 use crate::e2e::support::{TEST_TIMEOUT, TestBroker, batch};
 
 /// Sends these bytes and reads until the broker closes the connection.
@@ -163,4 +164,32 @@ async fn partitions_over_the_limit_are_rejected_individually() {
     let mut other = Client::connect(broker.broker().kafka_addr().unwrap()).await;
     let response = other.call(&heartbeat::Request::default(), 4).await;
     assert_eq!(response.error_code, Code::InvalidGroupId.number());
+}
+
+#[tokio::test]
+async fn a_listener_at_its_limit_gives_a_warning() {
+    let broker = TestBroker::with(|config| {
+        config.listen.kafka = timberline_broker::config::Maybe("127.0.0.1:0".parse().ok());
+        config.listen.kafka_connections_max = 1;
+    })
+    .await;
+    let warnings = async || {
+        let (_, text) = broker.http("/metrics").await;
+        let count = text
+            .lines()
+            .find_map(|line| line.strip_prefix("timberline_warnings "));
+        count.unwrap().parse::<u32>().unwrap()
+    };
+    let before = warnings().await;
+    let mut kafka = Client::connect(broker.broker().kafka_addr().unwrap()).await;
+    kafka.topic("t").await;
+    until("the warning", async || {
+        (warnings().await > before).then_some(())
+    })
+    .await;
+    drop(kafka);
+    until("its end", async || {
+        (warnings().await <= before).then_some(())
+    })
+    .await;
 }
