@@ -9,7 +9,7 @@ use crate::failure::Failure;
 pub(crate) fn confirm(noun: &str, name: &str, action: &str) -> Result<(), Failure> {
     let mut errors = io::stderr();
     let prompt = format!("Type the {noun} to {action} ({name}): ");
-    let _ = write!(errors, "{}", crate::output::printable_lines(&prompt));
+    let _ = write!(errors, "{}", crate::output::printable(&prompt));
     let _ = errors.flush();
     let mut line = String::new();
     let read = io::stdin().read_line(&mut line);

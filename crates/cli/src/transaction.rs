@@ -12,7 +12,7 @@ use crate::complete::transactional_ids;
 use crate::confirm::confirm;
 use crate::connect::AdminArgs;
 use crate::failure::Failure;
-use crate::output::{columns, key_values, print};
+use crate::output::{columns, key_values, print, printable};
 use crate::values::{count, parse_duration};
 
 /// Inspect and abort transactions. Read-committed consumers wait for the oldest open transaction.
@@ -199,7 +199,7 @@ async fn abort(args: AbortArgs) -> Result<(), Failure> {
     let entry = look_up(&admin, &args.id).await?;
     if entry.phase == TransactionPhase::Idle {
         return Err(
-            Failure::failed(format!("{} has no open transaction", args.id))
+            Failure::failed(format!("{} has no open transaction", printable(&args.id)))
                 .next("See `timberline transaction list`.")
                 .reason(Reason::InvalidTransactionState.as_str()),
         );
@@ -216,6 +216,6 @@ async fn abort(args: AbortArgs) -> Result<(), Failure> {
     admin.abort_transaction(&args.id).await?;
     let value = json!({ "transactional_id": args.id, "aborted": true });
     print(args.common.output, &value, || {
-        format!("aborted the transaction of {}\n", args.id)
+        format!("aborted the transaction of {}\n", printable(&args.id))
     })
 }
