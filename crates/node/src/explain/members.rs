@@ -8,7 +8,7 @@ use timberline_state::groups::core::events::Change;
 use super::findings::{
     LINES_MAX, Partitions, command, finding, label, lag, lines, show_record, span,
 };
-use super::{Cause, Evidence, PartitionEvidence};
+use super::{Cause, Evidence, PartitionEvidence, millis};
 use crate::base::activity::{Event, Rejection};
 use crate::base::connected::sanitize;
 
@@ -43,18 +43,21 @@ impl Evidence {
     }
 
     /// Why members keep leaving while a partition makes no progress, if they do. A record is
-    /// suspected only if it was delivered since the first restart.
+    /// suspected only if it was delivered between the first restart and the last.
     pub(super) fn cause_of_restarts(&self, partition: &PartitionEvidence) -> Option<Cause> {
         let restarts = self.restarts(partition);
         let most = |holds: &dyn Fn(&Event) -> bool| {
             2 * restarts.iter().filter(|event| holds(event)).count() >= restarts.len()
         };
+        let ages = self.now - restarts.last()?.at..=self.now - restarts.first()?.at;
+        let was_received = (partition.fetches.iter())
+            .any(|fetch| ages.contains(&millis(fetch.idle_ms)) && partition.was_sent_by(fetch));
         Some(match () {
-            () if restarts.is_empty() => return None,
             () if !self.duplicates().is_empty() => Cause::DuplicateInstance,
             () if self.may_have_lost_commit(partition) => Cause::Rebalances,
             () if most(&|event| self.is_poll_timeout(event)) => Cause::PollTimeout,
-            () if partition.was_fetched_within(self.now - restarts[0].at)
+            () if was_received
+                && !partition.is_one_behind()
                 && !most(&|event| self.has_survived(event)) =>
             {
                 Cause::CrashLoop

@@ -77,6 +77,14 @@ fn add_events(evidence: &mut Evidence, member: &str, ages: &[u64], changes: &[Ch
     }
 }
 
+/// Restarts the owner three times. Its second process had fetched from each partition.
+fn add_crashes(evidence: &mut Evidence, changes: &[Change]) {
+    add_events(evidence, "owner", &[800, 500, 200], changes);
+    for partition in &mut evidence.partitions {
+        partition.fetches[0].idle_ms = 600_000;
+    }
+}
+
 fn causes(evidence: &Evidence) -> Vec<Cause> {
     evidence.causes().into_keys().collect()
 }
@@ -113,14 +121,15 @@ fn scaling_and_past_restarts_are_not_repeated_rebalances() {
 
 #[test]
 fn a_slow_crash_loop_is_blamed_only_on_the_member_that_restarts() {
-    for (member, expected) in [
-        ("owner", vec![Cause::CrashLoop]),
-        ("other", vec![Cause::Rebalances, Cause::StalledMember(0)]),
-    ] {
-        let mut evidence = group(1000);
-        add_events(&mut evidence, member, &[800, 500, 200], RESTART);
-        assert_eq!(causes(&evidence), expected);
-    }
+    let mut evidence = group(1000);
+    add_crashes(&mut evidence, RESTART);
+    assert_eq!(causes(&evidence), [Cause::CrashLoop]);
+    let mut evidence = group(1000);
+    add_events(&mut evidence, "other", &[800, 500, 200], RESTART);
+    assert_eq!(
+        causes(&evidence),
+        [Cause::Rebalances, Cause::StalledMember(0)]
+    );
 }
 
 #[test]
@@ -265,7 +274,7 @@ fn a_record_that_a_member_has_skipped_was_not_received() {
     let mut evidence = group(1000);
     evidence.partitions[0].fetches[0].start_offset = 150;
     assert_eq!(causes(&evidence), [Cause::Unknown]);
-    add_events(&mut evidence, "owner", &[800, 500, 200], RESTART);
+    add_crashes(&mut evidence, RESTART);
     assert_eq!(causes(&evidence), [Cause::Rebalances]);
 }
 
@@ -273,8 +282,10 @@ fn a_record_that_a_member_has_skipped_was_not_received() {
 fn a_record_that_no_crashing_member_received_is_not_suspected() {
     let mut evidence = group(1000);
     add_events(&mut evidence, "owner", &[800, 500, 200], RESTART);
-    evidence.partitions[0].fetches[0].idle_ms = 900_000;
-    assert_eq!(causes(&evidence), [Cause::Rebalances]);
+    for idle_ms in [900_000, 100_000] {
+        evidence.partitions[0].fetches[0].idle_ms = idle_ms;
+        assert_eq!(causes(&evidence), [Cause::Rebalances]);
+    }
 }
 
 #[test]
@@ -303,7 +314,7 @@ fn a_member_whose_commits_fail_is_not_blamed() {
         assert_eq!(causes(&evidence), [Cause::Unknown]);
         evidence.now += seconds(20);
         assert_eq!(causes(&evidence), [later]);
-        add_events(&mut evidence, "owner", &[800, 500, 200], RESTART);
+        add_crashes(&mut evidence, RESTART);
         assert_eq!(causes(&evidence), [restarted]);
     }
 }
@@ -315,7 +326,7 @@ fn a_crash_loop_names_no_record_if_several_partitions_stopped_together() {
         let mut other = group(stalled).partitions.remove(0);
         other.number = 1;
         evidence.partitions.push(other);
-        add_events(&mut evidence, "owner", &[800, 500, 200], RESTART);
+        add_crashes(&mut evidence, RESTART);
         let summary = diagnose(&evidence).summary;
         assert_eq!(summary.contains("offset 100 of t/0"), names_record);
     }
@@ -494,12 +505,7 @@ fn a_record_is_suspected_only_if_restarted_members_received_it() {
     };
     let restarted = |change: &dyn Fn(&mut Evidence)| {
         let mut evidence = group(1000);
-        add_events(
-            &mut evidence,
-            "owner",
-            &[800, 500, 200],
-            &[Change::Left, Change::Joined],
-        );
+        add_crashes(&mut evidence, &[Change::Left, Change::Joined]);
         change(&mut evidence);
         causes(&evidence)
     };

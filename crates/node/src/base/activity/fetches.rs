@@ -32,7 +32,8 @@ struct Position {
     next: i64,
     moved_at: Instant,
     deleted: Option<(Instant, i64)>,
-    /// Whether the last request returned no records, and when and where a long wait has last ended.
+    /// Whether the last request returned no records, and when and where a long wait has last ended,
+    /// or the first records were sent.
     is_waiting: bool,
     resumed: Option<(Instant, i64)>,
     writes: Rate,
@@ -90,8 +91,9 @@ impl Fetches {
             position.start = from;
         }
         let has_waited = std::mem::replace(&mut position.is_waiting, to == from);
-        if has_waited && to > from && from == position.next && now - position.moved_at >= LONG_WAIT
-        {
+        let has_waited_long = has_waited && now - position.moved_at >= LONG_WAIT;
+        // Before its first records, the client may have been denied or unable to connect.
+        if to > from && from == position.next && (has_waited_long || from == position.start) {
             position.resumed = Some((now, from));
         }
         if from != position.next || to != from {
@@ -154,5 +156,25 @@ impl Fetches {
             }
         };
         selected.map(report).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_first_delivery_restarts_the_time_for_processing() {
+        let fetches = Fetches::default();
+        let fetcher = Fetcher {
+            client: 1,
+            connection: 1,
+            read_committed: false,
+        };
+        for range in [(10, 20), (20, 30), (15, 30)] {
+            fetches.record(fetcher, range, (0, 30));
+            let seen = fetches.report(30, |_| true, |_| false).remove(0);
+            assert_eq!((seen.start_offset, seen.resumed_offset), (10, Some(10)));
+        }
     }
 }
