@@ -172,7 +172,7 @@ impl Evidence {
             let is_measured = rates.is_some_and(|(other, rate)| {
                 rate >= HOT_FACTOR * other && 2.0 * rate * hot.delay().as_secs_f64() >= unread
             });
-            is_counted || is_measured
+            other.error.is_none() && (is_counted || is_measured)
         };
         !hot.has_unread_siblings
             && others.clone().next().is_some()

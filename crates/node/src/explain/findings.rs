@@ -267,9 +267,7 @@ impl Evidence {
             let offsets = (partition.position.end - partition.position.next_record) as f64;
             let read_rate = partition.read_rate().filter(|_| self.advances(partition));
             read += read_rate.unwrap_or(0.0);
-            // Without an observed rate, use the average since the first unread record.
-            let observed = partition.last_fetch().and_then(|fetch| fetch.write_rate);
-            written += observed.unwrap_or(offsets / partition.delay().as_secs_f64());
+            written += partition.write_rate().unwrap_or(0.0);
             backlog += offsets;
         }
         (read, written, backlog)
@@ -277,6 +275,14 @@ impl Evidence {
 
     /// Adds the rates, and the time that the slowest member needs to catch up.
     fn with_forecast(&self, mut finding: GroupFinding, partitions: Partitions<'_>) -> GroupFinding {
+        if partitions
+            .iter()
+            .any(|partition| partition.write_rate().is_none())
+        {
+            finding.summary +=
+                " There is no forecast, because the rate of writes has not been measured.";
+            return finding;
+        }
         let mut by_owner = BTreeMap::<_, Vec<_>>::new();
         for partition in partitions {
             // Unrelated clients may read the partitions that have no owner.

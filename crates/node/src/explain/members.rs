@@ -56,12 +56,7 @@ impl Evidence {
             () if !self.duplicates().is_empty() => Cause::DuplicateInstance,
             () if self.may_have_lost_commit(partition) => Cause::Rebalances,
             () if most(&|event| self.is_poll_timeout(event)) => Cause::PollTimeout,
-            () if was_received
-                && !partition.is_one_behind()
-                && !most(&|event| self.has_survived(event)) =>
-            {
-                Cause::CrashLoop
-            }
+            () if was_received && !most(&|event| self.has_survived(event)) => Cause::CrashLoop,
             () => Cause::Rebalances,
         })
     }
@@ -177,11 +172,14 @@ impl Evidence {
         let stopped_with_it = |other: &&PartitionEvidence| {
             other.stalled_for() + STOPPED_TOGETHER >= first.stalled_for().min(since_first_restart)
         };
-        let count = restarts.len();
-        if partitions.get(1).is_some_and(stopped_with_it) {
+        // Another partition may have a different cause, and still hold the record.
+        let waiting = (self.partitions.iter())
+            .filter(|other| other.position.unread > 0 && !self.is_unsubscribed(other));
+        let (count, stopped) = (restarts.len(), waiting.filter(stopped_with_it).count());
+        if stopped > 1 {
             let summary = format!(
                 "Consumers left and rejoined {count} times without progress on {} partitions, which suggests a crash loop. It is not known which record they fail on.",
-                partitions.len()
+                stopped.max(partitions.len())
             );
             let advice = "Find out from the application's log why it restarts. If it fails on a record, stop the consumers and move past that record with `timberline group seek`.";
             let next = command("group lag", &self.group, "");
@@ -192,7 +190,14 @@ impl Evidence {
             first.position.next_record,
             label(first)
         );
-        let advice = "Find out from the application's log why it restarts. If it fails on this record or one soon after it, stop the consumers and move past that record with `timberline group seek`.";
+        let advice = match first.is_one_behind() {
+            true => {
+                "Find out from the application's log why it restarts. It may fail on this record, or may have processed it and commit offsets that are one too low."
+            }
+            false => {
+                "Find out from the application's log why it restarts. If it fails on this record or one soon after it, stop the consumers and move past that record with `timberline group seek`."
+            }
+        };
         finding("crash_loop", summary, evidence, advice, show_record(first))
     }
 }

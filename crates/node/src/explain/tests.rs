@@ -190,8 +190,26 @@ fn a_partition_is_not_hot_because_another_one_was_idle_before() {
     assert!(!evidence.is_hot(&evidence.partitions[0]));
     evidence.partitions[0].position.unread = 300;
     assert!(evidence.is_hot(&evidence.partitions[0]));
+    evidence.partitions[1].error = Some(ApiError::new(Reason::NoLeader, ""));
+    assert!(!evidence.is_hot(&evidence.partitions[0]));
+    evidence.partitions[1].error = None;
     evidence.partitions[0].has_unread_siblings = true;
     assert!(!evidence.is_hot(&evidence.partitions[0]));
+}
+
+#[test]
+fn there_is_no_forecast_without_a_measured_rate_of_writes() {
+    for write_rate in [None, Some(0.0)] {
+        let mut evidence = group(100);
+        let progress =
+            Progress::new(evidence.now - seconds(11), 0).observe(evidence.now - seconds(1), 100);
+        let partition = &mut evidence.partitions[0];
+        (partition.progress, partition.unchanged_for) = (Some(progress), Some(seconds(1)));
+        partition.fetches[0].write_rate = write_rate;
+        let finding = diagnose(&evidence).findings.remove(0);
+        assert_eq!(finding.catch_up_ms, write_rate.map(|_| 10_000));
+        assert!(!finding.summary.contains("does not shrink"));
+    }
 }
 
 #[test]
@@ -324,7 +342,7 @@ fn a_crash_loop_names_no_record_if_several_partitions_stopped_together() {
     for (stalled, names_record) in [(998, false), (900, false), (600, true)] {
         let mut evidence = group(1000);
         let mut other = group(stalled).partitions.remove(0);
-        other.number = 1;
+        (other.number, other.position.unread) = (1, 1);
         evidence.partitions.push(other);
         add_crashes(&mut evidence, RESTART);
         let summary = diagnose(&evidence).summary;
