@@ -145,6 +145,14 @@ fn parse_time(text: &str, now: SystemTime) -> Result<i64, String> {
         });
     }
     if let Some(ago) = text.strip_prefix('-').or_else(|| text.strip_suffix(" ago")) {
+        if ago
+            .split(|sign: char| !sign.is_ascii_alphabetic())
+            .any(|unit| unit == "M")
+        {
+            return Err(format!(
+                "`{text}`: M is ambiguous; write m for minutes, or months"
+            ));
+        }
         let ago = humantime::parse_duration(ago)
             .map_err(|error| format!("`{text}`: expected a relative time such as -15m: {error}"))?;
         return Ok(unix_ms(now).saturating_sub(i64::try_from(ago.as_millis()).unwrap_or(i64::MAX)));
@@ -351,6 +359,8 @@ mod tests {
 
     #[test]
     fn relative_time_counts_from_now() {
+        parse_time("-15M", SystemTime::now()).unwrap_err();
+        parse_time("-15months", SystemTime::now()).unwrap();
         let now = UNIX_EPOCH + Duration::from_secs(10_000);
         assert_eq!(parse_time("-15m", now), Ok(9_100_000));
         assert_eq!(parse_time("-1h30m", now), Ok(4_600_000));
