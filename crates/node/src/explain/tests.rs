@@ -213,6 +213,25 @@ fn there_is_no_forecast_without_a_measured_rate_of_writes() {
 }
 
 #[test]
+fn a_consumer_that_keeps_going_back_makes_no_progress() {
+    for (offsets, expected) in [
+        (&[100, 90, 100][..], Cause::SlowConsumers),
+        (&[100, 90, 100, 90, 100], Cause::Unknown),
+        (&[99, 90, 99, 90, 100], Cause::SlowConsumers),
+    ] {
+        let mut evidence = group(100);
+        let mut progress = Progress::new(evidence.now - seconds(20), 0);
+        for (index, offset) in offsets.iter().enumerate() {
+            let age = seconds(2 * (offsets.len() - index) as u64);
+            progress = progress.observe(evidence.now - age, *offset);
+        }
+        let partition = &mut evidence.partitions[0];
+        (partition.progress, partition.unchanged_for) = (Some(progress), Some(seconds(2)));
+        assert_eq!(causes(&evidence), [expected]);
+    }
+}
+
+#[test]
 fn a_quota_also_delays_a_client_that_is_no_member() {
     for (idle_ms, expected) in [(1_000, Cause::Quota), (60_000, Cause::NoMembers)] {
         let mut evidence = group(100);

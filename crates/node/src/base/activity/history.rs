@@ -69,6 +69,9 @@ pub(crate) struct Progress {
     pub(crate) moved_at: Instant,
     /// The first offset that was seen, and when.
     first: (Instant, i64),
+    /// The highest offset, and how often the group has gone back since it first reached it.
+    highest: i64,
+    rewinds: u8,
     /// The last two intervals between changes.
     intervals: [Option<Duration>; 2],
     rate: Rate,
@@ -80,6 +83,8 @@ impl Progress {
             offset,
             moved_at: now,
             first: (now, offset),
+            highest: offset,
+            rewinds: 0,
             intervals: [None; 2],
             rate: Rate::new(now, offset),
         }
@@ -87,7 +92,14 @@ impl Progress {
 
     pub(crate) fn observe(mut self, now: Instant, offset: i64) -> Progress {
         if offset < self.offset {
-            return Progress::new(now, offset);
+            return Progress {
+                highest: self.highest,
+                rewinds: self.rewinds.saturating_add(1),
+                ..Progress::new(now, offset)
+            };
+        }
+        if offset > self.highest {
+            (self.highest, self.rewinds) = (offset, 0);
         }
         if offset > self.offset {
             self.intervals = [Some(now - self.moved_at), self.intervals[0]];
@@ -103,9 +115,10 @@ impl Progress {
         shortest.filter(|interval| *interval <= COMMIT_INTERVAL_MAX)
     }
 
-    /// Offsets committed per second.
+    /// Offsets committed per second. Going over the same ones again is not progress.
     pub(crate) fn rate(&self) -> Option<f64> {
-        self.rate.per_second(self.moved_at, self.offset)
+        let rate = self.rate.per_second(self.moved_at, self.offset);
+        rate.filter(|_| self.rewinds < 2)
     }
 
     /// The highest offset that is known to have been committed at least `age` ago.
