@@ -105,7 +105,7 @@ calls! {
     describe_quorum 0 to 2 admin::quorum::describe;
     describe_cluster 0 to 2 cluster::describe;
     describe_transactions 0 to 0 admin::transactions::describe;
-    list_transactions 0 to 1 admin::transactions::list;
+    list_transactions 0 to 2 admin::transactions::list;
     describe_producers 0 to 0 admin::transactions::producers;
     write_txn_markers 1 to 2 admin::transactions::abort;
     consumer_group_heartbeat 0 to 1 groups::consumer::heartbeat;

@@ -2,11 +2,13 @@
 
 use timberline_kafka::Code;
 use timberline_kafka::messages::{
-    create_topics, describe_configs, describe_quorum, incremental_alter_configs, offset_delete,
+    create_topics, describe_configs, describe_quorum, incremental_alter_configs, init_producer_id,
+    list_transactions, offset_delete,
 };
 
 use super::client::Client;
 use super::groups::commit;
+use crate::cluster::support::until;
 use crate::e2e::support::TestBroker;
 
 async fn start() -> (TestBroker, Client) {
@@ -214,4 +216,35 @@ async fn the_quorum_is_the_brokers_that_keep_the_metadata() {
     );
     assert_eq!(response.nodes[0].node_id, voter.replica_id);
     assert!(partition.high_watermark > 0 && voter.log_end_offset >= partition.high_watermark);
+}
+
+#[tokio::test]
+async fn transactions_are_listed_by_a_pattern_for_their_whole_id() {
+    let (_broker, mut kafka) = super::transactions::start().await;
+    for id in ["import-1", "import-2", "old-import-1"] {
+        let request = init_producer_id::Request {
+            transactional_id: Some(id.to_owned()),
+            transaction_timeout_ms: 60_000,
+            ..init_producer_id::Request::default()
+        };
+        until("a coordinator", async || {
+            (kafka.call(&request, 4).await.error_code == 0).then_some(())
+        })
+        .await;
+    }
+    for (pattern, code, count) in [
+        ("import-.", Code::None, 2),
+        ("", Code::None, 3),
+        ("(", Code::InvalidRegularExpression, 0),
+    ] {
+        let request = list_transactions::Request {
+            transactional_id_pattern: Some(pattern.to_owned()),
+            ..list_transactions::Request::default()
+        };
+        let listed = until("all coordinators", async || {
+            let response = kafka.call(&request, 2).await;
+            (response.error_code == code.number()).then_some(response.transaction_states)
+        });
+        assert_eq!(listed.await.len(), count, "{pattern}");
+    }
 }
