@@ -90,7 +90,7 @@ mod tests {
             let word = word.split('|').next().unwrap_or(word);
             let flag = word.strip_prefix("--");
             let found = match flag {
-                Some("help" | "version") => true,
+                Some("" | "help" | "version") => true,
                 Some(flag) => command
                     .get_arguments()
                     .any(|arg| arg.get_long() == Some(flag)),
