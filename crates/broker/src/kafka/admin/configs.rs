@@ -16,6 +16,7 @@ use timberline_proto::v1::{
 
 use timberline_state::topic::config::{Defaults, KEYS, majority};
 
+use super::LONG;
 use crate::config::{self, AccessMode, TlsUse};
 use crate::kafka::cluster::named;
 use crate::kafka::groups::timing;
@@ -39,7 +40,6 @@ const REPLICAS: usize = 3;
 const BOOLEAN: i8 = 1;
 const TEXT: i8 = 2;
 const INTEGER: i8 = 3;
-pub(super) const LONG: i8 = 5;
 const LIST: i8 = 7;
 
 /// Kafka's number for a configuration source.

@@ -9,3 +9,6 @@ mod throttle;
 pub(super) mod topics;
 pub(super) mod transactions;
 pub(super) mod users;
+
+/// The type of a configuration value that is a 64-bit integer.
+const LONG: i8 = 5;

@@ -5,7 +5,7 @@ use timberline_node::{Operation, Resource};
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::v1::ConfigChange;
 
-use super::configs::LONG;
+use super::LONG;
 use crate::kafka::Client;
 
 const LEADER_RATE: &str = "leader.replication.throttled.rate";
