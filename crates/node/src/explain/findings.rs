@@ -12,6 +12,8 @@ use crate::base::activity::{Event, FailedCommit};
 const FINDINGS_MAX: usize = 10;
 const PARTITIONS_MAX: usize = 20;
 pub(super) const LINES_MAX: usize = 5;
+/// A group that went back within this time may do so again, so its rate predicts nothing.
+const REWIND_WINDOW: Duration = Duration::from_secs(300);
 
 pub(super) type Partitions<'a> = &'a [&'a PartitionEvidence];
 
@@ -275,6 +277,13 @@ impl Evidence {
 
     /// Adds the rates, and the time that the slowest member needs to catch up.
     fn with_forecast(&self, mut finding: GroupFinding, partitions: Partitions<'_>) -> GroupFinding {
+        if let Some(ago) = self.rewound_ago.filter(|ago| *ago < REWIND_WINDOW) {
+            finding.summary += &format!(
+                " There is no forecast, because the group committed a lower offset {} ago.",
+                span(ago)
+            );
+            return finding;
+        }
         if partitions
             .iter()
             .any(|partition| partition.write_rate().is_none())

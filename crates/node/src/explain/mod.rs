@@ -46,6 +46,8 @@ pub(crate) struct Evidence {
     pub(crate) max_delay: Duration,
     /// The shortest observed interval between commits, in any partition.
     pub(crate) commit_interval: Option<Duration>,
+    /// The time since a commit last lowered an offset.
+    pub(crate) rewound_ago: Option<Duration>,
     pub(crate) phase: GroupPhase,
     pub(crate) members: Vec<MemberView>,
     pub(crate) partitions: Vec<PartitionEvidence>,
@@ -66,6 +68,7 @@ impl Evidence {
             now,
             max_delay,
             commit_interval: None,
+            rewound_ago: None,
             phase: GroupPhase::Empty,
             members: Vec::new(),
             partitions: Vec::new(),

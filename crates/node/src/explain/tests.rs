@@ -486,6 +486,8 @@ fn the_time_to_catch_up_follows_from_both_rates() {
             ..FetchActivity::default()
         });
         assert_eq!(diagnose(&evidence).findings[0].catch_up_ms, expected);
+        evidence.rewound_ago = Some(seconds(20));
+        assert_eq!(diagnose(&evidence).findings[0].catch_up_ms, None);
     }
 }
 

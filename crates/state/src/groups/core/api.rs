@@ -310,6 +310,8 @@ pub struct Description {
     pub epoch: i64,
     pub members: Vec<MemberView>,
     pub offsets: Vec<(Tp, Committed)>,
+    /// When a commit last lowered an offset, in ms since the Unix epoch.
+    pub rewound_ms: Option<i64>,
 }
 
 /// The metrics of one group.

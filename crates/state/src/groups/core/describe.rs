@@ -82,6 +82,7 @@ impl Groups {
         Ok(GroupResponse::Description(Box::new(Description {
             summary: summary(group),
             epoch: group.epoch,
+            rewound_ms: group.rewound_ms,
             members: members.chain(classic).collect(),
             offsets: offsets
                 .map(|(tp, committed)| (tp, committed.clone()))

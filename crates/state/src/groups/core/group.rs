@@ -183,6 +183,8 @@ pub(super) struct Group {
     pub(super) retarget_after_ms: u64,
     /// The number of rebalances that moved partitions. Not persisted.
     pub(super) rebalances: u64,
+    /// When a commit last lowered an offset, in ms since the Unix epoch. Not persisted.
+    pub(super) rewound_ms: Option<i64>,
     /// The group has been persisted.
     pub(super) is_written: bool,
     /// Whether the index lists the group as using server-side assignment.
@@ -215,6 +217,7 @@ impl Group {
             retarget_at_ms: None,
             retarget_after_ms: 0,
             rebalances: 0,
+            rewound_ms: None,
             is_written: false,
             is_indexed: false,
             is_idle: false,
@@ -303,8 +306,11 @@ impl Group {
         if topic.is_empty() {
             self.changed_topics.push(tp.topic);
         }
-        if topic.insert(tp.partition, committed).is_none() {
-            self.offset_count += 1;
+        let (offset, at_ms) = (committed.offset, committed.at_ms);
+        match topic.insert(tp.partition, committed) {
+            Some(before) if offset < before.offset => self.rewound_ms = Some(at_ms),
+            Some(_) => {}
+            None => self.offset_count += 1,
         }
     }
 

@@ -163,6 +163,8 @@ pub(super) async fn explain_group(
         .filter_map(|partition| partition.progress);
     evidence.commit_interval = progress.filter_map(|at| at.commit_interval()).min();
     evidence.phase = description.summary.state;
+    evidence.rewound_ago =
+        (description.rewound_ms).map(|at_ms| explain::millis(session.node.clock.now_ms() - at_ms));
     evidence.members = description.members;
     evidence.failed_commit = history.failed_commit;
     (evidence.events, evidence.rejections) = (history.events, history.rejections);
