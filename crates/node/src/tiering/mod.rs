@@ -153,7 +153,9 @@ async fn run_passes(
             propagate_panic(spawn_blocking(report).await);
         }
         let hosted = context.tiered();
-        if hosted.is_empty() && known.is_empty() {
+        // A stalled broker's logs are outdated, so it would take replaced objects for lost ones.
+        let is_stalled = context.controller.lifecycle.stalled().is_some();
+        if is_stalled || hosted.is_empty() && known.is_empty() {
             continue;
         }
         let passing = Arc::clone(&context);
