@@ -173,7 +173,7 @@ impl Broker {
             }));
         }
         tasks.extend(kafka::serve(&node, &tls, kafka.open));
-        certificate::warn_of_unused_token_keys(&node);
+        certificate::warn_of_unused_files(&node);
         tasks.extend(tls.map(|tls| {
             lifecycle.spawn("certificates", |task| {
                 certificate::reload_periodically(tls, Arc::clone(&node), task)

@@ -58,7 +58,9 @@ fn name_warning(node: &Node, tls: &BrokerTls) -> Option<String> {
         (config.tls.kafka, &listen.kafka_external_advertise),
         (config.tls.http, &listen.http_advertise),
     ];
-    listeners.into_iter().find_map(|(uses, advertised)| {
+    let named = config.kafka.advertised_listeners.iter();
+    let named = named.map(|(_, advertised)| (config.tls.kafka, advertised));
+    listeners.into_iter().chain(named).find_map(|(uses, advertised)| {
         let host = advertised.rsplit_once(':')?.0.trim_matches(['[', ']']);
         // An unspecified host becomes the address that a client has used.
         let is_fixed = !host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
@@ -68,14 +70,21 @@ fn name_warning(node: &Node, tls: &BrokerTls) -> Option<String> {
     })
 }
 
-/// Warns if token keys are configured, but no listener can accept a token.
-pub(crate) fn warn_of_unused_token_keys(node: &Node) {
+/// Warns if a certificate or token keys are configured, but no listener can use them.
+pub(crate) fn warn_of_unused_files(node: &Node) {
     let config = node.config();
     let is_plain = [config.tls.grpc, config.tls.kafka, config.tls.http] == [TlsUse::Off; 3];
     let warning = (config.access.token_keys_file.0.is_some() && is_plain).then(|| {
         "access.token_keys_file has no effect, because tokens are accepted only over TLS, which no listener for clients has".to_owned()
     });
-    (node.lifecycle().warnings).set(WarningSubject::TokenKeys, warning);
+    let warnings = &node.lifecycle().warnings;
+    warnings.set(WarningSubject::TokenKeys, warning);
+    let is_unused =
+        config.tls.certificate_file.0.is_some() && is_plain && config.tls.peer == TlsUse::Off;
+    let warning = is_unused.then(|| {
+        "tls.certificate_file has no effect, because tls.grpc, tls.kafka, tls.http and tls.peer are all \"off\"".to_owned()
+    });
+    warnings.set(WarningSubject::CertificateUnused, warning);
 }
 
 /// The configured host names and addresses of this broker.
@@ -88,10 +97,14 @@ fn hosts(config: &BrokerConfig, own_host: OwnHost) -> Vec<String> {
         &listen.kafka_external_advertise,
         &listen.peer_advertise,
     ];
-    let advertised = advertised.into_iter().filter_map(|advertised| {
-        let (host, _) = advertised.rsplit_once(':')?;
-        Some(host.trim_matches(['[', ']']).to_owned())
-    });
+    let named = config.kafka.advertised_listeners.iter();
+    let advertised = advertised.map(String::as_str).into_iter();
+    let advertised = advertised
+        .chain(named.map(|(_, address)| address))
+        .filter_map(|advertised| {
+            let (host, _) = advertised.rsplit_once(':')?;
+            Some(host.trim_matches(['[', ']']).to_owned())
+        });
     let mut hosts: Vec<String> = advertised.collect();
     if listen.grpc_advertise.is_empty() && !listen.grpc.ip().is_unspecified() {
         hosts.push(listen.grpc.ip().to_string());

@@ -10,7 +10,8 @@
 //! - `joining`: adds partitions to transactions. `cluster`: metadata.
 //! - `groups`: both consumer group protocols. `shares`: share groups.
 //! - `admin`: the admin APIs. `login`: SASL.
-//! - `reachability`: checks advertised addresses. `waiting`: responses during startup.
+//! - `listeners`: opens them. `reachability`: checks advertised addresses.
+//! - `waiting`: responses during startup.
 //!
 //! **Invariants.** Every advertised API works. Responses are sent in request order, and a
 //! partition's batches are appended in arrival order. A request's memory is bounded before it is
@@ -25,6 +26,7 @@ mod error;
 mod fetch;
 mod groups;
 mod joining;
+mod listeners;
 mod login;
 mod offsets;
 mod produce;
@@ -34,115 +36,25 @@ mod shares;
 mod transactions;
 mod waiting;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use timberline_node::{CountedConnection, Listener, Metrics, Node, Phase, Session, WarningSubject};
+use futures::FutureExt;
+use futures::future::join_all;
+use timberline_node::{CountedConnection, Listener, Node, Phase, Session, StaleProducer};
 use timberline_state::groups::limits::TEXT_LEN_MAX;
-use timberline_state::metadata::table::{Broker, KafkaAddresses};
-use timberline_tls::{BrokerTls, Purpose};
+use timberline_state::metadata::table::Broker;
+use timberline_tls::BrokerTls;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
+pub(crate) use listeners::{ListenerName, OpenListeners, open};
 pub(crate) use waiting::reject_while_waiting;
 
 use crate::busy::BusyTime;
-use crate::config::BrokerConfig;
-use timberline_node::{Descriptors, Error, Lifecycle, OwnHost, StaleProducer, listener_tls};
-
-/// The listener a client connected to, which determines the addresses advertised to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ListenerName {
-    Main,
-    External,
-}
-
-impl ListenerName {
-    /// A broker's advertised address for this listener.
-    fn address(self, of: &KafkaAddresses) -> &str {
-        match self {
-            ListenerName::External if !of.external.is_empty() => &of.external,
-            _ => &of.main,
-        }
-    }
-}
-
-/// The open listeners and their advertised addresses.
-pub(crate) struct OpenListeners {
-    pub(crate) open: Vec<(ListenerName, Listener, SocketAddr)>,
-    pub(crate) advertised: KafkaAddresses,
-}
-
-/// Opens the listeners.
-///
-/// # Errors
-/// [`Error::Listen`]. Failing to bind the default address is only a warning, so that a second
-/// broker on a host can start without configuring Kafka.
-pub(crate) async fn open(
-    config: &BrokerConfig,
-    tls: &Option<Arc<BrokerTls>>,
-    metrics: &Metrics,
-    lifecycle: &Arc<Lifecycle>,
-    own_host: OwnHost,
-) -> Result<OpenListeners, Error> {
-    let listen = &config.listen;
-    let mut listeners = OpenListeners {
-        open: Vec::new(),
-        advertised: KafkaAddresses::default(),
-    };
-    let wanted = [
-        (
-            ListenerName::Main,
-            listen.kafka.0,
-            "listen.kafka",
-            &listen.kafka_advertise,
-        ),
-        (
-            ListenerName::External,
-            listen.kafka_external.0,
-            "listen.kafka_external",
-            &listen.kafka_external_advertise,
-        ),
-    ];
-    for (name, address, key, advertise) in wanted {
-        let Some(address) = address else { continue };
-        let opened = Listener::open(
-            (address, key),
-            listen.kafka_connections_max,
-            listen.handshake_timeout.duration(),
-            metrics.connections("kafka"),
-            lifecycle,
-        );
-        let (listener, bound) = match opened.await {
-            Ok(opened) => opened,
-            Err(error)
-                if name == ListenerName::Main
-                    && listen.kafka == BrokerConfig::default().listen.kafka =>
-            {
-                let warning = format!(
-                    "Kafka clients are not served: {error}; free the address and restart, or set listen.kafka to another one or to \"none\""
-                );
-                (lifecycle.warnings).set(WarningSubject::KafkaListener, Some(warning));
-                continue;
-            }
-            Err(error) => return Err(error),
-        };
-        let listener = listener
-            .with_address_max(listen.address_connections_max)
-            .with_descriptors_below(Descriptors::of_process().for_clients())
-            .with_first_bytes(connection::LENGTH_PREFIX_BYTES)
-            .with_tls(listener_tls(tls, Purpose::Kafka, config.tls.kafka));
-        let advertised = own_host.advertised(advertise, bound);
-        match name {
-            ListenerName::Main => listeners.advertised.main = advertised,
-            ListenerName::External => listeners.advertised.external = advertised,
-        }
-        listeners.open.push((name, listener, bound));
-    }
-    Ok(listeners)
-}
 
 /// State shared by all connections.
 struct Server {
@@ -179,16 +91,22 @@ pub(crate) fn serve(
     });
     let (lifecycle, pool) = (node.lifecycle(), Arc::clone(&server.buffers));
     let mut tasks = vec![lifecycle.spawn("kafka-buffers", |task| pool.evict_periodically(task))];
-    for (name, listener, _) in open {
+    let mut by_task = BTreeMap::<_, Vec<_>>::new();
+    for (name, listener, bound) in open {
         let listener = listener.with_write_timeout(stall_timeout);
-        tokio::spawn(reachability::check(Arc::clone(node), name, tls.clone()));
-        let task_name = match name {
-            ListenerName::Main => "kafka-listener",
-            ListenerName::External => "kafka-external-listener",
-        };
-        tasks.push(lifecycle.spawn(task_name, |task| {
+        tokio::spawn(reachability::check(
+            Arc::clone(node),
+            name.clone(),
+            bound,
+            tls.clone(),
+        ));
+        let accepting = by_task.entry(name.task()).or_default();
+        accepting.push(accept(Arc::clone(&server), name, listener));
+    }
+    for (name, accepting) in by_task {
+        tasks.push(lifecycle.spawn(name, |task| {
             task.works();
-            accept(Arc::clone(&server), name, listener)
+            join_all(accepting).map(drop)
         }));
     }
     tasks
@@ -200,7 +118,7 @@ async fn accept(server: Arc<Server>, name: ListenerName, listener: Listener) {
     loop {
         tokio::select! {
             connection = listener.next() => {
-                tokio::spawn(connection::serve(Arc::clone(&server), name, connection));
+                tokio::spawn(connection::serve(Arc::clone(&server), name.clone(), connection));
             }
             () = &mut draining => return,
         }

@@ -2,6 +2,7 @@
 //! bootstrap successfully and then cannot connect.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,22 +23,18 @@ const VERSION: i16 = 3;
 const UNREACHABLE: &str = "no response at that address";
 
 /// Checks the address and logs any problem. Warns for as long as another server responds.
-pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<Arc<BrokerTls>>) {
+pub(super) async fn check(
+    node: Arc<Node>,
+    listener: ListenerName,
+    address: SocketAddr,
+    tls: Option<Arc<BrokerTls>>,
+) {
     let session = Session::new(&node, Caller::client(None));
     let advertised = listener.address(session.local_broker().1).to_owned();
-    let listen = &node.config().listen;
-    let (key, address, advertise_key) = match listener {
-        ListenerName::Main => ("listen.kafka", listen.kafka.0, "listen.kafka_advertise"),
-        ListenerName::External => (
-            "listen.kafka_external",
-            listen.kafka_external.0,
-            "listen.kafka_external_advertise",
-        ),
-    };
-    let Some(why) = problem(&session, listener, &advertised, tls.as_deref()).await else {
+    let (key, advertise_key) = listener.keys();
+    let Some(why) = problem(&session, &listener, &advertised, tls.as_deref()).await else {
         return;
     };
-    let address = address.map_or_else(String::new, |address| address.to_string());
     match why.starts_with(UNREACHABLE) {
         true => {
             tracing::warn!(address = advertised, %why, "this broker does not reach itself at the address advertised to Kafka clients, which can be normal behind NAT or a firewall. If clients cannot connect either, correct {advertise_key}, or {key}, which is {address}")
@@ -49,6 +46,7 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
     let subject = match listener {
         ListenerName::Main => WarningSubject::KafkaRoute,
         ListenerName::External => WarningSubject::KafkaExternalRoute,
+        ListenerName::Named(index, _) => WarningSubject::KafkaNamedRoute(index),
     };
     let (lifecycle, mut why) = (node.lifecycle(), Some(why));
     while why.as_deref() == Some(OTHER_SERVER) {
@@ -63,7 +61,7 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
         {
             return;
         }
-        why = problem(&session, listener, &advertised, tls.as_deref()).await;
+        why = problem(&session, &listener, &advertised, tls.as_deref()).await;
     }
     lifecycle.warnings.set(subject, None);
 }
@@ -71,7 +69,7 @@ pub(super) async fn check(node: Arc<Node>, listener: ListenerName, tls: Option<A
 /// Describes any problem with the address that this broker can detect.
 async fn problem(
     session: &Session,
-    listener: ListenerName,
+    listener: &ListenerName,
     advertised: &str,
     tls: Option<&BrokerTls>,
 ) -> Option<String> {
@@ -96,8 +94,8 @@ async fn problem(
         }
         // This host has run out of ephemeral ports.
         Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable => None,
-        // The external address need not be reachable from inside.
-        _ if listener == ListenerName::External => None,
+        // The other listeners' addresses need not be reachable from inside.
+        _ if *listener != ListenerName::Main => None,
         Ok(Err(error)) => Some(format!("{UNREACHABLE}: {error}")),
         Err(_) => Some(format!("{UNREACHABLE} within {TIMEOUT:?}")),
     }

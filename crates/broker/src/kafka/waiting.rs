@@ -29,7 +29,7 @@ pub(crate) async fn reject_while_waiting(
     let mut open = Vec::new();
     for (name, listener, _) in &listeners.open {
         let endpoint = Endpoint::new(me, name.address(&listeners.advertised), None);
-        open.push(Box::pin(accept(start.clone(), *name, listener, endpoint)));
+        open.push(Box::pin(accept(start.clone(), name, listener, endpoint)));
     }
     match open.is_empty() {
         true => std::future::pending().await,
@@ -39,7 +39,7 @@ pub(crate) async fn reject_while_waiting(
 
 async fn accept(
     start: WaitingStart,
-    name: ListenerName,
+    name: &ListenerName,
     listener: &Listener,
     endpoint: Option<Endpoint>,
 ) -> Infallible {
@@ -53,7 +53,7 @@ async fn accept(
                 connection = listener.next() => connection,
                 () = &mut over => break,
             };
-            let (start, endpoint) = (start.clone(), Arc::clone(&endpoint));
+            let (start, name, endpoint) = (start.clone(), name.clone(), Arc::clone(&endpoint));
             tokio::spawn(async move {
                 let served = serve(&start, endpoint.as_ref().as_ref(), &mut connection);
                 tokio::select! {

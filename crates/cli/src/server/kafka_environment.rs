@@ -93,7 +93,9 @@ pub(super) fn translate(
             }
         }
     }
-    translation.report_remaining();
+    let has_own_directory = (environment.iter())
+        .any(|(name, value)| name == "TIMBERLINE_STORAGE__DATA_DIR" && value != "/data");
+    translation.report_remaining(has_own_directory);
     Ok(translation)
 }
 
@@ -365,12 +367,6 @@ impl Translation {
             ("listen.kafka", "listen.kafka_advertise"),
             ("listen.kafka_external", "listen.kafka_external_advertise"),
         ];
-        if clients.len() > keys.len() {
-            return Err(format!(
-                "KAFKA_LISTENERS has {} listeners besides the controller's, but at most two are supported. Remove one; brokers do not need a listener of their own",
-                clients.len()
-            ));
-        }
         // All brokers must use the same key for a listener.
         clients.sort_by_key(|listener| {
             (
@@ -379,20 +375,37 @@ impl Translation {
                 listener.name.clone(),
             )
         });
-        for (listener, (key, advertise_key)) in clients.iter().zip(keys) {
-            self.listen(key, listener)?;
-            let public = advertised
-                .iter()
-                .find(|other| other.name == listener.name)
-                .unwrap_or(listener);
-            if public.port != 0 {
-                self.settings.insert(advertise_key, public.address());
+        let (mut named, mut named_public) = (Vec::new(), Vec::new());
+        for (index, listener) in clients.iter().enumerate() {
+            let public = advertised.iter().find(|other| other.name == listener.name);
+            let public = Some(public.unwrap_or(listener)).filter(|public| public.port != 0);
+            let public = public.map(Listener::address);
+            if let Some((key, advertise_key)) = keys.get(index) {
+                self.listen(key, listener)?;
+                (self.settings).extend(public.map(|address| (*advertise_key, address)));
+            } else {
+                let name = &listener.name;
+                named.push(format!("{name}://{}", self.bind_address(listener)?));
+                named_public.extend(public.map(|address| format!("{name}://{address}")));
             }
+        }
+        for (key, entries) in [
+            ("kafka.listeners", named),
+            ("kafka.advertised_listeners", named_public),
+        ] {
+            (self.settings).extend((!entries.is_empty()).then(|| (key, entries.join(","))));
         }
         Ok(controller.into_iter().next())
     }
 
     fn listen(&mut self, key: &'static str, listener: &Listener) -> Result<(), String> {
+        let address = self.bind_address(listener)?;
+        self.settings.insert(key, address.to_string());
+        Ok(())
+    }
+
+    /// Resolves a listener's address, and permits it if it is not loopback.
+    fn bind_address(&mut self, listener: &Listener) -> Result<SocketAddr, String> {
         let found = listener.address().to_socket_addrs().ok();
         let address = found
             .and_then(|found| found.min_by_key(SocketAddr::is_ipv6))
@@ -405,8 +418,7 @@ impl Translation {
         if !address.ip().is_loopback() {
             self.settings.insert("listen.insecure", "true".to_owned());
         }
-        self.settings.insert(key, address.to_string());
-        Ok(())
+        Ok(address)
     }
 
     /// Translates the node ID, and turns a quorum of several controllers into seeds.
@@ -473,13 +485,16 @@ impl Translation {
         Ok(())
     }
 
-    fn report_remaining(&mut self) {
+    fn report_remaining(&mut self, has_own_directory: bool) {
         const DATA: &str = "records are stored in storage.data_dir, which is /data in the image; mount the volume there";
         const ZOOKEEPER: &str =
             "brokers form one cluster only with KAFKA_CONTROLLER_QUORUM_VOTERS or cluster.seeds";
         const TOPICS: &str = "create the topics with a client or `timberline topic create`";
         for path in ["/var/lib/kafka", "/bitnami", "/kafka"] {
-            if !self.settings.is_empty() && std::path::Path::new(path).exists() {
+            if !self.settings.is_empty()
+                && !has_own_directory
+                && std::path::Path::new(path).exists()
+            {
                 self.warnings
                     .push(format!("{path} is not used by default: {DATA}"));
             }
@@ -536,8 +551,10 @@ impl Variable {
 impl Listener {
     fn parse(text: &str) -> Option<Listener> {
         let (name, address) = text.split_once("://")?;
+        // Other characters come from a placeholder that nothing has replaced.
+        let is_legal = |char: char| char.is_alphanumeric() || ".-_:[]%".contains(char);
         let (host, port) = address.rsplit_once(':')?;
-        Some(Listener {
+        host.chars().all(is_legal).then_some(Listener {
             name: name.to_uppercase(),
             host: host.to_owned(),
             port: port.parse().ok()?,

@@ -29,6 +29,12 @@ fn common_variables_give_a_valid_configuration() {
             "broker.id=2 cluster.seeds=a:9093,b:9093,c:9093 listen.peer=0.0.0.0:9093 listen.peer_advertise=b:9093",
         ),
         (
+            "LISTENERS=D://:4,C://:3,B://:2,A://:1 ADVERTISED_LISTENERS=C://c:30 \
+             LISTENER_SECURITY_PROTOCOL_MAP=A:PLAINTEXT,B:PLAINTEXT,C:PLAINTEXT,D:PLAINTEXT",
+            "listen.kafka_external=0.0.0.0:2 kafka.listeners=C://0.0.0.0:3,D://0.0.0.0:4 \
+             kafka.advertised_listeners=C://c:30,D://0.0.0.0:4",
+        ),
+        (
             "ADVERTISED_LISTENERS=PLAINTEXT://kafka:29092",
             "listen.kafka=0.0.0.0:29092",
         ),

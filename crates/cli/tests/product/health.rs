@@ -46,6 +46,8 @@ impl Embedded {
         (config.listen.grpc, config.listen.http) = (any_port, any_port);
         config.listen.kafka = Maybe(Some(any_port));
         config.listen.kafka_external = Maybe(Some(any_port));
+        let named = format!("THIRD://{}", BrokerAddresses::free().unwrap().grpc);
+        config.kafka.listeners = timberline_broker::config::Setting::from_text(&named).unwrap();
         config.listen.peer = BrokerAddresses::free().unwrap().grpc;
         config.cluster.seeds = HostPorts(vec![config.listen.peer.to_string()]);
         config.tier.url = path("store").display().to_string();

@@ -223,3 +223,14 @@ fn a_running_cluster_moves_to_tls_between_its_brokers() {
         wait_for(expected, || trio.log(1).contains(expected).then_some(()));
     }
 }
+
+#[test]
+fn a_certificate_that_no_listener_uses_is_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let certificates = Certificates::make(dir.path(), "certificates");
+    let broker = Broker::start_in(certificates.broker_environment(&[]), &[]);
+    crate::harness::wait_for("the warning", || {
+        let health = broker.run(&["cluster", "health"]).out;
+        (health.contains("tls.certificate_file has no effect")).then_some(())
+    });
+}

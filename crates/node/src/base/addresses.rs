@@ -65,6 +65,11 @@ impl OwnHost {
                 &listen.kafka_external_advertise,
             ),
         ];
+        let keys = keys.map(|(key, address, configured)| (key, address, configured.as_str()));
+        let named = (config.kafka.named_listeners()).map(|(_, address, configured)| {
+            ("kafka.advertised_listeners", Some(address), configured)
+        });
+        let keys = Vec::from_iter(keys.into_iter().chain(named));
         let mut missing = keys.into_iter().filter_map(|(key, address, configured)| {
             let address = address.filter(|address| address.ip().is_unspecified())?;
             is_missing(configured).then_some((key, address))

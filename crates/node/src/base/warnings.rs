@@ -12,6 +12,8 @@ pub enum WarningSubject {
     CertificateExpiry,
     /// An advertised name that the certificate lacks.
     CertificateName,
+    /// A certificate that no listener uses.
+    CertificateUnused,
     /// The address advertised to gRPC clients.
     GrpcAddress,
     /// The address advertised to Kafka clients.
@@ -22,6 +24,8 @@ pub enum WarningSubject {
     KafkaRoute,
     /// The same for the external Kafka listener.
     KafkaExternalRoute,
+    /// The same for a listener of `kafka.listeners`, by its position.
+    KafkaNamedRoute(usize),
     /// A listener, by its key, that accepts no more connections.
     Connections(&'static str),
     /// The file system of the data directory.

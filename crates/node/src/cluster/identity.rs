@@ -211,13 +211,16 @@ impl Identity {
             true => self.boot,
             false => Boot::default(),
         };
+        let mut kafka = (self.identity.kafka.clone()).filter(|_| self.topology.supports_kafka());
+        if let Some(kafka) = &mut kafka
+            && !self.topology.supports_named_listeners()
+        {
+            kafka.named.clear();
+        }
         pb::PeerIdentity {
             boot: boot.number,
             boot_id: boot.id,
-            kafka: match self.topology.supports_kafka() {
-                true => self.identity.kafka.clone(),
-                false => None,
-            },
+            kafka,
             cluster_id: found
                 .as_ref()
                 .map(|found| found.cluster_id.clone())

@@ -57,11 +57,19 @@ impl ReachabilityCheck {
         let twin = others().find(|(_, broker)| {
             is_shared(&addresses.kafka.main, &broker.kafka.main)
                 || is_shared(&addresses.kafka.external, &broker.kafka.external)
+                || addresses.kafka.named.iter().any(|(name, own)| {
+                    (broker.kafka.named.get(name)).is_some_and(|other| is_shared(own, other))
+                })
         });
         let twin = twin.map(|(other, _)| {
             format!("broker {other} advertises the same address to Kafka clients, so they reach only one of the two; give each broker its own")
         });
-        warnings.set(WarningSubject::KafkaAddress, twin.or(text));
+        let missing = others().find_map(|(other, broker)| {
+            let mut names = addresses.kafka.named.keys();
+            let name = names.find(|name| !broker.kafka.named.contains_key(*name))?;
+            Some(format!("broker {other} advertises no listener {name}, so its clients get that broker's listen.kafka address; upgrade all brokers, and give them the same names in kafka.listeners"))
+        });
+        warnings.set(WarningSubject::KafkaAddress, twin.or(text).or(missing));
     }
 
     fn check_inbound_streams(&mut self, lifecycle: &Lifecycle, topology: &Topology) {

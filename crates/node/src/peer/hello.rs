@@ -16,7 +16,8 @@ pub(super) const VERSION_MIN: u32 = 3;
 /// - 5: brokers advertise Kafka listeners; classic group generations are stored in the groups log.
 /// - 6: one consumer group may have members of both protocols.
 /// - 7: each transaction of a producer may have its own epoch.
-pub(crate) const VERSION_MAX: u32 = 7;
+/// - 8: brokers advertise named Kafka listeners.
+pub(crate) const VERSION_MAX: u32 = 8;
 /// The first protocol version in which controllers register each broker start.
 pub(crate) const BOOTS_VERSION: u32 = 4;
 /// The first version that supports the Kafka protocol.
@@ -26,6 +27,8 @@ pub(crate) const KAFKA_VERSION: u32 = 5;
 pub(crate) const MIXED_GROUPS_VERSION: u32 = 6;
 /// The first version that supports per-transaction epochs and the related client calls.
 pub(crate) const TRANSACTION_EPOCHS_VERSION: u32 = 7;
+/// The first version in which controllers register the listeners of `kafka.listeners`.
+pub(crate) const NAMED_LISTENERS_VERSION: u32 = 8;
 
 /// The error that a seed returns to peers that finished bootstrapping just before it did. Not
 /// logged as a warning.

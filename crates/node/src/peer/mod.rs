@@ -76,8 +76,8 @@ use stats::Counters;
 pub(crate) use convert::ShardHeartbeats;
 pub(crate) use handler::PeerHandler;
 pub(crate) use hello::{
-    BOOTS_VERSION, Hello, KAFKA_VERSION, LaneId, MIXED_GROUPS_VERSION, NO_CLUSTER_YET,
-    TRANSACTION_EPOCHS_VERSION, VERSION_MAX,
+    BOOTS_VERSION, Hello, KAFKA_VERSION, LaneId, MIXED_GROUPS_VERSION, NAMED_LISTENERS_VERSION,
+    NO_CLUSTER_YET, TRANSACTION_EPOCHS_VERSION, VERSION_MAX,
 };
 pub(crate) use limits::PEER_CONNECTIONS_MAX;
 

@@ -881,7 +881,7 @@ pub struct FoundCluster {
 }
 /// Registers a broker. A changed directory ID indicates a lost disk, and marks the broker's replicas
 /// as lost.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterBroker {
     #[prost(int32, tag = "1")]
     pub broker_id: i32,
@@ -917,12 +917,22 @@ pub struct RegisterBroker {
     pub kafka: ::core::option::Option<KafkaAddresses>,
 }
 /// HOST:PORT advertised to Kafka clients on each listener. Empty if the listener does not exist.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KafkaAddresses {
     #[prost(string, tag = "1")]
     pub main: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub external: ::prost::alloc::string::String,
+    /// From peer protocol 8: the listeners of `kafka.listeners`, ordered by name.
+    #[prost(message, repeated, tag = "3")]
+    pub named: ::prost::alloc::vec::Vec<NamedAddress>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NamedAddress {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetBrokerState {
@@ -1766,7 +1776,7 @@ pub struct SnapshotMark {
     pub membership: ::prost::bytes::Bytes,
 }
 /// A broker's self-reported identity.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PeerIdentity {
     #[prost(int32, tag = "1")]
     pub broker_id: i32,
@@ -1810,7 +1820,7 @@ pub struct PeerAddress {
     #[prost(bytes = "bytes", tag = "3")]
     pub directory_id: ::prost::bytes::Bytes,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusRequest {
     #[prost(message, optional, tag = "1")]
     pub asker: ::core::option::Option<PeerIdentity>,
@@ -1893,7 +1903,7 @@ pub mod forward_response {
         Error(super::super::super::v1::ItemError),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinRequest {
     #[prost(message, optional, tag = "1")]
     pub broker: ::core::option::Option<PeerIdentity>,

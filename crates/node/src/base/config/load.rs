@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use toml::de::{DeTable, DeValue};
 
 use super::nearest;
-use super::schema::{self, BrokerConfig, SetError, TlsSection};
+use super::schema::{self, BrokerConfig, KafkaSection, SetError, TlsSection};
 use super::setting::{AccessMode, TlsUse, is_host_port};
 
 /// A configuration error. The message names the key, its location and, for an unknown key, the
@@ -405,6 +405,24 @@ fn check_tls(tls: &TlsSection) -> Result<(), ConfigError> {
     Ok(())
 }
 
+fn check_named_listeners(kafka: &KafkaSection) -> Result<(), ConfigError> {
+    let mut listeners = kafka.listeners.iter();
+    if let Some((_, address)) = listeners.find(|(_, at)| at.parse::<SocketAddr>().is_err()) {
+        return Err(ConfigError::Conflict {
+            key: "kafka.listeners",
+            message: format!("`{address}` is not IP:PORT"),
+        });
+    }
+    let mut advertised = kafka.advertised_listeners.iter();
+    match advertised.find(|(name, _)| kafka.listeners.get(name).is_none()) {
+        Some((name, _)) => Err(ConfigError::Conflict {
+            key: "kafka.advertised_listeners",
+            message: format!("kafka.listeners has no listener {name}"),
+        }),
+        None => Ok(()),
+    }
+}
+
 /// Checks constraints between keys.
 fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
     let listen = &config.listen;
@@ -420,7 +438,10 @@ fn check(config: &BrokerConfig) -> Result<(), ConfigError> {
     let kafka = kafka
         .into_iter()
         .filter_map(|(key, address)| Some((key, address?)));
-    for (key, address) in required.into_iter().chain(kafka) {
+    check_named_listeners(&config.kafka)?;
+    let named =
+        (config.kafka.named_listeners()).map(|(_, address, _)| ("kafka.listeners", address));
+    for (key, address) in required.into_iter().chain(kafka).chain(named) {
         if !address.ip().is_loopback()
             && !config.listen.insecure
             && !requires_authentication(config, key)

@@ -17,11 +17,12 @@ pub use memory::{MEMORY_MIN, memory_limit};
 pub use reference::{default_file, explain, reference_markdown, topic_keys};
 pub use schema::{
     AccessSection, BackupSection, BrokerConfig, BrokerSection, CanarySection, ClusterSection,
-    ConsoleSection, GroupsSection, Key, LimitsSection, ListenSection, LogSection, LoggingSection,
-    MetricsSection, ShutdownSection, StorageSection, TierSection, TlsSection, keys,
+    ConsoleSection, GroupsSection, KafkaSection, Key, LimitsSection, ListenSection, LogSection,
+    LoggingSection, MetricsSection, ShutdownSection, StorageSection, TierSection, TlsSection, keys,
 };
 pub use setting::{
-    AccessMode, HostNames, HostPorts, LogFormat, Maybe, Setting, TierCredentials, TlsUse, UserNames,
+    AccessMode, HostNames, HostPorts, LogFormat, Maybe, NamedAddresses, Setting, TierCredentials,
+    TlsUse, UserNames,
 };
 pub use timberline_state::nearest;
 pub use units::{ByteSize, Span};

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use timberline_state::metadata::table::FEATURE_LEVEL_MAX;
 
 use super::setting::{
-    AccessMode, HostNames, HostPorts, LogFormat, Maybe, Setting, TierCredentials, TlsUse, UserNames,
+    AccessMode, HostNames, HostPorts, LogFormat, Maybe, NamedAddresses, Setting, TierCredentials,
+    TlsUse, UserNames,
 };
 use super::units::{ByteSize, Span};
 
@@ -199,7 +200,7 @@ sections! {
         client_certificates: bool = true;
         /// TLS mode of `listen.grpc`. `optional` and `preferred` accept both plaintext and TLS.
         grpc: TlsUse = TlsUse::Off;
-        /// TLS mode of `listen.kafka` and `listen.kafka_external`.
+        /// TLS mode of all Kafka listeners.
         kafka: TlsUse = TlsUse::Off;
         /// TLS mode of `listen.http`. If client certificates are required, probes and scrapes need
         /// one too.
@@ -499,7 +500,13 @@ sections! {
     }
 
     /// The Kafka protocol.
-    kafka: KafkaSection {
+    @[non_exhaustive] kafka: KafkaSection {
+        /// Listeners in addition to `listen.kafka` and `listen.kafka_external`, as NAME://IP:PORT.
+        /// A client gets each broker's address for the listener of the same name.
+        listeners: NamedAddresses = NamedAddresses::default();
+        /// What the listeners of `kafka.listeners` advertise, as NAME://HOST:PORT. The default is a
+        /// listener's address or, for 0.0.0.0, the local address used to reach the seeds.
+        advertised_listeners: NamedAddresses = NamedAddresses::default();
         /// Create a missing topic when a client requests it and allows automatic creation.
         auto_create_topics: bool = true;
         /// Default number of partitions for a new topic.
@@ -569,5 +576,16 @@ sections! {
     shutdown: ShutdownSection {
         /// How long a drain waits for clients' streams to end before it closes them.
         drain_timeout: Span = Span(10 * SECOND), Span(0) => Span(600 * SECOND);
+    }
+}
+
+impl KafkaSection {
+    /// The name, the address and the configured advertised address of each of `kafka.listeners`.
+    /// [`super::load`] rejects the entries that this omits.
+    pub fn named_listeners(&self) -> impl Iterator<Item = (&str, SocketAddr, &str)> {
+        self.listeners.iter().filter_map(|(name, address)| {
+            let advertised = self.advertised_listeners.get(name).unwrap_or_default();
+            Some((name, address.parse().ok()?, advertised))
+        })
     }
 }

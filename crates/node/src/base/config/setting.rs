@@ -1,5 +1,6 @@
 //! Configuration value types, parsed from TOML or text and formatted as TOML.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -277,6 +278,59 @@ impl Setting for HostPorts {
         match value {
             toml::Value::String(text) => Self::from_text(text),
             other => HostPorts::new(list_from_toml(other, Self::TYPE)?.into_iter()),
+        }
+    }
+}
+
+/// A list of `NAME://HOST:PORT` with distinct names, comma-separated in text form.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NamedAddresses(BTreeMap<String, String>);
+
+impl NamedAddresses {
+    fn new<'a>(entries: impl Iterator<Item = &'a str>) -> Result<Self, String> {
+        let mut all = BTreeMap::new();
+        for entry in entries.map(str::trim).filter(|text| !text.is_empty()) {
+            let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
+            let parts = entry.split_once("://").filter(|(name, address)| {
+                (1..=64).contains(&name.len()) && name.bytes().all(legal) && is_host_port(address)
+            });
+            let (name, address) =
+                parts.ok_or_else(|| format!("`{entry}` is not NAME://HOST:PORT"))?;
+            if all.len() == ADDRESSES_MAX {
+                return Err(format!("more than {ADDRESSES_MAX} addresses"));
+            }
+            if (all.insert(name.to_ascii_uppercase(), address.to_owned())).is_some() {
+                return Err(format!("the name {name} is used twice"));
+            }
+        }
+        Ok(NamedAddresses(all))
+    }
+
+    /// The names in upper case, each with its HOST:PORT, ordered by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        (self.0.iter()).map(|(name, address)| (name.as_str(), address.as_str()))
+    }
+
+    /// The HOST:PORT for a name in upper case.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+}
+
+impl Setting for NamedAddresses {
+    const TYPE: &'static str = "list of NAME://HOST:PORT";
+    fn from_text(text: &str) -> Result<Self, String> {
+        NamedAddresses::new(items(text)?.iter().map(String::as_str))
+    }
+    fn to_toml(&self) -> String {
+        let entry = |(name, address)| format!("{name}://{address}");
+        list_to_toml(&Vec::from_iter(self.iter().map(entry)))
+    }
+    fn from_toml(value: &toml::Value) -> Result<Self, String> {
+        match value {
+            toml::Value::String(text) => Self::from_text(text),
+            other => NamedAddresses::new(list_from_toml(other, Self::TYPE)?.into_iter()),
         }
     }
 }

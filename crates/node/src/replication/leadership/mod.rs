@@ -32,7 +32,9 @@ use uuid::Uuid;
 
 use self::connections::Connections;
 use crate::base::events::{Events, Kind};
-use crate::peer::{KAFKA_VERSION, MIXED_GROUPS_VERSION, Peers, TRANSACTION_EPOCHS_VERSION};
+use crate::peer::{
+    KAFKA_VERSION, MIXED_GROUPS_VERSION, NAMED_LISTENERS_VERSION, Peers, TRANSACTION_EPOCHS_VERSION,
+};
 use crate::replication::partition::{Directory, LeaderState, LocalReader, METADATA, Partition};
 
 pub(crate) use self::freshness::{Confirmed, MetadataFreshness};
@@ -166,6 +168,11 @@ impl Topology {
     /// Whether all connected brokers support per-transaction epochs.
     pub(crate) fn supports_transaction_epochs(&self) -> bool {
         self.all_support(TRANSACTION_EPOCHS_VERSION)
+    }
+
+    /// Whether all connected brokers keep the addresses of named Kafka listeners.
+    pub(crate) fn supports_named_listeners(&self) -> bool {
+        self.all_support(NAMED_LISTENERS_VERSION)
     }
 
     fn all_support(&self, version: u32) -> bool {

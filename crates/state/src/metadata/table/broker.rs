@@ -1,6 +1,8 @@
 //! A registered broker. Liveness is tracked only in memory and is not stored in the cluster
 //! metadata.
 
+use std::collections::BTreeMap;
+
 use timberline_proto::error::{ApiError, Reason};
 use timberline_proto::internal as pb;
 use uuid::Uuid;
@@ -40,6 +42,8 @@ pub struct Broker {
 pub struct KafkaAddresses {
     pub main: String,
     pub external: String,
+    /// The listeners of `kafka.listeners`, by name.
+    pub named: BTreeMap<String, String>,
 }
 
 impl From<pb::KafkaAddresses> for KafkaAddresses {
@@ -47,6 +51,9 @@ impl From<pb::KafkaAddresses> for KafkaAddresses {
         KafkaAddresses {
             main: proto.main,
             external: proto.external,
+            named: (proto.named.into_iter())
+                .map(|named| (named.name, named.address))
+                .collect(),
         }
     }
 }
@@ -56,6 +63,9 @@ impl From<KafkaAddresses> for pb::KafkaAddresses {
         pb::KafkaAddresses {
             main: known.main,
             external: known.external,
+            named: (known.named.into_iter())
+                .map(|(name, address)| pb::NamedAddress { name, address })
+                .collect(),
         }
     }
 }
@@ -175,5 +185,23 @@ pub(super) fn broker_to(id: i32, broker: &Broker) -> pb::RegisterBroker {
         boot: broker.boot.number,
         boot_id: broker.boot.id,
         kafka: Some(broker.kafka.clone().into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_format_of_named_listeners_opens() {
+        let fixture = include_str!("../../../tests/fixtures/listeners-v1/registration.hex");
+        let hex = fixture.lines().last().unwrap();
+        let digits = (0..hex.len()).step_by(2).map(|at| &hex[at..at + 2]);
+        let bytes = Vec::from_iter(digits.map(|at| u8::from_str_radix(at, 16).unwrap()));
+        let stored: pb::RegisterBroker = prost::Message::decode(bytes.as_slice()).unwrap();
+        let broker = broker_from(&stored, BrokerState::Active).unwrap();
+        assert_eq!(broker.kafka.named["DOCKER"], "a:3");
+        assert_eq!(broker.kafka.named["LAN"], "b:4");
+        assert_eq!(broker_to(1, &broker).kafka, stored.kafka);
     }
 }
