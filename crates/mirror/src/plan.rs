@@ -84,7 +84,7 @@ impl Mirror {
         let source = self.source.settings(name).await?;
         self.note_compaction(name, &source);
         let count = topic.leaders.len() as i32;
-        let found = match admin.describe_topic(name).await {
+        let mut found = match admin.describe_topic(name).await {
             Ok(target) => {
                 let mut found = settings::differences(&source, &target.config);
                 found.extend(settings::shorter_defaults(&source, &target.config));
@@ -123,6 +123,7 @@ impl Mirror {
             }
             Err(error) => return Err(error.into()),
         };
+        found.extend(settings::size_limit_note(&source));
         self.differences.add(name, found);
         Ok(())
     }

@@ -15,6 +15,7 @@ const TIMESTAMPS: &str = "message.timestamp.type";
 const LOG_APPEND_TIME: &str = "LogAppendTime";
 const CLEANUP: &str = "cleanup.policy";
 const COMPACT: &str = "compact";
+const DELETE: &str = "delete";
 /// These keys determine what a topic accepts and retains, so even their defaults are copied.
 const ALWAYS_COPIED: [&str; 4] = [CLEANUP, MESSAGE_BYTES, "retention.bytes", "retention.ms"];
 /// Kafka 4 and later always report this key as set, by default to 1. Timberline always writes to a
@@ -246,34 +247,64 @@ pub(crate) fn differences(source: &[Setting], target: &[ConfigEntry]) -> Vec<Str
 /// Warns of retention that a source topic inherits from its brokers, if the target's default keeps
 /// fewer records. Without the target's entries, Timberline's own defaults are assumed.
 pub(crate) fn shorter_defaults(source: &[Setting], target: &[ConfigEntry]) -> Vec<String> {
-    const LIMITS: [(&str, &str, &str); 2] = [
-        ("retention.bytes", "log.retention_bytes", "-1"),
-        ("retention.ms", "log.retention_time", "604800000"),
+    const DECLARE: &str = "declare it for the topic";
+    // The policy to which a key applies, the key, its default and the remedy.
+    const LIMITS: [(&str, &str, &str, &str); 4] = [
+        (
+            DELETE,
+            "retention.bytes",
+            "-1",
+            "raise log.retention_bytes on the target's brokers",
+        ),
+        (
+            DELETE,
+            "retention.ms",
+            "604800000",
+            "raise log.retention_time on the target's brokers",
+        ),
+        (COMPACT, "delete.retention.ms", "86400000", DECLARE),
+        (COMPACT, "min.compaction.lag.ms", "0", DECLARE),
     ];
     const RISK: &str = "A tool that removes undeclared topic settings, such as Terraform or Strimzi, would then delete records";
     let inherited =
         |key: &str| (source.iter()).find(|item| item.key == key && item.origin != Origin::Topic);
-    if inherited(CLEANUP).is_some_and(|policy| policy.value == COMPACT) {
-        return vec![format!(
+    let policy = value_of(source, CLEANUP).unwrap_or(DELETE);
+    let mut found = Vec::from_iter(inherited(CLEANUP).filter(|_| policy == COMPACT).map(|_| {
+        format!(
             "{CLEANUP}={COMPACT} is the default of the source's brokers, but not of the target's. {RISK}: declare it for the topic"
-        )];
-    }
-    if (source.iter()).any(|item| item.key == CLEANUP && item.value == COMPACT) {
-        return Vec::new();
-    }
+        )
+    }));
     let limit = |text: &str| text.parse::<u64>().unwrap_or(u64::MAX);
-    let notes = LIMITS.into_iter().filter_map(|(key, broker_key, built_in)| {
+    let limits = LIMITS.into_iter().filter(|(of, ..)| policy.contains(of));
+    let notes = limits.filter_map(|(_, key, built_in, remedy)| {
         let entry = target.iter().find(|entry| entry.key == key);
         let default = entry.map_or(built_in, |entry| &entry.default_value);
         let item = inherited(key).filter(|item| !item.is_same(default))?;
         (limit(default) < limit(&item.value)).then(|| {
             format!(
-                "{key}={} is the default of the source's brokers, but the target's is {default}. {RISK}: raise {broker_key} on the target's brokers",
+                "{key}={} is the default of the source's brokers, but the target's is {default}. {RISK}: {remedy}",
                 item.value
             )
         })
     });
-    notes.collect()
+    found.extend(notes);
+    found
+}
+
+fn value_of<'a>(source: &'a [Setting], key: &str) -> Option<&'a str> {
+    let item = source.iter().find(|item| item.key == key);
+    item.map(|item| item.value.as_str())
+}
+
+/// Warns that the same `retention.bytes` can keep fewer records of a copy.
+pub(crate) fn size_limit_note(source: &[Setting]) -> Option<String> {
+    let bytes: u64 = value_of(source, "retention.bytes")?.parse().ok()?;
+    let deletes = value_of(source, CLEANUP).is_none_or(|policy| policy.contains(DELETE));
+    deletes.then(|| {
+        format!(
+            "retention.bytes={bytes} can keep fewer records in the target, because the copy is compressed with LZ4 and is larger than gzip or zstd. If they are needed, first create the target topic with a higher limit"
+        )
+    })
 }
 
 /// Returns the largest `max.message.bytes`, up to `wanted`, that the topic accepts.
@@ -353,6 +384,18 @@ mod tests {
             target.default_value = default.to_owned();
             let notes = shorter_defaults(&[setting("retention.ms", value, origin)], &[target]);
             assert_eq!(notes.len(), usize::from(is_reported), "{value} {default}");
+        }
+    }
+
+    #[test]
+    fn a_default_that_compacts_earlier_is_reported() {
+        for (policy, count) in [("compact", 2), ("compact,delete", 2), ("delete", 0)] {
+            let source = [
+                setting(CLEANUP, policy, Origin::Topic),
+                setting("min.compaction.lag.ms", "1000", Origin::Brokers),
+                setting("delete.retention.ms", "86400001", Origin::Brokers),
+            ];
+            assert_eq!(shorter_defaults(&source, &[]).len(), count, "{policy}");
         }
     }
 

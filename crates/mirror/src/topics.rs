@@ -218,6 +218,7 @@ impl Mirror {
                     let mut risks =
                         settings::shorter_defaults(&source_settings, &target_topic.config);
                     risks.extend(partition_count_note(in_target, count));
+                    risks.extend(settings::size_limit_note(&source_settings));
                     self.differences.add(name, risks);
                     self.note_compaction(name, &source_settings);
                     self.settings.insert(Arc::clone(name), source_settings);
@@ -235,7 +236,8 @@ impl Mirror {
                 self.note_offsets(name, &firsts);
                 self.note_compaction(name, &source_settings);
                 let created = admin.describe_topic(name).await?;
-                let risks = settings::shorter_defaults(&source_settings, &created.config);
+                let mut risks = settings::shorter_defaults(&source_settings, &created.config);
+                risks.extend(settings::size_limit_note(&source_settings));
                 self.differences.add(name, risks);
                 self.settings.insert(Arc::clone(name), source_settings);
                 Ok(created)

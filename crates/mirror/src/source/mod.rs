@@ -9,7 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use timberline_kafka::messages::{
-    describe_acls, describe_client_quotas, describe_configs, describe_producers,
+    describe_acls, describe_client_quotas, describe_configs, describe_log_dirs, describe_producers,
     describe_share_group_offsets, describe_user_scram_credentials, fetch, find_coordinator,
     list_groups, list_offsets, list_transactions, metadata, offset_fetch,
 };
@@ -19,7 +19,7 @@ use timberline_record::Record;
 use crate::Error;
 use crate::settings::{Origin, Setting};
 
-pub(crate) use connection::Connection;
+pub use connection::Connection;
 pub use login::{Access, Login};
 pub(crate) use records::{DecodedBatch, committed};
 
@@ -31,6 +31,7 @@ mod version {
     pub(super) const FETCH: RangeInclusive<i16> = 10..=12;
     pub(super) const LIST_OFFSETS: RangeInclusive<i16> = 2..=5;
     pub(super) const DESCRIBE_CONFIGS: RangeInclusive<i16> = 1..=4;
+    pub(super) const LOG_DIRS: RangeInclusive<i16> = 1..=4;
     pub(super) const LIST_GROUPS: RangeInclusive<i16> = 1..=5;
     pub(super) const FIND_COORDINATOR: RangeInclusive<i16> = 1..=3;
     pub(super) const OFFSET_FETCH: RangeInclusive<i16> = 5..=7;
@@ -259,6 +260,28 @@ impl Source {
             .unwrap_or_default();
         check("the fetch request", data.error_code)?;
         Ok(committed(data))
+    }
+
+    /// The size of a partition on its leader's disk, if the source reveals it.
+    pub(crate) async fn size(
+        &mut self,
+        (topic, partition): (&str, i32),
+        leader: i32,
+    ) -> Option<u64> {
+        let topics = Some(vec![describe_log_dirs::DescribableLogDirTopic {
+            topic: topic.to_owned(),
+            partitions: vec![partition],
+        }]);
+        let request = describe_log_dirs::Request { topics };
+        let response = self.send_request(leader, &request, version::LOG_DIRS).await;
+        let topics = response
+            .ok()?
+            .results
+            .into_iter()
+            .flat_map(|dir| dir.topics);
+        let mut partitions = topics.flat_map(|topic| topic.partitions);
+        let found = partitions.find(|found| !found.is_future_key)?;
+        u64::try_from(found.partition_size).ok()
     }
 
     /// The ID of a partition's oldest open transaction, if the source reveals it.

@@ -203,7 +203,14 @@ impl Mirror {
         });
         // Only the source's retention excuses a record, also one that the target has deleted.
         let only_in_source = if same_offsets { target.start } else { 0 };
-        let only_in_source = of_source.before(only_in_source, u64::try_from(state.size_bytes).ok());
+        // The same records can be larger in the target, so they must fill the limit in both.
+        let mut size = u64::try_from(state.size_bytes).ok();
+        if only_in_source > source.start && of_source.limits_local_size() {
+            let whole = self.source.size((topic, number), leader).await;
+            let kept = retention::share_from(only_in_source, &source, whole.unwrap_or(0));
+            size = Some(size.map_or(kept, |size| size.min(kept)));
+        }
+        let only_in_source = of_source.before(only_in_source, size);
         let source_start = mapping.map_or(source.start, |at| at.target_offset_of(source.start));
         let only_in_target = of_source.before(source_start, None);
         let before = run.result.records;
