@@ -45,7 +45,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "cli",
         &[
-            "storage", "tier", "broker", "client", "workload", "mirror", "tls",
+            "storage", "tier", "broker", "client", "workload", "mirror", "tls", "kafka",
         ],
     ),
 ];

@@ -31,6 +31,7 @@ mod failure;
 mod generate;
 mod group;
 mod json;
+mod kafka_scripts;
 mod kafka_settings;
 mod mirror;
 mod output;
@@ -67,7 +68,7 @@ fn main() -> ExitCode {
     clap_complete::CompleteEnv::with_factory(cli::Cli::command)
         .var(complete::VARIABLE)
         .complete();
-    match run(cli::Cli::read().command) {
+    match kafka_scripts::run().unwrap_or_else(|| run(cli::Cli::read().command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }

@@ -51,7 +51,7 @@ use tokio::time::Instant;
 pub use error::Error;
 pub use options::Options;
 pub use plan::Plan;
-pub use source::{Access, Login};
+pub use source::{Access, Connection as KafkaConnection, Login};
 pub use verify::Verification;
 
 use partition::{BUFFER_BYTES, CODEC, Halt, Partition, Target};

@@ -26,7 +26,9 @@ const TLS_ALERT: usize = 0x1503;
 /// The `ApiVersions` version that all brokers support.
 const VERSIONS_VERSION: i16 = 0;
 
-pub(crate) struct Connection {
+/// A connection to a Kafka listener.
+pub struct Connection {
+    client_id: &'static str,
     pub(super) broker: i32,
     address: String,
     stream: Outgoing<TcpStream>,
@@ -36,9 +38,25 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Connects to a broker and requests its API versions.
+    /// Connects to a source broker and requests its API versions.
     pub(super) async fn open(
         broker: i32,
+        address: &str,
+        tls: Option<&ClientTls>,
+    ) -> Result<Connection, Error> {
+        let connection = Connection::open_as(CLIENT, address, tls).await?;
+        Ok(Connection {
+            broker,
+            ..connection
+        })
+    }
+
+    /// Connects to an address with the given client ID, and requests the broker's API versions.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] or [`Error::InvalidResponse`].
+    pub async fn open_as(
+        client_id: &'static str,
         address: &str,
         tls: Option<&ClientTls>,
     ) -> Result<Connection, Error> {
@@ -56,7 +74,8 @@ impl Connection {
             }
         };
         let mut connection = Connection {
-            broker,
+            client_id,
+            broker: -1,
             address: address.to_owned(),
             stream,
             last_correlation_id: 0,
@@ -74,7 +93,10 @@ impl Connection {
 
     /// Sends a request in the newest mutually supported version. The connection is unusable after
     /// an error.
-    pub(crate) async fn request<R: Request>(
+    ///
+    /// # Errors
+    /// [`Error::UnsupportedApi`], and those of [`Connection::open_as`].
+    pub async fn request<R: Request>(
         &mut self,
         request: &R,
         known: RangeInclusive<i16>,
@@ -97,7 +119,7 @@ impl Connection {
         version: i16,
     ) -> Result<R::Response, Error> {
         self.last_correlation_id = self.last_correlation_id.wrapping_add(1);
-        let pieces = frame::request(request, version, self.last_correlation_id, CLIENT);
+        let pieces = frame::request(request, version, self.last_correlation_id, self.client_id);
         let result = timeout(RESPONSE_TIMEOUT, self.exchange(pieces)).await;
         let result = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         let unreadable = |cause: String| Error::InvalidResponse {
